@@ -27,7 +27,7 @@ fn main() {
     }
 }
 
-/// Makes the files that `src/connections/websocket/console.rs` embeds.
+/// Makes the files that `src/server/build_output.rs` embeds.
 fn build_console() {
     for input in ["build", "bundle.mjs", "package-lock.json", "src", "tsconfig.json"] {
         println!("cargo::rerun-if-changed=console/{input}");

@@ -9,13 +9,13 @@ use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_m
 use eventloop::{
     Egress, Limits, Mailbox, Reactor, Slots, Staged, Stager, TcpStream, Token, WriteMode,
 };
-use nats_server::base::config::options::Options;
-use nats_server::base::logging::{ConnectionKind, ConnectionLabel, Logger};
-use nats_server::base::process::allocator::Allocator;
-use nats_server::connections::worker::Worker;
-use nats_server::core::delivery::{Fanout, Message, Origin, RoutedSubject};
-use nats_server::core::peers::ClientShared;
-use nats_server::core::subscription::{Destination, Subscription};
+use nats_base::config::options::Options;
+use nats_base::logging::{ConnectionKind, ConnectionLabel, Logger};
+use nats_base::process::allocator::Allocator;
+use nats_connections::worker::Worker;
+use nats_core::delivery::{Fanout, Message, Origin, RoutedSubject};
+use nats_core::peers::ClientShared;
+use nats_core::subscription::{Destination, Subscription};
 use nats_server::server::Server;
 use std::net::{SocketAddr, TcpListener, TcpStream as StdStream};
 use std::sync::Arc;

@@ -5,12 +5,12 @@
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use eventloop::Stager;
-use nats_server::base::config::options::Options;
-use nats_server::base::identity::node_hash;
-use nats_server::base::logging::Logger;
-use nats_server::base::process::allocator::Allocator;
-use nats_server::core::delivery::{Fanout, Kind, Message, Origin, RoutedSubject};
-use nats_server::core::internal::{Client, Inbox};
+use nats_base::config::options::Options;
+use nats_base::identity::node_hash;
+use nats_base::logging::Logger;
+use nats_base::process::allocator::Allocator;
+use nats_core::delivery::{Fanout, Kind, Message, Origin, RoutedSubject};
+use nats_core::internal::{Client, Inbox};
 use nats_server::server::Server;
 use std::collections::VecDeque;
 use std::hint::black_box;

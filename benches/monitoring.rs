@@ -15,11 +15,11 @@ use criterion::measurement::WallTime;
 use criterion::{
     BenchmarkGroup, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main,
 };
-use nats_server::base::config::options::Options;
-use nats_server::base::config::options::listen::Port;
-use nats_server::base::logging::{ConnectionKind, ConnectionLabel, Logger};
-use nats_server::base::process::allocator::Allocator;
-use nats_server::core::peers::ClientShared;
+use nats_base::config::options::Options;
+use nats_base::config::options::listen::Port;
+use nats_base::logging::{ConnectionKind, ConnectionLabel, Logger};
+use nats_base::process::allocator::Allocator;
+use nats_core::peers::ClientShared;
 use nats_server::server::Server;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};

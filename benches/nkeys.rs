@@ -3,9 +3,9 @@
 #![allow(missing_docs)] // The functions that criterion's macros make have none.
 
 use criterion::{Criterion, criterion_group, criterion_main};
-use nats_server::base::process::allocator::Allocator;
-use nats_server::base::{identity, nkey};
-use nats_server::core::account::responses::reply_subject;
+use nats_base::process::allocator::Allocator;
+use nats_base::{identity, nkey};
+use nats_core::account::responses::reply_subject;
 use nkeys::KeyPair;
 use std::hint::black_box;
 

@@ -4,11 +4,11 @@
 #![allow(missing_docs)] // The functions that criterion's macros make have none.
 
 use criterion::{BenchmarkId, Criterion, criterion_group, criterion_main};
-use nats_server::base::config::options::auth::{Permissions as Configured, SubjectPermission};
-use nats_server::base::process::allocator::Allocator;
-use nats_server::core::auth::delivery_filter::DeliveryFilter;
-use nats_server::core::auth::permission_cache::PermissionCache;
-use nats_server::core::auth::permissions::Permissions;
+use nats_base::config::options::auth::{Permissions as Configured, SubjectPermission};
+use nats_base::process::allocator::Allocator;
+use nats_core::auth::delivery_filter::DeliveryFilter;
+use nats_core::auth::permission_cache::PermissionCache;
+use nats_core::auth::permissions::Permissions;
 use std::hint::black_box;
 use std::sync::Arc;
 

@@ -5,8 +5,8 @@
 //! all seeds contain, so that a mutation reaches the rules behind the check of the signature.
 
 use data_encoding::BASE64;
-use nats_server::base::ocsp::certificate::Certificate;
-use nats_server::base::tls::{Peer, Purpose, TrustStore};
+use nats_base::ocsp::certificate::Certificate;
+use nats_base::tls::{Peer, Purpose, TrustStore};
 use nkeys::{KeyPair, KeyPairType};
 use std::sync::LazyLock;
 

@@ -24,19 +24,13 @@
 
 #![warn(unreachable_pub)]
 
-// The layers (see ARCHITECTURE.md) are public only for the command, tests, benches and fuzz
-// targets, and may change. A plain `doc(hidden)` would also turn off `missing_docs` in them.
-#[cfg_attr(doc, doc(hidden))]
 #[macro_use]
-pub mod base;
-#[cfg_attr(doc, doc(hidden))]
-pub mod connections;
-#[cfg_attr(doc, doc(hidden))]
-pub mod core;
+extern crate nats_base;
+
+// Public only for the command and the tests, and may change. A plain `doc(hidden)` would also turn
+// off `missing_docs`.
 #[cfg_attr(doc, doc(hidden))]
 pub mod server;
-#[cfg_attr(doc, doc(hidden))]
-pub mod services;
 
 #[doc(inline)]
 pub use server::embed;

@@ -1,12 +1,12 @@
 //! The `nats-server` command.
 
-use nats_server::base::config::cli::{self, Action, Exit};
-use nats_server::base::config::environment::ProcessEnvironment;
-use nats_server::base::jwt::VerifiedClaims;
-use nats_server::base::process::allocator::{self, Allocator};
-use nats_server::base::process::signal_command::{self, SystemProcesses};
+use nats_base::config::cli::{self, Action, Exit};
+use nats_base::config::environment::ProcessEnvironment;
+use nats_base::jwt::VerifiedClaims;
+use nats_base::process::allocator::{self, Allocator};
+use nats_base::process::signal_command::{self, SystemProcesses};
 use nats_server::server::Launch;
-use nats_server::server::{startup, store_tool};
+use nats_server::server::{build_output, startup, store_tool};
 use std::io::Write;
 use std::process::ExitCode;
 
@@ -18,7 +18,7 @@ static ALLOCATOR: Allocator = Allocator;
 #[cfg(all(target_env = "musl", target_arch = "x86_64"))]
 #[expect(unsafe_code, reason = "only assembly can give a function several names")]
 mod memory_functions {
-    use nats_server::base::process::memory_functions::{compare, copy};
+    use nats_base::process::memory_functions::{compare, copy};
 
     std::arch::global_asm!(
         ".globl memcpy, memmove, memcmp, bcmp",
@@ -31,6 +31,7 @@ mod memory_functions {
 
 fn main() -> ExitCode {
     allocator::declare_global();
+    build_output::install();
     if std::env::args_os().nth(1).is_some_and(|word| word == store_tool::COMMAND) {
         return store_tool::run(std::env::args_os().skip(1));
     }

@@ -15,14 +15,14 @@
 mod replicated;
 
 use super::{BURST, Fallible, PAYLOAD, Publisher, WINDOW, has_argument, start};
-use jetstream::admission::{Cause, Receiver};
-use jetstream::api::responses::AccountLimits;
 use jetstream::shard::accounts::usage::UNTIERED;
 use jetstream::shard::{AccountSpec, shard_of_stream};
-use nats_server::core::internal::{Outgoing, SubscribeOptions, Wake};
+use jetstream_api::admission::{Cause, Receiver};
+use jetstream_api::responses::AccountLimits;
+use nats_core::internal::{Outgoing, SubscribeOptions, Wake};
 use nats_server::server::Server;
-use nats_server::services::jetstream::LongestStep;
-use nats_server::services::monitor::jsz::{JszOptions, RequestedDetails, jsz};
+use nats_services::jetstream::LongestStep;
+use nats_services::monitor::jsz::{JszOptions, RequestedDetails, jsz};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};

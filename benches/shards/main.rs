@@ -10,13 +10,13 @@ mod scaling;
 #[path = "../support/mod.rs"]
 mod support;
 
-use jetstream::admission::{Cause, Receiver};
-use nats_server::base::config::environment::ProcessEnvironment;
-use nats_server::base::config::options::Options;
-use nats_server::base::logging::Logger;
-use nats_server::core::account::Account;
-use nats_server::core::delivery::Kind;
-use nats_server::core::internal::{Client, Context, Inbox, Outgoing, SubscribeOptions, Wake};
+use jetstream_api::admission::{Cause, Receiver};
+use nats_base::config::environment::ProcessEnvironment;
+use nats_base::config::options::Options;
+use nats_base::logging::Logger;
+use nats_core::account::Account;
+use nats_core::delivery::Kind;
+use nats_core::internal::{Client, Context, Inbox, Outgoing, SubscribeOptions, Wake};
 use nats_server::server::Server;
 use std::io::Write;
 use std::sync::Arc;

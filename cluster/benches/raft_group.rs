@@ -14,16 +14,16 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use cluster::raft::storage::{GroupLog, LogJob, LogOptions};
-use cluster::raft::types::{
+use cluster_raft::storage::{GroupLog, LogJob, LogOptions};
+use cluster_raft::types::{
     Entry, EntryKind, Inbox, Index, LogEvent, PeerId, PeerState, Record, Recovered, Term, WriteId,
 };
-use cluster::raft::{Config, Effects, Event, Incoming, Input, Outgoing, Raft};
-use jetstream::config::StorageType;
-use jetstream::disk::{Journal, JournaledDisk, RealDisk, SharedDisk};
-use jetstream::metadata::Metadata;
-use jetstream::store::RandomSource;
-use jetstream::util::time::Timestamp;
+use cluster_raft::{Config, Effects, Event, Incoming, Input, Outgoing, Raft};
+use jetstream_api::config::StorageType;
+use jetstream_api::metadata::Metadata;
+use jetstream_disk::{Journal, JournaledDisk, RealDisk, SharedDisk};
+use jetstream_store::RandomSource;
+use jetstream_util::time::Timestamp;
 
 /// As in the server.
 #[global_allocator]

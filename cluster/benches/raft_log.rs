@@ -12,17 +12,17 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use cluster::raft::storage::{GroupLog, LogJob, LogOptions};
-use cluster::raft::types::{
+use cluster_raft::storage::{GroupLog, LogJob, LogOptions};
+use cluster_raft::types::{
     AppendEntry, Entry, EntryKind, HardState, LogEvent, LogWrite, PeerId, PeerState, Position,
     Record, Term,
 };
-use jetstream::config::StorageType;
-use jetstream::disk::{Journal, JournaledDisk, RealDisk, SharedDisk};
-use jetstream::metadata::Metadata;
-use jetstream::shard::Secrets;
-use jetstream::store::RandomSource;
-use jetstream::util::time::Timestamp;
+use jetstream_api::config::StorageType;
+use jetstream_api::metadata::Metadata;
+use jetstream_disk::{Journal, JournaledDisk, RealDisk, SharedDisk};
+use jetstream_store::RandomSource;
+use jetstream_store::keys::Secrets;
+use jetstream_util::time::Timestamp;
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 

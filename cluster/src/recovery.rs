@@ -1,9 +1,9 @@
 //! What every start does first with its store directory, also that of a single server.
 
-use crate::raft::storage::StoredLogs;
 use crate::shard::{CONFLICTS_DIR, ORPHANS_DIR, remove_disk_reserve};
-use jetstream::disk::{DAMAGED_JOURNAL_DIR, Replayed, sync_store_dir};
+use cluster_raft::storage::StoredLogs;
 use jetstream::shard::Level;
+use jetstream_disk::{DAMAGED_JOURNAL_DIR, Replayed, sync_store_dir};
 use std::io;
 use std::path::Path;
 
@@ -20,8 +20,7 @@ pub fn recover_store(logs: &StoredLogs) -> io::Result<Vec<(Level, String)>> {
     let Some(journal) = logs.disk.journal() else {
         return sync_store_dir(&*logs.disk, &logs.store_dir).map(|()| Vec::new());
     };
-    let Replayed { restored, is_damaged, was_stale, unrestored } =
-        journal.recover(|| logs.mark_damaged().map_err(io::Error::other))?;
+    let Replayed { restored, is_damaged, was_stale, unrestored } = logs.replay(journal)?;
 
     let mut lines = Vec::new();
     if restored > 0 {

@@ -13,15 +13,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cluster::meta::Assignments;
 use cluster::meta::op::Op;
-use cluster::raft::storage::{GroupLog, LogOptions};
-use cluster::raft::types::*;
-use jetstream::config::StorageType;
-use jetstream::disk::{Disk, OpenMode, SimDisk};
-use jetstream::metadata::Metadata;
-use jetstream::shard::Keys;
-use jetstream::store::RandomSource;
-use jetstream::store::file::encryption::Cipher;
-use jetstream::util::time::Timestamp;
+use cluster_raft::storage::{GroupLog, LogOptions};
+use cluster_raft::types::*;
+use jetstream_api::config::StorageType;
+use jetstream_api::metadata::Metadata;
+use jetstream_disk::{Disk, OpenMode, SimDisk};
+use jetstream_store::RandomSource;
+use jetstream_store::file::encryption::Cipher;
+use jetstream_store::keys::Keys;
+use jetstream_util::time::Timestamp;
 
 const VERSIONS: [&str; 2] = ["v2.14.5", "main"];
 

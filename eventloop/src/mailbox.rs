@@ -59,7 +59,6 @@ impl Mailbox {
     }
 
     /// Whether mail has come since the owner last looked.
-    #[cfg(any(test, feature = "detached"))]
     pub(crate) fn is_woken(&self) -> bool {
         self.woken.load(Ordering::Acquire)
     }

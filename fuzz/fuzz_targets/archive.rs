@@ -4,8 +4,8 @@
 
 use arbitrary::Arbitrary;
 use jetstream::backup::{TarItem, TarReader};
-use jetstream::store::file::archive::{ArchiveEvent, ArchiveReader, ArchiveWriter, Entry};
-use jetstream::util::time::Timestamp;
+use jetstream_store::file::archive::{ArchiveEvent, ArchiveReader, ArchiveWriter, Entry};
+use jetstream_util::time::Timestamp;
 use libfuzzer_sys::fuzz_target;
 
 #[derive(Debug, Arbitrary)]

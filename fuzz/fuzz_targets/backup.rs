@@ -3,7 +3,7 @@
 #![no_main]
 
 use jetstream::backup::{BackupError, BackupItem, BackupReader, MAGIC};
-use jetstream::store::file::compression::StreamEncoder;
+use jetstream_store::file::compression::StreamEncoder;
 use libfuzzer_sys::fuzz_target;
 
 const MAX_MESSAGE_BYTES: u64 = 1024;

@@ -3,11 +3,11 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use nats_server::base::config::Options;
-use nats_server::base::config::claims::UnverifiedClaims;
-use nats_server::base::config::environment::Environment;
-use nats_server::base::config::lang::{digest, parse_text};
-use nats_server::base::config::validate::validate;
+use nats_base::config::Options;
+use nats_base::config::claims::UnverifiedClaims;
+use nats_base::config::environment::Environment;
+use nats_base::config::lang::{digest, parse_text};
+use nats_base::config::validate::validate;
 use std::io;
 
 /// A machine without files, where `$V` is a number.

@@ -2,8 +2,8 @@
 //! unchanged, but for entries the format cannot tell apart from none.
 #![no_main]
 
-use jetstream::consumer::store::codec;
-use jetstream::util::time::Timestamp;
+use jetstream_consumer::store::codec;
+use jetstream_util::time::Timestamp;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {

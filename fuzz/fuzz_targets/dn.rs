@@ -2,7 +2,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use nats_server::base::tls::dn::DistinguishedName;
+use nats_base::tls::dn::DistinguishedName;
 
 fuzz_target!(|text: &str| {
     if let Some(name) = DistinguishedName::parse(text) {

@@ -3,9 +3,9 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use nats_server::base::http::body::Body;
-use nats_server::connections::http::request::{Action, Head};
-use nats_server::connections::http::responder::{Awaited, Responder};
+use nats_base::http::body::Body;
+use nats_connections::http::request::{Action, Head};
+use nats_connections::http::responder::{Awaited, Responder};
 
 const MAX_BODY: u64 = 64;
 

@@ -4,18 +4,18 @@
 #![no_main]
 
 use bytes::Bytes;
-use jetstream::api::error::ErrorKind;
-use jetstream::api::responses::AccountLimits;
-use jetstream::consumer::AckFormat;
-use jetstream::disk::{SharedDisk, SimDisk};
+use jetstream_api::error::ErrorKind;
+use jetstream_api::responses::AccountLimits;
+use jetstream_api::consumer::subjects::AckFormat;
+use jetstream_disk::{SharedDisk, SimDisk};
 use jetstream::shard::accounts::usage;
-use jetstream::shard::{
-    AccountSpec, ClientId, Delivery, Host, Incoming, Level, NoRequester, Outgoing, Secrets,
-    Settings, Shard, Target, Tiers, Totals, Watcher,
-};
-use jetstream::store::RandomSource;
-use jetstream::stream::context::BatchLimits;
-use jetstream::util::time::Timestamp;
+use jetstream::shard::{AccountSpec, ClientId, Delivery, Host, Level, NoRequester, Settings, Shard, Target, Totals, Watcher};
+use jetstream_api::message::{Incoming, Outgoing};
+use jetstream_store::keys::Secrets;
+use jetstream_api::responses::Tiers;
+use jetstream_store::RandomSource;
+use jetstream_stream::context::BatchLimits;
+use jetstream_util::time::Timestamp;
 use libfuzzer_sys::fuzz_target;
 use requests::Choices;
 use std::sync::Arc;
@@ -102,7 +102,7 @@ fn engine(disk: SharedDisk, world: &mut World, now: Timestamp) -> Shard {
         max_buffered_bytes: 0,
         request_queue_limit: 0,
         info_queue_limit: 0,
-        working_memory: jetstream::working_memory::DEFAULT_MIN_BYTES..=u64::MAX,
+        working_memory: jetstream_api::working_memory::DEFAULT_MIN_BYTES..=u64::MAX,
         memory_budget: Default::default(),
         batches: BatchLimits::default(),
         ack_format: AckFormat::V1,

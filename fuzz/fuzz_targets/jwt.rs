@@ -4,7 +4,7 @@
 
 use data_encoding::BASE64URL_NOPAD;
 use libfuzzer_sys::fuzz_target;
-use nats_server::base::jwt::{Claims, decode, decode_generic};
+use nats_base::jwt::{Claims, decode, decode_generic};
 use nkeys::{KeyPair, KeyPairType};
 use std::sync::LazyLock;
 

@@ -5,14 +5,11 @@
 
 use libfuzzer_sys::arbitrary::{Arbitrary, Result, Unstructured};
 use libfuzzer_sys::fuzz_target;
-use nats_server::connections::mqtt::deliveries::{Deliveries, DeliveryId, Offer, QueuedPublish};
-use nats_server::connections::mqtt::names::IdHash;
-use nats_server::connections::mqtt::pending_retained::Progress;
-use nats_server::connections::mqtt::record::{ConsumerSettings, StoredOptions};
-use nats_server::connections::mqtt::sessions::{
-    Command, Connect, Effect, Hosting, Leave, Outcome, RequestedFilter, Sessions, Settings,
-    Subscribe, Takeover, Work,
-};
+use nats_connections::mqtt::deliveries::{Deliveries, DeliveryId, Offer, QueuedPublish};
+use nats_connections::mqtt::names::IdHash;
+use nats_connections::mqtt::pending_retained::Progress;
+use nats_connections::mqtt::record::{ConsumerSettings, StoredOptions};
+use nats_connections::mqtt::sessions::{Command, Connect, Effect, Hosting, Leave, Outcome, RequestedFilter, Sessions, Settings, Subscribe, Takeover, Work};
 use parser::mqtt::{PacketId, QoS};
 use std::collections::{HashMap, VecDeque};
 

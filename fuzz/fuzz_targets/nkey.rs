@@ -2,7 +2,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use nats_server::base::nkey::{decode_public, public_key_type, seed_type, verifier};
+use nats_base::nkey::{decode_public, public_key_type, seed_type, verifier};
 
 fuzz_target!(|text: &str| {
     if let Some(kind) = public_key_type(text) {

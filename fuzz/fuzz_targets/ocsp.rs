@@ -3,9 +3,9 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use nats_server::base::ocsp::certificate::Certificate;
-use nats_server::base::ocsp::request::request;
-use nats_server::base::ocsp::response::{Response, Status};
+use nats_base::ocsp::certificate::Certificate;
+use nats_base::ocsp::request::request;
+use nats_base::ocsp::response::{Response, Status};
 use std::sync::LazyLock;
 
 static ISSUER: LazyLock<Certificate> = LazyLock::new(|| {

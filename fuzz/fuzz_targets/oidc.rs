@@ -4,9 +4,9 @@
 
 use data_encoding::BASE64URL_NOPAD;
 use libfuzzer_sys::fuzz_target;
-use nats_server::base::oidc::keys::KeySet;
-use nats_server::base::oidc::template::expand;
-use nats_server::base::oidc::token::UnverifiedToken;
+use nats_base::oidc::keys::KeySet;
+use nats_base::oidc::template::expand;
+use nats_base::oidc::token::UnverifiedToken;
 use nkeys::{KeyPair, KeyPairType};
 use std::sync::LazyLock;
 use sublist::subject::{is_valid_publish_subject, num_tokens};

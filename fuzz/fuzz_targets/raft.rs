@@ -2,7 +2,7 @@
 //! the group works again when all faults have ended.
 #![no_main]
 
-use cluster::raft::sim::{Options, run};
+use cluster_raft::sim::{Options, run};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {

@@ -7,13 +7,13 @@ use std::sync::Arc;
 
 use arbitrary::Arbitrary;
 use bytes::Bytes;
-use cluster::raft::storage::{GroupLog, LogOptions};
-use cluster::raft::types::*;
-use jetstream::config::StorageType;
-use jetstream::disk::{Disk, OpenMode, SimDisk};
-use jetstream::metadata::Metadata;
-use jetstream::store::RandomSource;
-use jetstream::util::time::Timestamp;
+use cluster_raft::storage::{GroupLog, LogOptions};
+use cluster_raft::types::*;
+use jetstream_api::config::StorageType;
+use jetstream_disk::{Disk, OpenMode, SimDisk};
+use jetstream_api::metadata::Metadata;
+use jetstream_store::RandomSource;
+use jetstream_util::time::Timestamp;
 use libfuzzer_sys::fuzz_target;
 
 /// The files of a group, and some that might lie there as well.

@@ -2,14 +2,14 @@
 //! JetStream decodes it, which it does with another parser.
 #![no_main]
 
-use jetstream::api::decode::decode;
-use jetstream::api::requests::CreateConsumerRequest;
-use jetstream::api::shapes;
-use jetstream::stream::GetRequest;
+use jetstream_api::decode::decode;
+use jetstream_api::requests::CreateConsumerRequest;
+use jetstream_api::shapes;
+use jetstream_api::stream::get_request::GetRequest;
 use libfuzzer_sys::fuzz_target;
-use nats_server::base::config::options::auth::{Permissions as Configured, SubjectPermission};
-use nats_server::core::auth::permissions::Permissions;
-use nats_server::core::auth::read_permissions::{Published, check};
+use nats_base::config::options::auth::{Permissions as Configured, SubjectPermission};
+use nats_core::auth::permissions::Permissions;
+use nats_core::auth::read_permissions::{Published, check};
 use std::sync::LazyLock;
 
 static PERMISSIONS: LazyLock<Permissions> = LazyLock::new(|| {

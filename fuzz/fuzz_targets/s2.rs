@@ -3,11 +3,11 @@
 
 #![no_main]
 
-use cluster::links::compression::Mode;
+use cluster_links::compression::Mode;
 use eventloop::{Chunk, Layer, Staged};
 use libfuzzer_sys::fuzz_target;
-use nats_server::connections::links::s2::Compression;
-use nats_server::core::peers::compression::CompressionLevel;
+use nats_connections::links::s2::Compression;
+use nats_core::peers::compression::CompressionLevel;
 
 fn unpack<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Result<Vec<u8>, String> {
     let mut layer = Compression::new(CompressionLevel::new(Mode::Fast), Vec::new());

@@ -2,8 +2,8 @@
 //! valid schedules, and a next time that is not in the past.
 #![no_main]
 
-use jetstream::schedules::{Firing, Schedules, next_firing};
-use jetstream::util::time::Timestamp;
+use jetstream_store::schedules::{Firing, Schedules, next_firing};
+use jetstream_util::time::Timestamp;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {

@@ -2,7 +2,7 @@
 //! goes on behaving as an ordered set.
 #![no_main]
 
-use jetstream::store::seqset::SequenceSet;
+use jetstream_store::seqset::SequenceSet;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {

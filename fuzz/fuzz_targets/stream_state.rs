@@ -2,7 +2,7 @@
 //! unchanged, as far as the format carries deletes at all.
 #![no_main]
 
-use jetstream::store::deletes::{ReplicatedState, count_deleted};
+use jetstream_store::deletes::{ReplicatedState, count_deleted};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {

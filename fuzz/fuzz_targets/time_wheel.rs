@@ -2,8 +2,8 @@
 //! everything in it expires.
 #![no_main]
 
-use jetstream::store::timewheel::TimeWheel;
-use jetstream::util::time::Timestamp;
+use jetstream_store::timewheel::TimeWheel;
+use jetstream_util::time::Timestamp;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {

@@ -8,7 +8,7 @@
 
 use eventloop::{Chunk, CloseReason, Layer, Staged};
 use libfuzzer_sys::fuzz_target;
-use nats_server::connections::websocket::frames::{Frames, Framing};
+use nats_connections::websocket::frames::{Frames, Framing};
 use parser::websocket::{BINARY, Decoder, Event, FINAL, write_frame};
 
 const MAX_MESSAGE_BYTES: u64 = 4096;

@@ -1,18 +1,18 @@
 //! What a consumer costs: delivering and acknowledging, many filters, and many consumers.
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_main};
-use jetstream::config::{AckPolicy, ConsumerConfig, StorageType, StreamConfig};
-use jetstream::consumer::config::{ConsumerLimits, defaults};
-use jetstream::consumer::store::ConsumerStore;
-use jetstream::consumer::{
-    AckFormat, AlwaysInterested, Budget, Consumer, ConsumerContext, ConsumerEffect, FilterIndex,
-    NewConsumer, Turn,
+use jetstream_api::config::{AckPolicy, ConsumerConfig, StorageType, StreamConfig};
+use jetstream_api::consumer::config::{ConsumerLimits, defaults};
+use jetstream_api::consumer::subjects::{AckFormat, ConsumerContext};
+use jetstream_api::types::{MessageTtl, StreamSequence};
+use jetstream_consumer::store::ConsumerStore;
+use jetstream_consumer::{
+    AlwaysInterested, Budget, Consumer, ConsumerEffect, FilterIndex, NewConsumer, Turn,
 };
-use jetstream::store::lease::StoreRef;
-use jetstream::store::memory::MemoryStore;
-use jetstream::store::{NewMessage, Store};
-use jetstream::types::{MessageTtl, StreamSequence};
-use jetstream::util::time::Timestamp;
+use jetstream_store::lease::StoreRef;
+use jetstream_store::memory::MemoryStore;
+use jetstream_store::{NewMessage, Store};
+use jetstream_util::time::Timestamp;
 use std::hint::black_box;
 use std::sync::Arc;
 

@@ -4,17 +4,17 @@
 //! do; `checksummed` also computes the checksums the format asks for.
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_main};
-use jetstream::config::{AckPolicy, ConsumerConfig, StorageType, StreamConfig};
-use jetstream::consumer::store::ConsumerStore;
-use jetstream::consumer::store::files::ConsumerDirectory;
-use jetstream::disk::{Durability, RealDisk};
-use jetstream::store::deletes::DeleteBlock;
-use jetstream::store::file::record::{NamedHash, NewRecord, RecordKind};
-use jetstream::store::file::{FileStore, FileStoreOptions};
-use jetstream::store::filter::SubjectFilter;
-use jetstream::store::{NewMessage, RandomSource, Store};
-use jetstream::types::StreamSequence;
-use jetstream::util::time::{DateTime, Timestamp};
+use jetstream_api::config::{AckPolicy, ConsumerConfig, StorageType, StreamConfig};
+use jetstream_api::types::StreamSequence;
+use jetstream_consumer::store::ConsumerStore;
+use jetstream_consumer::store::files::ConsumerDirectory;
+use jetstream_disk::{Durability, RealDisk};
+use jetstream_store::deletes::DeleteBlock;
+use jetstream_store::file::record::{NamedHash, NewRecord, RecordKind};
+use jetstream_store::file::{FileStore, FileStoreOptions};
+use jetstream_store::filter::SubjectFilter;
+use jetstream_store::{NewMessage, RandomSource, Store};
+use jetstream_util::time::{DateTime, Timestamp};
 use std::fs::File;
 use std::hint::black_box;
 use std::io::Write;

@@ -5,11 +5,11 @@
 //! counts. Figures go to standard output: the processor time of this thread, the kernel's part
 //! included, and the time on the clock, which is what counts where the disk is waited for.
 
-use jetstream::config::{StorageType, StreamConfig};
-use jetstream::disk::{DiskJob, RealDisk};
-use jetstream::store::file::{FileStore, FileStoreOptions};
-use jetstream::store::{NewMessage, RandomSource, Store};
-use jetstream::util::time::{DateTime, Timestamp};
+use jetstream_api::config::{StorageType, StreamConfig};
+use jetstream_disk::{DiskJob, RealDisk};
+use jetstream_store::file::{FileStore, FileStoreOptions};
+use jetstream_store::{NewMessage, RandomSource, Store};
+use jetstream_util::time::{DateTime, Timestamp};
 use std::error::Error;
 use std::fs::{self, File};
 use std::hint::black_box;

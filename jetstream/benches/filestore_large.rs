@@ -4,14 +4,14 @@
 //!
 //! Every step runs once, since each is long enough by itself; the figures go to standard output.
 
-use jetstream::config::{StorageType, StreamConfig};
-use jetstream::disk::RealDisk;
-use jetstream::memory_budget::MemoryBudget;
-use jetstream::store::file::{FileStore, FileStoreOptions};
-use jetstream::store::filter::SubjectFilter;
-use jetstream::store::{NewMessage, RandomSource, Store};
-use jetstream::types::StreamSequence;
-use jetstream::util::time::{DateTime, Timestamp};
+use jetstream_api::config::{StorageType, StreamConfig};
+use jetstream_api::types::StreamSequence;
+use jetstream_disk::RealDisk;
+use jetstream_store::file::{FileStore, FileStoreOptions};
+use jetstream_store::filter::SubjectFilter;
+use jetstream_store::memory_budget::MemoryBudget;
+use jetstream_store::{NewMessage, RandomSource, Store};
+use jetstream_util::time::{DateTime, Timestamp};
 use std::error::Error;
 use std::fs;
 use std::hint::black_box;

@@ -1,12 +1,12 @@
 //! What a memory stream costs its users: storing, and finding the next message.
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_main};
-use jetstream::config::{StorageType, StreamConfig};
-use jetstream::store::filter::SubjectFilter;
-use jetstream::store::memory::MemoryStore;
-use jetstream::store::{Lookup, NewMessage, Store};
-use jetstream::types::{MessageTtl, StreamSequence};
-use jetstream::util::time::Timestamp;
+use jetstream_api::config::{StorageType, StreamConfig};
+use jetstream_api::types::{MessageTtl, StreamSequence};
+use jetstream_store::filter::SubjectFilter;
+use jetstream_store::memory::MemoryStore;
+use jetstream_store::{Lookup, NewMessage, Store};
+use jetstream_util::time::Timestamp;
 use std::hint::black_box;
 
 /// Unoptimised builds only show that the bench runs, so they store less.

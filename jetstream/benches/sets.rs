@@ -1,9 +1,9 @@
 //! Sequence sets and expiries: what deleting and expiring messages costs a stream.
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_main};
-use jetstream::store::seqset::SequenceSet;
-use jetstream::store::timewheel::TimeWheel;
-use jetstream::util::time::Timestamp;
+use jetstream_store::seqset::SequenceSet;
+use jetstream_store::timewheel::TimeWheel;
+use jetstream_util::time::Timestamp;
 use std::hint::black_box;
 
 const MEMBERS: u64 = 1_000_000;

@@ -3,11 +3,11 @@
 
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput, criterion_main};
-use jetstream::config::{StorageType, StreamConfig};
-use jetstream::store::memory::MemoryStore;
-use jetstream::stream::config::{ConfigContext, validate};
-use jetstream::stream::{Inbound, Stream, StreamContext};
-use jetstream::util::time::Timestamp;
+use jetstream_api::config::{StorageType, StreamConfig};
+use jetstream_api::stream::config::{ConfigContext, validate};
+use jetstream_store::memory::MemoryStore;
+use jetstream_stream::{Inbound, Stream, StreamContext};
+use jetstream_util::time::Timestamp;
 use std::hint::black_box;
 
 const NOW: Timestamp = Timestamp::from_seconds(1_700_000_000);

@@ -12,17 +12,17 @@ use std::sync::Arc;
 use jetstream::backup::{
     BackupError, BackupItem, BackupReader, ConsumerBackup, Removals, TarItem, TarReader,
 };
-use jetstream::config::{StorageType, StoreCompression, StreamConfig, StreamMeta};
-use jetstream::disk::RealDisk;
-use jetstream::store::file::compression::StreamDecoder;
-use jetstream::store::file::encryption::{Cipher, EncryptionConfig};
-use jetstream::store::file::{FileStore, FileStoreOptions};
-use jetstream::store::filter::SubjectFilter;
-use jetstream::store::{
+use jetstream_api::config::{StorageType, StoreCompression, StreamConfig, StreamMeta};
+use jetstream_api::types::{MessageTtl, StreamSequence};
+use jetstream_disk::RealDisk;
+use jetstream_store::file::compression::StreamDecoder;
+use jetstream_store::file::encryption::{Cipher, EncryptionConfig};
+use jetstream_store::file::{FileStore, FileStoreOptions};
+use jetstream_store::filter::SubjectFilter;
+use jetstream_store::{
     ConsumerSnapshot, DiscardNewCheck, NewMessage, RandomSource, SnapshotRequest, Store,
 };
-use jetstream::types::{MessageTtl, StreamSequence};
-use jetstream::util::time::{DateTime, Timestamp};
+use jetstream_util::time::{DateTime, Timestamp};
 use serde::{Deserialize, Serialize};
 
 const KINDS: [&str; 7] = ["plain", "s2", "chacha", "aes", "aes-s2", "ttl", "kv"];

@@ -1,13 +1,13 @@
 //! Reads what the Go server wrote (see `data/encodings/README.md`).
 
-use jetstream::config::{ConsumerMeta, StreamMeta};
-use jetstream::consumer::store::codec;
-use jetstream::gojson;
-use jetstream::schedules::Schedules;
-use jetstream::store::deletes::{DeleteBlock, ReplicatedState};
-use jetstream::store::seqset::SequenceSet;
-use jetstream::store::timewheel::TimeWheel;
-use jetstream::util::time::Timestamp;
+use jetstream_api::config::{ConsumerMeta, StreamMeta};
+use jetstream_api::gojson;
+use jetstream_consumer::store::codec;
+use jetstream_store::deletes::{DeleteBlock, ReplicatedState};
+use jetstream_store::schedules::Schedules;
+use jetstream_store::seqset::SequenceSet;
+use jetstream_store::timewheel::TimeWheel;
+use jetstream_util::time::Timestamp;
 use serde::de::DeserializeOwned;
 
 fn bytes(name: &str) -> Vec<u8> {

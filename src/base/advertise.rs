@@ -3,12 +3,12 @@
 use std::fmt;
 use std::net::IpAddr;
 
-use crate::base::config::url::{AddressError, split_host_port};
-use crate::base::process::host::is_global_unicast;
+use crate::config::url::{AddressError, split_host_port};
+use crate::process::host::is_global_unicast;
 use parser::compat::quote::quoted;
 
 /// Joins host and port; a host that holds a colon is put in brackets.
-pub(crate) fn join_host_port(host: &str, port: impl fmt::Display) -> String {
+pub fn join_host_port(host: &str, port: impl fmt::Display) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
@@ -32,10 +32,7 @@ pub enum HostPortError {
 ///
 /// # Errors
 /// When there is no text, or it is not of that form.
-pub(crate) fn parse_host_port(
-    text: &str,
-    default_port: u16,
-) -> Result<(String, i64), HostPortError> {
+pub fn parse_host_port(text: &str, default_port: u16) -> Result<(String, i64), HostPortError> {
     if text.is_empty() {
         return Err(HostPortError::Empty);
     }
@@ -78,7 +75,7 @@ pub(crate) fn non_local_ips(host: &str, interfaces: &[IpAddr]) -> Option<Vec<IpA
 
 /// The URLs a server advertises for a listener.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ConnectUrls {
+pub struct ConnectUrls {
     /// `host:port` texts, in order.
     pub urls: Vec<String>,
     /// The host stands for all addresses but none of them can be told to others; to be logged as
@@ -92,7 +89,7 @@ pub(crate) struct ConnectUrls {
 ///
 /// # Errors
 /// When the configured text is not `host[:port]`.
-pub(crate) fn connect_urls(
+pub fn connect_urls(
     advertise: &str,
     host: &str,
     port: u16,

@@ -8,7 +8,7 @@ use std::io::Write;
 
 /// How a reply is encoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Encoding {
+pub enum Encoding {
     /// Not compressed, and without a `Content-Encoding` header.
     Plain,
     /// Not compressed, and marked `identity`: the requested encoding is unknown.
@@ -21,7 +21,7 @@ pub(crate) enum Encoding {
 
 impl Encoding {
     /// The encoding that a request's header asks for.
-    pub(crate) fn of(header: &[u8]) -> Encoding {
+    pub fn of(header: &[u8]) -> Encoding {
         let Some(value) = headers::get(header, b"Accept-Encoding") else { return Encoding::Plain };
         let value = String::from_utf8_lossy(value).to_lowercase();
         if value.is_empty() {
@@ -36,7 +36,7 @@ impl Encoding {
     }
 
     /// The header and the body to send for that body.
-    pub(crate) fn encode(self, body: Vec<u8>) -> (Vec<u8>, Vec<u8>) {
+    pub fn encode(self, body: Vec<u8>) -> (Vec<u8>, Vec<u8>) {
         if body.is_empty() || self == Encoding::Plain {
             return (Vec::new(), body);
         }

@@ -8,24 +8,24 @@ use std::time::{Duration, SystemTime};
 
 /// A point in time with up to nine digits of a second, in UTC or in the machine's zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Time {
+pub struct Time {
     at: SystemTime,
     local: bool,
 }
 
 impl Time {
     /// Shown in UTC.
-    pub(crate) fn utc(at: SystemTime) -> Time {
+    pub fn utc(at: SystemTime) -> Time {
         Time { at, local: false }
     }
 
     /// Shown in the machine's time zone.
-    pub(crate) fn local(at: SystemTime) -> Time {
+    pub fn local(at: SystemTime) -> Time {
         Time { at, local: true }
     }
 
     /// Milliseconds since the epoch.
-    pub(crate) fn milliseconds(&self) -> i64 {
+    pub fn milliseconds(&self) -> i64 {
         i64::try_from(since(SystemTime::UNIX_EPOCH, self.at).as_millis()).unwrap_or(i64::MAX)
     }
 
@@ -54,7 +54,7 @@ impl Serialize for Time {
 }
 
 /// Time passed, in whole seconds and the units above them: `4h0m2s`, `0s`. A year has 365 days.
-pub(crate) fn uptime(passed: Duration) -> String {
+pub fn uptime(passed: Duration) -> String {
     let seconds = passed.as_secs();
     let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
     let (s, m, h) = (seconds % 60, minutes % 60, hours % 24);
@@ -68,17 +68,17 @@ pub(crate) fn uptime(passed: Duration) -> String {
 }
 
 /// The time from `from` to `to`, zero if the clock went back.
-pub(crate) fn since(from: SystemTime, to: SystemTime) -> Duration {
+pub fn since(from: SystemTime, to: SystemTime) -> Duration {
     to.duration_since(from).unwrap_or_default()
 }
 
 /// A duration as a number of nanoseconds.
-pub(crate) fn nanos(duration: Duration) -> i64 {
+pub fn nanos(duration: Duration) -> i64 {
     i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)
 }
 
 /// For fields that are left out when they say nothing.
-pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 

@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub(crate) const CLASSES: usize = 12;
 
 /// The first class of histograms of times, in nanoseconds.
-pub(crate) const FIRST_NANOS: u64 = 1_000;
+pub const FIRST_NANOS: u64 = 1_000;
 
 /// Counts values in classes of which each reaches four times as far as the one before.
 #[derive(Debug)]
-pub(crate) struct Histogram {
+pub struct Histogram {
     first: u64,
     counts: [AtomicU64; CLASSES + 1],
     sum: AtomicU64,
@@ -29,7 +29,7 @@ pub struct Snapshot {
 
 impl Histogram {
     /// An empty histogram whose first class ends at `first`.
-    pub(crate) const fn new(first: u64) -> Histogram {
+    pub const fn new(first: u64) -> Histogram {
         Histogram {
             first,
             counts: [const { AtomicU64::new(0) }; CLASSES + 1],
@@ -38,7 +38,7 @@ impl Histogram {
     }
 
     /// Counts a value.
-    pub(crate) fn record(&self, value: u64) {
+    pub fn record(&self, value: u64) {
         let mut class = 0;
         let mut end = self.first;
         while class < CLASSES && value > end {
@@ -52,7 +52,7 @@ impl Histogram {
     }
 
     /// Returns the current counts.
-    pub(crate) fn snapshot(&self) -> Snapshot {
+    pub fn snapshot(&self) -> Snapshot {
         let mut classes = Vec::with_capacity(CLASSES);
         let mut end = self.first;
         let mut count = 0_u64;

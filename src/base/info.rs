@@ -3,23 +3,34 @@
 use super::format::is_default;
 use parser::compat::json_read::JsonError;
 use serde::Serialize;
+use std::sync::OnceLock;
 
 /// The version announced to clients, peers and monitoring: client libraries compare it.
-pub const VERSION: &str = jetstream::api::level::SERVER_VERSION;
+pub const VERSION: &str = jetstream_api::level::SERVER_VERSION;
 /// The version of this server itself.
 pub const OWN_VERSION: &str = env!("CARGO_PKG_VERSION");
-/// The commit it was built from; empty where that is not known.
-pub const GIT_COMMIT: &str = env!("NATS_SERVER_GIT_COMMIT");
 /// The client protocol level.
 pub const PROTO: i32 = 1;
 /// The JetStream API level.
-pub const API_LEVEL: u32 = jetstream::api::level::API_LEVEL;
+pub const API_LEVEL: u32 = jetstream_api::level::API_LEVEL;
 /// What `go` says: the field names the runtime.
 pub const RUNTIME: &str = concat!("rust-", env!("CARGO_PKG_RUST_VERSION"));
 
+static GIT_COMMIT: OnceLock<&str> = OnceLock::new();
+
+/// Records the commit from which the program was built. Only the first call has an effect.
+pub fn set_git_commit(commit: &'static str) {
+    GIT_COMMIT.get_or_init(|| commit);
+}
+
+/// Returns the commit from which the program was built, or an empty string if it is unknown.
+pub fn git_commit() -> &'static str {
+    GIT_COMMIT.get().copied().unwrap_or("")
+}
+
 /// This server's own version and commit, for people: `0.1.0 (1927fd7)`.
 pub fn own_version() -> String {
-    match GIT_COMMIT {
+    match git_commit() {
         "" => OWN_VERSION.to_owned(),
         commit => format!("{OWN_VERSION} ({commit})"),
     }

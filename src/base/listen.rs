@@ -1,9 +1,9 @@
 //! Opening listeners.
 
-use crate::base::advertise::join_host_port;
-use crate::base::config::options::listen::Port;
-use crate::base::lookup::lookup;
-use crate::base::process::errno::{error_text, lookup_error_text};
+use crate::advertise::join_host_port;
+use crate::config::options::listen::Port;
+use crate::lookup::lookup;
+use crate::process::errno::{error_text, lookup_error_text};
 use socket2::{Domain, Protocol, Socket, Type};
 use std::fmt;
 use std::io;
@@ -72,7 +72,7 @@ impl fmt::Display for ListenError {
 impl std::error::Error for ListenError {}
 
 /// `host:port`, with brackets around an IPv6 address.
-pub(crate) fn host_port(host: &str, port: u16) -> String {
+pub fn host_port(host: &str, port: u16) -> String {
     if host.contains(':') && !host.starts_with('[') {
         format!("[{host}]:{port}")
     } else {
@@ -85,7 +85,7 @@ pub(crate) fn host_port(host: &str, port: u16) -> String {
 ///
 /// # Errors
 /// When the host has no address, the port is no port, or the system refuses.
-pub(crate) fn listen(host: &str, port: Port) -> Result<(TcpListener, SocketAddr), ListenError> {
+pub fn listen(host: &str, port: Port) -> Result<(TcpListener, SocketAddr), ListenError> {
     let failed = |reason| ListenError { host: host.to_owned(), port, reason };
     let number = port.to_bind().ok_or_else(|| failed(Reason::Port))?;
 

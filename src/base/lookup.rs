@@ -16,7 +16,7 @@ const NOT_FOUND_TEXTS: [&str; 3] =
 ///
 /// # Errors
 /// The text is no `host:port`, or the host does not resolve.
-pub(crate) fn lookup(address: &str) -> io::Result<Vec<SocketAddr>> {
+pub fn lookup(address: &str) -> io::Result<Vec<SocketAddr>> {
     match resolve(address) {
         Err(error) if cfg!(target_env = "musl") && is_not_found(&error) => {
             // Without the file, there are no search domains.

@@ -10,7 +10,7 @@ const IDLE: u64 = u64::MAX;
 
 /// Since when a thread does its current work. Aligned, so that reactors write no common cache line.
 #[repr(align(128))]
-pub(crate) struct Progress {
+pub struct Progress {
     epoch: Instant,
     /// Whole seconds from `epoch` to the start of the work, or [`IDLE`].
     began: AtomicU64,
@@ -18,22 +18,22 @@ pub(crate) struct Progress {
 
 impl Progress {
     /// The progress of a thread that is idle.
-    pub(crate) fn new(now: Instant) -> Progress {
+    pub fn new(now: Instant) -> Progress {
         Progress { epoch: now, began: AtomicU64::new(IDLE) }
     }
 
     /// Records that the thread begins a piece of work, which ends the one before.
-    pub(crate) fn begin(&self, now: Instant) {
+    pub fn begin(&self, now: Instant) {
         self.began.store(self.seconds(now), Ordering::Relaxed);
     }
 
     /// Records that the thread waits for work.
-    pub(crate) fn idle(&self) {
+    pub fn idle(&self) {
         self.began.store(IDLE, Ordering::Relaxed);
     }
 
     /// Whether the thread has been at one piece of work for too long, or has died in it.
-    pub(crate) fn is_stuck(&self, now: Instant) -> bool {
+    pub fn is_stuck(&self, now: Instant) -> bool {
         self.seconds(now).saturating_sub(self.began.load(Ordering::Relaxed)) > STUCK_AFTER.as_secs()
     }
 

@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 const MARKDOWN: &str = include_str!("../../docs/runbook.md");
 
 /// The whole page.
-pub(crate) static PAGE: LazyLock<String> = LazyLock::new(|| {
+pub static PAGE: LazyLock<String> = LazyLock::new(|| {
     let head =
         "<!DOCTYPE html>\n<html lang=\"en\">\n<meta charset=\"utf-8\">\n<title>Runbook</title>\n";
     head.to_owned() + &html(MARKDOWN)
@@ -80,7 +80,7 @@ fn links(mut text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use jetstream::problem::Kind;
+    use jetstream_api::problem::Kind;
 
     #[test]
     fn every_kind_of_problem_has_a_section() {

@@ -12,7 +12,7 @@ const IDLE: Duration = Duration::from_secs(10);
 
 /// Which of the waiting jobs a free thread takes.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Order {
+pub enum Order {
     /// The oldest. The caller bounds how many wait.
     OldestFirst,
     /// The newest. When more than so many wait, the oldest is given up.
@@ -20,7 +20,7 @@ pub(crate) enum Order {
 }
 
 /// A pool that gives jobs of type `J` to one function. Dropping it stops it.
-pub(crate) struct ThreadPool<J>(Arc<Shared<J>>);
+pub struct ThreadPool<J>(Arc<Shared<J>>);
 
 struct Shared<J> {
     name: &'static str,
@@ -40,7 +40,7 @@ struct PoolState<J> {
 
 impl<J: Send + 'static> ThreadPool<J> {
     /// A pool of up to `max_threads` threads called `name`, none of which runs yet.
-    pub(crate) fn new(
+    pub fn new(
         name: &'static str,
         max_threads: usize,
         order: Order,
@@ -61,7 +61,7 @@ impl<J: Send + 'static> ThreadPool<J> {
     ///
     /// # Errors
     /// No thread is running and the system cannot create one; the job is dropped.
-    pub(crate) fn submit(&self, job: J) -> io::Result<Option<J>> {
+    pub fn submit(&self, job: J) -> io::Result<Option<J>> {
         let mut state = self.0.state.lock();
         if state.stopped {
             return Ok(None);

@@ -1,10 +1,10 @@
 //! The reactors as other threads see them: their mailboxes, their load, the length of their passes.
 
 use super::worker::ReactorMessage;
-use crate::base::histogram::{FIRST_NANOS, Histogram, Snapshot};
-use crate::base::progress::Progress;
-use crate::core::server::{Notice, Notices};
 use eventloop::{Sender, Token};
+use nats_base::histogram::{FIRST_NANOS, Histogram, Snapshot};
+use nats_base::progress::Progress;
+use nats_core::server::{Notice, Notices};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
@@ -33,7 +33,7 @@ impl Reactors {
     }
 
     /// Stores the mailboxes of the reactors once they exist.
-    pub(crate) fn set_senders(&self, senders: Vec<Sender<ReactorMessage>>) {
+    pub fn set_senders(&self, senders: Vec<Sender<ReactorMessage>>) {
         let _ = self.senders.set(senders);
     }
 
@@ -68,21 +68,21 @@ impl Reactors {
     }
 
     /// Sends a message to every reactor.
-    pub(crate) fn notify_all(&self, message: impl Fn() -> ReactorMessage) {
+    pub fn notify_all(&self, message: impl Fn() -> ReactorMessage) {
         for sender in self.senders.get().into_iter().flatten() {
             sender.send(message());
         }
     }
 
     /// Records the start of a pass of a reactor's event loop.
-    pub(crate) fn begin_pass(&self, index: usize, now: Instant) {
+    pub fn begin_pass(&self, index: usize, now: Instant) {
         if let Some(progress) = self.progress.get(index) {
             progress.begin(now);
         }
     }
 
     /// The index of a reactor that does not finish its pass.
-    pub(crate) fn stuck(&self, now: Instant) -> Option<usize> {
+    pub fn stuck(&self, now: Instant) -> Option<usize> {
         self.progress.iter().position(|progress| progress.is_stuck(now))
     }
 

@@ -4,14 +4,14 @@ use super::links::{Cluster, Gateways, Leafnodes};
 use super::reactors::Reactors;
 use super::worker::ReactorMessage;
 use super::{mqtt, websocket};
-use crate::base::config::options::auth::ConnectionType;
-use crate::base::config::options::tls::TlsOptions;
-use crate::base::info::Info;
-use crate::base::ocsp::Ocsp;
-use crate::base::tls::{RateLimit, ServerTls};
-use crate::core::peers::{ClientShared, Link};
-use crate::core::server::ServerCore;
 use eventloop::ListenerId;
+use nats_base::config::options::auth::ConnectionType;
+use nats_base::config::options::tls::TlsOptions;
+use nats_base::info::Info;
+use nats_base::ocsp::Ocsp;
+use nats_base::tls::{RateLimit, ServerTls};
+use nats_core::peers::{ClientShared, Link};
+use nats_core::server::ServerCore;
 use parking_lot::RwLock;
 use parser::compat::json_write;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -106,23 +106,23 @@ pub struct ServerConnections {
     tls: RwLock<Option<Arc<ServerTls>>>,
     tls_rate: Option<RateLimit>,
     /// TLS of the HTTP gateway.
-    pub(crate) http_tls: RwLock<Option<Arc<ServerTls>>>,
+    pub http_tls: RwLock<Option<Arc<ServerTls>>>,
     /// The port for clients over WebSocket, if there is one.
     websocket: Option<Arc<websocket::WebsocketPort>>,
     /// The MQTT service, if there is an MQTT port.
     mqtt: Option<Arc<mqtt::MqttService>>,
     /// Routes to other servers, where there is a cluster.
-    pub(crate) cluster: OnceLock<Arc<Cluster>>,
+    pub cluster: OnceLock<Arc<Cluster>>,
     /// Leafnode connections, where there are any.
-    pub(crate) leafnodes: OnceLock<Arc<Leafnodes>>,
+    pub leafnodes: OnceLock<Arc<Leafnodes>>,
     /// Connections to other clusters, where there are gateways.
-    pub(crate) gateways: OnceLock<Arc<Gateways>>,
+    pub gateways: OnceLock<Arc<Gateways>>,
     /// Set by the services layer; a leafnode reports the result to its hub.
-    pub(crate) has_jetstream: OnceLock<HasJetStream>,
+    pub has_jetstream: OnceLock<HasJetStream>,
     /// Set by the services layer.
-    pub(crate) on_hub_event: OnceLock<OnHubEvent>,
+    pub on_hub_event: OnceLock<OnHubEvent>,
     /// Set by the services layer.
-    pub(crate) needs_own_meta_group: OnceLock<NeedsOwnMetaGroup>,
+    pub needs_own_meta_group: OnceLock<NeedsOwnMetaGroup>,
 }
 
 impl ServerConnections {
@@ -335,7 +335,7 @@ impl ServerConnections {
     }
 
     /// Arranges for links to be notified whenever accounts are added or removed.
-    pub(crate) fn follow_accounts(self: &Arc<Self>) {
+    pub fn follow_accounts(self: &Arc<Self>) {
         let server = Arc::downgrade(self);
         self.core().account_registry().on_change(Box::new(move || {
             if let Some(server) = server.upgrade()
@@ -355,7 +355,7 @@ impl ServerConnections {
 
     /// Blocks until every reactor has handled the notices and messages that were sent to it so far,
     /// or until the server shuts down. A reactor must not call this method.
-    pub(crate) fn await_notices(&self) {
+    pub fn await_notices(&self) {
         let (done, all_done) = mpsc::channel();
         self.reactors.notify_all(|| ReactorMessage::Barrier(done.clone()));
         drop(done);

@@ -4,14 +4,14 @@
 use super::links::{self, Cluster, Gateways, Leafnodes};
 use super::server::*;
 use super::worker::{ConnectionOrigin, Worker};
-use crate::base::config::environment::ProcessEnvironment;
-use crate::base::config::options::Options;
-use crate::base::logging::Logger;
-use crate::core::delivery::Kind;
-use crate::core::internal::{self, Inbox, Outgoing, Publisher};
-use crate::core::server::ServerCore;
 use eventloop::{Reactor, Token};
-use jetstream::admission::{Cause, Receiver};
+use jetstream_api::admission::{Cause, Receiver};
+use nats_base::config::environment::ProcessEnvironment;
+use nats_base::config::options::Options;
+use nats_base::logging::Logger;
+use nats_core::delivery::Kind;
+use nats_core::internal::{self, Inbox, Outgoing, Publisher};
+use nats_core::server::ServerCore;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -540,7 +540,7 @@ mod routed_replies {
 /// What a tenant can put into the trie and the match caches.
 mod matching {
     use super::*;
-    use crate::core::delivery::Fanout;
+    use nats_core::delivery::Fanout;
 
     #[test]
     fn neither_client_nor_leafnode_gets_a_wildcard_subscription_of_over_255_tokens() {
@@ -631,12 +631,12 @@ mod shards {
 /// Who is paused, and who is refused, when an internal client falls behind.
 mod full_inboxes {
     use super::*;
-    use crate::core::delivery::{self, Fanout, Message};
-    use crate::core::internal::{
-        Batch, INBOX_HOLD_BYTES, INBOX_REFUSE_LINKS_BYTES, SubscribeOptions,
-    };
     use bytes::Bytes;
     use eventloop::Stager;
+    use nats_core::delivery::{self, Fanout, Message};
+    use nats_core::internal::{
+        Batch, INBOX_HOLD_BYTES, INBOX_REFUSE_LINKS_BYTES, SubscribeOptions,
+    };
     use std::collections::VecDeque;
 
     /// A server with a shard that reads nothing: a stream stores `commands`, and `raft` has

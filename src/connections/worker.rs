@@ -1,31 +1,31 @@
 //! What runs on a reactor: the connections of all kinds, and the thread's delivery context.
 
-use crate::base::closed::ClosedState;
-use crate::base::config::options::auth::ConnectionType;
-use crate::base::logging::{ConnectionKind, ConnectionLabel, Level};
-use crate::base::tls::verifier::{self, Refusal};
-use crate::connections::client::{Client, TIMER_PULLS};
-use crate::connections::http;
-use crate::connections::links::gateway::connection::Gateway;
-use crate::connections::links::gateway::manager::DialedGateway;
-use crate::connections::links::leafnode::connection::{Leaf, Upgraded};
-use crate::connections::links::leafnode::manager::DialedLeaf;
-use crate::connections::links::route::connection::Route;
-use crate::connections::links::route::manager::Dialed;
-use crate::connections::links::state::LinkState;
-use crate::connections::mqtt::{self, ReactorContext};
-use crate::connections::server::{Listener, Reloaded, ServerConnections};
-use crate::connections::websocket::frames::Frames;
-use crate::connections::websocket::pre_connect::PreConnect;
-use crate::connections::websocket::upgrade::{Protocol, Upgrade};
-use crate::core::account::TrafficBatch;
-use crate::core::delivery::Fanout;
-use crate::core::peers::ClientShared;
-use crate::core::server::{Notice, ServerCore, millis};
+use crate::client::{Client, TIMER_PULLS};
+use crate::http;
+use crate::links::gateway::connection::Gateway;
+use crate::links::gateway::manager::DialedGateway;
+use crate::links::leafnode::connection::{Leaf, Upgraded};
+use crate::links::leafnode::manager::DialedLeaf;
+use crate::links::route::connection::Route;
+use crate::links::route::manager::Dialed;
+use crate::links::state::LinkState;
+use crate::mqtt::{self, ReactorContext};
+use crate::server::{Listener, Reloaded, ServerConnections};
+use crate::websocket::frames::Frames;
+use crate::websocket::pre_connect::PreConnect;
+use crate::websocket::upgrade::{Protocol, Upgrade};
 use eventloop::{
     Cause, Core, DeadlineAction, Egress, Handshake, Input, Io, Limits, ListenerId, Recovery,
     Service, Stall, Taken, TcpStream, Token,
 };
+use nats_base::closed::ClosedState;
+use nats_base::config::options::auth::ConnectionType;
+use nats_base::logging::{ConnectionKind, ConnectionLabel, Level};
+use nats_base::tls::verifier::{self, Refusal};
+use nats_core::account::TrafficBatch;
+use nats_core::delivery::Fanout;
+use nats_core::peers::ClientShared;
+use nats_core::server::{Notice, ServerCore, millis};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
@@ -426,7 +426,7 @@ impl Service for Worker {
         let websocket = self.server.websocket().filter(|_| listener == Listener::WebSocket.id());
         let address = websocket.map_or(self.server.core().address(), |port| port.address());
         let address = address.map(|a| a.to_string()).unwrap_or_default();
-        let text = crate::base::process::errno::error_text(error);
+        let text = nats_base::process::errno::error_text(error);
         if websocket.is_some() {
             return log_error!(
                 self.server.core().log,

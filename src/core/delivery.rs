@@ -23,26 +23,26 @@ mod replies;
 mod routed_replies;
 mod subjects;
 
-pub(crate) use acknowledgements::reaches_consumer_leader;
+pub use acknowledgements::reaches_consumer_leader;
 pub(crate) use admission::{is_admitted, may_enter};
 pub use owned::OwnedMessage;
 pub use subjects::{RoutedSubject, ShownSubject};
 
-use crate::core::account::{Account, TrafficBatch};
-use crate::core::internal::{Endpoint, NotTaken};
-use crate::core::latency::Requests;
-use crate::core::message_trace::{Tracer, Undelivered};
-use crate::core::peers::mqtt::MqttReceiver;
-use crate::core::peers::{ClientShared, Traits};
-use crate::core::subscription::{Destination, Subscription};
+use crate::account::{Account, TrafficBatch};
+use crate::internal::{Endpoint, NotTaken};
+use crate::latency::Requests;
+use crate::message_trace::{Tracer, Undelivered};
+use crate::peers::mqtt::MqttReceiver;
+use crate::peers::{ClientShared, Traits};
+use crate::subscription::{Destination, Subscription};
 use ::sublist::{Matches, SubjectHash, Subscription as _, steps};
 use bytes::Bytes;
-use cluster::links::forwarding::{Detours, Served, Side, Source, serve_group, takes};
+use cluster_links::forwarding::{Detours, Served, Side, Source, serve_group, takes};
 use conversions::Conversions;
 use encoding::stage_message;
 use eventloop::Stager;
-use jetstream::admission::{Cause, Via};
-use jetstream::consumer::subjects::is_pull_with_any_prefix;
+use jetstream_api::admission::{Cause, Via};
+use jetstream_api::consumer::subjects::is_pull_with_any_prefix;
 use links::{ForwardedTraffic, LinkTargets, add_expected_link, add_link, target};
 use parser::encode::decimal;
 use queues::{QueueLookups, device_with_room};
@@ -296,7 +296,7 @@ pub struct CachedMatch {
     subject: Vec<u8>,
     matches: Arc<Matches<Arc<Subscription>>>,
     /// Whether the subject is that of a pull request, so that other requests need not be searched.
-    pub(crate) is_pull: bool,
+    pub is_pull: bool,
 }
 
 impl CachedMatch {
@@ -351,7 +351,7 @@ pub struct Fanout {
     /// The trace of the message being delivered, if it is traced.
     pub tracer: Option<Box<Tracer>>,
     /// What MQTT connections have got of the message being delivered.
-    pub(crate) conversions: Conversions,
+    pub conversions: Conversions,
     /// Deliveries by this thread in the publishers' accounts, since the last `take_traffic`.
     traffic: TrafficBatch,
     /// Deliveries in other accounts through service imports, which those accounts have already
@@ -815,13 +815,13 @@ impl Fanout {
     /// Whether the message being delivered was published in another account, and is not stored in
     /// this one.
     #[inline]
-    pub(crate) fn comes_from_another_account(&self, origin: &Origin<'_>) -> bool {
+    pub fn comes_from_another_account(&self, origin: &Origin<'_>) -> bool {
         origin.via == Via::StreamImport || self.hops.last().is_some_and(|hop| !hop.is_stored)
     }
 
     /// Counts a message that was staged for a client.
     #[inline]
-    pub(crate) fn count_delivered(&mut self, bytes: usize) {
+    pub fn count_delivered(&mut self, bytes: usize) {
         self.traffic.out_messages += 1;
         self.traffic.out_bytes += bytes as i64;
     }

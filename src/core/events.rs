@@ -1,13 +1,13 @@
 //! Events for the system account, as connections and delivery report them.
 
-use crate::base::closed::ClosedState;
-use crate::base::config::options::Options;
-use crate::base::format::Time;
-use crate::base::process::banner::KNOWN_FEATURE_FLAGS;
-use crate::core::account::Account;
-use crate::core::latency::{LatencyReport, PartialLatency};
-use crate::core::peers::ClientShared;
-use crate::core::server::ServerCore;
+use crate::account::Account;
+use crate::latency::{LatencyReport, PartialLatency};
+use crate::peers::ClientShared;
+use crate::server::ServerCore;
+use nats_base::closed::ClosedState;
+use nats_base::config::options::Options;
+use nats_base::format::Time;
+use nats_base::process::banner::KNOWN_FEATURE_FLAGS;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,7 +48,7 @@ pub trait Events: Send + Sync {
 
 /// The `server` block of everything that is published.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct ServerInfo {
+pub struct ServerInfo {
     name: String,
     host: String,
     id: String,
@@ -79,7 +79,7 @@ const FLAG_ACCOUNT_TRAFFIC: u64 = 4;
 
 impl ServerInfo {
     /// The block of message number `seq`.
-    pub(crate) fn stamp(server: &ServerCore, seq: u64) -> ServerInfo {
+    pub fn stamp(server: &ServerCore, seq: u64) -> ServerInfo {
         let info = server.info();
         let options = server.options();
         let jetstream = options.jetstream.enabled;
@@ -110,7 +110,7 @@ impl ServerInfo {
 }
 
 /// The known feature flags as they are in force; unknown ones are not shown.
-pub(crate) fn feature_flags(o: &Options) -> BTreeMap<&'static str, bool> {
+pub fn feature_flags(o: &Options) -> BTreeMap<&'static str, bool> {
     let in_force = |(name, default): &(&'static str, bool)| {
         (*name, o.feature_flags.get(*name).copied().unwrap_or(*default))
     };

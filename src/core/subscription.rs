@@ -1,10 +1,10 @@
 //! Subscriptions, and where their messages go.
 
-use crate::core::account::{Account, Responses, ServiceImport, StreamImport};
-use crate::core::internal::Endpoint;
-use crate::core::peers::ClientShared;
-use crate::core::peers::mqtt::MqttReceiver;
-use crate::core::peers::{Link, Remote};
+use crate::account::{Account, Responses, ServiceImport, StreamImport};
+use crate::internal::Endpoint;
+use crate::peers::ClientShared;
+use crate::peers::mqtt::MqttReceiver;
+use crate::peers::{Link, Remote};
 use ::sublist::subject::{num_tokens, subject_has_wildcard};
 use smallvec::SmallVec;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, Ordering};
 const MAX_WILDCARD_TOKENS: usize = 255;
 
 /// Whether a subject has wildcards, and more tokens than a tenant may subscribe to.
-pub(crate) fn is_too_deep(subject: &[u8]) -> bool {
+pub fn is_too_deep(subject: &[u8]) -> bool {
     subject.len() > MAX_WILDCARD_TOKENS
         && num_tokens(subject) > MAX_WILDCARD_TOKENS
         && subject_has_wildcard(subject)

@@ -4,33 +4,33 @@
 //! panic hook, the allocator, resource limits or the exit status.
 
 #[doc(inline)]
-pub use crate::base::config::options::Options;
+pub use nats_base::config::options::Options;
 #[doc(inline)]
-pub use crate::base::config::options::auth::{
+pub use nats_base::config::options::auth::{
     ConnectionType, Permissions, ResponsePermission, SubjectPermission,
 };
 #[doc(inline)]
-pub use crate::base::logging::Level;
+pub use nats_base::logging::Level;
 #[doc(inline)]
-pub use crate::base::tls::peer::Peer;
+pub use nats_base::tls::peer::Peer;
 #[doc(inline)]
-pub use crate::core::auth::custom::{Grant, LoginRequest};
+pub use nats_core::auth::custom::{Grant, LoginRequest};
 #[doc(inline)]
-pub use crate::core::auth::{ConnectOptions, verify_signature};
+pub use nats_core::auth::{ConnectOptions, verify_signature};
 
 use super::Server;
 use super::reload::reload_from;
 use super::startup::{log_banner, log_configuration, log_options};
-use crate::base::config::environment::ProcessEnvironment;
-use crate::base::config::report::Report;
-use crate::base::config::validate::validate;
-use crate::base::jwt::VerifiedClaims;
-use crate::base::logging::{LogSink, Logger};
-use crate::connections::server::Listener;
-use crate::connections::worker::{ConnectionOrigin, ReactorMessage};
-use crate::core::auth::Authenticator;
-use crate::core::auth::custom::CustomAuthenticator;
-use crate::services::monitor::healthz::{HealthzOptions, healthz};
+use nats_base::config::environment::ProcessEnvironment;
+use nats_base::config::report::Report;
+use nats_base::config::validate::validate;
+use nats_base::jwt::VerifiedClaims;
+use nats_base::logging::{LogSink, Logger};
+use nats_connections::server::Listener;
+use nats_connections::worker::{ConnectionOrigin, ReactorMessage};
+use nats_core::auth::Authenticator;
+use nats_core::auth::custom::CustomAuthenticator;
+use nats_services::monitor::healthz::{HealthzOptions, healthz};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
@@ -143,6 +143,7 @@ impl Builder {
     /// The configuration is invalid, or a port or the store cannot be opened. Nothing keeps running
     /// then.
     pub fn start(self) -> Result<EmbeddedServer, Error> {
+        super::build_output::install();
         let log = Arc::new(self.log.map_or_else(Logger::new, Logger::to_sink));
         log.configure(&log_options(&self.config.options)).map_err(Error::of)?;
         let options = Arc::new(self.config.validated(&log).map_err(Error)?);

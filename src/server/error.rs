@@ -1,8 +1,8 @@
 //! Why a server does not start.
 
-use crate::base::advertise::HostPortError;
-use crate::base::listen::ListenError;
-use crate::services::monitor::service::MonitorError;
+use nats_base::advertise::HostPortError;
+use nats_base::listen::ListenError;
+use nats_services::monitor::service::MonitorError;
 use parser::compat::quote::quote;
 use std::io;
 

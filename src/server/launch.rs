@@ -1,9 +1,9 @@
 //! The process's command line, which a reload evaluates again, and the ports file.
 
 use super::Server;
-use crate::base::process::errno::PathError;
-use crate::base::process::host;
-use crate::base::process::ports_file::{self, Ports};
+use nats_base::process::errno::PathError;
+use nats_base::process::host;
+use nats_base::process::ports_file::{self, Ports};
 use parking_lot::Mutex;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

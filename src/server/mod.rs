@@ -1,5 +1,6 @@
 //! The whole server, and its life: start, reload, stop.
 
+pub mod build_output;
 pub mod embed;
 mod error;
 mod launch;
@@ -14,13 +15,13 @@ pub mod store_tool;
 pub use error::StartError;
 pub use launch::Launch;
 
-use crate::base::config::options::Options;
-use crate::base::logging::Logger;
-use crate::connections::server::ServerConnections;
-use crate::core::server::ServerCore;
-use crate::services::operator::loader::{self, Applier};
-use crate::services::operator::resolver::Resolver;
-use crate::services::server::ServerServices;
+use nats_base::config::options::Options;
+use nats_base::logging::Logger;
+use nats_connections::server::ServerConnections;
+use nats_core::server::ServerCore;
+use nats_services::operator::loader::{self, Applier};
+use nats_services::operator::resolver::Resolver;
+use nats_services::server::ServerServices;
 use parking_lot::Mutex;
 use std::sync::{Arc, OnceLock};
 

@@ -2,13 +2,13 @@
 //! links.
 
 use super::{Server, StartError};
-use crate::base::config::options::Options;
-use crate::base::listen::{self, listen};
-use crate::base::process::banner;
-use crate::connections::links::tls::LinkTls;
-use crate::connections::links::{Cluster, Gateways, Leafnodes, route};
-use crate::connections::websocket::console;
 use eventloop::{LocalListener, TcpListener};
+use nats_base::config::options::Options;
+use nats_base::listen::{self, listen};
+use nats_base::process::banner;
+use nats_connections::links::tls::LinkTls;
+use nats_connections::links::{Cluster, Gateways, Leafnodes, route};
+use nats_connections::websocket::console;
 use std::io;
 use std::sync::Arc;
 
@@ -116,7 +116,7 @@ impl Server {
 
         let text = &cluster.advertise;
         if !text.is_empty()
-            && let Err(e) = crate::base::advertise::parse_host_port(text, address.port())
+            && let Err(e) = nats_base::advertise::parse_host_port(text, address.port())
         {
             let text =
                 format!("Error setting route INFO with Cluster.Advertise value of {text}, err={e}");

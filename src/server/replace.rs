@@ -1,9 +1,9 @@
 //! What a reload replaces in the server.
 
 use super::Server;
-use crate::base::config::options::Options;
-use crate::base::tls::ServerTls;
-use crate::core::auth::Authenticator;
+use nats_base::config::options::Options;
+use nats_base::tls::ServerTls;
+use nats_core::auth::Authenticator;
 use parking_lot::MutexGuard;
 use std::sync::Arc;
 

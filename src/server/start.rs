@@ -3,19 +3,19 @@
 use super::reload::certificates::CertificateFiles;
 use super::reload::reload;
 use super::{Server, StartError};
-use crate::base::config::options::Options;
-use crate::base::listen::listen;
-use crate::base::process::{banner, limits};
-use crate::base::tls::ServerTls;
-use crate::connections::server::Listener;
-use crate::connections::worker::Worker;
-use crate::services::monitor::problems;
-use crate::services::monitor::varz::totals;
-use crate::services::monitor::{history, service as monitoring};
-use crate::services::operator::loader;
-use crate::services::profile;
-use crate::services::system::System;
 use eventloop::{Reactor, Slots, TcpListener};
+use nats_base::config::options::Options;
+use nats_base::listen::listen;
+use nats_base::process::{banner, limits};
+use nats_base::tls::ServerTls;
+use nats_connections::server::Listener;
+use nats_connections::worker::Worker;
+use nats_services::monitor::problems;
+use nats_services::monitor::varz::totals;
+use nats_services::monitor::{history, service as monitoring};
+use nats_services::operator::loader;
+use nats_services::profile;
+use nats_services::system::System;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -84,7 +84,7 @@ impl Server {
         if options.jetstream.enabled
             && accounts.any(|account| account.name == system && account.jetstream.is_some())
         {
-            return Err(StartError::Other(crate::services::jetstream::NOT_FOR_SYSTEM.to_owned()));
+            return Err(StartError::Other(nats_services::jetstream::NOT_FOR_SYSTEM.to_owned()));
         }
         self.services().run_jetstream().map_err(|e| StartError::JetStream(e.0))
     }
@@ -188,10 +188,8 @@ impl Server {
         let Some(resolver) = self.resolver.lock().take() else { return Ok(()) };
         let operators = self.core().authenticator().operators().cloned();
         let operators = operators.unwrap_or_default();
-        let commands = loader::start(self.services(), operators, resolver, self.bootstraps)?;
-        let _ = self.core().hooks.accounts.set(commands.clone());
-        let _ = self.services().account_loader.set(commands);
-        crate::services::jetstream::fetch_stored_accounts(self.services());
+        loader::start(self.services(), operators, resolver, self.bootstraps)?;
+        nats_services::jetstream::fetch_stored_accounts(self.services());
         Ok(())
     }
 

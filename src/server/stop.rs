@@ -1,10 +1,10 @@
 //! The end of a server: lame duck mode and shutdown.
 
 use super::Server;
-use crate::base::closed::ClosedState;
-use crate::base::config::options::auth::ConnectionType;
-use crate::connections::worker::ReactorMessage;
-use crate::core::delivery::Kind;
+use nats_base::closed::ClosedState;
+use nats_base::config::options::auth::ConnectionType;
+use nats_connections::worker::ReactorMessage;
+use nats_core::delivery::Kind;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -6,9 +6,9 @@ use super::monitor::Monitor;
 use super::operator::loader::Command;
 use super::profile;
 use super::system::System;
-use crate::connections::server::ServerConnections;
-use crate::core::internal::CommandQueue;
-use crate::core::server::ServerCore;
+use nats_connections::server::ServerConnections;
+use nats_core::internal::CommandQueue;
+use nats_core::server::ServerCore;
 use parking_lot::RwLock;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
@@ -24,13 +24,13 @@ pub struct ServerServices {
     /// JetStream, while it runs.
     jetstream: RwLock<Option<Arc<Handle>>>,
     /// The profiling port, once it is served.
-    pub(crate) profiling: OnceLock<profile::service::ProfilePort>,
+    pub profiling: OnceLock<profile::service::ProfilePort>,
     /// Events and services of the system account, once they have started.
-    pub(crate) system: OnceLock<Arc<System>>,
+    pub system: OnceLock<Arc<System>>,
     /// Commands for the account loader, in operator mode.
     pub(crate) account_loader: OnceLock<Arc<CommandQueue<Command>>>,
     /// Set by the server layer, for reload requests in the system account.
-    pub(crate) reload: OnceLock<Reload>,
+    pub reload: OnceLock<Reload>,
 }
 
 impl ServerServices {
@@ -105,7 +105,7 @@ impl ServerServices {
     ///
     /// # Errors
     /// When JetStream cannot run.
-    pub(crate) fn run_jetstream(self: &Arc<Self>) -> Result<(), jetstream::StartError> {
+    pub fn run_jetstream(self: &Arc<Self>) -> Result<(), jetstream::StartError> {
         let Some(handle) = jetstream::start(self)? else { return Ok(()) };
         let domain = handle.settings().domain.clone().unwrap_or_default();
         *self.jetstream.write() = Some(handle);
@@ -117,7 +117,7 @@ impl ServerServices {
     }
 
     /// Ends JetStream; what is stored stays.
-    pub(crate) fn stop_jetstream(&self) {
+    pub fn stop_jetstream(&self) {
         let handle = self.jetstream.write().take();
         if let Some(handle) = handle {
             log_notice!(self.core().log, "Initiating JetStream Shutdown...");

@@ -1,6 +1,6 @@
 //! Servers inside the test's process.
 
-use nats_server::base::process::allocator::{self, Allocator, Heap};
+use nats_base::process::allocator::{self, Allocator, Heap};
 use nats_server::embed::{
     Builder, Config, ConnectionType, EmbeddedServer, Grant, Level, Options, Permissions,
     SubjectPermission, verify_signature,

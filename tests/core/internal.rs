@@ -1,16 +1,14 @@
 //! Parts of the server as subscribers and publishers, with a server of this process and sockets.
 
-use jetstream::admission::Cause;
-use nats_server::base::config::Options;
-use nats_server::base::config::claims::UnverifiedClaims;
-use nats_server::base::config::environment::Environment;
-use nats_server::base::config::validate::validate;
-use nats_server::base::logging::Logger;
-use nats_server::core::account::Account;
-use nats_server::core::delivery::Kind;
-use nats_server::core::internal::{
-    self, Client, CommandQueue, INBOX_HOLD_BYTES, Inbox, Outgoing, Wake,
-};
+use jetstream_api::admission::Cause;
+use nats_base::config::Options;
+use nats_base::config::claims::UnverifiedClaims;
+use nats_base::config::environment::Environment;
+use nats_base::config::validate::validate;
+use nats_base::logging::Logger;
+use nats_core::account::Account;
+use nats_core::delivery::Kind;
+use nats_core::internal::{self, Client, CommandQueue, INBOX_HOLD_BYTES, Inbox, Outgoing, Wake};
 use nats_server::server::Server;
 use std::io;
 use std::sync::Arc;

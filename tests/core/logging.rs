@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use nats_server::base::logging::rate_limit::TICK;
-use nats_server::base::logging::{
+use nats_base::logging::rate_limit::TICK;
+use nats_base::logging::{
     ConnectIdentity, ConnectionKind, ConnectionLabel, Level, LogOptions, Logger,
 };
-use nats_server::{log_debug, log_error, log_fatal, log_notice, log_trace, log_warn};
+use nats_base::{log_debug, log_error, log_fatal, log_notice, log_trace, log_warn};
 
 /// A destination whose content can be looked at.
 #[derive(Clone, Default)]

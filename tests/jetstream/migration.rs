@@ -2,9 +2,9 @@
 
 use crate::extensions::fetch;
 use crate::{client, config, consumer, create, request, start};
-use jetstream::store::file::record::NamedHash;
-use nats_server::base::jwt::import_export::Import;
-use nats_server::base::jwt::{ActivationClaims, ExportKind};
+use jetstream_store::file::record::NamedHash;
+use nats_base::jwt::import_export::Import;
+use nats_base::jwt::{ActivationClaims, ExportKind};
 use std::fs;
 use support::Server;
 use support::certificates::Authority;

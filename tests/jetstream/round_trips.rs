@@ -11,27 +11,28 @@ use cluster::meta::Assignments;
 use cluster::meta::assignment::{Config, ConsumerAssignment, Requester, StreamAssignment};
 use cluster::meta::group::{Desired, Group, Origin, peer_of};
 use cluster::meta::op::Op;
-use jetstream::api::decode::{Object, Shape, decode};
-use jetstream::api::shapes;
 use jetstream::backup::read_consumer_state;
-use jetstream::config::{ConsumerConfig, StreamConfig};
-use jetstream::consumer::ConsumerOp;
-use jetstream::consumer::config::{ConsumerLimits, defaults, validate};
-use jetstream::consumer::store::codec;
-use jetstream::consumer::store::run::DeliveryRun;
-use jetstream::gojson;
-use jetstream::schedules::Schedules;
-use jetstream::store::deletes::{DeleteBlock, ReplicatedState};
-use jetstream::store::file::record;
-use jetstream::store::file::record::{MAX_SEQUENCE, NamedHash, NewRecord, RecordKind};
-use jetstream::store::limits::Limits;
-use jetstream::store::source_positions::SourcePosition;
-use jetstream::stream::config::ConfigContext;
-use jetstream::stream::{BatchPosition, ReplicatedMessage, StoreRules, Verdict};
-use jetstream::util::time::{DateTime, Timestamp};
-use nats_server::connections::mqtt::names::IdHash;
-use nats_server::connections::mqtt::record::Record;
-use nats_server::connections::mqtt::retained::{NewRetained, Retained};
+use jetstream_api::config::{ConsumerConfig, StreamConfig};
+use jetstream_api::consumer::config::{ConsumerLimits, defaults, validate};
+use jetstream_api::decode::{Object, Shape, decode};
+use jetstream_api::gojson;
+use jetstream_api::shapes;
+use jetstream_api::stream::config::ConfigContext;
+use jetstream_api::types::MAX_SEQUENCE;
+use jetstream_consumer::ConsumerOp;
+use jetstream_consumer::store::codec;
+use jetstream_consumer::store::run::DeliveryRun;
+use jetstream_store::deletes::{DeleteBlock, ReplicatedState};
+use jetstream_store::file::record;
+use jetstream_store::file::record::{NamedHash, NewRecord, RecordKind};
+use jetstream_store::limits::Limits;
+use jetstream_store::schedules::Schedules;
+use jetstream_store::source_positions::SourcePosition;
+use jetstream_stream::{BatchPosition, ReplicatedMessage, StoreRules, Verdict};
+use jetstream_util::time::{DateTime, Timestamp};
+use nats_connections::mqtt::names::IdHash;
+use nats_connections::mqtt::record::Record;
+use nats_connections::mqtt::retained::{NewRetained, Retained};
 use parser::mqtt::QoS;
 use proptest::collection::{btree_map, vec};
 use proptest::option;
@@ -114,7 +115,7 @@ fn request<T: DeserializeOwned + std::fmt::Debug>(
 fn stream_config() -> impl Strategy<Value = StreamConfig> {
     request(&shapes::STREAM_CONFIG).prop_filter_map("invalid", |config: StreamConfig| {
         let config = StreamConfig { name: format!("S{}", config.name), ..config };
-        jetstream::stream::config::validate(&config, &ConfigContext::default()).ok()
+        jetstream_api::stream::config::validate(&config, &ConfigContext::default()).ok()
     })
 }
 

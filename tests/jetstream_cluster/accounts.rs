@@ -1,7 +1,7 @@
 //! Accounts in a cluster: claims that are loaded on demand, limits by tier, imports, reloads.
 
 use crate::harness::{ACCOUNTS, Client, Cluster, Layout, TIMEOUT, error_code, eventually};
-use nats_server::base::jwt::account::JetStreamLimits;
+use nats_base::jwt::account::JetStreamLimits;
 use serde_json::{Value, json};
 use support::realm::{Realm, Tenant};
 

@@ -155,7 +155,7 @@ fn a_request_is_audited_once_under_the_identity_of_its_connection() {
 
 #[test]
 fn a_leafnode_has_only_the_rights_of_its_user_whatever_it_calls_itself() {
-    use nats_server::base::identity::name_hash;
+    use nats_base::identity::name_hash;
     let (cluster, port) = start(&[2, 2]);
     let mut client = cluster.client(0);
     client.subscribe(">");
@@ -409,7 +409,7 @@ fn assert_short_queue(cluster: &Cluster) {
 #[test]
 fn a_restored_message_does_not_choose_a_trace_destination() {
     use jetstream::backup::{EntryHeader, MAGIC};
-    use jetstream::store::file::compression::StreamEncoder;
+    use jetstream_store::file::compression::StreamEncoder;
     let state = r#"{"messages":1,"first_seq":1,"last_seq":1}"#;
     let traced = "NATS/1.0\r\nNats-Trace-Dest: injected\r\n\r\n";
     let mut plain = MAGIC.to_vec();

@@ -2,7 +2,7 @@
 
 use crate::domains::{BOTH_ACCOUNTS, hub, leaves, remotes};
 use crate::harness::{Client, Cluster, Layout, Port, error_code, eventually};
-use nats_server::base::jwt::account::JetStreamLimits;
+use nats_base::jwt::account::JetStreamLimits;
 use serde_json::{Value, json};
 use support::realm::{Realm, Tenant};
 

@@ -5,7 +5,7 @@ use crate::harness::{
 };
 use crate::super_cluster::outages::assert_interest_only_after_reconnects;
 use crate::super_cluster::{durable, in_region, plan, try_create, wait_until_in};
-use nats_server::base::jwt::account::JetStreamLimits;
+use nats_base::jwt::account::JetStreamLimits;
 use serde_json::{Value, json};
 use std::sync::atomic::Ordering;
 use support::realm::{Realm, Tenant, now};

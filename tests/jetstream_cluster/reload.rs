@@ -1,7 +1,7 @@
 //! After a reload, a member of a cluster serves its clients as it would after a restart.
 
 use crate::harness::{Cluster, Layout, eventually};
-use nats_server::base::jwt::account::JetStreamLimits;
+use nats_base::jwt::account::JetStreamLimits;
 use serde_json::json;
 use support::realm::{Realm, Tenant};
 

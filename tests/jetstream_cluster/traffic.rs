@@ -1,7 +1,7 @@
 //! `cluster_traffic`, replication in the statistics of accounts, and flow control.
 
 use crate::harness::{ACCOUNTS, Client, Cluster, Layout, eventually};
-use nats_server::base::jwt::account::JetStreamLimits;
+use nats_base::jwt::account::JetStreamLimits;
 use serde_json::{Value, json};
 use support::realm::{Realm, Tenant};
 

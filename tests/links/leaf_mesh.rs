@@ -310,7 +310,7 @@ fn a_hub_on_all_interfaces_advertises_one_that_others_can_reach() {
     let server = support::Server::start("leafnodes { port: -1 }");
     let port = crate::script::listening(&server, "leafnode").port();
     let info = support::Wire::open(([127, 0, 0, 1], port).into()).info;
-    let interfaces = nats_server::base::process::host::interface_addresses();
+    let interfaces = nats_base::process::host::interface_addresses();
     if interfaces.iter().any(|address| !address.is_loopback()) {
         assert!(!info["leafnode_urls"].to_string().contains("0.0.0.0"), "{info}");
     }

@@ -2,7 +2,7 @@
 
 use crate::topology::Topology;
 use data_encoding::BASE64URL_NOPAD;
-use nats_server::base::jwt::{self, Base};
+use nats_base::jwt::{self, Base};
 use nkeys::KeyPair;
 use serde_json::{Value, json};
 use support::realm::{Credentials, Realm, Tenant, now};

@@ -74,7 +74,7 @@ fn the_index_lists_every_page_of_the_manual() {
 #[test]
 fn every_reason_to_drop_or_rewrite_a_message_is_documented() {
     let page = crate::read("docs/compatibility.md");
-    for reason in jetstream::intervention::Intervention::ALL {
+    for reason in jetstream_api::intervention::Intervention::ALL {
         assert!(page.contains(&format!("\n| `{}` |", reason.name())), "{reason:?}");
     }
 }

@@ -1,11 +1,6 @@
-//! Dependencies inside `src` point one way (ARCHITECTURE.md, "Layers"): a file names no module of a
-//! layer above its own, and adds no methods to a type of a layer below.
+//! The rules of ARCHITECTURE.md on dependencies that Cargo does not enforce.
 
-use std::collections::HashSet;
 use std::path::{Path, PathBuf};
-
-/// From the bottom up.
-const LAYERS: [&str; 5] = ["base", "core", "connections", "services", "server"];
 
 fn source() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("src")
@@ -32,61 +27,32 @@ pub fn identifier(text: &str) -> &str {
     &text[..end]
 }
 
-/// The lines of code in `text` that name a layer above `layer`. `crate::{…}` would hide the name,
-/// so it counts too.
-fn upward_lines(text: &str, layer: usize) -> Vec<&str> {
-    let points_up = |path: &str| {
-        LAYERS.iter().position(|name| *name == identifier(path)).is_none_or(|at| at > layer)
-    };
-    let code = text.lines().filter(|line| !line.trim_start().starts_with("//"));
-    code.filter(|line| line.split("crate::").skip(1).any(points_up)).collect()
-}
-
-#[test]
-fn every_module_is_in_a_layer() {
-    for entry in std::fs::read_dir(source()).expect("src") {
-        let name = entry.expect("an entry").file_name().into_string().expect("a name");
-        assert!(LAYERS.contains(&&*name) || name == "lib.rs" || name == "main.rs", "src/{name}");
+/// The source folder of a library, such as `jetstream/store/src` for `jetstream_store`.
+pub fn source_of(library: &str) -> PathBuf {
+    match library.strip_prefix("nats_") {
+        Some("server") => source(),
+        Some(layer) => source().join(layer),
+        None => Path::new(env!("CARGO_MANIFEST_DIR")).join(library.replace('_', "/")).join("src"),
     }
 }
 
 #[test]
-fn no_file_names_a_layer_above_its_own() {
-    let mut wrong = Vec::new();
-    for (layer, name) in LAYERS.iter().enumerate() {
-        for (path, text) in files(&source().join(name)) {
-            let lines = upward_lines(&text, layer);
-            wrong.extend(lines.iter().map(|line| format!("{}: {line}", path.display())));
+fn messaging_depends_on_neither_the_store_nor_raft() {
+    let allowed = ["jetstream-util", "jetstream-api", "cluster-links"];
+    for dir in [
+        "src/connections",
+        "src/core",
+        "src/base",
+        "cluster/links",
+        "jetstream/api",
+        "jetstream/util",
+    ] {
+        for line in super::read(&format!("{dir}/Cargo.toml")).lines() {
+            let name = line.split(['.', ' ']).next().unwrap_or(line);
+            let is_engine = name.starts_with("jetstream") || name.starts_with("cluster");
+            assert!(!is_engine || allowed.contains(&name), "{dir} depends on {name}");
         }
     }
-    assert!(wrong.is_empty(), "\n{}", wrong.join("\n"));
-}
-
-/// A lower layer could call such a method without naming the layer that has it.
-#[test]
-fn methods_of_a_type_are_in_the_layer_of_the_type() {
-    for name in LAYERS {
-        let files = files(&source().join(name));
-        let declared: HashSet<&str> = ["struct ", "enum "]
-            .iter()
-            .flat_map(|keyword| files.iter().flat_map(move |(_, text)| text.split(keyword).skip(1)))
-            .map(identifier)
-            .collect();
-        for (path, text) in &files {
-            let blocks = text.lines().filter_map(|line| line.strip_prefix("impl "));
-            for block in blocks.filter(|block| block.ends_with('{') && !block.contains(" for ")) {
-                assert!(declared.contains(identifier(block)), "{}: impl {block}", path.display());
-            }
-        }
-    }
-}
-
-#[test]
-fn a_reference_against_the_direction_is_noticed() {
-    let text = "use crate::base::json;\nuse crate::core::peers;\n// crate::server\n\
-                let a = crate::services::start();\nuse crate::{server::Server};";
-    let found = upward_lines(text, 1);
-    assert_eq!(found, ["let a = crate::services::start();", "use crate::{server::Server};"]);
 }
 
 /// The folders of `cluster/src/shard`, from the bottom up.

@@ -2,7 +2,7 @@
 //! the commands of the README.
 
 use crate::read;
-use nats_server::base::info::{OWN_VERSION, VERSION};
+use nats_base::info::{OWN_VERSION, VERSION};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;

@@ -1,6 +1,6 @@
 //! `.ci/sweep` gives new seeds to every test that takes them from `SEEDS`.
 
-use super::layers::files;
+use super::layers::{files, source_of};
 use super::read;
 use std::path::Path;
 
@@ -9,21 +9,23 @@ fn the_sweep_runs_each_module_that_takes_seeds() {
     let script = read(".ci/sweep");
     let (_, rest) = script.split_once("counts=(").expect("the list of simulations");
     let (list, _) = rest.split_once(')').expect("the end of the list");
-    let entries = list.split_whitespace().map(|entry| entry.split_once('=').expect("FILTER=COUNT"));
-    let filters: Vec<&str> = entries.map(|(filter, _)| filter).collect();
+    // Each entry is PROGRAM/FILTER=COUNT.
+    let entries = list.split_whitespace().map(|entry| entry.split_once('=')?.0.split_once('/'));
+    let filters: Vec<(&str, &str)> = entries.map(|entry| entry.expect("an entry")).collect();
 
     let mut seeded = 0;
-    for dir in ["src", "cluster/src", "jetstream/src"] {
-        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join(dir);
-        for (path, text) in files(&root) {
+    for dir in ["src", "cluster", "jetstream"] {
+        for (path, text) in files(&Path::new(env!("CARGO_MANIFEST_DIR")).join(dir)) {
             if !text.contains("seeds::chosen(") && !text.contains("run_seeds") {
                 continue;
             }
-            let file = path.strip_prefix(&root).expect("below the root").to_string_lossy();
-            let module = file.replace(".rs", "/").replace('/', "::");
-            let selects =
-                |filter: &&str| module.contains(filter) || text.contains(&format!("{filter}() {{"));
-            assert!(filters.iter().any(selects), "{module} is not run");
+            let selects = |(library, filter): &(&str, &str)| {
+                path.strip_prefix(source_of(library)).is_ok_and(|file| {
+                    let module = file.to_string_lossy().replace(".rs", "/").replace('/', "::");
+                    module.contains(filter) || text.contains(&format!("{filter}() {{"))
+                })
+            };
+            assert!(filters.iter().any(selects), "{} is not run", path.display());
             seeded += 1;
         }
     }

@@ -4,7 +4,7 @@ use crate::{accepted, connect_line, login};
 use data_encoding::BASE64URL_NOPAD;
 use eventloop::rustls::pki_types::CertificateDer;
 use eventloop::rustls::pki_types::pem::PemObject;
-use nats_server::base::jwt::{
+use nats_base::jwt::{
     AuthorizationRequest, AuthorizationResponse, Base, UserClaims, decode_authorization_request,
 };
 use nkeys::{KeyPair, XKey};
@@ -491,7 +491,7 @@ fn a_connection_that_need_not_authenticate_is_delegated_before_its_first_command
 mod with_operators {
     use super::*;
     use data_encoding::BASE64URL_NOPAD;
-    use nats_server::base::jwt::{AccountClaims, OperatorClaims};
+    use nats_base::jwt::{AccountClaims, OperatorClaims};
 
     /// A user's key and token.
     struct Token {

@@ -1,8 +1,8 @@
 //! What the claims of accounts mean for their users, over their life.
 
-use nats_server::base::jwt::account::WeightedMapping;
-use nats_server::base::jwt::import_export::{Export, Import};
-use nats_server::base::jwt::{ActivationClaims, ExportKind, UserClaims};
+use nats_base::jwt::account::WeightedMapping;
+use nats_base::jwt::import_export::{Export, Import};
+use nats_base::jwt::{ActivationClaims, ExportKind, UserClaims};
 use nkeys::KeyPair;
 use support::realm::{Credentials, Realm, Tenant, now};
 use support::{Server, Wire, wait_until};
@@ -401,13 +401,12 @@ fn claims_in_messages_with_headers_are_taken() {
         response["data"]["message"].as_str().unwrap_or_else(|| panic!("{response}")).to_owned()
     };
     assert_eq!(ask("$SYS.REQ.CLAIMS.UPDATE", &realm.token(&a)), "jwt updated");
-    let base = nats_server::base::jwt::Base {
+    let base = nats_base::jwt::Base {
         subject: realm.operator.public_key(),
-        ..nats_server::base::jwt::Base::default()
+        ..nats_base::jwt::Base::default()
     };
     let body = serde_json::json!({"accounts": [a.id()]});
-    let token =
-        nats_server::base::jwt::encode(&base, &body, &realm.operator, now()).expect("claims");
+    let token = nats_base::jwt::encode(&base, &body, &realm.operator, now()).expect("claims");
     assert_eq!(ask("$SYS.REQ.CLAIMS.DELETE", &token), "deleted 1 accounts");
 }
 

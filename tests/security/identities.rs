@@ -62,8 +62,8 @@ fn serve(mut wire: Wire) -> Wire {
 
 #[test]
 fn a_jwt_names_its_own_key() {
-    use nats_server::base::jwt::ExportKind::Service;
-    use nats_server::base::jwt::import_export::{Export, Import};
+    use nats_base::jwt::ExportKind::Service;
+    use nats_base::jwt::import_export::{Export, Import};
 
     let (mut exporter, mut importer) = (Tenant::new("V"), Tenant::new("A"));
     let subject = || "who".to_owned();

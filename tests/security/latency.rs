@@ -1,8 +1,8 @@
 //! How long services take, as they are told.
 
 use crate::accepted;
-use nats_server::base::jwt::ExportKind;
-use nats_server::base::jwt::import_export::{Export, Import, Latency};
+use nats_base::jwt::ExportKind;
+use nats_base::jwt::import_export::{Export, Import, Latency};
 use serde_json::{Value, json};
 use support::realm::{Realm, Tenant};
 use support::{Server, Wire, wait_until};

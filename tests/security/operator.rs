@@ -2,10 +2,10 @@
 
 use crate::login;
 use data_encoding::BASE64URL_NOPAD;
-use nats_server::base::jwt::account::{Scope, Trace};
-use nats_server::base::jwt::import_export::{Export, Import};
-use nats_server::base::jwt::user::{Responses, TimeRange};
-use nats_server::base::jwt::{ActivationClaims, ExportKind, UserClaims, UserPermissions};
+use nats_base::jwt::account::{Scope, Trace};
+use nats_base::jwt::import_export::{Export, Import};
+use nats_base::jwt::user::{Responses, TimeRange};
+use nats_base::jwt::{ActivationClaims, ExportKind, UserClaims, UserPermissions};
 use nkeys::KeyPair;
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -666,9 +666,9 @@ fn a_directory_takes_keeps_and_gives_claims() {
     // Deleting needs the operator's word.
     let mut delete = |key: &KeyPair, accounts: &[String]| {
         let me = key.public_key();
-        let claims = nats_server::base::jwt::Base { subject: me, ..Default::default() };
+        let claims = nats_base::jwt::Base { subject: me, ..Default::default() };
         let body = serde_json::json!({"accounts": accounts});
-        let token = nats_server::base::jwt::encode(&claims, &body, key, now()).expect("claims");
+        let token = nats_base::jwt::encode(&claims, &body, key, now()).expect("claims");
         let response = admin.ask_json("$SYS.REQ.CLAIMS.DELETE", &token);
         let text =
             response["data"]["message"].as_str().or(response["error"]["description"].as_str());

@@ -1,8 +1,8 @@
 //! What the claims of accounts let JetStream hold for them.
 
-use nats_server::base::jwt::ExportKind;
-use nats_server::base::jwt::account::JetStreamLimits;
-use nats_server::base::jwt::import_export::{Export, Import};
+use nats_base::jwt::ExportKind;
+use nats_base::jwt::account::JetStreamLimits;
+use nats_base::jwt::import_export::{Export, Import};
 use serde_json::{Value, json};
 use support::realm::{Realm, Tenant, now};
 use support::{Server, Wire, wait_until};
@@ -413,9 +413,9 @@ fn with_directory(realm: &Realm, store: &std::path::Path, room: &str) -> Server 
 /// Asks a server to delete an account.
 fn delete(realm: &Realm, admin: &mut support::realm::Admin, tenant: &Tenant) {
     let key = &realm.operator;
-    let claims = nats_server::base::jwt::Base { subject: key.public_key(), ..Default::default() };
+    let claims = nats_base::jwt::Base { subject: key.public_key(), ..Default::default() };
     let body = json!({"accounts": [tenant.id()]});
-    let deletion = nats_server::base::jwt::encode(&claims, &body, key, now()).expect("claims");
+    let deletion = nats_base::jwt::encode(&claims, &body, key, now()).expect("claims");
     let response = admin.ask_json("$SYS.REQ.CLAIMS.DELETE", &deletion);
     assert_eq!(response["data"]["message"], "deleted 1 accounts", "{response}");
 }

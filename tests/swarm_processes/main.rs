@@ -13,7 +13,7 @@ mod processes;
 mod socket;
 mod topology;
 
-use jetstream::util::seeds;
+use jetstream_util::seeds;
 use parking_lot::Mutex;
 use processes::Processes;
 use std::panic::{AssertUnwindSafe, catch_unwind};

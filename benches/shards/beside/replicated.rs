@@ -6,8 +6,8 @@
 use super::{BURST, Fallible, INTERVAL, LARGE, Publisher, longest_stall, start};
 use crate::support::free_address;
 use nats_server::server::Server;
-use nats_server::services::jetstream::LongestStep;
-use nats_server::services::monitor::healthz::{HealthzOptions, healthz};
+use nats_services::jetstream::LongestStep;
+use nats_services::monitor::healthz::{HealthzOptions, healthz};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};

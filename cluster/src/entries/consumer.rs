@@ -9,11 +9,11 @@
 
 use crate::meta::Malformed;
 use bytes::{Buf, BufMut, Bytes};
-use jetstream::consumer::ConsumerOp;
-use jetstream::consumer::store::run::DeliveryRun;
-use jetstream::types::{ConsumerSequence, StreamSequence};
-use jetstream::util::time::Timestamp;
-use jetstream::util::varint::{put_uvarint, put_varint, take_uvarint, take_varint};
+use jetstream_api::types::{ConsumerSequence, StreamSequence};
+use jetstream_consumer::ConsumerOp;
+use jetstream_consumer::store::run::DeliveryRun;
+use jetstream_util::time::Timestamp;
+use jetstream_util::varint::{put_uvarint, put_varint, take_uvarint, take_varint};
 
 const DELIVERED: u8 = 7;
 const ACKED: u8 = 8;

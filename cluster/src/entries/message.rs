@@ -12,11 +12,11 @@
 
 use crate::meta::Malformed;
 use bytes::{Buf, BufMut, Bytes};
-use jetstream::store::limits::Limits;
-use jetstream::stream::{ReplicatedMessage, StoreRules, Verdict};
-use jetstream::util::s2;
-use jetstream::util::time::Timestamp;
-use jetstream::util::varint::{put_uvarint, take_uvarint};
+use jetstream_store::limits::Limits;
+use jetstream_stream::{ReplicatedMessage, StoreRules, Verdict};
+use jetstream_util::s2;
+use jetstream_util::time::Timestamp;
+use jetstream_util::varint::{put_uvarint, take_uvarint};
 
 /// The operation code of a message.
 pub(crate) const MESSAGE: u8 = 4;

@@ -5,14 +5,13 @@ use crate::meta::Malformed;
 use crate::meta::assignment::Requester;
 use crate::meta::json::{Fields, Object};
 use bytes::{Buf, BufMut, Bytes};
-use jetstream::store;
-use jetstream::store::age::Expired;
-use jetstream::store::epochs::EpochRecord;
-use jetstream::store::filter::SubjectFilter;
-use jetstream::store::limits::Limits;
-use jetstream::stream::{BatchPosition, Change, ReplicatedMessage, Stream};
-use jetstream::util::time::Timestamp;
-use jetstream::util::varint::{put_uvarint, take_uvarint};
+use jetstream_store::age::Expired;
+use jetstream_store::epochs::EpochRecord;
+use jetstream_store::filter::SubjectFilter;
+use jetstream_store::limits::Limits;
+use jetstream_stream::{BatchPosition, Change, ReplicatedMessage, Stream};
+use jetstream_util::time::Timestamp;
+use jetstream_util::varint::{put_uvarint, take_uvarint};
 use serde::{Deserialize, Serialize};
 
 const PURGE: u8 = 5;
@@ -126,13 +125,13 @@ impl Purge {
     }
 
     /// The messages that a replica removes for this entry.
-    pub(crate) fn for_store(&self) -> store::PurgeRequest {
+    pub(crate) fn for_store(&self) -> jetstream_store::PurgeRequest {
         let PurgeRequest { sequence, filter, keep } = self.request.clone().unwrap_or_default();
         // Messages that came after the request stay.
         let below = if sequence == 0 && keep == 0 { self.last.saturating_add(1) } else { sequence };
         let filter =
             if filter.is_empty() { SubjectFilter::All } else { SubjectFilter::any([&*filter]) };
-        store::PurgeRequest { filter, below: below.into(), keep }
+        jetstream_store::PurgeRequest { filter, below: below.into(), keep }
     }
 }
 

@@ -1,10 +1,10 @@
 use super::consumer;
 use super::stream::{ClientRequest, Delete, Purge, PurgeRequest, StreamOp};
 use bytes::Bytes;
-use jetstream::consumer::ConsumerOp;
-use jetstream::store::age::Expired;
-use jetstream::stream::{BatchPosition, ReplicatedMessage, Verdict};
-use jetstream::util::time::Timestamp;
+use jetstream_consumer::ConsumerOp;
+use jetstream_store::age::Expired;
+use jetstream_stream::{BatchPosition, ReplicatedMessage, Verdict};
+use jetstream_util::time::Timestamp;
 
 fn bytes(text: &'static str) -> Bytes {
     Bytes::from_static(text.as_bytes())
@@ -30,7 +30,7 @@ fn messages_have_the_go_servers_bytes() {
 
 #[test]
 fn operations_come_back() {
-    let limits = jetstream::store::limits::Limits { messages: 300, bytes: 0, per_subject: 1 };
+    let limits = jetstream_store::limits::Limits { messages: 300, bytes: 0, per_subject: 1 };
     let message = |payload: Vec<u8>| ReplicatedMessage {
         after: 7,
         timestamp: Timestamp::from_nanos(1_700_000_000_000_000_001),
@@ -40,7 +40,7 @@ fn operations_come_back() {
         payload: payload.into(),
         from_mirror: true,
         verdict: Verdict::NoInterest,
-        rules: Some(jetstream::stream::StoreRules {
+        rules: Some(jetstream_stream::StoreRules {
             limits,
             allows_rollup: true,
             subject: bytes("c"),

@@ -4,14 +4,14 @@
 use super::{Failure, Findings, Inspector, Severity};
 use crate::entries::consumer;
 use crate::meta::assignment::ConsumerAssignment;
-use crate::raft::types::EntryKind;
+use cluster_raft::types::EntryKind;
 use jetstream::backup::ConsumerBackup;
-use jetstream::config::ConsumerMeta;
-use jetstream::consumer::ConsumerOp;
-use jetstream::consumer::store::state::ConsumerState;
-use jetstream::consumer::store::{ConsumerStore, codec};
 use jetstream::shard::{StreamFiles, Unusable};
-use jetstream::util::time::Timestamp;
+use jetstream_api::config::ConsumerMeta;
+use jetstream_consumer::ConsumerOp;
+use jetstream_consumer::store::state::ConsumerState;
+use jetstream_consumer::store::{ConsumerStore, codec};
+use jetstream_util::time::Timestamp;
 
 /// Where one consumer is read from.
 pub(super) struct ConsumerSources<'a> {

@@ -1,9 +1,9 @@
 //! Finds the streams and the RAFT logs of a store directory.
 
 use super::Findings;
-use crate::raft::storage::LOGS_DIR;
 use crate::shard::{CONFLICTS_DIR, ESCAPED_SLASH, ORPHANS_DIR};
-use jetstream::disk::{Disk, if_exists, may_be_account};
+use cluster_raft::storage::LOGS_DIR;
+use jetstream_disk::{Disk, if_exists, may_be_account};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
@@ -96,7 +96,7 @@ impl Layout {
 
 /// The names and paths of the directories in `dir`, also of linked ones, but not of hidden ones.
 fn subdirectories(disk: &dyn Disk, dir: &Path, findings: &mut Findings) -> Vec<(String, PathBuf)> {
-    let entries = findings.ok(dir.display(), jetstream::disk::subdirectories(disk, dir));
+    let entries = findings.ok(dir.display(), jetstream_disk::subdirectories(disk, dir));
     let mut found = Vec::new();
     for entry in entries.into_iter().flatten() {
         let path = dir.join(entry.as_ref().unwrap_or_else(|link| &link.name));

@@ -3,13 +3,13 @@
 
 use super::Failure;
 use crate::entries::stream::{Marker, Purge, StreamOp};
-use crate::raft::storage::LogReader;
-use crate::raft::types::{Entry, EntryKind};
+use cluster_raft::storage::LogReader;
+use cluster_raft::types::{Entry, EntryKind};
 use jetstream::shard::remove_absent;
-use jetstream::store::deletes::ReplicatedState;
-use jetstream::stream::{NotApplied, PurgedStore, QueueLimits, Stream};
-use jetstream::types::StreamSequence;
-use jetstream::util::time::Timestamp;
+use jetstream_api::types::StreamSequence;
+use jetstream_store::deletes::ReplicatedState;
+use jetstream_stream::{NotApplied, PurgedStore, QueueLimits, Stream};
+use jetstream_util::time::Timestamp;
 
 /// An entry waits at most for a gap, a truncation, other limits and the parts of its batch.
 const MAX_ATTEMPTS: usize = 16;

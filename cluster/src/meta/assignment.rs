@@ -3,15 +3,15 @@
 use super::Malformed;
 use super::group::Group;
 use super::json::{Fields, Object, Unknown, json_of};
-use jetstream::api::decode::{Object as Shape, decode};
-use jetstream::api::level;
-use jetstream::api::level::{API_LEVEL, REQUIRED_LEVEL};
-use jetstream::api::shapes;
 use jetstream::backup::read_consumer_state;
-use jetstream::config::{ConsumerConfig, StreamConfig};
-use jetstream::consumer::store::state::ConsumerState;
-use jetstream::metadata::Metadata;
-use jetstream::util::time::{DateTime, Timestamp};
+use jetstream_api::config::{ConsumerConfig, StreamConfig};
+use jetstream_api::decode::{Object as Shape, decode};
+use jetstream_api::level;
+use jetstream_api::level::{API_LEVEL, REQUIRED_LEVEL};
+use jetstream_api::metadata::Metadata;
+use jetstream_api::shapes;
+use jetstream_consumer::store::state::ConsumerState;
+use jetstream_util::time::{DateTime, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
 

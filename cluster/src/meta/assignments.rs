@@ -12,9 +12,9 @@ use super::convergence::Asset;
 use super::op::Op;
 use super::placement::Loads;
 use super::snapshot;
-use jetstream::config::{ConsumerConfig, StreamConfig};
 use jetstream::shard::CatalogView;
-use jetstream::util::time::{DateTime, Timestamp};
+use jetstream_api::config::{ConsumerConfig, StreamConfig};
+use jetstream_util::time::{DateTime, Timestamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

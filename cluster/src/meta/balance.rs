@@ -6,8 +6,8 @@
 
 use super::assignments::{Assignments, Stream};
 use super::placement::{Choice, Wanted};
-use crate::raft::types::PeerId;
-use jetstream::config::StorageType;
+use cluster_raft::types::PeerId;
+use jetstream_api::config::StorageType;
 use std::collections::BTreeMap;
 use xxhash_rust::xxh64::xxh64;
 
@@ -204,9 +204,9 @@ mod tests {
     use crate::meta::nodes::{Capacity, Node, Nodes, Usage, peer_id};
     use crate::meta::op::Op;
     use crate::meta::placement::{Rules, shuffle};
-    use jetstream::config::{Placement, StreamConfig};
-    use jetstream::util::random::Random;
-    use jetstream::util::time::DateTime;
+    use jetstream_api::config::{Placement, StreamConfig};
+    use jetstream_util::random::Random;
+    use jetstream_util::time::DateTime;
 
     #[derive(Default)]
     struct World {

@@ -9,8 +9,8 @@ use super::convergence::Asset;
 use super::group::Group;
 use super::json::{Fields, Unknown};
 use super::op::decompress;
-use jetstream::config::ConsumerConfig;
-use jetstream::util::time::DateTime;
+use jetstream_api::config::ConsumerConfig;
+use jetstream_util::time::DateTime;
 
 /// The first byte of a payload whose JSON follows as it is, or as an S2 stream.
 const PLAIN: u8 = 0;

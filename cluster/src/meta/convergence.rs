@@ -7,7 +7,7 @@
 use super::Malformed;
 use super::group::{Desired, Group, Origin, peer_of, peer_text};
 use super::json::{Fields, Object};
-use crate::raft::types::PeerId;
+use cluster_raft::types::PeerId;
 use std::time::Duration;
 
 /// A server that was heard of so recently can be added without risk.

@@ -2,9 +2,9 @@
 
 use super::Malformed;
 use super::json::{Fields, Object, Unknown, array};
-use crate::raft::types::PeerId;
-use jetstream::config::{Placement, RetentionPolicy, StorageType};
-use jetstream::util::time::DateTime;
+use cluster_raft::types::PeerId;
+use jetstream_api::config::{Placement, RetentionPolicy, StorageType};
+use jetstream_util::time::DateTime;
 use serde_json::Value;
 
 /// The RAFT group of a stream or consumer, also of one with a single copy.

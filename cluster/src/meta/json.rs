@@ -1,8 +1,8 @@
 //! JSON objects written by other servers. Unknown fields are preserved.
 
 use super::Malformed;
-use jetstream::gojson;
-use jetstream::util::time::DateTime;
+use jetstream_api::gojson;
+use jetstream_util::time::DateTime;
 use parser::compat::json_read::{Reader, check_next};
 use serde::Serialize;
 use serde::de::DeserializeOwned;

@@ -7,10 +7,10 @@
 use super::Malformed;
 use super::group::Group;
 use super::status::{self, Status};
-use crate::raft::Time;
-use crate::raft::types::PeerId;
-use jetstream::config::StorageType;
-use jetstream::util::time::{DateTime, Timestamp};
+use cluster_raft::types::PeerId;
+use jetstream_api::config::StorageType;
+use jetstream_util::time::Time;
+use jetstream_util::time::{DateTime, Timestamp};
 use serde::Deserialize;
 use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,8 +2,8 @@
 
 use super::Malformed;
 use super::assignment::{ConsumerAssignment, StreamAssignment};
-use jetstream::store::file::compression::StreamDecoder;
-use jetstream::util::time::DateTime;
+use jetstream_store::file::compression::StreamDecoder;
+use jetstream_util::time::DateTime;
 
 /// The longest assignment that is unpacked, in bytes.
 const MAX_UNPACKED: usize = 64 << 20;

@@ -1,9 +1,9 @@
 //! Which servers a stream goes to.
 
 use super::nodes::{Node, Nodes};
-use crate::raft::types::PeerId;
-use jetstream::config::{StorageType, StreamConfig};
-use jetstream::util::random::Random;
+use cluster_raft::types::PeerId;
+use jetstream_api::config::{StorageType, StreamConfig};
+use jetstream_util::random::Random;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
@@ -421,7 +421,7 @@ mod tests {
         // A minority may be away.
         assert_eq!(servers.place(&three(4)).map(|all| all.len()), Ok(4));
         let offline = "no suitable peers for placement, peer offline".to_owned();
-        servers.nodes.gone("a", crate::raft::Time::ZERO);
+        servers.nodes.gone("a", jetstream_util::time::Time::ZERO);
         assert_eq!(servers.place(&three(4)), Err(offline));
     }
 

@@ -9,10 +9,10 @@ use super::assignments::Stream;
 use super::group::{Desired, Group, Origin};
 use super::op::Op;
 use super::placement::{Choice, ChosenPeers, PlacementError, Wanted, shuffle};
-use crate::raft::types::PeerId;
-use jetstream::api::error::{ApiError, ErrorKind};
-use jetstream::config::{ConsumerConfig, RetentionPolicy, StorageType, StreamConfig};
-use jetstream::util::random::Random;
+use cluster_raft::types::PeerId;
+use jetstream_api::config::{ConsumerConfig, RetentionPolicy, StorageType, StreamConfig};
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_util::random::Random;
 
 /// Computes new assignments for the meta leader.
 pub(crate) struct Planner<'a> {

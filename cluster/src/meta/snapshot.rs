@@ -3,7 +3,7 @@
 use super::Malformed;
 use super::assignment::{ConsumerAssignment, Detail, StreamAssignment};
 use super::json::{Fields, array};
-use jetstream::util::s2;
+use jetstream_util::s2;
 use parser::compat::json_read::{Reader, check_next};
 
 /// The longest snapshot that is unpacked, in bytes.

@@ -1,8 +1,8 @@
 //! What a server tells its peers about its health (docs/internals/peer-protocol.md).
 
 use super::group::peer_of;
-use crate::raft::Time;
-use crate::raft::types::PeerId;
+use cluster_raft::types::PeerId;
+use jetstream_util::time::Time;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 

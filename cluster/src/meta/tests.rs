@@ -2,7 +2,7 @@ use super::assignment::{ConsumerAssignment, StreamAssignment};
 use super::group::peer_text;
 use super::op::Op;
 use super::*;
-use crate::raft::types::PeerId;
+use cluster_raft::types::PeerId;
 
 const STREAM: &str = r#"{"client":{"start":"2026-12-23T05:04:59.397871105Z","host":"127.0.0.1","id":15,"acc":"APP","user":"app","jwt":"secret","issuer_key":"secret","server":"nats-0","cluster":"rec"},"created":"2026-12-23T05:05:31.604915913Z","stream":{"name":"REC","subjects":["rec.*"],"retention":"limits","max_consumers":-1,"max_msgs":-1,"max_bytes":-1,"max_age":0,"max_msgs_per_subject":-1,"discard":"old","storage":"file","num_replicas":3,"compression":"none","allow_direct":false,"mirror_direct":false,"sealed":false,"deny_delete":false,"deny_purge":false,"allow_rollup_hdrs":false,"consumer_limits":{},"allow_msg_ttl":false,"metadata":{"_nats.req.level":"0"}},"group":{"name":"S-R3F-nrsd8hf7","peers":["cnrtt3eg","S1Nunr6R","yrzKKRBu"],"store":"file","cluster":"rec","preferred":"yrzKKRBu"},"sync":"$JSC.SYNC.5FJSxwAl","subject":"$JS.API.STREAM.CREATE.REC","reply":"_R_.vJOFfH.hUzYiE"}"#;
 const CONSUMER: &str = r#"{"client":{"acc":"APP","cluster":"rec"},"created":"2026-12-23T05:05:41.697161849Z","name":"dur","stream":"REC","consumer":{"durable_name":"dur","name":"dur","deliver_policy":"all","ack_policy":"explicit","replay_policy":"instant","num_replicas":3},"group":{"name":"C-R3F-68kUsgZa","peers":["cnrtt3eg","S1Nunr6R","yrzKKRBu"],"store":"file","cluster":"rec","preferred":"cnrtt3eg"},"subject":"$JS.API.CONSUMER.DURABLE.CREATE.REC.dur","reply":"_R_.vJOFfH.SJMRQC"}"#;
@@ -111,7 +111,7 @@ fn after_a_start_only_the_outcome_is_told_and_nobody_is_answered() {
     ] {
         assert!(state.apply(op).is_empty());
     }
-    let started = jetstream::util::time::Timestamp::from_seconds(1_900_000_000);
+    let started = jetstream_util::time::Timestamp::from_seconds(1_900_000_000);
     assert_eq!(
         told(&state.recovered(|created| created < started)),
         ["-GONE", "+AGAIN", "+S", "+S.dur"]
@@ -173,7 +173,7 @@ fn a_snapshot_is_the_same_after_a_restore_when_it_keeps_nothing_of_the_client() 
 
 #[test]
 fn a_compressed_assignment_may_have_any_number_of_padding_chunks() {
-    let mut encoder = jetstream::store::file::compression::StreamEncoder::default();
+    let mut encoder = jetstream_store::file::compression::StreamEncoder::default();
     let mut stream = Vec::new();
     encoder.write(b"{}", &mut stream);
     encoder.finish(&mut stream);

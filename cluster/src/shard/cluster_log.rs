@@ -7,10 +7,10 @@ use crate::meta::Change;
 use crate::meta::assignment::StreamAssignment;
 use crate::meta::convergence::Asset;
 use crate::meta::nodes::Nodes;
-use crate::raft::Notice;
-use crate::raft::types::PeerId;
-use jetstream::config::StorageType;
+use cluster_raft::Notice;
+use cluster_raft::types::PeerId;
 use jetstream::shard::{Host, Level};
+use jetstream_api::config::StorageType;
 
 /// Writes the log lines about RAFT groups and about the peers of streams.
 pub(crate) struct ClusterLog<'a> {

@@ -17,22 +17,23 @@ use crate::meta::op::Op;
 use crate::meta::placement::{Choice, Loads};
 use crate::meta::planner::Planner;
 use crate::meta::{self, Assignments, Malformed};
-use crate::raft::Time;
-use crate::raft::types::{Index, PeerId};
-use crate::raft::{Effects, Raft};
 use bytes::Bytes;
-use jetstream::api::error::ErrorKind;
-use jetstream::api::responses::{EmptyBody, Response};
-use jetstream::api::subjects::Call;
-use jetstream::disk::FileName;
-use jetstream::problem;
+use cluster_raft::types::{Index, PeerId};
+use cluster_raft::{Effects, Raft};
 use jetstream::shard::{
-    AssetId, ClientId, ConsumerId, GroupId, Host, Level, Outgoing, Shard, ShardContext, ShardId,
-    StreamEntry, StreamId,
+    AssetId, ClientId, ConsumerId, GroupId, Host, Level, Shard, ShardContext, ShardId, StreamEntry,
+    StreamId,
 };
-use jetstream::store::error::{StoreError, StoreResult};
-use jetstream::util::random::Random;
-use jetstream::util::time::Timestamp;
+use jetstream_api::error::ErrorKind;
+use jetstream_api::message::Outgoing;
+use jetstream_api::problem;
+use jetstream_api::responses::{EmptyBody, Response};
+use jetstream_api::subjects::Call;
+use jetstream_disk::FileName;
+use jetstream_store::error::{StoreError, StoreResult};
+use jetstream_util::random::Random;
+use jetstream_util::time::Time;
+use jetstream_util::time::Timestamp;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -346,7 +347,7 @@ mod tests {
     use crate::meta::assignment::Proposed;
     use crate::meta::op::Op;
     use crate::shard::tests::test_cluster::TestCluster;
-    use jetstream::api::level::REQUIRED_LEVEL;
+    use jetstream_api::level::REQUIRED_LEVEL;
     use serde_json::json;
 
     #[test]

@@ -14,8 +14,8 @@ use super::{ClusterContext, ClusterState};
 use crate::meta::Malformed;
 use crate::meta::consumer_request::ConsumerRequest;
 use crate::meta::convergence::{Asset, Reconcile};
-use crate::raft::Time;
-use jetstream::shard::Incoming;
+use jetstream_api::message::Incoming;
+use jetstream_util::time::Time;
 
 /// Interval of the periodic checks.
 const TICK: Time = Time::from_millis(250);

@@ -12,13 +12,13 @@ use crate::meta::nodes::Nodes;
 use crate::meta::op::Op;
 use crate::meta::planner::consumer_replicas;
 use crate::meta::{Assignments, Change, Malformed};
-use crate::raft::Time;
-use crate::raft::types::{Index, PeerId, Position, Term};
 use crate::shard::assets::changes::Origin;
 use crate::shard::groups::Groups;
-use jetstream::api::error::{ApiError, ErrorKind};
+use cluster_raft::types::{Index, PeerId, Position, Term};
 use jetstream::shard::GroupId;
-use jetstream::util::time::Timestamp;
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_util::time::Time;
+use jetstream_util::time::Timestamp;
 use std::collections::VecDeque;
 use std::sync::Arc;
 

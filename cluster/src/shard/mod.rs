@@ -38,15 +38,13 @@ mod replica;
 mod requests;
 mod settings;
 mod successors;
-#[cfg(any(test, feature = "sim"))]
+#[cfg(any(test, debug_assertions))]
 #[cfg_attr(not(test), expect(dead_code, reason = "only the unit tests use the private methods"))]
 pub mod test_cluster;
 #[cfg(test)]
 mod tests;
 mod write_budget;
 
-use crate::raft::types::Record;
-use crate::raft::{Notice, Time};
 use api::lists;
 use api::router::{Handlers, Router};
 use assets::Assets;
@@ -58,20 +56,24 @@ use assets::orphan_sweeper::OrphanSweeper;
 pub(crate) use assets::orphans::{CONFLICTS_DIR, ESCAPED_SLASH, ORPHANS_DIR};
 use assets::watchers::LeavingWatchers;
 use cluster_log::ClusterLog;
+use cluster_raft::Notice;
+use cluster_raft::types::Record;
 use context::{ClusterContext, Services};
 use control::Timers;
 pub use exchange::{ShardCommand, Shared};
 use groups::job::Kind;
 pub use groups::job::Work;
 use groups::{GroupEvent, Groups};
-use jetstream::rate_limit::MIN_CREDITED_BYTES;
 use jetstream::shard::{
-    ClientId, Closing, GroupId, Host, Incoming, Requester, Shard, ShardEvent, Target, Trace,
+    ClientId, Closing, GroupId, Host, Requester, Shard, ShardEvent, Target, Trace,
 };
-use jetstream::stream::sourcing::Withdrawal;
-use jetstream::util::clock::ClockStep;
-use jetstream::util::random::Random;
-use jetstream::util::time::Timestamp;
+use jetstream_api::message::Incoming;
+use jetstream_api::rate_limit::MIN_CREDITED_BYTES;
+use jetstream_stream::sourcing::Withdrawal;
+use jetstream_util::clock::ClockStep;
+use jetstream_util::random::Random;
+use jetstream_util::time::Time;
+use jetstream_util::time::Timestamp;
 use meta::foreign_cluster::{ForeignPeers, Verdict};
 use meta::identity::FormerSystemAccounts;
 use meta::legacy_leaders::LegacyLeaders;

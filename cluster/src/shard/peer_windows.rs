@@ -13,9 +13,9 @@
 //! Invariant: a transfer is admitted only if the window has room for all transfers that have waited
 //! longer. The bytes in flight exceed the window by at most one read or message per shard.
 
-use crate::raft::Time;
-use crate::raft::types::PeerId;
-use jetstream::util::time::Timestamp;
+use cluster_raft::types::PeerId;
+use jetstream_util::time::Time;
+use jetstream_util::time::Timestamp;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -5,8 +5,8 @@ use super::{Compaction, MetaCompaction, Scrub};
 use crate::meta::assignment::Requester;
 use crate::meta::nodes::{Implementation, Node, PROTOCOL};
 use crate::meta::placement::Rules;
-use crate::raft::Parameters;
-use crate::raft::types::PeerState;
+use cluster_raft::Parameters;
+use cluster_raft::types::PeerState;
 use jetstream::shard::Shard;
 use std::path::PathBuf;
 
@@ -59,7 +59,7 @@ pub struct Settings {
 impl Settings {
     /// Returns the directory of the RAFT logs.
     pub(super) fn logs_dir(&self, engine: &Shard) -> PathBuf {
-        engine.settings().store_dir.join(&self.system_account).join(crate::raft::storage::LOGS_DIR)
+        engine.settings().store_dir.join(&self.system_account).join(cluster_raft::storage::LOGS_DIR)
     }
 
     pub(super) fn disk_reserve(&self, engine: &Shard) -> DiskReserve {
@@ -84,7 +84,7 @@ impl Settings {
     }
 
     /// Returns the initial membership of the meta group in a cluster that has never run.
-    pub(super) fn first_members(&self, own: crate::raft::types::PeerId) -> PeerState {
+    pub(super) fn first_members(&self, own: cluster_raft::types::PeerId) -> PeerState {
         PeerState::expecting(self.expected_servers.max(2), &[own])
     }
 
@@ -98,7 +98,7 @@ impl Settings {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::types::PeerId;
+    use cluster_raft::types::PeerId;
 
     #[test]
     fn no_server_forms_a_meta_group_alone() {

@@ -3,8 +3,8 @@
 
 use super::ClusterContext;
 use crate::meta::group::Group;
-use crate::raft::Replica;
-use crate::raft::types::PeerId;
+use cluster_raft::Replica;
+use cluster_raft::types::PeerId;
 use jetstream::shard::{AssetId, GroupId};
 use xxhash_rust::xxh64::xxh64;
 

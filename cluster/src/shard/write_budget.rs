@@ -9,7 +9,7 @@
 //! Invariant: at most [`MAX_BYTES`] are granted at a time, except that a larger reservation is
 //! granted when no other bytes are.
 
-use jetstream::disk::MAX_JOURNALED_REFILL_BYTES;
+use jetstream_disk::MAX_JOURNALED_REFILL_BYTES;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -15,7 +15,6 @@
 mod accept;
 mod backpressure;
 mod close;
-#[cfg(any(test, feature = "detached"))]
 mod detached;
 mod read;
 mod service;

@@ -5,7 +5,7 @@
 //! ```
 //! The end mark is an entry of zeros.
 
-use crate::util::varint::{MAX_LEN, put_uvarint, put_varint, take_uvarint, take_varint};
+use jetstream_util::varint::{MAX_LEN, put_uvarint, put_varint, take_uvarint, take_varint};
 use std::fmt;
 
 /// The first bytes of a backup, once it is decompressed.

@@ -1,13 +1,13 @@
 //! The JSON of a backup's first entries: the stream's state, and its consumers.
 
 use super::BackupError;
-use crate::config::ConsumerConfig;
-use crate::consumer::store::state::{ConsumerState, PendingDelivery};
-use crate::gojson;
-use crate::store::epochs::EpochRecord;
-use crate::store::source_positions::ExportedPositions;
-use crate::types::{SequencePair, StreamSequence, StreamState};
-use crate::util::time::{DateTime, Timestamp};
+use jetstream_api::config::ConsumerConfig;
+use jetstream_api::gojson;
+use jetstream_api::types::{SequencePair, StreamSequence, StreamState};
+use jetstream_consumer::store::state::{ConsumerState, PendingDelivery};
+use jetstream_store::epochs::EpochRecord;
+use jetstream_store::source_positions::ExportedPositions;
+use jetstream_util::time::{DateTime, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -186,7 +186,7 @@ impl ConsumerBackup {
     }
 
     pub(super) fn read(name: &str, json: &[u8]) -> Result<ConsumerBackup, BackupError> {
-        let shown = crate::quote::quote(name);
+        let shown = parser::compat::quote::quote(name);
         let form: ConsumerForm = serde_json::from_slice(json).map_err(|error| {
             BackupError(format!("failed to decode consumer {shown} state: {error}"))
         })?;

@@ -1,10 +1,10 @@
 //! Decodes a backup that arrives in chunks of any size.
 
 use super::{BackupError, BackupState, ConsumerBackup, EntryHeader, MAGIC};
-use crate::store::file::compression::StreamDecoder;
-use crate::types::StreamSequence;
-use crate::util::time::Timestamp;
 use bytes::{Buf, Bytes, BytesMut};
+use jetstream_api::types::StreamSequence;
+use jetstream_store::file::compression::StreamDecoder;
+use jetstream_util::time::Timestamp;
 
 /// The largest stream or consumer state accepted. A consumer's state lists all its unacknowledged
 /// deliveries.
@@ -191,7 +191,7 @@ impl EntryReader {
             }
             Expected::State => true,
             Expected::Consumers(_) if !entry.name.starts_with(b"consumers/") => {
-                let found = crate::quote::quote(&String::from_utf8_lossy(&entry.name));
+                let found = parser::compat::quote::quote(&String::from_utf8_lossy(&entry.name));
                 return Err(BackupError(format!("expected consumer, found {found}")));
             }
             Expected::Consumers(_) => true,

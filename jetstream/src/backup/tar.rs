@@ -9,21 +9,21 @@
 //! messages away: none of its counts is used.
 
 use super::{BackupError, BackupMessage, ConsumerBackup};
-use crate::api::decode::decode;
-use crate::api::shapes;
-use crate::config::{ConsumerMeta, StreamMeta};
-use crate::consumer::store::codec;
-use crate::consumer::store::state::ConsumerState;
-use crate::store::file::archive::{ArchiveEvent, ArchiveReader};
-use crate::store::file::compression::has_block_header;
-use crate::store::file::index_db::{IndexFile, IndexedBlock};
-use crate::store::file::record::{
+use bytes::{Bytes, BytesMut};
+use jetstream_api::config::{ConsumerMeta, StreamMeta};
+use jetstream_api::decode::decode;
+use jetstream_api::shapes;
+use jetstream_api::types::StreamSequence;
+use jetstream_consumer::store::codec;
+use jetstream_consumer::store::state::ConsumerState;
+use jetstream_store::file::archive::{ArchiveEvent, ArchiveReader};
+use jetstream_store::file::compression::has_block_header;
+use jetstream_store::file::index_db::{IndexFile, IndexedBlock};
+use jetstream_store::file::record::{
     CHECKSUM_LEN, Checksum, NamedHash, RawRecord, RecordError, RecordKind,
 };
-use crate::store::seqset::SequenceSet;
-use crate::types::StreamSequence;
-use crate::util::time::Timestamp;
-use bytes::{Bytes, BytesMut};
+use jetstream_store::seqset::SequenceSet;
+use jetstream_util::time::Timestamp;
 use serde::de::IgnoredAny;
 use std::collections::BTreeSet;
 
@@ -378,5 +378,8 @@ fn read_consumer(name: String, json: &[u8]) -> Result<ConsumerBackup, BackupErro
 }
 
 fn refusal(consumer: &str, error: impl std::fmt::Display) -> BackupError {
-    BackupError(format!("error restoring consumer {}: {error}", crate::quote::quote(consumer)))
+    BackupError(format!(
+        "error restoring consumer {}: {error}",
+        parser::compat::quote::quote(consumer)
+    ))
 }

@@ -1,9 +1,12 @@
 use super::*;
-use crate::config::ConsumerConfig;
-use crate::consumer::store::state::{ConsumerState, PendingDelivery};
-use crate::store::file::compression::{StreamDecoder, StreamEncoder};
-use crate::types::{SequencePair, StreamState};
-use crate::util::time::Timestamp;
+use jetstream_api::config::ConsumerConfig;
+use jetstream_api::types::{SequencePair, StreamState};
+use jetstream_consumer::store::state::{ConsumerState, PendingDelivery};
+use jetstream_store::error::StoreResult;
+use jetstream_store::file::compression::{StreamDecoder, StreamEncoder};
+use jetstream_store::frozen::{Frozen, FrozenMessages};
+use jetstream_store::message::StoredMessage;
+use jetstream_util::time::Timestamp;
 use std::collections::VecDeque;
 use std::io::Read;
 

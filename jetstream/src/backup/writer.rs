@@ -1,11 +1,12 @@
 //! Encodes a point-in-time backup of a stream on demand, as it is read.
 
-use super::{BackupState, ConsumerBackup, EntryHeader, Frozen, FrozenMessages, MAGIC};
-use crate::store::epochs::EpochRecord;
-use crate::store::file::compression::StreamEncoder;
-use crate::store::source_positions::ExportedPositions;
-use crate::types::{StreamSequence, StreamState};
-use crate::util::time::Timestamp;
+use super::{BackupState, ConsumerBackup, EntryHeader, MAGIC};
+use jetstream_api::types::{StreamSequence, StreamState};
+use jetstream_store::epochs::EpochRecord;
+use jetstream_store::file::compression::StreamEncoder;
+use jetstream_store::frozen::{Frozen, FrozenMessages};
+use jetstream_store::source_positions::ExportedPositions;
+use jetstream_util::time::Timestamp;
 use std::io::{self, Read};
 use std::sync::Arc;
 

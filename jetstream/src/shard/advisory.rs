@@ -3,10 +3,11 @@
 //! Invariant: an advisory in a tenant's account is built only if its subject has interest there.
 
 use super::api::request::CompletedRequest;
-use super::{ClientId, Outgoing, ShardContext};
-use crate::gojson;
-use crate::types::StreamState;
-use crate::util::time::Timestamp;
+use super::{ClientId, ShardContext};
+use jetstream_api::gojson;
+use jetstream_api::message::Outgoing;
+use jetstream_api::types::StreamState;
+use jetstream_util::time::Timestamp;
 use serde::Serialize;
 
 const AUDIT_SUBJECT: &str = "$JS.EVENT.ADVISORY.API";

@@ -3,18 +3,18 @@
 use super::commit::pending_replies::PendingReply;
 use super::entry::consumer_replica::Unsent;
 use super::{ById, ConsumerId, StreamId};
-use crate::api::responses::ClusterInfo;
 use crate::backup::ConsumerBackup;
-use crate::config::{ConsumerConfig, DeliverPolicy, RetentionPolicy};
-use crate::consumer::index::filters as filters_of;
-use crate::consumer::store::files::ConsumerDirectory;
-use crate::consumer::{Consumer, Count, Counted, FilterIndex, Index};
 use crate::shard::Unusable;
-use crate::store::Store;
-use crate::stream::{Demand, Stream};
-use crate::types::StreamSequence;
-use crate::util::clock::ClockStep;
-use crate::util::time::Timestamp;
+use jetstream_api::config::{ConsumerConfig, DeliverPolicy, RetentionPolicy};
+use jetstream_api::responses::ClusterInfo;
+use jetstream_api::types::StreamSequence;
+use jetstream_consumer::index::filters as filters_of;
+use jetstream_consumer::store::files::ConsumerDirectory;
+use jetstream_consumer::{Consumer, Count, Counted, FilterIndex, Index};
+use jetstream_store::Store;
+use jetstream_stream::{Demand, Stream};
+use jetstream_util::clock::ClockStep;
+use jetstream_util::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use thin_vec::ThinVec;
@@ -472,11 +472,12 @@ impl ConsumerSet {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::config::{StorageType, StreamConfig};
-    use crate::consumer::store::ConsumerStore;
-    use crate::consumer::{AckFormat, AlwaysInterested, ConsumerContext, NewConsumer, Turn};
-    use crate::store::lease::StoreRef;
-    use crate::store::memory::MemoryStore;
+    use jetstream_api::config::{StorageType, StreamConfig};
+    use jetstream_api::consumer::subjects::{AckFormat, ConsumerContext};
+    use jetstream_consumer::store::ConsumerStore;
+    use jetstream_consumer::{AlwaysInterested, NewConsumer, Turn};
+    use jetstream_store::lease::StoreRef;
+    use jetstream_store::memory::MemoryStore;
 
     pub(crate) fn store() -> MemoryStore {
         let stream =

@@ -16,10 +16,10 @@ use super::{
     Accounts, ClusterOutbox, DecodedState, Files, GroupId, Host, JobId, Level, Settings,
     ShardEvent, ShardId,
 };
-use crate::store::error::StoreError;
-use crate::util::random::Random;
-use crate::util::time::Timestamp;
 use bytes::Bytes;
+use jetstream_store::error::StoreError;
+use jetstream_util::random::Random;
+use jetstream_util::time::Timestamp;
 
 /// The services of a shard, during one call from its driver.
 ///
@@ -107,8 +107,8 @@ impl ShardContext<'_> {
 
 #[cfg(test)]
 mod tests {
-    use crate::disk::Fault;
     use crate::shard::tests::*;
+    use jetstream_disk::Fault;
 
     #[test]
     fn a_write_that_fails_stops_one_stream_only() {

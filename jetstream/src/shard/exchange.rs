@@ -10,9 +10,9 @@
 
 use super::scheduler::job::Continuation;
 use super::{Host, Shard};
-use crate::api::subjects::Call;
-use crate::consumer::subjects::reset_consumer;
-use crate::util::time::Timestamp;
+use jetstream_api::consumer::subjects::reset_consumer;
+use jetstream_api::subjects::Call;
+use jetstream_util::time::Timestamp;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::fmt;

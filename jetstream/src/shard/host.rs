@@ -1,12 +1,14 @@
 //! What the engine needs from its driver: messages, subscriptions, logging.
 
 use super::{AssetId, ConsumerId, GroupId, RestoreId, SnapshotId, StreamId, Watcher};
-use crate::admission::{Cause, Receiver};
-use crate::config::StreamConfig;
-use crate::intervention::Intervention;
-use crate::stream::SubscriptionId;
-use crate::working_memory::WorkingMemory;
 use bytes::Bytes;
+use jetstream_api::admission::Receiver;
+use jetstream_api::config::StreamConfig;
+use jetstream_api::intervention::Intervention;
+use jetstream_api::message::Outgoing;
+use jetstream_api::route::Route;
+use jetstream_api::working_memory::WorkingMemory;
+use jetstream_stream::SubscriptionId;
 use std::sync::Arc;
 
 /// The internal client that sends a message in an account: a stream, or the API.
@@ -102,77 +104,6 @@ pub struct Delivery<'a> {
     pub queue: Option<&'a str>,
 }
 
-/// An outgoing message.
-#[derive(Clone, Copy, Debug)]
-pub struct Outgoing<'a> {
-    /// Why the message is sent, which decides who accepts it.
-    pub cause: Cause,
-    /// The subject by which it is routed.
-    pub to: &'a [u8],
-    /// The subject receivers see.
-    pub subject: &'a [u8],
-    /// The reply subject, or empty.
-    pub reply: &'a [u8],
-    /// The header block, or empty.
-    pub header: &'a [u8],
-    /// The payload.
-    pub payload: &'a [u8],
-}
-
-impl<'a> Outgoing<'a> {
-    /// A payload for one subject.
-    pub fn new(cause: Cause, subject: &'a [u8], payload: &'a [u8]) -> Outgoing<'a> {
-        Outgoing { cause, to: subject, subject, reply: b"", header: b"", payload }
-    }
-
-    /// A response on the reply subject of a request.
-    pub fn answer(reply: &'a [u8], payload: &'a [u8]) -> Outgoing<'a> {
-        Outgoing::new(Cause::Answer, reply, payload)
-    }
-
-    /// An advisory.
-    pub fn event(subject: &'a [u8], payload: &'a [u8]) -> Outgoing<'a> {
-        Outgoing::new(Cause::Event, subject, payload)
-    }
-
-    /// A message for other servers of the cluster.
-    pub fn to_peer(subject: &'a [u8], payload: &'a [u8]) -> Outgoing<'a> {
-        Outgoing::new(Cause::Peer, subject, payload)
-    }
-
-    /// A request of the server itself.
-    pub fn request(subject: &'a str, reply: &'a str, payload: &'a [u8]) -> Outgoing<'a> {
-        let message = Outgoing::new(Cause::Request, subject.as_bytes(), payload);
-        Outgoing { reply: reply.as_bytes(), ..message }
-    }
-}
-
-/// An incoming message. Its parts may be slices of a shared buffer.
-#[derive(Clone, Debug, Default)]
-pub struct Incoming {
-    /// The subject.
-    pub subject: Bytes,
-    /// The reply subject, or empty.
-    pub reply: Bytes,
-    /// The header block, or empty.
-    pub header: Bytes,
-    /// The payload.
-    pub payload: Bytes,
-}
-
-/// The route connections to one other server.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Route {
-    /// The id of the other server's process.
-    pub server_id: String,
-    /// The other server's name.
-    pub server_name: String,
-    /// The connection that carries the system account is open and not suspect.
-    pub is_responsive: bool,
-    /// One connection is suspect while another responds, so some accounts do not reach the server.
-    pub is_stalling: bool,
-}
-
 /// The severity of a log line.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Level {
@@ -244,8 +175,8 @@ pub trait Host {
     }
 
     /// Sets whether clients' messages for a consumer's
-    /// [address](crate::consumer::subjects::address) go to [`Target::Fallback`] while no leader
-    /// subscribes to them. [`ANY_ADDRESS`](crate::consumer::subjects::ANY_ADDRESS) takes those for
+    /// [address](jetstream_api::consumer::subjects::address) go to [`Target::Fallback`] while no leader
+    /// subscribes to them. [`ANY_ADDRESS`](jetstream_api::consumer::subjects::ANY_ADDRESS) takes those for
     /// other addresses that reach nobody at all. A driver without clients ignores it.
     fn set_fallback(&mut self, _account: &str, _address: &str, _is_wanted: bool) {}
 
@@ -315,11 +246,11 @@ pub trait Host {
 
     /// Reports a stream's new configuration, or its removal, so that the driver can apply the
     /// configuration to local publishers, for example its
-    /// [`RateLimit`](crate::rate_limit::RateLimit). A driver without publishers ignores the report.
+    /// [`RateLimit`](jetstream_api::rate_limit::RateLimit). A driver without publishers ignores the report.
     fn stream_changed(&mut self, _account: &str, _stream: &str, _config: Option<&StreamConfig>) {}
 
     /// Lets local publishers send a stream so many more bytes of
-    /// [large payloads](crate::rate_limit::MIN_CREDITED_BYTES). A driver without publishers ignores
+    /// [large payloads](jetstream_api::rate_limit::MIN_CREDITED_BYTES). A driver without publishers ignores
     /// it.
     fn grant_credit(&mut self, _account: &str, _stream: &StreamConfig, _bytes: u64) {}
 

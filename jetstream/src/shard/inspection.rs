@@ -4,8 +4,8 @@
 //! visits a bounded number. None reads a store or wakes a RAFT group.
 
 use super::{ConsumerId, Shard, StreamId};
-use crate::problem::{Finding, Kind};
-use crate::util::time::Timestamp;
+use jetstream_api::problem::{Finding, Kind};
+use jetstream_util::time::Timestamp;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 

@@ -1,9 +1,9 @@
-//! A shard's part in the rounds of the [memory budget](crate::memory_budget).
+//! A shard's part in the rounds of the [memory budget](jetstream_store::memory_budget).
 //!
 //! Invariant: the order in which stores release memory does not depend on a hash table.
 
 use super::{Host, Shard, StreamId};
-use crate::util::time::Timestamp;
+use jetstream_util::time::Timestamp;
 
 /// Stores that release memory in one turn even if the turn is over, so that a round keeps up with
 /// publishers.

@@ -50,9 +50,7 @@ mod turn;
 #[cfg(test)]
 mod tests;
 
-pub use crate::util::parallel::ParallelFor;
 pub use accounts::account::{AccountSpec, Accounts};
-pub use accounts::usage::Tiers;
 pub use api::announce::{Announcement, ReplyTo};
 pub use api::info::StreamView;
 pub use api::request::{CompletedRequest, NoRequester, Requester};
@@ -65,11 +63,12 @@ pub use entry::closing::Closing;
 pub use entry::consumer_replica::DecodedState;
 pub use entry::stream_replica::{remove_absent, withdraw_mirror};
 pub use exchange::{ShardId, ShardMessage, shard_of_request, shard_of_stream};
-pub use host::{ClientId, Delivery, Host, Incoming, Level, Outgoing, Route, Target};
+pub use host::{ClientId, Delivery, Host, Level, Target};
 pub use ids::{
     AssetId, ConsumerId, GroupId, JobId, RestoreId, SnapshotId, StreamId, StreamKey, Watcher,
 };
 pub use inspection::{Inspection, TopConsumers};
+use jetstream_util::parallel::ParallelFor;
 pub use monitor::{
     AccountDetail, AccountsInUse, ConsumerRaftGroup, DetailCursor, DetailOptions, StreamDetail,
     Totals, Unhealthy,
@@ -80,14 +79,9 @@ pub use recovery::inspect::StreamFiles;
 pub use recovery::inventory::StoredStreams;
 pub use recovery::open::{AccountOpener, OpenedAccount, Openings};
 pub use scheduler::job::Job;
-pub use settings::{Keys, Settings};
+pub use settings::Settings;
 pub use tracing::Trace;
 
-use crate::disk::SharedDisk;
-use crate::store::RandomSource;
-use crate::stream::Stream;
-use crate::util::random::Random;
-use crate::util::time::Timestamp;
 use accounts::usage::ServerUsage;
 use ahash::RandomState;
 use api::overload::Requests;
@@ -102,6 +96,12 @@ use consumer_set::Handover;
 use entry::StreamEntries;
 use exchange::Exchange;
 use ids::{GlobalStreamId, IdSource};
+use jetstream_disk::SharedDisk;
+use jetstream_store::RandomSource;
+use jetstream_store::keys::Secrets;
+use jetstream_stream::Stream;
+use jetstream_util::random::Random;
+use jetstream_util::time::Timestamp;
 use memory::Evictions;
 use scheduler::job_queue::JobQueue;
 use scheduler::run_queue::RunQueue;
@@ -110,9 +110,6 @@ use std::cell::Cell;
 use std::collections::HashMap;
 use std::sync::Arc;
 use timers::Schedule;
-
-/// Creates cryptographically secure random sources.
-pub type Secrets = Arc<dyn Fn() -> Box<dyn RandomSource + Send> + Send + Sync>;
 
 /// A map by id. Its order is random, and must not affect any output.
 type ById<Id, T> = HashMap<Id, T, RandomState>;
@@ -433,5 +430,5 @@ impl Shard {
 /// The time between two moments, formatted for log lines.
 fn elapsed(from: Timestamp, to: Timestamp) -> String {
     let nanos = to.saturating_since(from).as_nanos();
-    crate::duration::format(i64::try_from(nanos).unwrap_or(i64::MAX))
+    parser::compat::duration::format(i64::try_from(nanos).unwrap_or(i64::MAX))
 }

@@ -7,15 +7,15 @@ use super::StoredStreams;
 use super::accounts::usage;
 use super::accounts::usage::UNTIERED;
 use super::{ConsumerId, Host, Shard, ShardContext, StreamEntry, StreamId};
-use crate::api::responses::ClusterInfo;
-use crate::config::{StorageType, StreamConfig};
-use crate::consumer::ConsumerInfo;
-use crate::quote::quote;
-use crate::stream::sourcing::StreamSourceInfo;
-use crate::types::StreamState;
-use crate::util::time::Timestamp;
-use crate::util::work_counter;
-use crate::working_memory::WorkingMemoryReport;
+use jetstream_api::config::{StorageType, StreamConfig};
+use jetstream_api::responses::ClusterInfo;
+use jetstream_api::types::StreamState;
+use jetstream_api::working_memory::WorkingMemoryReport;
+use jetstream_consumer::ConsumerInfo;
+use jetstream_stream::sourcing::StreamSourceInfo;
+use jetstream_util::time::Timestamp;
+use jetstream_util::work_counter;
+use parser::compat::quote::quote;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -496,7 +496,7 @@ impl StreamDetail {
 mod tests {
     use crate::shard::tests::deletion::{CONSUMERS, crowded};
     use crate::shard::tests::*;
-    use crate::util::work_counter;
+    use jetstream_util::work_counter;
 
     #[test]
     fn monitoring_shows_many_consumers_in_short_turns() {

@@ -1,11 +1,11 @@
 //! What a shard has for the cluster layer around it.
 
-use crate::api::error::ApiError;
-use crate::consumer::Unserved;
 use crate::shard::{AssetId, ConsumerId, DecodedState, GroupId, JobId, StreamId, StreamKey};
-use crate::store::Scrubbed;
-use crate::store::error::{StoreError, StoreResult};
-use crate::stream::{NotApplied, Outbound};
+use jetstream_api::error::ApiError;
+use jetstream_consumer::Unserved;
+use jetstream_store::Scrubbed;
+use jetstream_store::error::{StoreError, StoreResult};
+use jetstream_stream::{NotApplied, Outbound};
 use std::collections::{BTreeSet, VecDeque};
 
 /// How many messages a committed deletion or purge has removed, or the error for its client; or why
@@ -39,7 +39,7 @@ pub enum ShardEvent {
     /// A job for a change of assignments has failed, for the stream or for the consumer of that
     /// name.
     Failed(StreamKey, Option<String>, ApiError),
-    /// See [`StreamEffect::SendAfterRead`](crate::stream::StreamEffect::SendAfterRead).
+    /// See [`StreamEffect::SendAfterRead`](jetstream_stream::StreamEffect::SendAfterRead).
     Refused(StreamId, Outbound),
     /// A job has applied a committed deletion or purge.
     Removed(StreamId, Removed),

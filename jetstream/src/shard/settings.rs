@@ -1,34 +1,17 @@
 //! How JetStream is configured on this server.
 
 use super::recovery::paths::StorePaths;
-use crate::consumer::AckFormat;
-use crate::guarantees::Guarantees;
-use crate::memory_budget::MemoryBudget;
-use crate::store::file::encryption::{Cipher, EncryptionConfig};
-use crate::stream::QueueLimits;
-use crate::stream::context::BatchLimits;
-use crate::working_memory::DEFAULT_MIN_BYTES;
+use jetstream_api::consumer::subjects::AckFormat;
+use jetstream_api::guarantees::Guarantees;
+use jetstream_api::working_memory::DEFAULT_MIN_BYTES;
+use jetstream_store::file::encryption::EncryptionConfig;
+use jetstream_store::keys::Keys;
+use jetstream_store::memory_budget::MemoryBudget;
+use jetstream_stream::QueueLimits;
+use jetstream_stream::context::BatchLimits;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
-
-/// The operator's keys for files at rest.
-#[derive(Clone)]
-pub struct Keys {
-    /// The key.
-    pub current: String,
-    /// The key that was in use before, or empty.
-    pub previous: String,
-    /// The cipher of new files.
-    pub cipher: Cipher,
-}
-
-impl std::fmt::Debug for Keys {
-    /// Without the keys.
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Keys").field("cipher", &self.cipher).finish_non_exhaustive()
-    }
-}
 
 /// The settings of the server.
 #[derive(Clone, Debug)]
@@ -77,7 +60,7 @@ pub struct Settings {
     pub request_queue_limit: u64,
     /// Info and list requests that may wait to be served; 0 for any number.
     pub info_queue_limit: u64,
-    /// The lowest and the highest limit of an account's [working memory](crate::working_memory).
+    /// The lowest and the highest limit of an account's [working memory](jetstream_api::working_memory).
     pub working_memory: RangeInclusive<u64>,
     /// The budget for the caches of all stores and RAFT logs. Clones of the settings share it.
     pub memory_budget: MemoryBudget,
@@ -87,7 +70,7 @@ pub struct Settings {
     pub tar_backups: bool,
     /// The form of acknowledgement subjects.
     pub ack_format: AckFormat,
-    /// See [`StreamContext::api_reply_v2`](crate::stream::StreamContext::api_reply_v2).
+    /// See [`StreamContext::api_reply_v2`](jetstream_stream::StreamContext::api_reply_v2).
     pub api_reply_v2: bool,
     /// `js_snapshot_sources`: snapshots of replicated streams include each source's position.
     /// Servers before 2.15 refuse such a snapshot.
@@ -169,6 +152,7 @@ impl Settings {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use jetstream_store::file::encryption::Cipher;
 
     #[test]
     fn printed_settings_show_no_key() {

@@ -1,5 +1,10 @@
 //! The engine on a simulated disk, with a recording outside.
 
+use jetstream_api::message::{Incoming, Outgoing};
+use jetstream_api::responses::Tiers;
+use jetstream_store::RandomSource;
+use jetstream_store::keys::Keys;
+
 pub(crate) mod backlogs;
 pub(crate) mod backups;
 pub(crate) mod consumers;
@@ -26,12 +31,12 @@ pub(crate) mod test_server;
 pub(crate) mod turn_budget;
 
 pub(super) use super::*;
-pub(crate) use crate::api::responses::AccountLimits;
-pub(crate) use crate::config::StorageType;
-pub(crate) use crate::disk::{Disk as _, SimDisk};
-pub(crate) use crate::guarantees::{Commit, Guarantees};
-pub(crate) use crate::util::clock::WallClock;
 pub(crate) use bytes::Bytes;
+pub(crate) use jetstream_api::config::StorageType;
+pub(crate) use jetstream_api::guarantees::{Commit, Guarantees};
+pub(crate) use jetstream_api::responses::AccountLimits;
+pub(crate) use jetstream_disk::{Disk as _, SimDisk};
+pub(crate) use jetstream_util::clock::WallClock;
 pub(crate) use serde_json::Value;
 pub(crate) use std::collections::{BTreeMap, VecDeque};
 pub(crate) use std::time::Duration;
@@ -166,8 +171,8 @@ impl Shard {
 
 /// A disk with an open journal, as a server has it after its start.
 fn journaled(disk: &SimDisk) -> SharedDisk {
-    let disk = crate::disk::JournaledDisk::new(Arc::new(disk.clone()), settings().store_dir);
-    let journal = crate::disk::Disk::journal(&disk).expect("it has one");
+    let disk = jetstream_disk::JournaledDisk::new(Arc::new(disk.clone()), settings().store_dir);
+    let journal = jetstream_disk::Disk::journal(&disk).expect("it has one");
     assert!(!journal.recover(|| Ok(())).expect("the disk works").is_damaged);
     journal.open();
     Arc::new(disk)
@@ -520,7 +525,8 @@ fn a_damaged_stream_is_told_of_and_left_alone() {
     bench.create("T", "");
     bench.engine.stop(bench.now, &mut bench.world);
     let sum = std::path::Path::new("/js/$G/streams/S/meta.sum");
-    disk.write_atomic(sum, b"0000000000000000", crate::disk::Durability::Synced).expect("writes");
+    disk.write_atomic(sum, b"0000000000000000", jetstream_disk::Durability::Synced)
+        .expect("writes");
     let mut bench = Bench::on(disk);
     assert_eq!(bench.api("STREAM.NAMES", "")["streams"], serde_json::json!(["S", "T"]));
     assert!(bench.world.log.iter().any(|line| line.contains("checksums do not match")));

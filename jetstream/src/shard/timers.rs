@@ -4,8 +4,8 @@
 //! deadline that moves earlier gets a new entry.
 
 use super::{ConsumerId, RestoreId, SnapshotId, StreamId};
-use crate::util::clock::ClockStep;
-use crate::util::time::Timestamp;
+use jetstream_util::clock::ClockStep;
+use jetstream_util::time::Timestamp;
 use std::collections::{BTreeSet, HashMap};
 
 /// The owner of a deadline.

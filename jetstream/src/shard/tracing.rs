@@ -2,9 +2,10 @@
 //!
 //! Invariant: a trace is reported once, also if its stream goes first.
 
-use super::Incoming;
-use crate::stream::{Inbound, Stream, Traced};
-use crate::util::time::Timestamp;
+use jetstream_api::message::Incoming;
+use jetstream_api::message::Traced;
+use jetstream_stream::{Inbound, Stream};
+use jetstream_util::time::Timestamp;
 
 /// The header that asks for traces, and its value where a message is not traced any further.
 const TRACE_DESTINATION: &[u8] = b"Nats-Trace-Dest";

@@ -10,11 +10,12 @@ use super::scheduler::run_queue::Runnable;
 use super::scheduler::store_queue::Input;
 use super::timers::Asset;
 use super::{
-    Host, Incoming, Job, Level, Requester, Shard, ShardMessage, StreamEntry, Target, Trace, Watcher,
+    Host, Job, Level, Requester, Shard, ShardMessage, StreamEntry, Target, Trace, Watcher,
 };
-use crate::disk::Journal;
-use crate::util::clock::ClockStep;
-use crate::util::time::Timestamp;
+use jetstream_api::message::Incoming;
+use jetstream_disk::Journal;
+use jetstream_util::clock::ClockStep;
+use jetstream_util::time::Timestamp;
 
 /// The most due streams and consumers that one call handles. Thousands of streams may be due at
 /// once, and writing a stream's index waits for the disk.

@@ -1,6 +1,6 @@
 //! What the configuration may ask of the machine it runs on.
 //!
-//! Everything else in [`crate::base::config`] computes over values. Tests put their own files and
+//! Everything else in [`crate::config`] computes over values. Tests put their own files and
 //! variables behind [`Environment`]; the server uses [`ProcessEnvironment`].
 
 use super::text::system_error;

@@ -3,7 +3,7 @@
 
 use super::lang::{Kind, Value};
 use super::text::quote;
-pub(super) use jetstream::spelling::nearest;
+pub(super) use jetstream_api::spelling::nearest;
 
 /// The keys of the top level.
 const TOP_LEVEL: &str = "\

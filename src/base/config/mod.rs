@@ -17,9 +17,9 @@ pub mod no_effect;
 pub mod options;
 pub(crate) mod permissions;
 pub mod report;
-pub(crate) mod secret;
+pub mod secret;
 pub mod text;
-pub(crate) mod url;
+pub mod url;
 pub mod validate;
 
 pub use options::Options;

@@ -6,7 +6,7 @@
 
 use super::secret::Secret;
 use super::text::quote;
-use crate::base::advertise::join_host_port;
+use crate::advertise::join_host_port;
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -234,7 +234,7 @@ pub struct AddressError {
 
 impl AddressError {
     /// Whether no port follows the host. Some callers have a default for it.
-    pub(crate) fn is_missing_port(&self) -> bool {
+    pub fn is_missing_port(&self) -> bool {
         self.fault == AddressFault::MissingPort
     }
 }
@@ -256,7 +256,7 @@ enum AddressFault {
 ///
 /// # Errors
 /// The text has none of these forms.
-pub(crate) fn split_host_port(text: &str) -> Result<(&str, &str), AddressError> {
+pub fn split_host_port(text: &str) -> Result<(&str, &str), AddressError> {
     let fail = |fault| Err(AddressError { text: text.to_owned(), fault });
     let Some((mut host, port)) = text.rsplit_once(':') else {
         return fail(AddressFault::MissingPort);

@@ -14,8 +14,8 @@ use super::permissions;
 use super::secret::Secret;
 use super::text::{SignedDuration, duration, quote, quote_list};
 use super::url::Url;
-use crate::base::info::VERSION;
-use crate::base::nkey::{self, KeyType};
+use crate::info::VERSION;
+use crate::nkey::{self, KeyType};
 use ::sublist::subject::is_valid_subject;
 use std::collections::HashSet;
 
@@ -451,7 +451,7 @@ fn cluster(options: &mut Options) -> Result<(), String> {
     let is_single_leafnode =
         cluster.name.is_empty() && !cluster.port.is_set() && !options.leafnode.remotes.is_empty();
     let name = if is_single_leafnode { &options.server_name } else { &cluster.name };
-    ::cluster::links::leafnodes::check_not_reserved(name)?;
+    cluster_links::leafnodes::check_not_reserved(name)?;
 
     if cluster.pinned_accounts.is_empty() {
         return Ok(());

@@ -6,10 +6,10 @@
 
 use super::body::{Body, BodyError};
 use super::head::{Headers, head_len};
-use crate::base::config::url::Url;
-use crate::base::listen::host_port;
-use crate::base::lookup::lookup;
-use crate::base::process::errno::error_text;
+use crate::config::url::Url;
+use crate::listen::host_port;
+use crate::lookup::lookup;
+use crate::process::errno::error_text;
 use data_encoding::BASE64;
 use eventloop::rustls::pki_types::ServerName;
 use eventloop::rustls::{ClientConfig, ClientConnection, StreamOwned};
@@ -26,7 +26,7 @@ const MAX_HEADERS: usize = 256;
 
 /// A request.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Request<'a> {
+pub struct Request<'a> {
     /// `GET` or `POST`.
     pub method: &'a str,
     /// The whole address.
@@ -43,7 +43,7 @@ pub(crate) struct Request<'a> {
 
 /// A reply.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Response {
+pub struct Response {
     /// The status code.
     pub status: u16,
     /// The reason phrase after the status code.
@@ -55,7 +55,7 @@ pub(crate) struct Response {
 
 /// Why there is no reply.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum HttpError {
+pub enum HttpError {
     /// The address cannot be parsed or used.
     #[error("{0}")]
     Address(String),
@@ -114,10 +114,7 @@ impl Write for DeadlineStream {
 ///
 /// # Errors
 /// When no whole reply comes; a status other than 200 is no error.
-pub(crate) fn send(
-    request: &Request<'_>,
-    tls: Option<&Arc<ClientConfig>>,
-) -> Result<Response, HttpError> {
+pub fn send(request: &Request<'_>, tls: Option<&Arc<ClientConfig>>) -> Result<Response, HttpError> {
     send_only(request, tls, |_| true)
 }
 
@@ -125,7 +122,7 @@ pub(crate) fn send(
 ///
 /// # Errors
 /// When no whole reply comes; a status other than 200 is no error.
-pub(crate) fn send_only(
+pub fn send_only(
     request: &Request<'_>,
     tls: Option<&Arc<ClientConfig>>,
     is_allowed: fn(&str) -> bool,

@@ -2,7 +2,7 @@
 
 /// The length of the head at the front of `bytes`, with its empty line, once it is complete. Lines
 /// may end with LF alone. The first `searched` bytes were looked at before, and are not again.
-pub(crate) fn head_len(bytes: &[u8], searched: usize) -> Option<usize> {
+pub fn head_len(bytes: &[u8], searched: usize) -> Option<usize> {
     // The end may straddle what was searched and what is new.
     let from = searched.saturating_sub(2);
     let mut line_starts = memchr::memchr_iter(b'\n', bytes.get(from..)?).map(|at| from + at + 1);
@@ -15,27 +15,27 @@ pub(crate) fn head_len(bytes: &[u8], searched: usize) -> Option<usize> {
 
 /// The fields of a head, looked up by their names in any case.
 #[derive(Clone, Copy)]
-pub(crate) struct Headers<'a>(pub &'a [httparse::Header<'a>]);
+pub struct Headers<'a>(pub &'a [httparse::Header<'a>]);
 
 impl<'a> Headers<'a> {
     /// The values of all fields of that name, trimmed.
-    pub(crate) fn raw(self, name: &'static str) -> impl Iterator<Item = &'a [u8]> {
+    pub fn raw(self, name: &'static str) -> impl Iterator<Item = &'a [u8]> {
         let named = self.0.iter().filter(move |header| header.name.eq_ignore_ascii_case(name));
         named.map(|header| header.value.trim_ascii())
     }
 
     /// The trimmed values of all fields of that name, without those that are not UTF-8.
-    pub(crate) fn all(self, name: &'static str) -> impl Iterator<Item = &'a str> {
+    pub fn all(self, name: &'static str) -> impl Iterator<Item = &'a str> {
         self.raw(name).filter_map(|value| std::str::from_utf8(value).ok())
     }
 
     /// The first UTF-8 value of the fields of that name, trimmed.
-    pub(crate) fn get(self, name: &'static str) -> Option<&'a str> {
+    pub fn get(self, name: &'static str) -> Option<&'a str> {
         self.all(name).next()
     }
 
     /// Whether a comma-separated field contains that word, in any case.
-    pub(crate) fn lists(self, name: &'static str, word: &str) -> bool {
+    pub fn lists(self, name: &'static str, word: &str) -> bool {
         let mut words = self.raw(name).flat_map(|value| value.split(|byte| *byte == b','));
         words.any(|found| found.trim_ascii().eq_ignore_ascii_case(word.as_bytes()))
     }

@@ -2,6 +2,6 @@
 //! blocking client.
 
 pub mod body;
-pub(crate) mod client;
-pub(crate) mod head;
-pub(crate) mod query;
+pub mod client;
+pub mod head;
+pub mod query;

@@ -30,7 +30,7 @@ impl Query {
 
 /// Decodes `%xx`, and `+` as a blank where asked to; None when an escape is malformed. Bytes that
 /// are not UTF-8 become U+FFFD.
-pub(crate) fn percent_decode(text: &str, plus_is_blank: bool) -> Option<String> {
+pub fn percent_decode(text: &str, plus_is_blank: bool) -> Option<String> {
     let hex = |byte: Option<u8>| char::from(byte?).to_digit(16).and_then(|d| u8::try_from(d).ok());
     let mut out = Vec::with_capacity(text.len());
     let mut bytes = text.bytes();

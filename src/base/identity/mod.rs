@@ -5,7 +5,7 @@
 //! [`nuid`] makes the identifiers of events and inboxes, [`node_hash`] the short names that
 //! RAFT, routes and gateways use for a server or a cluster.
 
-pub(crate) mod nuid;
+pub mod nuid;
 
 pub use nuid::Nuid;
 

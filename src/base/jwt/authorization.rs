@@ -3,8 +3,8 @@
 use super::check::Issues;
 use super::json::Object;
 use super::{Base, ClaimsKind, DecodeError, encode_as};
-use crate::base::format::is_default;
-use crate::base::nkey::{self, KeyType};
+use crate::format::is_default;
+use crate::nkey::{self, KeyType};
 use nkeys::KeyPair;
 use serde::Serialize;
 

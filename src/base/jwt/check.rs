@@ -121,7 +121,7 @@ pub(super) fn info(description: &str, url: &str, issues: &mut Issues) {
     if url.len() > MAX_BYTES {
         issues.error("Info URL is too long");
     }
-    match crate::base::config::url::Url::parse(url) {
+    match crate::config::url::Url::parse(url) {
         Ok(parsed) if !parsed.scheme.is_empty() && !parsed.hostname().is_empty() => {}
         Ok(_) => issues.error("error parsing info url: no hostname or scheme"),
         Err(error) => issues.error(format!("error parsing info url: {error}")),

@@ -9,13 +9,13 @@
 //! time it is, is an argument.
 
 pub mod account;
-pub(crate) mod authorization;
+pub mod authorization;
 mod check;
 pub mod import_export;
 mod json;
 mod overlaps;
-pub(crate) mod template;
-pub(crate) mod times;
+pub mod template;
+pub mod times;
 mod token;
 pub mod user;
 mod verified;
@@ -28,8 +28,8 @@ pub use token::{DecodeError, MAX_TOKEN_BYTES, encode};
 pub use user::{UserClaims, UserPermissions};
 pub use verified::VerifiedClaims;
 
-use crate::base::format::is_default;
-use crate::base::nkey::{self, KeyType};
+use crate::format::is_default;
+use crate::nkey::{self, KeyType};
 use json::Object;
 use serde::{Serialize, Serializer};
 

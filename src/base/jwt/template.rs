@@ -14,7 +14,7 @@ const UNFIT: &str = " ";
 
 /// What the placeholders of a template are filled with, besides the user's own claims.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct AccountSpec<'a> {
+pub struct AccountSpec<'a> {
     /// The account's name for people.
     pub name: &'a str,
     /// The account's tags.
@@ -26,7 +26,7 @@ pub(crate) struct AccountSpec<'a> {
 /// # Errors
 /// The text for the log: an operation is unknown, a denial would deny nothing, or there would be
 /// too many subjects or bytes.
-pub(crate) fn expand(
+pub fn expand(
     template: &UserPermissions,
     user: &UserClaims,
     account: AccountSpec<'_>,

@@ -45,7 +45,7 @@ impl Network {
 
 /// Whether a user may connect from there.
 #[must_use]
-pub(crate) fn allows_source(user: &UserPermissions, address: IpAddr) -> bool {
+pub fn allows_source(user: &UserPermissions, address: IpAddr) -> bool {
     let Some(sources) = user.sources.as_ref().filter(|s| !s.is_empty()) else { return true };
     for text in sources {
         // A malformed network ends the search, and the user is refused.
@@ -86,13 +86,13 @@ pub(super) fn zone(name: &str) -> Result<TimeZone, String> {
 
 /// It is not the time for a user to be connected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct OutsideTimes;
+pub struct OutsideTimes;
 
 /// For how long from `now` on a user may be connected; `None` is for ever.
 ///
 /// # Errors
 /// `now` is outside the user's time ranges, or a range or the time zone is invalid.
-pub(crate) fn allows_time(
+pub fn allows_time(
     user: &UserPermissions,
     now: Timestamp,
 ) -> Result<Option<Duration>, OutsideTimes> {

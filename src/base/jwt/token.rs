@@ -2,7 +2,7 @@
 
 use super::Base;
 use super::json::Object;
-use crate::base::nkey;
+use crate::nkey;
 use data_encoding::{BASE32_NOPAD, BASE64URL_NOPAD, Encoding};
 use nkeys::KeyPair;
 use parser::compat::json_write;

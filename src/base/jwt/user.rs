@@ -3,8 +3,8 @@
 use super::check::{self, Issues};
 use super::json::Object;
 use super::{Base, ClaimsKind, DecodeError, encode_as, tags};
-use crate::base::format::is_default;
-use crate::base::nkey::{self, KeyType};
+use crate::format::is_default;
+use crate::nkey::{self, KeyType};
 use nkeys::KeyPair;
 use parser::compat::quote::quote;
 use serde::Serialize;

@@ -1,8 +1,8 @@
 //! What the configuration reads from tokens, with their signatures checked.
 
 use super::{decode_account, decode_operator, decode_user};
-use crate::base::config::claims::{ClaimsDecoder, UserClaims};
-use crate::base::config::options::operator::OperatorClaims;
+use crate::config::claims::{ClaimsDecoder, UserClaims};
+use crate::config::options::operator::OperatorClaims;
 
 /// Reads claims of tokens whose signatures are right.
 #[derive(Clone, Copy, Debug, Default)]

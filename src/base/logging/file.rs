@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use super::line::{Level, LineFormat};
-use crate::base::process::errno::{PathError, error_text};
+use crate::process::errno::{PathError, error_text};
 use parser::compat::quote::quoted;
 
 /// Permissions of a new log file, before the umask.

@@ -21,7 +21,7 @@ pub(super) const MAX_TEXT_BYTES: usize = 8 << 10;
 
 /// A text that may quote a peer, made fit for the log: cut to a bounded length, and with further
 /// lines indented, so that none passes for a line of the server.
-pub(crate) fn confined(text: &[u8]) -> Cow<'_, [u8]> {
+pub fn confined(text: &[u8]) -> Cow<'_, [u8]> {
     let body = text.strip_suffix(b"\n").unwrap_or(text);
     if body.len() <= MAX_TEXT_BYTES && !body.contains(&b'\n') {
         return Cow::Borrowed(text);

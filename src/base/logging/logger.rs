@@ -20,7 +20,7 @@ use super::line::{About, Level, LineFormat, MAX_TEXT_BYTES, confined};
 use super::queue::LineQueue;
 use super::rate_limit::{AccountBudgets, StatementLimiter};
 use super::syslog::{Syslog, tag_of};
-use crate::base::process::errno::PathError;
+use crate::process::errno::PathError;
 
 /// The options a log is configured from; names are those of the configuration file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

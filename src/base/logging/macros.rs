@@ -4,58 +4,52 @@
 //! link, which puts its label in front. The other arguments are those of `format!`. They are always
 //! evaluated, but formatted only if the level is switched on.
 //!
-//! The macros are in scope in the whole crate. They are exported only for its tests.
+//! The higher crates import all macros with `#[macro_use]`.
 
 /// Logs a notice (`INF`).
-#[doc(hidden)]
 #[macro_export]
 macro_rules! log_notice {
     ($log:expr, $($message:tt)+) => {
-        $log.at_level($crate::base::logging::Level::Notice, format_args!($($message)+))
+        $log.at_level($crate::logging::Level::Notice, format_args!($($message)+))
     };
 }
 
 /// Logs a warning.
-#[doc(hidden)]
 #[macro_export]
 macro_rules! log_warn {
     ($log:expr, $($message:tt)+) => {
-        $log.at_level($crate::base::logging::Level::Warn, format_args!($($message)+))
+        $log.at_level($crate::logging::Level::Warn, format_args!($($message)+))
     };
 }
 
 /// Logs an error.
-#[doc(hidden)]
 #[macro_export]
 macro_rules! log_error {
     ($log:expr, $($message:tt)+) => {
-        $log.at_level($crate::base::logging::Level::Error, format_args!($($message)+))
+        $log.at_level($crate::logging::Level::Error, format_args!($($message)+))
     };
 }
 
 /// Logs what the server cannot survive. The caller ends the process.
-#[doc(hidden)]
 #[macro_export]
 macro_rules! log_fatal {
     ($log:expr, $($message:tt)+) => {
-        $log.at_level($crate::base::logging::Level::Fatal, format_args!($($message)+))
+        $log.at_level($crate::logging::Level::Fatal, format_args!($($message)+))
     };
 }
 
 /// Logs a debug line if the switch is on.
-#[doc(hidden)]
 #[macro_export]
 macro_rules! log_debug {
     ($log:expr, $($message:tt)+) => {
-        $log.at_level($crate::base::logging::Level::Debug, format_args!($($message)+))
+        $log.at_level($crate::logging::Level::Debug, format_args!($($message)+))
     };
 }
 
 /// Logs a trace line if the switch is on.
-#[doc(hidden)]
 #[macro_export]
 macro_rules! log_trace {
     ($log:expr, $($message:tt)+) => {
-        $log.at_level($crate::base::logging::Level::Trace, format_args!($($message)+))
+        $log.at_level($crate::logging::Level::Trace, format_args!($($message)+))
     };
 }

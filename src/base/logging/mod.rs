@@ -19,13 +19,13 @@
 mod macros;
 
 pub(crate) mod file;
-pub(crate) mod label;
-pub(crate) mod line;
+pub mod label;
+pub mod line;
 pub(crate) mod logger;
 mod queue;
 pub mod rate_limit;
 pub(crate) mod syslog;
-pub(crate) mod trace;
+pub mod trace;
 
 pub use label::{ConnectIdentity, ConnectionKind, ConnectionLabel};
 pub use line::{About, Level};

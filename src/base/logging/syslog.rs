@@ -19,9 +19,9 @@ use std::time::{Duration, Instant, SystemTime};
 use jiff::tz::TimeZone;
 
 use super::line::Level;
-use crate::base::config;
-use crate::base::lookup::lookup;
-use crate::base::process::errno::error_text;
+use crate::config;
+use crate::lookup::lookup;
+use crate::process::errno::error_text;
 use parser::compat::quote::quoted;
 
 /// Sockets of a local daemon, in the order they are tried.
@@ -184,7 +184,7 @@ impl Syslog {
             socket: Some(socket),
             paused_until: None,
             facility,
-            hostname: crate::base::process::host::hostname().unwrap_or_default(),
+            hostname: crate::process::host::hostname().unwrap_or_default(),
             tag: tag.to_owned(),
             pid: std::process::id(),
             zone: TimeZone::system(),

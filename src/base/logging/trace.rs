@@ -30,7 +30,7 @@ impl Direction {
 
 /// A protocol operation: `<<- [OP args]`, or `<<- [OP]` without arguments.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Operation<'a> {
+pub struct Operation<'a> {
     /// Which way it went.
     pub direction: Direction,
     /// The verb.
@@ -51,7 +51,7 @@ impl Display for Operation<'_> {
 
 /// A payload: `<<- MSG_PAYLOAD: ["…"]`.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Payload<'a> {
+pub struct Payload<'a> {
     direction: Direction,
     shown: &'a [u8],
     cut: bool,
@@ -63,7 +63,7 @@ impl<'a> Payload<'a> {
     /// `message` is header block and payload without the final CRLF, `header_bytes` the size of
     /// the header block (0 without one). `max_bytes` is the option `max_traced_msg_len`, where 0
     /// means no limit; `headers_only` the option `trace_headers`.
-    pub(crate) fn new(
+    pub fn new(
         direction: Direction,
         message: &'a [u8],
         header_bytes: usize,

@@ -19,9 +19,9 @@
 //! A cache is replaced at each reload; the one before saves what it has first.
 
 use super::response::{Response, Status};
-use crate::base::config::options::ocsp::OcspCacheOptions;
-use crate::base::logging::Logger;
-use crate::base::process::errno::error_text;
+use crate::config::options::ocsp::OcspCacheOptions;
+use crate::logging::Logger;
+use crate::process::errno::error_text;
 use data_encoding::BASE64;
 use jiff::Timestamp;
 use minlz::s2;

@@ -1,8 +1,8 @@
 //! A parsed certificate, for verifying its chain and checking its status.
 
 use super::signature::{self, PublicKey, SignatureKind};
-use crate::base::tls::extensions::Extensions;
-use crate::base::tls::{certificates, dn, syntax};
+use crate::tls::extensions::Extensions;
+use crate::tls::{certificates, dn, syntax};
 use data_encoding::BASE64;
 use sha2::{Digest, Sha256};
 use x509_parser::certificate::X509Certificate;
@@ -50,7 +50,7 @@ pub struct Certificate {
     /// The names and restrictions of the certificate.
     pub(crate) extensions: Extensions,
     /// The text for the operator, if the key is too short to be used.
-    pub(crate) short_key: Option<String>,
+    pub short_key: Option<String>,
     signed: Vec<u8>,
     signature: Vec<u8>,
     signature_kind: SignatureKind,

@@ -1,10 +1,10 @@
 //! Asking responders over HTTP, from threads that may wait.
 
 use super::responder_limiter::ResponderLimiter;
-use crate::base::config::url::Url;
-use crate::base::http::client;
-use crate::base::http::client::{Request, Response};
-use crate::base::tls;
+use crate::config::url::Url;
+use crate::http::client;
+use crate::http::client::{Request, Response};
+use crate::tls;
 use data_encoding::BASE64;
 use eventloop::rustls::ClientConfig;
 use std::sync::{Arc, OnceLock};

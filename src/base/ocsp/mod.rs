@@ -18,13 +18,13 @@ pub mod request;
 pub(crate) mod responder_limiter;
 pub mod response;
 pub(crate) mod signature;
-pub(crate) mod staple;
+pub mod staple;
 
-use crate::base::config::options::Options;
-use crate::base::config::options::tls::OcspPeerOptions;
-use crate::base::logging::Logger;
-use crate::base::thread_pool::{Order, ThreadPool};
-use crate::base::tls::verifier::{self, Refusal};
+use crate::config::options::Options;
+use crate::config::options::tls::OcspPeerOptions;
+use crate::logging::Logger;
+use crate::thread_pool::{Order, ThreadPool};
+use crate::tls::verifier::{self, Refusal};
 use cache::Cache;
 use certificate::Certificate;
 use eventloop::Handshake;
@@ -148,7 +148,7 @@ impl Ocsp {
         let now = Timestamp::now();
         let timeout = if options.ca_timeout.is_zero() { CA_TIMEOUT } else { options.ca_timeout };
         let disabled_cache = || {
-            let nothing = crate::base::config::options::ocsp::OcspCacheOptions {
+            let nothing = crate::config::options::ocsp::OcspCacheOptions {
                 local: false,
                 ..Default::default()
             };

@@ -5,7 +5,7 @@
 //! clients of others, few handshakes wait for one responder at a time; and once it has been silent,
 //! it is left alone for a moment, after which one handshake tries it again.
 
-use crate::base::config::url::Url;
+use crate::config::url::Url;
 use parking_lot::{Condvar, Mutex};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

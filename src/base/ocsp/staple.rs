@@ -11,10 +11,10 @@ use super::certificate::Certificate;
 use super::fetch::Fetcher;
 use super::request::request;
 use super::response::{Response, Status};
-use crate::base::config::options::ocsp::{OcspMode, OcspOptions};
-use crate::base::logging::Logger;
-use crate::base::process::errno::error_text;
-use crate::base::tls::trust::{Purpose, Rejection, TrustStore};
+use crate::config::options::ocsp::{OcspMode, OcspOptions};
+use crate::logging::Logger;
+use crate::process::errno::error_text;
+use crate::tls::trust::{Purpose, Rejection, TrustStore};
 use data_encoding::HEXLOWER;
 use eventloop::rustls::sign::CertifiedKey;
 use jiff::Timestamp;
@@ -42,7 +42,7 @@ const TEMPORARY: &str = "tmp-cert-status";
 
 /// How a certificate is stapled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Policy {
+pub enum Policy {
     /// Not at all.
     None,
     /// Not at all, although the certificate asks for it.
@@ -56,7 +56,7 @@ pub(crate) enum Policy {
 impl Policy {
     /// What the options say of a certificate.
     #[must_use]
-    pub(crate) fn of(options: Option<&OcspOptions>, must_staple: bool) -> Policy {
+    pub fn of(options: Option<&OcspOptions>, must_staple: bool) -> Policy {
         match (options.map(|o| o.mode), must_staple) {
             (Some(OcspMode::Always), _) | (Some(OcspMode::Must), true) => Policy::StapleOrStop,
             (Some(OcspMode::Never), true) => Policy::Refused,

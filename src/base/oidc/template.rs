@@ -4,7 +4,7 @@
 //! of a subject. Where a value is missing or unfit, the result is less access, never more.
 
 use super::token::Claims;
-use crate::base::config::options::auth::{Permissions, SubjectPermission};
+use crate::config::options::auth::{Permissions, SubjectPermission};
 
 /// The maximum number of subjects that one list may become.
 const MAX_SUBJECTS: usize = 1024;

@@ -1,7 +1,7 @@
 use super::keys::KeySet;
 use super::template;
 use super::token::{Claims, TokenError, UnverifiedToken};
-use crate::base::config::options::auth::{Permissions, SubjectPermission};
+use crate::config::options::auth::{Permissions, SubjectPermission};
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::signature::{self, EcdsaKeyPair, Ed25519KeyPair, KeyPair, RsaKeyPair};
 use data_encoding::BASE64URL_NOPAD;

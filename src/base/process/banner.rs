@@ -6,10 +6,10 @@
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
-use crate::base::config::no_effect::NoEffect;
-use crate::base::info::{VERSION, own_version};
-use crate::base::logging::Level;
-use jetstream::text::friendly_bytes;
+use crate::config::no_effect::NoEffect;
+use crate::info::{VERSION, own_version};
+use crate::logging::Level;
+use jetstream_util::text::friendly_bytes;
 use parser::compat::quote::quoted;
 
 /// A line and its level.
@@ -454,7 +454,7 @@ mod tests {
         let facts = ConfigurationFacts {
             plaintext_passwords: true,
             profile_port: Some(6060),
-            without_effect: &crate::base::config::no_effect::KEYS[..1],
+            without_effect: &crate::config::no_effect::KEYS[..1],
             configuration_file: Some(("/etc/nats.conf", "sha256:ab")),
             operators: &operators,
             has_system_account: false,

@@ -29,13 +29,13 @@ impl PathError {
 }
 
 /// The text of an I/O error in the Go server's words.
-pub(crate) fn error_text(error: &io::Error) -> String {
+pub fn error_text(error: &io::Error) -> String {
     error.raw_os_error().map_or_else(|| error.to_string(), errno_text)
 }
 
 /// A call on a connection that failed, in the Go server's words: `<call> tcp <local>-><peer>: ` and
 /// what the call came to.
-pub(crate) fn connection_error(
+pub fn connection_error(
     call: &str,
     local: io::Result<SocketAddr>,
     peer: SocketAddr,
@@ -140,14 +140,10 @@ const KNOWN: &[(i32, &str)] = &[
 
 /// Words a failed name lookup as the Go server does. The standard library gives the resolver's
 /// error only as text.
-pub(crate) fn lookup_error_text(error: &io::Error) -> String {
+pub fn lookup_error_text(error: &io::Error) -> String {
     let text = error.to_string();
     let text = text.rsplit(": ").next().unwrap_or_default();
-    if crate::base::lookup::is_not_found(error) {
-        "no such host".to_owned()
-    } else {
-        text.to_owned()
-    }
+    if crate::lookup::is_not_found(error) { "no such host".to_owned() } else { text.to_owned() }
 }
 
 #[cfg(test)]

@@ -14,17 +14,17 @@
 
 pub mod allocator;
 pub mod banner;
-pub(crate) mod errno;
+pub mod errno;
 pub mod host;
 pub mod limits;
 #[cfg(all(target_os = "linux", target_arch = "x86_64"))]
 pub mod memory_functions;
-pub(crate) mod notify;
-pub(crate) mod panic;
-pub(crate) mod pid_file;
-pub(crate) mod ports_file;
-pub(crate) mod scheduling;
+pub mod notify;
+pub mod panic;
+pub mod pid_file;
+pub mod ports_file;
+pub mod scheduling;
 pub mod signal_command;
-pub(crate) mod signals;
-pub(crate) mod usage;
+pub mod signals;
+pub mod usage;
 pub(crate) mod version;

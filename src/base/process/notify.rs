@@ -8,7 +8,7 @@ use std::os::unix::net::UnixDatagram;
 ///
 /// # Errors
 /// When the socket does not take it.
-pub(crate) fn ready() -> io::Result<()> {
+pub fn ready() -> io::Result<()> {
     match std::env::var("NOTIFY_SOCKET") {
         Ok(socket) => send_ready(&socket),
         Err(_) => Ok(()),

@@ -3,7 +3,7 @@
 //! A server that has lost a reactor or a shard would keep its routes and leaderships, and serve
 //! only a part of its clients. Its peers and its supervisor can replace one that has exited.
 
-use crate::base::logging::Logger;
+use crate::logging::Logger;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ const LOG_TIMEOUT: Duration = Duration::from_secs(5);
 /// Installs the process-wide panic hook: it reports to standard error and to `log`, then exits with
 /// status 2. Stores are not closed, since their state in memory may be wrong; they recover as after
 /// a kill.
-pub(crate) fn exit_on_panic(log: Arc<Logger>) {
+pub fn exit_on_panic(log: Arc<Logger>) {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         // Standard error may block.

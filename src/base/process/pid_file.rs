@@ -18,7 +18,7 @@ const PID_FILE_MODE: u32 = 0o600;
 /// # Errors
 /// When the file cannot be opened or written; at start the server then logs the fatal line
 /// `Could not write pidfile: <error>`.
-pub(crate) fn write(path: &Path, pid: u32) -> Result<(), PathError> {
+pub fn write(path: &Path, pid: u32) -> Result<(), PathError> {
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(PID_FILE_MODE);
     let mut file = options.open(path).map_err(PathError::of("open", path))?;

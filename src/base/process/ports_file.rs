@@ -9,11 +9,11 @@ use std::{fs, io};
 use serde::Serialize;
 
 use super::errno::PathError;
-use crate::base::advertise::join_host_port;
+use crate::advertise::join_host_port;
 
 /// URLs by service; services that are not configured are left out.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub(crate) struct Ports {
+pub struct Ports {
     /// Client connections: `nats` or `tls`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub nats: Vec<String>,
@@ -32,7 +32,7 @@ pub(crate) struct Ports {
 }
 
 /// The URLs of a listener: one, or one per interface address when it listens on all of them.
-pub(crate) fn urls(scheme: &str, listener: SocketAddr, interfaces: &[IpAddr]) -> Vec<String> {
+pub fn urls(scheme: &str, listener: SocketAddr, interfaces: &[IpAddr]) -> Vec<String> {
     let own = [listener.ip()];
     let addresses = if listener.ip().is_unspecified() { interfaces } else { &own };
     let url = |ip: &IpAddr| {
@@ -43,7 +43,7 @@ pub(crate) fn urls(scheme: &str, listener: SocketAddr, interfaces: &[IpAddr]) ->
 }
 
 /// The file's path: named after the command, so that several servers can share a directory.
-pub(crate) fn path(directory: &Path, argv0: &str, pid: u32) -> PathBuf {
+pub fn path(directory: &Path, argv0: &str, pid: u32) -> PathBuf {
     let name = Path::new(argv0).file_name().map_or("nats-server".into(), |n| n.to_string_lossy());
     directory.join(format!("{name}_{pid}.ports"))
 }
@@ -52,7 +52,7 @@ pub(crate) fn path(directory: &Path, argv0: &str, pid: u32) -> PathBuf {
 ///
 /// # Errors
 /// When it cannot be written; logged as `Error writing ports file (<path>): <error>`.
-pub(crate) fn write(path: &Path, ports: &Ports) -> Result<(), PathError> {
+pub fn write(path: &Path, ports: &Ports) -> Result<(), PathError> {
     let json =
         json_write::to_vec(ports).map_err(io::Error::from).map_err(PathError::of("write", path))?;
     fs::write(path, json).map_err(PathError::of("open", path))
@@ -62,7 +62,7 @@ pub(crate) fn write(path: &Path, ports: &Ports) -> Result<(), PathError> {
 ///
 /// # Errors
 /// When it cannot be removed; logged as `Error cleaning up ports file <path>: <error>`.
-pub(crate) fn remove(path: &Path) -> Result<(), PathError> {
+pub fn remove(path: &Path) -> Result<(), PathError> {
     fs::remove_file(path).map_err(PathError::of("remove", path))
 }
 

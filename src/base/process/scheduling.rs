@@ -9,7 +9,7 @@ use std::time::Duration;
 
 /// Runs `work` on this thread, and lets other threads interrupt it sooner. Threads that it starts
 /// inherit that. The work begins some 0.1 ms later, or 1 ms when all processors are busy.
-pub(crate) fn in_background<T>(work: impl FnOnce() -> T) -> T {
+pub fn in_background<T>(work: impl FnOnce() -> T) -> T {
     /// Any slice above the default of a few milliseconds would do.
     const LONG_SLICE_NANOS: u64 = 20_000_000;
     const DEFAULT_SLICE: u64 = 0;

@@ -13,7 +13,7 @@ use signal_hook::iterator::{Handle, Signals};
 
 /// A signal the server obeys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ServerSignal {
+pub enum ServerSignal {
     /// SIGINT: shut down, also while in lame duck mode.
     Interrupt,
     /// SIGTERM: shut down, unless in lame duck mode.
@@ -28,7 +28,7 @@ pub(crate) enum ServerSignal {
 
 impl ServerSignal {
     /// The name in the line `Trapped "<name>" signal`.
-    pub(crate) fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             ServerSignal::Interrupt => "interrupt",
             ServerSignal::Terminate => "terminated",
@@ -51,7 +51,7 @@ impl ServerSignal {
 }
 
 /// The thread that waits for signals; it ends when this is dropped.
-pub(crate) struct SignalThread {
+pub struct SignalThread {
     handle: Handle,
     thread: Option<JoinHandle<()>>,
 }
@@ -62,9 +62,7 @@ impl SignalThread {
     ///
     /// # Errors
     /// When the handlers cannot be installed or the thread cannot be started.
-    pub(crate) fn spawn(
-        mut on_signal: impl FnMut(ServerSignal) + Send + 'static,
-    ) -> io::Result<Self> {
+    pub fn spawn(mut on_signal: impl FnMut(ServerSignal) + Send + 'static) -> io::Result<Self> {
         let mut signals = Signals::new([SIGINT, SIGTERM, SIGHUP, SIGUSR1, SIGUSR2])?;
         let handle = signals.handle();
         let thread = thread::Builder::new().name("signals".into()).spawn(move || {

@@ -4,7 +4,7 @@
 //! of it comes from `/proc/self/stat`, which stays readable for hardened services. Without
 //! that file, only the processor time is known.
 
-pub(crate) use platform::uptime;
+pub use platform::uptime;
 
 use nix::time::{ClockId, clock_gettime};
 use std::fs;
@@ -16,7 +16,7 @@ const TICKS_PER_SECOND: u64 = 100;
 
 /// The figures of one reading.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ProcessStat {
+pub struct ProcessStat {
     /// Processor time used so far, user and system, in ticks.
     pub cpu_ticks: u64,
     /// When the process started, in ticks since boot.
@@ -29,12 +29,12 @@ pub(crate) struct ProcessStat {
 
 impl ProcessStat {
     /// Processor time used so far, user and system.
-    pub(crate) fn cpu_time(&self) -> Duration {
+    pub fn cpu_time(&self) -> Duration {
         Duration::from_millis(self.cpu_ticks.saturating_mul(1000 / TICKS_PER_SECOND))
     }
 
     /// Reads the figures of this process; None where the system tells nothing.
-    pub(crate) fn read() -> Option<Self> {
+    pub fn read() -> Option<Self> {
         match fs::read_to_string("/proc/self/stat") {
             Ok(stat) => Self::parse(&stat, page_bytes()),
             Err(_) => Self::from_clocks(),
@@ -78,7 +78,7 @@ fn page_bytes() -> u64 {
 /// Turns successive readings into a load figure. The first covers the life of the process, each
 /// further one the time since the last.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct CpuMeter {
+pub struct CpuMeter {
     last_ticks: u64,
     last_seconds: u64,
     permille: u64,
@@ -87,7 +87,7 @@ pub(crate) struct CpuMeter {
 impl CpuMeter {
     /// Takes a reading made `uptime` after boot. Readings within the same second leave the figure
     /// as it was.
-    pub(crate) fn sample(&mut self, stat: &ProcessStat, uptime: Duration) {
+    pub fn sample(&mut self, stat: &ProcessStat, uptime: Duration) {
         let seconds = uptime.as_secs().saturating_sub(stat.start_ticks / TICKS_PER_SECOND);
         let elapsed = seconds.saturating_sub(self.last_seconds);
         let used = stat.cpu_ticks.saturating_sub(self.last_ticks);
@@ -100,7 +100,7 @@ impl CpuMeter {
     }
 
     /// Load in percent of one processor, with one decimal.
-    pub(crate) fn percent(&self) -> f64 {
+    pub fn percent(&self) -> f64 {
         let permille = u32::try_from(self.permille).unwrap_or(u32::MAX);
         f64::from(permille) / 10.0
     }

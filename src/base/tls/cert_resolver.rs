@@ -1,8 +1,8 @@
 //! Which of several certificates a peer gets (`certs`).
 
 use super::trust::check_host;
-use crate::base::ocsp::certificate::Certificate;
-use crate::base::ocsp::staple::Staple;
+use crate::ocsp::certificate::Certificate;
+use crate::ocsp::staple::Staple;
 use eventloop::rustls::SignatureScheme;
 use eventloop::rustls::client::ResolvesClientCert;
 use eventloop::rustls::server::{ClientHello, ResolvesServerCert};

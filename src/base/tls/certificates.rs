@@ -12,7 +12,7 @@ use x509_parser::prelude::FromDer;
 use x509_parser::public_key::PublicKey;
 
 /// The certificates of a PEM file, in order; blocks of other types are skipped.
-pub(crate) fn chain(pem: &[u8]) -> Vec<CertificateDer<'static>> {
+pub fn chain(pem: &[u8]) -> Vec<CertificateDer<'static>> {
     // A block that is not well formed counts as text between blocks.
     CertificateDer::pem_slice_iter(pem).filter_map(Result::ok).collect()
 }

@@ -2,8 +2,8 @@
 
 use super::server::{algorithms, load};
 use super::server_verifier::ServerVerifier;
-use crate::base::config::options::tls::TlsOptions;
-use crate::base::config::url::split_host_port;
+use crate::config::options::tls::TlsOptions;
+use crate::config::url::split_host_port;
 use eventloop::rustls::client::UnbufferedClientConnection;
 use eventloop::rustls::crypto::aws_lc_rs;
 use eventloop::rustls::pki_types::ServerName;
@@ -15,7 +15,7 @@ use std::sync::Arc;
 ///
 /// # Errors
 /// Certificates cannot be used.
-pub(crate) fn config(options: Option<&TlsOptions>) -> Result<Arc<ClientConfig>, String> {
+pub fn config(options: Option<&TlsOptions>) -> Result<Arc<ClientConfig>, String> {
     let (provider, versions) = match options {
         // Listeners and `--migrate` warn of suites that are not offered.
         Some(options) => algorithms(options, &mut Vec::new()),
@@ -39,7 +39,7 @@ pub(crate) fn config(options: Option<&TlsOptions>) -> Result<Arc<ClientConfig>, 
 ///
 /// # Errors
 /// The address or the name is invalid.
-pub(crate) fn session(
+pub fn session(
     config: &Arc<ClientConfig>,
     verifier: Option<&ServerVerifier>,
     address: &str,
@@ -60,8 +60,8 @@ pub(crate) fn session(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::config::options::tls::{CipherSuite, Curve, TlsVersion};
-    use crate::base::tls::certificates;
+    use crate::config::options::tls::{CipherSuite, Curve, TlsVersion};
+    use crate::tls::certificates;
     use eventloop::rustls::sign::SingleCertAndKey;
     use eventloop::rustls::version::TLS12;
     use eventloop::rustls::{ClientConnection, ServerConfig, ServerConnection};

@@ -6,7 +6,7 @@
 //! * the standard attributes regrouped in a fixed order ([`regrouped`]);
 //! * the same with every other attribute behind it, as monitoring shows it ([`shown`]).
 
-use crate::base::ocsp::request::element;
+use crate::ocsp::request::element;
 use data_encoding::HEXLOWER;
 use std::fmt::Write;
 use x509_parser::der_parser::asn1_rs::{Any, Tag};
@@ -323,47 +323,16 @@ fn push_escaped(out: &mut String, value: &str) {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
+mod tests {
     use super::*;
+    use crate::tls::test_subjects::*;
     use x509_parser::prelude::FromDer;
 
     fn parsed(name: &str) -> DistinguishedName {
         DistinguishedName::parse(name).unwrap_or_else(|| panic!("{name:?} is no name"))
     }
 
-    pub(crate) const CN: &[u8] = &[0x55, 4, 3];
-    pub(crate) const C: &[u8] = &[0x55, 4, 6];
-    pub(crate) const L: &[u8] = &[0x55, 4, 7];
-    pub(crate) const ST: &[u8] = &[0x55, 4, 8];
-    pub(crate) const O: &[u8] = &[0x55, 4, 10];
-    pub(crate) const OU: &[u8] = &[0x55, 4, 11];
-    pub(crate) const DC: &[u8] = &[0x09, 0x92, 0x26, 0x89, 0x93, 0xf2, 0x2c, 0x64, 0x01, 0x19];
     const EMAIL: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x09, 0x01];
-
-    fn der(tag: u8, content: &[u8]) -> Vec<u8> {
-        let length = u16::try_from(content.len()).unwrap();
-        let mut out = vec![tag];
-        match u8::try_from(length) {
-            Ok(short) if short < 128 => out.push(short),
-            _ => {
-                out.push(0x82);
-                out.extend_from_slice(&length.to_be_bytes());
-            }
-        }
-        out.extend_from_slice(content);
-        out
-    }
-
-    /// A subject of parts, each of attributes.
-    pub(crate) fn subject(parts: &[&[(&[u8], &str)]]) -> Vec<u8> {
-        let attribute = |(oid, value): &(&[u8], &str)| {
-            der(0x30, &[der(0x06, oid), der(0x0c, value.as_bytes())].concat())
-        };
-        let part = |attributes: &&[(&[u8], &str)]| {
-            der(0x31, &attributes.iter().map(attribute).collect::<Vec<_>>().concat())
-        };
-        der(0x30, &parts.iter().map(part).collect::<Vec<_>>().concat())
-    }
 
     #[test]
     fn subjects_are_printed_in_the_fixed_order() {

@@ -2,7 +2,7 @@
 //! for and alert on.
 
 use super::verifier;
-use crate::base::process::errno::{connection_error, error_text};
+use crate::process::errno::{connection_error, error_text};
 use eventloop::rustls::{
     AlertDescription, CertificateError, Error, InvalidMessage, PeerIncompatible,
 };
@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 
 /// A handshake that failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Failure {
+pub struct Failure {
     /// What follows `TLS handshake error: `.
     pub text: String,
     /// The peer did not speak TLS at all, or said nothing: probes do that, and it is no error.
@@ -25,25 +25,25 @@ impl Failure {
 
     /// The peer closed the connection.
     #[must_use]
-    pub(crate) fn end() -> Failure {
+    pub fn end() -> Failure {
         Failure::error("EOF")
     }
 
     /// The time for the handshake has passed.
     #[must_use]
-    pub(crate) fn timeout() -> Failure {
+    pub fn timeout() -> Failure {
         Failure { text: "i/o timeout".to_owned(), probe: true }
     }
 
     /// The peer's certificate is none of the pinned ones.
     #[must_use]
-    pub(crate) fn not_pinned() -> Failure {
+    pub fn not_pinned() -> Failure {
         Failure::error("certificate not pinned")
     }
 
     /// Reading or writing, as `call` says, failed on the connection between `local` and `peer`.
     #[must_use]
-    pub(crate) fn socket(
+    pub fn socket(
         call: &str,
         local: io::Result<SocketAddr>,
         peer: SocketAddr,
@@ -56,7 +56,7 @@ impl Failure {
     /// The session failed; `greeted` if the peer's hello had been understood. Must be called on the
     /// thread of the handshake, before another one goes on there.
     #[must_use]
-    pub(crate) fn session(error: &Error, greeted: bool) -> Failure {
+    pub fn session(error: &Error, greeted: bool) -> Failure {
         let refusal = verifier::take_refusal();
         if let Some(text) = refusal.instead {
             return Failure::error(text);

@@ -1,7 +1,7 @@
 //! The signature by which a peer proves that it has the key of its certificate. The TLS library's
 //! own checks would parse the certificate by the rules of the public web, and refuse version 1.
 
-use crate::base::ocsp::signature::{self, PublicKey, SignatureKind};
+use crate::ocsp::signature::{self, PublicKey, SignatureKind};
 use eventloop::rustls::client::danger::HandshakeSignatureValid;
 use eventloop::rustls::crypto::{aws_lc_rs, verify_tls13_signature_with_raw_key};
 use eventloop::rustls::{

@@ -22,25 +22,27 @@
 //! from the system's authorities, which are read where no `ca_file` is configured.
 
 pub(crate) mod cert_resolver;
-pub(crate) mod certificates;
-pub(crate) mod client;
+pub mod certificates;
+pub mod client;
 pub mod dn;
 pub(crate) mod extensions;
-pub(crate) mod failure;
+pub mod failure;
 pub(crate) mod handshake_signature;
 pub(crate) mod names;
 pub mod p521;
-pub(crate) mod peer;
-pub(crate) mod plain_http;
+pub mod peer;
+pub mod plain_http;
 pub(crate) mod policies;
 pub(crate) mod rate;
 pub(crate) mod resumption;
 pub mod secp384_mlkem;
-pub(crate) mod server;
-pub(crate) mod server_verifier;
+pub mod server;
+pub mod server_verifier;
 pub(crate) mod syntax;
-pub(crate) mod trust;
-pub(crate) mod verifier;
+#[doc(hidden)]
+pub mod test_subjects;
+pub mod trust;
+pub mod verifier;
 
 pub use peer::{Peer, PeerCertificate, TlsState};
 pub use rate::RateLimit;

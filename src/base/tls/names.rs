@@ -1,7 +1,7 @@
 //! The alternative names of a certificate: which hosts the names match (RFC 6125), and which names
 //! an authority may issue (RFC 5280, 4.2.1.10). The common name never matches a host.
 
-use crate::base::config::url::Url;
+use crate::config::url::Url;
 use std::fmt;
 use std::mem::discriminant;
 use std::net::IpAddr;

@@ -79,7 +79,7 @@ impl Peer {
     }
 
     /// The names that a subject gives.
-    pub(crate) fn of_subject(subject: &X509Name<'_>) -> Peer {
+    pub fn of_subject(subject: &X509Name<'_>) -> Peer {
         Peer {
             name: DistinguishedName::from_subject(subject),
             subject_with_domain_components: dn::regrouped_with_domain_components(subject),

@@ -2,7 +2,7 @@
 //! matter only if an authority requires that some policy holds along the whole chain. To decide
 //! that, the lowest level of the RFC's policy tree is enough.
 
-use crate::base::ocsp::certificate::Certificate;
+use crate::ocsp::certificate::Certificate;
 use std::collections::BTreeSet;
 
 /// The encoded identifier 2.5.29.32.0 (anyPolicy), which stands for all policies.

@@ -14,10 +14,10 @@ use super::resumption::VerifiedTickets;
 use super::secp384_mlkem::Secp384r1MlKem1024;
 use super::trust::TrustStore;
 use super::verifier::ClientVerifier;
-use crate::base::config::options::Options;
-use crate::base::config::options::tls::{Curve, OcspPeerOptions, TlsOptions, TlsVersion};
-use crate::base::ocsp::Ocsp;
-use crate::base::ocsp::staple::{Staple, StapleConfig};
+use crate::config::options::Options;
+use crate::config::options::tls::{Curve, OcspPeerOptions, TlsOptions, TlsVersion};
+use crate::ocsp::Ocsp;
+use crate::ocsp::staple::{Staple, StapleConfig};
 use eventloop::rustls::crypto::aws_lc_rs::{self, kx_group};
 use eventloop::rustls::crypto::ring::cipher_suite;
 use eventloop::rustls::crypto::{CryptoProvider, SupportedKxGroup};
@@ -264,7 +264,7 @@ fn suites(options: &TlsOptions, warnings: &mut Vec<String>) -> Vec<SupportedCiph
         SUITES_12.iter().chain(&SUITES_13).any(|suite| with_id(&suite))
     };
     // The default names suites as well that are not offered; it is nobody's wish.
-    if options.cipher_suites != crate::base::config::options::tls::CipherSuite::defaults() {
+    if options.cipher_suites != crate::config::options::tls::CipherSuite::defaults() {
         for suite in options.cipher_suites.iter().filter(|suite| !known(suite.id)) {
             let name = suite.name;
             warnings.push(format!("TLS cipher suite {name} is not supported and not offered"));
@@ -297,7 +297,7 @@ fn groups(options: &TlsOptions) -> Vec<&'static dyn SupportedKxGroup> {
 }
 
 /// When a certificate expires; `None` if it cannot be read.
-pub(crate) fn expiry(certificate: &[u8]) -> Option<SystemTime> {
+pub fn expiry(certificate: &[u8]) -> Option<SystemTime> {
     let (_, parsed) = X509Certificate::from_der(certificate).ok()?;
     let seconds = u64::try_from(parsed.validity().not_after.timestamp()).ok()?;
     UNIX_EPOCH.checked_add(Duration::from_secs(seconds))
@@ -306,7 +306,7 @@ pub(crate) fn expiry(certificate: &[u8]) -> Option<SystemTime> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::config::options::tls::{CertificatePair, CipherSuite};
+    use crate::config::options::tls::{CertificatePair, CipherSuite};
     use eventloop::rustls::NamedGroup;
 
     fn pair() -> CertificatePair {
@@ -327,7 +327,7 @@ mod tests {
     }
 
     fn made(options: &TlsOptions) -> Result<ServerTls, String> {
-        let ocsp = Ocsp::new(Arc::new(crate::base::logging::Logger::new()));
+        let ocsp = Ocsp::new(Arc::new(crate::logging::Logger::new()));
         ServerTls::new(options, &Options::default(), &ocsp)
     }
 

@@ -4,9 +4,9 @@
 use super::handshake_signature;
 use super::trust::{self, Chain, Purpose, Rejection, TrustStore};
 use super::verifier::{refuse_as, reject};
-use crate::base::config::options::tls::{OcspPeerOptions, TlsOptions};
-use crate::base::ocsp::Ocsp;
-use crate::base::ocsp::response::{Response, Status};
+use crate::config::options::tls::{OcspPeerOptions, TlsOptions};
+use crate::ocsp::Ocsp;
+use crate::ocsp::response::{Response, Status};
 use eventloop::rustls::client::danger::{
     HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier,
 };
@@ -24,7 +24,7 @@ const DEFAULT_VALIDITY: i64 = 3600;
 
 /// Verifies the certificate chain and the OCSP status of a server that this one connects to.
 #[derive(Clone, Debug)]
-pub(crate) struct ServerVerifier {
+pub struct ServerVerifier {
     /// The authorities of the block. With `insecure` there are none, and any certificate passes.
     trust: Option<TrustStore>,
     /// The OCSP checks of a link. An HTTP request has none.
@@ -61,7 +61,7 @@ impl ServerVerifier {
     ///
     /// # Errors
     /// No authority is known.
-    pub(crate) fn for_links(
+    pub fn for_links(
         options: Option<&TlsOptions>,
         ocsp: &Arc<Ocsp>,
         needs_staple: Option<&'static str>,

@@ -9,7 +9,7 @@
 
 use super::names::{Name, NameConstraints};
 use super::{certificates, policies};
-use crate::base::ocsp::certificate::Certificate;
+use crate::ocsp::certificate::Certificate;
 use eventloop::rustls::DistinguishedName;
 use eventloop::rustls::pki_types::CertificateDer;
 use jiff::Timestamp;
@@ -41,6 +41,7 @@ pub enum Purpose<'a> {
 
 /// Why a certificate is refused. The texts are those that operators know from the Go server's log.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[expect(missing_docs, reason = "the texts describe the variants")]
 pub enum Rejection {
     #[error("malformed certificate")]
     Malformed,
@@ -167,7 +168,7 @@ impl TrustStore {
 ///
 /// # Errors
 /// Any of the certificates is malformed.
-pub(crate) fn parse_all(
+pub fn parse_all(
     presented: impl IntoIterator<Item = impl AsRef<[u8]>>,
 ) -> Result<Vec<Certificate>, Rejection> {
     let parsed = presented.into_iter().map(|der| Certificate::parse(der.as_ref()));

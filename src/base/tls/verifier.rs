@@ -7,8 +7,8 @@
 
 use super::trust::{self, Purpose, Rejection, TrustStore};
 use super::{handshake_signature, peer};
-use crate::base::config::options::tls::OcspPeerOptions;
-use crate::base::ocsp::Ocsp;
+use crate::config::options::tls::OcspPeerOptions;
+use crate::ocsp::Ocsp;
 use eventloop::rustls::client::danger::HandshakeSignatureValid;
 use eventloop::rustls::pki_types::{CertificateDer, UnixTime};
 use eventloop::rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -42,7 +42,7 @@ pub(crate) fn take_refusal() -> Refusal {
 }
 
 /// Makes this what was refused last on this thread.
-pub(crate) fn set_refusal(refusal: Refusal) {
+pub fn set_refusal(refusal: Refusal) {
     REFUSAL.with(|last| *last.borrow_mut() = refusal);
 }
 

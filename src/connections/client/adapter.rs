@@ -2,15 +2,15 @@
 //! publish and appear in monitoring like NATS clients, but parse and write their own packets.
 
 use super::Client;
-use crate::base::closed::ClosedState;
-use crate::core::account::{Account, TrafficBatch};
-use crate::core::auth::ConnectOptions;
-use crate::core::auth::login::LoginTrigger;
-use crate::core::auth::read_permissions::Published;
-use crate::core::delivery::Fanout;
-use crate::core::subscription::{Destination, Subscription};
 use ::sublist::Subscription as _;
 use eventloop::Io;
+use nats_base::closed::ClosedState;
+use nats_core::account::{Account, TrafficBatch};
+use nats_core::auth::ConnectOptions;
+use nats_core::auth::login::LoginTrigger;
+use nats_core::auth::read_permissions::Published;
+use nats_core::delivery::Fanout;
+use nats_core::subscription::{Destination, Subscription};
 use parser::compat::quote::quote_bytes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -2,14 +2,14 @@
 //! stays connected.
 
 use super::{Client, PublishCheck, TIMER_EXPIRY, TIMER_SUBSCRIPTIONS};
-use crate::base::closed::ClosedState;
-use crate::connections::client::login::SUBSCRIPTIONS_CLOSE_MS;
-use crate::core::account::trust::Trust;
-use crate::core::auth::callout;
-use crate::core::auth::permissions::Permissions;
-use crate::core::auth::{Denial, User};
-use crate::core::server::millis;
+use crate::client::login::SUBSCRIPTIONS_CLOSE_MS;
 use eventloop::Io;
+use nats_base::closed::ClosedState;
+use nats_core::account::trust::Trust;
+use nats_core::auth::callout;
+use nats_core::auth::permissions::Permissions;
+use nats_core::auth::{Denial, User};
+use nats_core::server::millis;
 use std::sync::Arc;
 use std::time::SystemTime;
 

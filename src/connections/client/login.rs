@@ -2,13 +2,13 @@
 //! connection's [`Login`] authenticates it.
 
 use super::{Client, FIRST_PING_MS, TIMER_SUBSCRIPTIONS, effective_limit};
-use crate::base::closed::ClosedState;
-use crate::base::logging::ConnectIdentity;
-use crate::core::account::{Account, AccountLimits};
-use crate::core::auth::login::{Login, LoginStep, LoginTrigger};
-use crate::core::auth::{Denial, User};
-use crate::core::server::{Notice, TOO_MANY_CONNECTIONS};
 use eventloop::Io;
+use nats_base::closed::ClosedState;
+use nats_base::logging::ConnectIdentity;
+use nats_core::account::{Account, AccountLimits};
+use nats_core::auth::login::{Login, LoginStep, LoginTrigger};
+use nats_core::auth::{Denial, User};
+use nats_core::server::{Notice, TOO_MANY_CONNECTIONS};
 use parser::encode;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -169,7 +169,7 @@ impl Client {
     fn enter_account(
         &mut self,
         account: Arc<Account>,
-    ) -> Result<(), crate::core::account::TooManyConnections> {
+    ) -> Result<(), nats_core::account::TooManyConnections> {
         self.account.remove_client(self.shared.cid);
         self.memo = None;
         self.mappings = account.mappings();

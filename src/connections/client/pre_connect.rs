@@ -9,14 +9,14 @@
 //! decides at once.
 
 use super::{Client, TIMER_OPENING};
-use crate::base::closed::ClosedState;
-use crate::base::config::options::auth::ConnectionType;
-use crate::base::process::errno::connection_error;
-use crate::base::tls::failure::Failure;
-use crate::base::tls::{ServerTls, TlsState};
-use crate::core::server::{Settings, millis};
 use eventloop::rustls::CommonState;
 use eventloop::{Cause, Io};
+use nats_base::closed::ClosedState;
+use nats_base::config::options::auth::ConnectionType;
+use nats_base::process::errno::connection_error;
+use nats_base::tls::failure::Failure;
+use nats_base::tls::{ServerTls, TlsState};
+use nats_core::server::{Settings, millis};
 use parser::proxy;
 use std::sync::Arc;
 use std::time::{Duration, Instant};

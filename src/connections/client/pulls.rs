@@ -5,16 +5,18 @@
 //! connections, so no request can be lost.
 
 use super::{Client, TIMER_PULLS};
-use crate::base::config::options::auth::ConnectionType;
-use crate::connections::in_turn;
-use crate::core::account::TrafficBatch;
-use crate::core::auth::read_permissions::Published;
-use crate::core::delivery::{Fanout, Origin, OwnedMessage};
-use crate::core::peers::pulls::{OwnedPulls, Receivers};
-use crate::core::subscription::Subscription;
+use crate::in_turn;
 use ::sublist::{Matches, Subscription as _};
 use eventloop::Io;
-use jetstream::consumer::{OwnerEffect, PublishedPull, PullAction, PullOutcome, PullOwner};
+use jetstream_api::consumer::pull_owner::{
+    OwnerEffect, PublishedPull, PullAction, PullOutcome, PullOwner,
+};
+use nats_base::config::options::auth::ConnectionType;
+use nats_core::account::TrafficBatch;
+use nats_core::auth::read_permissions::Published;
+use nats_core::delivery::{Fanout, Origin, OwnedMessage};
+use nats_core::peers::pulls::{OwnedPulls, Receivers};
+use nats_core::subscription::Subscription;
 use parser::client::Pub;
 use parser::encode;
 use std::sync::Arc;

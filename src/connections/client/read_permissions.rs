@@ -1,10 +1,10 @@
 //! Refusing requests to JetStream that read what the user may not subscribe to.
 
 use super::Client;
-use crate::core::account::TrafficBatch;
-use crate::core::auth::read_permissions::{self, Published, Refusal};
-use crate::core::delivery::{Fanout, OwnedMessage};
 use eventloop::Io;
+use nats_core::account::TrafficBatch;
+use nats_core::auth::read_permissions::{self, Published, Refusal};
+use nats_core::delivery::{Fanout, OwnedMessage};
 use parser::client::Pub;
 use parser::compat::quote::quote_bytes;
 use parser::encode::{self, Decimal};

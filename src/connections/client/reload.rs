@@ -10,12 +10,12 @@
 //!   configuration has no user of their name, which is the usual case.
 
 use super::{Client, TIMER_AUTH};
-use crate::base::closed::ClosedState;
-use crate::connections::server::Reloaded;
-use crate::core::auth::{Denial, User, callout};
-use crate::core::subscription::{Destination, Subscription};
+use crate::server::Reloaded;
 use ::sublist::Subscription as _;
 use eventloop::Io;
+use nats_base::closed::ClosedState;
+use nats_core::auth::{Denial, User, callout};
+use nats_core::subscription::{Destination, Subscription};
 use parser::compat::quote::quote_bytes;
 use std::sync::Arc;
 

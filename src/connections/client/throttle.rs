@@ -6,12 +6,12 @@
 //! nothing from the budget of others.
 
 use super::{Client, TIMER_THROTTLE};
-use crate::core::account::Mapped;
-use crate::core::account::rate_limits::{Limiter, RateLimitInfo};
-use crate::core::auth::User;
 use eventloop::Io;
-use jetstream::rate_limit::{MIN_CREDITED_BYTES, RateLimit};
-use jetstream::spelling::{RATE_LIMIT_KEYS, mistaken_extension};
+use jetstream_api::rate_limit::{MIN_CREDITED_BYTES, RateLimit};
+use jetstream_api::spelling::{RATE_LIMIT_KEYS, mistaken_extension};
+use nats_core::account::Mapped;
+use nats_core::account::rate_limits::{Limiter, RateLimitInfo};
+use nats_core::auth::User;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};

@@ -1,12 +1,12 @@
 //! Publishing a message that asks to be traced.
 
 use super::{Client, Refused};
-use crate::core::account::TrafficBatch;
-use crate::core::delivery::{Fanout, Kind, Origin, OwnedMessage};
-use crate::core::message_trace::trigger::may_request;
-use crate::core::message_trace::{Begun, DESTINATION, DISABLED, Ingress, Trace, Tracer};
-use crate::core::peers::ClientShared;
 use eventloop::{Input, Io};
+use nats_core::account::TrafficBatch;
+use nats_core::delivery::{Fanout, Kind, Origin, OwnedMessage};
+use nats_core::message_trace::trigger::may_request;
+use nats_core::message_trace::{Begun, DESTINATION, DISABLED, Ingress, Trace, Tracer};
+use nats_core::peers::ClientShared;
 use parser::client::{ParseError, Pub};
 use parser::compat::quote::quote_bytes;
 use parser::headers;

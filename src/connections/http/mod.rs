@@ -1,7 +1,7 @@
 //! The HTTP gateway: publish, request, read a key and follow a subject without a client library
 //! (docs/extensions.md).
 //!
-//! A [`Connection`] owns an ordinary [`Client`](crate::connections::client::Client) and translates
+//! A [`Connection`] owns an ordinary [`Client`](crate::client::Client) and translates
 //! for it. So users, permissions, limits, mappings and monitoring are those of the client port, and
 //! the delivery path knows nothing of HTTP.
 //!

@@ -4,14 +4,14 @@
 //! no subject, queue group or header can hold a blank or a line end that would begin another
 //! command.
 
-use crate::base::config::text::parse_duration;
-use crate::base::config::url::split_host_port;
-use crate::base::http::body::{Body, BodyError};
-use crate::base::http::head::Headers;
-use crate::base::http::query::{Query, percent_decode};
 use ::sublist::subject::{is_valid_publish_subject, is_valid_subject};
 use data_encoding::BASE64;
-use jetstream::headers::{EXPECTED_LAST_SUBJECT_SEQUENCE, KV_OPERATION};
+use jetstream_api::headers::{EXPECTED_LAST_SUBJECT_SEQUENCE, KV_OPERATION};
+use nats_base::config::text::parse_duration;
+use nats_base::config::url::split_host_port;
+use nats_base::http::body::{Body, BodyError};
+use nats_base::http::head::Headers;
+use nats_base::http::query::{Query, percent_decode};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -195,11 +195,11 @@ impl Head {
         let mut header = message_header(request.headers);
         if let Action::WriteKey(_) = action {
             if request.method == Some("DELETE") {
-                jetstream::headers::set(&mut header, KV_OPERATION, "DEL");
+                jetstream_api::headers::set(&mut header, KV_OPERATION, "DEL");
             }
             if let Some(revision) = expected_revision(field("If-Match")?, field("If-None-Match")?)?
             {
-                jetstream::headers::set(
+                jetstream_api::headers::set(
                     &mut header,
                     EXPECTED_LAST_SUBJECT_SEQUENCE,
                     &revision.to_string(),
@@ -303,7 +303,7 @@ fn message_header(fields: &[httparse::Header<'_>]) -> Vec<u8> {
     for field in fields.iter().filter(|field| strip_prefix(field.name, "Nats-").is_some()) {
         let own = strip_prefix(field.name, HEADER_PREFIX).filter(|name| !name.is_empty());
         let name = own.map_or_else(|| canonical(field.name), str::to_owned);
-        jetstream::headers::append(&mut block, &name, &String::from_utf8_lossy(field.value));
+        jetstream_api::headers::append(&mut block, &name, &String::from_utf8_lossy(field.value));
     }
     block
 }

@@ -8,7 +8,7 @@
 use super::request::{Failure, HEADER_PREFIX, strip_prefix};
 use data_encoding::BASE64;
 use eventloop::{Chunk, CloseReason, Decoded, Layer, Staged};
-use jetstream::api::error::{ApiError, ErrorKind};
+use jetstream_api::error::{ApiError, ErrorKind};
 use parking_lot::Mutex;
 use parser::headers;
 use serde::ser::SerializeMap;
@@ -233,13 +233,13 @@ impl Responder {
 
     /// Responds with the last message of a key, or with 404 if that is a delete marker.
     fn value(&mut self, header: &[u8], body: &[u8]) {
-        let markers = [jetstream::headers::KV_OPERATION, jetstream::headers::MARKER_REASON];
+        let markers = [jetstream_api::headers::KV_OPERATION, jetstream_api::headers::MARKER_REASON];
         let is_marker =
             |name: &&str| headers::get(header, name.as_bytes()).is_some_and(|v| v != b"PUT");
         if markers.iter().any(is_marker) {
             return self.fail(&Failure::new(404, "key was deleted"), false);
         }
-        let sequence = headers::get(header, jetstream::headers::SEQUENCE.as_bytes());
+        let sequence = headers::get(header, jetstream_api::headers::SEQUENCE.as_bytes());
         let revision = sequence.and_then(|digits| std::str::from_utf8(digits).ok()?.parse().ok());
         self.reply(revision, header, body);
     }
@@ -431,8 +431,12 @@ fn stored_message(json: &[u8]) -> Result<(Vec<u8>, Vec<u8>), Failure> {
     let text = |name: &str| message[name].as_str().unwrap_or_default();
     let decoded = |name| BASE64.decode(text(name).as_bytes()).unwrap_or_default();
     let mut header = decoded("hdrs");
-    jetstream::headers::set(&mut header, jetstream::headers::SEQUENCE, &message["seq"].to_string());
-    jetstream::headers::set(&mut header, jetstream::headers::TIME_STAMP, text("time"));
+    jetstream_api::headers::set(
+        &mut header,
+        jetstream_api::headers::SEQUENCE,
+        &message["seq"].to_string(),
+    );
+    jetstream_api::headers::set(&mut header, jetstream_api::headers::TIME_STAMP, text("time"));
     Ok((header, decoded("data")))
 }
 

@@ -1,14 +1,14 @@
 //! Dialing other servers. Name lookups and connects block, so they run on threads of their own.
 
-use crate::base::advertise::parse_host_port;
-use crate::base::config::options::Options;
-use crate::base::config::url::{AddressError, Url, split_host_port};
-use crate::base::lookup::lookup;
-use crate::base::process::errno::lookup_error_text;
-use crate::base::process::host::interface_addresses;
-use crate::connections::server::ServerConnections;
-use crate::connections::worker::{ConnectionOrigin, ReactorMessage};
-use cluster::links::Endpoint;
+use crate::server::ServerConnections;
+use crate::worker::{ConnectionOrigin, ReactorMessage};
+use cluster_links::Endpoint;
+use nats_base::advertise::parse_host_port;
+use nats_base::config::options::Options;
+use nats_base::config::url::{AddressError, Url, split_host_port};
+use nats_base::lookup::lookup;
+use nats_base::process::errno::lookup_error_text;
+use nats_base::process::host::interface_addresses;
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::time::Duration;
@@ -145,7 +145,7 @@ pub(crate) fn advertised(
 fn connect_error_text(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::TimedOut => "i/o timeout".to_owned(),
-        _ => format!("connect: {}", crate::base::process::errno::error_text(error)),
+        _ => format!("connect: {}", nats_base::process::errno::error_text(error)),
     }
 }
 

@@ -3,10 +3,10 @@
 
 use super::remote::RemoteInterest;
 use super::state::{AccountTraffic, LinkState};
-use crate::core::account::TrafficBatch;
-use crate::core::delivery::{self, Fanout};
-use cluster::links::gateways::replies::routed_reply;
+use cluster_links::gateways::replies::routed_reply;
 use eventloop::{Input, Io, Taken};
+use nats_core::account::TrafficBatch;
+use nats_core::delivery::{self, Fanout};
 use parser::link::{Message, Op};
 
 /// What each kind of link does with the commands of its peer.

@@ -12,18 +12,18 @@
 //! [`MAX_HELD_ROUNDS`] of them.
 
 use super::state::{LinkState, TIMER_SEND_INTEREST};
-use crate::connections::server::ServerConnections;
-use crate::connections::worker::ReactorMessage;
-use crate::core::account::Account;
-use crate::core::account::interest::Follower;
-use crate::core::delivery::Kind;
-use crate::core::peers::{LinkLimits, LinkLog};
-use crate::core::server::ServerCore;
-use crate::core::subscription::Subscription;
+use crate::server::ServerConnections;
+use crate::worker::ReactorMessage;
 use ::sublist::Subscription as _;
 use ::sublist::tally::Change;
-use cluster::links::interest::Subscribed;
+use cluster_links::interest::Subscribed;
 use eventloop::{Egress, Io};
+use nats_core::account::Account;
+use nats_core::account::interest::Follower;
+use nats_core::delivery::Kind;
+use nats_core::peers::{LinkLimits, LinkLog};
+use nats_core::server::ServerCore;
+use nats_core::subscription::Subscription;
 use parking_lot::Mutex;
 use parser::link::encode::InterestLine;
 use std::collections::{HashMap, HashSet};

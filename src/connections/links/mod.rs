@@ -1,4 +1,4 @@
-//! Connections to other servers. The engines in `cluster::links` make the protocol decisions; this
+//! Connections to other servers. The engines in `cluster_links` make the protocol decisions; this
 //! module provides their sockets, threads and clocks.
 //!
 //! - [`route::manager`]: all routes of this server, and the thread that dials them;
@@ -17,16 +17,16 @@
 //! - [`traced`]: message tracing.
 
 pub(crate) mod dial;
-pub(crate) mod gateway;
+pub mod gateway;
 mod input;
 pub(crate) mod interest;
-pub(crate) mod leafnode;
+pub mod leafnode;
 pub(crate) mod proxy;
 pub(crate) mod remote;
-pub(crate) mod route;
+pub mod route;
 pub mod s2;
 pub(crate) mod state;
-pub(crate) mod tls;
+pub mod tls;
 pub(crate) mod traced;
 
 pub use gateway::manager::Gateways;

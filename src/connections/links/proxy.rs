@@ -1,9 +1,9 @@
 //! Connecting through an HTTP proxy: leafnodes in networks without another way out.
 
 use super::dial::dial;
-use crate::base::config::options::leafnode::HttpProxyOptions;
-use crate::base::config::url::Url;
 use data_encoding::BASE64;
+use nats_base::config::options::leafnode::HttpProxyOptions;
+use nats_base::config::url::Url;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};

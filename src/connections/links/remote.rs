@@ -3,16 +3,16 @@
 //! Subscriptions are added to an account in batches, so that a read takes the sublist's lock
 //! rarely.
 
-use crate::core::account::Account;
-use crate::core::delivery::Kind;
-use crate::core::peers::link::{Link, Remote};
-use crate::core::server::ServerCore;
-use crate::core::subscription::{Destination, Subscription};
 use ::sublist::Subscription as _;
 use ::sublist::subject::subject_has_wildcard;
 use ahash::RandomState;
-use cluster::links::leafnodes::LOOP_MARK;
+use cluster_links::leafnodes::LOOP_MARK;
 use hashbrown::HashTable;
+use nats_core::account::Account;
+use nats_core::delivery::Kind;
+use nats_core::peers::link::{Link, Remote};
+use nats_core::server::ServerCore;
+use nats_core::subscription::{Destination, Subscription};
 use parking_lot::Mutex;
 use parser::link::Interest;
 use std::collections::HashMap;

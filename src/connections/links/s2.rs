@@ -5,11 +5,11 @@
 //! one block at a time, as fast as the protocol consumes it. Compressors are thread-local, and an
 //! idle connection keeps no buffer.
 
-use crate::core::peers::compression::CompressionLevel;
 use bytes::Bytes;
-use cluster::links::compression::Mode;
+use cluster_links::compression::Mode;
 use eventloop::{Chunk, CloseReason, Decoded, Framer, Layer, Staged};
 use minlz::s2::{Encoder, decode_into, decode_len};
+use nats_core::peers::compression::CompressionLevel;
 use std::cell::RefCell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -2,29 +2,29 @@
 
 use super::s2::{Compression, InputBudget};
 use super::tls::LinkTls;
-use crate::base::closed::ClosedState;
-use crate::base::config::options::defaults::{
-    GATEWAY_MAX_PING_INTERVAL, PING_INTERVAL, PING_MAX, ROUTE_MAX_PING_INTERVAL,
-};
-use crate::base::config::options::listen::WriteTimeout;
-use crate::base::logging::{ConnectionKind, ConnectionLabel, Level};
-use crate::base::process::errno::error_text;
-use crate::base::tls::TlsState;
-use crate::base::tls::failure::Failure;
-use crate::connections::server::ServerConnections;
-use crate::core::account::{Account, TrafficBatch};
-use crate::core::auth::password::Check;
-use crate::core::delivery::{Fanout, Kind};
-use crate::core::peers::filter::Filter;
-use crate::core::peers::link::{Link, SharedHealth, Shown};
-use crate::core::peers::{LinkLimits, LinkLog, compression};
-use crate::core::server::millis;
-use cluster::links::Reason;
-use cluster::links::compression::{AutoLevel, Mode};
-use cluster::links::heartbeat::{Beat, Heartbeat};
-use cluster::links::watchdog::{self, Health, Traffic, Watchdog};
+use crate::server::ServerConnections;
+use cluster_links::Reason;
+use cluster_links::compression::{AutoLevel, Mode};
+use cluster_links::heartbeat::{Beat, Heartbeat};
+use cluster_links::watchdog::{self, Health, Traffic, Watchdog};
 use eventloop::rustls::CommonState;
 use eventloop::{Cause, DeadlineAction, Io, Recovery};
+use nats_base::closed::ClosedState;
+use nats_base::config::options::defaults::{
+    GATEWAY_MAX_PING_INTERVAL, PING_INTERVAL, PING_MAX, ROUTE_MAX_PING_INTERVAL,
+};
+use nats_base::config::options::listen::WriteTimeout;
+use nats_base::logging::{ConnectionKind, ConnectionLabel, Level};
+use nats_base::process::errno::error_text;
+use nats_base::tls::TlsState;
+use nats_base::tls::failure::Failure;
+use nats_core::account::{Account, TrafficBatch};
+use nats_core::auth::password::Check;
+use nats_core::delivery::{Fanout, Kind};
+use nats_core::peers::filter::Filter;
+use nats_core::peers::link::{Link, SharedHealth, Shown};
+use nats_core::peers::{LinkLimits, LinkLog, compression};
+use nats_core::server::millis;
 use parser::encode;
 use parser::line::link_control_line_limit;
 use parser::link::{LinkKind, ParseError, Parser, Rules};

@@ -1,15 +1,15 @@
 //! TLS between servers. The handshake comes before everything else.
 
-use crate::base::config::options::Options;
-use crate::base::config::options::tls::{OcspPeerOptions, TlsOptions};
-use crate::base::config::url::{Url, split_host_port};
-use crate::base::tls::dn::DistinguishedName;
-use crate::base::tls::peer::Candidate;
-use crate::base::tls::server_verifier::ServerVerifier;
-use crate::base::tls::{ServerTls, TlsState, client};
-use crate::connections::server::ServerConnections;
+use crate::server::ServerConnections;
 use eventloop::Io;
 use eventloop::rustls::{ClientConfig, CommonState};
+use nats_base::config::options::Options;
+use nats_base::config::options::tls::{OcspPeerOptions, TlsOptions};
+use nats_base::config::url::{Url, split_host_port};
+use nats_base::tls::dn::DistinguishedName;
+use nats_base::tls::peer::Candidate;
+use nats_base::tls::server_verifier::ServerVerifier;
+use nats_base::tls::{ServerTls, TlsState, client};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -80,7 +80,7 @@ fn covers(name: &str, host: &str) -> bool {
 /// The warning for routes and gateways with OCSP stapling. rustls has no way to put a staple into
 /// the Certificate message of a TLS client: up to 0.24.0-dev.2, `client::tls13` builds it with
 /// `None` for the OCSP response.
-pub(crate) const NO_STAPLE_WHEN_DIALING: &str = "this server sends no OCSP staple on connections that it dials, so Go \
+pub const NO_STAPLE_WHEN_DIALING: &str = "this server sends no OCSP staple on connections that it dials, so Go \
     servers that staple refuse them with \"peer missing OCSP Staple\"; set `ocsp { mode: never }` on all servers \
     while any of them is a Go server";
 
@@ -238,7 +238,7 @@ impl LinkTls {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::tls::peer::Peer;
+    use nats_base::tls::peer::Peer;
 
     #[test]
     fn a_name_covers_hosts_with_as_many_labels() {

@@ -1,11 +1,11 @@
 //! Tracing of messages received from other servers: each server reports what it does with them.
 
 use super::state::LinkState;
-use crate::core::account::Account;
-use crate::core::delivery::{Fanout, Kind, Message, Origin, OwnedMessage, Share};
-use crate::core::message_trace::trigger::may_request;
-use crate::core::message_trace::{Begun, DESTINATION, DISABLED, Ingress, Trace, Tracer};
 use eventloop::Io;
+use nats_core::account::Account;
+use nats_core::delivery::{Fanout, Kind, Message, Origin, OwnedMessage, Share};
+use nats_core::message_trace::trigger::may_request;
+use nats_core::message_trace::{Begun, DESTINATION, DISABLED, Ingress, Trace, Tracer};
 use parser::{encode, headers};
 use std::sync::Arc;
 
@@ -51,7 +51,8 @@ impl LinkState {
         // A request of another account must not choose a subject in the system account, even if the
         // server that relayed it has left the header in. An import that allows traces uses `_R_.`.
         let is_relayed = server.is_system_account(account)
-            && memchr::memmem::find(header, jetstream::headers::REQUEST_INFO.as_bytes()).is_some();
+            && memchr::memmem::find(header, jetstream_api::headers::REQUEST_INFO.as_bytes())
+                .is_some();
         let allowed = |to: &str| {
             let to = to.as_bytes();
             server.client_sender(account).may_publish(to)

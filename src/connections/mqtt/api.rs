@@ -5,8 +5,8 @@
 
 use super::names::{IdHash, SESSIONS, SESSIONS_PREFIX};
 use data_encoding::BASE64;
-use jetstream::config::{ConsumerConfig, StreamConfig};
-use jetstream::store::error::StoreError;
+use jetstream_api::config::{ConsumerConfig, StreamConfig};
+use jetstream_api::error::{MAX_MESSAGES_PER_SUBJECT, MESSAGE_NOT_FOUND, STORE_EOF};
 use parser::compat::json_write;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -219,7 +219,7 @@ impl Failure {
 
     /// Whether a message was refused because the stream has one of its subject.
     pub(crate) fn is_subject_taken(&self) -> bool {
-        self.is_caused_by(code::STORE_FAILED, &StoreError::MaxMessagesPerSubject)
+        self.is_caused_by(code::STORE_FAILED, MAX_MESSAGES_PER_SUBJECT)
     }
 
     /// Whether a deletion has failed because there was nothing to delete.
@@ -227,8 +227,8 @@ impl Failure {
         self.is(code::STREAM_NOT_FOUND)
             || self.is(code::CONSUMER_NOT_FOUND)
             || self.is(code::SEQUENCE_NOT_FOUND)
-            || self.is_caused_by(code::DELETE_FAILED, &StoreError::MessageNotFound)
-            || self.is_caused_by(code::DELETE_FAILED, &StoreError::Eof)
+            || self.is_caused_by(code::DELETE_FAILED, MESSAGE_NOT_FOUND)
+            || self.is_caused_by(code::DELETE_FAILED, STORE_EOF)
     }
 
     /// Whether the same request may succeed in a moment.
@@ -238,9 +238,8 @@ impl Failure {
             || self.is(code::WRONG_LAST_SEQUENCE_PENDING)
     }
 
-    fn is_caused_by(&self, code: u16, cause: &StoreError) -> bool {
+    fn is_caused_by(&self, code: u16, description: &str) -> bool {
         let Failure::Refused(error) = self else { return false };
-        let description = cause.to_string();
         error.err_code == code && error.description == description
     }
 }

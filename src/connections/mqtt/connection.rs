@@ -16,17 +16,17 @@ use super::sessions::{self, Command, Leave, Outcome, Work};
 use super::shared_queue::check_interval_ms;
 use super::subscribe::Subscribing;
 use super::trace;
-use crate::base::closed::ClosedState;
-use crate::base::jwt::decode_user;
-use crate::base::logging::trace::Direction;
-use crate::connections::client::{Client, LoginState};
-use crate::connections::server::{Reloaded, ServerConnections};
-use crate::core::account::TrafficBatch;
-use crate::core::auth::ConnectOptions;
-use crate::core::delivery::Fanout;
-use crate::core::peers::ClientShared;
-use crate::core::server::Settings;
+use crate::client::{Client, LoginState};
+use crate::server::{Reloaded, ServerConnections};
 use eventloop::{Cause, Input, Io, Taken};
+use nats_base::closed::ClosedState;
+use nats_base::jwt::decode_user;
+use nats_base::logging::trace::Direction;
+use nats_core::account::TrafficBatch;
+use nats_core::auth::ConnectOptions;
+use nats_core::delivery::Fanout;
+use nats_core::peers::ClientShared;
+use nats_core::server::Settings;
 use parser::mqtt::encode::{self, PINGRESP, connack_v311};
 use parser::mqtt::{
     Connect, Disconnect, Frame, FrameError, Framing, Packet, PacketError, PacketId, Property,

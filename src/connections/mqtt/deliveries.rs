@@ -818,7 +818,7 @@ impl Deliveries {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::connections::mqtt::owed_pubacks::GENERATION;
+    use crate::mqtt::owed_pubacks::GENERATION;
 
     const FOO: u64 = 100;
     const BAR: u64 = 9_000;

@@ -14,7 +14,7 @@
 //! ```
 
 use super::deliveries::DeliveryId;
-use jetstream::util::varint::{put_uvarint, put_varint, take_uvarint, take_varint};
+use jetstream_util::varint::{put_uvarint, put_varint, take_uvarint, take_varint};
 use parser::mqtt::PacketId;
 use std::collections::BTreeMap;
 

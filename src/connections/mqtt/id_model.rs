@@ -6,7 +6,7 @@
 use super::deliveries::{Deliveries, DeliveryId, Offer, QueuedPublish};
 use super::held_ids::{AckFloors, HeldIds};
 use super::pending_retained::{Progress, Tracker};
-use jetstream::util::random::Random;
+use jetstream_util::random::Random;
 use parser::mqtt::packet_type::{PUBACK, PUBCOMP, PUBREC};
 use parser::mqtt::{PacketId, QoS};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -384,7 +384,7 @@ impl World {
 /// gave a held id to whichever message came first, and the client discarded that.
 #[test]
 fn a_client_that_holds_ids_gets_each_message_exactly_once() {
-    for seed in jetstream::util::seeds::chosen(0..200) {
+    for seed in jetstream_util::seeds::chosen(0..200) {
         let mut world = World::new(seed);
         world.connect();
         for _ in 0..1_000 {

@@ -15,11 +15,11 @@
 //! valid header, or has a name reserved for servers, is encoded in `Nmqtt-User-Property`. Another
 //! property whose value a header cannot hold becomes `Nmqtt-Encoded:<header name>.<base64>`.
 
-pub(crate) use crate::core::peers::mqtt::{Published, published};
+pub(crate) use nats_core::peers::mqtt::{Published, published};
 
 use super::deliveries::DeliveryId;
-use crate::core::peers::mqtt::{DOMAIN, PUBLISH, START};
 use data_encoding::BASE64;
+use nats_core::peers::mqtt::{DOMAIN, PUBLISH, START};
 use parser::encode::Decimal;
 use parser::headers::{self, VERSION_LINE};
 use parser::mqtt::{Properties, Property, publish_flags};

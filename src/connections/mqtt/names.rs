@@ -1,10 +1,10 @@
 //! What sessions, streams and subjects of MQTT are called in NATS. All names are the Go server's,
 //! so that both implementations use the same streams and consumers.
 
-pub use crate::core::peers::mqtt::MESSAGES_PREFIX;
+pub use nats_core::peers::mqtt::MESSAGES_PREFIX;
 
-use crate::base::identity::name_hash;
-use crate::core::peers::mqtt::{RELEASE_PREFIX, STAGED_PREFIX};
+use nats_base::identity::name_hash;
+use nats_core::peers::mqtt::{RELEASE_PREFIX, STAGED_PREFIX};
 use parser::compat::json_write;
 use serde_json::json;
 use sha2::{Digest, Sha256};
@@ -13,7 +13,7 @@ use std::fmt;
 /// The stream of session records.
 pub const SESSIONS: &str = "$MQTT_sess";
 /// The stream of messages with QoS 1 and 2.
-pub const MESSAGES: &str = crate::core::peers::mqtt::MESSAGES_STREAM;
+pub const MESSAGES: &str = nats_core::peers::mqtt::MESSAGES_STREAM;
 /// The stream of messages with QoS 2 that their publishers have not released yet.
 pub const STAGED: &str = "$MQTT_qos2in";
 /// The stream of PUBREL packets that subscribers have not acknowledged yet.

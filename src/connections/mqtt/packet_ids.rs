@@ -54,7 +54,7 @@ impl PacketIds {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use jetstream::util::random::Random;
+    use jetstream_util::random::Random;
     use std::collections::BTreeSet;
 
     #[test]

@@ -28,14 +28,14 @@ use super::retained::NewRetained;
 use super::sessions::{DelayedWill, Prepared};
 use super::sparkplug::{self, Certificate, KEPT_SUBJECT, KEPT_TOPIC};
 use super::trace;
-use crate::base::closed::ClosedState;
-use crate::connections::client::Client;
-use crate::connections::in_turn;
-use crate::core::account::{Account, Mapped, Mappings, TrafficBatch};
-use crate::core::auth::read_permissions;
-use crate::core::delivery::{Message, Origin};
+use crate::client::Client;
+use crate::in_turn;
 use bytes::Bytes;
 use eventloop::Io;
+use nats_base::closed::ClosedState;
+use nats_core::account::{Account, Mapped, Mappings, TrafficBatch};
+use nats_core::auth::read_permissions;
+use nats_core::delivery::{Message, Origin};
 use parser::encode::Decimal;
 use parser::mqtt::topic::{from_subject, to_subject};
 use parser::mqtt::{
@@ -1159,7 +1159,7 @@ impl Connection {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::config::options::account::{MapDestination, Mapping};
+    use nats_base::config::options::account::{MapDestination, Mapping};
 
     #[test]
     fn a_weighted_mapping_chooses_for_each_message() {

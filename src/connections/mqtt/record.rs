@@ -9,8 +9,8 @@
 
 use super::names::{DELIVERY_PREFIX, IdHash, MESSAGES_PREFIX, PREFIX, level_above, subject_of_sid};
 use super::pending_retained::PendingRetained;
-use crate::base::format::is_default;
-use jetstream::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
+use jetstream_api::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
+use nats_base::format::is_default;
 use parser::compat::json_write;
 use parser::line::has_no_separator;
 use serde::{Deserialize, Deserializer, Serialize};

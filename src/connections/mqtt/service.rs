@@ -20,23 +20,23 @@ use super::retained_writes::RetainedWrites;
 use super::sessions::{
     Command, Effect, Hosting, Level, Prepared, PublishCheck, Sessions, Settings, Takeover,
 };
-use crate::base::closed::ClosedState;
-use crate::base::config::options::Options;
-use crate::base::identity::node_hash;
-use crate::base::logging;
-use crate::base::progress::Progress;
-use crate::base::tls::ServerTls;
-use crate::connections::reactors::Reactors;
-use crate::connections::worker::ReactorMessage;
-use crate::core::account::{Account, Mapped};
-use crate::core::delivery::Kind;
-use crate::core::internal::{
+use crate::reactors::Reactors;
+use crate::worker::ReactorMessage;
+use ::sublist::{Matches, Subscription as _};
+use jetstream_api::admission::Cause;
+use nats_base::closed::ClosedState;
+use nats_base::config::options::Options;
+use nats_base::identity::node_hash;
+use nats_base::logging;
+use nats_base::progress::Progress;
+use nats_base::tls::ServerTls;
+use nats_core::account::{Account, Mapped};
+use nats_core::delivery::Kind;
+use nats_core::internal::{
     self, Client, CommandQueue, Context, Inbox, Interest, Outgoing, Received, TenantQueues, Wake,
 };
-use crate::core::server::ServerCore;
-use crate::core::subscription::{Destination, Subscription};
-use ::sublist::{Matches, Subscription as _};
-use jetstream::admission::Cause;
+use nats_core::server::ServerCore;
+use nats_core::subscription::{Destination, Subscription};
 use parking_lot::{Mutex, RwLock};
 use parser::mqtt::QoS;
 use parser::mqtt::topic::from_subject;
@@ -154,7 +154,7 @@ impl MqttService {
     }
 
     /// Starts the thread.
-    pub(crate) fn start(self: &Arc<MqttService>, server: &Arc<ServerCore>) -> std::io::Result<()> {
+    pub fn start(self: &Arc<MqttService>, server: &Arc<ServerCore>) -> std::io::Result<()> {
         let service = self.clone();
         let inbox = self.mail.inbox().clone();
         internal::spawn(server, "mqtt", inbox, move |context| Driver::new(service, context).run())?;
@@ -162,7 +162,7 @@ impl MqttService {
     }
 
     /// Whether the thread has been at one piece of work for too long.
-    pub(crate) fn is_stuck(&self, now: Instant) -> bool {
+    pub fn is_stuck(&self, now: Instant) -> bool {
         self.progress.is_stuck(now)
     }
 
@@ -172,7 +172,7 @@ impl MqttService {
     }
 
     /// Applies the reloadable options.
-    pub(crate) fn reconfigure(&self, o: &Options, tls: Option<Arc<ServerTls>>) {
+    pub fn reconfigure(&self, o: &Options, tls: Option<Arc<ServerTls>>) {
         *self.tls.write() = tls;
         let consumers = consumers(o);
         *self.consumers.lock() = consumers;
@@ -181,14 +181,14 @@ impl MqttService {
     }
 
     /// Has the thread recheck retained messages after user permissions changed.
-    pub(crate) fn review(&self) {
+    pub fn review(&self) {
         // This fails only if the thread has stopped, and then it sends no more retained messages.
         let _ = self.mail.send(Task::Review);
     }
 
     /// Begins a shutdown. The receiver returns once all connections have left and their wills are
     /// published.
-    pub(crate) fn stop(&self) -> mpsc::Receiver<()> {
+    pub fn stop(&self) -> mpsc::Receiver<()> {
         let (idle, receiver) = mpsc::sync_channel(1);
         // This fails only if the thread has stopped, and then the receiver returns at once.
         let _ = self.mail.send(Task::Stop(idle));

@@ -3,8 +3,8 @@
 use super::connection::ClientProfile;
 use super::deliveries::{AccountQueues, Deliveries};
 use super::names::IdHash;
-use crate::connections::reactors::Reactors;
-use crate::core::peers::ClientShared;
+use crate::reactors::Reactors;
+use nats_core::peers::ClientShared;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard, RwLock};
 use parser::mqtt::Version;
 use std::collections::{BTreeSet, HashMap};

@@ -119,7 +119,7 @@ impl SharedQueue {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::connections::mqtt::deliveries::{Deliveries, Offer};
+    use crate::mqtt::deliveries::{Deliveries, Offer};
     use parser::mqtt::{PacketId, QoS};
 
     const ACK_WAIT_MS: u64 = 30_000;

@@ -8,7 +8,7 @@ use super::deliveries::DeliveryId;
 use super::names::{IdHash, MESSAGES, RELEASES};
 use super::subscribe::hash;
 use ::sublist::subject::match_literal;
-use jetstream::consumer::subjects::{AckInfo, acked_names};
+use jetstream_api::consumer::subjects::{AckInfo, acked_names};
 
 /// Longer than the ack subject of any session's consumer.
 const MAX_ACK_BYTES: usize = 512;

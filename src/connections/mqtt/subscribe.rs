@@ -18,13 +18,13 @@ use super::sessions::{
 };
 use super::source::Source;
 use super::trace;
-use crate::connections::client::SubscribeError;
-use crate::core::subscription::{Destination, Subscription};
+use crate::client::SubscribeError;
 use ::sublist::Subscription as _;
 use ::sublist::subject::MAX_SUBJECT_BYTES;
 use ahash::RandomState;
 use eventloop::{HOLD_ABOVE_BYTES, Io};
-use jetstream::intervention::Intervention;
+use jetstream_api::intervention::Intervention;
+use nats_core::subscription::{Destination, Subscription};
 use parser::compat::quote::quote;
 use parser::mqtt::encode::subscription_ack;
 use parser::mqtt::topic::{SPACE, filter_to_subject};

@@ -1,7 +1,7 @@
 //! Protocol traces of MQTT, worded as the Go server does.
 
-use crate::base::logging::trace::Direction;
-use crate::core::peers::ClientShared;
+use nats_base::logging::trace::Direction;
+use nats_core::peers::ClientShared;
 use parser::mqtt::topic::from_subject;
 use parser::mqtt::{Connect, Filters, PacketId, Publish, QoS, topic};
 

@@ -4,17 +4,20 @@
 //! port as an ordinary client.
 
 use super::upgrade::MAX_HEADERS;
-use crate::base::http::head::Headers;
-use crate::base::runbook;
+use nats_base::http::head::Headers;
+use nats_base::runbook;
+use std::sync::OnceLock;
 
 /// What a binary without the console says in its place.
-pub(crate) const NOT_BUILT: &str = "This binary was built without the console. Use a released \
+pub const NOT_BUILT: &str = "This binary was built without the console. Use a released \
     package or image, or install Node.js and run: cargo build --release --features console";
 
 /// The content security policy, one directive a line. The development server reads the same file.
 const POLICY: &str = include_str!("console-policy.txt");
 const TEXT: &str = "Content-Type: text/plain; charset=utf-8\r\n";
 const HTML: &str = "Content-Type: text/html; charset=utf-8\r\n";
+const SCRIPT: &str = "Content-Type: text/javascript; charset=utf-8\r\nContent-Encoding: gzip\r\n";
+const STYLE: &str = "Content-Type: text/css; charset=utf-8\r\nContent-Encoding: gzip\r\n";
 
 struct File {
     path: &'static str,
@@ -23,37 +26,36 @@ struct File {
     body: &'static [u8],
 }
 
-/// What `console/build` has made. Every browser accepts gzip, so there is no second copy.
-#[cfg(feature = "console")]
-const FILES: &[File] = &[
-    File {
-        path: "/console",
-        headers: HTML,
-        body: include_bytes!(concat!(env!("OUT_DIR"), "/index.html")),
-    },
-    File {
-        path: "/console/main.js",
-        headers: "Content-Type: text/javascript; charset=utf-8\r\nContent-Encoding: gzip\r\n",
-        body: include_bytes!(concat!(env!("OUT_DIR"), "/main.js.gz")),
-    },
-    File {
-        path: "/console/main.css",
-        headers: "Content-Type: text/css; charset=utf-8\r\nContent-Encoding: gzip\r\n",
-        body: include_bytes!(concat!(env!("OUT_DIR"), "/main.css.gz")),
-    },
-    File {
-        path: "/console/licenses.txt",
-        headers: TEXT,
-        body: include_bytes!(concat!(env!("OUT_DIR"), "/licenses.txt")),
-    },
-];
-#[cfg(not(feature = "console"))]
-const FILES: &[File] = &[];
+/// The output of `console/build`. Every browser accepts gzip, so there is no second copy.
+pub struct Bundle {
+    /// `index.html`.
+    pub page: &'static [u8],
+    /// `main.js.gz`.
+    pub script: &'static [u8],
+    /// `main.css.gz`.
+    pub style: &'static [u8],
+    /// `licenses.txt`.
+    pub licenses: &'static [u8],
+}
+
+static FILES: OnceLock<Vec<File>> = OnceLock::new();
+
+/// Makes all servers of the process serve `bundle`. Only the first call has an effect.
+pub fn install(bundle: &Bundle) {
+    FILES.get_or_init(|| {
+        vec![
+            File { path: "/console", headers: HTML, body: bundle.page },
+            File { path: "/console/main.js", headers: SCRIPT, body: bundle.script },
+            File { path: "/console/main.css", headers: STYLE, body: bundle.style },
+            File { path: "/console/licenses.txt", headers: TEXT, body: bundle.licenses },
+        ]
+    });
+}
 
 /// Returns the response to the request with this complete `head`, or `None` if it is an upgrade or
 /// is not for the console.
 pub(super) fn respond(head: &[u8]) -> Option<Vec<u8>> {
-    respond_from(FILES, head)
+    respond_from(FILES.get().map_or(&[], Vec::as_slice), head)
 }
 
 fn respond_from(files: &[File], head: &[u8]) -> Option<Vec<u8>> {

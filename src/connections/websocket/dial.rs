@@ -6,9 +6,9 @@
 
 use super::frames::{Frames, Framing};
 use super::upgrade::accept_key;
-use crate::base::http::head::{Headers, head_len};
 use data_encoding::BASE64;
 use eventloop::{CloseReason, Decoded, Layer, Staged};
+use nats_base::http::head::{Headers, head_len};
 use std::fmt::Write as _;
 
 /// The maximum number of headers in a response.

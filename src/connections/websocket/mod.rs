@@ -8,10 +8,10 @@
 //! * [`deflate`]: compression of messages;
 //! * [`dial`]: the client side, for leafnodes that connect to a hub.
 //!
-//! After the upgrade, the connection is a [`Client`](crate::connections::client::Client) like any
+//! After the upgrade, the connection is a [`Client`](crate::client::Client) like any
 //! other.
 
-pub(crate) mod console;
+pub mod console;
 pub(crate) mod deflate;
 pub(crate) mod dial;
 pub mod frames;
@@ -19,11 +19,11 @@ pub(crate) mod origin;
 pub(crate) mod pre_connect;
 pub(crate) mod upgrade;
 
-use crate::base::advertise::{HostPortError, connect_urls};
-use crate::base::closed::ClosedState;
-use crate::base::config::options::Options;
-use crate::base::process::host;
-use crate::base::tls::ServerTls;
+use nats_base::advertise::{HostPortError, connect_urls};
+use nats_base::closed::ClosedState;
+use nats_base::config::options::Options;
+use nats_base::process::host;
+use nats_base::tls::ServerTls;
 use parking_lot::RwLock;
 use parser::websocket::close_code as code;
 use std::net::SocketAddr;

@@ -1,7 +1,7 @@
 //! Checks of the `Origin` header, in which browsers name the connecting page.
 
-use crate::base::config::options::websocket::WebsocketOptions;
-use crate::base::config::url::{Url, split_host_port};
+use nats_base::config::options::websocket::WebsocketOptions;
+use nats_base::config::url::{Url, split_host_port};
 
 /// The hosts whose pages may use the port that `--console` opens. `same_origin` alone would admit
 /// any site that points its own name at 127.0.0.1 (DNS rebinding).

@@ -3,15 +3,15 @@
 
 use super::upgrade::{Protocol, Refusal, Upgrade};
 use super::{WebsocketPort, console};
-use crate::base::http::head::head_len;
-use crate::base::process::errno::connection_error;
-use crate::base::tls::TlsState;
-use crate::base::tls::failure::Failure;
-use crate::base::tls::plain_http::{NOT_HTTPS, is_plain_http};
-use crate::connections::client::{PROXY_TIMEOUT_MS, TIMER_PING, ticks};
-use crate::connections::server::ServerConnections;
+use crate::client::{PROXY_TIMEOUT_MS, TIMER_PING, ticks};
+use crate::server::ServerConnections;
 use eventloop::rustls::CommonState;
 use eventloop::{Cause, Io, Taken};
+use nats_base::http::head::head_len;
+use nats_base::process::errno::connection_error;
+use nats_base::tls::TlsState;
+use nats_base::tls::failure::Failure;
+use nats_base::tls::plain_http::{NOT_HTTPS, is_plain_http};
 use parser::proxy;
 use std::fmt;
 use std::net::SocketAddr;

@@ -4,13 +4,13 @@
 
 use super::frames::Framing;
 use super::origin::Origins;
-use crate::base::config::options::Options;
-use crate::base::config::options::websocket::WebsocketOptions;
-use crate::base::http::head::Headers;
-use crate::base::jwt::decode_user;
-use crate::core::auth::ConnectOptions;
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use data_encoding::BASE64;
+use nats_base::config::options::Options;
+use nats_base::config::options::websocket::WebsocketOptions;
+use nats_base::http::head::Headers;
+use nats_base::jwt::decode_user;
+use nats_core::auth::ConnectOptions;
 use std::net::IpAddr;
 
 /// The maximum number of headers in a request.

@@ -1,11 +1,11 @@
 //! The subscriptions that take pull requests and acknowledgements for consumers without a leader.
 
-use crate::core::subscription::Subscription;
+use crate::subscription::Subscription;
 use parking_lot::RwLock;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// An internal subscription for each [address](jetstream::consumer::subjects::address) of the
+/// An internal subscription for each [address](jetstream_api::consumer::subjects::address) of the
 /// consumers that a cluster has assigned in an account. They are in no sublist, and routes and
 /// gateways do not know of them.
 #[derive(Default)]

@@ -7,12 +7,12 @@
 //! a remembered route.
 
 use super::Account;
-use crate::core::delivery::Kind;
-use crate::core::peers::Link;
-use crate::core::subscription::Subscription;
+use crate::delivery::Kind;
+use crate::peers::Link;
+use crate::subscription::Subscription;
 use ::sublist::subject::match_literal;
 use ::sublist::{Matches, Subscription as _};
-use cluster::links::gateways::replies::routed_reply;
+use cluster_links::gateways::replies::routed_reply;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -3,12 +3,12 @@
 //! A [`Definition`] lists everything that one account exports and imports. [`ExportAuth`] decides
 //! who may import.
 
-use crate::base::config::options::account::subject_index::SubjectIndex;
-use crate::base::config::options::account::{
+use ::sublist::subject::{is_subset_match, is_valid_publish_subject, subjects_overlap};
+use nats_base::config::options::account::subject_index::SubjectIndex;
+use nats_base::config::options::account::{
     AccountOptions, ResponseType, ServiceExport as ConfiguredService, ServiceImport,
     ServiceLatency, StreamImport,
 };
-use ::sublist::subject::{is_subset_match, is_valid_publish_subject, subjects_overlap};
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -23,7 +23,7 @@ const SYSTEM_EXPORTS: [(&str, ResponseType, u64); 4] = [
 ];
 
 /// The default time to wait for a response.
-pub(crate) const DEFAULT_RESPONSE_THRESHOLD: Duration = Duration::from_secs(120);
+pub const DEFAULT_RESPONSE_THRESHOLD: Duration = Duration::from_secs(120);
 
 /// The rules for which accounts may import an export.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -125,14 +125,14 @@ pub struct Definition {
     /// The imported services.
     pub service_imports: Vec<Wanted<ServiceImport>>,
     /// Subject indexes of the exports, built on the first lookup and not updated afterwards.
-    pub(crate) exported: Exported,
+    pub exported: Exported,
     /// The export of JetStream's API was added by the server, and not configured.
-    pub(crate) has_automatic_api_export: bool,
+    pub has_automatic_api_export: bool,
 }
 
 /// Exports by subject.
 #[derive(Debug, Default)]
-pub(crate) struct Exported {
+pub struct Exported {
     streams: OnceLock<SubjectIndex>,
     services: OnceLock<SubjectIndex>,
     has_consumer_creation: OnceLock<bool>,

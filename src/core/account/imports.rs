@@ -8,15 +8,15 @@
 
 use super::Account;
 use super::import_export::ServiceExport;
-use crate::base::config::options::account::{
-    ServiceImport as WantedService, StreamImport as WantedStream,
-};
-use crate::core::subscription::{Destination, Shadow, Subscription};
+use crate::subscription::{Destination, Shadow, Subscription};
 use ::sublist::Subscription as _;
 use ::sublist::subject::{is_subset_match, is_valid_subject, subject_has_wildcard};
 use ::sublist::transform::{SubjectTransform, transform_tokenize, transform_untokenize};
 use ahash::RandomState;
-use jetstream::reserved::is_command;
+use jetstream_api::reserved::is_command;
+use nats_base::config::options::account::{
+    ServiceImport as WantedService, StreamImport as WantedStream,
+};
 use parser::compat::quote::quote_bytes;
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
@@ -247,7 +247,7 @@ impl StreamImport {
 
 /// Creates the shadows of a subscription in `account` for its stream imports, each paired with the
 /// exporting account to subscribe in.
-pub(crate) fn shadows<'a>(
+pub fn shadows<'a>(
     account: &'a Arc<Account>,
     subscription: &'a Arc<Subscription>,
     imports: &'a [Arc<StreamImport>],

@@ -7,8 +7,8 @@
 //! reactor depends on the size of the account.
 
 use super::Account;
-use crate::core::delivery::Kind;
-use crate::core::subscription::{Destination, Subscription};
+use crate::delivery::Kind;
+use crate::subscription::{Destination, Subscription};
 use ::sublist::tally::{Change, Part, Reader, Tally, cost};
 use ::sublist::{ScanCursor, ScanStep, Sublist, SublistError, SublistStats, Subscription as _};
 use parking_lot::Mutex;
@@ -333,7 +333,7 @@ impl Account {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::account::AccountLimits;
+    use crate::account::AccountLimits;
     use std::sync::atomic::AtomicUsize;
 
     fn account() -> Account {

@@ -5,8 +5,8 @@
 //! unless it logs.
 
 use super::Account;
-use crate::base::logging::{About, Level, Logger};
-use jetstream::intervention::Intervention;
+use jetstream_api::intervention::Intervention;
+use nats_base::logging::{About, Level, Logger};
 use parser::compat::quote::quote_bytes;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};

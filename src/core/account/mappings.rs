@@ -1,8 +1,8 @@
 //! The subject mappings of an account.
 
-use crate::base::config::options::account::Mapping;
-use crate::base::config::text::quote;
 use ::sublist::transform::{MapDestination, SubjectMapping, SubjectMappings};
+use nats_base::config::options::account::Mapping;
+use nats_base::config::text::quote;
 use parking_lot::RwLock;
 use std::collections::BTreeMap;
 

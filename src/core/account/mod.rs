@@ -3,21 +3,21 @@
 pub(crate) mod expiry;
 mod fallbacks;
 pub(crate) mod gateway_replies;
-pub(crate) mod import_export;
-pub(crate) mod imports;
-pub(crate) mod interest;
+pub mod import_export;
+pub mod imports;
+pub mod interest;
 mod interventions;
 mod mappings;
-pub(crate) mod publish_window;
-pub(crate) mod rate_limits;
+pub mod publish_window;
+pub mod rate_limits;
 mod registry;
-pub(crate) mod remote_connections;
+pub mod remote_connections;
 mod reply_index;
-pub(crate) mod resolve_imports;
+pub mod resolve_imports;
 pub mod responses;
 mod stream_facts;
 mod stream_table;
-pub(crate) mod trust;
+pub mod trust;
 
 pub use import_export::{Definition, ServiceExport};
 pub use imports::{ServiceImport, StreamImport};
@@ -25,10 +25,10 @@ pub use mappings::{DOMAIN_SUBJECTS, Mapped, Mappings, Pairs};
 pub use registry::Accounts;
 pub use responses::Responses;
 
-use crate::core::delivery::Kind;
-use crate::core::latency::Results;
-use crate::core::message_trace::AccountDestination;
-use crate::core::subscription::{Destination, Subscription};
+use crate::delivery::Kind;
+use crate::latency::Results;
+use crate::message_trace::AccountDestination;
+use crate::subscription::{Destination, Subscription};
 use ::sublist::Sublist;
 use ::sublist::subject::is_subset_match;
 use expiry::Expiry;
@@ -36,9 +36,9 @@ use fallbacks::Fallbacks;
 use gateway_replies::GatewayReplyMap;
 use imports::Shadowed;
 use interventions::{Interventions, LogDeadlines};
-use jetstream::rate_limit::RateLimit;
-use jetstream::util::meter::Meter;
-use jetstream::working_memory::{DEFAULT_MIN_BYTES, WorkingMemory};
+use jetstream_api::rate_limit::RateLimit;
+use jetstream_api::working_memory::{DEFAULT_MIN_BYTES, WorkingMemory};
+use jetstream_util::meter::Meter;
 use mappings::DomainMappings;
 use rate_limits::RateLimits;
 use remote_connections::RemoteConnections;
@@ -429,7 +429,7 @@ impl Account {
 
     /// Drops subscriptions, imports and pending responses after a shutdown. They refer back to
     /// accounts and to the server, which would otherwise never be freed.
-    pub(crate) fn dissolve(&self) {
+    pub fn dissolve(&self) {
         self.unsubscribe_many(&self.sublist().all());
         self.set_stream_imports(Vec::new());
         *self.service_imports.write() = Arc::default();

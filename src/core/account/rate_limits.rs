@@ -7,7 +7,7 @@
 
 use super::publish_window::PublishWindow;
 use super::stream_table::StreamTable;
-use jetstream::rate_limit::RateLimit;
+use jetstream_api::rate_limit::RateLimit;
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::HashMap;

@@ -8,10 +8,10 @@ use super::interventions::Interventions;
 use super::mappings::{DomainMappings, Pairs};
 use super::resolve_imports::{Activations, Linked, NoActivations, Paths, Unlinked, link};
 use super::{Account, AccountLimits, DIGITS, Definition, GLOBAL_ACCOUNT, Mappings, SYSTEM_ACCOUNT};
-use crate::base::config::options::Options;
-use crate::base::config::options::account as configured;
-use crate::core::latency::Results;
-use crate::core::message_trace::AccountDestination;
+use crate::latency::Results;
+use crate::message_trace::AccountDestination;
+use nats_base::config::options::Options;
+use nats_base::config::options::account as configured;
 use parking_lot::{Mutex, RwLock};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -410,7 +410,7 @@ fn limits(configured: configured::AccountLimits) -> AccountLimits {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::config::options::account::AccountOptions;
+    use nats_base::config::options::account::AccountOptions;
 
     fn options(names: &[&str]) -> Options {
         let accounts = names.iter().map(|&name| AccountOptions::new(name)).collect();
@@ -436,11 +436,11 @@ mod tests {
     /// The replies that a removed account owed kept it, and those who asked it, in memory.
     #[test]
     fn an_account_that_is_removed_owes_nothing_any_more() {
-        use crate::base::config::options::account::ResponseType;
-        use crate::core::account::import_export::{
+        use crate::account::import_export::{
             DEFAULT_RESPONSE_THRESHOLD, ExportAuth, ServiceExport,
         };
-        use crate::core::account::responses::Response;
+        use crate::account::responses::Response;
+        use nats_base::config::options::account::ResponseType;
         let accounts = Accounts::new(&options(&["A", "B"]), 1).unwrap();
         let (a, b) = (accounts.get("A").unwrap(), accounts.get("B").unwrap());
         let export = Arc::new(ServiceExport {

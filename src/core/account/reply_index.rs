@@ -6,7 +6,7 @@
 
 use super::Account;
 use super::responses::{REPLY_PREFIX, Response};
-use crate::core::latency::MissingReply;
+use crate::latency::MissingReply;
 use ::sublist::subject::{is_subset_match, subject_has_wildcard};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;

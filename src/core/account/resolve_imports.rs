@@ -9,14 +9,14 @@
 use super::Account;
 use super::import_export::{ExportAuth, Wanted};
 use super::imports::{ServiceImport, StreamImport};
-use crate::base::config::options::account as wanted;
-use crate::base::config::options::account::cycle::{self, Numbered};
-use crate::base::config::options::account::subject_index::SubjectIndex;
-use crate::core::subscription::{Destination, Subscription};
+use crate::subscription::{Destination, Subscription};
 use ::sublist::subject::{
     is_subset_match, is_valid_subject, subject_has_wildcard, subjects_collide,
 };
 use ::sublist::transform::transform_untokenize;
+use nats_base::config::options::account as wanted;
+use nats_base::config::options::account::cycle::{self, Numbered};
+use nats_base::config::options::account::subject_index::SubjectIndex;
 use parser::compat::quote::{quote, quote_bytes};
 use std::cell::RefCell;
 use std::collections::{HashMap, HashSet};

@@ -9,9 +9,9 @@
 use super::expiry::Expiry;
 use super::import_export::ServiceExport;
 use super::{Account, DIGITS};
-use crate::base::config::options::account::ResponseType;
-use crate::core::latency::sampling::header_bytes;
-use crate::core::latency::{MissingReply, Tracked};
+use crate::latency::sampling::header_bytes;
+use crate::latency::{MissingReply, Tracked};
+use nats_base::config::options::account::ResponseType;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -328,8 +328,8 @@ impl Account {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::account::AccountLimits;
-    use crate::core::subscription::{Destination, Subscription};
+    use crate::account::AccountLimits;
+    use crate::subscription::{Destination, Subscription};
     use std::time::Duration;
 
     fn export(response_type: ResponseType) -> Arc<ServiceExport> {
@@ -339,7 +339,7 @@ mod tests {
             response_threshold: Duration::from_secs(10),
             latency: None,
             allow_trace: false,
-            terms: crate::core::account::import_export::ExportAuth::default(),
+            terms: crate::account::import_export::ExportAuth::default(),
         })
     }
 

@@ -3,8 +3,8 @@
 //! JetStream reports every change, on a single server and on all JetStream servers of a cluster.
 
 use super::stream_table::StreamTable;
-use crate::core::peers::mqtt::MESSAGES_STREAM;
-use jetstream::config::StreamConfig;
+use crate::peers::mqtt::MESSAGES_STREAM;
+use jetstream_api::config::StreamConfig;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -40,7 +40,7 @@ impl StreamFacts {
 
     /// Whether the stream of MQTT's QoS 1 and 2 messages is known to have no sources. A server that
     /// uses the JetStream of other servers does not know.
-    pub(crate) fn mqtt_has_no_sources(&self) -> bool {
+    pub fn mqtt_has_no_sources(&self) -> bool {
         self.mqtt_has_no_sources.load(Ordering::Relaxed)
     }
 }

@@ -1,9 +1,9 @@
 //! The user-related part of an account's claims: signing keys, revocations and default permissions.
 
-use crate::base::jwt::account::{ExternalAuthorization, Scope, SigningKeys};
-use crate::base::jwt::is_revoked;
-use crate::core::auth::permissions::Permissions;
-use jetstream::shard::Tiers;
+use crate::auth::permissions::Permissions;
+use jetstream_api::responses::Tiers;
+use nats_base::jwt::account::{ExternalAuthorization, Scope, SigningKeys};
+use nats_base::jwt::is_revoked;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

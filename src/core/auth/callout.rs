@@ -2,13 +2,13 @@
 
 use super::permissions::Permissions;
 use super::{ConnectOptions, User};
-use crate::base::closed::ClosedState;
-use crate::base::config::options::auth::{AuthCallout, ConnectionType};
-use crate::base::jwt::account::ExternalAuthorization;
-use crate::core::account::Account;
-use crate::core::account::trust::Trust;
-use crate::core::peers::ClientShared;
-use crate::core::server::ServerCore;
+use crate::account::Account;
+use crate::account::trust::Trust;
+use crate::peers::ClientShared;
+use crate::server::ServerCore;
+use nats_base::closed::ClosedState;
+use nats_base::config::options::auth::{AuthCallout, ConnectionType};
+use nats_base::jwt::account::ExternalAuthorization;
 use std::sync::Arc;
 
 /// Which authorization service decides about a connection.
@@ -105,13 +105,13 @@ pub enum Outcome {
 }
 
 /// Where requests are published.
-pub(crate) const SUBJECT: &str = jetstream::reserved::AUTH_CALLOUT;
+pub const SUBJECT: &str = jetstream_api::reserved::AUTH_CALLOUT;
 /// Where the service responds.
 const RESPONSES: &str = "$SYS._INBOX.>";
 
 /// Returns the permissions of a user whom a service admits to the service's own account. The
 /// requests carry the credentials of other users, and a forged response would refuse their logins.
-pub(crate) fn hide_callouts(permissions: Option<&Permissions>) -> Arc<Permissions> {
+pub fn hide_callouts(permissions: Option<&Permissions>) -> Arc<Permissions> {
     let mut own = match permissions {
         Some(permissions) => permissions.clone(),
         None => Permissions::compile(&Default::default()).0,
@@ -122,7 +122,7 @@ pub(crate) fn hide_callouts(permissions: Option<&Permissions>) -> Arc<Permission
 }
 
 /// Returns the account's default permissions as they apply to `user`; see [`hide_callouts`].
-pub(crate) fn default_permissions(user: &User, trust: &Trust) -> Option<Arc<Permissions>> {
+pub fn default_permissions(user: &User, trust: &Trust) -> Option<Arc<Permissions>> {
     if trust.external.as_ref().is_some_and(|external| !external.auth_users.contains(&user.name)) {
         Some(hide_callouts(trust.default_permissions.as_deref()))
     } else {
@@ -170,8 +170,7 @@ mod tests {
 
     #[test]
     fn the_users_that_claims_name_are_not_delegated() {
-        let account =
-            Arc::new(Account::new("A", crate::core::account::AccountLimits::default(), false));
+        let account = Arc::new(Account::new("A", crate::account::AccountLimits::default(), false));
         let external = ExternalAuthorization {
             auth_users: vec!["UAUTH".to_owned()],
             ..ExternalAuthorization::default()

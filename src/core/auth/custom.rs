@@ -1,9 +1,9 @@
 //! Logins that a program which embeds the server decides; see docs/embedding.md.
 
 use super::{Attempt, Configured, ConnectOptions, Decision, Denial, Permissions, User};
-use crate::base::config::options::auth::ConnectionType;
-use crate::base::tls::peer::Peer;
-use crate::core::account::GLOBAL_ACCOUNT;
+use crate::account::GLOBAL_ACCOUNT;
+use nats_base::config::options::auth::ConnectionType;
+use nats_base::tls::peer::Peer;
 use std::net::IpAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -34,7 +34,7 @@ pub struct Grant {
 }
 
 /// Admits a connection, or refuses it with `None`.
-pub(crate) type CustomAuthenticator = Arc<dyn Fn(&LoginRequest<'_>) -> Option<Grant> + Send + Sync>;
+pub type CustomAuthenticator = Arc<dyn Fn(&LoginRequest<'_>) -> Option<Grant> + Send + Sync>;
 
 pub(super) fn decide(custom: &CustomAuthenticator, attempt: &Attempt<'_>) -> Decision {
     let request = LoginRequest {

@@ -6,7 +6,7 @@
 
 use super::permission_cache::PermissionCache;
 use super::permissions::Permissions;
-use crate::base::config::options::auth::ResponsePermission;
+use nats_base::config::options::auth::ResponsePermission;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -184,7 +184,7 @@ impl DeliveryFilter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::config::options::auth::{
+    use nats_base::config::options::auth::{
         Permissions as Configured, ResponsePermission, SubjectPermission,
     };
 

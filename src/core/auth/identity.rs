@@ -1,8 +1,8 @@
 //! The user of a connection, as requests, events, monitoring and the log report it.
 
 use super::{ConnectOptions, User, verify_signature};
-use crate::base::config::text::quote;
-use crate::base::nkey::{self, KeyType};
+use nats_base::config::text::quote;
+use nats_base::nkey::{self, KeyType};
 use std::fmt;
 
 /// The part of a CONNECT that a login checks. The other parts prove nothing.
@@ -25,10 +25,13 @@ pub enum Credential {
 /// The user of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Identity {
+    /// The connection has presented no credential.
     Anonymous,
     /// The holder of a token, which is secret.
     Token,
+    /// A user name.
     User(Box<str>),
+    /// A public nkey.
     Nkey(Box<str>),
     /// The public key in a user JWT.
     Jwt(Box<str>),

@@ -1,20 +1,20 @@
 //! Authenticates a connection by its user JWT.
 
 use super::operators::Operators;
-use crate::base::config::options::auth::{
+use crate::account::Account;
+use crate::account::trust::Trust;
+use crate::auth::callout::{CalloutTarget, Policy};
+use crate::auth::permissions::Permissions;
+use crate::auth::{Attempt, Decision, Denial, User, verify_signature};
+use nats_base::config::options::auth::{
     ConnectionType, ConnectionTypes, Permissions as Configured, ResponsePermission,
     SubjectPermission,
 };
-use crate::base::config::text::quote_list;
-use crate::base::jwt::account::Scope;
-use crate::base::jwt::template::{self, AccountSpec};
-use crate::base::jwt::user::{Permissions as Claimed, SubjectLists};
-use crate::base::jwt::{UserClaims, decode_user, times};
-use crate::core::account::Account;
-use crate::core::account::trust::Trust;
-use crate::core::auth::callout::{CalloutTarget, Policy};
-use crate::core::auth::permissions::Permissions;
-use crate::core::auth::{Attempt, Decision, Denial, User, verify_signature};
+use nats_base::config::text::quote_list;
+use nats_base::jwt::account::Scope;
+use nats_base::jwt::template::{self, AccountSpec};
+use nats_base::jwt::user::{Permissions as Claimed, SubjectLists};
+use nats_base::jwt::{UserClaims, decode_user, times};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -59,10 +59,10 @@ pub enum AccountFetchError {
 }
 
 /// The result of fetching an unknown or expired account.
-pub(crate) type Fetched = Result<(), AccountFetchError>;
+pub type Fetched = Result<(), AccountFetchError>;
 
 /// Called when fetching an account has ended.
-pub(crate) type Done = Box<dyn FnOnce(Fetched) + Send>;
+pub type Done = Box<dyn FnOnce(Fetched) + Send>;
 
 /// Fetches the claims of accounts that are not loaded yet.
 pub trait AccountFetcher: Send + Sync {
@@ -217,7 +217,7 @@ fn check_connection(claims: &UserClaims, attempt: &mut Attempt<'_>) -> Result<()
 }
 
 /// Returns the user's allowed connection types, and the names that are unknown.
-pub(crate) fn connection_types(claims: &UserClaims) -> (ConnectionTypes, Vec<String>) {
+pub fn connection_types(claims: &UserClaims) -> (ConnectionTypes, Vec<String>) {
     let mut types = ConnectionTypes::default();
     let mut unknown = Vec::new();
     for name in claims.user.allowed_connection_types.iter().flatten() {
@@ -230,7 +230,7 @@ pub(crate) fn connection_types(claims: &UserClaims) -> (ConnectionTypes, Vec<Str
 }
 
 /// Creates the user of verified claims. Fails if its permissions exceed a limit.
-pub(crate) fn user_of(
+pub fn user_of(
     claims: UserClaims,
     account: Arc<Account>,
     trust: &Trust,
@@ -280,13 +280,13 @@ pub(crate) fn user_of(
 }
 
 /// Limits are kept in 32 bits.
-pub(crate) fn clamp(limit: i64) -> i64 {
+pub fn clamp(limit: i64) -> i64 {
     limit.clamp(i64::from(i32::MIN), i64::from(i32::MAX))
 }
 
 /// Permissions of claims as those of a configuration; `None` if they say nothing.
 #[must_use]
-pub(crate) fn permissions(claimed: &Claimed) -> Option<Configured> {
+pub fn permissions(claimed: &Claimed) -> Option<Configured> {
     if claimed.is_empty() {
         return None;
     }
@@ -319,7 +319,7 @@ pub(crate) fn permissions(claimed: &Claimed) -> Option<Configured> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::jwt::user::Responses;
+    use nats_base::jwt::user::Responses;
 
     fn texts(list: &[&str]) -> Option<Vec<String>> {
         (!list.is_empty()).then(|| list.iter().map(|&s| s.to_owned()).collect())

@@ -4,11 +4,11 @@
 //! names an unknown key. It ends when the cache is dropped. Keys stay in use while the provider is
 //! unreachable.
 
-use crate::base::config::options::oidc::{KeyLocation, KeySource, is_secure_url};
-use crate::base::http::client::Request;
-use crate::base::logging::Logger;
-use crate::base::oidc::keys::KeySet;
-use crate::base::{http, tls};
+use nats_base::config::options::oidc::{KeyLocation, KeySource, is_secure_url};
+use nats_base::http::client::Request;
+use nats_base::logging::Logger;
+use nats_base::oidc::keys::KeySet;
+use nats_base::{http, tls};
 use parking_lot::RwLock;
 use serde::Deserialize;
 use std::sync::atomic::{AtomicU64, Ordering};

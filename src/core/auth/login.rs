@@ -12,17 +12,17 @@ use super::connect::ConnectOptions;
 use super::identity::{Credential, Identity};
 use super::password::{self, Check};
 use super::{Attempt, Decision, Denial, User};
-use crate::base::closed::ClosedState;
-use crate::base::config::secret::Secret;
-use crate::base::config::text::{quote, quote_list};
-use crate::base::nkey::{self, KeyType};
-use crate::core::account::{Account, GLOBAL_ACCOUNT};
-use crate::core::auth::callout::Presented;
-use crate::core::auth::callout::{CalloutRequest, CalloutTarget, Outcome};
-use crate::core::auth::jwt_user::{AccountFetchError, Fetched};
-use crate::core::peers::ClientShared;
-use crate::core::server::Notice;
+use crate::account::{Account, GLOBAL_ACCOUNT};
+use crate::auth::callout::Presented;
+use crate::auth::callout::{CalloutRequest, CalloutTarget, Outcome};
+use crate::auth::jwt_user::{AccountFetchError, Fetched};
+use crate::peers::ClientShared;
+use crate::server::Notice;
 use jiff::Timestamp;
+use nats_base::closed::ClosedState;
+use nats_base::config::secret::Secret;
+use nats_base::config::text::{quote, quote_list};
+use nats_base::nkey::{self, KeyType};
 use std::sync::Arc;
 
 /// What made a connection authenticate.

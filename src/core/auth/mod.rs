@@ -7,17 +7,17 @@
 //! The order in which ways to authenticate are tried is part of the protocol; see
 //! [`Authenticator::decide`].
 
-pub(crate) mod callout;
+pub mod callout;
 mod connect;
-pub(crate) mod custom;
+pub mod custom;
 pub mod delivery_filter;
-pub(crate) mod identity;
-pub(crate) mod jwt_user;
+pub mod identity;
+pub mod jwt_user;
 pub(crate) mod key_cache;
-pub(crate) mod login;
-pub(crate) mod oidc;
-pub(crate) mod operators;
-pub(crate) mod password;
+pub mod login;
+pub mod oidc;
+pub mod operators;
+pub mod password;
 pub mod permission_cache;
 pub mod permissions;
 pub(crate) mod pool;
@@ -25,27 +25,27 @@ pub mod read_permissions;
 
 pub use connect::ConnectOptions;
 
-use crate::base::closed::ClosedState;
-use crate::base::config::options::Options;
-use crate::base::config::options::auth::{
-    AuthCallout, ConnectionType, ConnectionTypes, Permissions as Configured,
-};
-use crate::base::config::options::tls::TlsOptions;
-use crate::base::config::secret::Secret;
-use crate::base::config::text::quote;
-use crate::base::nkey;
-use crate::base::tls::dn::DistinguishedName;
-use crate::base::tls::peer::{Candidate, Peer};
-use crate::core::account::{Account, GLOBAL_ACCOUNT};
-use crate::core::auth::callout::{CalloutTarget, Policy};
-use crate::core::auth::jwt_user::{Fetched, JwtUser};
-use crate::core::auth::operators::Operators;
+use crate::account::{Account, GLOBAL_ACCOUNT};
+use crate::auth::callout::{CalloutTarget, Policy};
+use crate::auth::jwt_user::{Fetched, JwtUser};
+use crate::auth::operators::Operators;
 use custom::CustomAuthenticator;
 use data_encoding::{BASE64, BASE64URL_NOPAD};
 use identity::Credential;
-use jetstream::rate_limit::RateLimit;
+use jetstream_api::rate_limit::RateLimit;
 use jiff::Timestamp;
 use key_cache::KeyCache;
+use nats_base::closed::ClosedState;
+use nats_base::config::options::Options;
+use nats_base::config::options::auth::{
+    AuthCallout, ConnectionType, ConnectionTypes, Permissions as Configured,
+};
+use nats_base::config::options::tls::TlsOptions;
+use nats_base::config::secret::Secret;
+use nats_base::config::text::quote;
+use nats_base::nkey;
+use nats_base::tls::dn::DistinguishedName;
+use nats_base::tls::peer::{Candidate, Peer};
 use nkeys::KeyPair;
 use password::{Check, Hashed};
 use permissions::Permissions;
@@ -260,7 +260,8 @@ impl Denial {
         Denial { debug: Some(text.into()), ..Denial::plain() }
     }
 
-    pub(crate) fn proxy_required() -> Denial {
+    /// The denial of a user who must connect through a trusted proxy.
+    pub fn proxy_required() -> Denial {
         let debug = Some("proxy connection required".to_owned());
         Denial { debug, ..Denial::of(ClosedState::ProxyRequired) }
     }

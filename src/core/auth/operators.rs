@@ -1,6 +1,6 @@
 //! The trusted operators.
 
-use crate::base::config::options::Options;
+use nats_base::config::options::Options;
 use std::collections::BTreeSet;
 
 /// The trusted operator keys, and the options that go with them.

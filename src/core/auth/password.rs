@@ -4,8 +4,8 @@
 //! a hash takes tens of milliseconds by design, so it is never done by a reactor: [`Check`] says
 //! which of the two it is, and [`super::pool`] does the slow one.
 
-use crate::base::config::secret::Secret;
-use crate::base::process::banner::is_bcrypt;
+use nats_base::config::secret::Secret;
+use nats_base::process::banner::is_bcrypt;
 
 /// The length of a bcrypt hash; further characters are ignored.
 const HASH_LEN: usize = 60;
@@ -54,7 +54,7 @@ fn cost(hash: &str) -> Option<u32> {
 }
 
 /// Compares a presented secret with the configured one.
-pub(crate) fn check(configured: &Secret, presented: &str) -> Check {
+pub fn check(configured: &Secret, presented: &str) -> Check {
     if is_bcrypt(configured.expose()) {
         Check::Slow(Hashed { hash: configured.clone(), presented: presented.into() })
     } else {

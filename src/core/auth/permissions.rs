@@ -13,15 +13,15 @@
 //!   ordinary tokens: `foo.*` denies `foo.>`. What a subscription covers beyond a denied subject is
 //!   filtered when messages are delivered, see [`super::delivery_filter`].
 
-use crate::base::config::options::auth::{
-    Permissions as Configured, ResponsePermission, SubjectPermission,
-};
-use crate::base::config::text::quote;
 use ::sublist::permission_list::{Entry, List, MAX_STEPS, check_entries};
 use ::sublist::subject::{
     Tokenized, is_subset_match, is_valid_subject, subject_has_wildcard, subjects_overlap,
 };
 use ::sublist::{Matches, Sublist, steps};
+use nats_base::config::options::auth::{
+    Permissions as Configured, ResponsePermission, SubjectPermission,
+};
+use nats_base::config::text::quote;
 use std::borrow::Cow;
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -172,7 +172,7 @@ impl Permissions {
     }
 
     /// Also denies publishing to a subject. Compiling the lists again could take long.
-    pub(crate) fn deny_publish(&mut self, subject: &'static str) {
+    pub fn deny_publish(&mut self, subject: &'static str) {
         if !self.added_denials.contains(&subject) {
             self.added_denials.push(subject);
             self.configured.publish.get_or_insert_default().deny.push(subject.to_owned());

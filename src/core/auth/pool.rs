@@ -8,8 +8,8 @@
 //! up runs only when no other waits (see [`Turns`]).
 
 use super::password::Hashed;
-use crate::core::peers::ClientShared;
-use crate::core::server::Notice;
+use crate::peers::ClientShared;
+use crate::server::Notice;
 use eventloop::Egress;
 use parking_lot::{Condvar, Mutex};
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -180,8 +180,7 @@ impl HashPool {
     }
 
     /// The number of queued jobs that are not deferred.
-    #[cfg(test)]
-    pub(crate) fn waiting(&self) -> usize {
+    pub fn waiting(&self) -> usize {
         let queue = self.queue.lock();
         queue.clients.waiting.values().chain(queue.peers.waiting.values()).map(BTreeMap::len).sum()
     }

@@ -8,12 +8,12 @@
 
 use super::permissions::{MAX_READ_STEPS, Permissions};
 use ::sublist::steps;
-use jetstream::api::decode::decode;
-use jetstream::api::requests::CreateConsumerRequest;
-use jetstream::api::shapes::CREATE_CONSUMER_REQUEST;
-use jetstream::api::subjects::{Call, ConsumerCall, PREFIX, StreamCall, is_for_cluster};
-use jetstream::consumer::config::extensions::DEAD_LETTER_SUBJECT;
-use jetstream::headers;
+use jetstream_api::consumer::config::extensions::DEAD_LETTER_SUBJECT;
+use jetstream_api::decode::decode;
+use jetstream_api::headers;
+use jetstream_api::requests::CreateConsumerRequest;
+use jetstream_api::shapes::CREATE_CONSUMER_REQUEST;
+use jetstream_api::subjects::{Call, ConsumerCall, PREFIX, StreamCall, is_for_cluster};
 use memchr::memmem;
 use parser::compat::quote::quote_bytes;
 use serde::Deserialize;
@@ -21,7 +21,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use std::collections::BTreeMap;
 
 /// Longer requests are refused unread, because reading them holds up a reactor.
-const MAX_BODY_BYTES: usize = jetstream::api::limits::MAX_REQUEST_BYTES;
+const MAX_BODY_BYTES: usize = jetstream_api::limits::MAX_REQUEST_BYTES;
 /// The API's `err_code` for a bad request, the closest one that clients know.
 const BAD_REQUEST: u16 = 10003;
 const EVERYTHING: &str = ">";
@@ -473,7 +473,7 @@ impl StreamRequest {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::config::options::auth::{Permissions as Configured, SubjectPermission};
+    use nats_base::config::options::auth::{Permissions as Configured, SubjectPermission};
 
     /// May read `ok.>` but for `ok.deep.secret`, and publish anything but `locked`.
     fn permissions() -> Permissions {

@@ -1,8 +1,8 @@
 //! The decision table of authentication.
 
 use super::*;
-use crate::base::config::options::auth::{NkeyUser, User as ConfiguredUser};
-use crate::base::config::options::proxies::ProxiesOptions;
+use nats_base::config::options::auth::{NkeyUser, User as ConfiguredUser};
+use nats_base::config::options::proxies::ProxiesOptions;
 
 const NONCE: &str = "abcdefghijklmno";
 const HASH: &str = "$2a$04$cgtUiPBTHBAgzQgQ.mq6GuW0K0WDjvCtmzNd8bCqkO/wdQ7QmnSwK";
@@ -12,7 +12,7 @@ fn key() -> KeyPair {
 }
 
 fn account() -> Arc<Account> {
-    Arc::new(Account::new("A", crate::core::account::AccountLimits::default(), false))
+    Arc::new(Account::new("A", crate::account::AccountLimits::default(), false))
 }
 
 fn authenticator(o: &Options) -> Authenticator {
@@ -391,7 +391,7 @@ fn who_failed_is_named_without_secrets() {
 
 #[test]
 fn certificates_name_users_where_they_are_mapped() {
-    use crate::base::config::options::tls::TlsOptions;
+    use nats_base::config::options::tls::TlsOptions;
     let o = Options {
         users: vec![
             user("me@example.com", ""),
@@ -448,8 +448,8 @@ fn certificates_name_users_where_they_are_mapped() {
 
 #[test]
 fn a_subject_is_the_user_whose_name_has_its_parts() {
-    use crate::base::config::options::tls::TlsOptions;
-    use crate::base::tls::dn::tests::{C, CN, DC, L, O, OU, ST, subject};
+    use nats_base::config::options::tls::TlsOptions;
+    use nats_base::tls::test_subjects::{C, CN, DC, L, O, OU, ST, subject};
     use x509_parser::prelude::FromDer;
     use x509_parser::x509::X509Name;
 
@@ -500,7 +500,7 @@ fn a_subject_is_the_user_whose_name_has_its_parts() {
 /// Options of a server with a WebSocket port.
 fn with_websocket() -> Options {
     let mut o = Options::default();
-    o.websocket.port = crate::base::config::options::listen::Port::from(443);
+    o.websocket.port = nats_base::config::options::listen::Port::from(443);
     o
 }
 

@@ -6,13 +6,13 @@
 
 use super::subjects::ACK_PREFIX;
 use super::{Kind, Message};
-use crate::core::account::{Account, StreamImport};
-use crate::core::subscription::{Destination, Shadow, Subscription};
+use crate::account::{Account, StreamImport};
+use crate::subscription::{Destination, Shadow, Subscription};
 use ::sublist::subject::match_literal;
 use ::sublist::{Matches, Subscription as _};
-use jetstream::consumer::subjects::{ack_address_of_v2, address};
-use jetstream::intervention::Intervention;
-use jetstream::reserved::Sender;
+use jetstream_api::consumer::subjects::{ack_address_of_v2, address};
+use jetstream_api::intervention::Intervention;
+use jetstream_api::reserved::Sender;
 use std::sync::Arc;
 
 /// The reply subject that a part of the server gets with a message of a stream import.
@@ -114,7 +114,7 @@ pub(super) fn reaches_other_consumer(account: &Account, sender: &Account, reply:
 
 /// Whether an answer to `reply` is an acknowledgement for a consumer that runs on this server, or in
 /// its cluster or super-cluster. One on a leafnode does not count, even if it has the same domain.
-pub(crate) fn reaches_consumer_leader(account: &Account, reply: &[u8]) -> bool {
+pub fn reaches_consumer_leader(account: &Account, reply: &[u8]) -> bool {
     let Some(address) = address(reply) else { return false };
     let mut matches: Matches<Arc<Subscription>> = Matches::new();
     account.sublist().match_into(reply, &mut matches);

@@ -1,4 +1,4 @@
-//! Applies the [admission table](jetstream::admission) to messages, and carries its facts over links.
+//! Applies the [admission table](jetstream_api::admission) to messages, and carries its facts over links.
 //!
 //! A link has no field for those facts, so they travel as marks at the end of the message's queue
 //! groups. A mark only lowers a message's rights, so any peer may set one. A mark is a name that
@@ -6,14 +6,14 @@
 
 use super::acknowledgements::imports_service;
 use super::{Kind, Message, Origin};
-use crate::core::account::responses::PublishRight;
-use crate::core::account::{Account, ServiceImport};
-use crate::core::auth::read_permissions::{Refusal, check_imported};
+use crate::account::responses::PublishRight;
+use crate::account::{Account, ServiceImport};
+use crate::auth::read_permissions::{Refusal, check_imported};
 use ::sublist::subject::is_subset_match;
-use cluster::links::leafnodes::rules::without_route;
-use jetstream::admission::{Cause, Receiver, is_inbox};
-use jetstream::intervention::Intervention;
-use jetstream::reserved::Sender;
+use cluster_links::leafnodes::rules::without_route;
+use jetstream_api::admission::{Cause, Receiver, is_inbox};
+use jetstream_api::intervention::Intervention;
+use jetstream_api::reserved::Sender;
 use smallvec::SmallVec;
 
 /// Marks a message whose cause is [`Cause::Answer`].

@@ -13,7 +13,7 @@ const MIN_COUNTED_BYTES: usize = 256;
 
 /// The converted bytes of the message being delivered, by connection id.
 #[derive(Default)]
-pub(crate) struct Conversions(BTreeMap<u64, usize>);
+pub struct Conversions(BTreeMap<u64, usize>);
 
 impl Conversions {
     /// Begins the next message.
@@ -26,13 +26,13 @@ impl Conversions {
 
     /// Whether the connection may get another copy.
     #[inline]
-    pub(crate) fn has_room(&self, cid: u64) -> bool {
+    pub fn has_room(&self, cid: u64) -> bool {
         self.0.get(&cid).is_none_or(|bytes| *bytes < MAX_BYTES)
     }
 
     /// Counts bytes that are converted for the connection.
     #[inline]
-    pub(crate) fn record(&mut self, cid: u64, bytes: usize) {
+    pub fn record(&mut self, cid: u64, bytes: usize) {
         if bytes >= MIN_COUNTED_BYTES {
             *self.0.entry(cid).or_default() += bytes;
         }

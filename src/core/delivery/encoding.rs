@@ -2,8 +2,8 @@
 //! client gets it.
 
 use super::{Message, SHARE_ABOVE_BYTES, Share};
-use crate::core::peers::{ClientShared, Traits};
-use crate::core::subscription::Subscription;
+use crate::peers::{ClientShared, Traits};
+use crate::subscription::Subscription;
 use eventloop::Stager;
 
 /// A request with a longer reply subject asks for the round-trip time of a client that has none:

@@ -4,11 +4,11 @@
 //! the client's, or the one that got the message for a subscription that has ended meanwhile.
 
 use super::{Fanout, Kind, Message, Origin, Share};
-use crate::core::account::Account;
-use crate::core::subscription::{Destination, Subscription};
+use crate::account::Account;
+use crate::subscription::{Destination, Subscription};
 use ::sublist::{Matches, Subscription as _};
 use eventloop::Stager;
-use jetstream::consumer::subjects::{ANY_ADDRESS, address};
+use jetstream_api::consumer::subjects::{ANY_ADDRESS, address};
 use std::sync::Arc;
 
 impl Fanout {

@@ -1,9 +1,9 @@
 //! Reports messages of routes and gateways that a full inbox has refused.
 
 use super::{Fanout, OwnedMessage};
-use crate::core::internal::Endpoint;
+use crate::internal::Endpoint;
 use eventloop::Stager;
-use jetstream::admission::Cause;
+use jetstream_api::admission::Cause;
 
 /// The reply of a stream whose queue is full.
 const TOO_MANY_HEADER: &[u8] = b"NATS/1.0 429 Too Many Requests\r\n\r\n";

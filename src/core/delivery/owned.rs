@@ -1,10 +1,10 @@
 //! A message that owns its payload, for when its headers differ from those it arrived with.
 
 use super::{Message, Share};
-use crate::core::account::Account;
-use crate::core::message_trace::{DESTINATION, DISABLED};
+use crate::account::Account;
+use crate::message_trace::{DESTINATION, DISABLED};
 use bytes::Bytes;
-use jetstream::intervention::Intervention;
+use jetstream_api::intervention::Intervention;
 use parser::headers;
 
 /// Headers, body and line end in one buffer.

@@ -1,12 +1,13 @@
-//! Messages for a client that [owns](crate::core::peers::pulls) pull requests.
+//! Messages for a client that [owns](crate::peers::pulls) pull requests.
 
 use super::{Fanout, Message, Origin, OwnedMessage, Share};
-use crate::core::account::Account;
-use crate::core::peers::ClientShared;
-use crate::core::server::Notice;
-use crate::core::subscription::Subscription;
+use crate::account::Account;
+use crate::peers::ClientShared;
+use crate::server::Notice;
+use crate::subscription::Subscription;
 use eventloop::Stager;
-use jetstream::consumer::{PULL_OWNER, StatusAction};
+use jetstream_api::consumer::pull_owner::StatusAction;
+use jetstream_api::consumer::pull_tag::PULL_OWNER;
 use std::sync::Arc;
 
 impl Fanout {
@@ -31,7 +32,7 @@ impl Fanout {
             }
             StatusAction::RemoveTag => {
                 let mut header = message.header().to_vec();
-                jetstream::headers::remove(&mut header, PULL_OWNER);
+                jetstream_api::headers::remove(&mut header, PULL_OWNER);
                 let owned = OwnedMessage::new(&header, b"");
                 let (status, share) = (owned.instead_of(message), &mut || owned.payload());
                 self.stage_for_client::<COUNTS>(stager, account, sub, to, origin, &status, share)

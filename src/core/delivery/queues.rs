@@ -5,12 +5,12 @@
 
 use super::Message;
 use super::links::{shadow_of, target};
-use crate::core::peers::Link;
-use crate::core::peers::mqtt::MqttReceiver;
-use crate::core::subscription::{Destination, Subscription};
+use crate::peers::Link;
+use crate::peers::mqtt::MqttReceiver;
+use crate::subscription::{Destination, Subscription};
 use ::sublist::{Subscription as _, steps};
-use cluster::links::forwarding::{Detours, Target};
-use cluster::links::leafnodes::rules::Groups;
+use cluster_links::forwarding::{Detours, Target};
+use cluster_links::leafnodes::rules::Groups;
 use std::cell::{OnceCell, RefCell};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};

@@ -10,8 +10,8 @@
 //! ([`Fanout::count_replies`]).
 
 use super::{CACHE_ENTRIES, Delivered, Fanout, Message, Origin, Share, slot_of};
-use crate::core::account::Account;
-use crate::core::subscription::{Destination, Subscription};
+use crate::account::Account;
+use crate::subscription::{Destination, Subscription};
 use ::sublist::{Matches, inbox_of, steps};
 use eventloop::Stager;
 use std::ops::Range;

@@ -8,10 +8,10 @@
 //! receivers. For their messages, its link is only one more destination.
 
 use super::{Fanout, Kind, Message, Origin, Share};
-use crate::core::account::Account;
-use crate::core::account::gateway_replies::GatewayReply;
-use crate::core::latency::Requests;
-use crate::core::subscription::{Destination, Subscription};
+use crate::account::Account;
+use crate::account::gateway_replies::GatewayReply;
+use crate::latency::Requests;
+use crate::subscription::{Destination, Subscription};
 use ::sublist::{Matches, steps};
 use eventloop::Stager;
 use std::sync::Arc;

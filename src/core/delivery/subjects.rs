@@ -8,11 +8,11 @@
 
 use super::imports::is_wider_than;
 use super::{Message, Origin};
-use crate::core::account::Account;
-use crate::core::internal::Endpoint;
-use crate::core::subscription::Destination;
+use crate::account::Account;
+use crate::internal::Endpoint;
+use crate::subscription::Destination;
 use ::sublist::subject::{match_literal, subject_has_wildcard, subjects_overlap};
-use jetstream::intervention::Intervention;
+use jetstream_api::intervention::Intervention;
 
 /// What the reply subject of a delivery begins with.
 pub(super) const ACK_PREFIX: &[u8] = b"$JS.ACK.";

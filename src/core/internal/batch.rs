@@ -4,13 +4,13 @@
 //! message keeps header and body in the read block they arrived in.
 
 use super::client::Endpoint;
-use crate::core::account::Account;
-use crate::core::delivery::{Kind, Message, Origin, SHARE_ABOVE_BYTES, Share};
-use crate::core::message_trace::jetstream::Storage;
-use crate::core::peers::ClientShared;
-use crate::core::subscription::{Destination, Subscription};
+use crate::account::Account;
+use crate::delivery::{Kind, Message, Origin, SHARE_ABOVE_BYTES, Share};
+use crate::message_trace::jetstream::Storage;
+use crate::peers::ClientShared;
+use crate::subscription::{Destination, Subscription};
 use bytes::Bytes;
-use jetstream::admission::Via;
+use jetstream_api::admission::Via;
 use parser::headers;
 use std::sync::Arc;
 
@@ -147,7 +147,7 @@ fn length(n: usize) -> u32 {
 impl Batch {
     /// A sealed batch with a copy of one message, without its trace. It belongs to no inbox, so
     /// keeping it holds no publisher back.
-    pub(crate) fn copy_of(message: &Received<'_>) -> Batch {
+    pub fn copy_of(message: &Received<'_>) -> Batch {
         let item = Item {
             start: 0,
             subject_len: length(message.subject.len()),

@@ -1,16 +1,16 @@
 //! An internal client: the identity of a server component in one account.
 
 use super::inbox::{INBOX_HOLD_BYTES, Inbox, NotTaken};
-use crate::core::account::Account;
-use crate::core::delivery::{Kind, Message, Origin, Share, ShownSubject, is_admitted};
-use crate::core::message_trace::Tracer;
-use crate::core::server::ServerCore;
-use crate::core::subscription::{Destination, Subscription};
+use crate::account::Account;
+use crate::delivery::{Kind, Message, Origin, Share, ShownSubject, is_admitted};
+use crate::message_trace::Tracer;
+use crate::server::ServerCore;
+use crate::subscription::{Destination, Subscription};
 use ::sublist::subject::subject_has_wildcard;
 use ::sublist::{Matches, SublistError};
 use eventloop::Stager;
-use jetstream::admission::{Cause, Receiver, Via};
-use jetstream::reserved::Sender;
+use jetstream_api::admission::{Cause, Receiver, Via};
+use jetstream_api::reserved::Sender;
 use std::sync::Arc;
 
 /// A server component as publisher and subscriber in one account. It never gets its own messages.

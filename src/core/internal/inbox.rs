@@ -1,8 +1,8 @@
 //! The bounded queue from delivering threads to the thread, or threads, of an internal client.
 
 use super::batch::Batch;
-use crate::core::account::Account;
-use crate::core::delivery::Kind;
+use crate::account::Account;
+use crate::delivery::Kind;
 use ::sublist::{InterestListener, SublistError};
 use eventloop::{BatchSink, SinkBatch, Waiter};
 use parking_lot::{Condvar, Mutex, MutexGuard};

@@ -35,7 +35,7 @@ pub use inbox::{
 };
 pub use publisher::{Outgoing, Publisher};
 pub use service::{CommandQueue, Context, spawn, spawn_owner};
-pub(crate) use tenants::TenantQueues;
+pub use tenants::TenantQueues;
 
 #[cfg(test)]
 mod tests;

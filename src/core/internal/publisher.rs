@@ -2,17 +2,15 @@
 
 use super::client::Client;
 use super::link_shares::{LinkShares, OutputLevel, SHARE_BYTES};
-use crate::core::account::{Account, TrafficBatch};
-use crate::core::delivery::{
-    Fanout, Kind, Message, Origin, SHARE_ABOVE_BYTES, ShownSubject, may_enter,
-};
-use crate::core::peers::link::Link;
-use crate::core::server::ServerCore;
+use crate::account::{Account, TrafficBatch};
+use crate::delivery::{Fanout, Kind, Message, Origin, SHARE_ABOVE_BYTES, ShownSubject, may_enter};
+use crate::peers::link::Link;
+use crate::server::ServerCore;
 use bytes::Bytes;
 use eventloop::{Egress, HOLD_ABOVE_BYTES, HandOver, Stager};
-use jetstream::admission::Cause;
-use jetstream::intervention::Intervention;
-use jetstream::reserved::Sender;
+use jetstream_api::admission::Cause;
+use jetstream_api::intervention::Intervention;
+use jetstream_api::reserved::Sender;
 use parser::line::has_no_separator;
 use std::cell::RefCell;
 use std::sync::Arc;

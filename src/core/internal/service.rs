@@ -3,7 +3,7 @@
 use super::batch::Batch;
 use super::inbox::{Inbox, Wake};
 use super::publisher::Publisher;
-use crate::core::server::ServerCore;
+use crate::server::ServerCore;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::io;

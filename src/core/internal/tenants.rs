@@ -17,7 +17,7 @@ const MAX_DEBT: Duration = Duration::from_secs(1);
 
 /// The waiting work of all accounts. The driver calls [`TenantQueues::pop`], does the work, and
 /// calls [`TenantQueues::charge`].
-pub(crate) struct TenantQueues<T> {
+pub struct TenantQueues<T> {
     /// By the id of the account.
     tenants: HashMap<u32, Tenant<T>>,
     /// Invariant: has `debt_ends` and the id of exactly the accounts with work.
@@ -34,12 +34,13 @@ struct Tenant<T> {
 }
 
 impl<T> TenantQueues<T> {
-    pub(crate) fn new(max_bytes: usize) -> Self {
+    /// Creates queues that hold at most `max_bytes` for each account.
+    pub fn new(max_bytes: usize) -> Self {
         TenantQueues { tenants: HashMap::new(), order: BTreeSet::new(), max_bytes }
     }
 
     /// Queues work that holds `bytes` of texts. Returns whether the account had room for it.
-    pub(crate) fn push(&mut self, account: u32, work: T, bytes: usize, now: Instant) -> bool {
+    pub fn push(&mut self, account: u32, work: T, bytes: usize, now: Instant) -> bool {
         let bytes = bytes + ITEM_BYTES;
         let queued = self.tenants.get(&account).map_or(0, |tenant| tenant.queued_bytes);
         let has_room = queued + bytes <= self.max_bytes;
@@ -50,7 +51,7 @@ impl<T> TenantQueues<T> {
     }
 
     /// Queues work that must not be dropped. It takes no room, so the caller must bound it.
-    pub(crate) fn push_uncounted(&mut self, account: u32, work: T, now: Instant) {
+    pub fn push_uncounted(&mut self, account: u32, work: T, now: Instant) {
         self.enqueue(account, work, 0, now);
     }
 
@@ -68,13 +69,13 @@ impl<T> TenantQueues<T> {
     }
 
     /// How long after `now` work is due; `None` if there is none.
-    pub(crate) fn due_in(&self, now: Instant) -> Option<Duration> {
+    pub fn due_in(&self, now: Instant) -> Option<Duration> {
         let (debt_ends, _) = self.order.first()?;
         Some(debt_ends.saturating_duration_since(now + MAX_DEBT))
     }
 
     /// Takes the next work that is due, with the id of its account.
-    pub(crate) fn pop(&mut self, now: Instant) -> Option<(u32, T)> {
+    pub fn pop(&mut self, now: Instant) -> Option<(u32, T)> {
         if !self.due_in(now)?.is_zero() {
             return None;
         }
@@ -90,7 +91,7 @@ impl<T> TenantQueues<T> {
     }
 
     /// Adds work that has ended at `now` to the debt of its account.
-    pub(crate) fn charge(&mut self, account: u32, took: Duration, sent_bytes: u64, now: Instant) {
+    pub fn charge(&mut self, account: u32, took: Duration, sent_bytes: u64, now: Instant) {
         let Some(tenant) = self.tenants.get_mut(&account) else { return };
         let has_work = self.order.remove(&(tenant.debt_ends, account));
         let sending = Duration::from_nanos(sent_bytes.saturating_mul(NANOS_PER_BYTE));

@@ -1,14 +1,14 @@
 //! Internal clients without sockets.
 
 use super::*;
-use crate::base::config::options::Options;
-use crate::base::logging::Logger;
-use crate::core::account::Account;
-use crate::core::delivery::{Fanout, Kind, Message, Origin, RoutedSubject, SHARE_ABOVE_BYTES};
-use crate::core::server::ServerCore;
+use crate::account::Account;
+use crate::delivery::{Fanout, Kind, Message, Origin, RoutedSubject, SHARE_ABOVE_BYTES};
+use crate::server::ServerCore;
 use bytes::Bytes;
 use eventloop::{BatchSink, Stager};
-use jetstream::admission::{Cause, Receiver};
+use jetstream_api::admission::{Cause, Receiver};
+use nats_base::config::options::Options;
+use nats_base::logging::Logger;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -305,7 +305,7 @@ fn what_internal_clients_send_each_other_is_no_traffic() {
         &outgoing("orders.new", "four"),
     );
     publisher.hand_over();
-    let counted = |traffic: &crate::core::account::Traffic| {
+    let counted = |traffic: &crate::account::Traffic| {
         let load = |n: &std::sync::atomic::AtomicI64| n.load(std::sync::atomic::Ordering::Relaxed);
         [
             load(&traffic.in_messages),

@@ -10,12 +10,12 @@
 mod partial;
 pub(crate) mod sampling;
 
-pub(crate) use partial::{PartialLatencies, PartialLatency, Requests};
+pub use partial::{PartialLatencies, PartialLatency, Requests};
 
-use crate::base::format::{Time, nanos};
-use crate::core::account::{Account, ServiceExport};
-use crate::core::events::Events;
-use crate::core::peers::{ClientInfo, ClientShared};
+use crate::account::{Account, ServiceExport};
+use crate::events::Events;
+use crate::peers::{ClientInfo, ClientShared};
+use nats_base::format::{Time, nanos};
 use parser::compat::json_write;
 use sampling::HeaderMap;
 use serde::Serialize;
@@ -180,7 +180,7 @@ pub struct LatencyReport {
 
 impl LatencyReport {
     /// The bytes of the texts that clients have chosen.
-    pub(crate) fn text_bytes(&self) -> usize {
+    pub fn text_bytes(&self) -> usize {
         self.measurement.text_bytes()
     }
 
@@ -206,7 +206,7 @@ impl Results {
     /// Starts publishing results through `system`, under this server's name.
     pub fn connect(&self, system: Weak<dyn Events>, server_name: &str) {
         // A server starts once.
-        let hash = crate::base::identity::node_hash(server_name);
+        let hash = nats_base::identity::node_hash(server_name);
         let _ = self.suffix.set(format!(".{hash}.T").into_bytes());
         let _ = self.system.set(system);
     }

@@ -4,8 +4,8 @@
 //! knows the total time.
 
 use super::{LatencyReport, Measurement, Responder, Tracked, sampling::HeaderMap};
-use crate::core::peers::ClientShared;
-use cluster::links::gateways::replies::routed_reply;
+use crate::peers::ClientShared;
+use cluster_links::gateways::replies::routed_reply;
 use parking_lot::Mutex;
 use parser::compat::json_write;
 use serde::{Deserialize, Serialize};
@@ -32,7 +32,7 @@ pub enum PartialLatency {
 
 impl PartialLatency {
     /// The bytes of the texts that clients have chosen.
-    pub(crate) fn text_bytes(&self) -> usize {
+    pub fn text_bytes(&self) -> usize {
         match self {
             PartialLatency::Ours(report, _) => report.text_bytes(),
             PartialLatency::Theirs(sent) => sent.m2.text_bytes(),
@@ -126,11 +126,11 @@ enum Known {
 
 /// Halves that wait for the other one, by reply subject.
 #[derive(Default)]
-pub(crate) struct PartialLatencies(OpenMeasurements<Known>);
+pub struct PartialLatencies(OpenMeasurements<Known>);
 
 impl PartialLatencies {
     /// Adds this server's half. Returns the complete report if the other half has arrived.
-    pub(crate) fn ours(
+    pub fn ours(
         &mut self,
         report: LatencyReport,
         reply: Vec<u8>,
@@ -146,7 +146,7 @@ impl PartialLatencies {
     }
 
     /// Adds another server's half. Returns the complete report if this server's half is there.
-    pub(crate) fn theirs(
+    pub fn theirs(
         &mut self,
         message: &[u8],
         now: Instant,
@@ -166,7 +166,7 @@ impl PartialLatencies {
     }
 
     /// Drops the partial measurements whose other half has timed out.
-    pub(crate) fn expire(&mut self, now: Instant) {
+    pub fn expire(&mut self, now: Instant) {
         self.0.expire(now);
     }
 }

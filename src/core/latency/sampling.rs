@@ -1,7 +1,7 @@
 //! Which requests are measured: by chance, or because headers of a tracing system ask
 //! for it.
 
-use crate::core::message_trace::trigger::is_sampled;
+use crate::message_trace::trigger::is_sampled;
 use std::collections::BTreeMap;
 
 /// Headers by name, as measurements show them.

@@ -1,8 +1,8 @@
 //! The events of a message trace. Field order is that of the JSON.
 
 use super::HeaderMap;
-use crate::base::format::{Time, is_default};
-use crate::core::events::ServerInfo;
+use crate::events::ServerInfo;
+use nats_base::format::{Time, is_default};
 use serde::Serialize;
 use std::time::SystemTime;
 

@@ -77,7 +77,11 @@ impl Storage {
 
     /// Reports the storage result. Returns the tracer if it is now complete; the caller must send
     /// it.
-    pub fn notify(&self, stream: &str, traced: &jetstream::stream::Traced) -> Option<Box<Tracer>> {
+    pub fn notify(
+        &self,
+        stream: &str,
+        traced: &jetstream_api::message::Traced,
+    ) -> Option<Box<Tracer>> {
         let event = Event::now(Detail::JetStream {
             stream: stream.to_owned(),
             subject: super::text(&traced.subject),

@@ -6,23 +6,23 @@
 
 pub(crate) mod events;
 pub(crate) mod jetstream;
-pub(crate) mod trigger;
+pub mod trigger;
 
-use crate::base::config::text::quote;
-use crate::base::encoding::Encoding;
-use crate::core::account::Account;
-use crate::core::delivery::{Kind, Origin};
-use crate::core::events::ServerInfo;
-use crate::core::internal::{Outgoing, Publisher};
-use crate::core::latency::sampling::header_bytes;
-use crate::core::peers::ClientShared;
-use crate::core::peers::Link;
-use crate::core::server::ServerCore;
-use crate::core::subscription::Subscription;
-use ::jetstream::admission::Cause;
+use crate::account::Account;
+use crate::delivery::{Kind, Origin};
+use crate::events::ServerInfo;
+use crate::internal::{Outgoing, Publisher};
+use crate::latency::sampling::header_bytes;
+use crate::peers::ClientShared;
+use crate::peers::Link;
+use crate::server::ServerCore;
+use crate::subscription::Subscription;
 use ::sublist::{Matches, Subscription as _};
 use events::{Detail, Event, ServerTrace, TracedRequest};
 use jetstream::{Storage, Storing};
+use jetstream_api::admission::Cause;
+use nats_base::config::text::quote;
+use nats_base::encoding::Encoding;
 use parser::compat::json_write;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -30,11 +30,11 @@ use std::sync::Arc;
 use trigger::Headers;
 
 /// The header that names the subject for a message's traces.
-pub(crate) const DESTINATION: &str = "Nats-Trace-Dest";
+pub const DESTINATION: &str = "Nats-Trace-Dest";
 /// The header that records a message's path from server to server.
 pub(crate) const HOP: &str = "Nats-Trace-Hop";
 /// The value of the destination header that stops further tracing.
-pub(crate) const DISABLED: &str = "trace disabled";
+pub const DISABLED: &str = "trace disabled";
 /// The JSON of the events that a trace has for subscriptions and imports: enough for over a
 /// thousand. Further ones are only counted.
 const MAX_EVENT_BYTES: usize = 256 * 1024;
@@ -44,7 +44,7 @@ const MAX_LINK_PENDING_BYTES: usize = 8 * 1024 * 1024;
 
 /// Returns the header block with tracing disabled, if it names a destination.
 #[inline]
-pub(crate) fn disabled_in(header: &[u8]) -> Option<Vec<u8>> {
+pub fn disabled_in(header: &[u8]) -> Option<Vec<u8>> {
     let key = DESTINATION.as_bytes();
     parser::headers::key_index(header, key)?;
     Some(parser::headers::set_unique(header, key, DISABLED.as_bytes()))
@@ -230,12 +230,12 @@ impl Tracer {
     }
 
     /// The account in which the trace is published.
-    pub(crate) fn account(&self) -> &Account {
+    pub fn account(&self) -> &Account {
         &self.account
     }
 
     /// About how much memory it takes.
-    pub(crate) fn bytes(&self) -> usize {
+    pub fn bytes(&self) -> usize {
         // Plain structures in memory always serialise.
         let events = json_write::to_vec(&self.events).map_or(0, |json| json.len());
         size_of::<Tracer>() + self.destination.len() + header_bytes(&self.request.header) + events
@@ -433,7 +433,7 @@ impl Trace {
 }
 
 /// Publishes a trace from a thread of this server.
-pub(crate) fn publish(publisher: &mut Publisher, tracer: Tracer) {
+pub fn publish(publisher: &mut Publisher, tracer: Tracer) {
     let Some(trace) = tracer.finish(publisher.server()) else { return };
     let subject = trace.destination.as_bytes();
     let message =

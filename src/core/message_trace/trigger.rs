@@ -28,7 +28,7 @@ pub(crate) fn is_sampled(value: &[u8]) -> bool {
 }
 
 /// Whether a header block may request a trace. A cheap check with false positives.
-pub(crate) fn may_request(header: &[u8]) -> bool {
+pub fn may_request(header: &[u8]) -> bool {
     headers::lines(header).any(|line| {
         let start = line.text.get(..TRACE_PARENT.len());
         line.text.starts_with(DESTINATION.as_bytes())

@@ -1,22 +1,22 @@
 //! The part of a client connection that other threads see.
 
-use crate::base::closed::ClosedState;
-use crate::base::config::options::auth::ConnectionType;
-use crate::base::logging::trace::{Direction, Operation, Payload};
-use crate::base::logging::{About, ConnectionLabel, Level};
-use crate::base::tls::TlsState;
-use crate::core::account::StreamImport;
-use crate::core::account::imports::remove_shadows;
-use crate::core::account::rate_limits::RateLimitInfo;
-use crate::core::auth::delivery_filter::DeliveryFilter;
-use crate::core::auth::permissions::Permissions;
-use crate::core::delivery::Message;
-use crate::core::peers::pulls::OwnedPulls;
-use crate::core::peers::token::UserToken;
-use crate::core::server::{Notice, ServerCore};
-use crate::core::subscription::{Destination, Subscription};
+use crate::account::StreamImport;
+use crate::account::imports::remove_shadows;
+use crate::account::rate_limits::RateLimitInfo;
+use crate::auth::delivery_filter::DeliveryFilter;
+use crate::auth::permissions::Permissions;
+use crate::delivery::Message;
+use crate::peers::pulls::OwnedPulls;
+use crate::peers::token::UserToken;
+use crate::server::{Notice, ServerCore};
+use crate::subscription::{Destination, Subscription};
 use eventloop::{Egress, Token};
 use hashbrown::HashTable;
+use nats_base::closed::ClosedState;
+use nats_base::config::options::auth::ConnectionType;
+use nats_base::logging::trace::{Direction, Operation, Payload};
+use nats_base::logging::{About, ConnectionLabel, Level};
+use nats_base::tls::TlsState;
 use parking_lot::Mutex;
 use parser::encode;
 use std::collections::{HashMap, HashSet};
@@ -289,7 +289,7 @@ impl ClientShared {
     }
 
     /// Records the key of the trusted proxy; a connection comes through only one.
-    pub(crate) fn set_proxy_key(&self, key: &str) {
+    pub fn set_proxy_key(&self, key: &str) {
         self.proxy_key.get_or_init(|| key.into());
     }
 
@@ -299,7 +299,7 @@ impl ClientShared {
     }
 
     /// Records the result of the TLS handshake.
-    pub(crate) fn set_tls(&self, state: TlsState) {
+    pub fn set_tls(&self, state: TlsState) {
         // A connection has only one handshake.
         let _ = self.tls.set(Box::new(state));
     }
@@ -335,7 +335,7 @@ impl ClientShared {
     }
 
     /// From now on it gets asynchronous INFO.
-    pub(crate) fn set_takes_async_info(&self) {
+    pub fn set_takes_async_info(&self) {
         self.set_trait(TAKES_ASYNC_INFO, true);
     }
 
@@ -360,7 +360,7 @@ impl ClientShared {
 
     /// Frees the permissions of a connection that has ended. Deliveries under way that would have
     /// been checked do not reach it any more.
-    pub(crate) fn forget_permissions(&self) {
+    pub fn forget_permissions(&self) {
         self.set_trait(HAS_ENDED, true);
         *self.delivery_filter.lock() = None;
     }
@@ -397,7 +397,7 @@ impl ClientShared {
 
     /// Grants permission to respond to the subject of an MQTT packet's Response Topic.
     #[cold]
-    pub(crate) fn delivered_response_topic(&self, reply: &[u8]) {
+    pub fn delivered_response_topic(&self, reply: &[u8]) {
         if let Some(delivery_filter) = &mut *self.delivery_filter.lock() {
             delivery_filter.add_grant(reply, Instant::now());
         }
@@ -412,7 +412,7 @@ impl ClientShared {
 
     /// Calls `f` with the connection's pull requests. `f` must not deliver a message, which may
     /// need the same lock.
-    pub(crate) fn with_pulls<R>(&self, f: impl FnOnce(&mut OwnedPulls) -> R) -> R {
+    pub fn with_pulls<R>(&self, f: impl FnOnce(&mut OwnedPulls) -> R) -> R {
         let mut pulls = self.pulls.lock();
         f(pulls.get_or_insert_with(|| {
             self.set_trait(OWNS_PULLS, true);

@@ -2,9 +2,9 @@
 //! in latency measurements. Field order is that of the JSON.
 
 use super::ClientShared;
-use crate::base::format::{Time, is_default, nanos};
-use crate::core::account::Account;
-use crate::core::peers::token::ShownToken;
+use crate::account::Account;
+use crate::peers::token::ShownToken;
+use nats_base::format::{Time, is_default, nanos};
 use serde::Serialize;
 use std::time::{Duration, SystemTime};
 
@@ -50,7 +50,7 @@ pub struct ClientInfo {
     /// The requestor's own reply subject, where a service has to know it.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reply: String,
-    /// The imported subjects, for a message whose headers [reach](jetstream::stream::Reach) beyond
+    /// The imported subjects, for a message whose headers [reach](jetstream_api::stream::reach::Reach) beyond
     /// its own subject.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub imports: Option<Vec<String>>,
@@ -134,7 +134,7 @@ impl ClientInfo {
     }
 
     /// The bytes of the texts that the client has chosen.
-    pub(crate) fn text_bytes(&self) -> usize {
+    pub fn text_bytes(&self) -> usize {
         let texts = [&self.user, &self.name, &self.lang, &self.ver, &self.client_id];
         texts.into_iter().map(String::len).sum::<usize>() + self.token.text_bytes()
     }

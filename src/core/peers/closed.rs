@@ -5,11 +5,11 @@
 //! bounded in number (`max_closed_clients`) and in bytes: names, tokens and subscriptions are as
 //! long as clients make them.
 
-use crate::base::closed::ClosedState;
-use crate::core::peers::client::{ClientShared, Details};
-use crate::core::peers::token::UserToken;
-use crate::core::subscription::Subscription;
+use crate::peers::client::{ClientShared, Details};
+use crate::peers::token::UserToken;
+use crate::subscription::Subscription;
 use ::sublist::Subscription as _;
+use nats_base::closed::ClosedState;
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! The compression level of a link, which its reactor changes and monitoring reads.
 
-use cluster::links::compression::Mode;
+use cluster_links::compression::Mode;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 

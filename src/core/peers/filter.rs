@@ -1,8 +1,8 @@
 //! Which messages may go out on a link. Its reactor replaces the rules; every publisher reads them.
 
-use cluster::links::gateways::optimistic::Refusals;
-use cluster::links::leafnodes::rules::{Groups, Subjects, is_mqtt};
-use cluster::links::permissions::Permissions;
+use cluster_links::gateways::optimistic::Refusals;
+use cluster_links::leafnodes::rules::{Groups, Subjects, is_mqtt};
+use cluster_links::permissions::Permissions;
 use parking_lot::RwLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -3,17 +3,17 @@
 use super::compression::CompressionLevel;
 use super::filter::Filter;
 use super::mqtt;
-use crate::base::tls::TlsState;
-use crate::core::account::Account;
-use crate::core::auth::delivery_filter;
-use crate::core::delivery::OwnedMessage;
-use crate::core::delivery::{Kind, Message, Origin, SHARE_ABOVE_BYTES, Share, ShownSubject};
-use crate::core::peers::{ClientShared, LinkLimits, LinkLog};
-use cluster::links::forwarding::Side;
-use cluster::links::leafnodes::rules::{mqtt_records, without_route};
-use cluster::links::watchdog::Health;
+use crate::account::Account;
+use crate::auth::delivery_filter;
+use crate::delivery::OwnedMessage;
+use crate::delivery::{Kind, Message, Origin, SHARE_ABOVE_BYTES, Share, ShownSubject};
+use crate::peers::{ClientShared, LinkLimits, LinkLog};
+use cluster_links::forwarding::Side;
+use cluster_links::leafnodes::rules::{mqtt_records, without_route};
+use cluster_links::watchdog::Health;
 use eventloop::{Egress, Stager};
-use jetstream::intervention::Intervention;
+use jetstream_api::intervention::Intervention;
+use nats_base::tls::TlsState;
 use parking_lot::Mutex;
 use parser::headers;
 use parser::link::encode::MessageLine;
@@ -138,7 +138,7 @@ impl SharedHealth {
 
     /// Whether the peer has fallen silent. Messages for the peer are still queued.
     #[inline]
-    pub(crate) fn is_suspect(&self) -> bool {
+    pub fn is_suspect(&self) -> bool {
         self.0.load(Ordering::Relaxed) == Health::Suspect as u8
     }
 

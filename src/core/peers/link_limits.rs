@@ -1,9 +1,9 @@
 //! What the server at the other end of a link accepts without closing the link.
 
-use crate::base::logging::{Level, Logger};
-use crate::core::account::Account;
-use crate::core::server::ServerCore;
-use jetstream::intervention::Intervention;
+use crate::account::Account;
+use crate::server::ServerCore;
+use jetstream_api::intervention::Intervention;
+use nats_base::logging::{Level, Logger};
 use parser::compat::quote::quote_bytes;
 use parser::line::link_control_line_limit;
 use parser::link::counted_size;

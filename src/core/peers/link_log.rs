@@ -1,8 +1,8 @@
 //! The log lines and protocol traces of one route, gateway or leafnode connection.
 
-use crate::base::logging::trace::{Direction, Operation, Payload};
-use crate::base::logging::{ConnectionLabel, Level};
-use crate::core::server::ServerCore;
+use crate::server::ServerCore;
+use nats_base::logging::trace::{Direction, Operation, Payload};
+use nats_base::logging::{ConnectionLabel, Level};
 use parser::link::Op;
 use parser::link::encode::CheckedLine;
 use parser::redact::redact_connect;

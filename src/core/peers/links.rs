@@ -1,9 +1,9 @@
 //! The registry of links to other servers, for monitoring and lookups.
 
-use crate::core::delivery::Kind;
-use crate::core::peers::link::{HubAccounts, Link};
-use cluster::links::watchdog::Health;
-use jetstream::shard::Route;
+use crate::delivery::Kind;
+use crate::peers::link::{HubAccounts, Link};
+use cluster_links::watchdog::Health;
+use jetstream_api::route::Route;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -40,7 +40,7 @@ impl Links {
 
     /// Publishes the health of a registered link, from its reactor. Returns whether a suspicion has
     /// begun or ended.
-    pub(crate) fn set_health(&self, link: &Link, health: Health) -> bool {
+    pub fn set_health(&self, link: &Link, health: Health) -> bool {
         let was_suspect = link.health.is_suspect();
         link.health.set(health);
         match (was_suspect, health == Health::Suspect) {
@@ -52,7 +52,7 @@ impl Links {
     }
 
     /// Whether any link is suspect.
-    pub(crate) fn has_suspects(&self) -> bool {
+    pub fn has_suspects(&self) -> bool {
         self.suspect_count.load(Ordering::Relaxed) > 0
     }
 
@@ -60,7 +60,7 @@ impl Links {
     ///
     /// A route is stalling if one connection is suspect while another is steady, as on a path that
     /// drops large packets. Neither the server's death nor a partition has that effect.
-    pub(crate) fn routes(&self, system_account: &str) -> Vec<Route> {
+    pub fn routes(&self, system_account: &str) -> Vec<Route> {
         let connections = self.of_kind(Kind::Router);
         let mut by_server: BTreeMap<&str, Vec<&Link>> = BTreeMap::new();
         for link in &connections {
@@ -89,7 +89,7 @@ impl Links {
 
     /// Whether another process has joined the cluster under the name of a route's server since that
     /// route was opened, and responds.
-    pub(crate) fn has_successor(&self, route: &Link) -> bool {
+    pub fn has_successor(&self, route: &Link) -> bool {
         self.of_kind(Kind::Router).iter().any(|other| {
             other.id > route.id
                 && other.shown.name_or_id() == route.shown.name_or_id()
@@ -99,14 +99,14 @@ impl Links {
     }
 
     /// Records that a routed server belongs to another cluster of the same name.
-    pub(crate) fn record_foreign_server(&self, server_id: &str) {
+    pub fn record_foreign_server(&self, server_id: &str) {
         let mut foreign = self.foreign.lock();
         foreign.retain(|_, at| at.elapsed() < FOREIGN_FOR);
         foreign.insert(server_id.to_owned(), Instant::now());
     }
 
     /// The ids of the servers that were recently recorded as foreign.
-    pub(crate) fn foreign_servers(&self) -> Vec<String> {
+    pub fn foreign_servers(&self) -> Vec<String> {
         let mut foreign = self.foreign.lock();
         foreign.retain(|_, at| at.elapsed() < FOREIGN_FOR);
         foreign.keys().cloned().collect()

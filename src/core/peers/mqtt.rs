@@ -2,9 +2,9 @@
 //! published message.
 
 use super::ClientShared;
-use crate::core::account::Account;
-use crate::core::delivery::{Fanout, Message, Origin, Share};
-use crate::core::subscription::Subscription;
+use crate::account::Account;
+use crate::delivery::{Fanout, Message, Origin, Share};
+use crate::subscription::Subscription;
 use eventloop::Stager;
 use parser::headers;
 use parser::mqtt::{QoS, publish_flags};
@@ -40,34 +40,34 @@ pub trait MqttReceiver: Any + Send + Sync {
 }
 
 /// The header with the QoS and the flags of a PUBLISH.
-pub(crate) const PUBLISH: &[u8] = b"Nmqtt-Pub";
+pub const PUBLISH: &[u8] = b"Nmqtt-Pub";
 
 /// The beginning of every message that a server has made of a PUBLISH.
-pub(crate) const START: &[u8] = b"NATS/1.0\r\nNmqtt-Pub:";
+pub const START: &[u8] = b"NATS/1.0\r\nNmqtt-Pub:";
 
 /// The stream of the messages with QoS 1 and 2.
-pub(crate) const MESSAGES_STREAM: &str = "$MQTT_msgs";
+pub const MESSAGES_STREAM: &str = "$MQTT_msgs";
 
 /// Before the subject of a message in the stream `$MQTT_msgs`.
 pub const MESSAGES_PREFIX: &str = "$MQTT.msgs.";
 
 /// Before the client id in the subject of a QoS 2 message that is staged until its PUBREL.
-pub(crate) const STAGED_PREFIX: &str = "$MQTT.qos2.in.";
+pub const STAGED_PREFIX: &str = "$MQTT.qos2.in.";
 
 /// Before the hash of the client id in the subject of a PUBREL that is stored until its PUBCOMP.
-pub(crate) const RELEASE_PREFIX: &str = "$MQTT.out.pubrel.";
+pub const RELEASE_PREFIX: &str = "$MQTT.out.pubrel.";
 
 /// The header of a staged message or a stored PUBREL that names the JetStream domain of its
 /// session, if that has one.
-pub(crate) const DOMAIN: &[u8] = b"Nmqtt-Domain";
+pub const DOMAIN: &[u8] = b"Nmqtt-Domain";
 
 /// The header of a stored request that has come through a service import. Its Response Topic is
 /// that of another account.
-pub(crate) const IMPORTED: &[u8] = b"Nmqtt-Imported";
+pub const IMPORTED: &[u8] = b"Nmqtt-Imported";
 
 /// How a client has published a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Published {
+pub struct Published {
     /// The QoS that it was published with.
     pub qos: QoS,
     /// It was published to be retained.
@@ -76,7 +76,7 @@ pub(crate) struct Published {
 
 /// How a message was published, if it comes from a client of MQTT.
 #[inline]
-pub(crate) fn published(header: &[u8]) -> Option<Published> {
+pub fn published(header: &[u8]) -> Option<Published> {
     let value = match header.strip_prefix(START) {
         Some(value) => value,
         None if header.is_empty() => return None,

@@ -6,14 +6,14 @@
 //! Invariant: the account is charged for the memory of all owners, and for the lookups that their
 //! open requests repeat. No operation visits the owners that are not due, except at shutdown.
 
-use crate::core::account::Account;
-use crate::core::subscription::{Destination, Subscription};
+use crate::account::Account;
+use crate::subscription::{Destination, Subscription};
 use ::sublist::{Matches, Subscription as _, steps};
 use ahash::{AHashMap, AHashSet};
-use jetstream::consumer::{PullOwner, RECEIVERS_INTERVAL, ReceiverChange};
-use jetstream::intervention::Intervention;
-use jetstream::util::meter::Charge;
-use jetstream::working_memory::Use;
+use jetstream_api::consumer::pull_owner::{PullOwner, RECEIVERS_INTERVAL, ReceiverChange};
+use jetstream_api::intervention::Intervention;
+use jetstream_api::working_memory::Use;
+use jetstream_util::meter::Charge;
 use smallvec::SmallVec;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Weak};
@@ -35,7 +35,7 @@ const STEPS_PER_REQUEST: usize = 4;
 const ROUNDING_STEPS: usize = 512;
 
 /// The owners of one connection, one for each subscription that has had a pull request.
-pub(crate) struct OwnedPulls {
+pub struct OwnedPulls {
     /// The instant from which the owners count their time.
     epoch: Instant,
     /// By the address of the subscription.
@@ -52,7 +52,7 @@ pub(crate) struct OwnedPulls {
     /// The id of the account that has the two charges.
     charged_account: Option<u32>,
     /// The reactor's tick for which the connection's timer is armed.
-    pub(crate) timer_tick: Option<u64>,
+    pub timer_tick: Option<u64>,
 }
 
 /// What inboxes hold, and what one lookup of their receivers takes.
@@ -64,9 +64,11 @@ struct Cost {
 }
 
 /// A subscription that gets the messages of pull requests.
-pub(crate) struct PullInbox {
-    pub(crate) subscription: Arc<Subscription>,
-    pub(crate) owner: PullOwner,
+pub struct PullInbox {
+    /// The subscription that receives the deliveries.
+    pub subscription: Arc<Subscription>,
+    /// The state of the subscription's pull requests.
+    pub owner: PullOwner,
     receivers: Receivers,
     /// When `receivers` is looked up next.
     lookup_due: Duration,
@@ -80,15 +82,15 @@ pub(crate) struct PullInbox {
 
 /// The subscriptions through which a pull request leaves for its consumer.
 #[derive(Default)]
-pub(crate) struct Receivers {
+pub struct Receivers {
     /// The subscriptions to exactly the request's subject, as a consumer's leader makes them.
     leaders: SmallVec<[Weak<Subscription>; 1]>,
     /// The wildcards of other servers, such as that for a hub's domain.
     links: SmallVec<[Weak<Subscription>; 2]>,
     /// The subject belongs to this server's JetStream.
-    pub(crate) is_local: bool,
+    pub is_local: bool,
     /// The [`steps`] that the lookup has taken.
-    pub(crate) steps: usize,
+    pub steps: usize,
 }
 
 impl OwnedPulls {
@@ -107,13 +109,13 @@ impl OwnedPulls {
     }
 
     /// The time of the owners.
-    pub(crate) fn now(&self) -> Duration {
+    pub fn now(&self) -> Duration {
         self.epoch.elapsed()
     }
 
     /// Returns whether the connection may own another request to `subject`. If so, the subscription
     /// gets the owner that `create` returns, unless the subscription has an owner.
-    pub(crate) fn admit(
+    pub fn admit(
         &mut self,
         account: &Account,
         subscription: &Arc<Subscription>,
@@ -154,7 +156,7 @@ impl OwnedPulls {
     }
 
     /// Forgets the requests of a subscription that has ended.
-    pub(crate) fn remove(&mut self, subscription: &Arc<Subscription>) {
+    pub fn remove(&mut self, subscription: &Arc<Subscription>) {
         let address = Arc::as_ptr(subscription).addr();
         self.unowned.remove(&address);
         if let Some(inbox) = self.inboxes.remove(&address) {
@@ -179,7 +181,7 @@ impl OwnedPulls {
 
     /// Calls `change` with a subscription's inbox and the time. Returns `None` if the subscription
     /// has no owner.
-    pub(crate) fn change<R>(
+    pub fn change<R>(
         &mut self,
         subscription: &Arc<Subscription>,
         change: impl FnOnce(&mut PullInbox, Duration) -> R,
@@ -205,13 +207,13 @@ impl OwnedPulls {
     }
 
     /// When [`OwnedPulls::take_due`] may next return an inbox.
-    pub(crate) fn deadline(&self) -> Option<Duration> {
+    pub fn deadline(&self) -> Option<Duration> {
         self.schedule.first().map(|(at, _)| *at)
     }
 
     /// Takes an inbox with open requests that was scheduled for `now` or earlier. The caller must
     /// [change](OwnedPulls::change) the inbox, which schedules the inbox again, or remove it.
-    pub(crate) fn take_due(&mut self, now: Duration) -> Option<&PullInbox> {
+    pub fn take_due(&mut self, now: Duration) -> Option<&PullInbox> {
         let interval = self.lookup_interval();
         while self.deadline()? <= now {
             let (_, address) = self.schedule.pop_first()?;
@@ -235,7 +237,7 @@ impl OwnedPulls {
     }
 
     /// The inboxes that have open requests.
-    pub(crate) fn open(&self) -> impl Iterator<Item = &PullInbox> {
+    pub fn open(&self) -> impl Iterator<Item = &PullInbox> {
         self.inboxes.values().map(Box::as_ref).filter(|inbox| inbox.owner.open_requests() > 0)
     }
 }
@@ -251,12 +253,12 @@ impl PullInbox {
     }
 
     /// When the owner is due, or the next lookup of the receivers.
-    pub(crate) fn deadline(&self) -> Duration {
+    pub fn deadline(&self) -> Duration {
         self.owner.deadline().map_or(self.lookup_due, |due| due.min(self.lookup_due))
     }
 
     /// Records the current receivers, and tells the owner if open requests may be lost.
-    pub(crate) fn set_receivers(&mut self, receivers: Receivers, now: Duration) {
+    pub fn set_receivers(&mut self, receivers: Receivers, now: Duration) {
         if let Some(change) = receivers.change_since(&self.receivers) {
             self.owner.receivers_changed(change, now);
         }
@@ -270,7 +272,7 @@ impl PullInbox {
 
 impl Receivers {
     /// Looks up the receivers of a request in `account`, also behind one service import.
-    pub(crate) fn of(account: &Account, subject: &[u8]) -> Receivers {
+    pub fn of(account: &Account, subject: &[u8]) -> Receivers {
         let mut receivers = Receivers::default();
         let (steps, ()) = steps::of(|| receivers.collect(account, subject, true));
         Receivers { steps, ..receivers }
@@ -324,8 +326,8 @@ impl Receivers {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::core::account::AccountLimits;
-    use jetstream::consumer::PublishedPull;
+    use crate::account::AccountLimits;
+    use jetstream_api::consumer::pull_owner::PublishedPull;
 
     const SUBJECT: &[u8] = b"$JS.API.CONSUMER.MSG.NEXT.S.c";
 

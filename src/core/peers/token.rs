@@ -1,6 +1,6 @@
 //! The fields of user and account JWTs that several monitoring documents show.
 
-use crate::base::format::is_default;
+use nats_base::format::is_default;
 use serde::Serialize;
 use std::time::SystemTime;
 

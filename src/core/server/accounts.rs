@@ -1,13 +1,13 @@
 //! The server's accounts, and the services that a login may have to ask.
 
 use super::{Notice, ServerCore};
-use crate::base::config::options::Options;
-use crate::core::account::{Account, Accounts, Pairs};
-use crate::core::auth::callout::CalloutRequest;
-use crate::core::auth::jwt_user::Done;
-use crate::core::delivery::Kind;
-use crate::core::peers::{ClientShared, Link};
-use jetstream::reserved::Sender;
+use crate::account::{Account, Accounts, Pairs};
+use crate::auth::callout::CalloutRequest;
+use crate::auth::jwt_user::Done;
+use crate::delivery::Kind;
+use crate::peers::{ClientShared, Link};
+use jetstream_api::reserved::Sender;
+use nats_base::config::options::Options;
 use parser::compat::quote::quoted;
 use std::sync::Arc;
 
@@ -33,12 +33,12 @@ impl ServerCore {
     }
 
     /// What a client of this account counts as when it uses an internal subject.
-    pub(crate) fn client_sender(&self, account: &Account) -> Sender {
+    pub fn client_sender(&self, account: &Account) -> Sender {
         if self.is_system_account(account) { Sender::SystemClient } else { Sender::Client }
     }
 
     /// Whether an authorization service listens in the account. Only servers may ask it.
-    pub(crate) fn has_callout_service(&self, account: &Account) -> bool {
+    pub fn has_callout_service(&self, account: &Account) -> bool {
         self.authenticator().callout_account() == Some(account.name.as_str())
             || account.trust().is_some_and(|trust| trust.external.is_some())
     }
@@ -83,7 +83,7 @@ impl ServerCore {
     }
 
     /// Adds the mappings of JetStream's domain to the accounts.
-    pub(crate) fn map_domain(&self, to_system: Pairs, to_others: Pairs) {
+    pub fn map_domain(&self, to_system: Pairs, to_others: Pairs) {
         self.accounts.map_domain(to_system, to_others);
     }
 
@@ -106,7 +106,7 @@ impl ServerCore {
 
     /// Fetches the claims that were pushed while a link, which has just opened, was missing. A hub
     /// does not for its leafnodes: they may be thousands, and come and go.
-    pub(crate) fn synchronise_claims(&self, link: &Link) {
+    pub fn synchronise_claims(&self, link: &Link) {
         let Some(fetcher) = self.hooks.accounts.get() else { return };
         let is_system = self.accounts.system().is_some_and(|it| it.name == link.shown.account);
         if link.kind != Kind::Leaf || (is_system && !link.shown.accepted) {

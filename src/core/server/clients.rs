@@ -1,17 +1,17 @@
 //! The open and the closed client connections, and closing those that are beyond a limit.
 
 use super::{Notice, ServerCore};
-use crate::base::closed::ClosedState;
-use crate::core::account::Account;
-use crate::core::delivery::Kind;
-use crate::core::peers::{ClientShared, ClosedClient, Link};
-use crate::core::subscription::Subscription;
+use crate::account::Account;
+use crate::delivery::Kind;
+use crate::peers::{ClientShared, ClosedClient, Link};
+use crate::subscription::Subscription;
+use nats_base::closed::ClosedState;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 /// The error for a connection whose account has more connections than it may have.
-pub(crate) const TOO_MANY_CONNECTIONS: &str = "maximum account active connections exceeded";
+pub const TOO_MANY_CONNECTIONS: &str = "maximum account active connections exceeded";
 
 /// Connections copied from the registry while it is locked once.
 const CLIENTS_AT_A_TIME: usize = 1024;
@@ -140,7 +140,7 @@ impl ServerCore {
     }
 
     /// The leafnode connections of an account, oldest first.
-    pub(crate) fn leafnodes_of(&self, account: &Account) -> Vec<Arc<Link>> {
+    pub fn leafnodes_of(&self, account: &Account) -> Vec<Arc<Link>> {
         let mut links = self.links.of_kind(Kind::Leaf);
         links.retain(|link| link.shown.account == account.name);
         links

@@ -1,6 +1,6 @@
 //! The server's threads, and whether it runs, drains or stops.
 
-use crate::core::internal::Inbox;
+use crate::internal::Inbox;
 use parking_lot::{Condvar, Mutex};
 use std::io;
 use std::sync::Arc;

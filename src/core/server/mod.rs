@@ -10,31 +10,31 @@ mod accounts;
 mod clients;
 mod lifetime;
 mod notice;
-pub(crate) mod refusals;
+pub mod refusals;
 mod settings;
 mod stats;
 
-pub(crate) use clients::TOO_MANY_CONNECTIONS;
+pub use clients::TOO_MANY_CONNECTIONS;
 pub(crate) use lifetime::Lifetime;
-pub(crate) use notice::{Notice, Notices};
-pub(crate) use settings::{Settings, millis};
-pub(crate) use stats::{KindCounters, Stats};
+pub use notice::{Notice, Notices};
+pub use settings::{Settings, millis};
+pub use stats::{KindCounters, Stats};
 
-use crate::base::advertise::{HostPortError, parse_host_port};
-use crate::base::config::options::Options;
-use crate::base::identity::{NONCE_SEED_BYTES, SEED_BYTES, ServerIdentity, nonce};
-use crate::base::info::{API_LEVEL, GIT_COMMIT, Info, PROTO, RUNTIME, VERSION};
-use crate::base::logging::Logger;
-use crate::core::account::Accounts;
-use crate::core::auth::Authenticator;
-use crate::core::auth::callout::Callouts;
-use crate::core::auth::jwt_user::AccountFetcher;
-use crate::core::auth::pool::HashPool;
-use crate::core::events::Events;
-use crate::core::peers::{ClientShared, ClosedClients, Links};
+use crate::account::Accounts;
+use crate::auth::Authenticator;
+use crate::auth::callout::Callouts;
+use crate::auth::jwt_user::AccountFetcher;
+use crate::auth::pool::HashPool;
+use crate::events::Events;
+use crate::peers::{ClientShared, ClosedClients, Links};
 use ahash::RandomState;
 use eventloop::Token;
-use jetstream::util::random::Random;
+use jetstream_util::random::Random;
+use nats_base::advertise::{HostPortError, parse_host_port};
+use nats_base::config::options::Options;
+use nats_base::identity::{NONCE_SEED_BYTES, SEED_BYTES, ServerIdentity, nonce};
+use nats_base::info::{API_LEVEL, Info, PROTO, RUNTIME, VERSION, git_commit};
+use nats_base::logging::Logger;
 use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -129,7 +129,7 @@ impl ServerCore {
             server_name: name.to_owned(),
             version: VERSION,
             proto: PROTO,
-            git_commit: GIT_COMMIT,
+            git_commit: git_commit(),
             go: RUNTIME,
             host: options.host.clone(),
             port: 0,
@@ -196,7 +196,7 @@ impl ServerCore {
     }
 
     /// Changes the INFO that new connections get.
-    pub(crate) fn change_info(&self, change: impl FnOnce(&mut Info)) {
+    pub fn change_info(&self, change: impl FnOnce(&mut Info)) {
         let mut info = self.info.write();
         let mut changed = Info::clone(&info);
         change(&mut changed);
@@ -217,7 +217,7 @@ impl ServerCore {
     ///
     /// # Errors
     /// `client_advertise` is not a valid address.
-    pub(crate) fn listens(&self, address: SocketAddr) -> Result<(), HostPortError> {
+    pub fn listens(&self, address: SocketAddr) -> Result<(), HostPortError> {
         let _ = self.address.set(address);
         let (host, port) = self.advertised(&self.options())?;
         self.change_info(|info| {
@@ -237,7 +237,7 @@ impl ServerCore {
     }
 
     /// Replaces the options and the settings derived from them, for new connections.
-    pub(crate) fn replace_options(&self, options: Arc<Options>, authenticator: Arc<Authenticator>) {
+    pub fn replace_options(&self, options: Arc<Options>, authenticator: Arc<Authenticator>) {
         *self.settings.write() = Arc::new(Settings::from_options(&options));
         let auth_required = authenticator.required();
         *self.authenticator.write() = authenticator;
@@ -277,7 +277,7 @@ impl ServerCore {
     }
 
     /// Records that the reactors' clocks start now.
-    pub(crate) fn start_ticks(&self) {
+    pub fn start_ticks(&self) {
         let _ = self.ticks_from.set(Instant::now());
     }
 

@@ -1,9 +1,9 @@
 //! What other threads send to one connection.
 
-use crate::base::closed::ClosedState;
-use crate::core::auth::callout::Outcome;
-use crate::core::auth::jwt_user::Fetched;
+use crate::auth::callout::Outcome;
+use crate::auth::jwt_user::Fetched;
 use eventloop::Token;
+use nats_base::closed::ClosedState;
 
 /// Something that a connection handles on its own reactor.
 pub enum Notice {

@@ -1,7 +1,7 @@
 //! The clients that were refused at a connection limit, for `/varz` and the list of problems.
 
-use jetstream::problem::RecentCount;
-use jetstream::util::time::Timestamp;
+use jetstream_api::problem::RecentCount;
+use jetstream_util::time::Timestamp;
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -19,14 +19,14 @@ struct Counts {
 
 /// The refused connections since the start.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize)]
-pub(crate) struct Totals {
+pub struct Totals {
     server_limit: u64,
     account_limit: u64,
 }
 
 impl RefusedConnections {
     /// Counts a refusal at the limit of an account, or else at the limit of the server.
-    pub(crate) fn count(&self, account: Option<&str>) {
+    pub fn count(&self, account: Option<&str>) {
         let mut counts = self.0.lock();
         match account {
             None => counts.totals.server_limit += 1,
@@ -36,19 +36,19 @@ impl RefusedConnections {
     }
 
     /// Returns the totals, or `None` if no connection was ever refused.
-    pub(crate) fn totals(&self) -> Option<Totals> {
+    pub fn totals(&self) -> Option<Totals> {
         Some(self.0.lock().totals).filter(|totals| *totals != Totals::default())
     }
 
     /// Returns the number of recent refusals at each limit, and forgets older refusals.
-    pub(crate) fn recent(&self) -> Vec<(Option<String>, u64)> {
+    pub fn recent(&self) -> Vec<(Option<String>, u64)> {
         let (now, mut counts) = (now(), self.0.lock());
         counts.recent.retain(|_, count| count.get(now) > 0);
         counts.recent.iter().map(|(account, count)| (account.clone(), count.get(now))).collect()
     }
 
     /// Forgets the recent refusals, because the limits may have changed.
-    pub(crate) fn forget_recent(&self) {
+    pub fn forget_recent(&self) {
         self.0.lock().recent.clear();
     }
 }

@@ -1,8 +1,8 @@
 //! What the connections need of the options, in the form in which they use it.
 
-use crate::base::config::options::Options;
-use crate::base::config::options::auth::ConnectionType;
-use crate::base::config::options::listen::WriteTimeout;
+use nats_base::config::options::Options;
+use nats_base::config::options::auth::ConnectionType;
+use nats_base::config::options::listen::WriteTimeout;
 use std::time::Duration;
 
 /// The options as the connections use them; replaced as a whole by a reload.
@@ -61,7 +61,7 @@ pub struct Settings {
 }
 
 /// Converts a duration to the milliseconds that timers take.
-pub(crate) fn millis(d: Duration) -> u64 {
+pub fn millis(d: Duration) -> u64 {
     u64::try_from(d.as_millis()).unwrap_or(u64::MAX / 4)
 }
 

@@ -1,8 +1,8 @@
 //! The server's counters.
 
 use super::refusals::RefusedConnections;
-use crate::core::account::Traffic;
-use crate::core::delivery::Kind;
+use crate::account::Traffic;
+use crate::delivery::Kind;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 /// A counter for each kind of connection.

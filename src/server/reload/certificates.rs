@@ -2,11 +2,11 @@
 //! needs no configuration reload.
 
 use super::{LinksTls, make_tls, restart_ocsp};
-use crate::base::config::environment::ProcessEnvironment;
-use crate::base::config::options::Options;
-use crate::base::config::options::tls::TlsOptions;
 use crate::server::Server;
 use crate::server::replace::PortsTls;
+use nats_base::config::environment::ProcessEnvironment;
+use nats_base::config::options::Options;
+use nats_base::config::options::tls::TlsOptions;
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 

@@ -1,8 +1,8 @@
 //! A changed option, and its lines in the log.
 
-use crate::base::config::options::{LogFormat, Options};
-use crate::base::config::text::{duration, float, quote_list};
-use jetstream::text::friendly_bytes;
+use jetstream_util::text::friendly_bytes;
+use nats_base::config::options::{LogFormat, Options};
+use nats_base::config::text::{duration, float, quote_list};
 
 /// A change that a running server can apply.
 #[derive(Clone, Debug, PartialEq, Eq)]

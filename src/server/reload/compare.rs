@@ -8,14 +8,14 @@
 //! error names the field; the Go server prints both blocks, including memory addresses.
 
 use super::change::Change;
-use crate::base::advertise::parse_host_port;
-use crate::base::config::options::Options;
-use crate::base::config::options::account::DEFAULT_SYSTEM_ACCOUNT;
-use crate::base::config::options::jetstream::{DEFAULT_CATCHUP_RATE, JetStreamLimits};
-use crate::base::config::options::limits::StorageLimit;
-use crate::base::config::options::tls::TlsOptions;
-use crate::base::config::text::duration;
-use crate::base::config::url::Url;
+use nats_base::advertise::parse_host_port;
+use nats_base::config::options::Options;
+use nats_base::config::options::account::DEFAULT_SYSTEM_ACCOUNT;
+use nats_base::config::options::jetstream::{DEFAULT_CATCHUP_RATE, JetStreamLimits};
+use nats_base::config::options::limits::StorageLimit;
+use nats_base::config::options::tls::TlsOptions;
+use nats_base::config::text::duration;
+use nats_base::config::url::Url;
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::time::Duration;
@@ -264,7 +264,7 @@ fn compare_links(old: &Options, new: &Options, changes: &mut Changes) -> Result<
     );
 
     let remotes = |o: &Options| {
-        let address = |r: &crate::base::config::options::gateway::RemoteGatewayOptions| {
+        let address = |r: &nats_base::config::options::gateway::RemoteGatewayOptions| {
             (r.name.clone(), r.tls_timeout, r.urls.iter().map(Url::to_string).collect::<Vec<_>>())
         };
         sorted(&o.gateway.remotes.iter().map(address).collect::<Vec<_>>(), |r| r.0.clone())
@@ -540,9 +540,9 @@ fn compare_rest(old: &Options, new: &Options, changes: &mut Changes) -> Result<(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::config::options::account::AccountOptions;
-    use crate::base::config::options::listen::{Port, WriteTimeout};
-    use crate::base::config::options::proxies::ProxiesOptions;
+    use nats_base::config::options::account::AccountOptions;
+    use nats_base::config::options::listen::{Port, WriteTimeout};
+    use nats_base::config::options::proxies::ProxiesOptions;
 
     const RUNNING: Running = Running { port: 4222, jetstream: false };
 
@@ -626,7 +626,7 @@ mod tests {
         old.no_auth_user = "u".to_owned();
         let mut new = Options::with_defaults();
         assert!(compare(&old, &new, RUNNING).is_ok());
-        new.users.push(crate::base::config::options::auth::User {
+        new.users.push(nats_base::config::options::auth::User {
             username: "u".to_owned(),
             ..Default::default()
         });

@@ -17,31 +17,31 @@ pub(crate) mod certificates;
 pub(crate) mod change;
 pub mod compare;
 
-use crate::base::config::cli;
-use crate::base::config::environment::ProcessEnvironment;
-use crate::base::config::options::Options;
-use crate::base::config::options::auth::ConnectionType;
-use crate::base::config::options::ocsp::OcspMode;
-use crate::base::config::options::tls::TlsOptions;
-use crate::base::config::validate::validate;
-use crate::base::jwt::VerifiedClaims;
-use crate::base::process::pid_file;
-use crate::base::tls::ServerTls;
-use crate::connections::links::gateway::manager::GatewayTls;
-use crate::connections::links::leafnode::manager::LeafTls;
-use crate::connections::links::tls::LinkTls;
-use crate::connections::server::Reloaded;
-use crate::connections::server::ServerConnections;
-use crate::core::auth::Authenticator;
-use crate::core::server::ServerCore;
 use crate::server::Server;
 use crate::server::replace::PortsTls;
 use crate::server::startup::log_options;
-use crate::services::operator::resolver::Resolver;
-use ::jetstream::config::StorageType;
 use change::Change;
 use compare::{Running, compare};
+use jetstream_api::config::StorageType;
 use jiff::Timestamp;
+use nats_base::config::cli;
+use nats_base::config::environment::ProcessEnvironment;
+use nats_base::config::options::Options;
+use nats_base::config::options::auth::ConnectionType;
+use nats_base::config::options::ocsp::OcspMode;
+use nats_base::config::options::tls::TlsOptions;
+use nats_base::config::validate::validate;
+use nats_base::jwt::VerifiedClaims;
+use nats_base::process::pid_file;
+use nats_base::tls::ServerTls;
+use nats_connections::links::gateway::manager::GatewayTls;
+use nats_connections::links::leafnode::manager::LeafTls;
+use nats_connections::links::tls::LinkTls;
+use nats_connections::server::Reloaded;
+use nats_connections::server::ServerConnections;
+use nats_core::auth::Authenticator;
+use nats_core::server::ServerCore;
+use nats_services::operator::resolver::Resolver;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -127,7 +127,7 @@ fn switch_to(server: &Arc<Server>, mut new: Options) -> Result<(), String> {
     links_tls.apply(server.connections(), &new);
     if old.cluster.name != new.cluster.name && server.connections().cluster().is_some() {
         let name = new.cluster.name.clone();
-        crate::services::jetstream::follow_cluster_name(server.services(), name);
+        nats_services::jetstream::follow_cluster_name(server.services(), name);
         if let Some(system) = server.services().system() {
             system.restart_stats();
         }
@@ -156,7 +156,7 @@ fn switch_to(server: &Arc<Server>, mut new: Options) -> Result<(), String> {
                 if let Err(e) = server.start_jetstream() {
                     log_warn!(server.core().log, "{e}");
                 }
-                crate::services::jetstream::fetch_stored_accounts(server.services());
+                nats_services::jetstream::fetch_stored_accounts(server.services());
             }
             Change::JetStream(false) => server.services().stop_jetstream(),
             _ => {}
@@ -164,7 +164,7 @@ fn switch_to(server: &Arc<Server>, mut new: Options) -> Result<(), String> {
     }
     // Also without such a change: the remote by which the server extends a domain may be new.
     if server.services().jetstream().is_none() {
-        crate::services::jetstream::route_api(server.services(), false);
+        nats_services::jetstream::route_api(server.services(), false);
     }
 
     for error in server.core().authenticator().errors() {
@@ -386,9 +386,9 @@ fn apply(server: &Arc<Server>, change: &Change, old: &Options, new: &Options) {
             server.remove_ports_file();
             server.write_ports_file();
         }
-        Change::Accounts => crate::services::jetstream::follow_accounts(server.services()),
+        Change::Accounts => nats_services::jetstream::follow_accounts(server.services()),
         Change::JetStreamMetaCompaction => {
-            crate::services::jetstream::follow_meta_compaction(server.services(), &new.jetstream)
+            nats_services::jetstream::follow_meta_compaction(server.services(), &new.jetstream)
         }
         Change::JetStreamDefaultMaxConsumers => {
             if let Some(jetstream) = server.services().jetstream() {

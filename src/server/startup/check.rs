@@ -3,23 +3,23 @@
 //! It does not check whether ports are free, since a running server may hold them, or whether
 //! resolvers and OCSP responders are reachable.
 
-use crate::base::advertise::parse_host_port;
-use crate::base::config::cli::{Exit, PROGRAM, Startup};
-use crate::base::config::options::Options;
-use crate::base::config::options::listen::Port;
-use crate::base::config::options::operator::AccountResolver;
-use crate::base::config::report::{Diagnostic, Report};
-use crate::base::config::validate::{Finding, findings};
-use crate::base::jwt::VerifiedClaims;
-use crate::base::listen::listen;
-use crate::base::logging::Logger;
-use crate::base::ocsp::Ocsp;
-use crate::base::tls::ServerTls;
-use crate::core::account::Accounts;
 use crate::server::StartError;
 use crate::server::reload::compare::{Running, compare};
-use crate::services::monitor::service::MonitorError;
-use crate::services::operator::resolver::Resolver;
+use nats_base::advertise::parse_host_port;
+use nats_base::config::cli::{Exit, PROGRAM, Startup};
+use nats_base::config::options::Options;
+use nats_base::config::options::listen::Port;
+use nats_base::config::options::operator::AccountResolver;
+use nats_base::config::report::{Diagnostic, Report};
+use nats_base::config::validate::{Finding, findings};
+use nats_base::jwt::VerifiedClaims;
+use nats_base::listen::listen;
+use nats_base::logging::Logger;
+use nats_base::ocsp::Ocsp;
+use nats_base::tls::ServerTls;
+use nats_core::account::Accounts;
+use nats_services::monitor::service::MonitorError;
+use nats_services::operator::resolver::Resolver;
 use nix::unistd::{AccessFlags, access};
 use std::collections::BTreeMap;
 use std::path::{Path, absolute};
@@ -172,7 +172,7 @@ fn check_components(options: &Options) -> Vec<Finding> {
             if options.jetstream.enabled
                 && storing.into_iter().any(|account| Some(account.name.as_str()) == system)
             {
-                found.push(Finding::new("accounts", crate::services::jetstream::NOT_FOR_SYSTEM));
+                found.push(Finding::new("accounts", nats_services::jetstream::NOT_FOR_SYSTEM));
             }
         }
         Err(error) => found.push(Finding::new("system_account|system|accounts", error)),
@@ -209,7 +209,7 @@ fn check_files(options: &Options) -> Vec<Finding> {
     }
     if options.jetstream.enabled {
         let about = "jetstream.store_dir|store_dir|storedir|jetstream";
-        if let Err(error) = crate::services::jetstream::check_options(options) {
+        if let Err(error) = nats_services::jetstream::check_options(options) {
             found.push(Finding::new(about, format!("Can't start JetStream: {error}")));
         }
     }
@@ -218,14 +218,14 @@ fn check_files(options: &Options) -> Vec<Finding> {
 
 /// Whether a file can be written, or made where none is.
 fn can_write(path: &Path) -> Result<(), String> {
-    let refused = |error: nix::Error| crate::base::process::errno::error_text(&error.into());
+    let refused = |error: nix::Error| nats_base::process::errno::error_text(&error.into());
     if path.is_dir() {
         return Err("is a directory".to_owned());
     }
     if path.exists() {
         return access(path, AccessFlags::W_OK).map_err(refused);
     }
-    let path = absolute(path).map_err(|error| crate::base::process::errno::error_text(&error))?;
+    let path = absolute(path).map_err(|error| nats_base::process::errno::error_text(&error))?;
     let directory = path.parent().unwrap_or(Path::new("/"));
     access(directory, AccessFlags::W_OK | AccessFlags::X_OK).map_err(refused)
 }

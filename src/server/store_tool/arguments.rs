@@ -1,11 +1,11 @@
 //! The command line of `nats-server store`. The doc comments are its help.
 
 use clap::{Args, Parser, Subcommand};
-use jetstream::store::Store;
-use jetstream::store::error::StoreResult;
-use jetstream::store::filter::SubjectFilter;
-use jetstream::types::StreamSequence;
-use jetstream::util::time::{DateTime, Timestamp};
+use jetstream_api::types::StreamSequence;
+use jetstream_store::Store;
+use jetstream_store::error::StoreResult;
+use jetstream_store::filter::SubjectFilter;
+use jetstream_util::time::{DateTime, Timestamp};
 use std::path::PathBuf;
 use std::time::Duration;
 

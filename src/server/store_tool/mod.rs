@@ -10,7 +10,7 @@ mod session;
 
 use arguments::{Arguments, Command};
 use clap::Parser;
-use jetstream::store::error::StoreError;
+use jetstream_store::error::StoreError;
 use report::Report;
 use session::OpenDirectory;
 use std::ffi::OsString;

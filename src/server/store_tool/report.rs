@@ -1,7 +1,7 @@
 //! The result of a command, as tables and sentences or as one JSON object.
 
 use cluster::inspect::Findings;
-use jetstream::text::friendly_bytes;
+use jetstream_util::text::friendly_bytes;
 use serde_json::{Map, Value, json};
 use std::fmt::Display;
 use std::io::{self, Write};

@@ -3,13 +3,13 @@
 use super::Error;
 use super::arguments::StoreArguments;
 use super::report::printable;
-use crate::base::config::environment::ProcessEnvironment;
-use crate::base::config::options::Options;
-use crate::base::jwt::VerifiedClaims;
-use crate::services::jetstream::inspection::{check_unused, inspect, store_dir};
 use cluster::inspect::{Entries, Findings, InspectedStream, Inspector, Progress, StreamPlace};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
-use jetstream::disk::STORE_DIR_NAME;
+use jetstream_disk::STORE_DIR_NAME;
+use nats_base::config::environment::ProcessEnvironment;
+use nats_base::config::options::Options;
+use nats_base::jwt::VerifiedClaims;
+use nats_services::jetstream::inspection::{check_unused, inspect, store_dir};
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -1,17 +1,17 @@
 //! The authorization request that describes a connection to the service.
 
-use crate::base::config::options::auth::ConnectionType;
-use crate::base::jwt::authorization::{
-    AuthorizationRequest, ClientInformation, ConnectInformation, ServerId, TlsInformation,
-};
-use crate::base::jwt::{Base, decode_user};
-use crate::base::tls::trust::{self, Purpose, TrustStore};
-use crate::core::auth::ConnectOptions;
-use crate::core::auth::callout::Presented;
-use crate::core::peers::ClientShared;
-use crate::core::server::ServerCore;
 use data_encoding::BASE64;
 use jiff::Timestamp;
+use nats_base::config::options::auth::ConnectionType;
+use nats_base::jwt::authorization::{
+    AuthorizationRequest, ClientInformation, ConnectInformation, ServerId, TlsInformation,
+};
+use nats_base::jwt::{Base, decode_user};
+use nats_base::tls::trust::{self, Purpose, TrustStore};
+use nats_core::auth::ConnectOptions;
+use nats_core::auth::callout::Presented;
+use nats_core::peers::ClientShared;
+use nats_core::server::ServerCore;
 
 /// Builds the request for a connection. `subject` is the expected issuer of the response,
 /// `user_key` the key generated for the user, and `expires` is in seconds since the epoch.

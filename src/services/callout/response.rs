@@ -3,19 +3,19 @@
 //! [`validate`] makes all checks that do not need the user's target account; [`place`] makes the
 //! rest.
 
-use crate::base::closed::ClosedState;
-use crate::base::config::options::auth::ConnectionType;
-use crate::base::config::text::quote;
-use crate::base::jwt::template::{self, AccountSpec};
-use crate::base::jwt::{
+use jiff::Timestamp;
+use nats_base::closed::ClosedState;
+use nats_base::config::options::auth::ConnectionType;
+use nats_base::config::text::quote;
+use nats_base::jwt::template::{self, AccountSpec};
+use nats_base::jwt::{
     UserClaims, UserPermissions, decode_authorization_response, decode_user, times,
 };
-use crate::core::account::Account;
-use crate::core::account::trust::Trust;
-use crate::core::auth::User;
-use crate::core::auth::callout::hide_callouts;
-use crate::core::auth::jwt_user::{connection_types, user_of};
-use jiff::Timestamp;
+use nats_core::account::Account;
+use nats_core::account::trust::Trust;
+use nats_core::auth::User;
+use nats_core::auth::callout::hide_callouts;
+use nats_core::auth::jwt_user::{connection_types, user_of};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -299,7 +299,7 @@ pub(crate) fn place(
     // An omitted limit reads as 0. Services may omit both, because earlier servers ignored them.
     for limit in [&mut claims.user.max_subscriptions, &mut claims.user.max_payload] {
         if *limit == 0 {
-            *limit = crate::base::jwt::user::UNLIMITED;
+            *limit = nats_base::jwt::user::UNLIMITED;
         }
     }
     claims.user.bearer_token = false;

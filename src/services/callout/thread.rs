@@ -6,24 +6,24 @@
 use super::XKEY_HEADER;
 use super::request::build;
 use super::response::{Arrival, Authority, Expectation, Refusal, no_account, place, validate};
-use crate::base::closed::ClosedState;
-use crate::base::config::text::quote;
-use crate::base::jwt::UserClaims;
-use crate::core::account::Account;
-use crate::core::auth::callout::{CalloutRequest, Callouts};
-use crate::core::auth::callout::{CalloutTarget, Policy};
-use crate::core::auth::callout::{Outcome, SUBJECT};
-use crate::core::auth::jwt_user::Fetched;
-use crate::core::delivery::Kind;
-use crate::core::internal::{
+use crate::reply_subject;
+use jetstream_api::admission::Cause;
+use jiff::Timestamp;
+use nats_base::closed::ClosedState;
+use nats_base::config::text::quote;
+use nats_base::jwt::UserClaims;
+use nats_core::account::Account;
+use nats_core::auth::callout::{CalloutRequest, Callouts};
+use nats_core::auth::callout::{CalloutTarget, Policy};
+use nats_core::auth::callout::{Outcome, SUBJECT};
+use nats_core::auth::jwt_user::Fetched;
+use nats_core::delivery::Kind;
+use nats_core::internal::{
     self, Client, CommandQueue, Context, Inbox, Interest, Outgoing, Received, TenantQueues, Wake,
 };
-use crate::core::peers::ClientShared;
-use crate::core::server::Notice;
-use crate::core::server::ServerCore;
-use crate::services::reply_subject;
-use jetstream::admission::Cause;
-use jiff::Timestamp;
+use nats_core::peers::ClientShared;
+use nats_core::server::Notice;
+use nats_core::server::ServerCore;
 use nkeys::{KeyPair, XKey};
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -331,7 +331,7 @@ impl Thread {
         }
         let server = self.server();
         let client = Client::new(&server, Kind::Account, account, self.context.inbox());
-        let hash = crate::base::identity::node_hash(&server.info().server_name);
+        let hash = nats_base::identity::node_hash(&server.info().server_name);
         let subject = format!("$SYS._INBOX.{hash}.*");
         let interest = client.subscribe(subject.as_bytes(), None, 0).ok()?;
         let subscribed = CalloutClient { client: client.clone(), _interest: interest };

@@ -7,12 +7,12 @@
 
 use super::Handle;
 use super::worker::now;
-use crate::base::process::scheduling::in_background;
-use crate::core::internal::Wake;
 use cluster::shard::ServerShard;
 use jetstream::shard::{AccountSpec, Host, Level, OpenedAccount};
-use jetstream::util::cpu_yield::paced;
-use jetstream::util::time::Timestamp;
+use jetstream_util::cpu_yield::paced;
+use jetstream_util::time::Timestamp;
+use nats_base::process::scheduling::in_background;
+use nats_core::internal::Wake;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};

@@ -13,9 +13,9 @@
 //! Invariants: the messages of an account keep their order. A message of the system account itself
 //! overtakes nothing and is not overtaken, because it may be about any account.
 
-use crate::core::internal::{Batch, Inbox, Received};
-use crate::core::server::ServerCore;
 use ahash::RandomState;
+use nats_core::internal::{Batch, Inbox, Received};
+use nats_core::server::ServerCore;
 use serde::Deserialize;
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, VecDeque};
@@ -223,13 +223,13 @@ impl Backlog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::config::environment::ProcessEnvironment;
-    use crate::base::config::options::Options;
-    use crate::base::logging::Logger;
-    use crate::core::delivery::Kind;
-    use crate::core::internal::{Client, INBOX_HOLD_BYTES, Outgoing, Publisher};
     use eventloop::BatchSink;
-    use jetstream::admission::Cause;
+    use jetstream_api::admission::Cause;
+    use nats_base::config::environment::ProcessEnvironment;
+    use nats_base::config::options::Options;
+    use nats_base::logging::Logger;
+    use nats_core::delivery::Kind;
+    use nats_core::internal::{Client, INBOX_HOLD_BYTES, Outgoing, Publisher};
 
     /// The accounts `a`, `b` and the system account `s`, which all subscribe with one inbox.
     struct Rig {

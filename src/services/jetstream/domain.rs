@@ -1,6 +1,6 @@
 //! The subjects of a domain: mappings to those of the API, in every account.
 
-use crate::core::account::DOMAIN_SUBJECTS;
+use nats_core::account::DOMAIN_SUBJECTS;
 
 /// The mappings of a domain in the system account, whose users ask servers behind leafnodes.
 pub(super) fn of_system(domain: &str) -> Vec<(String, String)> {

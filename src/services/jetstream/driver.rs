@@ -5,28 +5,29 @@ use super::match_budget::{MatchBudget, send_now};
 use super::routing::ApiRouter;
 use super::timed_disk::DiskTimes;
 use super::warnings::Warnings;
-use crate::base::logging::{About, line};
-use crate::base::nkey::{self, KeyType};
-use crate::core::account::{Account, TrafficBatch};
-use crate::core::delivery::Kind;
-use crate::core::internal::{
-    Client, Inbox, Interest, Outgoing as Message, Publisher, SubscribeOptions, Watch,
-};
-use crate::core::server::ServerCore;
-use crate::core::subscription::{Destination, Subscription};
 use ::sublist::{Matches, steps};
 use ahash::RandomState;
 use bytes::Bytes;
-use jetstream::admission::Cause;
-use jetstream::api::subjects::is_served_by_asset;
-use jetstream::config::StreamConfig;
-use jetstream::intervention::Intervention;
-use jetstream::rate_limit::RateLimit;
 use jetstream::shard::{
-    AssetId, ClientId, ConsumerId, Delivery, GroupId, Host, Level, Outgoing, RestoreId, SnapshotId,
-    StreamId, Target, Watcher,
+    AssetId, ClientId, ConsumerId, Delivery, GroupId, Host, Level, RestoreId, SnapshotId, StreamId,
+    Target, Watcher,
 };
-use jetstream::working_memory::WorkingMemory;
+use jetstream_api::admission::Cause;
+use jetstream_api::config::StreamConfig;
+use jetstream_api::intervention::Intervention;
+use jetstream_api::message::Outgoing;
+use jetstream_api::rate_limit::RateLimit;
+use jetstream_api::subjects::is_served_by_asset;
+use jetstream_api::working_memory::WorkingMemory;
+use nats_base::logging::{About, line};
+use nats_base::nkey::{self, KeyType};
+use nats_core::account::{Account, TrafficBatch};
+use nats_core::delivery::Kind;
+use nats_core::internal::{
+    Client, Inbox, Interest, Outgoing as Message, Publisher, SubscribeOptions, Watch,
+};
+use nats_core::server::ServerCore;
+use nats_core::subscription::{Destination, Subscription};
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -303,7 +304,7 @@ impl<'a> Driver<'a> {
 /// Whether anybody would get a message. The API's `$JS.API.>` matches pull requests and direct gets
 /// too, but takes none of them.
 fn has_interest(account: &Account, subject: &[u8]) -> bool {
-    if !jetstream::api::subjects::is_served_by_asset(subject) {
+    if !jetstream_api::subjects::is_served_by_asset(subject) {
         // A request from another cluster can overtake the interest in its reply subject.
         return account.has_interest(subject) || account.gateway_replies.expects_interest(subject);
     }
@@ -612,7 +613,7 @@ impl Host for Driver<'_> {
         self.subscriptions.disk_times.is_stalled(Instant::now())
     }
 
-    fn routes(&self, system_account: &str) -> Vec<jetstream::shard::Route> {
+    fn routes(&self, system_account: &str) -> Vec<jetstream_api::route::Route> {
         self.publisher.server().links.routes(system_account)
     }
 

@@ -3,25 +3,25 @@
 
 use super::settings::{self, StoreDir};
 use super::worker::{SystemRandom, now};
-use crate::base::config::options::Options;
 use cluster::inspect::{Entries, Findings, Inspector};
-use cluster::raft::storage::StoredLogs;
-use jetstream::disk::{Disk, DiskFile, OpenMode, RealDisk};
-use jetstream::store::RandomSource;
+use cluster_raft::storage::StoredLogs;
+use jetstream_disk::{Disk, DiskFile, OpenMode, RealDisk};
+use jetstream_store::RandomSource;
+use nats_base::config::options::Options;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-pub(crate) use super::store_lock::check_unused;
+pub use super::store_lock::check_unused;
 
 /// The directory of the accounts of a server with these options.
-pub(crate) fn store_dir(options: &Options) -> PathBuf {
+pub fn store_dir(options: &Options) -> PathBuf {
     let (StoreDir::Lasting(dir) | StoreDir::Temporary(dir)) = settings::store_dir(options);
     dir
 }
 
 /// Opens `dir` with the keys of `options`. Fails if it does not exist.
-pub(crate) fn inspect(
+pub fn inspect(
     dir: &Path,
     options: &Options,
     entries: Entries,

@@ -5,10 +5,10 @@
 //! fill its inbox. Those of unreplicated assets stay: their messages can only wait.
 
 use super::driver::target_of;
-use crate::core::internal::Interest;
 use ::sublist::SublistError;
 use ahash::RandomState;
 use jetstream::shard::{AssetId, Target};
+use nats_core::internal::Interest;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 use smallvec::SmallVec;
 use std::collections::{BTreeSet, HashMap};

@@ -11,15 +11,15 @@
 //! Invariants: the messages of an account keep their order, except those of RAFT groups. These and
 //! the system account's are never deferred. An account whose calls are all cheap has no entry here.
 
-use crate::core::account::Account;
-use crate::core::internal::{Client, Outgoing as Message, Publisher};
-use crate::core::message_trace::{self, Tracer};
-use crate::core::server::ServerCore;
 use ::sublist::steps;
-use jetstream::admission::Cause;
-use jetstream::intervention::Intervention;
-use jetstream::rate_limit::MIN_CREDITED_BYTES;
-use jetstream::shard::Outgoing;
+use jetstream_api::admission::Cause;
+use jetstream_api::intervention::Intervention;
+use jetstream_api::message::Outgoing;
+use jetstream_api::rate_limit::MIN_CREDITED_BYTES;
+use nats_core::account::Account;
+use nats_core::internal::{Client, Outgoing as Message, Publisher};
+use nats_core::message_trace::{self, Tracer};
+use nats_core::server::ServerCore;
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::sync::Arc;

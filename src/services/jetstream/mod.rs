@@ -10,14 +10,14 @@ mod accounts;
 mod backlog;
 mod domain;
 mod driver;
-pub(crate) mod inspection;
+pub mod inspection;
 mod interests;
 mod match_budget;
 pub mod recovery;
 mod relocation;
 mod requester;
 mod routing;
-pub(crate) mod settings;
+pub mod settings;
 mod steps;
 mod store_lock;
 pub mod survey;
@@ -29,18 +29,18 @@ pub(crate) use settings::account_spec;
 pub use settings::{StartError, check as check_options};
 pub use steps::LongestStep;
 
-use crate::base::config::options::jetstream::JetStreamOptions;
-use crate::base::histogram::Snapshot;
-use crate::base::nkey::{self, KeyType};
-use crate::connections::server::HubEvent;
-use crate::core::internal::{CommandQueue, Inbox};
-use crate::services::operator::claims::ActivationCheck;
-use crate::services::server::ServerServices;
+use crate::operator::claims::ActivationCheck;
+use crate::server::ServerServices;
 use cluster::shard::{MetaReport, ServerShard, ShardCommand};
-use jetstream::disk::{RealDisk, may_be_account, subdirectories};
 use jetstream::shard::accounts::usage::ServerUsage;
 use jetstream::shard::{AccountsInUse, Host, Settings};
-use jetstream::util::time::Timestamp;
+use jetstream_disk::{RealDisk, may_be_account, subdirectories};
+use jetstream_util::time::Timestamp;
+use nats_base::config::options::jetstream::JetStreamOptions;
+use nats_base::histogram::Snapshot;
+use nats_base::nkey::{self, KeyType};
+use nats_connections::server::HubEvent;
+use nats_core::internal::{CommandQueue, Inbox};
 use parking_lot::{Condvar, Mutex};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -433,7 +433,7 @@ pub fn follow_meta_compaction(server: &ServerServices, options: &JetStreamOption
 }
 
 /// Tells the shards the name that a reload has given the cluster.
-pub(crate) fn follow_cluster_name(server: &ServerServices, name: String) {
+pub fn follow_cluster_name(server: &ServerServices, name: String) {
     if let Some(handle) = server.jetstream().filter(|_| !name.is_empty()) {
         handle.call_all(move |member, _, _| member.set_cluster_name(name));
     }
@@ -462,7 +462,7 @@ pub fn fetch_stored_accounts(server: &ServerServices) {
 /// Directs the accounts' requests to this server's JetStream if that `runs_here`, and otherwise to
 /// the servers of its cluster or domain. Call it before JetStream starts and after it has stopped:
 /// a request that went both ways would be served twice.
-pub(crate) fn route_api(server: &ServerServices, runs_here: bool) {
+pub fn route_api(server: &ServerServices, runs_here: bool) {
     let core = server.core();
     let options = core.options();
     let forwards = !runs_here && settings::is_clustered(&options);

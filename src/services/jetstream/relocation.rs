@@ -1,8 +1,8 @@
 //! Stores of servers before 2.2.3, which had the accounts beside the `jetstream` directory.
 
 use super::StartError;
-use crate::base::nkey::{KeyType, is_public};
-use crate::core::server::ServerCore;
+use nats_base::nkey::{KeyType, is_public};
+use nats_core::server::ServerCore;
 use std::path::Path;
 
 /// Moves what looks like an account's directory from beside `dir` into it, if `dir` is empty.
@@ -26,7 +26,7 @@ pub(super) fn relocate_accounts(server: &ServerCore, dir: &Path) -> Result<(), S
         let (from, to) = (old.display().to_string(), new.display().to_string());
         log_notice!(server.log, "JetStream relocated account {from:?} to {to:?}");
         std::fs::rename(&old, &new).map_err(|error| {
-            let text = crate::base::process::errno::error_text(&error);
+            let text = nats_base::process::errno::error_text(&error);
             StartError(format!("rename {from} {to}: {text}"))
         })?;
     }

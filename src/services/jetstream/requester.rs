@@ -1,8 +1,8 @@
 //! Who sent a request, as advisories tell it.
 
-use crate::core::internal::Received;
-use crate::core::peers::ClientInfo;
 use jetstream::shard::Requester;
+use nats_core::internal::Received;
+use nats_core::peers::ClientInfo;
 use serde_json::{Value, json};
 
 /// The sender of a message that was received.

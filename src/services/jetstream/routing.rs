@@ -5,11 +5,11 @@
 //! order in which it sent them. In a cluster all requests go to the meta shard, which relays them
 //! to the other servers.
 
-use crate::core::account::Account;
-use crate::core::delivery::Kind;
-use crate::core::internal::{Client, Inbox, Router};
-use crate::core::server::ServerCore;
 use jetstream::shard::shard_of_request;
+use nats_core::account::Account;
+use nats_core::delivery::Kind;
+use nats_core::internal::{Client, Inbox, Router};
+use nats_core::server::ServerCore;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,27 +1,29 @@
 //! The settings of JetStream, from the options and the machine.
 
-use crate::base::config::environment::{Environment, ProcessEnvironment};
-use crate::base::config::options::Options;
-use crate::base::config::options::jetstream::{
+use cluster::meta::placement::Rules;
+use cluster::shard::{MetaCompaction, Settings as ClusterSettings};
+use cluster_raft::storage::LOGS_DIR;
+use jetstream::shard::accounts::usage;
+use jetstream::shard::{AccountSpec, Settings};
+use jetstream_api::consumer::subjects::AckFormat;
+use jetstream_api::guarantees::{Commit, Guarantees};
+use jetstream_api::responses::AccountLimits;
+use jetstream_api::responses::Tiers;
+use jetstream_api::working_memory::DEFAULT_MIN_BYTES;
+use jetstream_store::file::encryption::Cipher;
+use jetstream_store::keys::Keys;
+use jetstream_store::memory_budget::{DEFAULT_LIMIT_BYTES, MemoryBudget};
+use jetstream_stream::context::BatchLimits;
+use nats_base::config::environment::{Environment, ProcessEnvironment};
+use nats_base::config::options::Options;
+use nats_base::config::options::jetstream::{
     DEFAULT_CATCHUP_RATE, JetStreamOptions, MAX_SHARDS, StoreCipher, SyncInterval,
 };
-use crate::base::format::nanos;
-use crate::base::info::VERSION;
-use crate::base::process::limits;
-use crate::core::account::{Account, GLOBAL_ACCOUNT};
-use crate::core::server::ServerCore;
-use cluster::meta::placement::Rules;
-use cluster::raft::storage::LOGS_DIR;
-use cluster::shard::{MetaCompaction, Settings as ClusterSettings};
-use jetstream::api::responses::AccountLimits;
-use jetstream::consumer::AckFormat;
-use jetstream::guarantees::{Commit, Guarantees};
-use jetstream::memory_budget::{DEFAULT_LIMIT_BYTES, MemoryBudget};
-use jetstream::shard::accounts::usage;
-use jetstream::shard::{AccountSpec, Keys, Settings, Tiers};
-use jetstream::store::file::encryption::Cipher;
-use jetstream::stream::context::BatchLimits;
-use jetstream::working_memory::DEFAULT_MIN_BYTES;
+use nats_base::format::nanos;
+use nats_base::info::VERSION;
+use nats_base::process::limits;
+use nats_core::account::{Account, GLOBAL_ACCOUNT};
+use nats_core::server::ServerCore;
 use nix::unistd::{AccessFlags, access};
 use platform::DiskSpace;
 use std::ops::RangeInclusive;
@@ -280,7 +282,7 @@ pub(super) enum StoreDir {
 }
 
 pub(super) fn store_dir(options: &Options) -> StoreDir {
-    const NAME: &str = jetstream::disk::STORE_DIR_NAME;
+    const NAME: &str = jetstream_disk::STORE_DIR_NAME;
     if !options.store_dir.is_empty() {
         return StoreDir::Lasting(Path::new(&options.store_dir).join(NAME));
     }
@@ -318,7 +320,7 @@ pub fn check(options: &Options) -> Result<(), StartError> {
 fn prepare_store_dir(dir: &Path) -> Result<(), StartError> {
     let text = |error: &std::io::Error| {
         let path = dir.display();
-        format!("mkdir {path}: {}", crate::base::process::errno::error_text(error))
+        format!("mkdir {path}: {}", nats_base::process::errno::error_text(error))
     };
     match std::fs::metadata(dir) {
         Ok(found) if !found.is_dir() => {
@@ -332,7 +334,7 @@ fn prepare_store_dir(dir: &Path) -> Result<(), StartError> {
 
     let probe = dir.join(format!("_test_{}", std::process::id()));
     // On a full disk the server must start, so that its streams can be purged.
-    if std::fs::File::create(&probe).is_err_and(|error| !jetstream::disk::is_full(&error)) {
+    if std::fs::File::create(&probe).is_err_and(|error| !jetstream_disk::is_full(&error)) {
         return Err(StartError("storage directory is not writable".to_owned()));
     }
     // A probe that cannot be removed is found, and not minded, at the next start.
@@ -454,7 +456,7 @@ pub(super) fn accounts(server: &ServerCore, options: &Options) -> Vec<AccountSpe
 
 /// The commit mode of the server. With a configured sync interval, nothing waits for a sync, as in
 /// the Go server. An interval of zero allows no loss.
-pub(crate) fn commit(o: &JetStreamOptions) -> Commit {
+pub fn commit(o: &JetStreamOptions) -> Commit {
     match o.sync_interval {
         SyncInterval::Every(interval) if !interval.is_zero() => Commit::Lazy(interval),
         _ => Commit::Durable,
@@ -464,8 +466,8 @@ pub(crate) fn commit(o: &JetStreamOptions) -> Commit {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::config::options::gateway::RemoteGatewayOptions;
-    use crate::base::config::url::Url;
+    use nats_base::config::options::gateway::RemoteGatewayOptions;
+    use nats_base::config::url::Url;
 
     #[test]
     fn only_an_interval_above_zero_acknowledges_before_the_sync() {

@@ -6,7 +6,7 @@
 //! that they have open for writing, as far as `/proc` shows them.
 
 use super::StartError;
-use jetstream::disk::if_exists;
+use jetstream_disk::if_exists;
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use std::ffi::OsStr;
@@ -69,7 +69,7 @@ pub(super) fn take(dir: &Path, warn: impl FnOnce(String)) -> Result<Option<Store
 }
 
 /// Checks that no server uses a store directory, without keeping one from starting later.
-pub(crate) fn check_unused(dir: &Path) -> Result<(), StartError> {
+pub fn check_unused(dir: &Path) -> Result<(), StartError> {
     // `/proc` does not show the lock of a server in another container.
     let is_locked = File::open(dir).is_ok_and(|directory| {
         matches!(Flock::lock(directory, FlockArg::LockSharedNonblock), Err((_, Errno::EWOULDBLOCK)))

@@ -3,12 +3,12 @@
 
 use super::inspection::{inspect, store_dir};
 use super::{settings, store_lock};
-use crate::base::config::options::Options;
 use cluster::inspect::{Entries, Findings, Inspector, StreamPlace};
 use cluster::meta::Assignments;
-use jetstream::config::{ConsumerConfig, StreamConfig};
-use jetstream::disk::{Disk, JOURNAL_DIR, OLD_JOURNAL_DIR, RealDisk, if_exists};
 use jetstream::shard::{StreamFiles, Unusable};
+use jetstream_api::config::{ConsumerConfig, StreamConfig};
+use jetstream_disk::{Disk, JOURNAL_DIR, OLD_JOURNAL_DIR, RealDisk, if_exists};
+use nats_base::config::options::Options;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 

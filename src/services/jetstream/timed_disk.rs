@@ -1,7 +1,7 @@
 //! A disk that counts how long it takes to make something durable, and notices when it hangs.
 
-use crate::base::histogram::{FIRST_NANOS, Histogram, Snapshot};
-use jetstream::disk::{DirEntry, Disk, DiskFile, Metadata, OpenMode, RealDisk};
+use jetstream_disk::{DirEntry, Disk, DiskFile, Metadata, OpenMode, RealDisk};
+use nats_base::histogram::{FIRST_NANOS, Histogram, Snapshot};
 use parking_lot::Mutex;
 use slab::Slab;
 use std::io;

@@ -3,7 +3,7 @@
 //!
 //! Invariant: every warning is either logged or counted in a later summary.
 
-use crate::base::logging::line::confined;
+use nats_base::logging::line::confined;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 

@@ -30,25 +30,27 @@ use super::steps::{StepStart, StepTimer};
 use super::store_lock::StoreLock;
 use super::timed_disk::{DiskTimes, TimedDisk};
 use super::{Counts, Handle, ShardCall};
-use crate::base::process::banner;
-use crate::base::process::scheduling::in_background;
-use crate::core::delivery::Kind;
-use crate::core::internal::{Client, Inbox, Publisher, Received, Turn, spawn_owner};
-use crate::core::message_trace::Tracer;
-use crate::core::server::ServerCore;
-use crate::services::server::ServerServices;
-use cluster::raft::storage::StoredLogs;
-use cluster::raft::types::PeerId;
+use crate::server::ServerServices;
 use cluster::recover_store;
 use cluster::shard::{ServerShard, Shared, Work};
+use cluster_raft::storage::StoredLogs;
+use cluster_raft::types::PeerId;
 use eventloop::{Egress, HOLD_UNTIL_BYTES};
-use jetstream::api::level::API_LEVEL;
-use jetstream::disk::{JournaledDisk, SharedDisk};
-use jetstream::shard::{Host, Incoming, Secrets, Settings, Shard, Target, Trace};
-use jetstream::store::RandomSource;
-use jetstream::util::clock::WallClock;
-use jetstream::util::cpu_yield::paced;
-use jetstream::util::time::Timestamp;
+use jetstream::shard::{Host, Settings, Shard, Target, Trace};
+use jetstream_api::level::API_LEVEL;
+use jetstream_api::message::Incoming;
+use jetstream_disk::{JournaledDisk, SharedDisk};
+use jetstream_store::RandomSource;
+use jetstream_store::keys::Secrets;
+use jetstream_util::clock::WallClock;
+use jetstream_util::cpu_yield::paced;
+use jetstream_util::time::Timestamp;
+use nats_base::process::banner;
+use nats_base::process::scheduling::in_background;
+use nats_core::delivery::Kind;
+use nats_core::internal::{Client, Inbox, Publisher, Received, Turn, spawn_owner};
+use nats_core::message_trace::Tracer;
+use nats_core::server::ServerCore;
 use parking_lot::{Mutex, MutexGuard};
 use std::io;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -216,7 +218,7 @@ pub(super) fn start(
     let began = Instant::now();
     log_notice!(server.core().log, "Starting JetStream");
     log_banner(server, &settings);
-    crate::base::process::allocator::give_way();
+    nats_base::process::allocator::give_way();
 
     let secrets: Secrets = Arc::new(|| Box::new(SystemRandom));
     let seed = server.core().random_below(u64::MAX);
@@ -707,7 +709,7 @@ impl Worker {
         let round = budget.rounds();
         if std::mem::replace(&mut self.memory_round, round) != round {
             let max_bytes = (budget.limit() / 2).max(MIN_UNUSED_BYTES);
-            crate::base::process::allocator::release_unused(max_bytes);
+            nats_base::process::allocator::release_unused(max_bytes);
         }
     }
 

@@ -1,17 +1,17 @@
 //! `/accountz`: the accounts, and all about one of them.
 
 use super::jetstream::running;
-use crate::base::config::options::account::ResponseType;
-use crate::base::format::{Time, is_default};
-use crate::base::jwt::{AccountClaims, Issue, IssueLevel, decode_account};
-use crate::core::account::import_export::ExportAuth;
-use crate::core::account::responses::Response;
-use crate::core::account::{Account, Definition, ServiceExport, ServiceImport};
-use crate::core::peers::token::ShownToken;
-use crate::core::subscription::Destination as To;
-use crate::services::server::ServerServices;
+use crate::server::ServerServices;
 use ::sublist::SublistStats;
 use ::sublist::transform::SubjectMapping;
+use nats_base::config::options::account::ResponseType;
+use nats_base::format::{Time, is_default};
+use nats_base::jwt::{AccountClaims, Issue, IssueLevel, decode_account};
+use nats_core::account::import_export::ExportAuth;
+use nats_core::account::responses::Response;
+use nats_core::account::{Account, Definition, ServiceExport, ServiceImport};
+use nats_core::peers::token::ShownToken;
+use nats_core::subscription::Destination as To;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -349,7 +349,7 @@ pub(crate) fn account_info(server: &ServerServices, account: &Account) -> Accoun
         is_system: server.core().is_system_account(account),
         expired: account.is_expired(),
         complete: account.is_complete(),
-        jetstream_enabled: crate::services::jetstream::is_enabled_for(server, &account.name),
+        jetstream_enabled: crate::jetstream::is_enabled_for(server, &account.name),
         leafnode_connections: account.leafnodes.load(Ordering::Relaxed),
         client_connections: account.client_count(),
         subscriptions: stats.num_subscriptions,

@@ -1,9 +1,9 @@
 //! `/accstatz`: traffic of the accounts.
 
-use crate::base::format::Time;
-use crate::core::account::Account;
-use crate::core::server::ServerCore;
-use crate::services::server::ServerServices;
+use crate::server::ServerServices;
+use nats_base::format::Time;
+use nats_core::account::Account;
+use nats_core::server::ServerCore;
 use serde::Serialize;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};

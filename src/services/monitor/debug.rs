@@ -1,8 +1,8 @@
 //! `/stacksz` and `/debug/vars`: a look at the process.
 
-use crate::base::config::cli::redact_arguments;
-use crate::base::process::allocator::Heap;
-use crate::base::process::usage::ProcessStat;
+use nats_base::config::cli::redact_arguments;
+use nats_base::process::allocator::Heap;
+use nats_base::process::usage::ProcessStat;
 use parser::compat::json_write;
 use serde::Serialize;
 use std::fmt::Write;

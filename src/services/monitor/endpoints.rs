@@ -10,9 +10,9 @@ use super::{
     Counted, accountz, accstatz, debug, links, metrics, parameters, queues, raftz, root, statusz,
     varz,
 };
-use crate::base::http::query::Query;
-use crate::base::runbook;
-use crate::services::server::ServerServices;
+use crate::server::ServerServices;
+use nats_base::http::query::Query;
+use nats_base::runbook;
 use parser::compat::json_write;
 use parser::compat::quote::quoted;
 use serde::Serialize;

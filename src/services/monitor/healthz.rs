@@ -2,12 +2,12 @@
 
 use super::jetstream::running;
 use super::response::Status;
-use crate::core::server::ServerCore;
-use crate::services::jetstream::{Handle, stored_accounts};
-use crate::services::server::ServerServices;
+use crate::jetstream::{Handle, stored_accounts};
+use crate::server::ServerServices;
 use cluster::shard::{HealthCheck, ServerShard};
-use jetstream::disk::RealDisk;
 use jetstream::shard::{StoredStreams, Unhealthy};
+use jetstream_disk::RealDisk;
+use nats_core::server::ServerCore;
 use serde::Serialize;
 use std::sync::Arc;
 use std::time::Instant;
@@ -314,9 +314,9 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Health
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::config::options::Options;
-    use crate::base::logging::Logger;
-    use crate::connections::server::ServerConnections;
+    use nats_base::config::options::Options;
+    use nats_base::logging::Logger;
+    use nats_connections::server::ServerConnections;
     use std::time::Duration;
 
     #[test]

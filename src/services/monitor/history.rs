@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 /// The sampling interval of the counters.
-pub(crate) const INTERVAL: Duration = Duration::from_secs(2);
+pub const INTERVAL: Duration = Duration::from_secs(2);
 /// The number of samples kept: ten minutes.
 const KEPT: usize = 300;
 

@@ -16,9 +16,9 @@ use std::time::{Duration, Instant};
 
 use super::request::{Method, Request};
 use super::response::rejection;
-use crate::base::http::body::Body;
-use crate::base::http::head::{Headers, head_len};
-use crate::base::http::query::Query;
+use nats_base::http::body::Body;
+use nats_base::http::head::{Headers, head_len};
+use nats_base::http::query::Query;
 
 /// Largest head: the Go server's 1 MiB and the slack its reader allows.
 pub(crate) const MAX_HEAD_BYTES: usize = (1 << 20) + 4096;

@@ -1,13 +1,13 @@
 //! What several documents show of JetStream.
 
-use crate::base::format::{is_default, nanos};
-use crate::core::server::ServerCore;
-use crate::services::jetstream::Handle;
-use crate::services::server::ServerServices;
+use crate::jetstream::Handle;
+use crate::server::ServerServices;
 use cluster::shard::MetaReport;
-use jetstream::api::level::API_LEVEL;
-use jetstream::config::StorageType;
-use jetstream::disk::{Disk, RealDisk};
+use jetstream_api::config::StorageType;
+use jetstream_api::level::API_LEVEL;
+use jetstream_disk::{Disk, RealDisk};
+use nats_base::format::{is_default, nanos};
+use nats_core::server::ServerCore;
 use serde::Serialize;
 use std::sync::Arc;
 

@@ -1,12 +1,12 @@
 //! `/jsz`.
 
 use super::jetstream::{Config, Limits, Stats, config, limits, running, stats};
-use crate::base::format::{Time, is_default};
-use crate::core::server::ServerCore;
-use crate::services::jetstream::Handle;
-use crate::services::server::ServerServices;
+use crate::jetstream::Handle;
+use crate::server::ServerServices;
 use cluster::shard::MetaReport;
 use jetstream::shard::{AccountDetail, DetailCursor, DetailOptions, StreamDetail};
+use nats_base::format::{Time, is_default};
+use nats_core::server::ServerCore;
 use parser::compat::quote::quoted;
 use serde::Serialize;
 use std::time::SystemTime;

@@ -25,21 +25,21 @@ pub mod connz;
 pub(crate) mod debug;
 pub(crate) mod endpoints;
 pub mod healthz;
-pub(crate) mod history;
+pub mod history;
 pub(crate) mod http;
 pub(crate) mod jetstream;
 pub mod jsz;
 pub mod links;
 pub(crate) mod metrics;
 pub mod parameters;
-pub(crate) mod problems;
+pub mod problems;
 pub(crate) mod queues;
 pub(crate) mod raftz;
 pub(crate) mod render_threads;
 pub(crate) mod request;
 pub mod response;
 pub(crate) mod root;
-pub(crate) mod service;
+pub mod service;
 pub(crate) mod statusz;
 pub(crate) mod subsz;
 pub(crate) mod usage;
@@ -86,7 +86,7 @@ pub struct Monitor {
     /// The figures of the status page.
     pub status: statusz::SnapshotCache,
     /// What is wrong on this server.
-    pub(crate) problems: problems::Problems,
+    pub problems: problems::Problems,
     /// When the server's certificates expire.
     pub(crate) certificates: problems::certificates::Certificates,
     /// The port, once it is served.

@@ -2,7 +2,7 @@
 //!
 //! An absent or empty parameter is false or zero. The error text is the body of a 400 answer.
 
-use crate::base::http::query::Query;
+use nats_base::http::query::Query;
 use parser::compat::quote::quoted;
 
 /// Whether `subs` asks for no subscriptions, a list, or details.

@@ -2,8 +2,8 @@
 
 use super::jetstream::running;
 use super::jsz::{RequestedDetails, account_details};
-use crate::services::jetstream::Handle;
-use crate::services::server::ServerServices;
+use crate::jetstream::Handle;
+use crate::server::ServerServices;
 use serde::Serialize;
 use serde_json::Value;
 use std::collections::BTreeMap;

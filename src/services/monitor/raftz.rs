@@ -2,12 +2,12 @@
 
 use super::jetstream::running;
 use super::jsz::JszError;
-use crate::base::format::is_default;
-use crate::services::server::ServerServices;
-use cluster::raft::State;
+use crate::server::ServerServices;
 use cluster::shard::{GroupReport, PeerReport};
-use jetstream::types::StreamState;
-use jetstream::util::time::Timestamp;
+use cluster_raft::State;
+use jetstream_api::types::StreamState;
+use jetstream_util::time::Timestamp;
+use nats_base::format::is_default;
 use parser::compat::duration::GoDuration;
 use serde::Serialize;
 use std::collections::BTreeMap;

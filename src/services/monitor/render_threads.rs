@@ -3,7 +3,7 @@
 
 use super::endpoints;
 use super::request::{Method, Request};
-use crate::services::server::ServerServices;
+use crate::server::ServerServices;
 use parking_lot::Mutex;
 use std::io;
 use std::sync::Arc;
@@ -88,11 +88,11 @@ fn work(server: &Arc<ServerServices>, jobs: &Mutex<Receiver<RenderJob>>) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::config::options::Options;
-    use crate::base::logging::Logger;
-    use crate::connections::server::ServerConnections;
-    use crate::core::server::ServerCore;
-    use crate::services::monitor::http::{Event, HttpConnection};
+    use crate::monitor::http::{Event, HttpConnection};
+    use nats_base::config::options::Options;
+    use nats_base::logging::Logger;
+    use nats_connections::server::ServerConnections;
+    use nats_core::server::ServerCore;
     use std::sync::mpsc::channel;
     use std::time::Instant;
 

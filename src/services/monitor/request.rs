@@ -1,8 +1,8 @@
 //! A monitoring request: method, path and query, and what its reply has to obey.
 
 use super::response::Response;
-use crate::base::config::text::clean_path;
-use crate::base::http::query::{Query, percent_decode};
+use nats_base::config::text::clean_path;
+use nats_base::http::query::{Query, percent_decode};
 
 /// The methods that matter; any other is served like GET.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

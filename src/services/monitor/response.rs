@@ -208,7 +208,7 @@ mod tests {
     use std::time::{Duration, UNIX_EPOCH};
 
     use super::*;
-    use crate::base::http::query::Query;
+    use nats_base::http::query::Query;
 
     const DATE: &str = "Date: Thu, 29 Feb 2024 23:59:58 GMT\r\n";
 

@@ -1,7 +1,7 @@
 //! The page at the root of the monitoring port: live figures, which a script takes from
 //! [`statusz`](super::statusz), and the Go server's links.
 
-use crate::base::info::{VERSION, own_version};
+use nats_base::info::{VERSION, own_version};
 
 const HELP: &str = "https://docs.nats.io/running-a-nats-service/nats_admin/monitoring";
 

@@ -7,19 +7,19 @@
 
 use super::http::{Event, HttpConnection};
 use super::render_threads::{RenderThreads, RenderedResponse};
-use crate::base::listen::{ListenError, host_port, listen};
-use crate::base::process::banner;
-use crate::base::process::errno::error_text;
-use crate::base::process::limits;
-use crate::base::tls::failure::Failure;
-use crate::base::tls::plain_http::{HTTP_VERB_BYTES, NOT_HTTPS, is_plain_http};
-use crate::base::tls::verifier::{self, Refusal};
-use crate::core::server::ServerCore;
-use crate::services::server::ServerServices;
+use crate::server::ServerServices;
 use eventloop::{
     Cause, Core, DeadlineAction, Egress, Handshake, Input, Io, Limits, ListenerId, Reactor, Sender,
     Service, Slots, Taken, TcpListener, TcpStream, Token,
 };
+use nats_base::listen::{ListenError, host_port, listen};
+use nats_base::process::banner;
+use nats_base::process::errno::error_text;
+use nats_base::process::limits;
+use nats_base::tls::failure::Failure;
+use nats_base::tls::plain_http::{HTTP_VERB_BYTES, NOT_HTTPS, is_plain_http};
+use nats_base::tls::verifier::{self, Refusal};
+use nats_core::server::ServerCore;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
@@ -94,7 +94,7 @@ impl MonitorPort {
 ///
 /// # Errors
 /// See [`MonitorError`].
-pub(crate) fn start(
+pub fn start(
     server: &Arc<ServerServices>,
 ) -> Result<Option<(MonitorPort, JoinHandle<()>)>, MonitorError> {
     let options = server.core().options();

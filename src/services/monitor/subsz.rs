@@ -2,13 +2,13 @@
 
 use super::connz::DEFAULT_LIMIT;
 use super::parameters;
-use crate::base::format::{Time, is_default};
-use crate::base::http::query::Query;
-use crate::core::peers::ShownSubscription;
-use crate::core::server::ServerCore;
-use crate::core::subscription::{Destination, Subscription};
 use ::sublist::subject::{is_valid_publish_subject, match_literal};
 use ::sublist::{SublistStats, Subscription as _};
+use nats_base::format::{Time, is_default};
+use nats_base::http::query::Query;
+use nats_core::peers::ShownSubscription;
+use nats_core::server::ServerCore;
+use nats_core::subscription::{Destination, Subscription};
 use serde::Serialize;
 use std::sync::Arc;
 use std::time::SystemTime;

@@ -1,6 +1,6 @@
 //! Processor and memory use as monitoring shows them, measured when asked for.
 
-use crate::base::process::usage::{CpuMeter, ProcessStat, uptime};
+use nats_base::process::usage::{CpuMeter, ProcessStat, uptime};
 use parking_lot::Mutex;
 use std::time::{Duration, Instant};
 

@@ -5,25 +5,25 @@
 //! fields that no reload changes are those of the start.
 
 use super::jetstream::{JetStream, running};
-use crate::base::config;
-use crate::base::config::options::Options;
-use crate::base::config::options::gateway::RemoteGatewayOptions;
-use crate::base::config::options::leafnode::RemoteLeafOptions;
-use crate::base::config::options::listen::WriteTimeout;
-use crate::base::config::options::tls::TlsOptions;
-use crate::base::config::url::Url;
-use crate::base::format::{Time, is_default, nanos, uptime};
-use crate::base::jwt::{OperatorClaims, decode_operator};
-use crate::connections::server::ServerConnections;
-use crate::connections::websocket::WebsocketPort;
-use crate::core::account::Traffic;
-use crate::core::auth::oidc::OidcStats;
-use crate::core::delivery::Kind;
-use crate::core::events::feature_flags;
-use crate::core::server::KindCounters;
-use crate::core::server::refusals;
-use crate::services::server::ServerServices;
-use jetstream::memory_budget::MemoryReport;
+use crate::server::ServerServices;
+use jetstream_store::memory_budget::MemoryReport;
+use nats_base::config;
+use nats_base::config::options::Options;
+use nats_base::config::options::gateway::RemoteGatewayOptions;
+use nats_base::config::options::leafnode::RemoteLeafOptions;
+use nats_base::config::options::listen::WriteTimeout;
+use nats_base::config::options::tls::TlsOptions;
+use nats_base::config::url::Url;
+use nats_base::format::{Time, is_default, nanos, uptime};
+use nats_base::jwt::{OperatorClaims, decode_operator};
+use nats_connections::server::ServerConnections;
+use nats_connections::websocket::WebsocketPort;
+use nats_core::account::Traffic;
+use nats_core::auth::oidc::OidcStats;
+use nats_core::delivery::Kind;
+use nats_core::events::feature_flags;
+use nats_core::server::KindCounters;
+use nats_core::server::refusals;
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -78,7 +78,7 @@ document! {
         git_commit: &'static str = info.git_commit,
         go: &'static str = info.go,
         // The Go server lacks this field, and `version` is the same for both.
-        implementation_version: String = crate::base::info::own_version(),
+        implementation_version: String = nats_base::info::own_version(),
         host: String = info.host.clone(),
         port: i64 = info.port,
         #[serde(skip_serializing_if = "is_default")]

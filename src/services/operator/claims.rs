@@ -1,31 +1,31 @@
 //! Converts an account's claims to its limits, mappings, exports and imports.
 
-use crate::base::config::options::account::{
-    MapDestination, Mapping, ResponseType, ServiceImport, ServiceLatency, StreamImport,
-};
-use crate::base::jwt::account::JetStreamLimits;
-use crate::base::jwt::import_export::{Export, Import};
-use crate::base::jwt::user::UNLIMITED;
-use crate::base::jwt::{
-    AccountClaims, ActivationClaims, ExportKind, decode_account, decode_activation,
-};
-use crate::base::jwt::{import_export, is_revoked};
-use crate::base::logging::Logger;
-use crate::core::account::import_export::{
-    DEFAULT_RESPONSE_THRESHOLD, ExportAuth, ServiceExport, StreamExport, Wanted,
-};
-use crate::core::account::resolve_imports::{Activated, Activations, ShareKind};
-use crate::core::account::trust::Trust;
-use crate::core::account::{Account, AccountLimits, Definition, Mappings};
-use crate::core::auth::jwt_user::{clamp, permissions};
-use crate::core::auth::operators::Operators;
-use crate::core::auth::permissions::Permissions;
-use crate::core::message_trace::AccountDestination;
 use ::sublist::gsl::SimpleSublist;
 use ::sublist::subject::{is_subset_match, is_valid_publish_subject};
-use jetstream::api::responses::AccountLimits as AccountStorage;
-use jetstream::shard::Tiers;
 use jetstream::shard::accounts::usage::UNTIERED;
+use jetstream_api::responses::AccountLimits as AccountStorage;
+use jetstream_api::responses::Tiers;
+use nats_base::config::options::account::{
+    MapDestination, Mapping, ResponseType, ServiceImport, ServiceLatency, StreamImport,
+};
+use nats_base::jwt::account::JetStreamLimits;
+use nats_base::jwt::import_export::{Export, Import};
+use nats_base::jwt::user::UNLIMITED;
+use nats_base::jwt::{
+    AccountClaims, ActivationClaims, ExportKind, decode_account, decode_activation,
+};
+use nats_base::jwt::{import_export, is_revoked};
+use nats_base::logging::Logger;
+use nats_core::account::import_export::{
+    DEFAULT_RESPONSE_THRESHOLD, ExportAuth, ServiceExport, StreamExport, Wanted,
+};
+use nats_core::account::resolve_imports::{Activated, Activations, ShareKind};
+use nats_core::account::trust::Trust;
+use nats_core::account::{Account, AccountLimits, Definition, Mappings};
+use nats_core::auth::jwt_user::{clamp, permissions};
+use nats_core::auth::operators::Operators;
+use nats_core::auth::permissions::Permissions;
+use nats_core::message_trace::AccountDestination;
 use parser::compat::quote::quote;
 use std::sync::Arc;
 use std::time::Duration;
@@ -159,7 +159,7 @@ pub(crate) fn mappings(claims: &AccountClaims, cluster: &str) -> Option<Mappings
 
 /// The account's exports and imports.
 #[must_use]
-pub(crate) fn definition(claims: &AccountClaims, has_system_account: bool) -> Definition {
+pub fn definition(claims: &AccountClaims, has_system_account: bool) -> Definition {
     let mut definition = Definition::default();
     let mut services = SimpleSublist::new();
     for export in claims.account.exports.iter().filter(|e| e.share == ExportKind::Service) {
@@ -292,7 +292,7 @@ impl Activations for ActivationCheck<'_> {
             },
             ..Import::default()
         };
-        let mut issues = crate::base::jwt::Issues::default();
+        let mut issues = nats_base::jwt::Issues::default();
         import.validate(importer, &mut issues);
 
         let over = activation.base.expires != 0 && activation.base.expires <= self.now;
@@ -344,8 +344,8 @@ pub(crate) fn exporters(claims: &AccountClaims) -> impl Iterator<Item = &str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::jwt::account::Trace;
-    use crate::base::jwt::import_export::Latency;
+    use nats_base::jwt::account::Trace;
+    use nats_base::jwt::import_export::Latency;
 
     fn claims() -> AccountClaims {
         AccountClaims::new("ACCOUNT")

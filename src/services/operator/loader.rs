@@ -7,18 +7,18 @@
 use super::claims::{self, ActivationCheck, definition, next_activation_end, verify};
 use super::resolver::fetches::Fetches;
 use super::resolver::{Resolver, warn_of_claims};
-use crate::base::jwt::AccountClaims;
-use crate::base::logging::Logger;
-use crate::core::account::resolve_imports::Unlinked;
-use crate::core::account::trust::Trust;
-use crate::core::account::{Account, AccountLimits, Accounts, Definition};
-use crate::core::auth::jwt_user::{AccountFetchError, AccountFetcher, Done};
-use crate::core::auth::operators::Operators;
-use crate::core::delivery::Kind;
-use crate::core::internal::{self, CommandQueue, Context, Inbox, Wake};
-use crate::services::server::ServerServices;
+use crate::server::ServerServices;
 use jiff::Timestamp;
 use loading::{Loading, OnLoaded};
+use nats_base::jwt::AccountClaims;
+use nats_base::logging::Logger;
+use nats_core::account::resolve_imports::Unlinked;
+use nats_core::account::trust::Trust;
+use nats_core::account::{Account, AccountLimits, Accounts, Definition};
+use nats_core::auth::jwt_user::{AccountFetchError, AccountFetcher, Done};
+use nats_core::auth::operators::Operators;
+use nats_core::delivery::Kind;
+use nats_core::internal::{self, CommandQueue, Context, Inbox, Wake};
 use parser::compat::quote::quote;
 use requests::Packing;
 use std::collections::{BTreeMap, VecDeque};
@@ -65,7 +65,7 @@ pub enum Command {
 }
 
 /// Applies claims to accounts.
-pub(crate) struct Applier<'a> {
+pub struct Applier<'a> {
     /// The accounts.
     pub accounts: &'a Accounts,
     /// The trusted operators.
@@ -126,7 +126,7 @@ impl Applier<'_> {
 ///
 /// # Errors
 /// Returns a message for the operator.
-pub(crate) fn prepare_system_account(
+pub fn prepare_system_account(
     applier: &Applier<'_>,
     resolver: &mut Resolver,
     single_operator: bool,
@@ -190,12 +190,12 @@ struct AccountLoader {
 ///
 /// # Errors
 /// The system cannot create a thread.
-pub(crate) fn start(
+pub fn start(
     server: &Arc<ServerServices>,
     operators: Operators,
     resolver: Resolver,
     bootstraps: bool,
-) -> io::Result<Arc<CommandQueue<Command>>> {
+) -> io::Result<()> {
     let inbox = Inbox::new();
     let commands = Arc::new(CommandQueue::new(inbox.clone()));
     let loader_commands = commands.clone();
@@ -234,7 +234,9 @@ pub(crate) fn start(
 
     // If the thread has already ended, it has reported why.
     let _ = is_subscribed.recv();
-    Ok(commands)
+    let _ = server.core().hooks.accounts.set(Arc::new(QueuedFetcher(Arc::clone(&commands))));
+    let _ = server.account_loader.set(commands);
+    Ok(())
 }
 
 /// Creates the fetch threads if the resolver is a URL resolver.
@@ -583,14 +585,17 @@ impl AccountLoader {
     }
 }
 
-impl AccountFetcher for CommandQueue<Command> {
+/// Passes the fetches of logins to the loader's thread.
+struct QueuedFetcher(Arc<CommandQueue<Command>>);
+
+impl AccountFetcher for QueuedFetcher {
     fn fetch(&self, account: String, done: Done) -> bool {
-        self.send(Command::Fetch { account, done }).is_ok()
+        self.0.send(Command::Fetch { account, done }).is_ok()
     }
 
     fn synchronise(&self) {
         // Sending fails only at shutdown.
-        let _ = self.send(Command::Synchronise);
+        let _ = self.0.send(Command::Synchronise);
     }
 }
 

@@ -9,7 +9,7 @@
 //! A reactor uses only loaded accounts; for others, the connection is paused until the loader has
 //! fetched them (`Decision::Fetch`).
 
-pub(crate) mod claims;
-pub(crate) mod loader;
-pub(crate) mod resolver;
+pub mod claims;
+pub mod loader;
+pub mod resolver;
 pub(crate) mod updates;

@@ -1,10 +1,10 @@
 //! Claims updates for the account that the subject names: the checks common to all resolvers, and
 //! the response. [`super::loader`] applies them; a server without operators refuses them all.
 
-use crate::base::jwt::decode_account;
-use crate::base::logging::Logger;
-use crate::core::events::ServerInfo;
-use crate::core::server::ServerCore;
+use nats_base::jwt::decode_account;
+use nats_base::logging::Logger;
+use nats_core::events::ServerInfo;
+use nats_core::server::ServerCore;
 use parser::compat::json_write;
 use serde::Serialize;
 

@@ -2,7 +2,7 @@
 //!
 //! The fields of a message may come in any order, so each is appended when it becomes known.
 
-use jetstream::util::varint::put_uvarint;
+use jetstream_util::varint::put_uvarint;
 use std::collections::HashMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

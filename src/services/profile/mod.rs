@@ -7,7 +7,7 @@
 mod builder;
 pub(crate) mod runtime_profiles;
 mod sampler;
-pub(crate) mod service;
+pub mod service;
 
 use builder::ProfileBuilder;
 use flate2::Compression;

@@ -11,8 +11,8 @@
 
 use super::builder::ProfileBuilder;
 use super::compressed;
-use crate::base::process::allocator::Heap;
-use crate::services::monitor::debug::{self, Thread};
+use crate::monitor::debug::{self, Thread};
+use nats_base::process::allocator::Heap;
 use std::fmt::Write;
 use std::time::{Duration, SystemTime};
 
@@ -145,7 +145,7 @@ impl SnapshotProfile {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use jetstream::util::varint::take_uvarint;
+    use jetstream_util::varint::take_uvarint;
 
     /// The numbers and the strings or messages in one field of a protocol buffer.
     fn fields(mut message: &[u8], field: u64) -> (Vec<u64>, Vec<&[u8]>) {

@@ -5,13 +5,13 @@
 
 use super::CpuProfile;
 use super::runtime_profiles::SnapshotProfile;
-use crate::base::listen::listen;
-use crate::base::process::errno::error_text;
-use crate::core::server::ServerCore;
-use crate::services::monitor::debug;
-use crate::services::monitor::http::{Event, HttpConnection};
-use crate::services::monitor::request::Request;
-use crate::services::monitor::response::{Response, Status};
+use crate::monitor::debug;
+use crate::monitor::http::{Event, HttpConnection};
+use crate::monitor::request::Request;
+use crate::monitor::response::{Response, Status};
+use nats_base::listen::listen;
+use nats_base::process::errno::error_text;
+use nats_core::server::ServerCore;
 use std::fmt::Write as _;
 use std::io::{self, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -48,7 +48,7 @@ fn index() -> Response {
 }
 
 /// A profiling port that is being served.
-pub(crate) struct ProfilePort {
+pub struct ProfilePort {
     /// Where it listens.
     pub address: SocketAddr,
     closing: Arc<AtomicBool>,
@@ -56,7 +56,7 @@ pub(crate) struct ProfilePort {
 
 impl ProfilePort {
     /// Closes the port. Profiles that are being made end early.
-    pub(crate) fn close(&self) {
+    pub fn close(&self) {
         self.closing.store(true, Ordering::Relaxed);
         // Wakes the thread that accepts; if that fails, so does accepting.
         let _ = TcpStream::connect_timeout(&self.address, PEER_TIMEOUT);
@@ -67,9 +67,7 @@ impl ProfilePort {
 ///
 /// # Errors
 /// The text of the failure.
-pub(crate) fn start(
-    server: &Arc<ServerCore>,
-) -> Result<Option<(ProfilePort, JoinHandle<()>)>, String> {
+pub fn start(server: &Arc<ServerCore>) -> Result<Option<(ProfilePort, JoinHandle<()>)>, String> {
     let options = server.options();
     if !options.prof_port.is_set() {
         return Ok(None);

@@ -1,12 +1,12 @@
 //! What is published in the system account. Field order is that of the JSON.
 
-use crate::base::closed::ClosedState;
-use crate::base::format::Time;
-use crate::core::account::Account;
-use crate::core::events::ServerInfo;
-use crate::core::peers::{ClientInfo, ClientShared};
-use crate::core::server::ServerCore;
-use crate::services::monitor::accstatz::{AccountStat, MessagesBytes};
+use crate::monitor::accstatz::{AccountStat, MessagesBytes};
+use nats_base::closed::ClosedState;
+use nats_base::format::Time;
+use nats_core::account::Account;
+use nats_core::events::ServerInfo;
+use nats_core::peers::{ClientInfo, ClientShared};
+use nats_core::server::ServerCore;
 use serde::Serialize;
 use std::borrow::Cow;
 use std::sync::Arc;

@@ -2,8 +2,8 @@
 //! later.
 
 use super::events::accounts_in_use;
-use crate::core::account::Account;
-use crate::core::server::ServerCore;
+use nats_core::account::Account;
+use nats_core::server::ServerCore;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -41,8 +41,8 @@ impl Heartbeat {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::config::options::Options;
-    use crate::base::logging::Logger;
+    use nats_base::config::options::Options;
+    use nats_base::logging::Logger;
 
     fn server() -> Arc<ServerCore> {
         let options = Arc::new(Options::with_defaults());

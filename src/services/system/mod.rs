@@ -5,7 +5,7 @@
 //! * [`outgoing`]: requests that other threads send to other servers;
 //! * [`remote_servers`]: what other servers report;
 //! * [`requests`]: decoding and filtering of requests;
-//! * [`services`]: the replies, most of them the documents of [`crate::services::monitor`];
+//! * [`services`]: the replies, most of them the documents of [`crate::monitor`];
 //! * [`stats`]: the server's own statistics, and when they are sent;
 //! * [`status`]: requests for the document of the status page;
 //! * [`thread`]: the thread that owns all of this;
@@ -32,21 +32,21 @@ mod thread;
 mod tracing;
 mod user_info;
 
-use crate::base::closed::ClosedState;
-use crate::base::logging::Logger;
-use crate::base::ocsp::OcspEvents;
-use crate::base::ocsp::certificate::Certificate;
-use crate::base::progress::Progress;
-use crate::core::account::{Account, GLOBAL_ACCOUNT};
-use crate::core::events::Events;
-use crate::core::internal::{Client, Inbox};
-use crate::core::latency::{LatencyReport, PartialLatency};
-use crate::core::peers::{ClientInfo, ClientShared};
-use crate::core::subscription::{Destination, Subscription};
-use crate::services::monitor::accstatz::AccountStat;
-use crate::services::server::ServerServices;
+use crate::monitor::accstatz::AccountStat;
+use crate::server::ServerServices;
 use ::sublist::Matches;
 use events::Ended;
+use nats_base::closed::ClosedState;
+use nats_base::logging::Logger;
+use nats_base::ocsp::OcspEvents;
+use nats_base::ocsp::certificate::Certificate;
+use nats_base::progress::Progress;
+use nats_core::account::{Account, GLOBAL_ACCOUNT};
+use nats_core::events::Events;
+use nats_core::internal::{Client, Inbox};
+use nats_core::latency::{LatencyReport, PartialLatency};
+use nats_core::peers::{ClientInfo, ClientShared};
+use nats_core::subscription::{Destination, Subscription};
 use ocsp::OcspEvent;
 use outgoing::OutgoingRequest;
 use parking_lot::Mutex;
@@ -175,12 +175,7 @@ impl System {
         let Some(account) = server.core().system_account() else { return Ok(None) };
         let inbox = Inbox::new();
         let system = Arc::new(System {
-            client: Client::new(
-                server.core(),
-                crate::core::delivery::Kind::System,
-                account,
-                &inbox,
-            ),
+            client: Client::new(server.core(), nats_core::delivery::Kind::System, account, &inbox),
             inbox: inbox.clone(),
             log: server.core().log.clone(),
             waiting: Mutex::default(),
@@ -196,7 +191,7 @@ impl System {
         let services = server.clone();
         // Subscribe here, so that the subscriptions exist when the server is ready.
         let interests = services::subscribe(server, &system.client);
-        crate::core::internal::spawn(server.core(), "system", inbox, move |context| {
+        nats_core::internal::spawn(server.core(), "system", inbox, move |context| {
             thread::run(&services, context, &own, interests);
         })?;
         Ok(Some(system))

@@ -1,9 +1,9 @@
 //! System events about certificates that fail the OCSP check. Field order is that of the JSON.
 
-use crate::base::format::Time;
-use crate::base::ocsp::certificate::Certificate;
-use crate::core::events::ServerInfo;
 use data_encoding::BASE64;
+use nats_base::format::Time;
+use nats_base::ocsp::certificate::Certificate;
+use nats_core::events::ServerInfo;
 use serde::Serialize;
 use std::time::SystemTime;
 

@@ -1,7 +1,7 @@
 //! Requests that other threads send to the services of other servers. The system account's thread
 //! publishes them, and passes the replies on without decoding them.
 
-use crate::core::internal::Received;
+use nats_core::internal::Received;
 use parser::headers;
 use std::collections::HashMap;
 use std::io::Read;

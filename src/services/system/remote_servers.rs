@@ -3,13 +3,13 @@
 
 use super::events::server_subject;
 use super::thread::SystemThread;
-use crate::core::account::remote_connections::Connections;
-use crate::core::account::{Account, GLOBAL_ACCOUNT};
-use crate::core::events::Events;
-use crate::core::internal::Received;
-use crate::core::latency::PartialLatencies;
-use crate::services::reply_subject;
-use jetstream::admission::Cause;
+use crate::reply_subject;
+use jetstream_api::admission::Cause;
+use nats_core::account::remote_connections::Connections;
+use nats_core::account::{Account, GLOBAL_ACCOUNT};
+use nats_core::events::Events;
+use nats_core::internal::Received;
+use nats_core::latency::PartialLatencies;
 use parser::compat::json_write;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;

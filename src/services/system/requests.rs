@@ -1,6 +1,6 @@
 //! Requests in the system account: their options and server filters.
 
-use crate::core::server::ServerCore;
+use nats_core::server::ServerCore;
 use parser::compat::json_read;
 use parser::compat::json_read::{INT, Kind, Value};
 

@@ -8,33 +8,33 @@ use super::subscribers;
 use super::thread::SystemThread;
 use super::tracing;
 use super::user_info::UserInfo;
-use crate::base::closed::ClosedState;
-use crate::base::encoding::Encoding;
-use crate::base::identity::node_hash;
-use crate::base::process::errno::error_text;
-use crate::connections::worker::ReactorMessage;
-use crate::core::account::Account;
-use crate::core::account::responses::REPLY_PREFIX;
-use crate::core::delivery::Kind;
-use crate::core::events::ServerInfo;
-use crate::core::internal::SubscribeOptions;
-use crate::core::internal::{Client, Interest, Received};
-use crate::core::server::Notice;
-use crate::core::server::ServerCore;
-use crate::services::monitor::accountz::{account_info, accountz};
-use crate::services::monitor::accstatz::{AccountStat, Accstatz};
-use crate::services::monitor::connz::{ConnzOptions, StateFilter, connz};
-use crate::services::monitor::healthz::{HealthzOptions, healthz};
-use crate::services::monitor::jsz::{JszError, JszOptions, RequestedDetails, jsz, jsz_of_account};
-use crate::services::monitor::parameters::Subscriptions;
-use crate::services::monitor::subsz::{SubszOptions, subsz};
-use crate::services::monitor::{debug, links, queues, raftz, statusz, varz};
-use crate::services::operator::updates;
-use crate::services::profile::runtime_profiles::SnapshotProfile;
-use crate::services::server::ServerServices;
+use crate::monitor::accountz::{account_info, accountz};
+use crate::monitor::accstatz::{AccountStat, Accstatz};
+use crate::monitor::connz::{ConnzOptions, StateFilter, connz};
+use crate::monitor::healthz::{HealthzOptions, healthz};
+use crate::monitor::jsz::{JszError, JszOptions, RequestedDetails, jsz, jsz_of_account};
+use crate::monitor::parameters::Subscriptions;
+use crate::monitor::subsz::{SubszOptions, subsz};
+use crate::monitor::{debug, links, queues, raftz, statusz, varz};
+use crate::operator::updates;
+use crate::profile::runtime_profiles::SnapshotProfile;
+use crate::server::ServerServices;
 use ::sublist::subject::tokens;
 use data_encoding::BASE64;
-use jetstream::admission::{Cause, Receiver};
+use jetstream_api::admission::{Cause, Receiver};
+use nats_base::closed::ClosedState;
+use nats_base::encoding::Encoding;
+use nats_base::identity::node_hash;
+use nats_base::process::errno::error_text;
+use nats_connections::worker::ReactorMessage;
+use nats_core::account::Account;
+use nats_core::account::responses::REPLY_PREFIX;
+use nats_core::delivery::Kind;
+use nats_core::events::ServerInfo;
+use nats_core::internal::SubscribeOptions;
+use nats_core::internal::{Client, Interest, Received};
+use nats_core::server::Notice;
+use nats_core::server::ServerCore;
 use parser::compat::json_write;
 use serde::Serialize;
 use std::sync::Arc;
@@ -822,7 +822,7 @@ fn serve_profile(thread: &mut SystemThread<'_>, request: &ServiceRequest<'_>) {
         match name.as_str() {
             "" => failed("Profile name not specified".to_owned()),
             "cpu" if duration <= 0 || duration > 15_000_000_000 => {
-                let shown = crate::base::config::text::SignedDuration::from_nanos(duration);
+                let shown = nats_base::config::text::SignedDuration::from_nanos(duration);
                 failed(format!("Duration {shown} should be between 0s and 15s"))
             }
             "cpu" => {

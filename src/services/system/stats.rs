@@ -1,15 +1,15 @@
 //! The server's own statistics, `STATSZ`, and when they are sent.
 
-use crate::base::format::{Time, is_default};
-use crate::core::account::Account;
-use crate::core::delivery::Kind;
-use crate::core::events::ServerInfo;
-use crate::core::peers::Link;
-use crate::services::jetstream::settings::is_clustered;
-use crate::services::monitor::accstatz::MessagesBytes;
-use crate::services::monitor::jetstream::{JetStream, running};
-use crate::services::monitor::varz::{ByKind, totals};
-use crate::services::server::ServerServices;
+use crate::jetstream::settings::is_clustered;
+use crate::monitor::accstatz::MessagesBytes;
+use crate::monitor::jetstream::{JetStream, running};
+use crate::monitor::varz::{ByKind, totals};
+use crate::server::ServerServices;
+use nats_base::format::{Time, is_default};
+use nats_core::account::Account;
+use nats_core::delivery::Kind;
+use nats_core::events::ServerInfo;
+use nats_core::peers::Link;
 use serde::Serialize;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

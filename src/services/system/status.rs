@@ -4,11 +4,11 @@
 //! Invariant: at most [`MAX_UNANSWERED`] requests and replies are queued.
 
 use super::{Command, System};
-use crate::base::http::query::Query;
-use crate::base::process::errno::error_text;
-use crate::base::thread_pool::{Order, ThreadPool};
-use crate::services::monitor::statusz;
-use crate::services::server::ServerServices;
+use crate::monitor::statusz;
+use crate::server::ServerServices;
+use nats_base::http::query::Query;
+use nats_base::process::errno::error_text;
+use nats_base::thread_pool::{Order, ThreadPool};
 use std::sync::Arc;
 
 /// The most `STATUSZ` requests that may be unanswered. Each open console has one.

@@ -2,14 +2,14 @@
 
 use super::requests::{self, Options};
 use super::thread::SystemThread;
-use crate::core::account::Account;
-use crate::core::delivery::Kind;
-use crate::core::internal::Received;
-use crate::core::subscription::{Destination, Subscription};
-use crate::services::monitor::parameters::check_filter;
+use crate::monitor::parameters::check_filter;
 use ::sublist::subject::{is_subset_match, subject_has_wildcard};
 use ::sublist::{Matches, Subscription as _};
 use data_encoding::BASE64;
+use nats_core::account::Account;
+use nats_core::delivery::Kind;
+use nats_core::internal::Received;
+use nats_core::subscription::{Destination, Subscription};
 use std::sync::Arc;
 
 /// Counts the local subscribers of a subject in an account, or only those of a queue group. `None`

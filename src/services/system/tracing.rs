@@ -1,8 +1,8 @@
 //! Protocol traces of the system account's internal client, with `trace_verbose`.
 
-use crate::base::logging::Logger;
-use crate::base::logging::trace::{Direction, Operation, Payload};
-use crate::core::server::ServerCore;
+use nats_base::logging::Logger;
+use nats_base::logging::trace::{Direction, Operation, Payload};
+use nats_core::server::ServerCore;
 
 /// How the client is named.
 const LABEL: &str = "SYSTEM";

@@ -1,10 +1,10 @@
 //! The response to `$SYS.REQ.USER.INFO`.
 
-use crate::base::config::options::auth::Permissions;
-use crate::base::format::{is_default, nanos};
-use crate::core::peers::ClientShared;
-use crate::core::server::ServerCore;
-use crate::services::monitor::links::subject_lists;
+use crate::monitor::links::subject_lists;
+use nats_base::config::options::auth::Permissions;
+use nats_base::format::{is_default, nanos};
+use nats_core::peers::ClientShared;
+use nats_core::server::ServerCore;
 use parser::compat::json_read::SubjectLists;
 use serde::Serialize;
 use std::time::{Duration, SystemTime};

@@ -65,7 +65,7 @@ fn failing_to_accept_pauses_longer_and_longer_up_to_a_second() {
 #[test]
 fn a_thousand_connections_are_served_with_little_memory() {
     // This process needs as many descriptors as the server.
-    nats_server::base::process::limits::raise_open_files().unwrap();
+    nats_base::process::limits::raise_open_files().unwrap();
     let server = Server::start("");
     server.client("");
     let before = server.resident_bytes();

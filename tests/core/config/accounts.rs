@@ -1,9 +1,9 @@
 //! Users, permissions, accounts and what accounts share.
 
 use crate::config::helpers::{check_problems, load, problems};
-use nats_server::base::config::options::account::{ResponseType, ServiceLatency};
-use nats_server::base::config::options::auth::{ConnectionType, ResponsePermission};
-use nats_server::base::config::options::limits::Limit::{AtMost, Unlimited};
+use nats_base::config::options::account::{ResponseType, ServiceLatency};
+use nats_base::config::options::auth::{ConnectionType, ResponsePermission};
+use nats_base::config::options::limits::Limit::{AtMost, Unlimited};
 use std::time::Duration;
 
 const USER_KEY: &str = "UAHZLHEHK6ACVG6JM5RXLPZOO7MOYCL4JIOHIYGGYAFXOTO6JCX77DH6";
@@ -25,7 +25,7 @@ fn users_and_their_permissions_are_read() {
     );
     let [alice, bob, tessa] = options.users.as_slice() else { panic!() };
     let permissions = alice.permissions.as_ref().unwrap();
-    let allow = |p: &Option<nats_server::base::config::options::auth::SubjectPermission>| {
+    let allow = |p: &Option<nats_base::config::options::auth::SubjectPermission>| {
         p.as_ref().and_then(|p| p.allow.clone()).unwrap_or_default()
     };
     assert_eq!(allow(&permissions.publish), ["req.foo"]);
@@ -46,9 +46,9 @@ fn default_permissions_apply_to_users_without_their_own() {
            default_permissions = {{ publish: default }}
          }}"
     ));
-    let publish = |p: &Option<
-        std::sync::Arc<nats_server::base::config::options::auth::Permissions>,
-    >| { p.as_ref().unwrap().publish.as_ref().unwrap().allow.clone().unwrap() };
+    let publish = |p: &Option<std::sync::Arc<nats_base::config::options::auth::Permissions>>| {
+        p.as_ref().unwrap().publish.as_ref().unwrap().allow.clone().unwrap()
+    };
     assert_eq!(publish(&options.users[0].permissions), ["default"]);
     assert_eq!(publish(&options.users[1].permissions), ["own"]);
     assert_eq!(publish(&options.nkeys[0].permissions), ["default"]);
@@ -273,7 +273,7 @@ fn long_authorization_timeouts_get_a_warning() {
     );
     assert_eq!(leafnode("0.091"), Duration::from_millis(91));
     // Long ones are taken all the same.
-    let mut options = nats_server::base::config::Options::default();
+    let mut options = nats_base::config::Options::default();
     let text = "authorization { timeout: '10m5s' }\nleafnodes { authorization { timeout: 1m } }";
     options.load_text(&crate::config::helpers::Machine::new(), text).unwrap();
     assert_eq!(options.auth_timeout, Duration::from_secs(605));

@@ -1,12 +1,12 @@
 //! The blocks of the top level other than accounts and authorization.
 
 use crate::config::helpers::{check_problems, load, problems};
-use nats_server::base::config::options::compression::CompressionMode;
-use nats_server::base::config::options::jetstream::StoreCipher;
-use nats_server::base::config::options::listen::Port;
-use nats_server::base::config::options::ocsp::OcspMode;
-use nats_server::base::config::options::tls::{Curve, TlsVersion};
-use nats_server::base::config::text::SignedDuration;
+use nats_base::config::options::compression::CompressionMode;
+use nats_base::config::options::jetstream::StoreCipher;
+use nats_base::config::options::listen::Port;
+use nats_base::config::options::ocsp::OcspMode;
+use nats_base::config::options::tls::{Curve, TlsVersion};
+use nats_base::config::text::SignedDuration;
 use std::time::Duration;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -98,7 +98,7 @@ fn permissions_of_the_cluster_win_over_those_of_its_authorization() {
         "cluster { authorization { permissions { import: a } }, permissions { import: b } }",
         "cluster { permissions { import: b }, authorization { permissions { import: a } } }",
     ] {
-        let mut options = nats_server::base::config::Options::default();
+        let mut options = nats_base::config::Options::default();
         options.load_text(&crate::config::helpers::Machine::new(), text).unwrap();
         let import = options.cluster.permissions.unwrap().import.unwrap();
         assert_eq!(import.allow.as_deref(), Some(&["b".to_owned()][..]), "{text}");
@@ -276,7 +276,7 @@ fn websocket_is_read() {
             ":1:5: invalid use of field \"ping_interval\": ping_interval should be converted to a duration",
         ),
     ]);
-    let mut options = nats_server::base::config::Options::default();
+    let mut options = nats_base::config::Options::default();
     options.load_text(&crate::config::helpers::Machine::new(), "ws { ping_interval: 45 }").unwrap();
     assert_eq!(options.websocket.ping_interval, 45 * SECOND);
     assert_eq!(load("ws { port: 1 }").websocket.ping_interval, Duration::ZERO);

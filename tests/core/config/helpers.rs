@@ -1,9 +1,9 @@
 //! Files and variables for tests, and short ways to load a configuration.
 
-use nats_server::base::config::Options;
-use nats_server::base::config::claims::UnverifiedClaims;
-use nats_server::base::config::environment::Environment;
-use nats_server::base::config::validate::validate;
+use nats_base::config::Options;
+use nats_base::config::claims::UnverifiedClaims;
+use nats_base::config::environment::Environment;
+use nats_base::config::validate::validate;
 use std::collections::BTreeMap;
 use std::io;
 

@@ -1,7 +1,7 @@
 //! The configuration language beyond single items: variables, includes, digests, limits.
 
 use crate::config::helpers::Machine;
-use nats_server::base::config::lang::{Kind, Table, Value, digest, parse_file, parse_text};
+use nats_base::config::lang::{Kind, Table, Value, digest, parse_file, parse_text};
 
 /// A table as text, keys in the order of the file.
 fn shown(table: &Table) -> String {

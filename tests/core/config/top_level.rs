@@ -1,8 +1,8 @@
 //! Options of the top level: values, defaults and errors.
 
 use crate::config::helpers::{Machine, check_problems, load, problems};
-use nats_server::base::config::Options;
-use nats_server::base::config::options::listen::{Port, WriteTimeout};
+use nats_base::config::Options;
+use nats_base::config::options::listen::{Port, WriteTimeout};
 use std::time::Duration;
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -2,12 +2,12 @@
 
 use crate::config::helpers::{Machine, check_invalid, validated};
 use data_encoding::BASE64URL_NOPAD;
-use nats_server::base::config::Options;
-use nats_server::base::config::claims::UnverifiedClaims;
-use nats_server::base::config::options::compression::CompressionMode;
-use nats_server::base::config::options::operator::{AccountResolver, Operator, OperatorClaims};
-use nats_server::base::config::options::proxies::ProxiesOptions;
-use nats_server::base::config::validate::validate;
+use nats_base::config::Options;
+use nats_base::config::claims::UnverifiedClaims;
+use nats_base::config::options::compression::CompressionMode;
+use nats_base::config::options::operator::{AccountResolver, Operator, OperatorClaims};
+use nats_base::config::options::proxies::ProxiesOptions;
+use nats_base::config::validate::validate;
 
 #[test]
 fn limits_and_names_are_checked() {

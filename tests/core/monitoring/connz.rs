@@ -1,8 +1,8 @@
 //! `/connz`.
 
 use crate::monitoring::{Monitored, numbers, start, start_bare, start_with, strings, wait_until};
-use nats_server::base::closed::ClosedState;
-use nats_server::services::monitor::connz::{ConnzOptions, StateFilter, connz};
+use nats_base::closed::ClosedState;
+use nats_services::monitor::connz::{ConnzOptions, StateFilter, connz};
 use serde_json::{Value, json};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;

@@ -1,11 +1,11 @@
 //! The remaining endpoints.
 
 use crate::monitoring::{keys, start, start_with, wait_until};
-use nats_server::base::config::options::Options;
-use nats_server::base::logging::Logger;
+use nats_base::config::options::Options;
+use nats_base::logging::Logger;
 use nats_server::server::Server;
-use nats_server::services::monitor::healthz::{HealthzOptions, healthz};
-use nats_server::services::monitor::response::Status;
+use nats_services::monitor::healthz::{HealthzOptions, healthz};
+use nats_services::monitor::response::Status;
 use serde_json::json;
 use std::sync::Arc;
 
@@ -300,9 +300,7 @@ fn the_root_is_a_page_in_ascii() {
 
 #[test]
 fn imports_of_one_subject_from_two_accounts_are_both_shown() {
-    use nats_server::base::config::options::account::{
-        AccountOptions, ServiceExport, ServiceImport,
-    };
+    use nats_base::config::options::account::{AccountOptions, ServiceExport, ServiceImport};
     let m = crate::monitoring::start_with(|o| {
         let mut app = AccountOptions::new("APP");
         for name in ["CLOUD", "CLOUD2"] {

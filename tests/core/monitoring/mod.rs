@@ -8,9 +8,9 @@ mod subsz;
 mod traces;
 mod varz;
 
-use nats_server::base::config::options::Options;
-use nats_server::base::config::options::listen::Port;
-use nats_server::base::logging::{LogOptions, Logger};
+use nats_base::config::options::Options;
+use nats_base::config::options::listen::Port;
+use nats_base::logging::{LogOptions, Logger};
 use nats_server::server::{Server, StartError};
 use serde_json::Value;
 use std::io::{Read, Write};

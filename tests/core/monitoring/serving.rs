@@ -1,7 +1,7 @@
 //! HTTP on the monitoring port, and when the port is there.
 
 use crate::monitoring::{raw_request, request, start, start_with, try_start};
-use nats_server::base::config::options::listen::Port;
+use nats_base::config::options::listen::Port;
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use support::{DEADLINE, wait_until};
@@ -37,7 +37,7 @@ fn the_port_listens_on_the_configured_host_only() {
     assert_eq!(elsewhere.err().map(|e| e.kind()), Some(ErrorKind::ConnectionRefused));
 }
 
-fn start_error(configure: impl FnOnce(&mut nats_server::base::config::options::Options)) -> String {
+fn start_error(configure: impl FnOnce(&mut nats_base::config::options::Options)) -> String {
     match try_start(configure) {
         Ok(_) => panic!("it starts"),
         Err(e) => e.to_string(),
@@ -295,7 +295,7 @@ fn many_peers_are_served_at_once_while_clients_come_and_go() {
 #[test]
 fn idle_connections_make_room_for_new_ones() {
     const MAX: usize = 1024;
-    nats_server::base::process::limits::raise_open_files().expect("descriptors");
+    nats_base::process::limits::raise_open_files().expect("descriptors");
     let m = start();
     let mut idle: Vec<TcpStream> = (0..MAX).map(|_| connect(&m)).collect();
     // The oldest one is used, so that another one has been idle for longer.

@@ -1,7 +1,7 @@
 //! Why a traced message did not go out, where it takes a look inside to bring that about.
 
 use crate::monitoring::{Monitored, start};
-use nats_server::core::subscription::Subscription;
+use nats_core::subscription::Subscription;
 use serde_json::Value;
 use std::sync::Arc;
 use support::Wire;

@@ -1,21 +1,21 @@
 //! `/varz`.
 
 use crate::monitoring::{keys, start, start_bare, start_with};
-use nats_server::base::config::claims::UnverifiedClaims;
-use nats_server::base::config::environment::ProcessEnvironment;
-use nats_server::base::config::options::Options;
-use nats_server::base::config::options::listen::{Port, WriteTimeout};
-use nats_server::base::config::options::mqtt::MqttOptions;
-use nats_server::base::config::options::proxies::ProxiesOptions;
-use nats_server::base::config::options::tls::TlsOptions;
-use nats_server::base::config::options::websocket::WebsocketOptions;
-use nats_server::base::config::text::SignedDuration;
-use nats_server::base::config::validate::validate;
-use nats_server::base::logging::Logger;
+use nats_base::config::claims::UnverifiedClaims;
+use nats_base::config::environment::ProcessEnvironment;
+use nats_base::config::options::Options;
+use nats_base::config::options::listen::{Port, WriteTimeout};
+use nats_base::config::options::mqtt::MqttOptions;
+use nats_base::config::options::proxies::ProxiesOptions;
+use nats_base::config::options::tls::TlsOptions;
+use nats_base::config::options::websocket::WebsocketOptions;
+use nats_base::config::text::SignedDuration;
+use nats_base::config::validate::validate;
+use nats_base::logging::Logger;
 use nats_server::server::Server;
-use nats_server::services::monitor::links::routez;
-use nats_server::services::monitor::parameters::Subscriptions;
-use nats_server::services::monitor::varz::varz;
+use nats_services::monitor::links::routez;
+use nats_services::monitor::parameters::Subscriptions;
+use nats_services::monitor::varz::varz;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

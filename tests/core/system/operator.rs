@@ -1,9 +1,9 @@
 //! The system account and monitoring of a server whose accounts have claims (operator mode).
 
 use crate::system::PendingRequest;
-use nats_server::base::jwt::account::Trace;
-use nats_server::base::jwt::import_export::{Export, Import};
-use nats_server::base::jwt::{ExportKind, UserClaims};
+use nats_base::jwt::account::Trace;
+use nats_base::jwt::import_export::{Export, Import};
+use nats_base::jwt::{ExportKind, UserClaims};
 use nkeys::KeyPair;
 use serde_json::{Value, json};
 use support::realm::{Credentials, Realm, Tenant, now};

@@ -3,8 +3,8 @@
 use crate::websocket::wire::{Client, open, port_of};
 use crate::websocket::{PLAIN, start};
 use data_encoding::BASE64URL_NOPAD;
-use nats_server::base::jwt::account::Scope;
-use nats_server::base::jwt::{UserClaims, UserPermissions, decode_authorization_request};
+use nats_base::jwt::account::Scope;
+use nats_base::jwt::{UserClaims, UserPermissions, decode_authorization_request};
 use nkeys::KeyPair;
 use std::io::Write;
 use support::realm::{Realm, Tenant, now};

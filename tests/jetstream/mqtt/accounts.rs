@@ -1,10 +1,8 @@
 //! Devices among the accounts: permissions, imports, mappings, tokens, authorization services.
 
 use super::start;
-use nats_server::base::jwt::account::JetStreamLimits;
-use nats_server::base::jwt::{
-    AuthorizationResponse, Base, UserClaims, decode_authorization_request,
-};
+use nats_base::jwt::account::JetStreamLimits;
+use nats_base::jwt::{AuthorizationResponse, Base, UserClaims, decode_authorization_request};
 use nkeys::KeyPair;
 use support::mqtt_wire::{Device, Hello};
 use support::realm::{Realm, Tenant, now};
@@ -66,7 +64,7 @@ fn subjects_of_the_server_itself_are_closed_to_devices() {
     observer.send("SUB $MQTT.msgs.> 1\r\n");
     observer.sync();
     let mut attacker = connect(&server, "attacker", "some");
-    let hash = nats_server::connections::mqtt::names::IdHash::of("victim");
+    let hash = nats_connections::mqtt::names::IdHash::of("victim");
     let topic = format!("$MQTT/JSA/other/SP/{hash}/x");
     let notice = r#"{"stream":"$MQTT_sess","seq":999}"#;
     attacker.publish(&topic, 0, false, notice);

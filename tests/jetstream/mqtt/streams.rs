@@ -149,10 +149,10 @@ fn records_that_make_no_sense_harm_nobody() {
         let body = record.to_string();
         nats.send(format!("PUB {subject} {}\r\n{body}\r\n", body.len()));
     }
-    let hash = nats_server::connections::mqtt::names::IdHash::of("poison");
+    let hash = nats_connections::mqtt::names::IdHash::of("poison");
     let record = json!({"id": "poison", "cons": {"sub1": null}});
     assert_eq!(ask(&mut nats, &format!("$MQTT.sess.{hash}"), &record)["seq"], 2);
-    let first_hash = nats_server::connections::mqtt::names::IdHash::of("first");
+    let first_hash = nats_connections::mqtt::names::IdHash::of("first");
     let mut leaf = leafnode(&server);
     for notice in ["{}", "null", "[]", "x"] {
         let subject = format!("$MQTT.JSA.other.SP.{first_hash}.x");
@@ -456,7 +456,7 @@ fn records_of_older_servers_are_taken_over() {
             json!({"origin": "x", "subject": topic, "topic": topic, "msg": "YmFy", "flags": 1});
         assert_eq!(ask(&mut nats, "$MQTT.rmsgs", &message)["seq"], n + 1);
     }
-    let hash = nats_server::connections::mqtt::names::IdHash::of("sub");
+    let hash = nats_connections::mqtt::names::IdHash::of("sub");
     let record = json!({"id": "sub", "subs": {"foo": 0}});
     for (suffix, content) in [(hash.to_string(), record), ("joan".to_owned(), json!("text"))] {
         let name = format!("$MQTT_sess_{suffix}");

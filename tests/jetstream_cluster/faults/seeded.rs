@@ -4,8 +4,8 @@
 //! are scheduled or where streams are placed, so a failure may need several runs to show again.
 
 use crate::harness::{Client, Cluster, Layout, Workload, error_code, eventually, is_wanted};
-use jetstream::util::random::Random;
-use jetstream::util::seeds;
+use jetstream_util::random::Random;
+use jetstream_util::seeds;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::panic::catch_unwind;

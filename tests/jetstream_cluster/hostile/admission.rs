@@ -14,7 +14,7 @@ use super::connection::Connection;
 use crate::across_links::single_leaf;
 use crate::domains::remotes;
 use crate::harness::{Client, Cluster, Layout, Port, error_code, eventually};
-use jetstream::admission::{Cause, Receiver};
+use jetstream_api::admission::{Cause, Receiver};
 use serde_json::{Value, json};
 
 /// How the attacker's account reaches the victim's account `V`.

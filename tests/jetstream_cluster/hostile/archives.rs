@@ -3,14 +3,14 @@
 use super::tenant::merged;
 use super::values::{bytes, number, text};
 use jetstream::backup::{EntryHeader, MAGIC};
-use jetstream::consumer::store::codec;
-use jetstream::consumer::store::state::ConsumerState;
-use jetstream::store::file::archive::{ArchiveWriter, Entry};
-use jetstream::store::file::compression::{StreamEncoder, compress_block};
-use jetstream::store::file::index_db::{IndexFile, IndexedBlock};
-use jetstream::store::file::record::{NamedHash, NewRecord, RecordKind};
-use jetstream::types::SequencePair;
-use jetstream::util::time::Timestamp;
+use jetstream_api::types::SequencePair;
+use jetstream_consumer::store::codec;
+use jetstream_consumer::store::state::ConsumerState;
+use jetstream_store::file::archive::{ArchiveWriter, Entry};
+use jetstream_store::file::compression::{StreamEncoder, compress_block};
+use jetstream_store::file::index_db::{IndexFile, IndexedBlock};
+use jetstream_store::file::record::{NamedHash, NewRecord, RecordKind};
+use jetstream_util::time::Timestamp;
 use serde_json::{Value, json};
 
 /// A backup with one consumer and one message.

@@ -8,7 +8,7 @@
 use super::connection::Connection;
 use crate::domains::{leaves, remotes};
 use crate::harness::{Client, Cluster, Layout, Message, Port, error_code, eventually};
-use nats_server::base::identity::name_hash;
+use nats_base::identity::name_hash;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};

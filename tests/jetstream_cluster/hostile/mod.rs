@@ -28,8 +28,8 @@ mod values;
 
 use crate::harness::is_wanted;
 use deployment::Deployment;
-use jetstream::util::random::Random;
-use jetstream::util::seeds;
+use jetstream_util::random::Random;
+use jetstream_util::seeds;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 use surfaces::Surface;

@@ -8,8 +8,8 @@ use super::tenant::Tenant;
 use super::values::{
     HEADER_VALUES, Mutation, NAMES, UPLOADED_FILES, Values, of_example, of_field, of_object,
 };
-use jetstream::api::decode::Object;
-use jetstream::api::shapes::*;
+use jetstream_api::decode::Object;
+use jetstream_api::shapes::*;
 use serde_json::{Value, json};
 
 /// Headers that the server interprets on any message, API requests included.

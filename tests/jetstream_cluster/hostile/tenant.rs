@@ -7,8 +7,8 @@ use super::connection::{Connection, Socket};
 use super::deployment::{Addresses, EDGE, SERVERS, SMALL_LIMIT};
 use super::values::{bytes, number, text};
 use crate::harness::{Client, Message};
-use jetstream::util::random::Random;
-use nats_server::base::identity::name_hash;
+use jetstream_util::random::Random;
+use nats_base::identity::name_hash;
 use serde_json::{Value, json};
 use support::mqtt_wire::{self, Device, packet, variable};
 

@@ -1,6 +1,6 @@
 //! Hostile values, and the fields of a JSON document that they go into.
 
-use jetstream::api::decode::{Object, Shape};
+use jetstream_api::decode::{Object, Shape};
 use serde_json::{Value, json};
 use std::sync::LazyLock;
 

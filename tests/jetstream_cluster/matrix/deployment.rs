@@ -2,7 +2,7 @@
 
 use crate::domains::{leaves, remotes};
 use crate::harness::{Client, Cluster, Layout, Port, eventually, peer_program_of};
-use nats_server::base::jwt::account::JetStreamLimits;
+use nats_base::jwt::account::JetStreamLimits;
 use serde_json::{Value, json};
 use std::sync::Once;
 use std::sync::atomic::{AtomicU64, Ordering};

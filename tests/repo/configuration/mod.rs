@@ -6,12 +6,12 @@
 
 mod samples;
 
-use nats_server::base::config::Options;
-use nats_server::base::config::claims::UnverifiedClaims;
-use nats_server::base::config::environment::ProcessEnvironment;
-use nats_server::base::config::no_effect;
-use nats_server::base::config::report::{ConfigError, Diagnostic};
-use nats_server::base::process::banner::KNOWN_FEATURE_FLAGS;
+use nats_base::config::Options;
+use nats_base::config::claims::UnverifiedClaims;
+use nats_base::config::environment::ProcessEnvironment;
+use nats_base::config::no_effect;
+use nats_base::config::report::{ConfigError, Diagnostic};
+use nats_base::process::banner::KNOWN_FEATURE_FLAGS;
 use nats_server::server::reload::compare::{Running, compare};
 use samples::{BLOCKS, Block, Samples};
 use std::collections::BTreeSet;

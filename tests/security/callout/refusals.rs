@@ -2,9 +2,9 @@
 
 use super::{AUTH, CalloutRequest, Service, now, refused_by};
 use crate::{accepted, login};
-use nats_server::base::jwt::account::Scope;
-use nats_server::base::jwt::user::TimeRange;
-use nats_server::base::jwt::{AuthorizationResponse, UserClaims, UserPermissions};
+use nats_base::jwt::account::Scope;
+use nats_base::jwt::user::TimeRange;
+use nats_base::jwt::{AuthorizationResponse, UserClaims, UserPermissions};
 use nkeys::{KeyPair, XKey};
 use support::realm::{Realm, Tenant};
 use support::{Server, Wire};

@@ -2,8 +2,8 @@
 
 use super::{Service, now};
 use crate::login;
-use nats_server::base::jwt::account::Scope;
-use nats_server::base::jwt::{AuthorizationResponse, UserClaims, UserPermissions};
+use nats_base::jwt::account::Scope;
+use nats_base::jwt::{AuthorizationResponse, UserClaims, UserPermissions};
 use nkeys::KeyPair;
 use support::realm::{Credentials, Realm, Tenant};
 use support::{Server, Wire};

@@ -3,9 +3,9 @@
 use super::{AUTH, CalloutRequest, Service, now, refused_by};
 use crate::{accepted, login};
 use data_encoding::BASE64URL_NOPAD;
-use nats_server::base::jwt::account::Scope;
-use nats_server::base::jwt::user::Responses;
-use nats_server::base::jwt::{AuthorizationResponse, UserClaims, UserPermissions};
+use nats_base::jwt::account::Scope;
+use nats_base::jwt::user::Responses;
+use nats_base::jwt::{AuthorizationResponse, UserClaims, UserPermissions};
 use nkeys::{KeyPair, XKey};
 use std::collections::BTreeMap;
 use support::realm::{Credentials, Realm, Tenant};

@@ -3,9 +3,9 @@
 use super::{Credentials, Realm, Tenant, now};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp};
-use nats_server::base::jwt::import_export::{Export, Import};
-use nats_server::base::jwt::user::TimeRange;
-use nats_server::base::jwt::{ActivationClaims, ExportKind, UserClaims};
+use nats_base::jwt::import_export::{Export, Import};
+use nats_base::jwt::user::TimeRange;
+use nats_base::jwt::{ActivationClaims, ExportKind, UserClaims};
 use std::time::{Duration, Instant};
 use support::{Server, Wire, wait_until};
 
@@ -427,7 +427,7 @@ fn requests_about_oneself_are_answered_after_claims_change() {
     asks();
     let mut admin = realm.admin(&server);
     for tenant in [&mut a, &mut system] {
-        let to = nats_server::base::jwt::account::WeightedMapping {
+        let to = nats_base::jwt::account::WeightedMapping {
             subject: "foo.baz".to_owned(),
             weight: 100,
             ..Default::default()

@@ -1,7 +1,7 @@
 //! What a directory keeps of the claims that are sent to a server.
 
 use super::{Realm, Tenant, full, now};
-use nats_server::base::jwt::Base;
+use nats_base::jwt::Base;
 use nkeys::KeyPair;
 use support::Server;
 
@@ -22,7 +22,7 @@ fn claims_about_a_path_write_no_file() {
         for key in [&realm.operator, &KeyPair::new_operator()] {
             let base = Base { subject: subject.to_owned(), ..Base::default() };
             let body = serde_json::json!({ "type": "account", "version": 2 });
-            let token = nats_server::base::jwt::encode(&base, &body, key, now()).expect("claims");
+            let token = nats_base::jwt::encode(&base, &body, key, now()).expect("claims");
             let response = admin.ask_json("$SYS.REQ.CLAIMS.UPDATE", &token);
             assert_eq!(response["error"]["code"], 500, "{response}");
         }
@@ -66,7 +66,7 @@ fn a_deleted_account_comes_back_only_with_new_claims() {
         let mut user = a.user().accepted(&server);
         let base = Base { subject: realm.operator.public_key(), ..Base::default() };
         let body = serde_json::json!({ "accounts": [a.id()] });
-        let delete = nats_server::base::jwt::encode(&base, &body, &realm.operator, now());
+        let delete = nats_base::jwt::encode(&base, &body, &realm.operator, now());
         let response = admin.ask_json("$SYS.REQ.CLAIMS.DELETE", &delete.expect("claims"));
         assert_eq!(response["data"]["message"], "deleted 1 accounts", "{response}");
         user.expect_error("Account Authentication Expired");

@@ -1,7 +1,7 @@
 //! Claims that an account server brings and this one does not take, each with its reason.
 
 use data_encoding::BASE64URL_NOPAD;
-use nats_server::base::jwt::{ActivationClaims, ExportKind};
+use nats_base::jwt::{ActivationClaims, ExportKind};
 use nkeys::KeyPair;
 use serde_json::{Value, json};
 use support::Server;

@@ -4,8 +4,8 @@ use super::{Realm, Tenant, full, now};
 use eventloop::rustls::crypto::aws_lc_rs;
 use eventloop::rustls::server::WebPkiClientVerifier;
 use eventloop::rustls::{RootCertStore, ServerConfig, ServerConnection, StreamOwned};
-use nats_server::base::jwt::ExportKind;
-use nats_server::base::jwt::import_export::{Export, Import};
+use nats_base::jwt::ExportKind;
+use nats_base::jwt::import_export::{Export, Import};
 use nkeys::KeyPair;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -437,10 +437,9 @@ fn accounts_are_deleted_from_directories_of_both_kinds() {
         let mut wire = a.user().accepted(&server);
         let mut admin = realm.admin(&server);
         let mut delete = |key: &KeyPair, accounts: &[String]| {
-            let base =
-                nats_server::base::jwt::Base { subject: key.public_key(), ..Default::default() };
+            let base = nats_base::jwt::Base { subject: key.public_key(), ..Default::default() };
             let body = serde_json::json!({ "accounts": accounts });
-            let token = nats_server::base::jwt::encode(&base, &body, key, now()).expect("claims");
+            let token = nats_base::jwt::encode(&base, &body, key, now()).expect("claims");
             let response = admin.ask_json("$SYS.REQ.CLAIMS.DELETE", &token);
             let list = admin.ask_json("$SYS.REQ.CLAIMS.LIST", "")["data"].to_string();
             assert!(list.contains(&realm.system.id()), "{list}");
@@ -463,11 +462,9 @@ fn nothing_is_deleted_from_a_directory_that_does_not_allow_it() {
     let a = Tenant::new("A");
     let config = format!("{}{}", full(&realm, ""), realm.preload(&[&realm.system, &a]));
     let server = Server::start(&config);
-    let base =
-        nats_server::base::jwt::Base { subject: realm.operator.public_key(), ..Default::default() };
+    let base = nats_base::jwt::Base { subject: realm.operator.public_key(), ..Default::default() };
     let body = serde_json::json!({ "accounts": [a.id()] });
-    let token =
-        nats_server::base::jwt::encode(&base, &body, &realm.operator, now()).expect("claims");
+    let token = nats_base::jwt::encode(&base, &body, &realm.operator, now()).expect("claims");
     let mut admin = realm.admin(&server);
     let response = admin.ask_json("$SYS.REQ.CLAIMS.DELETE", &token);
     let text = response["error"]["description"].as_str().expect("an error");

@@ -1,8 +1,8 @@
 //! What an operator's configuration must be, at the start and at a reload.
 
 use super::{Realm, Tenant, now};
-use nats_server::base::jwt::account::Scope;
-use nats_server::base::jwt::{UserClaims, UserPermissions};
+use nats_base::jwt::account::Scope;
+use nats_base::jwt::{UserClaims, UserPermissions};
 use nkeys::KeyPair;
 use support::Server;
 

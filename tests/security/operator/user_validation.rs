@@ -1,8 +1,8 @@
 //! What is looked at when a user comes with a token, and in which order.
 
-use nats_server::base::jwt::account::Scope;
-use nats_server::base::jwt::user::TimeRange;
-use nats_server::base::jwt::{UserClaims, UserPermissions};
+use nats_base::jwt::account::Scope;
+use nats_base::jwt::user::TimeRange;
+use nats_base::jwt::{UserClaims, UserPermissions};
 use nkeys::KeyPair;
 use std::collections::BTreeMap;
 use support::Server;

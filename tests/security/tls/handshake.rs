@@ -3,8 +3,8 @@
 use eventloop::rustls::crypto::SupportedKxGroup;
 use eventloop::rustls::crypto::aws_lc_rs::{cipher_suite, kx_group};
 use eventloop::rustls::version::{TLS12, TLS13};
-use nats_server::base::tls::p521::Secp521r1;
-use nats_server::base::tls::secp384_mlkem::Secp384r1MlKem1024;
+use nats_base::tls::p521::Secp521r1;
+use nats_base::tls::secp384_mlkem::Secp384r1MlKem1024;
 use support::Server;
 use support::certificates::Authority;
 use support::tls_wire::{Secure, Setup};

@@ -1,10 +1,10 @@
 //! Many encrypted connections, large payloads, and certificates replaced while they are in use.
 
-use nats_server::base::config::options::Options;
-use nats_server::base::config::options::listen::Port;
-use nats_server::base::config::options::tls::{CertificatePair, TlsOptions};
-use nats_server::base::logging::{LogOptions, Logger};
-use nats_server::base::tls::ServerTls;
+use nats_base::config::options::Options;
+use nats_base::config::options::listen::Port;
+use nats_base::config::options::tls::{CertificatePair, TlsOptions};
+use nats_base::logging::{LogOptions, Logger};
+use nats_base::tls::ServerTls;
 use std::io::Write;
 use std::sync::Arc;
 use support::certificates::{Authority, Pair};

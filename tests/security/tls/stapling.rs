@@ -9,8 +9,8 @@ use eventloop::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use eventloop::rustls::{
     ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme,
 };
-use nats_server::base::ocsp::certificate::Certificate;
-use nats_server::base::ocsp::response::{Response, Status};
+use nats_base::ocsp::certificate::Certificate;
+use nats_base::ocsp::response::{Response, Status};
 use parking_lot::Mutex;
 use rcgen::{DnType, ExtendedKeyUsagePurpose, SanType};
 use std::path::PathBuf;
@@ -270,8 +270,7 @@ fn the_status_is_stored_and_found_again() {
     let store = tempfile::tempdir().unwrap();
     let config = stapled.config(&format!("store_dir: {:?}", store.path()));
     assert_eq!(stapled.status(&Server::start(&config)), Some(Status::Good));
-    let digest =
-        nats_server::base::ocsp::certificate::Certificate::parse(&stapled.pair.der()).unwrap();
+    let digest = nats_base::ocsp::certificate::Certificate::parse(&stapled.pair.der()).unwrap();
     let name = data_encoding::BASE64.decode(digest.fingerprint().as_bytes()).unwrap();
     let file = store.path().join("ocsp").join(data_encoding::HEXLOWER.encode(&name));
     assert!(file.is_file(), "{}", file.display());

@@ -28,7 +28,7 @@ impl Pair {
 
     /// The serial number as it is encoded.
     pub fn serial(&self) -> Vec<u8> {
-        nats_server::base::ocsp::certificate::Certificate::parse(&self.der()).unwrap().serial
+        nats_base::ocsp::certificate::Certificate::parse(&self.der()).unwrap().serial
     }
 
     pub fn key_der(&self) -> PrivateKeyDer<'static> {

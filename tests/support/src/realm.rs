@@ -3,7 +3,7 @@
 use crate::connect_line;
 use crate::{Server, Wire};
 use data_encoding::BASE64URL_NOPAD;
-use nats_server::base::jwt::{AccountClaims, OperatorClaims, UserClaims};
+use nats_base::jwt::{AccountClaims, OperatorClaims, UserClaims};
 use nkeys::KeyPair;
 use std::io::{BufRead, BufReader, Write};
 use std::sync::Arc;

@@ -4,9 +4,9 @@ use super::*;
 use crate::meta::assignment::Requester;
 use crate::meta::nodes::Nodes;
 use crate::meta::placement::{Loads, Rules};
-use jetstream::config::Placement;
-use jetstream::config::RetentionPolicy::{Interest, Limits};
-use jetstream::util::time::DateTime;
+use jetstream_api::config::Placement;
+use jetstream_api::config::RetentionPolicy::{Interest, Limits};
+use jetstream_util::time::DateTime;
 
 /// The peers that the letters stand for.
 fn peers(letters: &str) -> Vec<PeerId> {

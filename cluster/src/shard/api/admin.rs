@@ -9,20 +9,20 @@ use crate::meta::assignment::StreamAssignment;
 use crate::meta::group::{PacedMove, peer_of};
 use crate::meta::nodes::peer_id;
 use crate::meta::op::Op;
-use crate::raft::RaftError;
-use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use crate::shard::assets::Assets;
 use crate::shard::assets::advisories;
 use crate::shard::meta::move_queue;
 use crate::shard::meta::reconcile::{Reconciler, supported_streams};
 use crate::shard::requests::request::{PendingRequest, Request};
-use jetstream::api::error::{ApiError, ErrorKind};
-use jetstream::api::requests::{MoveRequest, PeerRequest, RescueRequest};
-use jetstream::api::responses::{EmptyBody, Initiated, Success};
-use jetstream::api::subjects::PREFIX;
-use jetstream::api::{level, shapes};
+use cluster_raft::RaftError;
+use cluster_raft::types::PeerId;
 use jetstream::shard::Level;
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::requests::{MoveRequest, PeerRequest, RescueRequest};
+use jetstream_api::responses::{EmptyBody, Initiated, Success};
+use jetstream_api::subjects::PREFIX;
+use jetstream_api::{level, shapes};
 use serde::Serialize;
 use serde_json::json;
 
@@ -55,7 +55,7 @@ impl Admin {
     }
 
     /// Serves a request whose subject matches
-    /// [`is_for_cluster`](jetstream::api::subjects::is_for_cluster). An account that is not allowed
+    /// [`is_for_cluster`](jetstream_api::subjects::is_for_cluster). An account that is not allowed
     /// to make the request gets no reply.
     pub(crate) fn serve(
         &mut self,

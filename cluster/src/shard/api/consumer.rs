@@ -13,16 +13,16 @@ use crate::shard::ClusterContext;
 use crate::shard::control::asset;
 use crate::shard::meta::reconcile::propose_consumer_change;
 use crate::shard::requests::request::Request;
-use jetstream::api::command::check_identity;
-use jetstream::api::error::{ApiError, ErrorKind};
-use jetstream::api::level;
-use jetstream::api::requests::{CreateConsumerRequest, PauseRequest};
-use jetstream::api::responses::Paused;
-use jetstream::api::subjects::{Call, ConsumerCall};
-use jetstream::config::ConsumerConfig;
 use jetstream::shard::{Level, PlannedConsumer};
-use jetstream::stream::sourcing::names;
-use jetstream::util::time::DateTime;
+use jetstream_api::command::check_identity;
+use jetstream_api::config::ConsumerConfig;
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::level;
+use jetstream_api::requests::{CreateConsumerRequest, PauseRequest};
+use jetstream_api::responses::Paused;
+use jetstream_api::stream::source_names;
+use jetstream_api::subjects::{Call, ConsumerCall};
+use jetstream_util::time::DateTime;
 
 /// Serves a single request about a consumer of `stream` on the meta leader.
 pub(super) struct ConsumerApi<'a> {
@@ -45,7 +45,7 @@ impl<'a> ConsumerApi<'a> {
         let parent = cx.meta.planned_stream(account, stream)?;
         if body.config.is_internal() {
             check_identity(
-                &names::identity(parent.created.to_timestamp()),
+                &source_names::identity(parent.created.to_timestamp()),
                 &request.message.header,
             )?;
         }

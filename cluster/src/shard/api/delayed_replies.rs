@@ -4,13 +4,14 @@
 //! only if the pause is committed, and then within [`MAX_ELECTION`].
 
 use crate::meta::convergence::Asset;
-use crate::raft::types::Position;
-use crate::raft::{Raft, Time};
 use crate::shard::ClusterContext;
 use crate::shard::requests::request::{PendingRequest, Request};
-use jetstream::api::responses::Response;
+use cluster_raft::Raft;
+use cluster_raft::types::Position;
 use jetstream::shard::GroupId;
-use jetstream::util::time::DateTime;
+use jetstream_api::responses::Response;
+use jetstream_util::time::DateTime;
+use jetstream_util::time::Time;
 use serde::{Deserialize, Serialize};
 
 /// A step-down or a committed pause is confirmed after this time even if there is no leader.

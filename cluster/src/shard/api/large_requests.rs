@@ -8,10 +8,10 @@
 //! Invariant: a request is rejected only because of what its own account has spent.
 
 use crate::meta::Assignments;
-use crate::raft::Time;
-use jetstream::api::error::{ApiError, ErrorKind};
-use jetstream::api::limits::{MAX_PAGE_BYTES, check_request_size};
-use jetstream::api::subjects::{Call, ConsumerCall, StreamCall};
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::limits::{MAX_PAGE_BYTES, check_request_size};
+use jetstream_api::subjects::{Call, ConsumerCall, StreamCall};
+use jetstream_util::time::Time;
 use std::collections::BTreeMap;
 
 /// Requests up to this size are not counted.

@@ -7,8 +7,6 @@
 
 use super::remote_consumers;
 use crate::meta::convergence::Asset;
-use crate::raft::Time;
-use crate::raft::types::Index;
 use crate::shard::ClusterContext;
 use crate::shard::assets::Assets;
 use crate::shard::assets::info::{peer_info, show_asset};
@@ -16,17 +14,20 @@ use crate::shard::control::asset;
 use crate::shard::requests::inbox::{Inbox, RequestId};
 use crate::shard::requests::request::{PendingRequest, Request};
 use bytes::Bytes;
-use jetstream::api::error::{ApiError, ErrorKind};
-use jetstream::api::requests::PageRequest;
-use jetstream::api::responses::{
+use cluster_raft::types::Index;
+use jetstream::shard::Level;
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::gojson;
+use jetstream_api::message::Incoming;
+use jetstream_api::requests::PageRequest;
+use jetstream_api::responses::{
     ClusterInfo, ConsumerNames, EmptyBody, LIST_LIMIT, List, NAMES_LIMIT, Page, Response,
     StreamNames,
 };
-use jetstream::api::subjects::{Call, StreamCall};
-use jetstream::gojson;
-use jetstream::shard::{Incoming, Level};
-use jetstream::types::StreamState;
-use jetstream::util::random::Random;
+use jetstream_api::subjects::{Call, StreamCall};
+use jetstream_api::types::StreamState;
+use jetstream_util::random::Random;
+use jetstream_util::time::Time;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;

@@ -5,11 +5,12 @@
 //! messages is backed up at its ack floor.
 
 use crate::meta::assignment::ConsumerAssignment;
-use crate::raft::Time;
 use jetstream::backup::ConsumerBackup;
-use jetstream::consumer::store::state::ConsumerState;
-use jetstream::shard::{ClientId, Host, Outgoing};
-use jetstream::types::{SequencePair, StreamSequence};
+use jetstream::shard::{ClientId, Host};
+use jetstream_api::message::Outgoing;
+use jetstream_api::types::{SequencePair, StreamSequence};
+use jetstream_consumer::store::state::ConsumerState;
+use jetstream_util::time::Time;
 use serde::Deserialize;
 use std::collections::BTreeMap;
 

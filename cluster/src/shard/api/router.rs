@@ -20,8 +20,6 @@ use super::remote_consumers::RemoteConsumers;
 use super::stream::StreamApi;
 use crate::meta::Assignments;
 use crate::meta::convergence::Asset;
-use crate::raft::Time;
-use crate::raft::types::Index;
 use crate::shard::assets::Assets;
 use crate::shard::assets::failures::Failures;
 use crate::shard::assets::info::show_asset;
@@ -37,15 +35,16 @@ use crate::shard::requests::passed_requests::{self, is_copy};
 use crate::shard::requests::relay::{self, Relay, Repeat};
 use crate::shard::requests::request::{PendingRequest, Request, request_info};
 use crate::shard::{ClusterContext, Settings};
-use jetstream::api::command::{self, Command};
-use jetstream::api::error::{ApiError, ErrorKind};
-use jetstream::api::responses::Success;
-use jetstream::api::subjects::{Call, ConsumerCall, StreamCall, is_for_cluster};
-use jetstream::config::RetentionPolicy;
-use jetstream::shard::{
-    ConsumerEntry, ConsumerId, Incoming, Requester as Sender, StreamId, Target,
-};
-use jetstream::util::random::Random;
+use cluster_raft::types::Index;
+use jetstream::shard::{ConsumerEntry, ConsumerId, Requester as Sender, StreamId, Target};
+use jetstream_api::command::{self, Command};
+use jetstream_api::config::RetentionPolicy;
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::message::Incoming;
+use jetstream_api::responses::Success;
+use jetstream_api::subjects::{Call, ConsumerCall, StreamCall, is_for_cluster};
+use jetstream_util::random::Random;
+use jetstream_util::time::Time;
 use serde::Deserialize;
 use serde_json::Value;
 

@@ -9,17 +9,17 @@ use crate::meta::nodes::peer_id;
 use crate::meta::op::Op;
 use crate::meta::placement::ChosenPeers;
 use crate::meta::planner::Departure;
-use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use crate::shard::assets::new_assignment;
 use crate::shard::control::asset;
 use crate::shard::meta::reconcile::{Reconciler, check_single_move};
 use crate::shard::requests::request::Request;
-use jetstream::api::error::{ApiError, ErrorKind};
-use jetstream::api::requests::StreamConfigRequest;
-use jetstream::api::subjects::{Call, StreamCall};
-use jetstream::config::StreamConfig;
+use cluster_raft::types::PeerId;
 use jetstream::shard::Planned;
+use jetstream_api::config::StreamConfig;
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::requests::StreamConfigRequest;
+use jetstream_api::subjects::{Call, StreamCall};
 use std::sync::Arc;
 
 /// Serves a single request about a stream on the meta leader.
@@ -163,7 +163,7 @@ impl<'a> StreamApi<'a> {
     pub(super) fn restore(
         &mut self,
         stream: &str,
-        mut config: jetstream::config::StreamConfig,
+        mut config: jetstream_api::config::StreamConfig,
         cx: &mut ClusterContext<'_>,
     ) -> Result<(), ApiError> {
         let (catalogue, account) = (cx.meta.planned(), &self.request.account);
@@ -178,7 +178,7 @@ impl<'a> StreamApi<'a> {
         let (Planned::New(mut planned) | Planned::There(mut planned)) =
             cx.engine.context(cx.now, cx.out).plan_stream(catalogue, account, &config, false)?;
         planned.sealed = sealed;
-        jetstream::api::level::copy_required(&config.metadata, &mut planned.metadata);
+        jetstream_api::level::copy_required(&config.metadata, &mut planned.metadata);
 
         let mut assignment = StreamAssignment {
             subject: self.request.subject.to_owned(),

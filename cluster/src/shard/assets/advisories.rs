@@ -6,7 +6,8 @@
 use super::info::ClusterView;
 use crate::shard::ClusterContext;
 use crate::shard::assets::Assets;
-use jetstream::shard::{ClientId, GroupId, Outgoing};
+use jetstream::shard::{ClientId, GroupId};
+use jetstream_api::message::Outgoing;
 use serde_json::{Value, json};
 
 /// The kind of an advisory, and its subject below `$JS.EVENT.ADVISORY`.

@@ -24,22 +24,22 @@ use crate::meta::Change;
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
 use crate::meta::convergence::Asset;
 use crate::meta::group::Group;
-use crate::raft::Time;
 use crate::shard::ClusterContext;
 use crate::shard::cluster_log::ClusterLog;
 use crate::shard::control::asset;
 use crate::shard::replica::reads::{Reads, is_strong};
 use crate::shard::replica::{emptied, standby};
-use jetstream::api::error::{ApiError, ErrorKind};
-use jetstream::config::{RetentionPolicy, StorageType};
 use jetstream::shard::{
     AssetId, ConsumerEntry, ConsumerId, Level, ShardEvent, StreamEntry, StreamId, StreamKey,
     Unusable,
 };
-use jetstream::store::Store;
-use jetstream::store::error::{StoreError, StoreResult};
-use jetstream::stream::Stream;
-use jetstream::types::StreamSequence;
+use jetstream_api::config::{RetentionPolicy, StorageType};
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::types::StreamSequence;
+use jetstream_store::Store;
+use jetstream_store::error::{StoreError, StoreResult};
+use jetstream_stream::Stream;
+use jetstream_util::time::Time;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::task::{Poll, ready};
 

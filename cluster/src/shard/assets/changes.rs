@@ -5,9 +5,9 @@
 
 use crate::meta::Change;
 use crate::meta::convergence::Asset;
-use crate::raft::Time;
 use crate::shard::control::asset;
 use jetstream::shard::StreamId;
+use jetstream_util::time::Time;
 use std::collections::{BTreeMap, VecDeque};
 
 /// Where a change comes from.

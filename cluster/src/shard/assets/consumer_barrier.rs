@@ -18,14 +18,16 @@
 
 use super::replies::Reply;
 use crate::meta::convergence::Asset;
-use crate::raft::types::{Index, PeerId, Position, Term};
-use crate::raft::{Raft, Time};
 use crate::shard::ClusterContext;
 use crate::shard::replica::Replicas;
 use crate::shard::replica::reads::is_strong;
-use jetstream::config::RetentionPolicy;
-use jetstream::guarantees::READ_CONSISTENCY;
-use jetstream::shard::{Announcement, AssetId, ConsumerId, Incoming, Shard, StreamEntry, StreamId};
+use cluster_raft::Raft;
+use cluster_raft::types::{Index, PeerId, Position, Term};
+use jetstream::shard::{Announcement, AssetId, ConsumerId, Shard, StreamEntry, StreamId};
+use jetstream_api::config::RetentionPolicy;
+use jetstream_api::guarantees::READ_CONSISTENCY;
+use jetstream_api::message::Incoming;
+use jetstream_util::time::Time;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};

@@ -6,12 +6,12 @@
 
 use super::replies::Reply;
 use crate::meta::convergence::Asset;
-use crate::raft::Time;
 use crate::shard::ClusterContext;
 use crate::shard::control::asset;
 use crate::shard::replica::local_id;
-use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::shard::{Announcement, Level};
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_util::time::Time;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 

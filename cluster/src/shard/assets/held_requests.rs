@@ -16,16 +16,17 @@ use crate::meta::Change;
 use crate::meta::assignment::ConsumerAssignment;
 use crate::meta::convergence::Asset;
 use crate::meta::nodes::Nodes;
-use crate::raft::Time;
 use crate::shard::control::asset;
 use crate::shard::replica::pull_requests::WAKE_SUBJECT;
 use crate::shard::{ClusterContext, Settings};
-use jetstream::consumer::subjects::{
+use jetstream::shard::{ClientId, Host};
+use jetstream_api::consumer::subjects::{
     ANY_ADDRESS, ack_address, ack_subscription, addressed_consumer, leader_subscription,
     next_subscription,
 };
-use jetstream::consumer::{Failure, Unserved};
-use jetstream::shard::{ClientId, Host, Incoming, Outgoing};
+use jetstream_api::message::{Incoming, Outgoing};
+use jetstream_consumer::{Failure, Unserved};
+use jetstream_util::time::Time;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// How long a request is held, which is enough for several elections. After this time, the owner of

@@ -7,8 +7,6 @@ use crate::meta::assignment::Requester;
 use crate::meta::convergence::Asset;
 use crate::meta::group::Group;
 use crate::meta::nodes::Nodes;
-use crate::raft::Time;
-use crate::raft::types::PeerId;
 use crate::shard::context::Services;
 use crate::shard::exchange::Shards;
 use crate::shard::groups::Groups;
@@ -16,10 +14,12 @@ use crate::shard::meta_state::Meta;
 use crate::shard::replica::local_id;
 use crate::shard::replica::reads::is_strong;
 use crate::shard::{ClusterContext, Settings};
-use jetstream::api::responses::{Alternate, ClusterInfo, DesiredInfo, DesiredOrigin, ReplicaInfo};
-use jetstream::guarantees::answering_mirror;
+use cluster_raft::types::PeerId;
 use jetstream::shard::{AssetId, GroupId, Shard, StreamView};
-use jetstream::util::time::Timestamp;
+use jetstream_api::guarantees::answering_mirror;
+use jetstream_api::responses::{Alternate, ClusterInfo, DesiredInfo, DesiredOrigin, ReplicaInfo};
+use jetstream_util::time::Time;
+use jetstream_util::time::Timestamp;
 
 /// A replica that has been silent this long is not current, whatever its last known lag.
 const SILENT: Time = Time::from_secs(10);
@@ -248,8 +248,8 @@ mod tests {
     use crate::shard::tests::scaling::{half_consumed, replicas};
 
     use crate::shard::tests::test_cluster::TestCluster;
-    use jetstream::disk::Disk;
-    use jetstream::util::time::DateTime;
+    use jetstream_disk::Disk;
+    use jetstream_util::time::DateTime;
     use serde_json::{Value, json};
     use std::path::Path;
     use std::time::Duration;

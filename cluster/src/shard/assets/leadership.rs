@@ -6,13 +6,14 @@
 
 use super::Assets;
 use crate::meta::nodes::peer_id;
-use crate::raft::types::PeerId;
-use crate::raft::{Raft, State, Time};
 use crate::shard::context::Services;
 use crate::shard::{ClusterContext, Settings, is_over_after};
-use jetstream::api::error::{ApiError, ErrorKind};
-use jetstream::config::Placement;
+use cluster_raft::types::PeerId;
+use cluster_raft::{Raft, State};
 use jetstream::shard::{GroupId, Level};
+use jetstream_api::config::Placement;
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_util::time::Time;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Leader balancing starts this long after a server joins, by which time the server has opened its

@@ -32,15 +32,15 @@ use super::requests::passed_requests::LedTerm;
 use crate::meta::assignment::{ConsumerAssignment, Requester, StreamAssignment};
 use crate::meta::convergence::Asset;
 use crate::meta::group::Group;
-use crate::raft::Raft;
-use crate::raft::types::{Entry, EntryKind, Index, PeerId, Term};
+use cluster_raft::Raft;
+use cluster_raft::types::{Entry, EntryKind, Index, PeerId, Term};
 use consumer_barrier::Confirmations;
-use jetstream::api::error::ApiError;
-use jetstream::api::requests::StepdownRequest;
-use jetstream::config::StreamConfig;
 use jetstream::shard::{AssetId, ConsumerId, GroupId, Level, ReplyTo, Shard, StreamId};
-use jetstream::util::random::Random;
-use jetstream::util::time::DateTime;
+use jetstream_api::config::StreamConfig;
+use jetstream_api::error::ApiError;
+use jetstream_api::requests::StepdownRequest;
+use jetstream_util::random::Random;
+use jetstream_util::time::DateTime;
 use migration::Migrations;
 use registry::{Registry, Replicated};
 use replies::Replies;
@@ -516,7 +516,7 @@ mod tests {
             let of = |server| {
                 let (member, cluster) = (servers.running(server), servers.replicas_of(server));
                 let reserved =
-                    member.engine().usage().reserved.get(jetstream::config::StorageType::File);
+                    member.engine().usage().reserved.get(jetstream_api::config::StorageType::File);
                 let groups = cluster.count() + cluster.groups().len();
                 (
                     servers.subjects_of(server, true),

@@ -7,11 +7,11 @@
 
 use super::orphans::{ADOPTION_RETRY, CONFLICTS_DIR, ORPHANS_DIR, adoption_file, begin_adoption};
 use super::scale_down_marker::ScaleDownMarker;
-use crate::raft::Time;
 use crate::shard::ClusterContext;
 use crate::shard::control::asset;
-use jetstream::problem::{Finding, Kind};
 use jetstream::shard::{Level, Unusable};
+use jetstream_api::problem::{Finding, Kind};
+use jetstream_util::time::Time;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
@@ -259,7 +259,7 @@ fn last_logs(cx: &ClusterContext<'_>) -> Result<BTreeSet<String>, Unusable> {
 mod tests {
     use crate::shard::tests::sharding::{assert_all_served, name, with_streams};
     use crate::shard::tests::test_cluster::TestCluster;
-    use jetstream::disk::Disk;
+    use jetstream_disk::Disk;
     use serde_json::json;
 
     #[test]

@@ -22,13 +22,13 @@ use crate::meta::convergence::Asset;
 use crate::meta::group::Group;
 use crate::meta::op::Op;
 use crate::meta::planner::group_name;
-use crate::raft::Time;
 use crate::shard::ClusterContext;
 use crate::shard::control::asset;
 use crate::shard::exchange::META_SHARD;
-use jetstream::config::{StorageType, StreamMeta};
-use jetstream::disk::{Durability, FileName};
 use jetstream::shard::{Level, StreamKey, Unusable};
+use jetstream_api::config::{StorageType, StreamMeta};
+use jetstream_disk::{Durability, FileName};
+use jetstream_util::time::Time;
 use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
@@ -175,7 +175,7 @@ impl Orphans {
     ) -> Poll<()> {
         let (account, name) = (assigned.account(), assigned.name());
         let created = match cx.engine.hosted(account, name) {
-            Some(id) => cx.engine.stream(id).map(jetstream::stream::Stream::created),
+            Some(id) => cx.engine.stream(id).map(jetstream_stream::Stream::created),
             None if !assigned.group.has(cx.own) => None,
             // The engine refuses to open or replace files whose owner is unknown.
             None => cx
@@ -626,14 +626,14 @@ fn move_files(account: &str, name: &str, is_conflict: bool, cx: &mut ClusterCont
 #[cfg(test)]
 mod tests {
     use crate::meta::op::Op;
-    use crate::raft::types::EntryKind;
     use crate::shard::tests::inspection::LOGS;
     use crate::shard::tests::rejoin::remove;
     use crate::shard::tests::script::numbers;
     use crate::shard::tests::sharding::{assert_all_served, with_streams};
     use crate::shard::tests::test_cluster::TestCluster;
-    use jetstream::disk::Disk;
-    use jetstream::problem::Kind;
+    use cluster_raft::types::EntryKind;
+    use jetstream_api::problem::Kind;
+    use jetstream_disk::Disk;
     use serde_json::json;
     use std::path::Path;
 

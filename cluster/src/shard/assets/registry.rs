@@ -5,12 +5,12 @@
 //! from its start until it learns of a leader.
 
 use crate::meta::convergence::Asset;
-use crate::raft::Time;
-use crate::raft::types::{PeerId, Term};
 use crate::shard::control::asset;
 use crate::shard::requests::passed_requests::LedTerm;
+use cluster_raft::types::{PeerId, Term};
 use jetstream::shard::{AssetId, GroupId};
-use jetstream::util::time::Timestamp;
+use jetstream_util::time::Time;
+use jetstream_util::time::Timestamp;
 use std::collections::BTreeMap;
 
 /// A group counts as leaderless after this long, which is enough for a leadership transfer to

@@ -9,14 +9,14 @@ use super::consumer_barrier::Waiting;
 use super::info::show_asset;
 use crate::meta::assignment::{ConsumerAssignment, Requester, StreamAssignment};
 use crate::meta::convergence::Asset;
-use crate::raft::{Raft, Time};
 use crate::shard::ClusterContext;
 use crate::shard::requests::request::RequestInfo;
-use jetstream::shard::{
-    Announcement, AssetId, ConsumerEntry, GroupId, Incoming, ReplyTo, StreamEntry,
-};
-use jetstream::store::limits::Limits;
-use jetstream::stream::Stream;
+use cluster_raft::Raft;
+use jetstream::shard::{Announcement, AssetId, ConsumerEntry, GroupId, ReplyTo, StreamEntry};
+use jetstream_api::message::Incoming;
+use jetstream_store::limits::Limits;
+use jetstream_stream::Stream;
+use jetstream_util::time::Time;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The maximum number of replies that wait for one group. Beyond the limit, the oldest reply is

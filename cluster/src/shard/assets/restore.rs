@@ -18,15 +18,16 @@ use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
 use crate::meta::convergence::Asset;
 use crate::meta::group::Group;
 use crate::meta::op::Op;
-use crate::raft::Time;
-use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use crate::shard::control::asset;
 use bytes::Bytes;
-use jetstream::api::error::{ApiError, ErrorKind};
-use jetstream::api::responses::Response;
-use jetstream::api::subjects::{Call, StreamCall};
-use jetstream::shard::{ClientId, Level, Outgoing, RestoreId};
+use cluster_raft::types::PeerId;
+use jetstream::shard::{ClientId, Level, RestoreId};
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::message::Outgoing;
+use jetstream_api::responses::Response;
+use jetstream_api::subjects::{Call, StreamCall};
+use jetstream_util::time::Time;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::task::Poll;
@@ -313,13 +314,13 @@ fn end_restore(
 #[cfg(test)]
 mod tests {
     use crate::meta::op::Op;
-    use crate::raft::types::EntryKind;
     use crate::shard::tests::features::{back_up, restore};
     use crate::shard::tests::inspection::figures;
     use crate::shard::tests::operator::durable;
     use crate::shard::tests::script::{error_code, numbers};
     use crate::shard::tests::test_cluster::TestCluster;
     use crate::shard::tests::volume::flood;
+    use cluster_raft::types::EntryKind;
     use serde_json::json;
     use std::time::Duration;
 

@@ -8,10 +8,10 @@
 //! [`ScaleDownMarker::clear`].
 
 use crate::meta::convergence::Asset;
-use jetstream::disk::{Durability, SharedDisk, SideFile, remove_file_if_exists};
 use jetstream::shard::{Shard, Unusable};
-use jetstream::store::error::StoreResult;
-use jetstream::store::file::disk_error;
+use jetstream_disk::{Durability, SharedDisk, SideFile, remove_file_if_exists};
+use jetstream_store::error::StoreResult;
+use jetstream_store::file::disk_error;
 use std::path::PathBuf;
 
 pub(crate) struct ScaleDownMarker {
@@ -84,7 +84,7 @@ impl ScaleDownMarker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use jetstream::disk::SimDisk;
+    use jetstream_disk::SimDisk;
     use std::sync::Arc;
 
     fn marker(disk: &SimDisk) -> ScaleDownMarker {

@@ -7,14 +7,14 @@
 //!
 //! Invariant: a replica is verified only while it has no lost message and no unreadable block.
 
-use crate::raft::Time;
 use crate::shard::ClusterContext;
-use jetstream::config::StorageType;
 use jetstream::shard::{GroupId, ShardEvent, StreamId};
-use jetstream::store::error::StoreResult;
-use jetstream::store::{Scrubbed, Store};
-use jetstream::stream::Stream;
-use jetstream::types::StreamSequence;
+use jetstream_api::config::StorageType;
+use jetstream_api::types::StreamSequence;
+use jetstream_store::error::StoreResult;
+use jetstream_store::{Scrubbed, Store};
+use jetstream_stream::Stream;
+use jetstream_util::time::Time;
 
 /// A leader's progress in verifying its replica.
 #[derive(Default)]

@@ -3,8 +3,8 @@
 //! Invariant: a log counts as failed until it has been open for [`RECOVERED_AFTER`] without another
 //! failure. Only the first failure of such a series is logged.
 
-use crate::raft::Time;
 use jetstream::shard::{GroupId, Host, Level};
+use jetstream_util::time::Time;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// How long a group waits after a transient failure, such as a full disk, before it reopens its

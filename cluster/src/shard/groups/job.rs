@@ -2,13 +2,13 @@
 //!
 //! Invariant: a log counts as opened only together with the snapshot that its entries follow.
 
-use crate::raft::storage::{GroupLog, LogJob, LogOptions};
-use crate::raft::types::{Record, Recovered, Snapshot};
 use bytes::Bytes;
-use jetstream::disk::{SharedDisk, remove_dir_if_exists};
+use cluster_raft::storage::{GroupLog, LogJob, LogOptions};
+use cluster_raft::types::{Record, Recovered, Snapshot};
 use jetstream::shard::{GroupId, Job};
-use jetstream::store::error::{StoreError, StoreResult};
-use jetstream::util::time::Timestamp;
+use jetstream_disk::{SharedDisk, remove_dir_if_exists};
+use jetstream_store::error::{StoreError, StoreResult};
+use jetstream_util::time::Timestamp;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -133,8 +133,8 @@ fn open(options: LogOptions, kept: Option<&[Record]>, now: Timestamp) -> StoreRe
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::types::{Index, LogWrite, Position};
     use crate::shard::tests::fixtures::log_options;
+    use cluster_raft::types::{Index, LogWrite, Position};
 
     #[test]
     fn an_opening_has_a_log_only_after_it_has_run() {

@@ -3,16 +3,16 @@
 //!
 //! A leader reads its next entries only after it has sent the previous entries, so holding back the
 //! outcome of a read pauses the whole catch-up. A member acknowledges entries when they arrive
-//! ([`Received`](crate::raft::types::ExtensionKind::Received)) and again when they are durable. A
+//! ([`Received`](cluster_raft::types::ExtensionKind::Received)) and again when they are durable. A
 //! Go server sends neither acknowledgement, so it gets its entries immediately.
 //!
 //! Invariant: an outcome is sent only in the term in which it was read, because the log may differ
 //! in a later term.
 
-use crate::raft::Time;
-use crate::raft::types::{Found, Index, LogReadOutcome, PeerId, Term};
 use crate::shard::peer_windows::{Offset, POLL_INTERVAL, PeerWindows, Place};
+use cluster_raft::types::{Found, Index, LogReadOutcome, PeerId, Term};
 use jetstream::shard::GroupId;
+use jetstream_util::time::Time;
 use std::collections::{BTreeMap, VecDeque};
 
 /// A member acknowledges the arrival of entries after this many bytes.

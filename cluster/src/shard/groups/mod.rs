@@ -22,23 +22,25 @@ use super::peer_windows::PeerWindows;
 use super::write_budget::{Reservation, Ticket, WriteBudget};
 use crate::entries::stream::unpacked_len;
 use crate::meta::nodes::Nodes;
-use crate::raft::storage::{GroupLog, LogJob, LogOptions};
-use crate::raft::types::{
+use bytes::Bytes;
+use cluster_id::ClusterId;
+use cluster_raft::storage::{GroupLog, LogJob, LogOptions};
+use cluster_raft::types::{
     Entry, EntryKind, Extension, ExtensionKind, Found, Index, LogEvent, LogRead, LogReadOutcome,
     LogWrite, PeerId, PeerState, Record, Snapshot, Term,
 };
-use crate::raft::{Config, Effects, Event, Incoming, Input, Notice, Raft, RaftError, Time};
-use crate::raft::{Liveness, Outgoing, Parameters, State};
-use bytes::Bytes;
-use cluster_id::ClusterId;
+use cluster_raft::{Config, Effects, Event, Incoming, Input, Notice, Raft, RaftError};
+use cluster_raft::{Liveness, Outgoing, Parameters, State};
 use failed_logs::FailedLogs;
-use jetstream::config::StorageType;
-use jetstream::disk::SharedDisk;
-use jetstream::memory_budget::{MemoryBudget, Purpose};
-use jetstream::shard::{GroupId, Host, Level, ParallelFor, Target};
-use jetstream::store::error::StoreError;
-use jetstream::util::meter::Charge;
-use jetstream::util::time::Timestamp;
+use jetstream::shard::{GroupId, Host, Level, Target};
+use jetstream_api::config::StorageType;
+use jetstream_disk::SharedDisk;
+use jetstream_store::error::StoreError;
+use jetstream_store::memory_budget::{MemoryBudget, Purpose};
+use jetstream_util::meter::Charge;
+use jetstream_util::parallel::ParallelFor;
+use jetstream_util::time::Time;
+use jetstream_util::time::Timestamp;
 use job::{GroupWork, Opening};
 use log_senders::{ACKNOWLEDGED_BYTES, LogSenders};
 use parking_lot::Mutex;
@@ -1266,11 +1268,11 @@ fn is_removal_of(peer: PeerId, entry: &Entry) -> bool {
 mod tests {
     use super::{Config, Entry, GroupId, Groups, Opening, PeerId, Time, Timestamp, is_removal_of};
     use crate::meta::op::Op;
-    use crate::raft::types::EntryKind;
     use crate::shard::tests::fixtures::{Recorder, log_options};
     use crate::shard::tests::large_streams::CONSUMERS;
     use crate::shard::tests::quiescence::{add_consumers, idle, led_by, quiesce, traffic, unused};
     use crate::shard::tests::test_cluster::TestCluster;
+    use cluster_raft::types::EntryKind;
 
     use serde_json::json;
     use std::collections::BTreeSet;

@@ -16,10 +16,12 @@
 //!
 //! Invariant: a partner's digests always match the groups registered for the partner.
 
-use crate::raft::types::PeerId;
-use crate::raft::{Liveness, Parameters, Time};
 use bytes::BufMut;
-use jetstream::shard::{ClientId, GroupId, Host, Outgoing};
+use cluster_raft::types::PeerId;
+use cluster_raft::{Liveness, Parameters};
+use jetstream::shard::{ClientId, GroupId, Host};
+use jetstream_api::message::Outgoing;
+use jetstream_util::time::Time;
 use std::collections::BTreeMap;
 
 pub(crate) const PREFIX: &str = "$JSC.BEAT.";
@@ -32,7 +34,7 @@ const CHECKS_PER_HEARTBEAT: u32 = 4;
 /// The reason for checking a group whose timers have stopped. A later variant is a stronger reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Suspicion {
-    /// The group is woken if it [is orphaned](crate::raft::Raft::is_orphaned) or has no leader when
+    /// The group is woken if it [is orphaned](cluster_raft::Raft::is_orphaned) or has no leader when
     /// it is checked.
     Orphaned,
     /// A partner disagrees about the group, or about another group with the same digest.

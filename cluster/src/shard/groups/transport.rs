@@ -6,13 +6,15 @@
 
 use super::cluster_id::ClusterId;
 use crate::meta;
-use crate::raft::types::{
+use bytes::Bytes;
+use cluster_raft::types::{
     AppendEntryResponse, Extension, Inbox, PeerId, Record, VoteRequest, VoteResponse,
 };
-use crate::raft::wire::{EXTENSION_LEN, WireError};
-use crate::raft::{Incoming, Outgoing, Raft, Time};
-use bytes::Bytes;
-use jetstream::shard::{GroupId, Host, Outgoing as Message, Target};
+use cluster_raft::wire::{EXTENSION_LEN, WireError};
+use cluster_raft::{Incoming, Outgoing, Raft};
+use jetstream::shard::{GroupId, Host, Target};
+use jetstream_api::message::Outgoing as Message;
+use jetstream_util::time::Time;
 use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -5,7 +5,7 @@
 //!
 //! Invariant: the owner gets only committed entries, in order and exactly once.
 
-use crate::raft::types::{Index, LogWrite, Record};
+use cluster_raft::types::{Index, LogWrite, Record};
 use std::collections::VecDeque;
 use std::sync::Arc;
 
@@ -148,7 +148,7 @@ impl Unapplied {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::types::{AppendEntry, Entry, EntryKind, Position, Term};
+    use cluster_raft::types::{AppendEntry, Entry, EntryKind, Position, Term};
 
     fn entry(index: u64, term: u64, bytes: usize) -> Arc<Record> {
         Arc::new(Record::new(AppendEntry {

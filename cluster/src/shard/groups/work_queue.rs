@@ -5,10 +5,10 @@
 //! opened or removed while a thread holds its log.
 
 use super::job::{GroupWork, Opening};
-use crate::raft::storage::LogJob;
-use crate::raft::types::Record;
-use jetstream::disk::SharedDisk;
+use cluster_raft::storage::LogJob;
+use cluster_raft::types::Record;
 use jetstream::shard::GroupId;
+use jetstream_disk::SharedDisk;
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -221,7 +221,7 @@ impl WorkQueue {
 mod tests {
     use super::*;
     use crate::shard::tests::fixtures::log_options;
-    use jetstream::util::time::Timestamp;
+    use jetstream_util::time::Timestamp;
 
     /// Takes all work, without finishing any.
     fn take_all(queue: &mut WorkQueue) -> Vec<String> {

@@ -13,10 +13,10 @@
 use super::membership::is_missing;
 use crate::meta::nodes::{Node, peer_id};
 use crate::meta::status::VALID_FOR;
-use crate::raft::Time;
-use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
-use jetstream::shard::Route;
+use cluster_raft::types::PeerId;
+use jetstream_api::route::Route;
+use jetstream_util::time::Time;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// How long a server must be unreachable before it is reported as missing, because routes do not

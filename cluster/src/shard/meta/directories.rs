@@ -17,10 +17,10 @@
 //! JetStream.
 
 use crate::meta::nodes::peer_id;
-use crate::raft::Time;
-use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use crate::shard::groups::cluster_id::ClusterId;
+use cluster_raft::types::PeerId;
+use jetstream_util::time::Time;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -209,7 +209,7 @@ mod tests {
     use crate::shard::tests::inspection::LOGS;
     use crate::shard::tests::script::numbers;
     use crate::shard::tests::test_cluster::TestCluster;
-    use jetstream::disk::{Disk, SimDisk};
+    use jetstream_disk::{Disk, SimDisk};
     use serde_json::json;
     use std::path::Path;
 

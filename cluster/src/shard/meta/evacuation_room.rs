@@ -7,9 +7,9 @@
 //! Invariant: each evacuated server has one inquiry at a time, which ends after [`TIMEOUT`].
 
 use crate::meta::assignment::StreamAssignment;
-use crate::raft::Time;
-use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
+use cluster_raft::types::PeerId;
+use jetstream_util::time::Time;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::task::Poll;

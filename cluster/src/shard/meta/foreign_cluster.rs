@@ -24,14 +24,16 @@
 
 use super::merge::Merge;
 use crate::meta::Assignments;
-use crate::raft::types::{Index, PeerId, Record, Term, VoteRequest};
-use crate::raft::{State, Time};
 use crate::shard::ClusterContext;
 use crate::shard::groups::cluster_id::ClusterId;
-use jetstream::config::StorageType;
-use jetstream::headers;
-use jetstream::problem::{Finding, Kind};
-use jetstream::shard::{GroupId, Incoming, Level};
+use cluster_raft::State;
+use cluster_raft::types::{Index, PeerId, Record, Term, VoteRequest};
+use jetstream::shard::{GroupId, Level};
+use jetstream_api::config::StorageType;
+use jetstream_api::headers;
+use jetstream_api::message::Incoming;
+use jetstream_api::problem::{Finding, Kind};
+use jetstream_util::time::Time;
 
 /// For how many heartbeats a foreign peer is ignored while there is no sign of the group's own
 /// leader. This is less than an election timeout, so a member that is merely behind does not
@@ -276,8 +278,8 @@ mod tests {
     use crate::shard::Settings;
     use crate::shard::tests::script::numbers;
     use crate::shard::tests::test_cluster::{Profile, TestCluster};
-    use jetstream::disk::SimDisk;
-    use jetstream::problem::Kind;
+    use jetstream_api::problem::Kind;
+    use jetstream_disk::SimDisk;
     use serde_json::json;
 
     /// The two meta groups once became one without a word in the log, with different assignments on

@@ -9,13 +9,13 @@
 use super::directories::Directories;
 use crate::meta::NAME;
 use crate::meta::nodes::peer_id;
-use crate::raft::storage::LOGS_DIR;
-use crate::raft::types::{Index, PeerId};
 use crate::shard::ClusterContext;
 use crate::shard::assets::orphans::all_stored_streams;
 use crate::shard::groups::cluster_id::ClusterId;
-use jetstream::disk::Durability;
+use cluster_raft::storage::LOGS_DIR;
+use cluster_raft::types::{Index, PeerId};
 use jetstream::shard::{Level, StreamKey, Unusable};
+use jetstream_disk::Durability;
 use serde::{Deserialize, Serialize};
 use std::path::PathBuf;
 
@@ -277,9 +277,10 @@ mod tests {
     use crate::shard::tests::inspection::LOGS;
     use crate::shard::tests::script::numbers;
     use crate::shard::tests::test_cluster::{Profile, TestCluster};
-    use jetstream::disk::{Disk, Durability};
-    use jetstream::shard::{Keys, Settings};
-    use jetstream::store::file::encryption::Cipher;
+    use jetstream::shard::Settings;
+    use jetstream_disk::{Disk, Durability};
+    use jetstream_store::file::encryption::Cipher;
+    use jetstream_store::keys::Keys;
     use serde_json::json;
     use std::path::Path;
 

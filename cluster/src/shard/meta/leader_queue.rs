@@ -8,8 +8,8 @@
 //! other requests wait behind at most one turn's proposals.
 
 use super::reconcile::Reconciler;
-use crate::raft::types::Index;
 use crate::shard::ClusterContext;
+use cluster_raft::types::Index;
 use std::collections::VecDeque;
 
 /// A step of the leader's work.

@@ -13,11 +13,11 @@
 
 use super::foreign_cluster::is_local_peer;
 use crate::meta::nodes::peer_id;
-use crate::raft::Time;
-use crate::raft::types::{PeerId, PeerState};
 use crate::shard::ClusterContext;
 use crate::shard::assets::orphans::all_stored_streams;
 use crate::shard::groups::cluster_id::ClusterId;
+use cluster_raft::types::{PeerId, PeerState};
+use jetstream_util::time::Time;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 

@@ -40,13 +40,13 @@ use super::requests::request::audit_deletion;
 use super::{ClusterContext, ClusterState, MetaCompaction, ServerShard};
 use crate::meta::NAME;
 use crate::meta::op::Op;
-use crate::raft::Config;
-use crate::raft::storage::LogOptions;
-use crate::raft::types::{EntryKind, PeerId, Record, Snapshot};
-use jetstream::config::StorageType;
-use jetstream::metadata::Metadata;
+use cluster_raft::Config;
+use cluster_raft::storage::LogOptions;
+use cluster_raft::types::{EntryKind, PeerId, Record, Snapshot};
 use jetstream::shard::{GroupId, Host, Level, StreamKey, Target};
-use jetstream::util::time::Timestamp;
+use jetstream_api::config::StorageType;
+use jetstream_api::metadata::Metadata;
+use jetstream_util::time::Timestamp;
 use membership::ServerEvent;
 use merge::{Merge, Outcome};
 use reconcile::Reconciler;
@@ -626,7 +626,7 @@ mod tests {
     #[test]
     fn an_operation_behind_the_removal_of_a_peer_in_one_entry_is_applied() {
         use crate::entries::{consumer, stream};
-        use crate::raft::types::{Entry, EntryKind};
+        use cluster_raft::types::{Entry, EntryKind};
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_consumer(json!({}));
         cluster.fill(0..3);
@@ -638,7 +638,7 @@ mod tests {
         };
         let of_stream =
             stream::encode_all([stream::StreamOp::Delete(delete)].into_iter()).expect("an entry");
-        let of_consumer = consumer::encode_all(&[jetstream::consumer::ConsumerOp::Acked {
+        let of_consumer = consumer::encode_all(&[jetstream_consumer::ConsumerOp::Acked {
             consumer: 1.into(),
             stream: 1.into(),
         }]);

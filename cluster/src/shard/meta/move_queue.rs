@@ -15,10 +15,10 @@ use crate::meta::group::{Group, PacedMove};
 use crate::meta::op::Op;
 use crate::meta::placement::{ChosenPeers, Loads};
 use crate::meta::planner::Departure;
-use crate::raft::Time;
-use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
+use cluster_raft::types::PeerId;
 use jetstream::shard::Level;
+use jetstream_util::time::Time;
 use std::collections::{BTreeMap, BTreeSet};
 use std::task::Poll;
 

@@ -12,11 +12,11 @@
 use crate::meta::assignment::StreamAssignment;
 use crate::meta::group::Group;
 use crate::meta::op::Op;
-use crate::raft::Time;
 use crate::shard::ClusterContext;
-use jetstream::api::error::{ApiError, ErrorKind};
 use jetstream::shard::Level;
-use jetstream::util::time::DateTime;
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_util::time::DateTime;
+use jetstream_util::time::Time;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;

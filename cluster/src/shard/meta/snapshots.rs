@@ -3,9 +3,9 @@
 //! Invariant: at most one snapshot is being encoded, and every change is followed by a check
 //! whether a snapshot is due.
 
-use crate::raft::Time;
-use crate::raft::types::Index;
 use crate::shard::ClusterContext;
+use cluster_raft::types::Index;
+use jetstream_util::time::Time;
 
 /// The minimum and the maximum delay between a change and the snapshot. The delay grows with the
 /// size of the last snapshot.

@@ -9,9 +9,9 @@
 //! meta leader's clock, has shown that time since this server started.
 
 use crate::meta::nodes::{MAX_STATSZ_DELAY, Nodes};
-use crate::raft::Time;
-use crate::raft::types::PeerId;
-use jetstream::util::time::Timestamp;
+use cluster_raft::types::PeerId;
+use jetstream_util::time::Time;
+use jetstream_util::time::Timestamp;
 
 /// The time of this server's startup, on its own clock and on the clocks of the other servers.
 pub(crate) struct StartTime<'a> {

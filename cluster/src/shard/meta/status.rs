@@ -12,10 +12,10 @@
 use super::broken_routes::BrokenRoutes;
 use crate::meta::nodes::{PROTOCOL, peer_id, statsz_subject};
 use crate::meta::status::{REPEAT_INTERVAL, Status};
-use crate::raft::Time;
-use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
-use jetstream::shard::Route;
+use cluster_raft::types::PeerId;
+use jetstream_api::route::Route;
+use jetstream_util::time::Time;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::BTreeMap;

@@ -10,9 +10,9 @@
 use super::reconcile::propose_consumer_change;
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
 use crate::meta::planner::Departure;
-use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use crate::shard::assets::watchers::{destinations, is_watcher_on};
+use cluster_raft::types::PeerId;
 
 /// The maximum number of consumers that leave one replica at a time. Each consumer has a RAFT group
 /// while it moves.
@@ -73,8 +73,8 @@ mod tests {
     use crate::shard::tests::operator::payloads;
     use crate::shard::tests::script::{SECOND, merged, numbers};
     use crate::shard::tests::test_cluster::TestCluster;
-    use jetstream::store::Store;
-    use jetstream::types::StreamSequence;
+    use jetstream_api::types::StreamSequence;
+    use jetstream_store::Store;
     use serde_json::{Value, json};
 
     /// Creates a consumer of `S` with one replica, on the first server.

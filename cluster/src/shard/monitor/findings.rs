@@ -9,13 +9,13 @@ use crate::meta::Assignments;
 use crate::meta::assignments::Stream;
 use crate::meta::group::Group;
 use crate::meta::nodes::Nodes;
-use crate::raft::types::PeerId;
 use crate::shard::ServerShard;
 use crate::shard::assets::info::ClusterView;
 use crate::shard::replica::streams::Condition;
-use jetstream::problem::{Finding, Kind};
+use cluster_raft::types::PeerId;
 use jetstream::shard::{Inspection, StreamId};
-use jetstream::util::time::Timestamp;
+use jetstream_api::problem::{Finding, Kind};
+use jetstream_util::time::Timestamp;
 
 /// A copy of the meta group's state, which any thread can search without holding a shard's lock.
 pub struct Availability {

@@ -12,7 +12,6 @@
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
 use crate::meta::assignments::Stream;
 use crate::meta::group::Group;
-use crate::raft::{State, Time};
 use crate::shard::ServerShard;
 use crate::shard::assets::failures::Failures;
 use crate::shard::assets::info::ClusterView;
@@ -22,8 +21,10 @@ use crate::shard::meta::membership::quorum_report;
 use crate::shard::meta::start_time::StartTime;
 use crate::shard::replica::local_id;
 use crate::shard::replica::streams::Condition;
+use cluster_raft::State;
 use jetstream::shard::{AssetId, GroupId, StoredStreams, Unhealthy};
-use jetstream::util::time::Timestamp;
+use jetstream_util::time::Time;
+use jetstream_util::time::Timestamp;
 use parser::compat::quote::quote;
 use std::ops::Bound::{Included, Unbounded};
 

@@ -11,13 +11,13 @@
 //! bytes.
 
 use crate::meta::group::peer_of;
-use crate::raft::Time;
-use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use bytes::{Buf, BufMut};
-use jetstream::config::StorageType;
+use cluster_raft::types::PeerId;
 use jetstream::shard::accounts::usage::{LocalUsage, TierBytes};
 use jetstream::shard::{Level, Shard};
+use jetstream_api::config::StorageType;
+use jetstream_util::time::Time;
 use std::collections::BTreeMap;
 
 /// The prefix of the usage subjects. The account and the sender's peer id follow the prefix.

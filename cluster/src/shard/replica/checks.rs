@@ -18,10 +18,10 @@
 use super::consumers::{BEHIND_FOR, ConsumerReplica};
 use super::streams::read_failure;
 use super::{Replicas, Worklists, standby, stream_drains};
-use crate::raft::Time;
 use crate::shard::ClusterContext;
-use jetstream::config::RetentionPolicy;
 use jetstream::shard::{GroupId, Shard, StreamEntry, StreamId};
+use jetstream_api::config::RetentionPolicy;
+use jetstream_util::time::Time;
 use std::collections::{BTreeSet, VecDeque};
 
 /// How often busy and troubled replicas are checked.

@@ -7,10 +7,10 @@
 //! Invariant: a stream's snapshot is installed only after a successful sync that began after the
 //! snapshot was taken.
 
-use crate::raft::Time;
-use crate::raft::types::Index;
 use crate::shard::ClusterContext;
 use bytes::Bytes;
+use cluster_raft::types::Index;
+use jetstream_util::time::Time;
 use std::sync::atomic::Ordering;
 
 /// A stream's log may use the free disk space divided by this number. Any number of logs then leave
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
     use crate::shard::Settings;
     use crate::shard::tests::test_cluster::TestCluster;
-    use jetstream::disk::Disk;
+    use jetstream_disk::Disk;
     use std::path::{Path, PathBuf};
 
     fn files_with(disk: &dyn Disk, path: &Path, text: &str) -> Vec<PathBuf> {

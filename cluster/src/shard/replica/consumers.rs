@@ -12,20 +12,21 @@ use super::reads::{Reads, is_strong};
 use super::streams::StreamReplica;
 use crate::entries::consumer;
 use crate::meta::assignment::ConsumerAssignment;
-use crate::raft::types::{Entry, EntryKind, Index, PeerId, Record, Term};
-use crate::raft::{State, Time};
 use crate::shard::ClusterContext;
 use crate::shard::groups::GroupEvent;
 use crate::shard::groups::partners::Suspicion;
 use crate::shard::successors;
 use bytes::Bytes;
-use jetstream::consumer::{ConsumerOp, OpenPull};
+use cluster_raft::State;
+use cluster_raft::types::{Entry, EntryKind, Index, PeerId, Record, Term};
 use jetstream::shard::{
     ConsumerEntry, ConsumerId, DecodedState, GroupId, JobId, Level, Shard, StreamEntry,
 };
-use jetstream::store::error::StoreError;
-use jetstream::stream::Stream;
-use jetstream::util::flow::Flow;
+use jetstream_consumer::{ConsumerOp, OpenPull};
+use jetstream_store::error::StoreError;
+use jetstream_stream::Stream;
+use jetstream_util::flow::Flow;
+use jetstream_util::time::Time;
 use std::sync::Arc;
 
 /// How long a consumer's leader keeps leading while its replica of the stream is not current.

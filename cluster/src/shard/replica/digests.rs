@@ -13,16 +13,16 @@
 
 use super::streams::StreamReplicas;
 use crate::entries::stream::{Marker, StreamOp};
-use crate::raft::Time;
-use crate::raft::types::PeerId;
 use crate::shard::{ClusterContext, Scrub};
-use jetstream::headers;
+use cluster_raft::types::PeerId;
 use jetstream::shard::GroupId;
-use jetstream::store::Store;
-use jetstream::store::filter::SubjectFilter;
-use jetstream::stream::Stream;
-use jetstream::types::StreamSequence;
-use jetstream::util::time::Timestamp;
+use jetstream_api::headers;
+use jetstream_api::types::StreamSequence;
+use jetstream_store::Store;
+use jetstream_store::filter::SubjectFilter;
+use jetstream_stream::Stream;
+use jetstream_util::time::Time;
+use jetstream_util::time::Timestamp;
 use std::sync::{Arc, OnceLock};
 use xxhash_rust::xxh64::Xxh64;
 

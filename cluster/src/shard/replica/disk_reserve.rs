@@ -12,7 +12,7 @@
 //! Invariant: the file is allocated only while the disk has free space in addition to the file.
 
 use crate::shard::ClusterContext;
-use jetstream::disk::{Disk, OpenMode, SharedDisk, remove_file_if_exists};
+use jetstream_disk::{Disk, OpenMode, SharedDisk, remove_file_if_exists};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 

@@ -5,10 +5,10 @@
 //! each stream while holding the shard's lock. A Go server ignores the file.
 
 use crate::shard::ClusterContext;
-use jetstream::config::StorageType;
-use jetstream::disk::{SideFile, write_new};
-use jetstream::problem::Kind;
 use jetstream::shard::{Level, Shard, StreamId};
+use jetstream_api::config::StorageType;
+use jetstream_api::problem::Kind;
+use jetstream_disk::{SideFile, write_new};
 use std::path::PathBuf;
 
 /// Makes a stream report that it was emptied, and saves the report so that it survives a restart.

@@ -32,22 +32,23 @@ use super::successors::{self, Successor};
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
 use crate::meta::convergence::Asset;
 use crate::meta::group::Group;
-use crate::raft::storage::LogOptions;
-use crate::raft::types::{Index, PeerId, PeerState, Record};
-use crate::raft::{Config, Time};
 use catchup_sender::CatchupSenders;
 use checks::CheckSchedule;
+use cluster_raft::Config;
+use cluster_raft::storage::LogOptions;
+use cluster_raft::types::{Index, PeerId, PeerState, Record};
 use consumers::ConsumerReplica;
 use digests::DigestPass;
-use jetstream::metadata::Metadata;
 use jetstream::shard::{
-    AssetId, ConsumerId, DecodedState, GroupId, Incoming, JobId, Shard, ShardEvent, StreamId,
-    withdraw_mirror,
+    AssetId, ConsumerId, DecodedState, GroupId, JobId, Shard, ShardEvent, StreamId, withdraw_mirror,
 };
-use jetstream::store::Scrubbed;
-use jetstream::store::error::StoreResult;
-use jetstream::stream::sourcing::Withdrawal;
-use jetstream::types::StreamState;
+use jetstream_api::message::Incoming;
+use jetstream_api::metadata::Metadata;
+use jetstream_api::types::StreamState;
+use jetstream_store::Scrubbed;
+use jetstream_store::error::StoreResult;
+use jetstream_stream::sourcing::Withdrawal;
+use jetstream_util::time::Time;
 use propose::Proposers;
 use pull_requests::NewPulls;
 use reads::Reads;
@@ -671,7 +672,7 @@ mod tests {
     use crate::shard::tests::operator::assert_has;
     use crate::shard::tests::script::numbers;
     use crate::shard::tests::test_cluster::{Profile, TestCluster};
-    use jetstream::api::responses::AccountLimits;
+    use jetstream_api::responses::AccountLimits;
     use serde_json::json;
 
     fn owning() -> Profile {

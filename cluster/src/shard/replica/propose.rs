@@ -12,24 +12,24 @@ use super::Replicas;
 use crate::entries::consumer;
 use crate::entries::stream::{ClientRequest, Delete, Purge, PurgeRequest, StreamOp};
 use crate::meta::op::Op;
-use crate::raft::Time;
-use crate::raft::types::Term;
 use crate::shard::ClusterContext;
 use crate::shard::requests::request::Request;
 use bytes::Bytes;
-use jetstream::api::command::Command;
-use jetstream::api::error::{ApiError, ErrorKind};
-use jetstream::api::requests::{self, MessageDeleteRequest};
-use jetstream::api::subjects::{Call, StreamCall};
-use jetstream::config::StorageType;
-use jetstream::consumer::ConsumerOp;
-use jetstream::shard::{AssetId, ConsumerEntry, ConsumerId, GroupId, Incoming, Level, Shard};
-use jetstream::store;
-use jetstream::store::error::StoreError;
-use jetstream::store::file::record::MAX_SEQUENCE;
-use jetstream::store::filter::SubjectFilter;
-use jetstream::stream::Stream;
-use jetstream::types::StreamSequence;
+use cluster_raft::types::Term;
+use jetstream::shard::{AssetId, ConsumerEntry, ConsumerId, GroupId, Level, Shard};
+use jetstream_api::command::Command;
+use jetstream_api::config::StorageType;
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::message::Incoming;
+use jetstream_api::requests::{self, MessageDeleteRequest};
+use jetstream_api::subjects::{Call, StreamCall};
+use jetstream_api::types::MAX_SEQUENCE;
+use jetstream_api::types::StreamSequence;
+use jetstream_consumer::ConsumerOp;
+use jetstream_store::error::StoreError;
+use jetstream_store::filter::SubjectFilter;
+use jetstream_stream::Stream;
+use jetstream_util::time::Time;
 use std::collections::BTreeSet;
 
 /// With this many uncommitted entries in a group, small proposals wait for the next commit.
@@ -250,7 +250,7 @@ fn purge_of(
     let PurgeRequest { sequence, keep, .. } = wanted.clone().unwrap_or_default();
     let filter = SubjectFilter::All;
     let below = StreamSequence::new(sequence);
-    stream.check_purge(&store::PurgeRequest { filter, below, keep })?;
+    stream.check_purge(&jetstream_store::PurgeRequest { filter, below, keep })?;
     Ok(Purge { requested, last, request: wanted })
 }
 

@@ -7,9 +7,9 @@
 //!
 //! Invariant: apart from the trickle, a stream grants no more bytes than it has received.
 
-use crate::raft::Time;
 use crate::shard::ClusterContext;
 use jetstream::shard::StreamId;
+use jetstream_util::time::Time;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

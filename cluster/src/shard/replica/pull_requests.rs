@@ -2,7 +2,7 @@
 //!
 //! A leader that steps down ends its pull requests with `409 Leadership Change`. A leader that
 //! crashes cannot do so. The followers therefore keep the reply subjects, and the next leader ends
-//! the requests. The status makes a request's [owner](jetstream::consumer::PullOwner) resend the
+//! the requests. The status makes a request's [owner](jetstream_api::consumer::pull_owner::PullOwner) resend the
 //! request. An owner behind a leafnode has no other way to learn of the new leader, and clients of
 //! Go servers have no owner.
 //!
@@ -20,13 +20,15 @@
 //! Invariant: a request is shared with the followers within one interval, however many requests
 //! follow it, unless the lists of its account exceed [`MAX_BYTES_PER_SECOND`].
 
-use crate::raft::Time;
-use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use bytes::Bytes;
-use jetstream::consumer::{OpenPull, PullTag};
-use jetstream::headers;
-use jetstream::shard::{GroupId, Outgoing};
+use cluster_raft::types::PeerId;
+use jetstream::shard::GroupId;
+use jetstream_api::consumer::pull_tag::PullTag;
+use jetstream_api::headers;
+use jetstream_api::message::Outgoing;
+use jetstream_consumer::OpenPull;
+use jetstream_util::time::Time;
 use std::collections::BTreeMap;
 
 /// The subject prefix of the lists of pull requests.

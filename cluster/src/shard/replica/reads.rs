@@ -7,19 +7,21 @@
 //! error within [`MAX_WAIT`].
 
 use super::Replicas;
-use crate::raft::types::Term;
-use crate::raft::{Raft, ReadTicket, State, Time};
 use crate::shard::requests::request::{PendingRequest, RequestInfo};
 use crate::shard::{ClusterContext, is_over_after};
-use jetstream::api::error::ErrorKind;
-use jetstream::api::subjects::Call;
-use jetstream::guarantees::ReadConsistency;
-use jetstream::intervention::Intervention;
-use jetstream::shard::{GroupId, Incoming, Outgoing, Shard, StreamId, Target};
-use jetstream::stream::Outbound;
-use jetstream::util::meter::Charge;
-use jetstream::util::time::Timestamp;
-use jetstream::working_memory::{Use, WorkingMemory};
+use cluster_raft::types::Term;
+use cluster_raft::{Raft, ReadTicket, State};
+use jetstream::shard::{GroupId, Shard, StreamId, Target};
+use jetstream_api::error::ErrorKind;
+use jetstream_api::guarantees::ReadConsistency;
+use jetstream_api::intervention::Intervention;
+use jetstream_api::message::{Incoming, Outgoing};
+use jetstream_api::subjects::Call;
+use jetstream_api::working_memory::{Use, WorkingMemory};
+use jetstream_stream::Outbound;
+use jetstream_util::meter::Charge;
+use jetstream_util::time::Time;
+use jetstream_util::time::Timestamp;
 use serde_json::Value;
 use std::collections::{BTreeMap, VecDeque};
 

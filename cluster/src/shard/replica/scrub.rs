@@ -5,13 +5,13 @@
 //! [`Scrub::bytes_per_second`].
 
 use super::streams::StreamReplicas;
-use crate::raft::Time;
 use crate::shard::ClusterContext;
-use jetstream::config::StorageType;
 use jetstream::shard::{GroupId, Level, StreamId};
-use jetstream::store::Scrubbed;
-use jetstream::store::error::StoreResult;
-use jetstream::types::StreamSequence;
+use jetstream_api::config::StorageType;
+use jetstream_api::types::StreamSequence;
+use jetstream_store::Scrubbed;
+use jetstream_store::error::StoreResult;
+use jetstream_util::time::Time;
 
 /// The pace at which a server reads all its replicas to find corruption, and compares the replicas
 /// of the streams that it leads.
@@ -110,7 +110,7 @@ impl ScrubCursor {
 mod tests {
     use crate::shard::tests::repair::{at_rest, counts, damage, payloads};
     use crate::shard::tests::script::text;
-    use jetstream::disk::Disk;
+    use jetstream_disk::Disk;
     use serde_json::json;
     use std::path::Path;
 

@@ -23,14 +23,16 @@
 
 use super::Replicas;
 use super::streams::StreamReplica;
-use crate::links::leafnodes::rules::without_route;
-use crate::raft::types::{Index, PeerId, Term};
-use crate::raft::{Raft, Time};
 use crate::shard::{ClusterContext, is_over_after};
-use jetstream::headers;
-use jetstream::intervention::Intervention;
-use jetstream::shard::{Incoming, NoRequester, StreamId, Target};
-use jetstream::stream::{Standby, Stream};
+use cluster_links::leafnodes::rules::without_route;
+use cluster_raft::Raft;
+use cluster_raft::types::{Index, PeerId, Term};
+use jetstream::shard::{NoRequester, StreamId, Target};
+use jetstream_api::headers;
+use jetstream_api::intervention::Intervention;
+use jetstream_api::message::Incoming;
+use jetstream_stream::{Standby, Stream};
+use jetstream_util::time::Time;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::btree_map::Entry;
@@ -496,7 +498,7 @@ pub(super) fn forget(stream: StreamId, cx: &mut ClusterContext<'_>) {
 mod tests {
     use crate::shard::tests::script::{numbers, text};
     use crate::shard::tests::test_cluster::TestCluster;
-    use jetstream::util::random::Random;
+    use jetstream_util::random::Random;
     use serde_json::json;
     use std::time::Duration;
 

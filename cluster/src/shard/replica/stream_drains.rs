@@ -21,12 +21,12 @@
 use super::standby;
 use super::streams::{StreamReplica, StreamReplicas};
 use crate::meta::group::peer_of;
-use crate::raft::Time;
-use crate::raft::types::{Index, PeerId};
 use crate::shard::ClusterContext;
 use crate::shard::requests::interest_barrier;
+use cluster_raft::types::{Index, PeerId};
 use jetstream::shard::{GroupId, Target};
-use jetstream::stream::Stream;
+use jetstream_stream::Stream;
+use jetstream_util::time::Time;
 use std::collections::BTreeMap;
 
 /// The subject prefix of the replies to probes.
@@ -307,7 +307,8 @@ mod tests {
     use crate::shard::Settings;
     use crate::shard::tests::script::{error_code, header, text};
     use crate::shard::tests::test_cluster::{Profile, TestCluster};
-    use jetstream::shard::{Incoming, NoRequester, Target};
+    use jetstream::shard::{NoRequester, Target};
+    use jetstream_api::message::Incoming;
     use serde_json::json;
     use std::time::Duration;
 

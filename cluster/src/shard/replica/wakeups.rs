@@ -11,10 +11,10 @@
 //! Invariant: a group is queued at most once, and gets its turn before any other group in its queue
 //! gets a second turn. A group holds its place until it has a leader or [`MAX_ELECTION`] is over.
 
-use crate::raft::Time;
 use crate::shard::groups::MAX_ELECTION;
 use crate::shard::groups::partners::Suspicion;
 use jetstream::shard::GroupId;
+use jetstream_util::time::Time;
 use std::collections::BTreeMap;
 
 /// The maximum number of simultaneous elections on a shard for groups that have clients.

@@ -8,8 +8,8 @@
 use crate::shard::ClusterContext;
 use crate::shard::write_budget::{MAX_BYTES, Reservation, Ticket};
 use jetstream::shard::StreamId;
-use jetstream::stream::Stream;
-use jetstream::types::StreamSequence;
+use jetstream_api::types::StreamSequence;
+use jetstream_stream::Stream;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 

@@ -1,6 +1,6 @@
 //! Reply subjects that end with the number of their request.
 
-use jetstream::util::random::Random;
+use jetstream_util::random::Random;
 
 /// Identifies a request within one [`Inbox`]. Older requests sort first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]

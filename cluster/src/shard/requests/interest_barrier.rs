@@ -8,10 +8,10 @@
 //! Invariant: even if servers do not respond, a barrier opens within [`MAX_OWN_WAIT`] (or
 //! [`MAX_RESTORE_WAIT`]) plus [`MAX_PEER_WAIT`].
 
-use crate::raft::Time;
-use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
-use jetstream::shard::Incoming;
+use cluster_raft::types::PeerId;
+use jetstream_api::message::Incoming;
+use jetstream_util::time::Time;
 use serde_json::json;
 
 pub(crate) const PREFIX: &str = "$JSC.INTEREST.";

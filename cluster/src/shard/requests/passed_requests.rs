@@ -21,11 +21,11 @@
 //! transfer, and only by a leader that remembers all requests of that term.
 
 use super::relay;
-use crate::raft::Time;
-use crate::raft::types::{PeerId, Term};
 use crate::shard::ClusterContext;
-use jetstream::headers;
-use jetstream::shard::Incoming;
+use cluster_raft::types::{PeerId, Term};
+use jetstream_api::headers;
+use jetstream_api::message::Incoming;
+use jetstream_util::time::Time;
 use xxhash_rust::xxh64::xxh64;
 
 const PREFIX: &str = "$JSC.PASSED.";

@@ -17,14 +17,15 @@
 
 use super::inbox::{Inbox, RequestId};
 use super::interest_barrier::InterestBarrier;
-use crate::raft::Time;
 use crate::shard::{ClusterContext, Settings};
 use bytes::Bytes;
-use jetstream::admission::Cause;
-use jetstream::api::subjects::PREFIX;
-use jetstream::headers;
-use jetstream::shard::{ClientId, Host, Incoming, Outgoing};
-use jetstream::util::random::Random;
+use jetstream::shard::{ClientId, Host};
+use jetstream_api::admission::Cause;
+use jetstream_api::headers;
+use jetstream_api::message::{Incoming, Outgoing};
+use jetstream_api::subjects::PREFIX;
+use jetstream_util::random::Random;
+use jetstream_util::time::Time;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -358,7 +359,7 @@ fn literal(filter: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use jetstream::api::responses::RestoreStarted;
+    use jetstream_api::responses::RestoreStarted;
 
     #[test]
     fn the_answer_to_a_restore_waits_for_interest_in_its_chunks() {

@@ -17,14 +17,15 @@ use crate::shard::exchange::META_SHARD;
 use crate::shard::groups::transport::LARGE_RECORD_BYTES;
 use crate::shard::{ServerShard, Settings, Shared};
 use bytes::Bytes;
-use jetstream::disk::{Disk, Journal, JournaledDisk, SimDisk};
 use jetstream::shard::{
-    AccountSpec, ClientId, Delivery, Host, Incoming, Level, NoRequester, Outgoing, Requester,
-    Route, Shard, Target, Watcher,
+    AccountSpec, ClientId, Delivery, Host, Level, NoRequester, Requester, Shard, Target, Watcher,
 };
-use jetstream::store::RandomSource;
-use jetstream::util::random::Random;
-use jetstream::util::time::Timestamp;
+use jetstream_api::message::{Incoming, Outgoing};
+use jetstream_api::route::Route;
+use jetstream_disk::{Disk, Journal, JournaledDisk, SimDisk};
+use jetstream_store::RandomSource;
+use jetstream_util::random::Random;
+use jetstream_util::time::Timestamp;
 use serde_json::{Value, json};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -207,9 +208,9 @@ impl Router {
         plain.extend(groups.values().map(|members| members[self.turn % members.len()]));
         if sent.from.is_none()
             && plain.iter().all(|(_, to)| matches!(to, To::Client(_)))
-            && let Some(address) = jetstream::consumer::subjects::address(sent.to.as_bytes())
+            && let Some(address) = jetstream_api::consumer::subjects::address(sent.to.as_bytes())
             && let Some(shard) = self.fallbacks.get(&(sent.server, text(address))).or_else(|| {
-                let any = (sent.server, jetstream::consumer::subjects::ANY_ADDRESS.to_owned());
+                let any = (sent.server, jetstream_api::consumer::subjects::ANY_ADDRESS.to_owned());
                 self.fallbacks.get(&any).filter(|_| plain.is_empty())
             })
         {
@@ -537,14 +538,14 @@ impl TestCluster {
         settings.cluster = profile.cluster.clone();
         settings.clustered = Some(SYSTEM.into());
         (profile.configure)(&mut settings);
-        let disk: jetstream::disk::SharedDisk = Arc::new(JournaledDisk::new(
+        let disk: jetstream_disk::SharedDisk = Arc::new(JournaledDisk::new(
             Arc::new(self.disks[server].clone()),
             settings.store_dir.clone(),
         ));
-        let secrets: jetstream::shard::Secrets =
+        let secrets: jetstream_store::keys::Secrets =
             Arc::new(move || Box::new(Numbers(Random::new(seed))));
         let (store_dir, keys) = (settings.store_dir.clone(), settings.keys.clone());
-        let logs = crate::raft::storage::StoredLogs {
+        let logs = cluster_raft::storage::StoredLogs {
             disk: disk.clone(),
             store_dir,
             keys,
@@ -844,7 +845,7 @@ impl TestCluster {
                 return Err(format!("{stream} is not current on {server}"));
             }
             let (mut messages, mut next) = (Vec::new(), 1.into());
-            let all = jetstream::store::filter::SubjectFilter::All;
+            let all = jetstream_store::filter::SubjectFilter::All;
             while let Some(message) = replica
                 .store()
                 .with(|store| store.load_next(&all, next))

@@ -2,8 +2,8 @@
 
 use super::{ACCOUNT, TestCluster};
 use crate::shard::Availability;
-use jetstream::problem::{Finding, Kind};
 use jetstream::shard::{DetailOptions, Inspection};
+use jetstream_api::problem::{Finding, Kind};
 use serde_json::{Value, json};
 
 impl TestCluster {

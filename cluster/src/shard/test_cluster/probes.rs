@@ -2,12 +2,14 @@
 //! limits by tier, lame duck mode, and a look at subscriptions.
 
 use super::{ACCOUNT, SYSTEM, TestCluster, To};
-use crate::raft::types::{Entry, EntryKind, PeerId};
-use crate::raft::{Effects, Raft, Time};
 use crate::shard::Services;
 use crate::shard::replica::Replicas;
 use bytes::Bytes;
-use jetstream::shard::{AccountSpec, Target, Tiers};
+use cluster_raft::types::{Entry, EntryKind, PeerId};
+use cluster_raft::{Effects, Raft};
+use jetstream::shard::{AccountSpec, Target};
+use jetstream_api::responses::Tiers;
+use jetstream_util::time::Time;
 use serde_json::Value;
 use std::time::Duration;
 

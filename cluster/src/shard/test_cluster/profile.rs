@@ -1,8 +1,8 @@
 //! What differs between the servers of a [`TestCluster`](super::TestCluster).
 
 use super::name;
-use jetstream::api::responses::AccountLimits;
-use jetstream::shard::Tiers;
+use jetstream_api::responses::AccountLimits;
+use jetstream_api::responses::Tiers;
 
 /// The configuration of one server.
 #[derive(Clone)]
@@ -16,7 +16,7 @@ pub struct Profile {
     /// The shards that hold streams.
     pub shards: usize,
     /// The server speaks none of the protocols that we have added, as a Go server. How such a
-    /// server differs within RAFT is simulated in `crate::raft::sim::go_member`.
+    /// server differs within RAFT is simulated in `cluster_raft::sim::go_member`.
     pub is_like_go: bool,
     /// The version of our protocol that its statistics name; `None` as in releases 0.1 and 0.2.
     pub protocol: Option<u32>,

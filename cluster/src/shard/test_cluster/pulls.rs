@@ -2,14 +2,15 @@
 
 use super::{ACCOUNT, Sent, TestCluster, To, text};
 use bytes::Bytes;
-use jetstream::consumer::subjects::is_pull;
-use jetstream::consumer::{
-    OwnerEffect, PULL_OWNER, PublishedPull, PullAction, PullOutcome, PullOwner, RECEIVERS_INTERVAL,
+use jetstream_api::consumer::pull_owner::{
+    OwnerEffect, PublishedPull, PullAction, PullOutcome, PullOwner, RECEIVERS_INTERVAL,
     ReceiverChange, StatusAction,
 };
-use jetstream::headers;
-use jetstream::shard::Incoming;
-use jetstream::util::time::Timestamp;
+use jetstream_api::consumer::pull_tag::PULL_OWNER;
+use jetstream_api::consumer::subjects::is_pull;
+use jetstream_api::headers;
+use jetstream_api::message::Incoming;
+use jetstream_util::time::Timestamp;
 use std::time::Duration;
 use sublist::subject::match_literal;
 

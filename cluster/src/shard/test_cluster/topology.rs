@@ -6,9 +6,9 @@ use crate::meta::assignments::Assignments;
 use crate::meta::op::Op;
 use crate::shard::{ClusterContext, ClusterState, Settings};
 use bytes::Bytes;
-use jetstream::api::responses::AccountLimits;
-use jetstream::disk::SimDisk;
 use jetstream::shard::AccountSpec;
+use jetstream_api::responses::AccountLimits;
+use jetstream_disk::SimDisk;
 use serde_json::{Value, json};
 
 impl TestCluster {

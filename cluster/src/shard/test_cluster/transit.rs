@@ -2,8 +2,8 @@
 //! or get lost, and jobs that take time. By default nothing does.
 
 use crate::shard::{ShardCommand, Work};
-use jetstream::util::random::Random;
-use jetstream::util::time::Timestamp;
+use jetstream_util::random::Random;
+use jetstream_util::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 

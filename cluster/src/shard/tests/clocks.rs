@@ -4,11 +4,11 @@
 use super::script::{SECOND, numbers, text};
 use super::test_cluster::TestCluster;
 use crate::entries::stream::StreamOp;
-use crate::raft::types::EntryKind;
-use jetstream::problem::Kind;
-use jetstream::stream::ReplicatedMessage;
-use jetstream::util::clock::WallClock;
-use jetstream::util::time::Timestamp;
+use cluster_raft::types::EntryKind;
+use jetstream_api::problem::Kind;
+use jetstream_stream::ReplicatedMessage;
+use jetstream_util::clock::WallClock;
+use jetstream_util::time::Timestamp;
 use serde_json::json;
 use std::time::Duration;
 

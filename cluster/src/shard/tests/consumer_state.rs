@@ -3,8 +3,8 @@
 use super::inspection::figures;
 use super::script::{SECOND, numbers, text};
 use super::test_cluster::TestCluster;
-use jetstream::disk::Disk;
-use jetstream::shard::Incoming;
+use jetstream_api::message::Incoming;
+use jetstream_disk::Disk;
 use serde_json::{Value, json};
 use std::time::Duration;
 

@@ -3,8 +3,8 @@
 use super::operator::{assert_has, assert_refused, durable, ephemeral, payloads};
 use super::script::{SECOND, numbers, text};
 use super::test_cluster::{Profile, TestCluster};
-use jetstream::consumer::AckFormat;
-use jetstream::shard::Incoming;
+use jetstream_api::consumer::subjects::AckFormat;
+use jetstream_api::message::Incoming;
 use serde_json::{Value, json};
 use std::time::Duration;
 

@@ -4,7 +4,7 @@ use super::repair::BLOCK;
 use super::script::SECOND;
 use super::test_cluster::TestCluster;
 use crate::shard::{RepairCounts, Scrub, Settings};
-use jetstream::problem::Kind;
+use jetstream_api::problem::Kind;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::time::Duration;

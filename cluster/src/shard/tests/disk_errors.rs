@@ -4,7 +4,7 @@
 use super::repair::{BLOCK, at_rest, damage};
 use super::script::{error_code, numbers};
 use super::test_cluster::TestCluster;
-use jetstream::disk::SimDisk;
+use jetstream_disk::SimDisk;
 use serde_json::json;
 use std::path::Path;
 

@@ -6,7 +6,7 @@ use super::test_cluster::{Profile, TestCluster};
 use crate::shard::Settings;
 use crate::shard::groups::cluster_id::ClusterId;
 use crate::shard::meta::directories;
-use jetstream::disk::SimDisk;
+use jetstream_disk::SimDisk;
 use serde_json::json;
 
 /// What the other servers are to the site.

@@ -357,7 +357,7 @@ fn the_next_leader_pins_a_client_anew() {
         let inbox = cluster.pull("c", json!({ "batch": 1, "group": "g", "expires": SECOND / 2 }));
         cluster.seconds(1);
         let message = cluster.take(inbox).pop().expect("a message or a status");
-        jetstream::headers::value(&message.header, "Nats-Pin-Id").map(text)
+        jetstream_api::headers::value(&message.header, "Nats-Pin-Id").map(text)
     };
     let first = pin(&mut cluster).expect("a pin");
     assert_eq!(pin(&mut cluster), None, "another client gets nothing");
@@ -403,7 +403,7 @@ pub(crate) fn restore(cluster: &mut TestCluster, config: &Value, chunks: &[bytes
 /// A Go server that took over a directory without it emptied the interest stream.
 #[test]
 fn the_consumer_of_an_interest_stream_has_its_configuration_on_every_disk() {
-    use jetstream::disk::Disk;
+    use jetstream_disk::Disk;
     let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
     let path = std::path::Path::new("/js/A/streams/S/obs/c/meta.inf");
     for filter in ["s.a", "s.b"] {

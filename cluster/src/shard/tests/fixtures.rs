@@ -2,14 +2,15 @@
 
 use crate::meta::assignment::{Requester, StreamAssignment};
 use crate::meta::group::Group;
-use crate::raft::Time;
-use crate::raft::storage::LogOptions;
-use crate::raft::types::{PeerId, PeerState};
-use jetstream::config::{StorageType, StreamConfig};
-use jetstream::disk::SimDisk;
-use jetstream::shard::{ClientId, Delivery, Host, Level, Outgoing, Target, Watcher};
-use jetstream::store::RandomSource;
-use jetstream::util::time::DateTime;
+use cluster_raft::storage::LogOptions;
+use cluster_raft::types::{PeerId, PeerState};
+use jetstream::shard::{ClientId, Delivery, Host, Level, Target, Watcher};
+use jetstream_api::config::{StorageType, StreamConfig};
+use jetstream_api::message::Outgoing;
+use jetstream_disk::SimDisk;
+use jetstream_store::RandomSource;
+use jetstream_util::time::DateTime;
+use jetstream_util::time::Time;
 use std::sync::Arc;
 
 pub(crate) fn ms(millis: u64) -> Time {

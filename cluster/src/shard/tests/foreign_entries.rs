@@ -5,8 +5,8 @@ use super::script::numbers;
 use super::test_cluster::TestCluster;
 use crate::meta::assignment::Proposed;
 use crate::meta::op::Op;
-use jetstream::api::level::{API_LEVEL, REQUIRED_LEVEL};
-use jetstream::metadata::Metadata;
+use jetstream_api::level::{API_LEVEL, REQUIRED_LEVEL};
+use jetstream_api::metadata::Metadata;
 use serde_json::{Value, json};
 
 /// Replaces the metadata of the stream `S` or its consumer `S.c` in the meta group.
@@ -213,7 +213,7 @@ fn committed_entries_with_a_date_or_sequence_out_of_range_are_applied() {
 
 #[test]
 fn an_empty_stream_without_sequences_left_gains_replicas() {
-    use jetstream::store::file::record::MAX_SEQUENCE;
+    use jetstream_api::types::MAX_SEQUENCE;
     for storage in ["file", "memory"] {
         let mut cluster =
             TestCluster::with_stream(json!({ "num_replicas": 1, "storage": storage }));

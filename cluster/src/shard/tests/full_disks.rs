@@ -3,9 +3,9 @@
 use super::script::error_code;
 use super::test_cluster::TestCluster;
 use crate::shard::Settings;
-use jetstream::problem::Kind;
 use jetstream::shard::Inspection;
-use jetstream::util::random::Random;
+use jetstream_api::problem::Kind;
+use jetstream_util::random::Random;
 use serde_json::json;
 use std::time::Duration;
 
@@ -168,7 +168,7 @@ fn a_server_whose_disk_has_failed_for_a_while_asks_for_a_restart() {
         [0, 1, 2].map(|server| cluster.shards(server).iter().any(|shard| shard.needs_restart()))
     };
     cluster.hand_over("S", 0);
-    cluster.disk(1).set_fault(cluster.disk(1).calls(), jetstream::disk::Fault::FailFromNow);
+    cluster.disk(1).set_fault(cluster.disk(1).calls(), jetstream_disk::Fault::FailFromNow);
     assert_eq!(publish(&mut cluster, "s.a", 3), 3);
     cluster.disk(1).clear_faults();
     assert_eq!(needs_restart(&cluster), [false, true, false]);
@@ -187,7 +187,7 @@ fn new_streams_avoid_a_server_that_cannot_write() {
         let disk = cluster.disk(1);
         match fault {
             "full" => disk.fill_up(),
-            "failed" => disk.set_fault(disk.calls(), jetstream::disk::Fault::FailFromNow),
+            "failed" => disk.set_fault(disk.calls(), jetstream_disk::Fault::FailFromNow),
             _ => disk.deny("/js/A/streams/FIRST/msgs"),
         }
         // A server may learn of its fault only from a write.

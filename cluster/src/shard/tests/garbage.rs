@@ -2,9 +2,9 @@
 
 use super::script::{SECOND, numbers, text};
 use super::test_cluster::TestCluster;
-use crate::raft::types::EntryKind;
 use bytes::Bytes;
-use jetstream::util::random::Random;
+use cluster_raft::types::EntryKind;
+use jetstream_util::random::Random;
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -75,7 +75,7 @@ fn garbage_on_any_subject_of_the_system_account_changes_nothing() {
 /// hangs count here.
 #[test]
 fn damaged_copies_of_real_messages_between_servers_crash_no_server() {
-    let seeds = jetstream::util::seeds::chosen(0..4);
+    let seeds = jetstream_util::seeds::chosen(0..4);
     for seed in seeds {
         let (mut cluster, mut random) = (TestCluster::new(3), Random::new(seed));
         let tap = cluster.subscribe_as_system(0, ">");

@@ -187,7 +187,7 @@ fn a_pin_moves_to_the_next_leader_with_the_waiting_pulls() {
     let pinned = cluster.pull_at(0, "c", "pinned", json!({ "batch": 1, "group": "g" }));
     cluster.fill(0..2);
     let first = cluster.take(pinned).pop().expect("a message");
-    let id = jetstream::headers::value(&first.header, "Nats-Pin-Id").map(text);
+    let id = jetstream_api::headers::value(&first.header, "Nats-Pin-Id").map(text);
     let standby = cluster.pull_at(0, "c", "standby", json!({ "batch": 1, "group": "g" }));
     cluster.seconds(1);
 
@@ -236,7 +236,7 @@ fn only_a_pin_that_was_not_revoked_survives_a_crash_of_the_leader() {
         let pinned = cluster.pull_at(0, "c", "pinned", json!({ "batch": 1, "group": "g" }));
         cluster.fill(0..2);
         let first = cluster.take(pinned).pop().expect("a message");
-        let id = jetstream::headers::value(&first.header, "Nats-Pin-Id").map(text);
+        let id = jetstream_api::headers::value(&first.header, "Nats-Pin-Id").map(text);
         cluster.seconds(3);
         if event == "unpin" {
             cluster.api(0, "CONSUMER.UNPIN.S.c", r#"{"group":"g"}"#);

@@ -7,8 +7,8 @@ use crate::meta::group::Group;
 use crate::meta::nodes::peer_id;
 use crate::shard::Cluster;
 use crate::shard::control::asset;
-use jetstream::disk::Disk;
 use jetstream::shard::GroupId;
+use jetstream_disk::Disk;
 use serde_json::{Value, json};
 use std::path::Path;
 
@@ -129,7 +129,7 @@ impl TestCluster {
     }
 
     /// A server's member of an asset's group.
-    pub(crate) fn raft_of(&self, server: usize, name: &str) -> Option<&crate::raft::Raft> {
+    pub(crate) fn raft_of(&self, server: usize, name: &str) -> Option<&cluster_raft::Raft> {
         let cluster = self.shards(server).get(self.shard_of(server, name))?.cluster.as_deref()?;
         cluster.services.groups.raft(self.group_id(server, name)?)
     }

@@ -3,7 +3,7 @@
 use super::script::{SECOND, error_code};
 use super::test_cluster::TestCluster;
 use crate::meta::nodes::peer_id;
-use jetstream::api::responses::AccountLimits;
+use jetstream_api::responses::AccountLimits;
 use serde_json::json;
 use std::time::Duration;
 

@@ -7,7 +7,7 @@ use super::reconfiguration::{cancel_move, peer_ids, placed_in};
 use super::scaling::replicas;
 use super::script::numbers;
 use super::test_cluster::TestCluster;
-use jetstream::problem::Kind;
+use jetstream_api::problem::Kind;
 use serde_json::json;
 use std::time::Duration;
 

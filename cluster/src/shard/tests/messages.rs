@@ -4,7 +4,7 @@
 use super::operator::{assert_has, assert_refused, durable, header_of, payloads};
 use super::script::{SECOND, error_code, numbers, text};
 use super::test_cluster::{Profile, TestCluster};
-use jetstream::shard::Incoming;
+use jetstream_api::message::Incoming;
 use serde_json::{Value, json};
 use std::time::Duration;
 

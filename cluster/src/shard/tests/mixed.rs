@@ -9,7 +9,7 @@ use crate::meta::convergence::{Asset, Reconcile};
 use crate::meta::group::{Desired, Group};
 use crate::meta::nodes::peer_id;
 use crate::meta::op::Op;
-use crate::raft::types::PeerId;
+use cluster_raft::types::PeerId;
 use serde_json::{Value, json};
 use std::io::Read;
 

@@ -22,7 +22,7 @@ fn a_removed_peer_that_comes_back_stores_each_message_once() {
     let (peers, first) = (cluster.peers("S"), cluster.followers("S")[0]);
     let spare = (0..4).find(|server| !peers.contains(server)).expect("a fourth server");
     let stored = |cluster: &TestCluster, server| {
-        cluster.running(server).engine().usage().used.get(jetstream::config::StorageType::File)
+        cluster.running(server).engine().usage().used.get(jetstream_api::config::StorageType::File)
     };
     let bytes = stored(&cluster, first);
     for (leaves, comes) in [(first, spare), (spare, first)] {

@@ -7,7 +7,7 @@ use super::script::SECOND;
 use super::test_cluster::{Profile, TestCluster};
 use crate::meta::nodes::peer_id;
 use crate::shard::Settings;
-use jetstream::store::age::AgeRule;
+use jetstream_store::age::AgeRule;
 use serde_json::json;
 use std::time::Duration;
 

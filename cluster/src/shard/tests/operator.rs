@@ -5,7 +5,7 @@ use super::script::{error_code, text};
 use super::test_cluster::TestCluster;
 use crate::meta::assignment::StreamAssignment;
 use crate::meta::convergence::Asset;
-use jetstream::shard::Incoming;
+use jetstream_api::message::Incoming;
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -56,7 +56,7 @@ pub(crate) fn payloads(messages: &[Incoming]) -> Vec<String> {
 
 /// The value of a header; empty if it is missing.
 pub(crate) fn header_of(message: &Incoming, name: &str) -> String {
-    jetstream::headers::value(&message.header, name).map(text).unwrap_or_default()
+    jetstream_api::headers::value(&message.header, name).map(text).unwrap_or_default()
 }
 
 /// The configuration of a durable consumer with these further fields.

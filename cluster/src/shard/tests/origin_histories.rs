@@ -6,7 +6,7 @@
 use super::features::{back_up, restore};
 use super::script::{merged, numbers};
 use super::test_cluster::TestCluster;
-use jetstream::disk::Disk;
+use jetstream_disk::Disk;
 use serde_json::{Value, json};
 use std::path::Path;
 

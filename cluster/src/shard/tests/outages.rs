@@ -5,7 +5,7 @@ use super::operator::{assert_has, assert_refused, durable, peers_in};
 use super::script::{SECOND, numbers};
 use super::test_cluster::{Profile, TestCluster};
 use crate::shard::MetaCompaction;
-use jetstream::disk::{Disk, Durability};
+use jetstream_disk::{Disk, Durability};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -342,8 +342,8 @@ fn a_server_that_starts_alone_answers_no_direct_get() {
 
 #[test]
 fn an_encrypted_replica_is_refilled_when_the_keys_of_its_log_are_damaged() {
-    use jetstream::shard::Keys;
-    use jetstream::store::file::encryption::Cipher;
+    use jetstream_store::file::encryption::Cipher;
+    use jetstream_store::keys::Keys;
     let configure = |settings: &mut jetstream::shard::Settings| {
         settings.keys =
             Some(Keys { current: "hazelnut".into(), previous: String::new(), cipher: Cipher::Aes });

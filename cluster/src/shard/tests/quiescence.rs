@@ -1,7 +1,7 @@
 //! Idle groups, and servers that return: the pre-vote.
 
 use super::test_cluster::{Profile, TestCluster};
-use crate::raft::State;
+use cluster_raft::State;
 use serde_json::json;
 use std::time::Duration;
 

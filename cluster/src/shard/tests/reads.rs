@@ -165,7 +165,7 @@ fn the_info_says_whether_reads_are_strong_and_why_not() {
     }
 
     let configure = |settings: &mut jetstream::shard::Settings| {
-        settings.guarantees.reads = jetstream::guarantees::ReadConsistency::Strong;
+        settings.guarantees.reads = jetstream_api::guarantees::ReadConsistency::Strong;
     };
     let mut profiles = vec![Profile { configure, ..Profile::default() }; 3];
     profiles[2].is_like_go = true;

@@ -6,7 +6,7 @@ use super::test_cluster::TestCluster;
 use crate::meta::group::Group;
 use crate::meta::nodes::peer_id;
 use crate::meta::op::Op;
-use crate::raft::types::PeerId;
+use cluster_raft::types::PeerId;
 use serde_json::{Value, json};
 use std::ops::Range;
 use std::time::Duration;

@@ -3,8 +3,8 @@
 use super::inspection::LOGS;
 use super::script::{SECOND, numbers, text};
 use super::test_cluster::TestCluster;
-use crate::raft::types::EntryKind;
-use jetstream::disk::remove_dir_if_exists;
+use cluster_raft::types::EntryKind;
+use jetstream_disk::remove_dir_if_exists;
 use serde_json::json;
 use std::path::Path;
 use std::time::Duration;
@@ -72,8 +72,8 @@ fn a_replica_that_cannot_follow_an_update_keeps_its_log_and_messages() {
             .clone(),
     );
     let mut bad = good.with_group(good.group.clone());
-    let storage = jetstream::config::StorageType::Memory;
-    bad.stream = crate::meta::assignment::Proposed::new(jetstream::config::StreamConfig {
+    let storage = jetstream_api::config::StorageType::Memory;
+    bad.stream = crate::meta::assignment::Proposed::new(jetstream_api::config::StreamConfig {
         storage,
         ..bad.stream.config
     });

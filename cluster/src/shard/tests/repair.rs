@@ -1,7 +1,7 @@
 //! Helpers for the tests of damaged replicas.
 
 use super::test_cluster::TestCluster;
-use jetstream::disk::Disk;
+use jetstream_disk::Disk;
 use serde_json::Value;
 use std::path::Path;
 

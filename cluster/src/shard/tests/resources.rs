@@ -5,7 +5,7 @@ use super::script::error_code;
 use super::test_cluster::{Profile, TestCluster};
 use crate::meta::placement::Rules;
 use crate::shard::Settings;
-use jetstream::api::responses::AccountLimits;
+use jetstream_api::responses::AccountLimits;
 use serde_json::{Value, json};
 use std::time::Duration;
 

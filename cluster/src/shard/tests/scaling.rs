@@ -317,10 +317,8 @@ fn a_source_that_is_added_goes_on_where_a_snapshot_has_said() {
             .hosted("A", "T")
             .and_then(|id| member.engine_mut().replica(id))
             .expect("a replica");
-        let position = jetstream::store::source_positions::SourcePosition {
-            sequence: 7,
-            ..Default::default()
-        };
+        let position =
+            jetstream_store::source_positions::SourcePosition { sequence: 7, ..Default::default() };
         replica.store().with(|store| store.set_source_position("S > >", position));
     }
     cluster.edit("T", json!({ "sources": [{ "name": "S" }] }));

@@ -3,7 +3,7 @@
 use super::script::{SECOND, error_code, header, numbers, text};
 use super::test_cluster::TestCluster;
 use crate::shard::{Compaction, Settings};
-use jetstream::util::clock::WallClock;
+use jetstream_util::clock::WallClock;
 use serde_json::json;
 use std::time::Duration;
 

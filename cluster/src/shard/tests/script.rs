@@ -2,7 +2,7 @@
 //! consumer `c`.
 
 use super::test_cluster::TestCluster;
-use jetstream::shard::Incoming;
+use jetstream_api::message::Incoming;
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -187,7 +187,7 @@ impl TestCluster {
 
     /// The bytes of the logs of all groups but the meta group on a server.
     pub(crate) fn log_bytes(&self, server: usize) -> u64 {
-        use jetstream::disk::Disk;
+        use jetstream_disk::Disk;
         let (disk, groups) = (self.disk(server), std::path::Path::new("/js/$SYS/_js_"));
         let names = |dir: &std::path::Path| {
             disk.list(dir).unwrap_or_default().into_iter().map(|entry| entry.name)

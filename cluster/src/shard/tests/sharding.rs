@@ -2,7 +2,7 @@
 //! of shards too.
 
 use super::test_cluster::{Profile, TestCluster};
-use jetstream::disk::{Disk, JOURNAL_DIR};
+use jetstream_disk::{Disk, JOURNAL_DIR};
 use serde_json::json;
 use std::path::Path;
 

@@ -5,7 +5,7 @@ use super::quiescence::{add_consumers, led_by, name};
 use super::test_cluster::{Profile, TestCluster};
 use crate::shard::Settings;
 use bytes::Bytes;
-use jetstream::util::random::Random;
+use jetstream_util::random::Random;
 use serde_json::json;
 use std::time::Duration;
 

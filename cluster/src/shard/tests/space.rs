@@ -3,8 +3,8 @@
 use super::inspection::LOGS;
 use super::script::error_code;
 use super::test_cluster::TestCluster;
-use jetstream::disk::{Disk, OpenMode, SimDisk};
-use jetstream::store::file::block_size_for;
+use jetstream_disk::{Disk, OpenMode, SimDisk};
+use jetstream_store::file::block_size_for;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 

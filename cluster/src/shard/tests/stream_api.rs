@@ -3,7 +3,7 @@
 use super::operator::{assert_has, assert_refused, durable, ephemeral, payloads, peers_in};
 use super::script::{SECOND, numbers, text};
 use super::test_cluster::TestCluster;
-use jetstream::disk::Disk;
+use jetstream_disk::Disk;
 use serde_json::{Value, json};
 use std::path::Path;
 

@@ -3,7 +3,7 @@
 use super::script::{numbers, text};
 use super::test_cluster::TestCluster;
 use crate::shard::HealthCheck;
-use jetstream::disk::{Disk, OpenMode};
+use jetstream_disk::{Disk, OpenMode};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 

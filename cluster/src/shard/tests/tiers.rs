@@ -3,8 +3,8 @@
 use super::inspection::figures;
 use super::script::{error_code, numbers};
 use super::test_cluster::{Profile, TestCluster};
-use jetstream::api::responses::AccountLimits;
-use jetstream::shard::Tiers;
+use jetstream_api::responses::AccountLimits;
+use jetstream_api::responses::Tiers;
 use serde_json::{Value, json};
 
 fn limits(bytes: i64, max_streams: i64, max_consumers: i64) -> AccountLimits {
@@ -207,7 +207,7 @@ fn usage_and_reservations_follow_the_replicas_through_scaling_losses_and_purges(
                     .engine()
                     .usage()
                     .reserved
-                    .get(jetstream::config::StorageType::File)
+                    .get(jetstream_api::config::StorageType::File)
             })
             .sum()
     };

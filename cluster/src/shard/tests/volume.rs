@@ -152,7 +152,7 @@ fn an_emptied_stream_in_memory_keeps_its_last_sequence_over_a_rolling_restart() 
 
 #[test]
 fn a_replica_of_a_consumer_whose_log_is_cut_short_gets_its_state_back() {
-    use jetstream::disk::Disk;
+    use jetstream_disk::Disk;
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({ "ack_wait": 600 * SECOND }));
     cluster.fill(0..20);
@@ -167,7 +167,7 @@ fn a_replica_of_a_consumer_whose_log_is_cut_short_gets_its_state_back() {
     let used = content.iter().rposition(|byte| *byte != 0).expect("entries");
     cluster
         .disk(server)
-        .write_atomic(&block, &content[..used / 2], jetstream::disk::Durability::Synced)
+        .write_atomic(&block, &content[..used / 2], jetstream_disk::Durability::Synced)
         .expect("cut");
     cluster.start(server);
     cluster.converge();
@@ -364,7 +364,7 @@ fn a_restored_stream_without_metadata_gets_none_that_is_stored() {
 
 #[test]
 fn replicas_agree_when_the_accounts_limit_is_reached_while_one_is_away() {
-    use jetstream::api::responses::AccountLimits;
+    use jetstream_api::responses::AccountLimits;
     let limits = Some(AccountLimits { max_storage: 20_000, ..AccountLimits::UNLIMITED });
     for by_snapshot in [false, true] {
         let mut cluster =

@@ -1,16 +1,17 @@
 //! An account: its limits, its streams by name.
 
-use super::usage::{self, AccountUsage, LocalUsage, Tier, TierBytes, Tiers};
-use crate::api::level::API_LEVEL;
-use crate::api::responses::{AccountInfo, AccountLimits, ApiUsage, TierUsage};
-use crate::api::subjects::PREFIX;
-use crate::config::{StorageType, StreamConfig};
-use crate::consumer::ConsumerContext;
-use crate::consumer::config::ConsumerLimits;
+use super::usage::{self, AccountUsage, LocalUsage, Tier, TierBytes};
 use crate::shard::catalog::validate::CatalogView;
 use crate::shard::catalog::{AccountCounters, Catalog};
 use crate::shard::recovery::Recovery;
 use crate::shard::{AccountsInUse, ClientId, Host, Settings, ShardId, StreamId, StreamKey, Target};
+use jetstream_api::config::{StorageType, StreamConfig};
+use jetstream_api::consumer::config::ConsumerLimits;
+use jetstream_api::consumer::subjects::ConsumerContext;
+use jetstream_api::level::API_LEVEL;
+use jetstream_api::responses::Tiers;
+use jetstream_api::responses::{AccountInfo, AccountLimits, ApiUsage, TierUsage};
+use jetstream_api::subjects::PREFIX;
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -4,9 +4,9 @@
 //! removed keeps its files.
 
 use super::account::AccountSpec;
-use crate::api::error::ApiError;
 use crate::shard::{AccountOpener, Closing, Host, OpenedAccount, Shard, StreamKey};
-use crate::util::time::Timestamp;
+use jetstream_api::error::ApiError;
+use jetstream_util::time::Timestamp;
 
 impl Shard {
     /// Sets an account's limits on a single-shard server. An unknown account is added, and its
@@ -165,7 +165,7 @@ mod tests {
     use crate::shard::tests::disk_jobs::Watched;
 
     use crate::shard::tests::*;
-    use crate::util::work_counter;
+    use jetstream_util::work_counter;
 
     #[test]
     fn an_account_that_leaves_takes_the_stream_whose_files_are_being_created() {

@@ -11,11 +11,12 @@
 //!
 //! Invariant: a shard's lease is never less than what it holds.
 
-use crate::api::error::{ApiError, ErrorKind};
-use crate::api::responses::AccountLimits;
-use crate::config::{StorageType, StreamConfig};
 use crate::shard::ShardId;
-use crate::stream::context::{Allowance, Resources};
+use jetstream_api::config::{StorageType, StreamConfig};
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::responses::AccountLimits;
+use jetstream_api::responses::Tiers;
+use jetstream_stream::context::{Allowance, Resources};
 use parking_lot::RwLock;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -23,9 +24,6 @@ use std::sync::{Arc, OnceLock};
 
 /// The name of the limits of an account without tiers.
 pub const UNTIERED: &str = "";
-
-/// The limits of an account: under one name without tiers, or one set a tier.
-pub type Tiers = BTreeMap<String, AccountLimits>;
 
 /// How many bytes a shard leases beyond its usage, and how far its usage changes before it renews
 /// the lease.

@@ -8,11 +8,6 @@
 
 use super::info::InfoOptions;
 use super::request::{ApiResult, PendingRequest, Request, Served};
-use crate::api::error::{ApiError, ErrorKind};
-use crate::api::requests::PageRequest;
-use crate::api::responses::{Initiated, LIST_LIMIT, List, NAMES_LIMIT, Page, StreamNames};
-use crate::config::StreamConfig;
-use crate::disk::{SCRATCH_DIR, hide_dir_in};
 use crate::shard::accounts::account::StreamSums;
 use crate::shard::assets::offline::{Listed, MixedPage};
 use crate::shard::catalog::Catalog;
@@ -20,7 +15,12 @@ use crate::shard::commit::pending_replies::SyncTarget;
 use crate::shard::exchange::Exchange;
 use crate::shard::recovery::paths;
 use crate::shard::{Host, Level, Shard, ShardContext, StreamKey};
-use crate::util::time::Timestamp;
+use jetstream_api::config::StreamConfig;
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::requests::PageRequest;
+use jetstream_api::responses::{Initiated, LIST_LIMIT, List, NAMES_LIMIT, Page, StreamNames};
+use jetstream_disk::{SCRATCH_DIR, hide_dir_in};
+use jetstream_util::time::Timestamp;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use sublist::subject::Tokenized;

@@ -6,14 +6,14 @@
 use super::info::InfoOptions;
 use super::request::ApiResult;
 use super::request::{CompletedRequest, Requester};
-use crate::api::responses::{EmptyBody, Response, Success};
-use crate::api::subjects::{Call, StreamCall, is_cancel_move};
-use crate::consumer::ConsumerInfo;
 use crate::shard::commit::pending_replies::{PendingReplies, PendingReply, SyncTarget};
 use crate::shard::entry::source_consumers;
 use crate::shard::{AssetId, Host, ShardContext, StreamEntry};
-use crate::stream::Action;
 use bytes::Bytes;
+use jetstream_api::responses::{EmptyBody, Response, Success};
+use jetstream_api::subjects::{Call, StreamCall, is_cancel_move};
+use jetstream_consumer::ConsumerInfo;
+use jetstream_stream::Action;
 
 /// Where to send the reply to a request.
 #[derive(Clone, Copy, Debug)]

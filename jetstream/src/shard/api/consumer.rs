@@ -4,20 +4,6 @@
 //! refused creation leaves no files.
 
 use super::request::{ApiResult, Request, Served};
-use crate::api::command::check_identity;
-use crate::api::error::ErrorKind;
-use crate::api::requests::{
-    CreateConsumerRequest, PageRequest, PauseRequest, UnackedRequest, UnpinRequest,
-};
-use crate::api::responses::{
-    ConsumerNames, EmptyBody, LIST_LIMIT, List, NAMES_LIMIT, Page, Paused, Success,
-};
-use crate::config::{ConsumerConfig, StorageType};
-use crate::consumer::config::admission;
-use crate::consumer::reset::sequence_of;
-use crate::consumer::{Consumer, ConsumerInfo, Counted};
-use crate::disk::{FileName, remove_dir_if_exists};
-use crate::headers;
 use crate::shard::assets::consumer_builder::ConsumerBuilder;
 use crate::shard::assets::offline::{Listed, MixedPage};
 use crate::shard::commit::pending_replies::{PendingReply, SyncTarget};
@@ -28,10 +14,25 @@ use crate::shard::entry::{kept, source_consumers};
 use crate::shard::recovery::files::has_files;
 use crate::shard::scheduler::dispatch::resume_first;
 use crate::shard::scheduler::store_queue::{StoreState, size};
-use crate::shard::{ConsumerId, Incoming, Level, ShardContext, StreamEntry, Unusable};
-use crate::store::Store;
-use crate::store::error::StoreError;
-use crate::store::lease::StoreRef;
+use crate::shard::{ConsumerId, Level, ShardContext, StreamEntry, Unusable};
+use jetstream_api::command::check_identity;
+use jetstream_api::config::{ConsumerConfig, StorageType};
+use jetstream_api::consumer::config::admission;
+use jetstream_api::error::ErrorKind;
+use jetstream_api::headers;
+use jetstream_api::message::Incoming;
+use jetstream_api::requests::{
+    CreateConsumerRequest, PageRequest, PauseRequest, UnackedRequest, UnpinRequest,
+};
+use jetstream_api::responses::{
+    ConsumerNames, EmptyBody, LIST_LIMIT, List, NAMES_LIMIT, Page, Paused, Success,
+};
+use jetstream_consumer::reset::sequence_of;
+use jetstream_consumer::{Consumer, ConsumerInfo, Counted};
+use jetstream_disk::{FileName, remove_dir_if_exists};
+use jetstream_store::Store;
+use jetstream_store::error::StoreError;
+use jetstream_store::lease::StoreRef;
 use std::collections::BTreeMap;
 
 /// The consumer that a request names.

@@ -8,19 +8,20 @@
 
 use super::stream::StreamApi;
 use super::{account, consumer};
-use crate::api::command::{Admission, Command};
-use crate::api::error::ErrorKind;
-use crate::api::limits::MAX_REQUEST_BYTES;
-use crate::api::responses::Success;
-use crate::api::subjects::{Call, ConsumerCall, StreamCall, is_for_cluster, is_served_by_asset};
-use crate::consumer::subjects::reset_consumer;
 use crate::shard::api::request::{Parsed, PendingRequest, Request, Served};
 use crate::shard::assets::offline::OfflineStream;
 use crate::shard::catalog::Scope;
 use crate::shard::scheduler::job::{Continuation, JobClass};
 use crate::shard::scheduler::store_queue::Input;
-use crate::shard::{ConsumerId, Host, Incoming, Level, Requester, Shard, Target};
-use crate::util::time::Timestamp;
+use crate::shard::{ConsumerId, Host, Level, Requester, Shard, Target};
+use jetstream_api::command::{Admission, Command};
+use jetstream_api::consumer::subjects::reset_consumer;
+use jetstream_api::error::ErrorKind;
+use jetstream_api::limits::MAX_REQUEST_BYTES;
+use jetstream_api::message::Incoming;
+use jetstream_api::responses::Success;
+use jetstream_api::subjects::{Call, ConsumerCall, StreamCall, is_for_cluster, is_served_by_asset};
+use jetstream_util::time::Timestamp;
 
 /// Request bodies longer than this are decoded by a job.
 pub(crate) const LONG_BODY: usize = 16 << 10;

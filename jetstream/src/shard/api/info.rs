@@ -2,16 +2,16 @@
 //!
 //! Invariant: the metadata that only replies carry is added to a copy, and never stored.
 
-use crate::api::level;
-use crate::api::limits::MAX_SUBJECTS_PAGE_BYTES;
-use crate::api::responses::{Alternate, ClusterInfo, SUBJECTS_LIMIT, StreamInfo};
-use crate::config::{Placement, RetentionPolicy};
-use crate::guarantees::answering_mirror;
 use crate::shard::ShardContext;
-use crate::store::filter::SubjectFilter;
-use crate::stream::Stream;
-use crate::stream::sourcing::StreamSourceInfo;
-use crate::types::StreamState;
+use jetstream_api::config::{Placement, RetentionPolicy};
+use jetstream_api::guarantees::answering_mirror;
+use jetstream_api::level;
+use jetstream_api::limits::MAX_SUBJECTS_PAGE_BYTES;
+use jetstream_api::responses::{Alternate, ClusterInfo, SUBJECTS_LIMIT, StreamInfo};
+use jetstream_api::types::StreamState;
+use jetstream_store::filter::SubjectFilter;
+use jetstream_stream::Stream;
+use jetstream_stream::sourcing::StreamSourceInfo;
 use std::collections::BTreeMap;
 
 /// The optional parts of a stream's info.
@@ -170,7 +170,7 @@ pub(crate) fn filter_of(subject: &str) -> SubjectFilter {
 
 #[cfg(test)]
 mod tests {
-    use crate::api::level::SERVER_VERSION;
+    use jetstream_api::level::SERVER_VERSION;
 
     use crate::shard::tests::*;
     use serde_json::json;

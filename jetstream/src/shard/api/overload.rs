@@ -6,11 +6,12 @@
 //! and refuses what routes and gateways bring. Requests always have limits; here those within the
 //! limit are served, where the Go server drops these too.
 
-use crate::api::subjects::{Call, ConsumerCall, StreamCall};
+use crate::shard::Settings;
 use crate::shard::advisory::DroppedRequests;
-use crate::shard::{Incoming, Settings};
-use crate::util::clock::ClockStep;
-use crate::util::time::Timestamp;
+use jetstream_api::message::Incoming;
+use jetstream_api::subjects::{Call, ConsumerCall, StreamCall};
+use jetstream_util::clock::ClockStep;
+use jetstream_util::time::Timestamp;
 use std::collections::BTreeMap;
 
 /// The input that arrived at one time.

@@ -2,18 +2,19 @@
 //!
 //! Invariant: every reply leaves through [`Request::reply`], which also counts and audits it.
 
-use crate::api::command::{self, Admission, Body, Command};
-use crate::api::error::{ApiError, ErrorKind};
-use crate::api::responses::Response;
-use crate::api::subjects::{Call, StreamCall};
-use crate::headers;
 use crate::shard::commit::pending_replies::{PendingReply, SyncTarget};
 use crate::shard::entry::store_jobs::{Cost, Moment};
 use crate::shard::scheduler::dispatch::resume_first;
 use crate::shard::scheduler::store_queue::{StoreState, size};
-use crate::shard::{Accounts, ClientId, Incoming, Outgoing, ShardContext, StreamEntry};
-use crate::store::Store;
+use crate::shard::{Accounts, ClientId, ShardContext, StreamEntry};
 use bytes::Bytes;
+use jetstream_api::command::{self, Admission, Body, Command};
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::headers;
+use jetstream_api::message::{Incoming, Outgoing};
+use jetstream_api::responses::Response;
+use jetstream_api::subjects::{Call, StreamCall};
+use jetstream_store::Store;
 use serde::Serialize;
 
 /// The client that sent a request.
@@ -344,7 +345,7 @@ mod tests {
         let mut bench = bench(&disk);
         let update = r#"{"name":"S","subjects":["s.*"],"description":"new"}"#;
         bench.publish_in("$G", "$JS.API.STREAM.UPDATE.S", "answer", "", update);
-        disk.set_fault(disk.calls(), crate::disk::Fault::FailFromNow);
+        disk.set_fault(disk.calls(), jetstream_disk::Fault::FailFromNow);
         bench.settle();
         let response = bench.got("answer").concat();
         assert!(response.contains(r#""error""#), "{response}");

@@ -5,27 +5,28 @@
 use super::consumer::ConsumerApi;
 use super::info::{InfoOptions, filter_of, page_of_subjects, subjects_per_page};
 use super::request::{ApiResponse, ApiResult, Request, Served};
-use crate::api::error::ErrorKind;
-use crate::api::requests::{
-    MessageDeleteRequest, PurgeRequest, SnapshotRequest, StreamConfigRequest, StreamInfoRequest,
-};
-use crate::api::responses::{
-    MessageBatch, MessageGet, Page, PagedStreamInfo, Purged, Response, StoredMessageJson, Success,
-};
-use crate::headers;
 use crate::shard::assets::update::StreamUpdate;
 use crate::shard::backup::snapshot;
 use crate::shard::commit::pending_replies::SyncTarget;
 use crate::shard::entry::slow_read::arm_after_reads;
 use crate::shard::entry::store_jobs::Cost;
 use crate::shard::{ShardContext, StreamEntry};
-use crate::store::error::StoreResult;
-use crate::store::message::StoredMessage;
-use crate::store::read_budget::{ALLOWANCE, briefly, quickly};
-use crate::store::{self, Store};
-use crate::stream::{Following, GetRequest, PurgedStore};
-use crate::types::{StreamSequence, StreamState};
 use data_encoding::BASE64;
+use jetstream_api::error::ErrorKind;
+use jetstream_api::headers;
+use jetstream_api::requests::{
+    MessageDeleteRequest, PurgeRequest, SnapshotRequest, StreamConfigRequest, StreamInfoRequest,
+};
+use jetstream_api::responses::{
+    MessageBatch, MessageGet, Page, PagedStreamInfo, Purged, Response, StoredMessageJson, Success,
+};
+use jetstream_api::stream::get_request::GetRequest;
+use jetstream_api::types::{StreamSequence, StreamState};
+use jetstream_store::Store;
+use jetstream_store::error::StoreResult;
+use jetstream_store::message::StoredMessage;
+use jetstream_store::read_budget::{ALLOWANCE, briefly, quickly};
+use jetstream_stream::{Following, PurgedStore, find_message, read_following};
 
 /// A job lists the subjects of a stream with more bytes. All of them may be in subjects, and JSON
 /// may need six for each.
@@ -115,7 +116,7 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
         let StreamApi { entry, request, cx } = self;
         let filter = filter_of(&body.filter);
         let below = StreamSequence::new(body.sequence);
-        let purge = store::PurgeRequest { filter, below, keep: body.keep };
+        let purge = jetstream_store::PurgeRequest { filter, below, keep: body.keep };
         entry.stream.check_purge(&purge)?;
         let remove = move |store: &mut dyn Store| (PurgedStore::of(store, &purge), purge);
         let cost = entry.cost_of_change();
@@ -153,17 +154,18 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
         }
 
         let no_headers = get.no_headers;
-        let find = |store: &mut dyn Store| quickly(store, &mut { ALLOWANCE }, |it| get.find(it));
+        let find =
+            |store: &mut dyn Store| quickly(store, &mut { ALLOWANCE }, |it| find_message(&get, it));
         if let Some(found) = entry.stream.store().with(find) {
             arm_after_reads(entry, cx);
             return get_response(entry, request, found, no_headers);
         }
-        let short = move |store: &mut dyn Store| (briefly(store, |it| get.find(it)), get);
+        let short = move |store: &mut dyn Store| (briefly(store, |it| find_message(&get, it)), get);
         request.on_store(entry, Cost::Waits, short, cx, move |entry, request, (tried, get), cx| {
             if let Some(found) = tried {
                 return get_response(entry, request, found, no_headers);
             }
-            let long = move |store: &mut dyn Store| get.find(store);
+            let long = move |store: &mut dyn Store| find_message(&get, store);
             request.on_store(entry, Cost::Grows, long, cx, move |entry, request, found, _| {
                 get_response(entry, request, found, no_headers)
             })
@@ -201,7 +203,7 @@ fn get_batch(
     cx: &mut ShardContext<'_>,
 ) -> Served {
     let short = move |store: &mut dyn Store| {
-        let first = briefly(store, |it| get.find(it));
+        let first = briefly(store, |it| find_message(&get, it));
         (first.map(|first| read_batch(store, &get, first, count)), get)
     };
     request.on_store(entry, Cost::Waits, short, cx, move |entry, request, (tried, get), cx| {
@@ -209,7 +211,7 @@ fn get_batch(
             return read_response(entry, request, batch?);
         }
         let long = move |store: &mut dyn Store| {
-            let first = get.find(store);
+            let first = find_message(&get, store);
             read_batch(store, &get, first, count)
         };
         request.on_store(entry, Cost::Grows, long, cx, |entry, request, batch, _| {
@@ -226,7 +228,7 @@ fn read_batch(
 ) -> ApiResult<MessageBatch> {
     let first = first.map_err(|error| ErrorKind::StreamGeneral.with(error))?;
     let first = first.ok_or(ErrorKind::NoMessageFound)?;
-    let Following { messages, through } = get.following(store, &first, count);
+    let Following { messages, through } = read_following(get, store, &first, count);
     Ok(MessageBatch {
         message: message_json(&first, get.no_headers),
         following: messages.iter().map(|it| message_json(it, get.no_headers)).collect(),

@@ -4,16 +4,16 @@
 //! Invariant: the files of a stream that has data or cannot be read are never replaced. A call
 //! that is repeated creates nothing twice.
 
-use crate::api::error::{ApiError, ErrorKind};
-use crate::api::subjects::{Call, StreamCall};
-use crate::config::{StorageType, StreamConfig, StreamMeta};
-use crate::disk::if_exists;
 use crate::shard::api::announce::{RemovalReply, ReplyTo};
 use crate::shard::assets::create::NewStream;
 use crate::shard::recovery::opened::Opened;
 use crate::shard::{ConsumerId, Host, Level, Shard, StreamId, StreamKey, Unusable};
-use crate::store::error::StoreError;
-use crate::util::time::{DateTime, Timestamp};
+use jetstream_api::config::{StorageType, StreamConfig, StreamMeta};
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::subjects::{Call, StreamCall};
+use jetstream_disk::if_exists;
+use jetstream_store::error::StoreError;
+use jetstream_util::time::{DateTime, Timestamp};
 use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
@@ -143,7 +143,7 @@ impl Shard {
             let dir = cx.settings.paths().consumers(&entry.account, &entry.name);
             Some(cx.sync_removal(&entry.account, dir))
         });
-        let call = crate::api::subjects::ConsumerCall::Delete;
+        let call = jetstream_api::subjects::ConsumerCall::Delete;
         let call = Call::Consumer { stream: "", consumer: "", call };
         RemovalReply::new(call, requested).send(Ok(awaited), &mut self.replies, out);
     }
@@ -322,10 +322,10 @@ impl Shard {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::responses::AccountLimits;
-    use crate::disk::{Disk, SimDisk};
     use crate::shard::Settings;
     use crate::shard::tests::{Bench, settings, tiers};
+    use jetstream_api::responses::AccountLimits;
+    use jetstream_disk::{Disk, SimDisk};
     use std::sync::Arc;
 
     /// Starts a clustered shard, and carries out the assignment of the stream `S` with its job.

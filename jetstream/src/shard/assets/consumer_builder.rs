@@ -4,20 +4,19 @@
 //! Invariant: the state in a consumer's own store wins over the one that it is given to start with.
 //! Only a replica that does not lead takes that as committed.
 
-use crate::config::{ConsumerConfig, StorageType};
-use crate::consumer::store::ConsumerStore;
-use crate::consumer::store::files::ConsumerDirectory;
-use crate::consumer::store::state::ConsumerState;
-use crate::consumer::{
-    AlwaysInterested, Consumer, ConsumerContext, NewConsumer, ReplyInterest, Turn,
-};
 use crate::shard::ShardContext;
 use crate::shard::recovery::files::open_consumer;
-use crate::store::error::{StoreError, StoreResult};
-use crate::store::lease::StoreRef;
-use crate::stream::Stream;
-use crate::types::StreamSequence;
-use crate::util::time::{DateTime, Timestamp};
+use jetstream_api::config::{ConsumerConfig, StorageType};
+use jetstream_api::consumer::subjects::ConsumerContext;
+use jetstream_api::types::StreamSequence;
+use jetstream_consumer::store::ConsumerStore;
+use jetstream_consumer::store::files::ConsumerDirectory;
+use jetstream_consumer::store::state::ConsumerState;
+use jetstream_consumer::{AlwaysInterested, Consumer, NewConsumer, ReplyInterest, Turn};
+use jetstream_store::error::{StoreError, StoreResult};
+use jetstream_store::lease::StoreRef;
+use jetstream_stream::Stream;
+use jetstream_util::time::{DateTime, Timestamp};
 use std::sync::Arc;
 
 /// What opens a consumer's own store, on any thread.

@@ -4,8 +4,6 @@
 //! a job creates the files of a new stream. The catalog has its name and subjects meanwhile, and
 //! requests about it wait. For a cluster, see [`Shard::host_stream`].
 
-use crate::api::error::ErrorKind;
-use crate::config::{StorageType, StreamConfig};
 use crate::shard::Unusable;
 use crate::shard::accounts::usage::StreamResources;
 use crate::shard::api::info::InfoOptions;
@@ -19,13 +17,15 @@ use crate::shard::ids::GlobalStreamId;
 use crate::shard::scheduler::job::JobClass;
 use crate::shard::scheduler::store_queue::Input;
 use crate::shard::{Host, Level, Shard, ShardContext, StreamEntry, StreamId, StreamKey, Target};
-use crate::store::Store;
-use crate::store::error::{StoreError, StoreResult};
-use crate::store::file::disk_error;
-use crate::stream::context::{MemoryStaging, StagingArea};
-use crate::stream::{Action, RecentIds, Stream, StreamContext};
-use crate::util::meter::Charge;
-use crate::util::time::Timestamp;
+use jetstream_api::config::{StorageType, StreamConfig};
+use jetstream_api::error::ErrorKind;
+use jetstream_store::Store;
+use jetstream_store::error::{StoreError, StoreResult};
+use jetstream_store::file::disk_error;
+use jetstream_stream::context::{MemoryStaging, StagingArea};
+use jetstream_stream::{Action, RecentIds, Stream, StreamContext};
+use jetstream_util::meter::Charge;
+use jetstream_util::time::Timestamp;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
@@ -383,7 +383,7 @@ mod tests {
         for number in 0.. {
             let disk = Arc::new(SimDisk::new(number));
             let mut bench = bench(&disk);
-            disk.set_fault(disk.calls() + number, crate::disk::Fault::Crash);
+            disk.set_fault(disk.calls() + number, jetstream_disk::Fault::Crash);
             bench.publish_in("$G", "$JS.API.STREAM.CREATE.N", "", "", r#"{"name":"N"}"#);
             bench.settle();
             let body = r#"{"stream_name":"N","config":{"durable_name":"d"}}"#;
@@ -417,7 +417,8 @@ mod tests {
         let [a, b, _] = names();
         let streams = std::path::Path::new("/js/$G/streams");
         disk.create_dir_all(streams).expect("a directory");
-        let in_the_way = disk.write_atomic(&streams.join(&a), b"", crate::disk::Durability::Synced);
+        let in_the_way =
+            disk.write_atomic(&streams.join(&a), b"", jetstream_disk::Durability::Synced);
         in_the_way.expect("a file");
         let rest = r#","subjects":["x"],"max_bytes":1000"#;
         assert_eq!(server.create(&a, rest), 10049);

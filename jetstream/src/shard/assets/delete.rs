@@ -7,15 +7,15 @@
 //! Invariant: a stream leaves the shard after its last consumer, and frees its name and subjects
 //! only then.
 
-use crate::api::error::ErrorKind;
 use crate::shard::api::request::ApiResult;
 use crate::shard::commit::pending_replies::SyncTarget;
 use crate::shard::scheduler::run_queue::{Progress, steps};
 use crate::shard::scheduler::store_queue::Phase;
 use crate::shard::timers::Asset;
 use crate::shard::{Closing, Host, Shard, StreamEntry, StreamId};
-use crate::store::error::StoreError;
-use crate::util::time::Timestamp;
+use jetstream_api::error::ErrorKind;
+use jetstream_store::error::StoreError;
+use jetstream_util::time::Timestamp;
 
 impl Shard {
     /// Like [`Shard::delete_stream`], for a stream that may be offline or missing.

@@ -4,21 +4,21 @@
 //! untouched for that server. The API shows that the stream exists and why it is offline, and can
 //! delete it.
 
-use crate::api::command::Command;
-use crate::api::decode::decode;
-use crate::api::error::{ApiError, ErrorKind};
-use crate::api::level::{API_LEVEL, REQUIRED_LEVEL};
-use crate::api::responses::{LIST_LIMIT, List, Page};
-use crate::api::subjects::Call;
-use crate::api::{level, shapes};
-use crate::config::{ConsumerMeta, StorageType, StreamConfig};
-use crate::disk::FileName;
-use crate::disk::{Disk, remove_dir_if_exists};
-use crate::metadata::Metadata;
 use crate::shard::api::request::{ApiResult, Request, Served};
 use crate::shard::catalog::Catalog;
 use crate::shard::recovery::paths;
 use crate::shard::{StreamId, StreamKey};
+use jetstream_api::command::Command;
+use jetstream_api::config::{ConsumerMeta, StorageType, StreamConfig};
+use jetstream_api::decode::decode;
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::level::{API_LEVEL, REQUIRED_LEVEL};
+use jetstream_api::metadata::Metadata;
+use jetstream_api::responses::{LIST_LIMIT, List, Page};
+use jetstream_api::subjects::Call;
+use jetstream_api::{level, shapes};
+use jetstream_disk::FileName;
+use jetstream_disk::{Disk, remove_dir_if_exists};
 use serde::de::IgnoredAny;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -268,8 +268,8 @@ impl<Id> MixedPage<Id> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::{ConsumerConfig, StreamMeta};
-    use crate::util::time::DateTime;
+    use jetstream_api::config::{ConsumerConfig, StreamMeta};
+    use jetstream_util::time::DateTime;
     use serde_json::Value;
 
     const STREAM: &str = r#"{"Created":"2024-01-01T00:00:00Z","name":"S","subjects":["a"],"retention":"limits","max_consumers":-1,"max_msgs":-1,"max_bytes":-1,"max_age":0,"max_msgs_per_subject":-1,"discard":"old","storage":"file","num_replicas":1,"compression":"none","allow_direct":false,"mirror_direct":false,"sealed":false,"deny_delete":false,"deny_purge":false,"allow_rollup_hdrs":false,"consumer_limits":{},"allow_msg_ttl":false}"#;

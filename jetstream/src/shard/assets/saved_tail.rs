@@ -6,15 +6,15 @@
 //! Invariant: the copy only grows, until the stream's own store is synced or the disk is full.
 
 use super::staging::FileStaging;
-use crate::disk::remove_dir_if_exists;
 use crate::shard::Files;
 use crate::shard::recovery::paths;
-use crate::store::Store;
-use crate::store::error::{StoreError, StoreResult};
-use crate::store::file::disk_error;
-use crate::stream::StoreTail;
-use crate::stream::context::StagingArea;
-use crate::util::time::Timestamp;
+use jetstream_disk::remove_dir_if_exists;
+use jetstream_store::Store;
+use jetstream_store::error::{StoreError, StoreResult};
+use jetstream_store::file::disk_error;
+use jetstream_stream::StoreTail;
+use jetstream_stream::context::StagingArea;
+use jetstream_util::time::Timestamp;
 use std::path::PathBuf;
 
 /// The stage of a batch has a longer name.

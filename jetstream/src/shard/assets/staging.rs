@@ -2,15 +2,15 @@
 //!
 //! Invariant: the stage of a batch that is partly stored stays until the rest is stored too.
 
-use crate::config::{StorageType, StreamConfig};
 use crate::shard::recovery::paths;
 use crate::shard::{Files, Host, Level};
-use crate::store::Store;
-use crate::store::error::StoreResult;
-use crate::store::file::{FileStore, FileStoreOptions, MAX_BLOCK_SIZE, disk_error};
-use crate::stream::Stream;
-use crate::stream::context::StagingArea;
-use crate::util::time::{DateTime, Timestamp};
+use jetstream_api::config::{StorageType, StreamConfig};
+use jetstream_store::Store;
+use jetstream_store::error::StoreResult;
+use jetstream_store::file::{FileStore, FileStoreOptions, MAX_BLOCK_SIZE, disk_error};
+use jetstream_stream::Stream;
+use jetstream_stream::context::StagingArea;
+use jetstream_util::time::{DateTime, Timestamp};
 use std::path::{Path, PathBuf};
 
 /// One store for each batch, in a directory of its own. It is encrypted like its stream.
@@ -81,9 +81,9 @@ impl StagingArea for FileStaging {
 
 #[cfg(test)]
 mod tests {
-    use crate::disk::Fault;
     use crate::shard::tests::disk_jobs::Watched;
     use crate::shard::tests::*;
+    use jetstream_disk::Fault;
 
     /// Publishes the batch `b`. Each message fills a block of a stream with a low `max_bytes`.
     fn publish_batch(bench: &mut Bench, subjects: &[&str]) {

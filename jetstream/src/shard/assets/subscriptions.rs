@@ -1,17 +1,16 @@
 //! A stream's subscriptions: its subjects, direct gets, its mirror or sources, and its consumers.
 
-use crate::admission::Cause;
-use crate::config::{ConsumerConfig, StreamConfig};
-use crate::consumer::NO_RESPONDERS;
-use crate::consumer::subjects::{ack_subscription, next_subscription};
 use crate::shard::ids::GlobalStreamId;
 use crate::shard::scheduler::job::JobClass;
 use crate::shard::scheduler::run_queue::{NextStep, Progress};
-use crate::shard::{
-    ConsumerId, Host, Incoming, Outgoing, ShardContext, StreamId, StreamKey, Target, Watcher,
-};
-use crate::stream::{Standby, Stream, SubscriptionId};
-use crate::util::work_counter;
+use crate::shard::{ConsumerId, Host, ShardContext, StreamId, StreamKey, Target, Watcher};
+use jetstream_api::admission::Cause;
+use jetstream_api::config::{ConsumerConfig, StreamConfig};
+use jetstream_api::consumer::subjects::{ack_subscription, next_subscription};
+use jetstream_api::message::{Incoming, Outgoing};
+use jetstream_consumer::NO_RESPONDERS;
+use jetstream_stream::{Standby, Stream, SubscriptionId};
+use jetstream_util::work_counter;
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 use sublist::subject::tokens;

@@ -2,12 +2,12 @@
 //!
 //! Invariant: the store of a replica keeps its [`Limits`] until an entry of its log changes them.
 
-use crate::config::StreamConfig;
-use crate::store::Store;
-use crate::store::error::StoreResult;
-use crate::store::limits::{Limits, raises_age};
-use crate::stream::Stream;
-use crate::util::time::Timestamp;
+use jetstream_api::config::StreamConfig;
+use jetstream_store::Store;
+use jetstream_store::error::StoreResult;
+use jetstream_store::limits::{Limits, raises_age};
+use jetstream_stream::Stream;
+use jetstream_util::time::Timestamp;
 
 /// The configuration that a stream must adopt, and the outcome of storing the new configuration.
 pub(crate) type Updated = (StreamConfig, StoreResult<()>);

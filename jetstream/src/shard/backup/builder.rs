@@ -7,32 +7,32 @@
 //! Invariant: until it is placed, the stream writes only in its own directory, and no file
 //! is copied from the backup.
 
-use crate::api::error::{ApiError, ErrorKind};
-use crate::api::level;
-use crate::api::limits::{check_request_size, encoded_size};
 use crate::backup::{BackupMessage, BackupState, ConsumerBackup, Removals};
-use crate::config::{
-    ConsumerConfig, ConsumerMeta, RetentionPolicy, StorageType, StreamConfig, StreamMeta,
-};
-use crate::consumer::config::{ConsumerLimits, admission, defaults, validate};
-use crate::consumer::store::ConsumerStore;
-use crate::consumer::store::files::ConsumerDirectory;
-use crate::consumer::store::state::ConsumerState;
-use crate::disk::remove_dir_if_exists;
-use crate::quote::quote;
 use crate::shard::accounts::usage::Claim;
 use crate::shard::assets::offline::StoredConsumer;
 use crate::shard::entry::kept;
 use crate::shard::recovery::files::{Files, open_consumer};
-use crate::store::epochs::{EpochId, EpochRecord, Epochs};
-use crate::store::error::StoreResult;
-use crate::store::file::FileStore;
-use crate::store::memory::MemoryStore;
-use crate::store::source_positions::{ExportedPositions, MAX_IDENTITY_BYTES};
-use crate::store::{DiscardNewCheck, NewMessage, Store};
-use crate::stream::config::is_valid_asset_name;
-use crate::types::{MessageTtl, StreamSequence};
-use crate::util::time::{DateTime, Timestamp};
+use jetstream_api::config::{
+    ConsumerConfig, ConsumerMeta, RetentionPolicy, StorageType, StreamConfig, StreamMeta,
+};
+use jetstream_api::consumer::config::{ConsumerLimits, admission, defaults, validate};
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::level;
+use jetstream_api::limits::{check_request_size, encoded_size};
+use jetstream_api::stream::config::is_valid_asset_name;
+use jetstream_api::types::{MessageTtl, StreamSequence};
+use jetstream_consumer::store::ConsumerStore;
+use jetstream_consumer::store::files::ConsumerDirectory;
+use jetstream_consumer::store::state::ConsumerState;
+use jetstream_disk::remove_dir_if_exists;
+use jetstream_store::epochs::{EpochId, EpochRecord, Epochs};
+use jetstream_store::error::StoreResult;
+use jetstream_store::file::FileStore;
+use jetstream_store::memory::MemoryStore;
+use jetstream_store::source_positions::{ExportedPositions, MAX_IDENTITY_BYTES};
+use jetstream_store::{DiscardNewCheck, NewMessage, Store};
+use jetstream_util::time::{DateTime, Timestamp};
+use parser::compat::quote::quote;
 use parser::line::has_no_separator;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -480,7 +480,7 @@ impl StreamBuilder {
                 self.filled.drop_effects();
             }
             from = sequence.next();
-            crate::util::cpu_yield::offer_in_round(sequence.get());
+            jetstream_util::cpu_yield::offer_in_round(sequence.get());
         }
 
         self.last = removals.last;

@@ -9,10 +9,6 @@
 
 use super::builder::{Complete, Contents, Placed, Plan, failed};
 use super::unpack::{Budget, FREE_MEMORY, FREE_MEMORY_OF_OTHERS, Unpacker};
-use crate::api::error::{ApiError, ErrorKind};
-use crate::api::responses::{EmptyBody, Response, RestoreStarted, StreamInfo};
-use crate::api::subjects::{Call, StreamCall};
-use crate::config::StreamConfig;
 use crate::shard::accounts::usage::Claim;
 use crate::shard::advisory::TransferEvent;
 use crate::shard::api::info::InfoOptions;
@@ -24,16 +20,20 @@ use crate::shard::scheduler::job::JobClass;
 use crate::shard::scheduler::run_queue::{MAX_CONSUMERS_PER_TURN, Progress, steps};
 use crate::shard::timers::Asset;
 use crate::shard::{
-    ClientId, Host, Incoming, Level, Outgoing, RestoreId, Shard, ShardContext, StreamEntry,
-    StreamId, Target,
+    ClientId, Host, Level, RestoreId, Shard, ShardContext, StreamEntry, StreamId, Target,
 };
-use crate::store::Store;
-use crate::stream::sourcing::StreamSourceInfo;
-use crate::stream::{Action, RecentIds};
-use crate::text::friendly_bytes;
-use crate::util::clock::ClockStep;
-use crate::util::time::{DateTime, Timestamp};
 use bytes::Bytes;
+use jetstream_api::config::StreamConfig;
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::message::{Incoming, Outgoing};
+use jetstream_api::responses::{EmptyBody, Response, RestoreStarted, StreamInfo};
+use jetstream_api::subjects::{Call, StreamCall};
+use jetstream_store::Store;
+use jetstream_stream::sourcing::StreamSourceInfo;
+use jetstream_stream::{Action, RecentIds};
+use jetstream_util::clock::ClockStep;
+use jetstream_util::text::friendly_bytes;
+use jetstream_util::time::{DateTime, Timestamp};
 use serde_json::Value;
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};

@@ -8,15 +8,7 @@
 //! read and compressed, so a [`Job`](crate::shard::Job) reads a bounded part at a time while the
 //! engine serves other clients.
 
-use crate::api::error::ErrorKind;
-use crate::api::requests::SnapshotRequest;
-use crate::api::responses::SnapshotStarted;
 use crate::backup::{BackupWriter, ConsumerBackup};
-use crate::config::{StorageType, StreamConfig};
-use crate::consumer::Consumer;
-use crate::consumer::store::codec;
-use crate::consumer::store::files::encode_meta;
-use crate::consumer::store::state::ConsumerState;
 use crate::shard::accounts::usage;
 use crate::shard::advisory::TransferEvent;
 use crate::shard::api::request::{ApiResult, PendingRequest, Request, Served};
@@ -25,16 +17,23 @@ use crate::shard::scheduler::job::JobClass;
 use crate::shard::scheduler::run_queue::{Progress, Runnable, steps};
 use crate::shard::timers::Asset;
 use crate::shard::{
-    Delivery, Host, Level, Outgoing, Shard, ShardContext, SnapshotId, StreamEntry, StreamId,
-    Target, Watcher,
+    Delivery, Host, Level, Shard, ShardContext, SnapshotId, StreamEntry, StreamId, Target, Watcher,
 };
-use crate::store;
-use crate::store::Store;
-use crate::store::error::StoreResult;
-use crate::text::friendly_bytes;
-use crate::types::StreamState;
-use crate::util::clock::ClockStep;
-use crate::util::time::{DateTime, Timestamp};
+use jetstream_api::config::{StorageType, StreamConfig};
+use jetstream_api::error::ErrorKind;
+use jetstream_api::message::Outgoing;
+use jetstream_api::requests::SnapshotRequest;
+use jetstream_api::responses::SnapshotStarted;
+use jetstream_api::types::StreamState;
+use jetstream_consumer::Consumer;
+use jetstream_consumer::store::codec;
+use jetstream_consumer::store::files::encode_meta;
+use jetstream_consumer::store::state::ConsumerState;
+use jetstream_store::Store;
+use jetstream_store::error::StoreResult;
+use jetstream_util::clock::ClockStep;
+use jetstream_util::text::friendly_bytes;
+use jetstream_util::time::{DateTime, Timestamp};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
@@ -94,7 +93,7 @@ struct Taken {
     config: StreamConfig,
     /// The directory in which a backup keeps removed messages.
     dir: Option<PathBuf>,
-    archive: StoreResult<store::Snapshot>,
+    archive: StoreResult<jetstream_store::Snapshot>,
 }
 
 /// What a snapshot waits for.
@@ -449,10 +448,10 @@ impl TarEntry {
         (!config.mem_storage).then_some(TarEntry { name, meta, state: Ok(state) })
     }
 
-    fn encode(self, now: Timestamp) -> store::ConsumerSnapshot {
+    fn encode(self, now: Timestamp) -> jetstream_store::ConsumerSnapshot {
         let state = self.state.map(|state| codec::encode(&state, now).into());
         let state = state.map_err(|error| error.to_string());
-        store::ConsumerSnapshot { name: self.name, meta: self.meta.into(), state }
+        jetstream_store::ConsumerSnapshot { name: self.name, meta: self.meta.into(), state }
     }
 }
 
@@ -585,7 +584,7 @@ fn take_archive(
     let take = move |store: &mut dyn Store| match consumers {
         Captured::Tar(entries) => {
             let consumers = entries.into_iter().map(|entry| entry.encode(now)).collect();
-            let wanted = store::SnapshotRequest { check_messages, consumers, now };
+            let wanted = jetstream_store::SnapshotRequest { check_messages, consumers, now };
             Taken { allowance, config, dir: None, archive: store.snapshot(wanted) }
         }
         Captured::Backup(backups) => {
@@ -595,7 +594,7 @@ fn take_archive(
                     let state =
                         StreamState { consumers: consumers.len() as u64, ..frozen.state.clone() };
                     let archive = Box::new(BackupWriter::new(frozen, consumers, created, now));
-                    Ok(store::Snapshot { state, archive })
+                    Ok(jetstream_store::Snapshot { state, archive })
                 });
             Taken { allowance, config, dir: Some(dir), archive }
         }

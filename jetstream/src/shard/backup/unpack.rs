@@ -4,13 +4,13 @@
 //! hold in memory is charged to its [`Budget`] before more of it is decompressed.
 
 use super::builder::{Complete, Plan, StreamBuilder, failed};
-use crate::api::error::ApiError;
 use crate::backup::{BackupError, BackupItem, EntryReader, MAGIC, TarItem, TarReader};
-use crate::config::StorageType;
 use crate::shard::accounts::usage::{self, Claim};
-use crate::store::file::compression::StreamDecoder;
-use crate::util::time::Timestamp;
-use crate::util::work_counter;
+use jetstream_api::config::StorageType;
+use jetstream_api::error::ApiError;
+use jetstream_store::file::compression::StreamDecoder;
+use jetstream_util::time::Timestamp;
+use jetstream_util::work_counter;
 
 /// Bytes that one step decompresses or stores; its last chunk or message may exceed this.
 const BYTES_AT_A_TIME: usize = 1 << 20;
@@ -135,7 +135,7 @@ impl Unpacker {
             let Some(cost) = cost else { break };
             work += cost;
             rounds += 1;
-            crate::util::cpu_yield::offer_in_round(rounds);
+            jetstream_util::cpu_yield::offer_in_round(rounds);
         }
 
         work_counter::count(work);
@@ -228,8 +228,8 @@ fn refusal(plan: &Plan, error: &BackupError) -> ApiError {
 mod tests {
     use crate::shard::tests::transfers::leftovers;
     use crate::shard::tests::*;
-    use crate::store::file::archive::{ArchiveWriter, Entry};
-    use crate::store::file::compression::StreamEncoder;
+    use jetstream_store::file::archive::{ArchiveWriter, Entry};
+    use jetstream_store::file::compression::StreamEncoder;
 
     /// Restores the stream `S` from an archive of its metadata and these files.
     fn restore_files(bench: &mut Bench, files: &[(&str, &str)]) -> Value {

@@ -3,12 +3,12 @@
 //! Invariant: an account's promise lasts as long as any shard serves it.
 
 use super::Catalog;
-use crate::api::error::ApiError;
-use crate::api::responses::AccountLimits;
-use crate::config::StorageType;
 use crate::shard::ShardId;
 use crate::shard::accounts::usage;
-use crate::shard::accounts::usage::Tiers;
+use jetstream_api::config::StorageType;
+use jetstream_api::error::ApiError;
+use jetstream_api::responses::AccountLimits;
+use jetstream_api::responses::Tiers;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 

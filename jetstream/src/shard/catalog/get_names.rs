@@ -8,8 +8,8 @@
 //!
 //! In a cluster the table has all assigned streams, whichever servers host them.
 
-use crate::config::StreamConfig;
 use crate::shard::StreamKey;
+use jetstream_api::config::StreamConfig;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};

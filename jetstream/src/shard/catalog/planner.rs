@@ -6,15 +6,16 @@
 //! Invariant: a request that is refused leaves the assignments and reservations as they were.
 
 use super::{Assignments, Catalog, check_overlap_with};
-use crate::api::error::{ApiError, ErrorKind};
-use crate::api::level;
-use crate::api::responses::AccountLimits;
-use crate::config::{ConsumerConfig, StreamConfig};
-use crate::consumer::config::extensions;
 use crate::shard::accounts::usage;
-use crate::shard::accounts::usage::{Tiers, UNTIERED};
+use crate::shard::accounts::usage::UNTIERED;
 use crate::shard::catalog::validate::{CatalogView, Planned};
-use crate::stream::config::{
+use jetstream_api::config::{ConsumerConfig, StreamConfig};
+use jetstream_api::consumer::config::extensions;
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::level;
+use jetstream_api::responses::AccountLimits;
+use jetstream_api::responses::Tiers;
+use jetstream_api::stream::config::{
     ConfigContext, StreamLookup, check_consumer_limits, check_lengths, check_update, validate,
 };
 use std::sync::Arc;

@@ -4,12 +4,14 @@
 //! Invariant: planning changes no stream and no consumer.
 
 use super::{Existing, Scope};
-use crate::api::error::{ApiError, ErrorKind};
-use crate::api::level;
-use crate::api::requests::{ConsumerAction, CreateConsumerRequest};
-use crate::config::{ConsumerConfig, RetentionPolicy, StreamConfig};
-use crate::consumer::config::{ConsumerLimits, admission, defaults, request, update, validate};
 use crate::shard::ShardContext;
+use jetstream_api::config::{ConsumerConfig, RetentionPolicy, StreamConfig};
+use jetstream_api::consumer::config::{
+    ConsumerLimits, admission, defaults, request, update, validate,
+};
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::level;
+use jetstream_api::requests::{ConsumerAction, CreateConsumerRequest};
 
 /// All streams and consumers of a cluster.
 pub trait CatalogView {

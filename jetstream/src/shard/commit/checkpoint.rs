@@ -1,11 +1,11 @@
 //! When the journal gets a checkpoint. Any shard may have written to it, so each keeps a timer, and
 //! the first one that is due runs the job.
 
-use crate::disk::{CheckpointNeed, Journal};
 use crate::shard::scheduler::job::JobClass;
 use crate::shard::{Level, ShardContext};
-use crate::util::clock::ClockStep;
-use crate::util::time::Timestamp;
+use jetstream_disk::{CheckpointNeed, Journal};
+use jetstream_util::clock::ClockStep;
+use jetstream_util::time::Timestamp;
 use std::time::Duration;
 
 /// How long files may rely on the journal. Each busy one costs a sync in this time.

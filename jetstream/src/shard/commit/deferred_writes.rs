@@ -2,9 +2,9 @@
 //!
 //! Invariant: a write is deferred once, and its consumer's timer starts it if no sync comes.
 
-use crate::consumer::Consumer;
 use crate::shard::ConsumerId;
-use crate::util::time::Timestamp;
+use jetstream_consumer::Consumer;
+use jetstream_util::time::Timestamp;
 
 /// The most writes that join one sync. A publisher waits for them.
 const MAX_WRITES: usize = 4;

@@ -6,7 +6,7 @@
 //!
 //! Invariant: unless the disk refuses it, the buffer is written before a consumer's state is.
 
-use crate::stream::Stream;
+use jetstream_stream::Stream;
 
 /// When a replica's buffer is written early.
 #[derive(Default, Debug)]

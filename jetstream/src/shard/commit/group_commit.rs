@@ -9,19 +9,19 @@ use super::deferred_writes::DeferredWrites;
 use super::flush_order::FlushOrder;
 use super::pending_replies::{PendingReply, RemovalId, SyncTarget, take_due};
 use super::reservation::Reservation;
-use crate::config::{PersistMode, StorageType};
-use crate::disk::DiskJob;
-use crate::guarantees::Commit;
 use crate::shard::assets::staging::FileStaging;
 use crate::shard::entry::kept::{self, KeptMessages};
 use crate::shard::entry::store_jobs::{Cost, Moment};
 use crate::shard::scheduler::job::Job;
 use crate::shard::scheduler::store_queue::StoreState;
 use crate::shard::{AssetId, ConsumerId, ShardContext, StreamEntry, StreamId};
-use crate::store::Store;
-use crate::types::StreamSequence;
-use crate::util::clock::ClockStep;
-use crate::util::time::Timestamp;
+use jetstream_api::config::{PersistMode, StorageType};
+use jetstream_api::guarantees::Commit;
+use jetstream_api::types::StreamSequence;
+use jetstream_disk::DiskJob;
+use jetstream_store::Store;
+use jetstream_util::clock::ClockStep;
+use jetstream_util::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -491,7 +491,7 @@ impl StreamEntry {
 mod tests {
     use super::*;
     use crate::shard::tests::Bench;
-    use crate::util::clock::WallClock;
+    use jetstream_util::clock::WallClock;
 
     #[test]
     fn a_stream_is_listed_once_and_not_while_replies_wait_for_its_job() {

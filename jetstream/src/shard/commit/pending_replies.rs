@@ -4,24 +4,24 @@
 //! consumer, together with their other pending writes.
 
 use super::group_commit::Vacated;
-use crate::api::error::ErrorKind;
-use crate::api::responses::{EmptyBody, Response};
-use crate::api::subjects::{Call, ConsumerCall, StreamCall};
-use crate::config::StorageType;
-use crate::consumer::info::RESET_TYPE;
-use crate::disk::{DiskJob, hide_dir};
-use crate::guarantees::Commit;
 use crate::shard::api::request::ApiResponse;
 use crate::shard::scheduler::job::JobClass;
 use crate::shard::scheduler::run_queue::Runnable;
 use crate::shard::{
-    ById, ClientId, ConsumerId, GroupId, Host, Level, Outgoing, ShardContext, ShardEvent,
-    StreamEntry,
+    ById, ClientId, ConsumerId, GroupId, Host, Level, ShardContext, ShardEvent, StreamEntry,
 };
-use crate::util::clock::ClockStep;
-use crate::util::meter::{Charge, Meter};
-use crate::util::time::Timestamp;
 use bytes::Bytes;
+use jetstream_api::config::StorageType;
+use jetstream_api::error::ErrorKind;
+use jetstream_api::guarantees::Commit;
+use jetstream_api::message::Outgoing;
+use jetstream_api::responses::{EmptyBody, Response};
+use jetstream_api::subjects::{Call, ConsumerCall, StreamCall};
+use jetstream_consumer::info::RESET_TYPE;
+use jetstream_disk::{DiskJob, hide_dir};
+use jetstream_util::clock::ClockStep;
+use jetstream_util::meter::{Charge, Meter};
+use jetstream_util::time::Timestamp;
 use std::collections::VecDeque;
 use std::io;
 use std::path::{Path, PathBuf};

@@ -3,16 +3,16 @@
 //! With a `sync_interval`, a power loss takes messages whose sequences clients, mirrors and sources
 //! have seen. The stream then goes on behind its reservation, so that no sequence stands for two
 //! messages. The [side file](SideFile) has two lines: the last reserved sequence, and the name of the
-//! [page cache](crate::disk::Disk::cache_id), which tells a kill from a power loss.
+//! [page cache](jetstream_disk::Disk::cache_id), which tells a kill from a power loss.
 //!
 //! Invariant: a sequence is acknowledged or delivered only when its message or its reservation is
 //! durable.
 
-use crate::disk::{Disk, DiskJob, SharedDisk, SideFile};
-use crate::store::error::StoreResult;
-use crate::store::file::disk_error;
-use crate::store::file::record::MAX_SEQUENCE;
-use crate::types::StreamSequence;
+use jetstream_api::types::MAX_SEQUENCE;
+use jetstream_api::types::StreamSequence;
+use jetstream_disk::{Disk, DiskJob, SharedDisk, SideFile};
+use jetstream_store::error::StoreResult;
+use jetstream_store::file::disk_error;
 use std::path::{Path, PathBuf};
 
 /// The sequences of a first reservation. Each further one has twice as many, so that a slow stream

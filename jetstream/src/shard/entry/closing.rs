@@ -3,13 +3,14 @@
 //! Invariant: consumers leave before their stream, which is suspended meanwhile.
 
 use super::kept;
-use crate::consumer::Consumer;
-use crate::disk::DiskJob;
 use crate::shard::scheduler::run_queue::{MAX_CONSUMERS_PER_TURN, Progress};
 use crate::shard::scheduler::store_queue::{Phase, StoreState};
-use crate::shard::{Level, ParallelFor, ShardContext, StreamEntry};
-use crate::stream::Stream;
-use crate::util::time::Timestamp;
+use crate::shard::{Level, ShardContext, StreamEntry};
+use jetstream_consumer::Consumer;
+use jetstream_disk::DiskJob;
+use jetstream_stream::Stream;
+use jetstream_util::parallel::ParallelFor;
+use jetstream_util::time::Timestamp;
 use parking_lot::Mutex;
 use std::sync::Arc;
 
@@ -41,7 +42,7 @@ impl Closing {
                 Some(format!("Could not stop consumer '{}': {error}", consumer.name()))
             }
         };
-        crate::util::parallel::all_of(parallel_for, &self.assets, stop)
+        jetstream_util::parallel::all_of(parallel_for, &self.assets, stop)
             .into_iter()
             .flatten()
             .collect()

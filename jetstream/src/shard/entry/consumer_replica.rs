@@ -8,26 +8,27 @@
 
 use super::retention::Release;
 use super::store_jobs::Cost;
-use crate::config::{AckPolicy, DeliverPolicy, RetentionPolicy, StorageType};
-use crate::consumer::store::state::ConsumerState;
-use crate::consumer::store::{ConsumerStore, codec};
-use crate::consumer::{Consumer, ConsumerEffect, ConsumerInfo, ConsumerOp, OpenPull, Unserved};
 use crate::shard::assets::consumer_builder::{ConsumerBuilder, ConsumerFiles};
 use crate::shard::commit::pending_replies::PendingReply;
 use crate::shard::scheduler::job::JobClass;
 use crate::shard::scheduler::store_queue::StoreState;
 use crate::shard::{
-    AssetId, ConsumerEntry, ConsumerId, GroupId, Handover, Host, Job, Level, Outgoing,
-    ShardContext, ShardEvent, StreamEntry,
+    AssetId, ConsumerEntry, ConsumerId, GroupId, Handover, Host, Job, Level, ShardContext,
+    ShardEvent, StreamEntry,
 };
-use crate::store::Store;
-use crate::store::error::{StoreError, StoreResult};
-use crate::store::lease::StoreRef;
-use crate::types::{SequencePair, StreamSequence};
-use crate::util::meter::Charge;
-use crate::util::time::Timestamp;
-use crate::working_memory::{Use, WorkingMemory};
 use bytes::Bytes;
+use jetstream_api::config::{AckPolicy, DeliverPolicy, RetentionPolicy, StorageType};
+use jetstream_api::message::Outgoing;
+use jetstream_api::types::{SequencePair, StreamSequence};
+use jetstream_api::working_memory::{Use, WorkingMemory};
+use jetstream_consumer::store::state::ConsumerState;
+use jetstream_consumer::store::{ConsumerStore, codec};
+use jetstream_consumer::{Consumer, ConsumerEffect, ConsumerInfo, ConsumerOp, OpenPull, Unserved};
+use jetstream_store::Store;
+use jetstream_store::error::{StoreError, StoreResult};
+use jetstream_store::lease::StoreRef;
+use jetstream_util::meter::Charge;
+use jetstream_util::time::Timestamp;
 use std::collections::VecDeque;
 use std::task::Poll;
 
@@ -734,13 +735,13 @@ impl StreamEntry {
 
 #[cfg(test)]
 mod tests {
-    use crate::consumer::ConsumerOp;
-    use crate::consumer::store::codec;
     use crate::shard::ConsumerId;
     use crate::shard::tests::backlogs::{EXPLICIT, IN_MEMORY, MAX_STEPS, MESSAGES};
     use crate::shard::tests::*;
-    use crate::types::{ConsumerSequence, StreamSequence};
-    use crate::util::work_counter;
+    use jetstream_api::types::{ConsumerSequence, StreamSequence};
+    use jetstream_consumer::ConsumerOp;
+    use jetstream_consumer::store::codec;
+    use jetstream_util::work_counter;
 
     /// A consumer with everything pending that has just gained its replicas, and leads them.
     fn scaled_up(before_election: impl FnOnce(&mut Bench, ConsumerId)) -> (Bench, ConsumerId) {

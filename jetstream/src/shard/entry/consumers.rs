@@ -6,13 +6,6 @@
 use super::effects::Listeners;
 use super::retention::retry_failed;
 use super::{kept, source_consumers};
-use crate::api::error::{ApiError, ErrorKind};
-use crate::api::requests::{ConsumerAction, CreateConsumerRequest};
-use crate::config::{ConsumerConfig, RetentionPolicy};
-use crate::consumer::config::{admission, request};
-use crate::consumer::store::ConsumerStore;
-use crate::consumer::store::state::ConsumerState;
-use crate::consumer::{Consumer, Counted, Turn};
 use crate::shard::assets::consumer_builder::{ConsumerBuilder, ConsumerFiles};
 use crate::shard::assets::offline::StoredConsumer;
 use crate::shard::catalog::validate::{complete_consumer, matches_existing};
@@ -24,12 +17,19 @@ use crate::shard::{
     ConsumerEntry, ConsumerId, Delivery, Handover, Host, Level, ShardContext, ShardEvent,
     StreamEntry, Unusable, Watcher,
 };
-use crate::store::Store;
-use crate::store::error::{StoreError, StoreResult};
-use crate::store::lease::StoreRef;
-use crate::types::StreamSequence;
-use crate::util::time::DateTime;
-use crate::util::work_counter;
+use jetstream_api::config::{ConsumerConfig, RetentionPolicy};
+use jetstream_api::consumer::config::{admission, request};
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::requests::{ConsumerAction, CreateConsumerRequest};
+use jetstream_api::types::StreamSequence;
+use jetstream_consumer::store::ConsumerStore;
+use jetstream_consumer::store::state::ConsumerState;
+use jetstream_consumer::{Consumer, Counted, Turn};
+use jetstream_store::Store;
+use jetstream_store::error::{StoreError, StoreResult};
+use jetstream_store::lease::StoreRef;
+use jetstream_util::time::DateTime;
+use jetstream_util::work_counter;
 use std::task::Poll;
 
 /// The cost of adding or removing a consumer with its subscriptions, in subject comparisons.

@@ -5,24 +5,25 @@
 use super::notifications::Removal;
 use super::retention::Release;
 use super::slow_read::arm_after_reads;
-use crate::admission::Cause;
-use crate::config::RetentionPolicy;
-use crate::consumer::{Budget, ConsumerEffect, ReplyInterest, Turn};
-use crate::intervention::Intervention;
 use crate::shard::scheduler::job::JobClass;
 use crate::shard::scheduler::run_queue::Runnable;
 use crate::shard::scheduler::store_queue::StoreState;
 use crate::shard::timers::Asset;
 use crate::shard::{
-    ClientId, ConsumerEntry, ConsumerId, Handover, Host, Level, Outgoing, ShardContext, ShardEvent,
+    ClientId, ConsumerEntry, ConsumerId, Handover, Host, Level, ShardContext, ShardEvent,
     StreamEntry, StreamKey, Target,
 };
-use crate::store::Access;
-use crate::stream::{Stream, StreamEffect};
-use crate::types::StreamSequence;
-use crate::util::time::Timestamp;
-use crate::util::work_counter;
 use bytes::Bytes;
+use jetstream_api::admission::Cause;
+use jetstream_api::config::RetentionPolicy;
+use jetstream_api::intervention::Intervention;
+use jetstream_api::message::Outgoing;
+use jetstream_api::types::StreamSequence;
+use jetstream_consumer::{Budget, ConsumerEffect, ReplyInterest, Turn};
+use jetstream_store::Access;
+use jetstream_stream::{Stream, StreamEffect};
+use jetstream_util::time::Timestamp;
+use jetstream_util::work_counter;
 use smallvec::SmallVec;
 
 /// The budget for notifying a stream's consumers in one turn. A new message costs one unit per

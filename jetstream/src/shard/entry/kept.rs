@@ -11,16 +11,16 @@
 
 use super::retention::Release;
 use super::store_jobs::{Cost, Moment, StoreHandle};
-use crate::config::{AckPolicy, ConsumerConfig, RetentionPolicy, StorageType};
-use crate::consumer::OUTDATED_THRESHOLD;
-use crate::disk::{DiskJob, Durability, SharedDisk, SideFile};
 use crate::shard::scheduler::store_queue::Phase;
 use crate::shard::{Level, ShardContext, StreamEntry};
-use crate::store::Store;
-use crate::store::limits::limit;
-use crate::types::StreamSequence;
-use crate::util::clock::ClockStep;
-use crate::util::time::Timestamp;
+use jetstream_api::config::{AckPolicy, ConsumerConfig, RetentionPolicy, StorageType};
+use jetstream_api::types::StreamSequence;
+use jetstream_consumer::OUTDATED_THRESHOLD;
+use jetstream_disk::{DiskJob, Durability, SharedDisk, SideFile};
+use jetstream_store::Store;
+use jetstream_store::limits::limit;
+use jetstream_util::clock::ClockStep;
+use jetstream_util::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::Path;
@@ -397,12 +397,12 @@ fn wanted(entry: &StreamEntry, cx: &ShardContext<'_>) -> Option<Record> {
 
 #[cfg(test)]
 mod tests {
-    use crate::disk::{Disk, Durability, SimDisk};
     use crate::shard::tests::Bench;
     use crate::shard::tests::crash_points::interrupt_everywhere;
     use crate::shard::tests::test_server::TestServer;
-    use crate::store::file::index_db::IndexFile;
-    use crate::store::file::record::NamedHash;
+    use jetstream_disk::{Disk, Durability, SimDisk};
+    use jetstream_store::file::index_db::IndexFile;
+    use jetstream_store::file::record::NamedHash;
     use serde_json::{Value, json};
     use std::path::Path;
     use std::sync::Arc;

@@ -27,20 +27,22 @@ use super::consumer_set::Parents;
 use super::scheduler::store_queue::{Input, Phase, StoreQueue, StoreState};
 use super::tracing::Tracer;
 use super::{
-    AssetId, ById, Closing, ConsumerId, ConsumerSet, Incoming, NoRequester, ShardContext, StreamId,
+    AssetId, ById, Closing, ConsumerId, ConsumerSet, NoRequester, ShardContext, StreamId,
     StreamKey, StreamView, Target, Trace,
 };
-use crate::api::error::{ApiError, ErrorKind};
-use crate::api::level;
-use crate::api::responses::StreamInfo;
-use crate::config::{RetentionPolicy, StorageType};
-use crate::consumer::store::files::ConsumerDirectory;
-use crate::consumer::subjects::{acked_consumer_v2, leader_subscription};
-use crate::consumer::{ConsumerInfo, Unserved};
-use crate::stream::sourcing::StreamSourceInfo;
-use crate::stream::{DirectGet, Inbound, LARGE, Origin, Stream, SubscriptionId};
-use crate::types::StreamSequence;
-use crate::util::clock::ClockStep;
+use jetstream_api::config::{RetentionPolicy, StorageType};
+use jetstream_api::consumer::subjects::{acked_consumer_v2, leader_subscription};
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::level;
+use jetstream_api::message::Incoming;
+use jetstream_api::responses::StreamInfo;
+use jetstream_api::types::StreamSequence;
+use jetstream_consumer::store::files::ConsumerDirectory;
+use jetstream_consumer::{ConsumerInfo, Unserved};
+use jetstream_store::limits::LARGE;
+use jetstream_stream::sourcing::StreamSourceInfo;
+use jetstream_stream::{DirectGet, Inbound, Origin, Stream, SubscriptionId};
+use jetstream_util::clock::ClockStep;
 use notifications::Notifications;
 use readers::Readers;
 use state_writes::StateWrites;

@@ -1,13 +1,13 @@
 //! Notifications for all consumers of a stream, which take several turns if those are many.
 
-use crate::config::RetentionPolicy;
-use crate::consumer::Turn;
-use crate::consumer::index::filters as filters_of;
 use crate::shard::{ConsumerId, ConsumerSet};
-use crate::store::ListedMessages;
-use crate::store::filter::{BYTES_OF_A_MATCH, SubjectFilter};
-use crate::stream::Stream;
-use crate::types::StreamSequence;
+use jetstream_api::config::RetentionPolicy;
+use jetstream_api::types::StreamSequence;
+use jetstream_consumer::Turn;
+use jetstream_consumer::index::filters as filters_of;
+use jetstream_store::ListedMessages;
+use jetstream_store::filter::{BYTES_OF_A_MATCH, SubjectFilter};
+use jetstream_stream::Stream;
 
 /// Many messages that were removed at once.
 pub(super) enum Removal {
@@ -112,10 +112,10 @@ impl Notifications {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::consumer::AlwaysInterested;
     use crate::shard::consumer_set::tests::{entry, store};
-    use crate::store::lease::StoreRef;
-    use crate::util::time::Timestamp;
+    use jetstream_consumer::AlwaysInterested;
+    use jetstream_store::lease::StoreRef;
+    use jetstream_util::time::Timestamp;
 
     #[test]
     fn a_removal_reaches_each_consumer_that_is_left_once() {

@@ -2,8 +2,8 @@
 
 use crate::shard::scheduler::run_queue::{RunQueue, Runnable};
 use crate::shard::scheduler::store_queue::StoreQueue;
-use crate::store::Access;
-use crate::store::lease::StoreRef;
+use jetstream_store::Access;
+use jetstream_store::lease::StoreRef;
 
 /// How many accesses are remembered as prefetched: more than can wait for one stream at the same
 /// time.

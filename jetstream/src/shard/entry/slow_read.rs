@@ -1,4 +1,4 @@
-//! Reads that are too slow for a turn, done by jobs (see [`crate::store::read_budget`]).
+//! Reads that are too slow for a turn, done by jobs (see [`jetstream_store::read_budget`]).
 //!
 //! A direct get or a consumer repeats its lookup in a job, and goes on with the result. A publish
 //! or a removal has a job load the blocks that it needs, and is then handled again. Meanwhile the
@@ -17,11 +17,12 @@ use super::store_jobs::Cost;
 use crate::shard::scheduler::run_queue::Runnable;
 use crate::shard::scheduler::store_queue::StoreState;
 use crate::shard::timers::Asset;
-use crate::shard::{ConsumerId, Incoming, Outgoing, ShardContext, StreamEntry};
-use crate::store::file::DEFAULT_CACHE_EXPIRE;
-use crate::store::read_budget::{ALLOWANCE, briefly, quickly};
-use crate::store::{Access, Store};
-use crate::stream::{DirectGet, Reading};
+use crate::shard::{ConsumerId, ShardContext, StreamEntry};
+use jetstream_api::message::{Incoming, Outgoing};
+use jetstream_store::file::DEFAULT_CACHE_EXPIRE;
+use jetstream_store::read_budget::{ALLOWANCE, briefly, quickly};
+use jetstream_store::{Access, Store};
+use jetstream_stream::{DirectGet, Reading};
 use std::time::Duration;
 
 /// Bytes of a reply to a direct get that are sent in one turn.

@@ -5,7 +5,7 @@
 use super::retention::Release;
 use crate::shard::scheduler::store_queue::Phase;
 use crate::shard::{ConsumerId, ShardContext, StreamEntry};
-use crate::types::StreamSequence;
+use jetstream_api::types::StreamSequence;
 
 /// Tells the consumers of mirrors and sources of their stream's new retention policy.
 pub(super) fn follow_retention(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {

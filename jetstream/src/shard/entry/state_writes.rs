@@ -5,14 +5,14 @@
 //! consumer nor its stream while it [`is_saving`](crate::shard::StreamEntry::is_saving).
 
 use super::consumer_replica::LARGE_STATE;
-use crate::consumer::Consumer;
-use crate::consumer::store::{ConsumerStore, codec};
-use crate::disk::DiskJob;
 use crate::shard::assets::consumer_builder::ConsumerFiles;
 use crate::shard::scheduler::job::JobClass;
 use crate::shard::{AssetId, ConsumerId};
-use crate::store::error::StoreResult;
-use crate::util::time::Timestamp;
+use jetstream_consumer::Consumer;
+use jetstream_consumer::store::{ConsumerStore, codec};
+use jetstream_disk::DiskJob;
+use jetstream_store::error::StoreResult;
+use jetstream_util::time::Timestamp;
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock, Weak};
 
@@ -115,7 +115,7 @@ impl StateWrites {
 mod tests {
     use super::*;
     use crate::shard::StreamId;
-    use crate::store::error::StoreError;
+    use jetstream_store::error::StoreError;
 
     #[test]
     fn a_job_holds_up_its_consumer_and_its_stream_and_its_result_is_taken_once() {

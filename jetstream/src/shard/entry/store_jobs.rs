@@ -4,19 +4,19 @@
 //!
 //! Invariant: a store has at most one lease, and returns to its stream when that job is finished.
 
-use crate::config::{RetentionPolicy, StorageType};
-use crate::disk::DiskJob;
 use crate::shard::scheduler::job::{Job, JobClass};
 use crate::shard::scheduler::job_queue::JobQueue;
 use crate::shard::scheduler::run_queue::{MAX_CONSUMERS_PER_TURN, Runnable};
 use crate::shard::scheduler::store_queue::{Backlog, Phase, StoreState};
 use crate::shard::timers::Asset;
 use crate::shard::{ShardContext, ShardEvent, StreamEntry};
-use crate::store::Store;
-use crate::store::lease::StoreLease;
-use crate::stream::{PurgedStore, count_expired};
-use crate::types::StreamSequence;
-use crate::util::time::Timestamp;
+use jetstream_api::config::{RetentionPolicy, StorageType};
+use jetstream_api::types::StreamSequence;
+use jetstream_disk::DiskJob;
+use jetstream_store::Store;
+use jetstream_store::lease::StoreLease;
+use jetstream_stream::{PurgedStore, count_expired};
+use jetstream_util::time::Timestamp;
 use std::sync::Arc;
 
 /// What work on a store costs.
@@ -138,7 +138,8 @@ impl StoreHandle<'_> {
         let cost = self.entry.cost_by_size();
         let now = cx.now;
         if let Some(filter) = self.entry.stream.wanted_last() {
-            let last = move |store: &mut dyn Store| crate::stream::last_sequence_of(store, &filter);
+            let last =
+                move |store: &mut dyn Store| jetstream_stream::last_sequence_of(store, &filter);
             self.spawn_at(cost, Moment::BeforeConsumers, last, cx, move |entry, last, _| {
                 entry.stream.found_last(last);
             });

@@ -10,24 +10,24 @@
 //! is unfinished.
 
 use super::store_jobs::Cost;
-use crate::api::error::ApiError;
-use crate::api::subjects::{Call, StreamCall};
-use crate::config::{StorageType, StreamConfig};
 use crate::shard::assets::update::StreamUpdate;
 use crate::shard::commit::pending_replies::{PendingReply, SyncTarget};
 use crate::shard::scheduler::store_queue::StoreState;
 use crate::shard::{GroupId, Removed, ShardContext, ShardEvent, StreamEntry, StreamId};
-use crate::store::age::Expired;
-use crate::store::deletes::ReplicatedState;
-use crate::store::error::{StoreError, StoreResult};
-use crate::store::limits::Limits;
-use crate::store::{Access, PurgeRequest, Store};
-use crate::stream::{
+use bytes::Bytes;
+use jetstream_api::config::{StorageType, StreamConfig};
+use jetstream_api::error::ApiError;
+use jetstream_api::subjects::{Call, StreamCall};
+use jetstream_api::types::StreamSequence;
+use jetstream_store::age::Expired;
+use jetstream_store::deletes::ReplicatedState;
+use jetstream_store::error::{StoreError, StoreResult};
+use jetstream_store::limits::Limits;
+use jetstream_store::{Access, PurgeRequest, Store};
+use jetstream_stream::{
     NotApplied, PurgedStore, Repairs, ReplicaStatus, Standby, Stream, count_expired,
 };
-use crate::types::StreamSequence;
-use crate::util::time::Timestamp;
-use bytes::Bytes;
+use jetstream_util::time::Timestamp;
 use std::task::Poll;
 
 /// Removes the messages that a snapshot does not have.
@@ -46,7 +46,7 @@ pub fn remove_absent(store: &mut dyn Store, state: &ReplicatedState) -> StoreRes
 }
 
 /// Has the replica of a mirror follow its leader's
-/// [`Withdrawal`](crate::stream::sourcing::Withdrawal).
+/// [`Withdrawal`](jetstream_stream::sourcing::Withdrawal).
 pub fn withdraw_mirror(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
     entry.stream.withdraw(cx.now);
     // A busy stream carries out its effects when it goes on.
@@ -546,10 +546,10 @@ mod tests {
     #[test]
     fn a_replica_applies_removals_without_syncing_outside_jobs() {
         use crate::shard::{ShardContext, ShardEvent};
-        use crate::store::PurgeRequest;
-        use crate::store::deletes::ReplicatedState;
-        use crate::store::filter::SubjectFilter;
-        use crate::types::StreamSequence;
+        use jetstream_api::types::StreamSequence;
+        use jetstream_store::PurgeRequest;
+        use jetstream_store::deletes::ReplicatedState;
+        use jetstream_store::filter::SubjectFilter;
         use std::task::Poll;
 
         /// Returns whether the change is applied, or else a job has begun.

@@ -5,24 +5,25 @@
 //! used only if it is a file name.
 
 use super::paths;
-use crate::config::{ConsumerConfig, ConsumerMeta, StorageType, StreamConfig, StreamMeta};
-use crate::consumer::store::ConsumerStore;
-use crate::consumer::store::files::ConsumerDirectory;
-use crate::disk::{Durability, SharedDisk, shown_path, staging_path};
-use crate::guarantees::Commit;
+use crate::shard::Settings;
 use crate::shard::assets::offline;
 use crate::shard::assets::offline::StoredConsumer;
-use crate::shard::{Secrets, Settings};
-use crate::store::Store;
-use crate::store::age::AgeRule;
-use crate::store::error::{StoreError, StoreResult};
-use crate::store::file::encryption::{AssetKey, EncryptionError};
-use crate::store::file::record::NamedHash;
-use crate::store::file::{FileStore, FileStoreOptions};
-use crate::store::limits::{Limits, raises_age};
-use crate::store::memory::MemoryStore;
-use crate::util::parallel::{ParallelFor, on_half};
-use crate::util::time::{DateTime, Timestamp};
+use jetstream_api::config::{ConsumerConfig, ConsumerMeta, StorageType, StreamConfig, StreamMeta};
+use jetstream_api::guarantees::Commit;
+use jetstream_consumer::store::ConsumerStore;
+use jetstream_consumer::store::files::ConsumerDirectory;
+use jetstream_disk::{Durability, SharedDisk, shown_path, staging_path};
+use jetstream_store::Store;
+use jetstream_store::age::AgeRule;
+use jetstream_store::error::{StoreError, StoreResult};
+use jetstream_store::file::encryption::{AssetKey, EncryptionError};
+use jetstream_store::file::record::NamedHash;
+use jetstream_store::file::{FileStore, FileStoreOptions};
+use jetstream_store::keys::Secrets;
+use jetstream_store::limits::{Limits, raises_age};
+use jetstream_store::memory::MemoryStore;
+use jetstream_util::parallel::{ParallelFor, on_half};
+use jetstream_util::time::{DateTime, Timestamp};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -110,7 +111,7 @@ impl FoundStream {
 
 impl Files {
     pub(crate) fn new(settings: Settings, disk: SharedDisk, secrets: Secrets) -> Files {
-        let parallel_for = crate::util::parallel::in_turn();
+        let parallel_for = jetstream_util::parallel::in_turn();
         Files {
             disk,
             settings: Arc::new(settings),
@@ -306,7 +307,7 @@ impl Files {
                 shown_path(&dir.join(META))
             ))
         })?;
-        if !crate::disk::is_file_name(&meta.config.name) {
+        if !jetstream_disk::is_file_name(&meta.config.name) {
             return Err(Unusable::Damaged(format!(
                 "Invalid stream name in metafile {:?}",
                 shown_path(&dir.join(META))
@@ -386,7 +387,7 @@ impl Files {
         let offline = offline::consumer_reason(&content, &meta);
         let name = if meta.name.is_empty() { name } else { meta.name.clone() };
         // The name decides what is deleted.
-        if !crate::disk::is_file_name(&name) {
+        if !jetstream_disk::is_file_name(&name) {
             return Err(Unusable::Damaged(format!(
                 "Invalid consumer name in metafile {:?}",
                 shown_path(&dir.join(META))
@@ -422,7 +423,7 @@ impl Files {
         for (from, to) in staged {
             // The killed server may not have synced the file, and a power loss would leave it
             // empty.
-            self.disk.open(from, crate::disk::OpenMode::ReadWrite)?.sync_data()?;
+            self.disk.open(from, jetstream_disk::OpenMode::ReadWrite)?.sync_data()?;
             self.disk.rename(from, to)?;
         }
         self.disk.sync_dir(dir)

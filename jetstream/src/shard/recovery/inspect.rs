@@ -3,20 +3,21 @@
 //! Invariant: all writes go to an overlay, and no message expires.
 
 use super::files::{Files, Unusable, name_of, open_consumer, repaired};
-use crate::config::{ConsumerMeta, StorageType, StreamConfig, StreamMeta};
-use crate::consumer::store::state::ConsumerState;
-use crate::disk::{Disk, OverlayDisk, remove_dir_if_exists};
-use crate::memory_budget::MemoryBudget;
 use crate::shard::assets::staging::FileStaging;
-use crate::shard::{Keys, SavedTail, Secrets, Settings};
-use crate::store::Store;
-use crate::store::error::StoreResult;
-use crate::store::file::audit::BlockAudit;
-use crate::store::file::encryption::{Cipher, EncryptionConfig};
-use crate::store::file::record::NamedHash;
-use crate::store::file::{FileStore, FileStoreOptions};
-use crate::stream::Stream;
-use crate::util::time::Timestamp;
+use crate::shard::{SavedTail, Settings};
+use jetstream_api::config::{ConsumerMeta, StorageType, StreamConfig, StreamMeta};
+use jetstream_consumer::store::state::ConsumerState;
+use jetstream_disk::{Disk, OverlayDisk, remove_dir_if_exists};
+use jetstream_store::Store;
+use jetstream_store::error::StoreResult;
+use jetstream_store::file::audit::BlockAudit;
+use jetstream_store::file::encryption::{Cipher, EncryptionConfig};
+use jetstream_store::file::record::NamedHash;
+use jetstream_store::file::{FileStore, FileStoreOptions};
+use jetstream_store::keys::{Keys, Secrets};
+use jetstream_store::memory_budget::MemoryBudget;
+use jetstream_stream::Stream;
+use jetstream_util::time::Timestamp;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -5,10 +5,10 @@
 
 use super::files::{expected_sum, name_of};
 use super::paths::{self, StorePaths};
-use crate::config::ConsumerMeta;
-use crate::disk::remove_dir_if_exists;
-use crate::disk::{DirEntry, Disk, FileName, SCRATCH_DIR, may_be_account};
 use crate::shard::{Files, Host, Level, ShardContext, StreamKey, Unusable};
+use jetstream_api::config::ConsumerMeta;
+use jetstream_disk::remove_dir_if_exists;
+use jetstream_disk::{DirEntry, Disk, FileName, SCRATCH_DIR, may_be_account};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
@@ -341,7 +341,7 @@ fn is_account_key(name: &str) -> bool {
     name.len() == 56 && name.starts_with('A') && name.bytes().all(is_base32)
 }
 
-/// The label in a name that [`hide_dir`](crate::disk::hide_dir) can have given.
+/// The label in a name that [`hide_dir`](jetstream_disk::hide_dir) can have given.
 fn label_of(hidden: &str) -> Option<&str> {
     let name = hidden.strip_prefix('.')?;
     let Some((label, number)) = name.split_once('.') else { return Some(name) };
@@ -365,9 +365,9 @@ impl ShardContext<'_> {
 
 #[cfg(test)]
 mod tests {
-    use crate::disk::Disk as _;
     use crate::shard::tests::test_server::TestServer;
     use crate::shard::tests::*;
+    use jetstream_disk::Disk as _;
     use serde_json::json;
     use std::path::Path;
 
@@ -413,13 +413,13 @@ mod tests {
     fn the_target_of_an_accounts_link_is_no_account() {
         let store = tempfile::tempdir().expect("a directory");
         for dir in ["former", "volume"] {
-            crate::disk::RealDisk.create_dir_all(&store.path().join(dir)).expect("room");
+            jetstream_disk::RealDisk.create_dir_all(&store.path().join(dir)).expect("room");
         }
         std::os::unix::fs::symlink("volume", store.path().join("A")).expect("linked");
 
         let names = ["A", "former", "volume"].map(str::to_owned).to_vec();
         let known = ["A".to_owned()];
-        let kept = super::without_aliases(&crate::disk::RealDisk, store.path(), names, &known);
+        let kept = super::without_aliases(&jetstream_disk::RealDisk, store.path(), names, &known);
         assert_eq!(kept.expect("readable"), ["A", "former"]);
     }
 

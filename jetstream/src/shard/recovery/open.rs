@@ -13,12 +13,12 @@
 
 use super::files::{Files, FoundStream, Unusable};
 use super::opened::Opened;
-use crate::config::StreamMeta;
 use crate::shard::catalog::Catalog;
 use crate::shard::scheduler::job::JobClass;
 use crate::shard::scheduler::job_queue::JobQueue;
 use crate::shard::{Level, ShardEvent, ShardId, StreamKey};
-use crate::util::time::Timestamp;
+use jetstream_api::config::StreamMeta;
+use jetstream_util::time::Timestamp;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -199,8 +199,10 @@ mod tests {
     #[test]
     fn a_store_is_handed_out_once_and_only_after_its_job() {
         let (mut openings, key) = (Openings::default(), StreamKey::new("A", "S"));
-        let meta =
-            StreamMeta { created: crate::util::time::DateTime::ZERO, config: Default::default() };
+        let meta = StreamMeta {
+            created: jetstream_util::time::DateTime::ZERO,
+            config: Default::default(),
+        };
         openings.open(key.clone(), Some(meta), &mut JobQueue::default(), Opened::default);
         assert!(openings.take(&key).is_none());
         assert!(openings.is_opening("A", "S") && openings.is_created_ahead("A", "S"));

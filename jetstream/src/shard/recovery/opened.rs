@@ -4,13 +4,13 @@
 //! opened with.
 
 use super::files::{Files, FoundStream, Unusable, name_of, open_consumer, repaired};
-use crate::config::{ConsumerConfig, ConsumerMeta, StreamConfig};
-use crate::consumer::store::ConsumerStore;
-use crate::store::Store;
-use crate::store::error::StoreResult;
-use crate::stream::RecentIds;
-use crate::util::parallel::all_of;
-use crate::util::time::Timestamp;
+use jetstream_api::config::{ConsumerConfig, ConsumerMeta, StreamConfig};
+use jetstream_consumer::store::ConsumerStore;
+use jetstream_store::Store;
+use jetstream_store::error::StoreResult;
+use jetstream_stream::RecentIds;
+use jetstream_util::parallel::all_of;
+use jetstream_util::time::Timestamp;
 use std::collections::{BTreeMap, HashMap};
 use std::path::PathBuf;
 
@@ -171,7 +171,7 @@ impl Opened {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::error::StoreError;
+    use jetstream_store::error::StoreError;
 
     #[test]
     fn a_store_is_handed_out_once_and_only_as_it_was_opened() {

@@ -3,7 +3,7 @@
 //! Invariant: they are those of a Go server, so that either can take over the other's directory.
 //! A name becomes part of a path only as a [`FileName`].
 
-use crate::disk::{FileName, SideFile};
+use jetstream_disk::{FileName, SideFile};
 use std::path::{Path, PathBuf};
 
 /// The label under which the directory of a purged account is hidden until it is removed.

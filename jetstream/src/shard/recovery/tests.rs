@@ -2,7 +2,8 @@ use crate::shard::tests::damage::reconfigure;
 use crate::shard::tests::deletion::{crowded, global};
 use crate::shard::tests::test_server::TestServer;
 use crate::shard::tests::*;
-use crate::store::file::encryption::Cipher;
+use jetstream_store::file::encryption::Cipher;
+use jetstream_store::keys::Keys;
 use serde_json::json;
 
 #[test]

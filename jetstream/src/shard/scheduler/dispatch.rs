@@ -12,9 +12,10 @@ use crate::shard::exchange::stream_of_request;
 use crate::shard::scheduler::job::Rest;
 use crate::shard::scheduler::run_queue::{NextStep, steps};
 use crate::shard::{
-    Host, Incoming, Requester, Shard, ShardContext, StreamEntry, StreamId, StreamKey, Target,
+    Host, Requester, Shard, ShardContext, StreamEntry, StreamId, StreamKey, Target,
 };
-use crate::util::time::Timestamp;
+use jetstream_api::message::Incoming;
+use jetstream_util::time::Timestamp;
 use serde_json::Value;
 
 /// Waiting inputs of a stream that are dispatched in one turn.

@@ -3,9 +3,9 @@
 //! Invariant: a job's work runs at most once. Its result is bound to the closure that handles it,
 //! which runs at most once too, in [`Shard::finish`].
 
-use crate::disk::DiskJob;
 use crate::shard::{AssetId, Host, Shard, ShardContext, StreamEntry, StreamId};
-use crate::util::time::Timestamp;
+use jetstream_disk::DiskJob;
+use jetstream_util::time::Timestamp;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::fmt;

@@ -2,7 +2,7 @@
 
 use super::job::{Job, JobClass};
 use crate::shard::{Host, Shard, StreamId};
-use crate::util::time::Timestamp;
+use jetstream_util::time::Timestamp;
 use std::collections::VecDeque;
 
 /// Long jobs that run at once, and as many unlinks. The other threads stay free to sync streams.

@@ -2,8 +2,8 @@
 //! time, in turns with the deliveries of consumers.
 
 use crate::shard::{ConsumerId, Host, Shard, SnapshotId, StreamId};
-use crate::stream::DirectGet;
-use crate::util::time::Timestamp;
+use jetstream_stream::DirectGet;
+use jetstream_util::time::Timestamp;
 use std::collections::VecDeque;
 
 /// The maximum number of consumers that one step starts, stops or deletes.

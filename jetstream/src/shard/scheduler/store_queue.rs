@@ -5,8 +5,9 @@ use super::job::Continuation;
 use super::run_queue::{RunQueue, Runnable};
 use crate::shard::entry::retention::{FailedReleases, Release};
 use crate::shard::exchange::stream_of_request;
-use crate::shard::{AssetId, ConsumerId, Incoming, StreamId, StreamKey, Target, Trace};
-use crate::util::meter::{Charge, Meter};
+use crate::shard::{AssetId, ConsumerId, StreamId, StreamKey, Target, Trace};
+use jetstream_api::message::Incoming;
+use jetstream_util::meter::{Charge, Meter};
 use serde_json::Value;
 use std::collections::{BTreeMap, VecDeque};
 

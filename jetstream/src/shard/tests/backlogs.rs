@@ -2,8 +2,8 @@
 //! short turns.
 
 use super::*;
-use crate::util::clock::WallClock;
-use crate::util::work_counter;
+use jetstream_util::clock::WallClock;
+use jetstream_util::work_counter;
 
 pub(crate) const MESSAGES: usize = 20_000;
 /// A turn that visited half of the messages would take more.

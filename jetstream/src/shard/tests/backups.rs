@@ -3,7 +3,7 @@
 use super::transfers::leftovers;
 use super::*;
 use crate::backup::{EntryHeader, MAGIC};
-use crate::store::file::compression::StreamEncoder;
+use jetstream_store::file::compression::StreamEncoder;
 
 const EVERYTHING: &str = r#"{"deleted_details":true}"#;
 
@@ -41,7 +41,7 @@ pub(crate) fn state(messages: u64, first: u64, last: u64, rest: &str) -> String 
 
 /// Text that does not compress, different for every number.
 pub(crate) fn noise(number: u64, len: usize) -> String {
-    let mut random = crate::util::random::Random::new(number + 1);
+    let mut random = jetstream_util::random::Random::new(number + 1);
     let mut text = String::new();
     while text.len() < len {
         text.push_str(&format!("{:x}", random.next()));
@@ -363,7 +363,7 @@ fn a_refused_backup_leaves_nothing() {
 /// listed every one that was skipped.
 #[test]
 fn the_last_sequences_there_are_do_no_harm() {
-    let largest = crate::store::file::record::MAX_SEQUENCE;
+    let largest = jetstream_api::types::MAX_SEQUENCE;
     for storage in ["file", "memory"] {
         for last in [u64::MAX, u64::MAX - 1, u64::MAX >> 1, largest + 1, largest, largest - 1] {
             let mut bench = Bench::new();
@@ -387,7 +387,7 @@ fn the_last_sequences_there_are_do_no_harm() {
 
 #[test]
 fn skipping_almost_all_sequences_does_no_harm() {
-    let last = crate::store::file::record::MAX_SEQUENCE - 10;
+    let last = jetstream_api::types::MAX_SEQUENCE - 10;
     for storage in ["file", "memory"] {
         let mut bench = Bench::new();
         let consumer = format!(

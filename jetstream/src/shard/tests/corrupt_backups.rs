@@ -5,8 +5,8 @@ use super::backups::{backup, compressed};
 use super::requests::Choices;
 use super::transfers::leftovers;
 use super::*;
-use crate::store::file::compression::StreamDecoder;
-use crate::store::file::record::MAX_SEQUENCE;
+use jetstream_api::types::MAX_SEQUENCE;
+use jetstream_store::file::compression::StreamDecoder;
 use std::time::{Duration, Instant};
 
 const NUMBERS: [u64; 12] = [
@@ -217,7 +217,7 @@ fn survives(seed: u64, choices: &mut Choices<'_>, archive: &[u8]) -> bool {
 fn attack(make: impl Fn(&mut Choices<'_>) -> Vec<u8>) -> usize {
     let mut taken = 0;
     for seed in 0..400 {
-        let mut random = crate::util::random::Random::new(seed + 1);
+        let mut random = jetstream_util::random::Random::new(seed + 1);
         let mut choose = |count: usize| usize::try_from(random.next() % count as u64).unwrap_or(0);
         let mut choices = Choices(&mut choose);
         let archive = make(&mut choices);

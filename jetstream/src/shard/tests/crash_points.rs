@@ -3,9 +3,9 @@
 
 use super::test_server::TestServer;
 use super::*;
-use crate::consumer::store::ConsumerStore;
-use crate::disk::Fault;
-use crate::store::file::encryption::Cipher;
+use jetstream_consumer::store::ConsumerStore;
+use jetstream_disk::Fault;
+use jetstream_store::file::encryption::Cipher;
 use serde_json::json;
 use std::error::Error;
 use std::path::Path;

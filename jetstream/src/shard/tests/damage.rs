@@ -2,9 +2,9 @@
 
 use super::test_server::TestServer;
 use super::*;
-use crate::disk::{Disk as _, Durability, OpenMode};
-use crate::store::file::encryption::Cipher;
-use crate::store::file::record::NamedHash;
+use jetstream_disk::{Disk as _, Durability, OpenMode};
+use jetstream_store::file::encryption::Cipher;
+use jetstream_store::file::record::NamedHash;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 
@@ -295,7 +295,7 @@ fn reports_a_loss(server: &mut TestServer) -> bool {
     let id = server.engine.hosted("$G", "TEST").expect("a stream");
     let stream = &mut server.engine.entry_mut(id).expect("a stream").stream;
     let findings = stream.findings(stream.created());
-    findings.iter().any(|finding| finding.kind == crate::problem::Kind::MessagesLost)
+    findings.iter().any(|finding| finding.kind == jetstream_api::problem::Kind::MessagesLost)
 }
 
 #[test]

@@ -88,7 +88,7 @@ fn what_nobody_needs_is_removed_in_short_turns_when_a_stream_is_opened() {
         let Bench { engine, world, now, .. } = &mut bench;
         let store =
             engine.streams.get_mut(id).expect("it runs").stream.store().free().expect("no job");
-        let config = crate::config::StreamConfig { retention, ..store.config().clone() };
+        let config = jetstream_api::config::StreamConfig { retention, ..store.config().clone() };
         store.update_config(config, *now).expect("only the files change");
         engine.remove_account("$G", *now, world);
         // A start needs this file. It keeps the first message, which is pending anyway.

@@ -6,7 +6,7 @@
 
 use super::test_server::{Message, TestServer};
 use super::*;
-use crate::store::file::encryption::Cipher;
+use jetstream_store::file::encryption::Cipher;
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::path::Path;

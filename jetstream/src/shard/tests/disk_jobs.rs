@@ -3,9 +3,9 @@
 use super::*;
 use crate::shard::entry::slow_read::MAX_UNFINISHED;
 use crate::shard::{GroupId, StreamEntry};
-use crate::store::Access;
-use crate::store::file::encryption::Cipher;
-use crate::types::StreamSequence;
+use jetstream_api::types::StreamSequence;
+use jetstream_store::Access;
+use jetstream_store::file::encryption::Cipher;
 use std::sync::mpsc;
 
 /// What was asked of the disk.

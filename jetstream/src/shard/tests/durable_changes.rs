@@ -140,7 +140,7 @@ fn deleting_a_stream_takes_as_long_beside_many_as_beside_few() {
             bench.create(&format!("other{number}"), "");
         }
         bench.create("gone", "");
-        crate::util::work_counter::of(|| bench.api("STREAM.DELETE.gone", "")).0
+        jetstream_util::work_counter::of(|| bench.api("STREAM.DELETE.gone", "")).0
     };
     let (few, many) = (steps_beside(2), steps_beside(200));
     assert!(many < few + 100, "{few} and {many} steps");

@@ -3,8 +3,8 @@
 
 use super::test_server::TestServer;
 use super::*;
-use crate::disk::{Disk, Durability};
-use crate::store::epochs::MAX_EPOCHS;
+use jetstream_disk::{Disk, Durability};
+use jetstream_store::epochs::MAX_EPOCHS;
 use serde_json::json;
 use std::ops::Range;
 use std::path::PathBuf;

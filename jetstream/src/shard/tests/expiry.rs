@@ -2,7 +2,7 @@
 
 use super::test_server::{TestServer, both};
 use super::*;
-use crate::disk::Disk as _;
+use jetstream_disk::Disk as _;
 use serde_json::json;
 use std::path::Path;
 

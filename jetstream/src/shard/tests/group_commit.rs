@@ -145,7 +145,7 @@ fn a_failed_sync_is_told_to_publishers() {
     bench.create("S", "");
     bench.publish_in("$G", "S", "a", "", "x");
     let jobs = bench.start_commit();
-    disk.set_fault(disk.calls(), crate::disk::Fault::Fail);
+    disk.set_fault(disk.calls(), jetstream_disk::Fault::Fail);
     bench.finish(&jobs);
     bench.settle();
     let told = bench.got("a").concat();

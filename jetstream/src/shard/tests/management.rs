@@ -3,7 +3,7 @@
 use super::damage::reconfigure;
 use super::test_server::{Message, TestServer, both};
 use super::*;
-use crate::disk::Fault;
+use jetstream_disk::Fault;
 use serde_json::json;
 
 #[test]
@@ -74,7 +74,7 @@ fn account_information_is_given_whatever_the_request_carries() {
 fn a_stream_and_its_consumers_live_through_the_whole_api() {
     let mut server = TestServer::new();
     let info = server.api("INFO", "");
-    assert_eq!(info["api"]["level"], crate::api::level::API_LEVEL);
+    assert_eq!(info["api"]["level"], jetstream_api::level::API_LEVEL);
     let config = json!({"name": "DRINKS", "subjects": ["tea", "milk", "soda"], "max_msgs": 64});
     let created = server.stream(config.clone());
     assert_eq!(created["created"], "2023-11-14T22:13:20Z");

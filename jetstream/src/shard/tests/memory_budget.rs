@@ -2,7 +2,7 @@
 
 use super::sharding::{SHARDS, Server, nth_name_on};
 use super::*;
-use crate::memory_budget::MemoryBudget;
+use jetstream_store::memory_budget::MemoryBudget;
 
 const LIMIT: u64 = 4 << 20;
 const MESSAGE_BYTES: usize = 32 << 10;

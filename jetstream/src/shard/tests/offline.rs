@@ -1,8 +1,8 @@
 //! Assets that a newer server stored.
 
 use super::*;
-use crate::disk::Durability;
-use crate::store::file::record::NamedHash;
+use jetstream_disk::Durability;
+use jetstream_store::file::record::NamedHash;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 

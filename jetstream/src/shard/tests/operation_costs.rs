@@ -11,8 +11,8 @@
 
 use super::test_server::TestServer;
 use super::*;
-use crate::memory_budget::{MemoryBudget, Purpose};
-use crate::util::work_counter;
+use jetstream_store::memory_budget::{MemoryBudget, Purpose};
+use jetstream_util::work_counter;
 use serde_json::json;
 
 /// The subjects of the smaller stream.

@@ -47,7 +47,8 @@ fn origins(server: &mut TestServer, stream: &str) -> Vec<u64> {
         let got = server.api(&format!("STREAM.MSG.GET.{stream}"), json!({"seq": sequence}));
         let Some(header) = got["message"]["hdrs"].as_str() else { continue };
         let header = data_encoding::BASE64.decode(header.as_bytes()).expect("base 64");
-        let value = crate::headers::value(&header, "Nats-Stream-Source").expect("it is sourced");
+        let value =
+            jetstream_api::headers::value(&header, "Nats-Stream-Source").expect("it is sourced");
         let field = value.split(|byte| *byte == b' ').nth(1).expect("a sequence");
         found.push(String::from_utf8_lossy(field).parse().expect("a number"));
     }
@@ -124,9 +125,9 @@ fn a_stream_tells_who_sources_it_which_one_it_is() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "O", "subjects": ["foo"]}));
     let created = server.info("O")["created"].as_str().expect("a time").to_owned();
-    let identity = crate::stream::sourcing::names::short_hash(&created);
+    let identity = jetstream_util::base62::short_hash(&created);
     // As the Go server makes it of that time.
-    let known = crate::stream::sourcing::names::short_hash("2026-08-21T10:00:00.123456789Z");
+    let known = jetstream_util::base62::short_hash("2026-08-21T10:00:00.123456789Z");
     assert_eq!(known, "b8CXINeR");
     let ask = |server: &mut TestServer, call: &str, config: Value, fields: &[(&str, &str)]| {
         let body = json!({"stream_name": "O", "config": config}).to_string();

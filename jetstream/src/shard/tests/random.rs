@@ -3,7 +3,7 @@
 
 use super::requests::Choices;
 use super::*;
-use crate::api::error::ErrorKind;
+use jetstream_api::error::ErrorKind;
 use sublist::subject::is_valid_literal_subject;
 
 impl Bench {
@@ -48,8 +48,8 @@ fn run(seed: u64, steps: usize) {
             bench.world.sent.iter().filter(|(to, ..)| *to == inbox).map(|sent| &sent.3).collect();
         let is_request = message.subject.starts_with("$JS.API.")
             && is_valid_literal_subject(message.subject.as_bytes())
-            && !crate::api::subjects::is_served_by_asset(message.subject.as_bytes())
-            && crate::api::subjects::Call::parse(&message.subject).is_some();
+            && !jetstream_api::subjects::is_served_by_asset(message.subject.as_bytes())
+            && jetstream_api::subjects::Call::parse(&message.subject).is_some();
         if is_request {
             assert_eq!(responses.len(), 1, "{story}");
             let response: Value = serde_json::from_slice(responses[0]).expect("JSON");
@@ -76,7 +76,7 @@ fn run(seed: u64, steps: usize) {
 
 #[test]
 fn random_requests_get_the_answers_of_the_go_server() {
-    for seed in crate::util::seeds::chosen((0..40).chain([6_201_454])) {
+    for seed in jetstream_util::seeds::chosen((0..40).chain([6_201_454])) {
         run(seed, 250);
     }
 }

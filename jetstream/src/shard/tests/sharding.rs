@@ -212,7 +212,7 @@ fn an_update_keeps_what_it_was_granted_while_its_store_is_lent() {
     let mut server = Server::with(SHARDS, disk, &settings, AccountLimits::UNLIMITED);
     let [a, b, _] = names();
     assert_eq!(server.create(&a, r#","storage":"memory","subjects":["old"]"#), 0);
-    for _ in 0..crate::stream::LARGE {
+    for _ in 0..jetstream_store::limits::LARGE {
         server.send_in("$G", "old", "");
     }
     server.settle();
@@ -335,7 +335,8 @@ fn the_streams_of_an_account_that_comes_back_are_opened_beside_the_shards() {
     for (((engine, world), opened), name) in server.shards.iter_mut().zip(opened).zip(names()) {
         // A shard that opened the stream itself would miss this file.
         let dir = engine.settings().paths().stream("$G", &name);
-        crate::disk::Disk::rename(&*disk, &dir.join("meta.sum"), &dir.join("away")).expect("there");
+        jetstream_disk::Disk::rename(&*disk, &dir.join("meta.sum"), &dir.join("away"))
+            .expect("there");
         engine.apply_opened_account(back.clone(), true, Some(opened), now, world);
         while engine.recover_account_step("$G", now, world) {}
         engine.end_recovery("$G");

@@ -1,7 +1,7 @@
 //! How many syncs everyday requests take with the journal, and that they are enough.
 
 use super::*;
-use crate::disk::{Disk, JOURNAL_DIR};
+use jetstream_disk::{Disk, JOURNAL_DIR};
 use std::path::Path;
 
 /// The syncs that the server makes for what `requests` publishes. The bench runs jobs one after
@@ -180,7 +180,7 @@ fn few_erasures_run_at_once() {
 #[test]
 fn the_journal_of_an_encrypted_store_is_encrypted() {
     let (disk, mut settings) = (SimDisk::new(1), settings());
-    let cipher = crate::store::file::encryption::Cipher::ChaCha;
+    let cipher = jetstream_store::file::encryption::Cipher::ChaCha;
     settings.keys = Some(Keys { current: "key".into(), previous: String::new(), cipher });
     let accounts = [("$G", tiers(AccountLimits::UNLIMITED))];
     let mut bench = Bench::with(journaled(&disk), settings, &accounts);

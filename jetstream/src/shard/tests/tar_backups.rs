@@ -5,11 +5,11 @@ use super::corrupt_backups::plain;
 use super::transfers::leftovers;
 use super::*;
 use crate::backup::{EntryHeader, MAGIC};
-use crate::store::file::archive::{ArchiveEvent, ArchiveReader, ArchiveWriter, Entry};
-use crate::store::file::compression::compress_block;
-use crate::store::file::index_db::{IndexFile, IndexedBlock};
-use crate::store::file::record::{NamedHash, NewRecord, RecordKind};
-use crate::util::random::Random;
+use jetstream_store::file::archive::{ArchiveEvent, ArchiveReader, ArchiveWriter, Entry};
+use jetstream_store::file::compression::compress_block;
+use jetstream_store::file::index_db::{IndexFile, IndexedBlock};
+use jetstream_store::file::record::{NamedHash, NewRecord, RecordKind};
+use jetstream_util::random::Random;
 use serde_json::json;
 
 type TarFiles = Vec<(String, Vec<u8>)>;

@@ -337,14 +337,17 @@ impl TestServer {
     pub(crate) fn store_sourced(&mut self, stream: &str, subject: &str, value: &str) {
         let id = self.engine.hosted("$G", stream).expect("a stream");
         let entry = self.engine.streams.get_mut(id).expect("a stream");
-        let message = crate::stream::Inbound {
+        let message = jetstream_stream::Inbound {
             subject: Bytes::copy_from_slice(subject.as_bytes()),
             header: header(&[("Nats-Stream-Source", value)]).into(),
-            from: crate::stream::Origin::Source,
-            ..crate::stream::Inbound::default()
+            from: jetstream_stream::Origin::Source,
+            ..jetstream_stream::Inbound::default()
         };
-        let stored = entry.stream.publish(message, self.now);
-        assert!(matches!(stored, crate::stream::Published::Stored(_)), "{stored:?}");
+        let mut stored = entry.stream.start_publish(message, self.now);
+        while entry.stream.awaited().is_some() || entry.stream.has_more() {
+            stored = entry.stream.next_step(self.now).unwrap_or(stored);
+        }
+        assert!(matches!(stored, jetstream_stream::Published::Stored(_)), "{stored:?}");
         self.engine
             .with_stream(id, self.now, &mut self.router, StreamEntry::mark_dirty)
             .expect("it runs");
@@ -367,7 +370,7 @@ impl TestServer {
         let stream = &mut self.engine.streams.get_mut(id).expect("a stream").stream;
         for subject in subjects {
             let subject = subject.as_bytes();
-            let message = crate::store::NewMessage { subject, payload, ..Default::default() };
+            let message = jetstream_store::NewMessage { subject, payload, ..Default::default() };
             stream.store().with(|store| store.store_message(message, self.now)).expect("room");
         }
         notice_changes(stream, self.now);
@@ -719,7 +722,7 @@ pub(crate) fn both(test: impl Fn(&mut TestServer, &str)) {
 }
 
 /// Tells a stream that its store was changed directly.
-fn notice_changes(stream: &mut crate::stream::Stream, now: Timestamp) {
+fn notice_changes(stream: &mut jetstream_stream::Stream, now: Timestamp) {
     let lease = stream.lend_store();
     stream.take_back_store(&lease, now);
 }

@@ -1,8 +1,8 @@
 //! Snapshots and restores over the API.
 
 use super::*;
-use crate::api::level::SERVER_VERSION;
-use crate::store::file::encryption::Cipher;
+use jetstream_api::level::SERVER_VERSION;
+use jetstream_store::file::encryption::Cipher;
 
 const BACKUP: &str = "backup";
 

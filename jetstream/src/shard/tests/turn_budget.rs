@@ -1,6 +1,6 @@
 //! No request and no message makes a turn of the engine long: each part of the API, each field of a
 //! configuration and each header gets the costliest content that we know of. What is measured is
-//! the work of each call of the engine, in steps ([`crate::util::work_counter`]); what jobs do is
+//! the work of each call of the engine, in steps ([`jetstream_util::work_counter`]); what jobs do is
 //! no part of it.
 //!
 //! A fifth of a megabyte is enough, and may take a fourth of the steps: what grows faster than its
@@ -9,10 +9,10 @@
 //! One message of 40 bytes once stopped JetStream for seconds, for all accounts.
 
 use super::*;
-use crate::headers;
-use crate::store::file::archive::{ArchiveWriter, Entry};
-use crate::store::file::compression::StreamEncoder;
-use crate::util::work_counter;
+use jetstream_api::headers;
+use jetstream_store::file::archive::{ArchiveWriter, Entry};
+use jetstream_store::file::compression::StreamEncoder;
+use jetstream_util::work_counter;
 
 /// Steps that a call of the engine may take for a megabyte: some ten milliseconds.
 pub(crate) const MAX_STEPS: u64 = 2_500_000;
@@ -574,7 +574,7 @@ fn a_changed_retention_takes_short_turns() {
 
 #[test]
 fn searches_among_many_subjects_take_short_turns() {
-    const SUBJECTS: usize = 2 * crate::store::read_budget::MAX_VISITED;
+    const SUBJECTS: usize = 2 * jetstream_store::read_budget::MAX_VISITED;
     for storage in ["memory", "file"] {
         let mut bench = Bench::new();
         sized(&mut bench, "S", &format!(r#","storage":"{storage}""#), SUBJECTS, SUBJECTS);

@@ -1,11 +1,11 @@
 //! The flags of the command line and what they set.
 
 use super::help::USAGE;
-use crate::base::config::hints::nearest;
-use crate::base::config::options::Options;
-use crate::base::config::options::listen::Port;
-use crate::base::config::secret::Secret;
-use crate::base::config::text::quote;
+use crate::config::hints::nearest;
+use crate::config::options::Options;
+use crate::config::options::listen::Port;
+use crate::config::secret::Secret;
+use crate::config::text::quote;
 use std::collections::BTreeSet;
 
 /// Everything flags can set.

@@ -1,8 +1,8 @@
 //! The texts `nats-server` prints about itself.
 
 use super::PROGRAM;
-use crate::base::config::options::tls::{CipherSuite, Curve};
-use crate::base::info::{VERSION, own_version};
+use crate::config::options::tls::{CipherSuite, Curve};
+use crate::info::{VERSION, own_version};
 
 /// The line printed by `-v`. Scripts take the version from its second word.
 #[must_use]

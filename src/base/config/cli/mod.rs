@@ -23,7 +23,7 @@ pub use help::{USAGE, tls_help, version};
 pub use redact::redact_arguments;
 
 /// The name that begins messages.
-pub(crate) const PROGRAM: &str = "nats-server";
+pub const PROGRAM: &str = "nats-server";
 
 /// The port that `--console` opens.
 const CONSOLE_PORT: u16 = 8280;
@@ -406,8 +406,8 @@ pub fn override_cluster(options: &mut Options) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::config::claims::UnverifiedClaims;
-    use crate::base::config::environment::ProcessEnvironment;
+    use crate::config::claims::UnverifiedClaims;
+    use crate::config::environment::ProcessEnvironment;
     use std::fs;
 
     fn run(line: &[&str]) -> Action {

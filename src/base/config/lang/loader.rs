@@ -7,8 +7,8 @@ use super::digest;
 use super::error::{LanguageError, Mistake};
 use super::parser::parse;
 use super::value::{Kind, Table, Value};
-use crate::base::config::environment::{Environment, read};
-use crate::base::config::text;
+use crate::config::environment::{Environment, read};
+use crate::config::text;
 
 /// Levels of arrays and maps, through all includes and variables. Values are parsed, printed and
 /// dropped recursively.

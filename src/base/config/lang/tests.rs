@@ -2,7 +2,7 @@
 
 use super::loader::MAX_DEPTH;
 use super::{Kind, LanguageError, Table, Value, parse_text};
-use crate::base::config::environment::Environment;
+use crate::config::environment::Environment;
 use std::io;
 
 /// Every file has one entry, `from`, with the file's path. The file `loop` and the variables `D`,

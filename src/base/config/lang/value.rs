@@ -1,6 +1,6 @@
 //! Values of a configuration, each with the place it was read from.
 
-use crate::base::config::text;
+use crate::config::text;
 use indexmap::IndexMap;
 use jiff::civil::DateTime;
 use std::borrow::Cow;

@@ -1,7 +1,7 @@
 //! Users, permissions and the authorization callout.
 
-use crate::base::config::secret::Secret;
-use jetstream::rate_limit::RateLimit;
+use crate::config::secret::Secret;
+use jetstream_api::rate_limit::RateLimit;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;

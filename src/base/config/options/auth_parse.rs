@@ -6,13 +6,13 @@ use super::auth::{
     SubjectPermission, User,
 };
 use super::oidc::OidcOptions;
-use crate::base::config::lang::{Kind, Value};
-use crate::base::config::load::{Loader, boolean, integer, string, table};
-use crate::base::config::permissions;
-use crate::base::config::report::Diagnostic;
-use crate::base::config::secret::Secret;
-use crate::base::config::text::{self, quote, quote_list};
-use crate::base::nkey::{self, KeyType};
+use crate::config::lang::{Kind, Value};
+use crate::config::load::{Loader, boolean, integer, string, table};
+use crate::config::permissions;
+use crate::config::report::Diagnostic;
+use crate::config::secret::Secret;
+use crate::config::text::{self, quote, quote_list};
+use crate::nkey::{self, KeyType};
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -8,12 +8,12 @@ use super::listen::{Port, WriteTimeout};
 use super::tls::TlsOptions;
 use super::tls::parse::TlsUse;
 use super::{Options, defaults};
-use crate::base::config::lang::Value;
-use crate::base::config::load::{Loader, array, boolean, integer, port, string, table_or};
-use crate::base::config::permissions;
-use crate::base::config::report::Diagnostic;
-use crate::base::config::secret::Secret;
-use crate::base::config::text::duration;
+use crate::config::lang::Value;
+use crate::config::load::{Loader, array, boolean, integer, port, string, table_or};
+use crate::config::permissions;
+use crate::config::report::Diagnostic;
+use crate::config::secret::Secret;
+use crate::config::text::duration;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -104,7 +104,7 @@ impl Loader<'_> {
         let written = self.free_text(value)?;
         if written.contains(' ') {
             self.error(value, format!("{block} name cannot contain spaces"));
-        } else if let Err(text) = ::cluster::links::leafnodes::check_not_reserved(&written) {
+        } else if let Err(text) = cluster_links::leafnodes::check_not_reserved(&written) {
             self.error(value, text);
         } else {
             *name = written;
@@ -243,7 +243,7 @@ impl RoutePermissions {
     ///
     /// # Errors
     /// The reason, naming list and subject.
-    pub(in crate::base::config) fn check(&self) -> Result<(), String> {
+    pub(in crate::config) fn check(&self) -> Result<(), String> {
         permissions::check_side("cluster import", &self.import, false)?;
         permissions::check_side("cluster export", &self.export, false)
     }

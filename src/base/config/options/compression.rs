@@ -1,6 +1,6 @@
 //! Compression of routes and leafnode connections.
 
-use crate::base::config::text::SignedDuration;
+use crate::config::text::SignedDuration;
 
 /// `compression` of a cluster, a leafnode listener or a leafnode remote.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -24,13 +24,13 @@ pub(crate) const MAX_CONNECTIONS: i64 = 64 * 1024;
 /// Closed connections remembered.
 pub(crate) const MAX_CLOSED_CLIENTS: i64 = 10_000;
 /// Time between pings.
-pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(120);
+pub const PING_INTERVAL: Duration = Duration::from_secs(120);
 /// Unanswered pings.
-pub(crate) const PING_MAX: i64 = 2;
+pub const PING_MAX: i64 = 2;
 /// Largest ping interval of routes.
-pub(crate) const ROUTE_MAX_PING_INTERVAL: Duration = Duration::from_secs(30);
+pub const ROUTE_MAX_PING_INTERVAL: Duration = Duration::from_secs(30);
 /// Largest ping interval of gateways.
-pub(crate) const GATEWAY_MAX_PING_INTERVAL: Duration = Duration::from_secs(15);
+pub const GATEWAY_MAX_PING_INTERVAL: Duration = Duration::from_secs(15);
 /// Timeout of a TLS handshake.
 pub(crate) const TLS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Authentication without TLS; with TLS it is a second more than the handshake may take.

@@ -3,11 +3,11 @@
 use super::listen::{Port, WriteTimeout};
 use super::tls::TlsOptions;
 use super::tls::parse::TlsUse;
-use crate::base::config::lang::Value;
-use crate::base::config::load::{Loader, array, boolean, integer, port, string, table_or, url};
-use crate::base::config::report::Diagnostic;
-use crate::base::config::secret::Secret;
-use crate::base::config::url::Url;
+use crate::config::lang::Value;
+use crate::config::load::{Loader, array, boolean, integer, port, string, table_or, url};
+use crate::config::report::Diagnostic;
+use crate::config::secret::Secret;
+use crate::config::url::Url;
 use std::time::Duration;
 
 /// The gateway of a cluster to other clusters.

@@ -3,10 +3,10 @@
 use super::listen::Port;
 use super::tls::TlsOptions;
 use super::tls::parse::TlsUse;
-use crate::base::config::lang::Value;
-use crate::base::config::load::{Loader, boolean, port, string, table};
-use crate::base::config::report::Diagnostic;
-use crate::base::config::text::quote;
+use crate::config::lang::Value;
+use crate::config::load::{Loader, boolean, port, string, table};
+use crate::config::report::Diagnostic;
+use crate::config::text::quote;
 
 /// The port for clients that speak only HTTP.
 #[derive(Clone, Debug, Default, PartialEq)]

@@ -2,14 +2,14 @@
 
 use super::limits::StorageLimit;
 use super::{Options, defaults};
-use crate::base::config::lang::{Kind, Table, Value};
-use crate::base::config::load::{
+use crate::config::lang::{Kind, Table, Value};
+use crate::config::load::{
     Loader, boolean, duration_text, integer, storage_size, string, table_or,
 };
-use crate::base::config::report::Diagnostic;
-use crate::base::config::secret::Secret;
-use crate::base::config::text::quote;
-use jetstream::guarantees::ReadConsistency;
+use crate::config::report::Diagnostic;
+use crate::config::secret::Secret;
+use crate::config::text::quote;
+use jetstream_api::guarantees::ReadConsistency;
 use std::time::Duration;
 
 /// JetStream of the server.

@@ -2,7 +2,7 @@
 //!
 //! Options come to be in layers: an empty tree, the command line's flags, the file, the flags
 //! again, then [`Options::apply_defaults`] fills what nobody set and
-//! [`validate`](crate::base::config::validate) checks what belongs together. Until the defaults are
+//! [`validate`](crate::config::validate) checks what belongs together. Until the defaults are
 //! applied, zero, empty and `None` mean "not configured". Afterwards the tree is complete, lives in
 //! an `Arc<Options>` and does not change; a reload builds a new one and compares.
 
@@ -10,35 +10,35 @@ pub mod account;
 pub mod auth;
 pub(crate) mod cluster;
 pub mod compression;
-pub(crate) mod gateway;
+pub mod gateway;
 pub(crate) mod http_gateway;
 pub mod jetstream;
-pub(crate) mod leafnode;
+pub mod leafnode;
 pub mod limits;
 pub mod listen;
 pub mod mqtt;
 pub mod ocsp;
-pub(crate) mod oidc;
+pub mod oidc;
 pub mod operator;
 pub mod proxies;
 pub mod tls;
 pub mod websocket;
 
 mod auth_parse;
-pub(crate) mod defaults;
+pub mod defaults;
 mod rate_limit;
 mod top;
 
 use super::no_effect::NoEffect;
 use super::secret::Secret;
 use super::url::Url;
-use ::jetstream::rate_limit::RateLimit;
 use account::AccountOptions;
 use auth::{AuthCallout, NkeyUser, Permissions, User};
 use cluster::ClusterOptions;
 use gateway::GatewayOptions;
 use http_gateway::HttpGatewayOptions;
 use jetstream::JetStreamOptions;
+use jetstream_api::rate_limit::RateLimit;
 use leafnode::LeafNodeOptions;
 use limits::ConnectionLimit;
 use listen::{Port, WriteTimeout};
@@ -268,7 +268,7 @@ pub enum LogFormat {
 
 impl Options {
     /// Returns the `tls {}` blocks of all ports and remotes, each with whom it is for.
-    pub(crate) fn tls_blocks(&self) -> impl Iterator<Item = (&'static str, &TlsOptions)> {
+    pub fn tls_blocks(&self) -> impl Iterator<Item = (&'static str, &TlsOptions)> {
         let ports = [
             ("clients", &self.tls),
             ("WebSocket", &self.websocket.tls),

@@ -3,11 +3,11 @@
 use super::listen::Port;
 use super::tls::TlsOptions;
 use super::tls::parse::TlsUse;
-use crate::base::config::lang::Value;
-use crate::base::config::load::{Loader, boolean, integer, port, string, table_or};
-use crate::base::config::report::Diagnostic;
-use crate::base::config::secret::Secret;
-use crate::base::config::text::SignedDuration;
+use crate::config::lang::Value;
+use crate::config::load::{Loader, boolean, integer, port, string, table_or};
+use crate::config::report::Diagnostic;
+use crate::config::secret::Secret;
+use crate::config::text::SignedDuration;
 use std::time::Duration;
 
 /// The MQTT listener.

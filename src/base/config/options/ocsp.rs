@@ -1,9 +1,9 @@
 //! `ocsp` and `ocsp_cache`.
 
-use crate::base::config::lang::{Kind, Value};
-use crate::base::config::load::{Loader, SecondsError, boolean, seconds, string};
-use crate::base::config::report::Diagnostic;
-use crate::base::config::text::{self, quote};
+use crate::config::lang::{Kind, Value};
+use crate::config::load::{Loader, SecondsError, boolean, seconds, string};
+use crate::config::report::Diagnostic;
+use crate::config::text::{self, quote};
 use std::time::Duration;
 
 /// Stapling of the server's own certificates.

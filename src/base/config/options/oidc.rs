@@ -5,14 +5,14 @@ use super::account::{DEFAULT_SYSTEM_ACCOUNT, GLOBAL_ACCOUNT};
 use super::auth::Permissions;
 use super::tls::TlsOptions;
 use super::tls::parse::TlsUse;
-use crate::base::config::lang::Value;
-use crate::base::config::load::{Loader, any_text, array, string, table};
-use crate::base::config::report::Diagnostic;
-use crate::base::config::text::quote;
-use crate::base::config::url::Url;
-use crate::base::oidc::keys::KeySet;
-use crate::base::oidc::template::is_well_formed;
-use jetstream::rate_limit::RateLimit;
+use crate::config::lang::Value;
+use crate::config::load::{Loader, any_text, array, string, table};
+use crate::config::report::Diagnostic;
+use crate::config::text::quote;
+use crate::config::url::Url;
+use crate::oidc::keys::KeySet;
+use crate::oidc::template::is_well_formed;
+use jetstream_api::rate_limit::RateLimit;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -71,7 +71,7 @@ pub struct OidcRule {
 
 /// Whether keys may be fetched from there: whoever can change them on the way can log in as
 /// anybody.
-pub(crate) fn is_secure_url(text: &str) -> bool {
+pub fn is_secure_url(text: &str) -> bool {
     Url::parse(text).is_ok_and(|url| {
         let host = url.hostname();
         let is_local = host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());

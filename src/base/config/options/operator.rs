@@ -1,14 +1,14 @@
 //! Operator mode: operators, trusted keys and account resolvers.
 
 use super::{Options, defaults};
-use crate::base::config::claims::undecorate;
-use crate::base::config::environment;
-use crate::base::config::lang::{Kind, Table, Value};
-use crate::base::config::load::{Loader, boolean, duration_text, integer, string};
-use crate::base::config::report::Diagnostic;
-use crate::base::config::text::{SignedDuration, quote, system_error};
-use crate::base::config::url::Url;
-use crate::base::nkey::{self, KeyType};
+use crate::config::claims::undecorate;
+use crate::config::environment;
+use crate::config::lang::{Kind, Table, Value};
+use crate::config::load::{Loader, boolean, duration_text, integer, string};
+use crate::config::report::Diagnostic;
+use crate::config::text::{SignedDuration, quote, system_error};
+use crate::config::url::Url;
+use crate::nkey::{self, KeyType};
 use std::time::Duration;
 
 /// A configured operator.

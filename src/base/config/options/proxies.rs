@@ -1,10 +1,10 @@
 //! `proxies {}`.
 
-use crate::base::config::lang::Value;
-use crate::base::config::load::{Loader, string, table_or};
-use crate::base::config::report::Diagnostic;
-use crate::base::config::text::quote;
-use crate::base::nkey;
+use crate::config::lang::Value;
+use crate::config::load::{Loader, string, table_or};
+use crate::config::report::Diagnostic;
+use crate::config::text::quote;
+use crate::nkey;
 
 /// Proxies that are trusted to connect on behalf of clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

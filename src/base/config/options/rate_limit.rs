@@ -1,9 +1,9 @@
 //! `rate_limit {}` of users and accounts, which the Go server does not have (docs/extensions.md).
 
-use crate::base::config::lang::Value;
-use crate::base::config::load::{Loader, integer, table};
-use crate::base::config::report::Diagnostic;
-use jetstream::rate_limit::RateLimit;
+use crate::config::lang::Value;
+use crate::config::load::{Loader, integer, table};
+use crate::config::report::Diagnostic;
+use jetstream_api::rate_limit::RateLimit;
 use std::num::NonZeroU64;
 
 impl Loader<'_> {

@@ -8,13 +8,13 @@ use super::ocsp::OcspCacheOptions;
 use super::tls::TlsOptions;
 use super::tls::parse::TlsUse;
 use super::{LogFormat, Options};
-use crate::base::config::claims::{ClaimsDecoder, UnverifiedClaims};
-use crate::base::config::environment::Environment;
-use crate::base::config::lang::{self, Table, Value};
-use crate::base::config::load::{Loader, boolean, duration_text, integer, integer32, port, string};
-use crate::base::config::no_effect::NoEffect;
-use crate::base::config::report::{ConfigError, Diagnostic, KeyPositions, Report};
-use crate::base::config::text::{SignedDuration, quote};
+use crate::config::claims::{ClaimsDecoder, UnverifiedClaims};
+use crate::config::environment::Environment;
+use crate::config::lang::{self, Table, Value};
+use crate::config::load::{Loader, boolean, duration_text, integer, integer32, port, string};
+use crate::config::no_effect::NoEffect;
+use crate::config::report::{ConfigError, Diagnostic, KeyPositions, Report};
+use crate::config::text::{SignedDuration, quote};
 
 impl Options {
     /// Reads a configuration file into these options, on top of what is set already. Returns the

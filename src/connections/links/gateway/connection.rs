@@ -5,32 +5,30 @@
 //! interest ([`GatewayInterestEncoder`]) and receives messages.
 
 use super::manager::{DialedGateway, Gateways, ReplyRoute};
-use crate::base::closed::ClosedState;
-use crate::base::config::url::Url;
-use crate::base::identity::name_hash;
-use crate::connections::links::input::{self, LinkInput};
-use crate::connections::links::interest::{InterestSender, subscribed};
-use crate::connections::links::remote::RemoteInterest;
-use crate::connections::links::route::manager::TRACES_SINCE;
-use crate::connections::links::state::{
-    AccountTraffic, LinkState, TIMER_SEND_INTEREST, closed_state,
-};
-use crate::connections::links::tls::certificate_decides;
-use crate::connections::links::traced::may_be_traced;
-use crate::connections::server::ServerConnections;
-use crate::core::auth::login::Login;
-use crate::core::delivery::{Fanout, Kind, Origin};
-use crate::core::peers::filter;
-use crate::core::peers::link::{Link, Shown};
-use cluster::links::Reason;
-use cluster::links::gateways::handshake::{validate_connect, validate_info};
-use cluster::links::gateways::interest::{ALL_INTEREST_BEGINS, ALL_INTEREST_ENDS};
-use cluster::links::gateways::interest::{ANNOUNCES_GATEWAY, GatewayInterestEncoder};
-use cluster::links::gateways::optimistic::Refusals;
-use cluster::links::gateways::replies::HASH_LENGTH;
+use crate::links::input::{self, LinkInput};
+use crate::links::interest::{InterestSender, subscribed};
+use crate::links::remote::RemoteInterest;
+use crate::links::route::manager::TRACES_SINCE;
+use crate::links::state::{AccountTraffic, LinkState, TIMER_SEND_INTEREST, closed_state};
+use crate::links::tls::certificate_decides;
+use crate::links::traced::may_be_traced;
+use crate::server::ServerConnections;
+use cluster_links::Reason;
+use cluster_links::gateways::handshake::{validate_connect, validate_info};
+use cluster_links::gateways::interest::{ALL_INTEREST_BEGINS, ALL_INTEREST_ENDS};
+use cluster_links::gateways::interest::{ANNOUNCES_GATEWAY, GatewayInterestEncoder};
+use cluster_links::gateways::optimistic::Refusals;
+use cluster_links::gateways::replies::HASH_LENGTH;
 use data_encoding::BASE64;
 use eventloop::rustls::CommonState;
 use eventloop::{Cause, Input, Io, Taken};
+use nats_base::closed::ClosedState;
+use nats_base::config::url::Url;
+use nats_base::identity::name_hash;
+use nats_core::auth::login::Login;
+use nats_core::delivery::{Fanout, Kind, Origin};
+use nats_core::peers::filter;
+use nats_core::peers::link::{Link, Shown};
 use parser::link::Interest;
 use parser::link::{self, Info, Op, PeerConnect};
 use smallvec::SmallVec;

@@ -1,23 +1,21 @@
 //! All gateways of this server: the listening port, the thread that dials other clusters, and the
 //! routing of replies back to the requesting server.
 
-use crate::base::advertise::join_host_port;
-use crate::base::config::options::Options;
-use crate::base::identity::name_hash;
-use crate::base::info::VERSION;
-use crate::base::logging::Level;
-use crate::connections::links::dial::{
-    DIAL_TIMEOUT, advertised, dial, endpoint, hand_over, is_reported,
-};
-use crate::connections::links::tls::LinkTls;
-use crate::connections::server::ServerConnections;
-use crate::connections::worker::ConnectionOrigin;
-use crate::core::delivery::Kind;
-use crate::core::peers::link::Link;
-use crate::core::server::ServerCore;
-use cluster::links::gateways::interest::ANNOUNCES_GATEWAY;
-use cluster::links::gateways::replies::{self, HASH_LENGTH};
-use cluster::links::gateways::{Dial, Gateways as Engine, Settings};
+use crate::links::dial::{DIAL_TIMEOUT, advertised, dial, endpoint, hand_over, is_reported};
+use crate::links::tls::LinkTls;
+use crate::server::ServerConnections;
+use crate::worker::ConnectionOrigin;
+use cluster_links::gateways::interest::ANNOUNCES_GATEWAY;
+use cluster_links::gateways::replies::{self, HASH_LENGTH};
+use cluster_links::gateways::{Dial, Gateways as Engine, Settings};
+use nats_base::advertise::join_host_port;
+use nats_base::config::options::Options;
+use nats_base::identity::name_hash;
+use nats_base::info::VERSION;
+use nats_base::logging::Level;
+use nats_core::delivery::Kind;
+use nats_core::peers::link::Link;
+use nats_core::server::ServerCore;
 use parking_lot::{Condvar, Mutex, RwLock};
 use parser::link::Info;
 use std::collections::HashMap;
@@ -178,7 +176,7 @@ impl Gateways {
             server_id: own.server_id.clone(),
             server_name: options.server_name.clone(),
             version: VERSION.to_owned(),
-            proto: crate::connections::links::route::manager::LINK_PROTOCOL,
+            proto: crate::links::route::manager::LINK_PROTOCOL,
             host: self.reported_at.0.clone(),
             port: self.reported_at.1,
             headers: own.headers,

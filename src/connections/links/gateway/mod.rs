@@ -1,4 +1,4 @@
 //! Gateways: the connections between clusters.
 
 pub(crate) mod connection;
-pub(crate) mod manager;
+pub mod manager;

@@ -1,12 +1,12 @@
 //! The credentials files of remotes, and the restrictions that remotes have.
 
-use crate::base::config::options::leafnode::RemoteLeafOptions;
-use crate::base::jwt::decode_user;
-use crate::base::jwt::user::Permissions;
-use crate::core::server::ServerCore;
+use nats_base::config::options::leafnode::RemoteLeafOptions;
+use nats_base::jwt::decode_user;
+use nats_base::jwt::user::Permissions;
+use nats_core::server::ServerCore;
 
 /// Extracts the JWT and the seed from a credentials file.
-pub(crate) fn credentials(content: &str) -> Option<(&str, &str)> {
+pub fn credentials(content: &str) -> Option<(&str, &str)> {
     let mut found = content.lines().scan(false, |behind_title, line| {
         let was =
             std::mem::replace(behind_title, line.starts_with("---") && line.contains("BEGIN"));

@@ -2,25 +2,23 @@
 //! configured remotes.
 
 use super::credentials::log_restrictions;
-use crate::base::advertise::join_host_port;
-use crate::base::closed::ClosedState;
-use crate::base::config::options::Options;
-use crate::base::config::options::leafnode::RemoteLeafOptions;
-use crate::base::config::url::Url;
-use crate::base::logging::Level;
-use crate::connections::links::dial::{
-    DIAL_TIMEOUT, advertised, dial, endpoint, hand_over, is_reported,
-};
-use crate::connections::links::proxy::dial_through;
-use crate::connections::links::tls::LinkTls;
-use crate::connections::server::{HubEvent, ServerConnections};
-use crate::connections::worker::ConnectionOrigin;
-use crate::core::account::Account;
-use crate::core::server::{Notice, ServerCore};
-use cluster::links::Endpoint;
-use cluster::links::leafnodes::LOOP_MARK;
-use cluster::links::leafnodes::remotes::{Dial, RemoteSettings, Remotes};
+use crate::links::dial::{DIAL_TIMEOUT, advertised, dial, endpoint, hand_over, is_reported};
+use crate::links::proxy::dial_through;
+use crate::links::tls::LinkTls;
+use crate::server::{HubEvent, ServerConnections};
+use crate::worker::ConnectionOrigin;
+use cluster_links::Endpoint;
+use cluster_links::leafnodes::LOOP_MARK;
+use cluster_links::leafnodes::remotes::{Dial, RemoteSettings, Remotes};
 use eventloop::Token;
+use nats_base::advertise::join_host_port;
+use nats_base::closed::ClosedState;
+use nats_base::config::options::Options;
+use nats_base::config::options::leafnode::RemoteLeafOptions;
+use nats_base::config::url::Url;
+use nats_base::logging::Level;
+use nats_core::account::Account;
+use nats_core::server::{Notice, ServerCore};
 use parking_lot::{Condvar, Mutex, RwLock};
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -465,7 +463,7 @@ fn dial_timeout(options: &Options, remote: &RemoteLeafOptions) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::logging::Logger;
+    use nats_base::logging::Logger;
 
     #[test]
     fn a_reload_that_ends_migration_has_the_last_word() {

@@ -1,5 +1,5 @@
 //! Leafnodes: the connections between a hub and its spokes.
 
 pub(crate) mod connection;
-pub(crate) mod credentials;
-pub(crate) mod manager;
+pub mod credentials;
+pub mod manager;

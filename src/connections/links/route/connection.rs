@@ -8,33 +8,31 @@
 //! A route is never held back for a slow client: it carries everybody's traffic.
 
 use super::manager::{Cluster, Dialed, TRACES_SINCE, mode, thresholds};
-use crate::base::closed::ClosedState;
-use crate::base::identity::name_hash;
-use crate::base::logging::Level;
-use crate::connections::links::gateway::manager::ReplyRoute;
-use crate::connections::links::input::{self, LinkInput};
-use crate::connections::links::interest::{InterestSender, subscribed};
-use crate::connections::links::remote::RemoteInterest;
-use crate::connections::links::state::{
-    AccountTraffic, LinkState, TIMER_SEND_INTEREST, closed_state,
-};
-use crate::connections::links::tls::certificate_decides;
-use crate::connections::links::traced::may_be_traced;
-use crate::connections::server::ServerConnections;
-use crate::core::account::Account;
-use crate::core::auth::login::Login;
-use crate::core::delivery::{Fanout, Kind, Origin};
-use crate::core::peers::filter;
-use crate::core::peers::link::{Link, Shown};
-use cluster::links::compression::Mode;
-use cluster::links::forwarding::Detours;
-use cluster::links::gateways::replies::HASH_LENGTH;
-use cluster::links::interest::RouteInterestEncoder;
-use cluster::links::permissions::Permissions;
-use cluster::links::routes::{Command, Registration, RouteSlot, Routes};
-use cluster::links::{ConnectionId, Level as Importance};
+use crate::links::gateway::manager::ReplyRoute;
+use crate::links::input::{self, LinkInput};
+use crate::links::interest::{InterestSender, subscribed};
+use crate::links::remote::RemoteInterest;
+use crate::links::state::{AccountTraffic, LinkState, TIMER_SEND_INTEREST, closed_state};
+use crate::links::tls::certificate_decides;
+use crate::links::traced::may_be_traced;
+use crate::server::ServerConnections;
+use cluster_links::compression::Mode;
+use cluster_links::forwarding::Detours;
+use cluster_links::gateways::replies::HASH_LENGTH;
+use cluster_links::interest::RouteInterestEncoder;
+use cluster_links::permissions::Permissions;
+use cluster_links::routes::{Command, Registration, RouteSlot, Routes};
+use cluster_links::{ConnectionId, Level as Importance};
 use eventloop::rustls::CommonState;
 use eventloop::{Cause, Input, Io, Taken};
+use nats_base::closed::ClosedState;
+use nats_base::identity::name_hash;
+use nats_base::logging::Level;
+use nats_core::account::Account;
+use nats_core::auth::login::Login;
+use nats_core::delivery::{Fanout, Kind, Origin};
+use nats_core::peers::filter;
+use nats_core::peers::link::{Link, Shown};
 use parser::link::{self, Info, Op, PeerConnect};
 use smallvec::SmallVec;
 use std::net::SocketAddr;

@@ -4,26 +4,26 @@
 //! message. The engine's commands for other connections are carried out by their reactors
 //! ([`ReactorMessage::RunCommands`]).
 
-use crate::base::advertise::connect_urls;
-use crate::base::config::options::Options;
-use crate::base::config::options::auth::SubjectPermission;
-use crate::base::config::options::compression::{CompressionMode, CompressionOptions};
-use crate::base::info::{RUNTIME, VERSION};
-use crate::base::logging::Level;
-use crate::base::process::host::interface_addresses;
-use crate::connections::links::dial::{
+use crate::links::dial::{
     DIAL_TIMEOUT, DialError, connect_to_any, endpoint, hand_over, is_reported, resolve,
 };
-use crate::connections::links::gateway::manager::Gateways;
-use crate::connections::links::tls::LinkTls;
-use crate::connections::server::ServerConnections;
-use crate::connections::worker::{ConnectionOrigin, ReactorMessage};
-use crate::core::server::ServerCore;
-use cluster::links::compression::{DEFAULT_THRESHOLDS, Mode};
-use cluster::links::gateways::interest::ANNOUNCES_GATEWAY;
-use cluster::links::routes::{Command, Dial, Effect, Peer, Routes, Settings};
-use cluster::links::{ConnectionId, Endpoint};
+use crate::links::gateway::manager::Gateways;
+use crate::links::tls::LinkTls;
+use crate::server::ServerConnections;
+use crate::worker::{ConnectionOrigin, ReactorMessage};
+use cluster_links::compression::{DEFAULT_THRESHOLDS, Mode};
+use cluster_links::gateways::interest::ANNOUNCES_GATEWAY;
+use cluster_links::routes::{Command, Dial, Effect, Peer, Routes, Settings};
+use cluster_links::{ConnectionId, Endpoint};
 use eventloop::Token;
+use nats_base::advertise::connect_urls;
+use nats_base::config::options::Options;
+use nats_base::config::options::auth::SubjectPermission;
+use nats_base::config::options::compression::{CompressionMode, CompressionOptions};
+use nats_base::info::{RUNTIME, VERSION};
+use nats_base::logging::Level;
+use nats_base::process::host::interface_addresses;
+use nats_core::server::ServerCore;
 use parking_lot::{Condvar, Mutex, RwLock};
 use parser::compat::json_read::SubjectLists;
 use parser::link::Info;
@@ -121,11 +121,7 @@ fn own_connect_urls(server: &ServerCore, options: &Options) -> Vec<String> {
 }
 
 /// Builds the route engine's settings from the options.
-pub(crate) fn settings(
-    server: &ServerConnections,
-    options: &Options,
-    address: SocketAddr,
-) -> Settings {
+pub fn settings(server: &ServerConnections, options: &Options, address: SocketAddr) -> Settings {
     let own = server.core().info();
     let cluster = &options.cluster;
     let mut host = cluster.host.clone();
@@ -133,10 +129,10 @@ pub(crate) fn settings(
     let mut ip = String::new();
     if !cluster.advertise.is_empty()
         && let Ok(advertised) =
-            crate::base::advertise::parse_host_port(&cluster.advertise, address.port())
+            nats_base::advertise::parse_host_port(&cluster.advertise, address.port())
     {
         (host, port) = advertised;
-        ip = format!("nats-route://{}/", crate::base::advertise::join_host_port(&host, port));
+        ip = format!("nats-route://{}/", nats_base::advertise::join_host_port(&host, port));
     }
 
     let permissions = cluster.permissions.as_ref();

@@ -1,4 +1,4 @@
 //! Routes: the connections between the servers of a cluster.
 
 pub(crate) mod connection;
-pub(crate) mod manager;
+pub mod manager;

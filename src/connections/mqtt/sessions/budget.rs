@@ -3,8 +3,8 @@
 //! All consumers share the connection's one window, so packet ids do not limit their number. The
 //! budget limits the session's record, and the pending messages that JetStream tracks for it.
 
-use crate::connections::mqtt::record::MAX_CONSUMERS;
-use jetstream::config::ConsumerConfig;
+use crate::mqtt::record::MAX_CONSUMERS;
+use jetstream_api::config::ConsumerConfig;
 
 /// The sum of `max_ack_pending` up to which consumers get what is configured. The Go server refuses
 /// more.

@@ -2,7 +2,7 @@
 
 use super::{Effect, Failure, IdHash, Outcome, Request, Settings};
 use ahash::RandomState;
-use jetstream::util::random::Random;
+use jetstream_util::random::Random;
 use std::collections::{HashMap, HashSet, VecDeque};
 
 /// The maximum number of requests in flight. JetStream drops requests that overflow its own queue.

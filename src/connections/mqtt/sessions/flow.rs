@@ -12,18 +12,18 @@ use super::{
     ApiResponse, Connect, Consumer, ConsumerConfig, Effect, Failure, FlowStep, Granted, Hosting,
     IdHash, Job, Outcome, RequestedFilter, Restored, Session, Subscribe, Takeover, Task,
 };
-use crate::connections::mqtt::api::{self, code};
-use crate::connections::mqtt::held_ids::{AckFloors, HeldIds, StoredIds};
-use crate::connections::mqtt::names::{
+use crate::mqtt::api::{self, code};
+use crate::mqtt::held_ids::{AckFloors, HeldIds, StoredIds};
+use crate::mqtt::names::{
     MESSAGES, RELEASES, RETAINED, SESSIONS, STAGED, level_above, staging_prefix,
 };
-use crate::connections::mqtt::pending_retained::Snapshot;
-use crate::connections::mqtt::record::{
+use crate::mqtt::pending_retained::Snapshot;
+use crate::mqtt::record::{
     ConsumerSettings, FILTER_OVERHEAD_BYTES, MAX_FILTER_BYTES, Mqtt5, Record, subscription_key,
 };
-use crate::connections::mqtt::subscribe::hash as consumer_hash;
-use jetstream::config::DeliverPolicy;
-use jetstream::util::time::DateTime;
+use crate::mqtt::subscribe::hash as consumer_hash;
+use jetstream_api::config::DeliverPolicy;
+use jetstream_util::time::DateTime;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// How often a CONNECT starts again because the record changed under it, as it does when the server

@@ -7,8 +7,8 @@
 //! servers choose alike, also at the same moment. A failed lookup chooses nothing.
 
 use super::{ApiResponse, ConsumerConfig, Failure, IdHash};
-use crate::connections::mqtt::api::{self, Request, code};
-use crate::connections::mqtt::names::{DELIVERY_PREFIX, MESSAGES};
+use crate::mqtt::api::{self, Request, code};
+use crate::mqtt::names::{DELIVERY_PREFIX, MESSAGES};
 use std::collections::BTreeSet;
 
 /// The name of a group's consumer without its domain.

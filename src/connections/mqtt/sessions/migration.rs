@@ -5,10 +5,10 @@
 use super::context::Purpose;
 use super::streams::Streams;
 use super::{ApiResponse, Effect, Failure, IdHash, Level, Sessions};
-use crate::connections::mqtt::api::{self, Request, code};
-use crate::connections::mqtt::names::{RETAINED, RETAINED_PREFIX, SESSIONS};
-use crate::connections::mqtt::record::Record;
-use crate::connections::mqtt::retained::subject_of_older;
+use crate::mqtt::api::{self, Request, code};
+use crate::mqtt::names::{RETAINED, RETAINED_PREFIX, SESSIONS};
+use crate::mqtt::record::Record;
+use crate::mqtt::retained::subject_of_older;
 use ::sublist::subject::is_valid_literal_subject;
 use serde_json::{Value, json};
 

@@ -6,10 +6,10 @@
 
 use super::context::{Purpose, SessionContext};
 use super::{ApiResponse, Failure};
-use crate::connections::mqtt::api::{self, Request, code};
-use crate::connections::mqtt::message;
-use crate::connections::mqtt::names::{RETAINED, RETAINED_PREFIX, level_above};
-use crate::connections::mqtt::retained::Retained;
+use crate::mqtt::api::{self, Request, code};
+use crate::mqtt::message;
+use crate::mqtt::names::{RETAINED, RETAINED_PREFIX, level_above};
+use crate::mqtt::retained::Retained;
 use ::sublist::subject::subject_has_wildcard;
 use std::collections::{BTreeMap, VecDeque};
 

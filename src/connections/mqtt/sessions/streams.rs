@@ -4,11 +4,9 @@
 use super::context::Purpose;
 use super::migration::steps_for_retained;
 use super::{ApiResponse, Effect, Failure, Level, Outcome, Sessions, Task};
-use crate::connections::mqtt::api::{self, code};
-use crate::connections::mqtt::names::{
-    MESSAGES, RELEASES, RETAINED, SESSIONS, SESSIONS_PREFIX, STAGED,
-};
-use jetstream::config::{DiscardPolicy, RetentionPolicy, StorageType, StreamConfig};
+use crate::mqtt::api::{self, code};
+use crate::mqtt::names::{MESSAGES, RELEASES, RETAINED, SESSIONS, SESSIONS_PREFIX, STAGED};
+use jetstream_api::config::{DiscardPolicy, RetentionPolicy, StorageType, StreamConfig};
 
 /// The setup state of the streams.
 pub(super) enum Streams {

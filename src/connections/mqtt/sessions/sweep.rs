@@ -11,13 +11,11 @@ use super::retained::expires_at;
 use super::unowned::{ConsumerSweep, Owners};
 use super::walk::Walk;
 use super::{ApiResponse, Due, Effect, Failure, Hosting, IdHash, Job, Sessions, Task};
-use crate::connections::mqtt::api::StoredMessage;
-use crate::connections::mqtt::names::{
-    HELD_IDS_SUFFIX, RETAINED, RETAINED_PREFIX, SESSIONS, SESSIONS_PREFIX,
-};
-use crate::connections::mqtt::record::Record;
-use crate::connections::mqtt::retained::Retained;
-use jetstream::util::time::DateTime;
+use crate::mqtt::api::StoredMessage;
+use crate::mqtt::names::{HELD_IDS_SUFFIX, RETAINED, RETAINED_PREFIX, SESSIONS, SESSIONS_PREFIX};
+use crate::mqtt::record::Record;
+use crate::mqtt::retained::Retained;
+use jetstream_util::time::DateTime;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// The most sessions that a sweep works on at a time; low, so that clients come first.

@@ -1,10 +1,10 @@
 //! Sessions beside a model of JetStream that has the streams, and nothing else.
 
 use super::*;
-use crate::connections::mqtt::deliveries::DeliveryId;
-use crate::connections::mqtt::held_ids::HeldIds;
-use crate::connections::mqtt::record::MAX_CONSUMERS;
-use crate::connections::mqtt::subscribe::hash as consumer_hash;
+use crate::mqtt::deliveries::DeliveryId;
+use crate::mqtt::held_ids::HeldIds;
+use crate::mqtt::record::MAX_CONSUMERS;
+use crate::mqtt::subscribe::hash as consumer_hash;
 use data_encoding::BASE64;
 use parser::mqtt::PacketId;
 use serde_json::{Value, json};

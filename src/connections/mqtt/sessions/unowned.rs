@@ -6,10 +6,10 @@
 
 use super::groups::plain_name;
 use super::{ApiResponse, Failure, IdHash, Settings};
-use crate::connections::mqtt::api::{self, Request, code};
-use crate::connections::mqtt::names::{MESSAGES, PREFIX, RELEASES};
-use crate::connections::mqtt::record::{Record, SHARED_CONSUMER_PREFIX, UNIQUE_ID_LEN};
-use jetstream::config::ConsumerConfig;
+use crate::mqtt::api::{self, Request, code};
+use crate::mqtt::names::{MESSAGES, PREFIX, RELEASES};
+use crate::mqtt::record::{Record, SHARED_CONSUMER_PREFIX, UNIQUE_ID_LEN};
+use jetstream_api::config::ConsumerConfig;
 use parser::line::has_no_separator;
 use std::collections::{BTreeSet, VecDeque};
 

@@ -2,7 +2,7 @@
 //! `mqtt` thread a turn that grows with the stream.
 
 use super::{ApiResponse, Failure};
-use crate::connections::mqtt::api::{self, Request, StoredMessage, code};
+use crate::mqtt::api::{self, Request, StoredMessage, code};
 
 /// A walk passes over so many messages that it cannot read, and then gives up.
 const MAX_FAILURES: u8 = 8;

@@ -1,5 +1,5 @@
 use super::*;
-use crate::base::config::options::listen::Port;
+use nats_base::config::options::listen::Port;
 
 const HEADERS: [(&str, &str); 5] = [
     ("Host", "host.com"),

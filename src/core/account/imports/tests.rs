@@ -1,13 +1,13 @@
 //! Subjects of imports on both sides.
 
 use super::*;
-use crate::base::config::options::Options;
-use crate::base::config::options::account::{
+use crate::account::Accounts;
+use crate::subscription::Destination;
+use nats_base::config::options::Options;
+use nats_base::config::options::account::{
     AccountOptions, ServiceExport as ConfiguredExport, ServiceImport as ConfiguredService,
     StreamImport as ConfiguredStream,
 };
-use crate::core::account::Accounts;
-use crate::core::subscription::Destination;
 
 fn options() -> Options {
     Options {

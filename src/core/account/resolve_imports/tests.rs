@@ -1,12 +1,12 @@
 //! Imports that come, stay and go when accounts change.
 
 use super::*;
-use crate::base::config::options::Options;
-use crate::base::config::options::account::subject_index::COMPARED;
-use crate::base::config::options::account::{
+use crate::account::Accounts;
+use jetstream_util::work_counter;
+use nats_base::config::options::Options;
+use nats_base::config::options::account::{
     AccountOptions, ServiceExport, StreamExport as Exported,
 };
-use crate::core::account::Accounts;
 
 fn stream(account: &str, subject: &str) -> wanted::StreamImport {
     wanted::StreamImport {
@@ -212,15 +212,17 @@ fn imports_are_linked_without_comparing_pairs() {
         no_system_account: true,
         ..Options::with_defaults()
     };
-    COMPARED.set(0);
-    let accounts = Accounts::new(&o, 1).unwrap();
-    // Again, with all of them there.
-    let changes = accounts.configure(&o).unwrap();
+    let (compared, (accounts, changes)) = work_counter::of(|| {
+        let accounts = Accounts::new(&o, 1).unwrap();
+        // Again, with all of them there.
+        let changes = accounts.configure(&o).unwrap();
+        (accounts, changes)
+    });
     assert!(changes.unlinked.is_empty());
     for name in names {
         let account = accounts.get(name).unwrap();
         assert_eq!(account.stream_imports().len(), COUNT);
         assert_eq!(account.service_imports().len(), COUNT);
     }
-    assert!(COMPARED.get() < 40 * COUNT, "{} subjects were looked at", COMPARED.get());
+    assert!(compared < 40 * COUNT as u64, "{compared} subjects were looked at");
 }

@@ -1,7 +1,7 @@
 //! The decision tables of publish and subscribe permissions.
 
 use super::*;
-use cluster::links::leafnodes::rules::Subjects;
+use cluster_links::leafnodes::rules::Subjects;
 use parser::compat::json_read::SubjectLists;
 
 fn subjects(list: &[&str]) -> Vec<String> {

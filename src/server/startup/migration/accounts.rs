@@ -2,16 +2,16 @@
 //! configuration and in the JWTs that are on this machine.
 
 use super::{NoteKind, Notes};
-use crate::base::config::options::Options;
-use crate::base::config::options::account::{ServiceImport, StreamImport};
-use crate::base::config::options::auth::{ConnectionType, Permissions as Configured};
-use crate::base::config::options::operator::AccountResolver;
-use crate::base::jwt::{AccountClaims, decode_account, decode_activation, decode_user};
-use crate::connections::links::leafnode::credentials::credentials;
-use crate::core::auth::jwt_user::permissions;
-use crate::core::auth::permissions::Permissions;
-use crate::services::operator::claims::definition;
-use jetstream::disk::{Disk, RealDisk};
+use jetstream_disk::{Disk, RealDisk};
+use nats_base::config::options::Options;
+use nats_base::config::options::account::{ServiceImport, StreamImport};
+use nats_base::config::options::auth::{ConnectionType, Permissions as Configured};
+use nats_base::config::options::operator::AccountResolver;
+use nats_base::jwt::{AccountClaims, decode_account, decode_activation, decode_user};
+use nats_connections::links::leafnode::credentials::credentials;
+use nats_core::auth::jwt_user::permissions;
+use nats_core::auth::permissions::Permissions;
+use nats_services::operator::claims::definition;
 use std::collections::BTreeMap;
 use std::path::Path;
 use sublist::subject::is_subset_match;

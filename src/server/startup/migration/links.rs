@@ -5,13 +5,13 @@
 //! hides a refusal in the other, until the last server is replaced.
 
 use super::{NoteKind, Notes, tls_blocks};
-use crate::base::config::options::Options;
-use crate::base::config::options::tls::TlsOptions;
-use crate::base::config::url::{Url, split_host_port};
-use crate::base::ocsp::certificate::Certificate;
-use crate::base::tls::certificates::chain;
-use crate::base::tls::trust::{Purpose, TrustStore, parse_all};
 use jiff::Timestamp;
+use nats_base::config::options::Options;
+use nats_base::config::options::tls::TlsOptions;
+use nats_base::config::url::{Url, split_host_port};
+use nats_base::ocsp::certificate::Certificate;
+use nats_base::tls::certificates::chain;
+use nats_base::tls::trust::{Purpose, TrustStore, parse_all};
 use std::net::IpAddr;
 
 pub(super) fn check(options: &Options, notes: &mut Notes) {

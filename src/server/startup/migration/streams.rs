@@ -2,9 +2,9 @@
 
 use super::Notes;
 use super::accounts::{Flow, covers};
-use jetstream::config::{ConsumerConfig, RetentionPolicy, StreamConfig};
-use jetstream::destination::Purpose;
-use jetstream::stream::config::{MAX_SUBJECTS, check_lengths};
+use jetstream_api::config::{ConsumerConfig, RetentionPolicy, StreamConfig};
+use jetstream_api::destination::Purpose;
+use jetstream_api::stream::config::{MAX_SUBJECTS, check_lengths};
 use sublist::subject::subjects_overlap;
 
 const OVER_LIMIT: &str = "a configuration exceeds a fixed limit, so it is served but cannot be \

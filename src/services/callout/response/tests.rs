@@ -1,9 +1,9 @@
 //! Answers of a service, good and bad.
 
 use super::*;
-use crate::base::jwt::account::Scope;
-use crate::base::jwt::{AuthorizationResponse, Base};
-use crate::core::account::AccountLimits;
+use nats_base::jwt::account::Scope;
+use nats_base::jwt::{AuthorizationResponse, Base};
+use nats_core::account::AccountLimits;
 use nkeys::KeyPair;
 use std::net::Ipv4Addr;
 
@@ -150,7 +150,7 @@ fn answers_that_do_not_fit_are_refused_with_the_reason() {
         "Authorized user on account \"AUTH\" connects from 127.0.0.1, which it may not",
     );
     let range =
-        crate::base::jwt::user::TimeRange { start: "00:00:00".into(), end: "00:00:00".into() };
+        nats_base::jwt::user::TimeRange { start: "00:00:00".into(), end: "00:00:00".into() };
     refused(
         &|_, u| u.user.times = Some(vec![range.clone()]),
         "Authorized user on account \"AUTH\" outside of valid connect times",
@@ -267,7 +267,7 @@ fn a_scope_and_revocations_restrict_the_services_users() {
     assert_eq!(refused(&|_, _| {}), None);
     let texts = |text: &str| Some(vec![text.to_owned()]);
     let range =
-        crate::base::jwt::user::TimeRange { start: "00:00:00".into(), end: "00:00:00".into() };
+        nats_base::jwt::user::TimeRange { start: "00:00:00".into(), end: "00:00:00".into() };
     let on_account = |what: &str| Some(format!("Authorized user on account \"AUTH\" {what}"));
     assert_eq!(
         refused(&|user, _| user.proxy_required = true),

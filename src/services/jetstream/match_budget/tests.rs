@@ -1,15 +1,15 @@
 //! The budget as the engine meets it, through the driver.
 
 use super::*;
-use crate::base::config::environment::ProcessEnvironment;
-use crate::base::config::options::Options;
-use crate::base::logging::Logger;
-use crate::core::delivery::Kind;
-use crate::core::internal::Inbox;
-use crate::services::jetstream::driver::{Driver, Subscriptions};
-use crate::services::jetstream::routing::ApiRouter;
-use crate::services::jetstream::timed_disk::DiskTimes;
+use crate::jetstream::driver::{Driver, Subscriptions};
+use crate::jetstream::routing::ApiRouter;
+use crate::jetstream::timed_disk::DiskTimes;
 use jetstream::shard::{ClientId, Host};
+use nats_base::config::environment::ProcessEnvironment;
+use nats_base::config::options::Options;
+use nats_base::logging::Logger;
+use nats_core::delivery::Kind;
+use nats_core::internal::Inbox;
 
 /// A shard's driver for the accounts `a`, `b` and the system account `s`.
 struct Rig {

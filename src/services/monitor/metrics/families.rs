@@ -2,7 +2,7 @@
 //! come.
 
 use super::help;
-use crate::base::histogram::Snapshot;
+use nats_base::histogram::Snapshot;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};

@@ -4,11 +4,11 @@
 
 use super::families::{Families, Labels, labelled};
 use super::{MAX_ACCOUNTS, NANOS_PER_SECOND, Scrape, fields};
-use crate::connections::mqtt::names::SESSIONS;
-use crate::services::monitor::jetstream::{free_disk, running};
-use crate::services::monitor::jsz::{JszOptions, RequestedDetails, account_details, jsz};
-use crate::services::server::ServerServices;
-use jetstream::memory_budget::MemoryReport;
+use crate::monitor::jetstream::{free_disk, running};
+use crate::monitor::jsz::{JszOptions, RequestedDetails, account_details, jsz};
+use crate::server::ServerServices;
+use jetstream_store::memory_budget::MemoryReport;
+use nats_connections::mqtt::names::SESSIONS;
 use serde_json::Value;
 use std::time::SystemTime;
 

@@ -4,8 +4,8 @@
 use super::families::labelled;
 use super::jetstream::PREFIX;
 use super::{SERVER_PREFIX, Scrape};
-use crate::services::monitor::problems::Report;
-use jetstream::problem::Kind;
+use crate::monitor::problems::Report;
+use jetstream_api::problem::Kind;
 
 /// The most problems of one kind that have a series of their own.
 const MAX_OF_KIND: usize = 50;

@@ -3,11 +3,11 @@
 
 use super::families::{Families, labelled};
 use super::jetstream::{MAX_CONSUMERS, MAX_STREAMS, PREFIX};
-use crate::services::jetstream::Handle;
-use crate::services::monitor::raftz::state_name;
+use crate::jetstream::Handle;
+use crate::monitor::raftz::state_name;
 use cluster::meta::convergence::Asset;
-use cluster::raft::State;
 use cluster::shard::{GroupReport, MetaReport, RepairCounts};
+use cluster_raft::State;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 

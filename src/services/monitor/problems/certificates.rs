@@ -1,10 +1,10 @@
 //! When the certificates of all ports and remotes expire.
 
-use crate::base::config::options::Options;
-use crate::base::config::options::tls::TlsOptions;
-use crate::base::tls::certificates::chain;
-use crate::base::tls::server::expiry;
-use jetstream::problem::{Finding, Kind};
+use jetstream_api::problem::{Finding, Kind};
+use nats_base::config::options::Options;
+use nats_base::config::options::tls::TlsOptions;
+use nats_base::tls::certificates::chain;
+use nats_base::tls::server::expiry;
 use parking_lot::Mutex;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};

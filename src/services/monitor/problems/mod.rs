@@ -8,10 +8,10 @@ pub(crate) mod certificates;
 mod survey;
 mod tracker;
 
-use crate::services::server::ServerServices;
-use jetstream::problem::{Finding, Kind, Location, Owner, Severity};
+use crate::server::ServerServices;
 use jetstream::shard::TopConsumers;
-use jetstream::util::time::Timestamp;
+use jetstream_api::problem::{Finding, Kind, Location, Owner, Severity};
+use jetstream_util::time::Timestamp;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
@@ -147,7 +147,7 @@ impl Report {
 
 /// Hands the latest report to other threads.
 #[derive(Default)]
-pub(crate) struct Problems {
+pub struct Problems {
     latest: Mutex<Arc<Report>>,
     has_reload_failed: AtomicBool,
 }
@@ -158,13 +158,13 @@ impl Problems {
     }
 
     /// Records the outcome of a reload, for the next survey.
-    pub(crate) fn set_reload_failed(&self, has_failed: bool) {
+    pub fn set_reload_failed(&self, has_failed: bool) {
         self.has_reload_failed.store(has_failed, Ordering::Relaxed);
     }
 }
 
 /// Runs the thread `problems` until the server stops.
-pub(crate) fn watch(server: &ServerServices) {
+pub fn watch(server: &ServerServices) {
     let core = server.core();
     let mut tracker = Tracker::new(core.info().server_name.clone());
     let mut pause = MIN_PAUSE;

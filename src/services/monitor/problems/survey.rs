@@ -1,11 +1,11 @@
 //! A survey: a check of all parts of the server for problems.
 
-use crate::services::jetstream::Handle;
-use crate::services::monitor::healthz::{HealthzOptions, healthz};
-use crate::services::monitor::jetstream::running;
-use crate::services::server::ServerServices;
-use jetstream::problem::{Finding, Kind};
+use crate::jetstream::Handle;
+use crate::monitor::healthz::{HealthzOptions, healthz};
+use crate::monitor::jetstream::running;
+use crate::server::ServerServices;
 use jetstream::shard::{Inspection, TopConsumers};
+use jetstream_api::problem::{Finding, Kind};
 use std::sync::atomic::Ordering;
 
 /// What is wrong at one moment.

@@ -4,9 +4,9 @@
 //! beginning and end is logged or counted in a summary.
 
 use super::Problem;
-use crate::base::logging::Level;
-use jetstream::problem::{Finding, Kind, Location};
-use jetstream::util::time::Timestamp;
+use jetstream_api::problem::{Finding, Kind, Location};
+use jetstream_util::time::Timestamp;
+use nats_base::logging::Level;
 use std::collections::BTreeMap;
 use std::time::Instant;
 

@@ -1,9 +1,9 @@
 //! The connections of this server that have the most traffic.
 
-use crate::base::format::since;
-use crate::core::peers::ClientShared;
-use crate::core::server::ServerCore;
-use crate::services::monitor::history::{Counters, rates};
+use crate::monitor::history::{Counters, rates};
+use nats_base::format::since;
+use nats_core::peers::ClientShared;
+use nats_core::server::ServerCore;
 use serde::Serialize;
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;

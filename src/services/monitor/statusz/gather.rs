@@ -7,16 +7,16 @@
 
 use super::assets::AssetSettings;
 use super::reports::{Gatewayz, Healthz, Jsz, Leafz, Varz, extended_varz};
-use crate::core::delivery::Kind;
-use crate::services::monitor::healthz::{HealthzOptions, healthz};
-use crate::services::monitor::jetstream::running;
-use crate::services::monitor::jsz::{JszOptions, RequestedDetails, jsz};
-use crate::services::monitor::links::{GatewayzOptions, gatewayz, leafz};
-use crate::services::server::ServerServices;
-use crate::services::system::PendingReply;
+use crate::monitor::healthz::{HealthzOptions, healthz};
+use crate::monitor::jetstream::running;
+use crate::monitor::jsz::{JszOptions, RequestedDetails, jsz};
+use crate::monitor::links::{GatewayzOptions, gatewayz, leafz};
+use crate::server::ServerServices;
+use crate::system::PendingReply;
 use cluster::meta::Assignments;
 use cluster::meta::nodes::Nodes;
-use jetstream::util::time::Timestamp;
+use jetstream_util::time::Timestamp;
+use nats_core::delivery::Kind;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;

@@ -4,9 +4,9 @@
 use super::Condition;
 use super::gather::ServerReport;
 use super::reports::Connection;
-use crate::base::config::text::parse_duration;
-use crate::base::listen::host_port;
-use crate::core::account::GLOBAL_ACCOUNT;
+use nats_base::config::text::parse_duration;
+use nats_base::listen::host_port;
+use nats_core::account::GLOBAL_ACCOUNT;
 use serde::Serialize;
 use std::collections::BTreeMap;
 

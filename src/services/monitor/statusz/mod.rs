@@ -23,8 +23,8 @@ mod snapshot;
 pub(crate) use reports::extended_varz;
 
 use super::response::{self, Response};
-use crate::base::http::query::Query;
-use crate::services::server::ServerServices;
+use crate::server::ServerServices;
+use nats_base::http::query::Query;
 use parking_lot::{Condvar, Mutex};
 use parser::compat::json_write;
 use selection::Selection;

@@ -11,9 +11,9 @@ use super::assets::{AssetRow, ConsumerRow, StreamRow};
 use super::gather::{Gathered, ServerReport};
 use super::links::LinkRow;
 use super::servers::ServerRow;
-use crate::services::monitor::problems::{Affected, Problem, ProblemList};
-use jetstream::problem::{Finding, Kind, Severity};
-use jetstream::util::time::Timestamp;
+use crate::monitor::problems::{Affected, Problem, ProblemList};
+use jetstream_api::problem::{Finding, Kind, Severity};
+use jetstream_util::time::Timestamp;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};
 

@@ -2,10 +2,10 @@
 //! same documents, without [`Extension`].
 
 use super::assets::AssetSettings;
-use crate::services::monitor::jetstream::{free_disk, running};
-use crate::services::monitor::problems::ProblemList;
-use crate::services::monitor::varz;
-use crate::services::server::ServerServices;
+use crate::monitor::jetstream::{free_disk, running};
+use crate::monitor::problems::ProblemList;
+use crate::monitor::varz;
+use crate::server::ServerServices;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -40,7 +40,7 @@ pub(super) struct Extension {
     pub certificate_days: Option<i64>,
     /// `None` from a server that keeps no such list.
     pub problems: Option<ProblemList>,
-    /// See [`History::rates`](crate::services::monitor::history::History::rates).
+    /// See [`History::rates`](crate::monitor::history::History::rates).
     pub traffic: Vec<[f64; 4]>,
 }
 

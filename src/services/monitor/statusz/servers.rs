@@ -3,7 +3,7 @@
 use super::Condition;
 use super::gather::ServerReport;
 use super::reports::{Clock, Varz};
-use crate::services::monitor::history::{Counters, rates};
+use crate::monitor::history::{Counters, rates};
 use serde::Serialize;
 use std::collections::BTreeMap;
 

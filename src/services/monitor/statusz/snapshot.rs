@@ -6,9 +6,9 @@ use super::gather::{Gathered, ServerReport};
 use super::links::{self, LinkRow};
 use super::problems::{ClusterProblems, mark_rows};
 use super::servers::{self, ServerRow};
-use crate::services::monitor::problems::Problem;
-use crate::services::server::ServerServices;
-use jetstream::problem::{Finding, Kind, Severity};
+use crate::monitor::problems::Problem;
+use crate::server::ServerServices;
+use jetstream_api::problem::{Finding, Kind, Severity};
 use serde::Serialize;
 use std::time::Instant;
 

@@ -2,23 +2,23 @@
 //!
 //! A [`Load`] is one requested account. Each account that it needs has one [`LookUp`] at a time,
 //! shared between loads. Local resolvers answer at once, a URL resolver through
-//! [`Fetches`](crate::services::operator::resolver::fetches::Fetches), and other NATS servers by
+//! [`Fetches`](crate::operator::resolver::fetches::Fetches), and other NATS servers by
 //! messages. When a load has all its claims, they are applied, exporters first.
 
 use super::requests;
 use super::{AccountLoader, BOOTSTRAP_INTERVAL, Command, Done, SLOW_FETCH, unix_now};
-use crate::base::jwt::AccountClaims;
-use crate::base::nkey::{self, KeyType};
-use crate::core::account::Account;
-use crate::core::auth::jwt_user::{AccountFetchError, Fetched};
-use crate::core::internal::{Interest, Outgoing, Received};
-use crate::services::jetstream::account_spec;
-use crate::services::operator::claims::{exporters, has_expired, verify};
-use crate::services::operator::resolver::FetchError;
-use crate::services::operator::updates::UpdateOutcome;
-use crate::services::reply_subject;
-use jetstream::admission::Cause;
+use crate::jetstream::account_spec;
+use crate::operator::claims::{exporters, has_expired, verify};
+use crate::operator::resolver::FetchError;
+use crate::operator::updates::UpdateOutcome;
+use crate::reply_subject;
 use jetstream::shard::AccountSpec;
+use jetstream_api::admission::Cause;
+use nats_base::jwt::AccountClaims;
+use nats_base::nkey::{self, KeyType};
+use nats_core::account::Account;
+use nats_core::auth::jwt_user::{AccountFetchError, Fetched};
+use nats_core::internal::{Interest, Outgoing, Received};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -534,8 +534,8 @@ fn exporters_first(all: Vec<(AccountClaims, String)>) -> Vec<(AccountClaims, Str
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::jwt::ExportKind;
-    use crate::base::jwt::import_export::Import;
+    use nats_base::jwt::ExportKind;
+    use nats_base::jwt::import_export::Import;
 
     fn command(accounts: &[(&str, &str)]) -> String {
         let all = accounts.iter().map(|(name, imports)| {

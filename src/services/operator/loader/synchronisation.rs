@@ -5,8 +5,8 @@
 //! Invariant: claims that arrive this way never replace newer ones.
 
 use super::{AccountLoader, Resolver, unix_now};
-use crate::base::jwt::decode_generic;
-use crate::core::internal::Received;
+use nats_base::jwt::decode_generic;
+use nats_core::internal::Received;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 

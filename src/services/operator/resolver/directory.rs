@@ -8,12 +8,12 @@
 //! other name could be a path, and only if a trusted operator issued them: other claims would
 //! replace good ones and lock the account's users out after the next start.
 
-use crate::base::config::options::operator::{DeleteMode, DirectoryResolver};
-use crate::base::jwt::{Base, decode_account, decode_generic};
-use crate::base::nkey::{self, KeyType};
-use crate::base::process::errno::error_text;
-use crate::services::operator::claims::jetstream_limits;
-use jetstream::disk::{Durability, RealDisk, SharedDisk};
+use crate::operator::claims::jetstream_limits;
+use jetstream_disk::{Durability, RealDisk, SharedDisk};
+use nats_base::config::options::operator::{DeleteMode, DirectoryResolver};
+use nats_base::jwt::{Base, decode_account, decode_generic};
+use nats_base::nkey::{self, KeyType};
+use nats_base::process::errno::error_text;
 use parser::compat::quote::quote;
 use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,7 +3,7 @@
 //! newest is served first, so a flood of requests for unknown accounts delays others by at most one
 //! fetch.
 
-use crate::base::thread_pool::{Order, ThreadPool};
+use nats_base::thread_pool::{Order, ThreadPool};
 use std::io;
 use std::sync::Arc;
 

@@ -1,10 +1,10 @@
 //! Fetching claims from a server by HTTP or HTTPS.
 
-use crate::base::config::options::tls::TlsOptions;
-use crate::base::config::url::Url;
-use crate::base::http::client::Request;
-use crate::base::{http, tls};
 use eventloop::rustls::ClientConfig;
+use nats_base::config::options::tls::TlsOptions;
+use nats_base::config::url::Url;
+use nats_base::http::client::Request;
+use nats_base::{http, tls};
 use parser::compat::quote::quote;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use std::time::Duration;
 /// The total timeout of a request.
 pub(super) const TIMEOUT: Duration = Duration::from_millis(1_900);
 /// The longest answer, head included: the longest token and some room.
-const MAX_RESPONSE_BYTES: usize = crate::base::jwt::MAX_TOKEN_BYTES + 64 * 1024;
+const MAX_RESPONSE_BYTES: usize = nats_base::jwt::MAX_TOKEN_BYTES + 64 * 1024;
 
 /// Fetches from one server.
 pub struct Fetcher {

@@ -5,11 +5,11 @@ pub(crate) mod directory;
 pub(crate) mod fetches;
 mod http;
 
-use crate::base::config::options::Options;
-use crate::base::config::options::operator::AccountResolver;
-use crate::base::logging::Logger;
 use directory::Directory;
 use http::Fetcher;
+use nats_base::config::options::Options;
+use nats_base::config::options::operator::AccountResolver;
+use nats_base::logging::Logger;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,10 +38,10 @@ pub enum FetchError {
 }
 
 /// Warns about preloaded claims with validation issues now, rather than at the first login.
-pub(crate) fn warn_of_claims(tokens: &BTreeMap<String, String>, log: &Logger) {
+pub fn warn_of_claims(tokens: &BTreeMap<String, String>, log: &Logger) {
     let now = jiff::Timestamp::now().as_second();
     for (account, token) in tokens {
-        let claims = crate::base::jwt::decode_account(token);
+        let claims = nats_base::jwt::decode_account(token);
         let issues = claims.map(|claims| claims.validate(now)).unwrap_or_default();
         if issues.blocking(true) {
             log_warn!(log, "Account [{account}] has validation issues:");
@@ -100,7 +100,7 @@ impl Resolver {
             );
         }
         for (account, token) in tokens {
-            if let Err(e) = crate::base::jwt::decode_account(token) {
+            if let Err(e) = nats_base::jwt::decode_account(token) {
                 let account = parser::compat::quote::quote(account);
                 return Err(format!("preload account error for {account}: {e}"));
             }

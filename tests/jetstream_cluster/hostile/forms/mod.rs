@@ -7,7 +7,7 @@ mod servers;
 mod ways;
 
 use crate::harness::{Client, error_code, eventually};
-use nats_server::base::identity::name_hash;
+use nats_base::identity::name_hash;
 use serde_json::{Value, json};
 use servers::{ENTRIES, Servers, on_server, received, stored_as};
 use ways::{Attempt, Way};

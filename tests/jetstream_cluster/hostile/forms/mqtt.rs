@@ -6,7 +6,7 @@ use super::servers::{Servers, received};
 use super::ways::{Attempt, Way};
 use crate::harness::Client;
 use data_encoding::BASE64;
-use nats_server::base::identity::name_hash;
+use nats_base::identity::name_hash;
 use serde_json::{Value, json};
 use support::mqtt_wire::{Device, Hello};
 

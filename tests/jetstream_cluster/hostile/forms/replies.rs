@@ -2,7 +2,7 @@
 
 use super::servers::{ENTRIES, Servers, on_server, received};
 use crate::harness::eventually;
-use nats_server::base::identity::name_hash;
+use nats_base::identity::name_hash;
 use serde_json::{Value, json};
 
 #[test]

@@ -30,7 +30,7 @@ fn names(steps: &BTreeSet<String>) -> Vec<(String, bool)> {
     let all = sent_by(&|_| true);
     let mut names = Vec::new();
 
-    for path in ["jetstream/src/api/subjects.rs", "cluster/src/shard/api/admin.rs"] {
+    for path in ["jetstream/api/src/subjects.rs", "cluster/src/shard/api/admin.rs"] {
         let source = source_of(path);
         let arms = source.lines().map(str::trim).filter(|line| line.starts_with("[\""));
         for (pattern, _) in arms.filter_map(|line| line.split_once(']')) {
@@ -40,7 +40,7 @@ fn names(steps: &BTreeSet<String>) -> Vec<(String, bool)> {
     }
 
     // The shapes from `LOST` on describe files, and the state in a restore.
-    let shapes = source_of("jetstream/src/api/shapes.rs");
+    let shapes = source_of("jetstream/api/src/shapes.rs");
     let (shapes, _) = shapes.split_once("static LOST").expect("the end of the requests");
     let of_streams = sent_by(&|verb| verb.ends_with("stream") || verb == "call");
     let of_consumers = sent_by(&|verb| verb == "consumer");
@@ -64,11 +64,11 @@ fn names(steps: &BTreeSet<String>) -> Vec<(String, bool)> {
     }
 
     for path in [
-        "jetstream/src/headers.rs",
-        "jetstream/src/consumer/acks.rs",
-        "jetstream/src/consumer/config/extensions.rs",
-        "jetstream/src/guarantees.rs",
-        "jetstream/src/rate_limit.rs",
+        "jetstream/api/src/headers.rs",
+        "jetstream/consumer/src/acks.rs",
+        "jetstream/api/src/consumer/config/extensions.rs",
+        "jetstream/api/src/guarantees.rs",
+        "jetstream/api/src/rate_limit.rs",
     ] {
         for constant in source_of(path).split("const ").skip(1) {
             let (definition, _) = constant.split_once(';').unwrap_or_default();

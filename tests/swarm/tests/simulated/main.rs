@@ -4,7 +4,7 @@
 mod coverage;
 mod simulator;
 
-use jetstream::util::seeds;
+use jetstream_util::seeds;
 use simulator::Simulator;
 use std::path::Path;
 use std::sync::LazyLock;

@@ -1,15 +1,15 @@
 //! The swarm's [`Deployment`] on simulated disks and a simulated network.
 
-use cluster::raft::Parameters;
 use cluster::shard::test_cluster::{Profile, TestCluster};
 use cluster::shard::{Compaction, ServerShard, Settings};
-use jetstream::disk::{self, Disk, OpenMode, SimDisk};
-use jetstream::guarantees::Commit;
-use jetstream::shard::Keys;
-use jetstream::store::file::encryption::Cipher;
-use jetstream::store::filter::SubjectFilter;
-use jetstream::util::random::Random;
-use jetstream::util::time::Timestamp;
+use cluster_raft::Parameters;
+use jetstream_api::guarantees::Commit;
+use jetstream_disk::{Disk, OpenMode, SimDisk};
+use jetstream_store::file::encryption::Cipher;
+use jetstream_store::filter::SubjectFilter;
+use jetstream_store::keys::Keys;
+use jetstream_util::random::Random;
+use jetstream_util::time::Timestamp;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -232,17 +232,17 @@ impl Simulator {
         if disk.exists(away) && disk.exists(&stream_dir(stream)) && !disk.exists(&dir) {
             disk.rename(away, &dir).expect("the disk works");
         }
-        disk::remove_dir_if_exists(disk, away).expect("the disk works");
+        jetstream_disk::remove_dir_if_exists(disk, away).expect("the disk works");
         disk.sync_all();
     }
 
     fn put_directory_back(&mut self, server: usize, stream: &str) {
         let (disk, dir) = (self.cluster.disk(server), stream_dir(stream));
         let copy = &self.copies[stream];
-        disk::remove_dir_if_exists(disk, &dir).expect("the disk works");
+        jetstream_disk::remove_dir_if_exists(disk, &dir).expect("the disk works");
         for path in copy.file_paths().iter().filter(|path| path.starts_with(&dir)) {
             disk.create_dir_all(path.parent().expect("a directory")).expect("the disk works");
-            disk::write_new(disk, path, &copy.read(path).expect("the copy is intact"))
+            jetstream_disk::write_new(disk, path, &copy.read(path).expect("the copy is intact"))
                 .expect("the disk works");
         }
         disk.sync_all();
@@ -333,7 +333,7 @@ impl Deployment for Simulator {
             Fault::PowerLoss => self.kill(server, true),
             Fault::PowerLossInWrite => {
                 let disk = self.cluster.disk(server);
-                disk.set_fault(disk.calls() + choice, disk::Fault::Crash);
+                disk.set_fault(disk.calls() + choice, jetstream_disk::Fault::Crash);
             }
             Fault::Pause => self.cluster.pause(server),
             Fault::Isolate => self.cluster.cut_off(server, true),
@@ -479,7 +479,7 @@ impl Deployment for Simulator {
     }
 }
 
-fn read(replica: &mut jetstream::stream::Stream) -> Result<Content, String> {
+fn read(replica: &mut jetstream_stream::Stream) -> Result<Content, String> {
     if replica.store().is_leased() {
         return Err("a job has the store".to_owned());
     }

@@ -3,7 +3,7 @@ use crate::shard::tests::large_streams::crowded;
 use crate::shard::tests::scaling::{half_consumed, replicas};
 use crate::shard::tests::script::{SECOND, error_code, numbers};
 use crate::shard::tests::test_cluster::TestCluster;
-use jetstream::disk::Disk;
+use jetstream_disk::Disk;
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -194,7 +194,7 @@ fn a_replica_that_could_not_be_created_is_tried_again() {
     // A file is in the way of its directory.
     let dir = cluster.running(full).engine().files().stream_dir("A", "S");
     cluster.disk(full).create_dir_all(dir.parent().expect("a parent")).expect("room");
-    cluster.disk(full).write_atomic(&dir, b"", jetstream::disk::Durability::Lazy).expect("room");
+    cluster.disk(full).write_atomic(&dir, b"", jetstream_disk::Durability::Lazy).expect("room");
     cluster.begin_edit(json!({ "num_replicas": 3 }));
     cluster.seconds(3);
     assert!(cluster.log().contains("could not run stream"), "{}", cluster.log());

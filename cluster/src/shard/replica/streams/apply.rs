@@ -13,22 +13,22 @@ use super::absences::Absences;
 use super::catchup::CatchUp;
 use super::state::{Fault, Installation, Lead, Phase};
 use crate::entries::stream::{ClientRequest, Delete, Marker, Purge, StreamOp};
-use crate::raft::types::{Entry, EntryKind, Index, Position, Record, Term};
-use crate::raft::{State, Time};
 use crate::shard::replica::digests::ReplicaDigest;
 use crate::shard::replica::write_back;
 use crate::shard::requests::request::audit_logged;
 use crate::shard::{ClusterContext, is_over_after};
-use jetstream::api::error::{ApiError, ErrorKind};
-use jetstream::api::responses::{Purged, Response, Success};
-use jetstream::api::subjects::{Call, StreamCall};
+use cluster_raft::State;
+use cluster_raft::types::{Entry, EntryKind, Index, Position, Record, Term};
 use jetstream::shard::{GroupId, Level, Shard, ShardEvent, StreamEntry, StreamId};
-use jetstream::store;
-use jetstream::store::deletes::ReplicatedState;
-use jetstream::store::error::StoreError;
-use jetstream::store::limits::Limits;
-use jetstream::stream::{NotApplied, ReplicatedMessage, Stream};
-use jetstream::types::StreamSequence;
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::responses::{Purged, Response, Success};
+use jetstream_api::subjects::{Call, StreamCall};
+use jetstream_api::types::StreamSequence;
+use jetstream_store::deletes::ReplicatedState;
+use jetstream_store::error::StoreError;
+use jetstream_store::limits::Limits;
+use jetstream_stream::{NotApplied, ReplicatedMessage, Stream};
+use jetstream_util::time::Time;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
@@ -511,7 +511,7 @@ impl StreamReplica {
                 }
 
                 let read = self.progress.digest.begin(part, from, since, cx.now);
-                let read = move |store: &mut dyn store::Store| {
+                let read = move |store: &mut dyn jetstream_store::Store| {
                     read(store);
                     None
                 };
@@ -614,12 +614,12 @@ enum Role {
 #[cfg(test)]
 mod tests {
     use crate::entries::stream::StreamOp;
-    use crate::raft::types::EntryKind;
     use crate::shard::tests::script::header;
     use crate::shard::tests::test_cluster::TestCluster;
     use bytes::Bytes;
+    use cluster_raft::types::EntryKind;
 
-    use jetstream::stream::{BatchPosition, ReplicatedMessage};
+    use jetstream_stream::{BatchPosition, ReplicatedMessage};
     use serde_json::json;
     use std::time::Duration;
 

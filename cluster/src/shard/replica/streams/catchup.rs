@@ -21,17 +21,18 @@ use super::repair::{self, Repair, Unfetched};
 use super::state::Phase;
 use super::unserved::Unserved;
 use crate::entries::stream::StreamOp;
-use crate::raft::Time;
-use crate::raft::types::{Index, PeerId};
 use crate::shard::replica::write_back;
 use crate::shard::{ClusterContext, is_over_after};
-use jetstream::headers;
-use jetstream::shard::{Incoming, Level, Outgoing, StreamEntry, Target};
-use jetstream::store::error::{StoreError, StoreResult};
-use jetstream::store::file::MAX_BLOCK_SIZE;
-use jetstream::store::source_positions::ExportedPositions;
-use jetstream::stream::{Repairs, Stream};
-use jetstream::types::StreamSequence;
+use cluster_raft::types::{Index, PeerId};
+use jetstream::shard::{Level, StreamEntry, Target};
+use jetstream_api::headers;
+use jetstream_api::message::{Incoming, Outgoing};
+use jetstream_api::types::StreamSequence;
+use jetstream_store::error::{StoreError, StoreResult};
+use jetstream_store::file::MAX_BLOCK_SIZE;
+use jetstream_store::source_positions::ExportedPositions;
+use jetstream_stream::{Repairs, Stream};
+use jetstream_util::time::Time;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 
@@ -664,7 +665,7 @@ mod tests {
 
     #[test]
     fn a_replica_refuses_a_catch_up_entry_that_is_out_of_order() {
-        use jetstream::stream::ReplicatedMessage;
+        use jetstream_stream::ReplicatedMessage;
         for storage in ["file", "memory"] {
             let mut cluster = TestCluster::with_stream(json!({ "storage": storage }));
             cluster.take_down(2);

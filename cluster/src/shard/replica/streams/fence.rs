@@ -10,11 +10,11 @@
 
 use super::StreamReplica;
 use crate::entries::stream::{Marker, StreamOp};
-use crate::raft::Time;
-use crate::raft::types::Position;
 use crate::shard::ClusterContext;
-use jetstream::config::RetentionPolicy;
-use jetstream::stream::Stream;
+use cluster_raft::types::Position;
+use jetstream_api::config::RetentionPolicy;
+use jetstream_stream::Stream;
+use jetstream_util::time::Time;
 
 /// A server that agrees with a meta leader this long after a fence, and has still not reached the
 /// fence, has another meta log: the cluster was set up anew around the stream's log.

@@ -4,7 +4,7 @@
 //! know their sequences, and each store may have any part of their changes. The leader therefore
 //! appends the following to the log:
 //!
-//! 1. A [loss notice](crate::raft::Raft::set_loss_notice), at which replicas truncate their stores.
+//! 1. A [loss notice](cluster_raft::Raft::set_loss_notice), at which replicas truncate their stores.
 //! 2. The leader's [`StoreTail`], and a gap over every sequence that may have been assigned.
 //! 3. The leader's state. Followers remove the messages that the state lacks, and
 //!    [repair](super::repair) the rest.
@@ -17,17 +17,18 @@ use super::StreamReplica;
 use super::catchup::CatchUp;
 use super::state::Lead;
 use crate::entries::stream::{LOSS_NOTICE, StreamOp, encode_all};
-use crate::raft::storage::MAX_UNSYNCED_OPERATIONS;
-use crate::raft::types::Term;
-use crate::raft::{Raft, Time};
 use crate::shard::ClusterContext;
 use crate::shard::replica::propose::propose_all;
-use jetstream::config::StorageType;
+use cluster_raft::Raft;
+use cluster_raft::storage::MAX_UNSYNCED_OPERATIONS;
+use cluster_raft::types::Term;
 use jetstream::shard::{Level, SavedTail};
-use jetstream::store::Store;
-use jetstream::store::deletes::ReplicatedState;
-use jetstream::store::error::StoreResult;
-use jetstream::stream::{StoreTail, Stream};
+use jetstream_api::config::StorageType;
+use jetstream_store::Store;
+use jetstream_store::deletes::ReplicatedState;
+use jetstream_store::error::StoreResult;
+use jetstream_stream::{StoreTail, Stream};
+use jetstream_util::time::Time;
 use std::sync::{Arc, OnceLock};
 
 /// How long a follower that has a leader waits for the leader's state. A Go server sends no state.
@@ -266,8 +267,8 @@ impl StreamReplica {
 
 #[cfg(test)]
 mod tests {
-    use crate::raft::storage::MAX_UNSYNCED_OPERATIONS;
     use crate::shard::tests::test_cluster::TestCluster;
+    use cluster_raft::storage::MAX_UNSYNCED_OPERATIONS;
     use serde_json::json;
 
     #[test]

@@ -9,13 +9,13 @@
 use super::state::Lead;
 use super::{StreamReplica, StreamReplicas};
 use crate::meta::status::UnreadableStream;
-use crate::raft::Time;
 use crate::shard::ClusterContext;
 use crate::shard::replica::stream_drains;
 use crate::shard::successors;
 use jetstream::shard::Level;
-use jetstream::store::Store;
-use jetstream::stream::Stream;
+use jetstream_store::Store;
+use jetstream_stream::Stream;
+use jetstream_util::time::Time;
 
 /// The amount by which each retry lengthens the delay before the next retry, up to
 /// `MAX_RETRY_INTERVAL`. A bad disk may take seconds to fail, during which the replica applies

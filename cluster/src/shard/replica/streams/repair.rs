@@ -20,14 +20,15 @@ use super::StreamReplica;
 use super::catchup::SyncRequest;
 use crate::entries::stream::StreamOp;
 use crate::meta::group::peer_of;
-use crate::raft::Time;
-use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use bytes::Bytes;
-use jetstream::problem::Kind;
-use jetstream::shard::{ClientId, Level, Outgoing};
-use jetstream::stream::{Repairs, Stream};
-use jetstream::types::StreamSequence;
+use cluster_raft::types::PeerId;
+use jetstream::shard::{ClientId, Level};
+use jetstream_api::message::Outgoing;
+use jetstream_api::problem::Kind;
+use jetstream_api::types::StreamSequence;
+use jetstream_stream::{Repairs, Stream};
+use jetstream_util::time::Time;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -446,13 +447,13 @@ impl StreamReplica {
 mod tests {
     use super::{Repair, Unfetched};
     use crate::meta::nodes::peer_id;
-    use crate::raft::Time;
     use crate::shard::Settings;
     use crate::shard::tests::membership::dismiss;
     use crate::shard::tests::repair::{at_rest, counts, damage, payloads, put_to_rest};
     use crate::shard::tests::script::error_code;
     use crate::shard::tests::test_cluster::{Profile, TestCluster};
-    use jetstream::disk::Disk;
+    use jetstream_disk::Disk;
+    use jetstream_util::time::Time;
     use serde_json::json;
     use std::path::Path;
 

@@ -2,7 +2,7 @@
 //!
 //! Invariant: the runs of a set are not empty, and do not overlap.
 
-use jetstream::store::deletes::{DeleteBlock, ReplicatedState};
+use jetstream_store::deletes::{DeleteBlock, ReplicatedState};
 use std::collections::BTreeMap;
 use std::ops::Range;
 

@@ -24,14 +24,15 @@
 
 use super::StreamReplica;
 use super::catchup::CatchUp;
-use crate::raft::types::Term;
-use crate::raft::{Raft, State, Time};
 use crate::shard::ClusterContext;
 use crate::shard::groups::Groups;
 use crate::shard::replica::Worklists;
-use jetstream::store::deletes::ReplicatedState;
-use jetstream::store::error::StoreResult;
-use jetstream::stream::Stream;
+use cluster_raft::types::Term;
+use cluster_raft::{Raft, State};
+use jetstream_store::deletes::ReplicatedState;
+use jetstream_store::error::StoreResult;
+use jetstream_stream::Stream;
+use jetstream_util::time::Time;
 
 /// How long a replica still counts as current: a busy follower is often an entry behind, and a
 /// change of leader takes a moment.

@@ -18,17 +18,18 @@ use super::catchup::SyncRequest;
 use super::repair::{self, Unfetched, UnfetchedByPeer};
 use super::{StreamReplica, has_new_files};
 use crate::entries::stream::StreamOp;
-use crate::raft::Time;
-use crate::raft::types::PeerId;
 use crate::shard::ClusterContext;
 use crate::shard::replica::checks;
-use jetstream::config::StorageType;
-use jetstream::disk::{SideFile, remove_file_if_exists, write_new};
-use jetstream::problem::Kind;
-use jetstream::shard::{Incoming, Level};
-use jetstream::store::deletes::ReplicatedState;
-use jetstream::stream::loss_acceptance;
-use jetstream::types::StreamSequence;
+use cluster_raft::types::PeerId;
+use jetstream::shard::Level;
+use jetstream_api::config::StorageType;
+use jetstream_api::message::Incoming;
+use jetstream_api::problem::Kind;
+use jetstream_api::types::StreamSequence;
+use jetstream_disk::{SideFile, remove_file_if_exists, write_new};
+use jetstream_store::deletes::ReplicatedState;
+use jetstream_stream::loss_acceptance;
+use jetstream_util::time::Time;
 use std::path::PathBuf;
 
 /// How long a replica waits for a leader before it asks its peers. This is longer than an election
@@ -248,7 +249,7 @@ mod tests {
     use crate::shard::tests::rejoin::remove;
     use crate::shard::tests::script::numbers;
     use crate::shard::tests::test_cluster::TestCluster;
-    use jetstream::disk::{Disk, Durability};
+    use jetstream_disk::{Disk, Durability};
     use serde_json::json;
     use std::path::Path;
 

@@ -11,9 +11,9 @@
 
 use super::Coverage;
 use crate::shard::tests::test_cluster::TestCluster;
-use jetstream::shard::Incoming;
-use jetstream::util::random::Random;
-use jetstream::util::time::Timestamp;
+use jetstream_api::message::Incoming;
+use jetstream_util::random::Random;
+use jetstream_util::time::Timestamp;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -306,7 +306,7 @@ impl Clients {
                 Some("swapped")
             }
             Request::Read => {
-                let sequence = jetstream::headers::value(&response.header, "Nats-Sequence")?;
+                let sequence = jetstream_api::headers::value(&response.header, "Nats-Sequence")?;
                 record(
                     &mut self.values,
                     text(sequence).parse().expect("a sequence"),

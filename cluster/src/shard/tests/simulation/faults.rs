@@ -6,11 +6,11 @@
 
 use super::{Coverage, recovery};
 use crate::shard::tests::test_cluster::{Profile, TestCluster};
-use jetstream::disk::{Disk, Fault as DiskFault, SimDisk};
-use jetstream::guarantees::Commit;
-use jetstream::store::file::record::{NamedHash, Record};
-use jetstream::util::random::Random;
-use jetstream::util::time::Timestamp;
+use jetstream_api::guarantees::Commit;
+use jetstream_disk::{Disk, Fault as DiskFault, SimDisk};
+use jetstream_store::file::record::{NamedHash, Record};
+use jetstream_util::random::Random;
+use jetstream_util::time::Timestamp;
 use std::path::Path;
 use std::time::Duration;
 

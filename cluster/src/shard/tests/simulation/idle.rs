@@ -11,7 +11,7 @@ use super::{Coverage, HEALED_WITHIN, ROUND, ROUNDS, describe, settings};
 use crate::shard::tests::script::text;
 use crate::shard::tests::test_cluster::{Profile, TestCluster};
 use crate::shard::{Scrub, Settings};
-use jetstream::util::random::Random;
+use jetstream_util::random::Random;
 use serde_json::{Value, json};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 

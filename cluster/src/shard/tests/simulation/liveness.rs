@@ -5,7 +5,7 @@ use super::run_seeds;
 use crate::shard::Settings;
 use crate::shard::tests::script::{SECOND, text};
 use crate::shard::tests::test_cluster::TestCluster;
-use jetstream::util::random::Random;
+use jetstream_util::random::Random;
 use serde_json::json;
 use std::time::Duration;
 

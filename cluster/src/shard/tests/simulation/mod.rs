@@ -18,11 +18,11 @@ mod space;
 mod transfers;
 
 use super::test_cluster::{Profile, TestCluster};
-use crate::raft::Parameters;
 use crate::shard::{Compaction, Scrub, Settings};
 use clients::Clients;
+use cluster_raft::Parameters;
 use faults::Faults;
-use jetstream::util::random::Random;
+use jetstream_util::random::Random;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
@@ -205,7 +205,7 @@ fn run_seeds(
     usual: impl IntoIterator<Item = u64>,
     run: impl Fn(u64, &mut Coverage),
 ) -> (usize, Coverage) {
-    let seeds = jetstream::util::seeds::chosen(usual);
+    let seeds = jetstream_util::seeds::chosen(usual);
     let mut coverage = Coverage::new();
     let mut fails =
         |seed: &u64| catch_unwind(AssertUnwindSafe(|| run(*seed, &mut coverage))).is_err();

@@ -8,8 +8,8 @@
 use super::{Coverage, ROUND, explaining, settings};
 use crate::shard::tests::script::{SECOND, header, merged, text};
 use crate::shard::tests::test_cluster::TestCluster;
-use jetstream::util::random::Random;
-use jetstream::util::time::Timestamp;
+use jetstream_util::random::Random;
+use jetstream_util::time::Timestamp;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

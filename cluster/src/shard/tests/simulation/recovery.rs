@@ -4,13 +4,14 @@
 //! pause meanwhile, because their next write would sync the files that recovery has left unsynced.
 
 use crate::shard::tests::test_cluster::TestCluster;
-use jetstream::disk::{
+use jetstream::shard::Settings;
+use jetstream_disk::{
     Disk, Fault, JOURNAL_DIR, OpenMode, SimDisk, remove_dir_if_exists, remove_file_if_exists,
     written_len,
 };
-use jetstream::shard::{Keys, Settings};
-use jetstream::store::file::encryption::{Cipher, EncryptionConfig};
-use jetstream::util::random::Random;
+use jetstream_store::file::encryption::{Cipher, EncryptionConfig};
+use jetstream_store::keys::Keys;
+use jetstream_util::random::Random;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -11,8 +11,8 @@ use super::faults::Faults;
 use super::{Coverage, HEALED_WITHIN, ROUND, ROUNDS, describe, settings};
 use crate::shard::tests::script::{SECOND, text};
 use crate::shard::tests::test_cluster::TestCluster;
-use jetstream::shard::Incoming;
-use jetstream::util::random::Random;
+use jetstream_api::message::Incoming;
+use jetstream_util::random::Random;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -307,7 +307,7 @@ fn seeds_with_a_failed_reset_and_with_two_lowered_limits_end_equal() {
 #[test]
 #[ignore = "long"]
 fn replay_is_never_seen_and_gives_the_same_state() {
-    let seeds = jetstream::util::seeds::chosen(0..60);
+    let seeds = jetstream_util::seeds::chosen(0..60);
     let mut coverage = Coverage::new();
     let failed: Vec<u64> =
         seeds.iter().copied().filter(|seed| !run(*seed, &mut coverage)).collect();

@@ -8,7 +8,7 @@ use super::faults::Faults;
 use super::{Coverage, ROUND, explaining, settings};
 use crate::shard::tests::script::{SECOND, merged, text};
 use crate::shard::tests::test_cluster::TestCluster;
-use jetstream::util::random::Random;
+use jetstream_util::random::Random;
 use serde_json::{Value, json};
 
 const ROUNDS: u64 = 160;

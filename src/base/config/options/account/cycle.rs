@@ -7,7 +7,7 @@ use std::collections::{HashSet, VecDeque};
 const MAX_DEPTH: usize = 1024;
 
 /// An account with its number.
-pub(crate) type Numbered<A> = (usize, A);
+pub type Numbered<A> = (usize, A);
 
 /// Follows a subject from the account that exports it through what each account imports. `imports`
 /// gives the exporters of an account's imports that have to do with the subject, and the subject
@@ -15,7 +15,7 @@ pub(crate) type Numbered<A> = (usize, A);
 ///
 /// # Errors
 /// The text for the operator.
-pub(crate) fn check<A>(
+pub fn check<A>(
     importer: usize,
     exporter: Numbered<A>,
     subject: &[u8],

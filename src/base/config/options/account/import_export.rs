@@ -7,10 +7,10 @@ use super::{
     AccountOptions, ResponseType, ServiceExport, ServiceImport, ServiceLatency, StreamExport,
     StreamImport,
 };
-use crate::base::config::lang::{Kind, Table, Value};
-use crate::base::config::load::{Loader, array, boolean, integer, string, table_or};
-use crate::base::config::report::Diagnostic;
-use crate::base::config::text::{self, quote};
+use crate::config::lang::{Kind, Table, Value};
+use crate::config::load::{Loader, array, boolean, integer, string, table_or};
+use crate::config::report::Diagnostic;
+use crate::config::text::{self, quote};
 
 /// What an entry of either list is about.
 enum Shared {

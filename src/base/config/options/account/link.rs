@@ -7,8 +7,8 @@
 use super::cycle::{self, Numbered};
 use super::subject_index::SubjectIndex;
 use super::{AccountOptions, ServiceExport, ServiceImport, StreamImport};
-use crate::base::config::options::Options;
-use crate::base::config::text::quote;
+use crate::config::options::Options;
+use crate::config::text::quote;
 use ::sublist::subject::{
     is_subset_match, is_valid_publish_subject, is_valid_subject, subject_has_wildcard,
     subjects_collide,

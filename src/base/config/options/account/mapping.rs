@@ -1,15 +1,15 @@
 //! Reading `mappings {}` and checking that they can be applied.
 
 use super::{AccountOptions, MapDestination, Mapping};
-use crate::base::config::lang::{Kind, Value};
-use crate::base::config::load::{Loader, string, table};
-use crate::base::config::report::Diagnostic;
-use crate::base::config::text::{self, quote};
+use crate::config::lang::{Kind, Value};
+use crate::config::load::{Loader, string, table};
+use crate::config::report::Diagnostic;
+use crate::config::text::{self, quote};
 use ::sublist::subject::is_valid_subject;
 use ::sublist::transform::{self, MappingError, SubjectMapping};
 
 impl Loader<'_> {
-    pub(in crate::base::config::options) fn account_mappings(
+    pub(in crate::config::options) fn account_mappings(
         &mut self,
         account: &mut AccountOptions,
         block: &Value,

@@ -1,15 +1,15 @@
 //! `accounts {}`.
 
-pub(crate) mod cycle;
+pub mod cycle;
 mod import_export;
 mod link;
 mod mapping;
 pub(super) mod parse;
-pub(crate) mod subject_index;
+pub mod subject_index;
 
 use super::auth::Permissions;
 use super::limits::Limit;
-use jetstream::rate_limit::RateLimit;
+use jetstream_api::rate_limit::RateLimit;
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -1,31 +1,27 @@
 //! Reading `accounts {}`.
 
 use super::{AccountLimits, AccountOptions, GLOBAL_ACCOUNT, JetStreamAccountLimits};
-use crate::base::config::lang::{Kind, Table, Value};
-use crate::base::config::load::{Loader, integer, integer32, string};
-use crate::base::config::options::Options;
-use crate::base::config::options::auth_parse::UserList;
-use crate::base::config::options::jetstream::{EXPECTED_JETSTREAM, enabled_word};
-use crate::base::config::options::limits::Limit;
-use crate::base::config::report::Diagnostic;
-use crate::base::config::text::{self, quote};
-use crate::base::nkey::{self, KeyType};
+use crate::config::lang::{Kind, Table, Value};
+use crate::config::load::{Loader, integer, integer32, string};
+use crate::config::options::Options;
+use crate::config::options::auth_parse::UserList;
+use crate::config::options::jetstream::{EXPECTED_JETSTREAM, enabled_word};
+use crate::config::options::limits::Limit;
+use crate::config::report::Diagnostic;
+use crate::config::text::{self, quote};
+use crate::nkey::{self, KeyType};
 use ::sublist::subject::is_valid_publish_subject;
 use std::collections::HashSet;
 use std::sync::Arc;
 
 /// Names and nkeys of all users, which must be unique across accounts and authorization.
-pub(in crate::base::config::options) fn user_names(options: &Options) -> HashSet<String> {
+pub(in crate::config::options) fn user_names(options: &Options) -> HashSet<String> {
     let users = options.users.iter().map(|user| user.username.clone());
     users.chain(options.nkeys.iter().map(|user| user.nkey.clone())).collect()
 }
 
 impl Loader<'_> {
-    pub(in crate::base::config::options) fn accounts(
-        &mut self,
-        options: &mut Options,
-        block: &Value,
-    ) {
+    pub(in crate::config::options) fn accounts(&mut self, options: &mut Options, block: &Value) {
         let first = options.accounts.len();
         let result = match &block.kind {
             Kind::Array(items) => self.account_names(options, items.items()),

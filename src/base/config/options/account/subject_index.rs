@@ -5,11 +5,12 @@
 use ::sublist::gsl::GenericSublist;
 use ::sublist::subject::is_subset_match;
 use ahash::RandomState;
+use jetstream_util::work_counter;
 use std::collections::HashMap;
 
 /// The subjects of a list, for finding their indexes in it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct SubjectIndex {
+pub struct SubjectIndex {
     subjects: Vec<Box<[u8]>>,
     /// The last index of each subject.
     last: HashMap<Box<[u8]>, usize, RandomState>,
@@ -18,7 +19,7 @@ pub(crate) struct SubjectIndex {
 
 impl SubjectIndex {
     /// Adds the subject that comes next in the list.
-    pub(crate) fn push(&mut self, subject: &[u8]) {
+    pub fn push(&mut self, subject: &[u8]) {
         let index = self.subjects.len();
         self.subjects.push(subject.into());
         self.last.insert(subject.into(), index);
@@ -28,16 +29,16 @@ impl SubjectIndex {
 
     /// The last index of exactly this subject.
     #[must_use]
-    pub(crate) fn exact(&self, subject: &[u8]) -> Option<usize> {
+    pub fn exact(&self, subject: &[u8]) -> Option<usize> {
         self.last.get(subject).copied()
     }
 
     /// The first index whose subject matches all that `subject` matches.
     #[must_use]
-    pub(crate) fn covering(&self, subject: &[u8]) -> Option<usize> {
+    pub fn covering(&self, subject: &[u8]) -> Option<usize> {
         let mut first = None;
         self.list.match_subject(subject, |index| {
-            count_comparison();
+            work_counter::count(1);
             let is_earlier = first.is_none_or(|first| *index < first);
             if is_earlier && self.subjects.get(*index).is_some_and(|s| is_subset_match(subject, s))
             {
@@ -49,10 +50,10 @@ impl SubjectIndex {
 
     /// The indexes of the subjects that overlap `subject`, lowest first.
     #[must_use]
-    pub(crate) fn colliding(&self, subject: &[u8]) -> Vec<usize> {
+    pub fn colliding(&self, subject: &[u8]) -> Vec<usize> {
         let mut indexes = Vec::new();
         self.list.overlapping_until(subject, |index| {
-            count_comparison();
+            work_counter::count(1);
             indexes.push(*index);
             true
         });
@@ -69,17 +70,6 @@ impl<S: AsRef<[u8]>> FromIterator<S> for SubjectIndex {
         }
         index
     }
-}
-
-/// Counts subjects that were looked at, for tests.
-fn count_comparison() {
-    #[cfg(test)]
-    COMPARED.set(COMPARED.get() + 1);
-}
-
-#[cfg(test)]
-thread_local! {
-    pub(crate) static COMPARED: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
 #[cfg(test)]

@@ -6,12 +6,12 @@ mod remote;
 use super::compression::CompressionOptions;
 use super::listen::{Port, WriteTimeout};
 use super::tls::TlsOptions;
-use crate::base::config::secret::Secret;
-use crate::base::config::text::SignedDuration;
-use crate::base::config::url::Url;
+use crate::config::secret::Secret;
+use crate::config::text::SignedDuration;
+use crate::config::url::Url;
 use std::time::Duration;
 
-pub(in crate::base::config) use parse::check_min_version;
+pub use parse::check_min_version;
 
 /// Accepting leafnode connections, and connecting to other servers as a leafnode.
 #[derive(Clone, Debug, Default, PartialEq)]

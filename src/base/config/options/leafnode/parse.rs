@@ -1,18 +1,18 @@
 //! Reading `leafnodes {}` but for its remotes.
 
 use super::{LeafNodeOptions, LeafUser};
-use crate::base::config::lang::Value;
-use crate::base::config::load::{Loader, boolean, integer, port, string, table, table_or};
-use crate::base::config::options::compression::CompressionMode;
-use crate::base::config::options::tls::parse::TlsUse;
-use crate::base::config::report::Diagnostic;
-use crate::base::config::text::quote;
-use crate::base::nkey::{self, KeyType};
-use crate::base::process::version::version_at_least;
+use crate::config::lang::Value;
+use crate::config::load::{Loader, boolean, integer, port, string, table, table_or};
+use crate::config::options::compression::CompressionMode;
+use crate::config::options::tls::parse::TlsUse;
+use crate::config::report::Diagnostic;
+use crate::config::text::quote;
+use crate::nkey::{self, KeyType};
+use crate::process::version::version_at_least;
 use std::collections::HashSet;
 
 impl Loader<'_> {
-    pub(in crate::base::config::options) fn leafnodes(
+    pub(in crate::config::options) fn leafnodes(
         &mut self,
         leafnode: &mut LeafNodeOptions,
         block: &Value,
@@ -134,7 +134,7 @@ impl LeafNodeOptions {
     ///
     /// # Errors
     /// The reason.
-    pub(in crate::base::config) fn check_authorization(&self) -> Result<(), String> {
+    pub(in crate::config) fn check_authorization(&self) -> Result<(), String> {
         if self.users.is_empty() {
             return Ok(());
         }
@@ -156,7 +156,7 @@ impl LeafNodeOptions {
 }
 
 /// Older leafnodes do not tell their version, so a lower bound would refuse them all.
-pub(in crate::base::config) fn check_min_version(version: &str) -> Result<(), String> {
+pub fn check_min_version(version: &str) -> Result<(), String> {
     if !version_at_least(version, 0, 0, 0) {
         return Err("invalid leafnode's minimum version: invalid semver".to_owned());
     }

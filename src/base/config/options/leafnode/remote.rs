@@ -1,19 +1,19 @@
 //! Reading `leafnodes { remotes }`.
 
 use super::{HttpProxyOptions, RemoteLeafOptions};
-use crate::base::config::environment::Environment;
-use crate::base::config::lang::{Kind, Value};
-use crate::base::config::load::{Loader, boolean, string, url};
-use crate::base::config::options::account::GLOBAL_ACCOUNT;
-use crate::base::config::options::compression::CompressionMode;
-use crate::base::config::options::defaults;
-use crate::base::config::options::tls::TlsOptions;
-use crate::base::config::options::tls::parse::TlsUse;
-use crate::base::config::report::Diagnostic;
-use crate::base::config::secret::Secret;
-use crate::base::config::text::{self, quote, quote_list};
-use crate::base::config::url::Url;
-use crate::base::nkey::{self, KeyType};
+use crate::config::environment::Environment;
+use crate::config::lang::{Kind, Value};
+use crate::config::load::{Loader, boolean, string, url};
+use crate::config::options::account::GLOBAL_ACCOUNT;
+use crate::config::options::compression::CompressionMode;
+use crate::config::options::defaults;
+use crate::config::options::tls::TlsOptions;
+use crate::config::options::tls::parse::TlsUse;
+use crate::config::report::Diagnostic;
+use crate::config::secret::Secret;
+use crate::config::text::{self, quote, quote_list};
+use crate::config::url::Url;
+use crate::nkey::{self, KeyType};
 use std::collections::HashSet;
 
 impl Loader<'_> {
@@ -253,7 +253,7 @@ impl RemoteLeafOptions {
     ///
     /// # Errors
     /// The reason.
-    pub(in crate::base::config) fn check_proxy(&self) -> Result<Option<&'static str>, String> {
+    pub(in crate::config) fn check_proxy(&self) -> Result<Option<&'static str>, String> {
         let proxy = &self.proxy;
         if proxy.url.is_empty() {
             return Ok(None);

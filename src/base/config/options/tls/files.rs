@@ -2,16 +2,16 @@
 //! be used is an error of the configuration.
 
 use super::{CertificatePair, TlsOptions};
-use crate::base::config::environment::{self, Environment};
-use crate::base::config::secret::Secret;
-use crate::base::tls::certificates;
+use crate::config::environment::{self, Environment};
+use crate::config::secret::Secret;
+use crate::tls::certificates;
 use data_encoding::BASE64;
 
 /// Reads certificates, keys and authorities.
 ///
 /// # Errors
 /// The text of the error; the caller knows the position.
-pub(in crate::base::config) fn read(
+pub(in crate::config) fn read(
     environment: &dyn Environment,
     options: &mut TlsOptions,
 ) -> Result<(), String> {

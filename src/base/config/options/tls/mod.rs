@@ -1,10 +1,10 @@
 //! `tls {}` blocks.
 
-pub(in crate::base::config) mod files;
-pub(in crate::base::config) mod parse;
+pub(in crate::config) mod files;
+pub(in crate::config) mod parse;
 
-use crate::base::config::environment::Environment;
-use crate::base::config::secret::Secret;
+use crate::config::environment::Environment;
+use crate::config::secret::Secret;
 use std::collections::BTreeSet;
 use std::time::Duration;
 

@@ -1,19 +1,17 @@
 //! Reading a `tls {}` block. The first error ends the block.
 
 use super::{CertificatePair, CipherSuite, Curve, OcspPeerOptions, TlsOptions, TlsVersion, files};
-use crate::base::config::hints;
-use crate::base::config::lang::{Kind, Table, Value};
-use crate::base::config::load::{
-    Loader, SecondsError, array, boolean, integer, seconds, string, table,
-};
-use crate::base::config::options::defaults;
-use crate::base::config::report::Diagnostic;
-use crate::base::config::text::{self, quote};
+use crate::config::hints;
+use crate::config::lang::{Kind, Table, Value};
+use crate::config::load::{Loader, SecondsError, array, boolean, integer, seconds, string, table};
+use crate::config::options::defaults;
+use crate::config::report::Diagnostic;
+use crate::config::text::{self, quote};
 use std::fmt::Display;
 
 /// What a TLS block configures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::base::config) enum TlsUse {
+pub(in crate::config) enum TlsUse {
     /// A listener for clients or leafnodes, or connections to servers.
     Plain,
     /// Routes and gateways: both sides always verify each other.
@@ -22,7 +20,7 @@ pub(in crate::base::config) enum TlsUse {
 
 impl TlsOptions {
     /// Reads the block and the files it names.
-    pub(in crate::base::config) fn load(
+    pub(in crate::config) fn load(
         loader: &Loader<'_>,
         value: &Value,
         purpose: TlsUse,

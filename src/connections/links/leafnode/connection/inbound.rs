@@ -1,10 +1,10 @@
 //! The accepting side of a leafnode connection, which authenticates the peer.
 
 use super::*;
-use crate::connections::links::tls::names_user;
-use crate::core::auth::identity::Credential;
-use crate::core::server::Notice;
-use cluster::links::leafnodes::handshake::{check_cluster_name, check_permissions};
+use crate::links::tls::names_user;
+use cluster_links::leafnodes::handshake::{check_cluster_name, check_permissions};
+use nats_core::auth::identity::Credential;
+use nats_core::server::Notice;
 
 /// A server sends one INFO before it logs in. Compressed, thousands cost a stranger a few bytes.
 const MAX_EARLY_INFOS: u8 = 8;
@@ -121,7 +121,7 @@ impl Leaf {
                 return self.denied_because(io, &Denial::proxy_required());
             }
             if let Some(user) = user.filter(|_| by_certificate) {
-                if let Some(text) = crate::core::auth::ignored_user_warning(&o.user) {
+                if let Some(text) = nats_core::auth::ignored_user_warning(&o.user) {
                     log_warn!(self.link_state, "{text}");
                 }
                 self.login.options.user.clone_from(&user.username);

@@ -1,15 +1,15 @@
 //! Subscriptions and messages received from a leafnode peer.
 
 use super::*;
-use crate::connections::in_turn;
-use crate::connections::links::gateway::manager::ReplyRoute;
-use crate::core::delivery::{OwnedMessage, reaches_consumer_leader};
-use crate::core::subscription::is_too_deep;
+use crate::in_turn;
+use crate::links::gateway::manager::ReplyRoute;
 use ::sublist::subject::subject_has_wildcard;
-use cluster::links::forwarding::Detours;
-use cluster::links::gateways::replies::routed_reply;
-use jetstream::intervention::Intervention;
-use jetstream::reserved::Sender;
+use cluster_links::forwarding::Detours;
+use cluster_links::gateways::replies::routed_reply;
+use jetstream_api::intervention::Intervention;
+use jetstream_api::reserved::Sender;
+use nats_core::delivery::{OwnedMessage, reaches_consumer_leader};
+use nats_core::subscription::is_too_deep;
 use parser::compat::quote::quote_bytes;
 
 impl Leaf {

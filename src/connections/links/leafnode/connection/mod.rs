@@ -15,49 +15,49 @@ mod solicit;
 mod trust;
 
 use super::manager::{DialedLeaf, Leafnodes};
-use crate::base::closed::ClosedState;
-use crate::base::config::options::auth::{ConnectionType, SubjectPermission};
-use crate::base::config::options::compression::CompressionOptions;
-use crate::base::config::secret::Secret;
-use crate::base::info::{API_LEVEL, GIT_COMMIT, RUNTIME, VERSION};
-use crate::base::logging::{ConnectionKind, ConnectionLabel};
-use crate::base::tls::TlsState;
-use crate::connections::client::changes::{Verdict, validate};
-use crate::connections::client::login::limits_of;
-use crate::connections::links::input::{self, LinkInput};
-use crate::connections::links::interest::{InterestSender, subscribed};
-use crate::connections::links::remote::RemoteInterest;
-use crate::connections::links::route::manager::{TRACES_SINCE, mode, thresholds};
-use crate::connections::links::state::{
+use crate::client::changes::{Verdict, validate};
+use crate::client::login::limits_of;
+use crate::links::input::{self, LinkInput};
+use crate::links::interest::{InterestSender, subscribed};
+use crate::links::remote::RemoteInterest;
+use crate::links::route::manager::{TRACES_SINCE, mode, thresholds};
+use crate::links::state::{
     AccountTraffic, HANDSHAKE, LinkState, TIMER_HANDSHAKE, TIMER_SEND_INTEREST, TIMER_WATCHDOG,
     closed_state, login_time,
 };
-use crate::connections::links::tls::LinkTls;
-use crate::connections::links::traced::may_be_traced;
-use crate::connections::server::{HubEvent, ServerConnections};
-use crate::connections::websocket::close_code;
-use crate::connections::websocket::dial::{Dialing, Request};
-use crate::connections::websocket::frames::Framing;
-use crate::core::account::{Account, Mapped, Mappings};
-use crate::core::auth::login::{Login, LoginStep, LoginTrigger};
-use crate::core::auth::password::{self, Check};
-use crate::core::auth::permissions::Permissions;
-use crate::core::auth::{Denial, User, callout, delivery_filter, verify_signature};
-use crate::core::delivery::{Fanout, Kind, Message, Origin};
-use crate::core::peers::ClientShared;
-use crate::core::peers::filter;
-use crate::core::peers::link::{Link, Shown};
-use crate::core::server::{ServerCore, millis};
+use crate::links::tls::LinkTls;
+use crate::links::traced::may_be_traced;
+use crate::server::{HubEvent, ServerConnections};
+use crate::websocket::close_code;
+use crate::websocket::dial::{Dialing, Request};
+use crate::websocket::frames::Framing;
 use ::sublist::Subscription as _;
 use ::sublist::subject::subject_has_wildcard;
-use cluster::links::compression::Mode;
-use cluster::links::leafnodes::UNNAMED_ORIGIN;
-use cluster::links::leafnodes::handshake::{Delay, loop_text, validate_connect, validate_info};
-use cluster::links::leafnodes::interest::LeafInterestEncoder;
-use cluster::links::leafnodes::rules;
+use cluster_links::compression::Mode;
+use cluster_links::leafnodes::UNNAMED_ORIGIN;
+use cluster_links::leafnodes::handshake::{Delay, loop_text, validate_connect, validate_info};
+use cluster_links::leafnodes::interest::LeafInterestEncoder;
+use cluster_links::leafnodes::rules;
 use data_encoding::BASE64URL_NOPAD;
 use eventloop::rustls::CommonState;
 use eventloop::{Cause, CloseReason, Input, Io, Taken};
+use nats_base::closed::ClosedState;
+use nats_base::config::options::auth::{ConnectionType, SubjectPermission};
+use nats_base::config::options::compression::CompressionOptions;
+use nats_base::config::secret::Secret;
+use nats_base::info::{API_LEVEL, RUNTIME, VERSION, git_commit};
+use nats_base::logging::{ConnectionKind, ConnectionLabel};
+use nats_base::tls::TlsState;
+use nats_core::account::{Account, Mapped, Mappings};
+use nats_core::auth::login::{Login, LoginStep, LoginTrigger};
+use nats_core::auth::password::{self, Check};
+use nats_core::auth::permissions::Permissions;
+use nats_core::auth::{Denial, User, callout, delivery_filter, verify_signature};
+use nats_core::delivery::{Fanout, Kind, Message, Origin};
+use nats_core::peers::ClientShared;
+use nats_core::peers::filter;
+use nats_core::peers::link::{Link, Shown};
+use nats_core::server::{ServerCore, millis};
 use parking_lot::Mutex;
 use parser::compat::json_read::SubjectLists;
 use parser::encode;
@@ -201,7 +201,7 @@ enum OverWebsocket {
 /// Converts a user's permission to the allow and deny lists used in INFO and in the connection's
 /// rules.
 fn lists(permission: Option<&SubjectPermission>, none_is_nothing: bool) -> Option<SubjectLists> {
-    let mut lists = crate::connections::links::route::manager::lists(permission)?;
+    let mut lists = crate::links::route::manager::lists(permission)?;
     if none_is_nothing && permission?.allow.as_ref().is_some_and(Vec::is_empty) {
         lists.deny.push(">".to_owned());
     }
@@ -413,9 +413,9 @@ impl Leaf {
             server_id: own.server_id.clone(),
             server_name: own.server_name.clone(),
             version: VERSION.to_owned(),
-            proto: crate::connections::links::route::manager::LINK_PROTOCOL,
+            proto: crate::links::route::manager::LINK_PROTOCOL,
             link_extensions: true,
-            git_commit: GIT_COMMIT.to_owned(),
+            git_commit: git_commit().to_owned(),
             go: RUNTIME.to_owned(),
             host: acceptor.host.clone(),
             port: acceptor.port,

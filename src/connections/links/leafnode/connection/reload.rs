@@ -2,13 +2,13 @@
 //! permissions that a hub announces.
 
 use super::Leaf;
-use crate::base::closed::ClosedState;
-use crate::connections::links::route::manager::thresholds;
-use crate::core::auth::callout;
-use crate::core::auth::permissions::Permissions;
-use crate::core::peers::filter;
-use cluster::links::compression::{AfterReload, Mode, after_reload};
+use crate::links::route::manager::thresholds;
+use cluster_links::compression::{AfterReload, Mode, after_reload};
 use eventloop::Io;
+use nats_base::closed::ClosedState;
+use nats_core::auth::callout;
+use nats_core::auth::permissions::Permissions;
+use nats_core::peers::filter;
 use parser::link::Info;
 use std::hash::{DefaultHasher, Hash, Hasher};
 

@@ -1,10 +1,10 @@
 //! The requests of a leafnode's user to JetStream, which are checked like a client's: the same
 //! login works on both ports (docs/extensions.md, "Read permissions").
 
-use crate::core::auth::permissions::Permissions;
-use crate::core::auth::read_permissions::{Published, Refusal, check, confine_to_bucket};
-use crate::core::delivery::{Message, OwnedMessage, ShownSubject};
-use cluster::links::gateways::replies::routed_reply;
+use cluster_links::gateways::replies::routed_reply;
+use nats_core::auth::permissions::Permissions;
+use nats_core::auth::read_permissions::{Published, Refusal, check, confine_to_bucket};
+use nats_core::delivery::{Message, OwnedMessage, ShownSubject};
 
 /// Checks a message after the account's mappings. Returns the payload to send in place of its own,
 /// if there is one.

@@ -6,9 +6,9 @@
 //! hub still checks every response.
 
 use super::*;
-use crate::base::config::options::auth::{Permissions as Configured, ResponsePermission};
-use crate::core::auth::delivery_filter::DeliveryFilter;
 use ::sublist::subject::is_valid_subject;
+use nats_base::config::options::auth::{Permissions as Configured, ResponsePermission};
+use nats_core::auth::delivery_filter::DeliveryFilter;
 
 /// The time between two removals of the interest in used and expired reply subjects.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);

@@ -2,9 +2,9 @@
 //! an account.
 
 use super::*;
-use crate::connections::links::dial;
-use crate::connections::links::leafnode::credentials::credentials;
-use cluster::links::leafnodes::handshake::check_permissions;
+use crate::links::dial;
+use crate::links::leafnode::credentials::credentials;
+use cluster_links::leafnodes::handshake::check_permissions;
 
 impl Leaf {
     /// Waits for the remote server's first INFO; over WebSocket, requests the upgrade first.
@@ -129,7 +129,7 @@ impl Leaf {
             .link_state
             .level
             .as_ref()
-            .map(crate::core::peers::compression::CompressionLevel::get);
+            .map(nats_core::peers::compression::CompressionLevel::get);
         let mut connect = LeafConnect {
             version: VERSION.to_owned(),
             server_id: own.server_id.clone(),
@@ -147,7 +147,7 @@ impl Leaf {
                 .name()
                 .to_owned(),
             remote_account: options.local_account.clone(),
-            protocol: crate::connections::links::route::manager::LINK_PROTOCOL,
+            protocol: crate::links::route::manager::LINK_PROTOCOL,
             link_extensions: true,
             ..LeafConnect::default()
         };
@@ -276,7 +276,7 @@ impl Leaf {
     /// Keeps messages off the link for whose size the dialed server would close it.
     fn limit_payloads(&self, info: &Info) {
         if let Some(established) = &self.established
-            && let Some(limit) = cluster::links::leafnodes::handshake::payload_limit(info)
+            && let Some(limit) = cluster_links::leafnodes::handshake::payload_limit(info)
         {
             established.link.limits.set_max_payload(limit, info.go.starts_with("go"));
         }

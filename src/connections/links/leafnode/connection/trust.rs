@@ -3,11 +3,11 @@
 //! A peer that shares the system account can be a member of RAFT groups, and with
 //! `cluster_traffic: owner` their messages come over its connections for other accounts.
 
-use crate::core::delivery::Message;
-use crate::core::peers::Link;
-use crate::core::server::ServerCore;
-use cluster::links::gateways::replies::routed_reply;
-use jetstream::reserved::Sender;
+use cluster_links::gateways::replies::routed_reply;
+use jetstream_api::reserved::Sender;
+use nats_core::delivery::Message;
+use nats_core::peers::Link;
+use nats_core::server::ServerCore;
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 

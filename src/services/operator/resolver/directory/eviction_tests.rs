@@ -2,7 +2,7 @@
 
 use super::tests::{OPERATOR, open};
 use super::*;
-use crate::base::jwt::AccountClaims;
+use nats_base::jwt::AccountClaims;
 use nkeys::KeyPair;
 use std::fs;
 

@@ -1,8 +1,8 @@
 //! A directory of claims over its life.
 
 use super::*;
-use crate::base::jwt::AccountClaims;
-use jetstream::disk::SimDisk;
+use jetstream_disk::SimDisk;
+use nats_base::jwt::AccountClaims;
 use nkeys::KeyPair;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -214,7 +214,7 @@ fn names_that_are_no_accounts_never_become_paths() {
     let operator = OPERATOR.public_key();
     for name in ["../x", outside.to_str().unwrap(), "x", "", operator.as_str()] {
         let base = Base { subject: name.to_owned(), ..Base::default() };
-        let claims = crate::base::jwt::encode(&base, &serde_json::json!({}), &OPERATOR, NOW);
+        let claims = nats_base::jwt::encode(&base, &serde_json::json!({}), &OPERATOR, NOW);
         if let Ok(claims) = claims {
             assert_eq!(directory.save(name, &claims, NOW).unwrap_err(), NO_ACCOUNT);
             assert_eq!(directory.save_if_newer(name, &claims, NOW).unwrap_err(), NO_ACCOUNT);

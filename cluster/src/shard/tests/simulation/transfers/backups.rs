@@ -8,7 +8,7 @@ use super::clients::{Producer, Requests, Worker};
 use crate::shard::tests::script::text;
 use crate::shard::tests::test_cluster::TestCluster;
 use jetstream::backup::{BackupItem, BackupReader};
-use jetstream::util::random::Random;
+use jetstream_util::random::Random;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 

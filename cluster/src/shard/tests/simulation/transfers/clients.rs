@@ -3,8 +3,8 @@
 use crate::shard::tests::operator::durable;
 use crate::shard::tests::script::{SECOND, error_code, header, text};
 use crate::shard::tests::test_cluster::TestCluster;
-use jetstream::shard::Incoming;
-use jetstream::util::time::Timestamp;
+use jetstream_api::message::Incoming;
+use jetstream_util::time::Timestamp;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -12,7 +12,7 @@ mod sources;
 use super::faults::{self, Faults};
 use super::{Coverage, HEALED_WITHIN, ROUND, ROUNDS, check_peers, describe, settings};
 use crate::shard::tests::test_cluster::TestCluster;
-use jetstream::util::random::Random;
+use jetstream_util::random::Random;
 use operator::Operator;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -79,7 +79,7 @@ fn run<W: Workload>(seed: u64) -> bool {
 }
 
 fn run_seeds<W: Workload>(usual: impl IntoIterator<Item = u64>) {
-    let seeds = jetstream::util::seeds::chosen(usual).into_iter();
+    let seeds = jetstream_util::seeds::chosen(usual).into_iter();
     let failed: Vec<u64> = seeds.filter(|seed| !run::<W>(*seed)).collect();
     assert!(failed.is_empty(), "failed seeds: {failed:?}");
 }

@@ -3,7 +3,7 @@
 use super::pick;
 use crate::meta::group::Group;
 use crate::shard::tests::test_cluster::TestCluster;
-use jetstream::util::random::Random;
+use jetstream_util::random::Random;
 use serde_json::{Value, json};
 
 /// Each action happens once in so many rounds on average. A seed has some often, others hardly.

@@ -7,8 +7,8 @@
 use super::clients::{Producer, Worker, check_empty};
 use super::{Workload, pick};
 use crate::shard::tests::test_cluster::TestCluster;
-use jetstream::util::random::Random;
-use jetstream::util::time::Timestamp;
+use jetstream_util::random::Random;
+use jetstream_util::time::Timestamp;
 use serde_json::{Value, json};
 use std::time::Duration;
 

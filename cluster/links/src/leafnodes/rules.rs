@@ -1,0 +1,534 @@
+//! What may cross a leafnode connection.
+//!
+//! The leafnode's user limits it like a client: publish permissions apply to its messages,
+//! subscribe permissions to its interest. Both sides know these rules, and the connecting side adds
+//! its own.
+
+use crate::gateways::replies::routed_reply;
+use parser::compat::json_read::SubjectLists;
+use std::sync::Arc;
+use sublist::permission_list::{Entry, List, MAX_STEPS};
+use sublist::subject::{Tokenized, is_subset_match, subject_has_wildcard};
+
+/// The subjects of JetStream, KV and the object store. Each side has its own.
+const JETSTREAM: [&str; 3] = ["$JS.API.>", "$KV.>", "$OBJ.>"];
+/// The subjects of JetStream in the system account, which include those of replication.
+const JETSTREAM_OF_SYSTEM: [&str; 5] = ["$JSC.>", "$NRG.>", "$JS.API.>", "$KV.>", "$OBJ.>"];
+/// The subjects between MQTT sessions and their JetStream, without the copies of messages.
+const MQTT_SESSIONS: [&str; 6] = [
+    "$MQTT.sess.>",
+    "$MQTT.JSA.>",
+    "$MQTT.qos2.>",
+    "$MQTT.out.>",
+    "$MQTT.deliver.>",
+    "$MQTT.sub.>",
+];
+/// The acknowledgements of MQTT sessions, in both formats. The consumers of a shared subscription,
+/// and of a client id's PUBRELs, have the same names on both sides.
+const MQTT_ACKS: [&str; 4] = [
+    "$JS.ACK.$MQTT_msgs.>",
+    "$JS.ACK.$MQTT_out.>",
+    "$JS.ACK._.*.$MQTT_msgs.>",
+    "$JS.ACK._.*.$MQTT_out.>",
+];
+
+/// So many queue groups of an incoming message are looked at. A peer lists only allowed ones.
+const MAX_CHECKED_QUEUES: usize = 64;
+
+/// Subjects that are allowed.
+#[derive(Clone, Debug, Default)]
+pub struct Subjects {
+    /// The allow list. Without one, all subjects are allowed.
+    allow: Option<List>,
+    /// The allowed subjects that a client could subscribe to in any queue group, although other
+    /// entries name groups. With `[">", "work mine"]`, each group gets `work` through `>`.
+    any_group: List,
+    deny: List,
+    /// Denied by this server, whatever the lists of the user are.
+    own_deny: List,
+    /// See [`Rules::restrict_mqtt`].
+    restricts_mqtt: bool,
+}
+
+/// The queue groups for which messages on one subject may cross. Asking it takes no time for that
+/// subject, or for the entries about others.
+#[derive(Debug)]
+pub struct Groups {
+    /// The allowed names, or `None` for all.
+    allow: Option<Vec<Arc<[u8]>>>,
+    deny: Vec<Arc<[u8]>>,
+}
+
+impl Groups {
+    /// Every queue group.
+    pub const ALL: Groups = Groups { allow: None, deny: Vec::new() };
+    /// No queue group.
+    pub const NONE: Groups = Groups { allow: Some(Vec::new()), deny: Vec::new() };
+
+    /// Whether messages may cross for the group of that name.
+    #[must_use]
+    #[inline]
+    pub fn contains(&self, queue: &[u8]) -> bool {
+        let has = |names: &[Arc<[u8]>]| !names.is_empty() && Queue::new(queue).is_among(names);
+        !has(&self.deny) && self.allow.as_deref().is_none_or(has)
+    }
+}
+
+/// The name of a queue group, for comparing it with many entries.
+struct Queue<'a> {
+    name: &'a [u8],
+    tokens: Tokenized<'a>,
+}
+
+impl<'a> Queue<'a> {
+    fn new(name: &'a [u8]) -> Queue<'a> {
+        Queue { name, tokens: Tokenized::new(name) }
+    }
+
+    fn matches(&self, name: &[u8]) -> bool {
+        self.name == name || (subject_has_wildcard(name) && self.tokens.is_subset_of(name))
+    }
+
+    fn is_among(&self, names: &[Arc<[u8]>]) -> bool {
+        names.iter().any(|name| self.matches(name))
+    }
+}
+
+fn ends_with_full_wildcard(subject: &[u8]) -> bool {
+    subject == b">" || subject.ends_with(b".>")
+}
+
+/// Whether the subject is exempt from permissions: loop detection and gateway replies.
+fn is_exempt(subject: &[u8]) -> bool {
+    subject.starts_with(super::LOOP_MARK)
+        || subject.starts_with(b"$GR.")
+        || subject.starts_with(b"_GR_.")
+}
+
+/// Whether this is an internal subject of MQTT. Leafnodes send those whatever their allow lists
+/// say, so one that is refused is no sign of a wrong configuration.
+#[must_use]
+pub fn is_mqtt(subject: &[u8]) -> bool {
+    without_route(subject).starts_with(b"$MQTT.")
+}
+
+/// Whether this is the subject of a JetStream acknowledgement, or of a response to another account.
+/// They need permission like any other, but a peer that sends one need not be misconfigured.
+#[must_use]
+pub fn is_ack_or_response(subject: &[u8]) -> bool {
+    let subject = without_route(subject);
+    subject.starts_with(b"$JS.ACK.") || subject.starts_with(b"_R_.")
+}
+
+/// The subject without the prefix of a routed reply.
+#[must_use]
+pub fn without_route(subject: &[u8]) -> &[u8] {
+    routed_reply(subject).map_or(subject, |way| way.subject)
+}
+
+/// The subject filter of the records of MQTT sessions that are stored in a domain, which may be
+/// empty.
+#[must_use]
+pub fn mqtt_records(domain: &str) -> String {
+    let dot = if domain.is_empty() { "" } else { "." };
+    format!("$MQTT.sess.{domain}{dot}*")
+}
+
+impl Subjects {
+    /// The subject of the topic, if this is the subject of a stored or retained MQTT message and
+    /// the lists apply to those.
+    fn mqtt_topic<'a>(&self, subject: &'a [u8]) -> Option<&'a [u8]> {
+        if !self.restricts_mqtt {
+            return None;
+        }
+        subject.strip_prefix(b"$MQTT.msgs.").or_else(|| subject.strip_prefix(b"$MQTT.rmsgs."))
+    }
+
+    /// Creates the rules from the lists of a user, or of an INFO.
+    #[must_use]
+    pub fn new(lists: Option<&SubjectLists>) -> Subjects {
+        let Some(lists) = lists else { return Subjects::default() };
+        let allow = List::new(&lists.allow);
+        Subjects {
+            any_group: allow.beyond_groups(),
+            allow: (!lists.allow.is_empty()).then_some(allow),
+            deny: List::new(&lists.deny),
+            ..Subjects::default()
+        }
+    }
+
+    /// Replaces the lists of the user; what [`Subjects::deny`] has added stays.
+    pub fn set_lists(&mut self, lists: Option<&SubjectLists>) {
+        let own_deny = self.own_deny.clone();
+        *self = Subjects { own_deny, restricts_mqtt: self.restricts_mqtt, ..Subjects::new(lists) };
+    }
+
+    /// Denies these subjects, whatever the lists of the user are.
+    pub fn deny<'a>(&mut self, subjects: impl IntoIterator<Item = &'a str>) {
+        self.own_deny = self.own_deny.with(subjects);
+    }
+
+    /// Whether everything is allowed.
+    #[must_use]
+    pub fn is_everything(&self) -> bool {
+        self.allow.is_none() && self.deny.is_empty() && self.own_deny.is_empty()
+    }
+
+    /// The allow list, unless the subject bypasses it.
+    fn allow_list(&self, subject: &[u8]) -> Option<&List> {
+        self.allow.as_ref().filter(|_| self.restricts_mqtt || !is_mqtt(subject))
+    }
+
+    /// Whether an entry without a queue group matches the subject, or its MQTT topic.
+    #[inline]
+    fn is_listed(&self, list: &List, subject: &[u8]) -> bool {
+        !list.is_empty()
+            && (list.has_plain(subject)
+                || self.mqtt_topic(subject).is_some_and(|topic| list.has_plain(topic)))
+    }
+
+    /// Whether a message may cross for plain subscriptions. The prefix of a routed reply does not
+    /// count.
+    #[must_use]
+    pub fn allow_message(&self, subject: &[u8]) -> bool {
+        let subject = without_route(subject);
+        !self.is_listed(&self.deny, subject)
+            && !self.is_listed(&self.own_deny, subject)
+            && self.allow_list(subject).is_none_or(|list| self.is_listed(list, subject))
+    }
+
+    /// Whether only the user's lists forbid a subject, so that `allow_responses` can permit it.
+    #[must_use]
+    pub fn needs_grant(&self, subject: &[u8]) -> bool {
+        !self.allow_message(subject) && !self.is_listed(&self.own_deny, subject)
+    }
+
+    /// Whether a message may cross for plain subscriptions or for one of the queue groups that it
+    /// lists.
+    #[must_use]
+    pub fn allow_for_any(&self, subject: &[u8], queues: &[&[u8]]) -> bool {
+        if self.allow_message(subject) {
+            return true;
+        }
+        let groups = self.groups(subject);
+        queues.iter().take(MAX_CHECKED_QUEUES).any(|queue| groups.contains(queue))
+    }
+
+    /// Whether an allowed message on `subject` stays allowed when the account maps it to `mapped`.
+    ///
+    /// A leafnode's permissions name the subjects on the wire. Operators rely on that: they allow
+    /// only `$JS.hub.API.>`, or deny `$JS.API.>` to keep two JetStreams apart, and use the domain.
+    /// So unless `is_strict`, the only denials that follow a message are those of a part of
+    /// JetStream, such as one call or bucket, which the subjects of a domain would make void.
+    #[must_use]
+    pub fn allow_mapped(&self, subject: &[u8], mapped: &[u8], is_strict: bool) -> bool {
+        if is_strict {
+            return !self.is_listed(&self.deny, without_route(mapped));
+        }
+        let is_part_of_jetstream = |entry: &Entry| {
+            let mut wholes = JETSTREAM.into_iter().map(str::as_bytes);
+            wholes.any(|whole| *entry.subject != *whole && is_subset_match(&entry.subject, whole))
+        };
+        !(subject.starts_with(b"$JS.") && self.deny.any_match(mapped, is_part_of_jetstream))
+    }
+
+    /// The queue groups for which a message may cross. The prefix of a routed reply does not count.
+    #[must_use]
+    pub fn groups(&self, subject: &[u8]) -> Groups {
+        let subject = without_route(subject);
+        let topic = self.mqtt_topic(subject);
+        let collect = |list: &List, names: &mut Vec<Arc<[u8]>>| {
+            let has_topic = topic.is_some_and(|topic| list.collect_queues(topic, names));
+            list.collect_queues(subject, names) || has_topic
+        };
+
+        let mut deny = Vec::new();
+        if collect(&self.deny, &mut deny) || collect(&self.own_deny, &mut deny) {
+            return Groups::NONE;
+        }
+        let Some(list) = self.allow_list(subject) else { return Groups { allow: None, deny } };
+
+        let mut names = Vec::new();
+        let allows_all = collect(list, &mut names)
+            && (names.is_empty() || self.is_listed(&self.any_group, subject));
+        Groups { allow: (!allows_all).then_some(names), deny }
+    }
+
+    /// Whether a subscription may cross. A wildcard may if it overlaps an allowed subject, or if it
+    /// would take long to find out, because each message is checked too.
+    #[must_use]
+    pub fn allow_interest(&self, subject: &[u8], queue: Option<&[u8]>) -> bool {
+        is_exempt(subject)
+            || (self.allow_joining(subject, queue) && self.allow_within(subject, queue, MAX_STEPS))
+    }
+
+    /// Whether a subscription may have its queue group. As for a client, allow entries that match
+    /// its subject and name groups exclude all other groups.
+    #[must_use]
+    pub fn allow_joining(&self, subject: &[u8], queue: Option<&[u8]>) -> bool {
+        let (Some(list), Some(queue)) = (self.allow_list(subject), queue) else { return true };
+        let mut names = Vec::new();
+        list.collect_queues(subject, &mut names);
+        names.is_empty() || Queue::new(queue).is_among(&names)
+    }
+
+    /// Whether a part of a subscription is allowed, or `max_steps` are too few to rule that out.
+    fn allow_within(&self, subject: &[u8], queue: Option<&[u8]>, max_steps: usize) -> bool {
+        let queue = queue.map(Queue::new);
+        let is_about = |entry: &Entry| {
+            let name = entry.queue.as_deref();
+            name.is_none_or(|name| queue.as_ref().is_some_and(|queue| queue.matches(name)))
+        };
+
+        // An entry's `*` matches the token `>`, but denies only a part of what that stands for.
+        let is_open = ends_with_full_wildcard(subject);
+        let covers = |entry: &Entry| {
+            is_about(entry) && (!is_open || ends_with_full_wildcard(&entry.subject))
+        };
+        if self.deny.any_match(subject, covers) || self.own_deny.any_match(subject, covers) {
+            return false;
+        }
+
+        let Some(list) = self.allow_list(subject) else { return true };
+        let overlaps = |filter: &[u8]| {
+            if subject_has_wildcard(filter) {
+                list.may_overlap(filter, max_steps, is_about)
+            } else {
+                list.any_match(filter, is_about)
+            }
+        };
+        overlaps(subject) || self.mqtt_topic(subject).is_some_and(overlaps)
+    }
+}
+
+/// The rules of one connection, as one side has them.
+#[derive(Clone, Debug, Default)]
+pub struct Rules {
+    /// Applies to outgoing messages and to the peer's subscriptions.
+    pub out: Subjects,
+    /// Applies to subscriptions sent to the peer.
+    pub told: Subjects,
+    /// Applies to incoming messages.
+    pub taken: Subjects,
+}
+
+impl Rules {
+    /// The rules on the accepting side, from the permissions of the leafnode's user. `unwanted`
+    /// lists subjects that the peer refuses.
+    #[must_use]
+    pub fn of_acceptor(
+        publish: Option<&SubjectLists>,
+        subscribe: Option<&SubjectLists>,
+        unwanted: &[String],
+    ) -> Rules {
+        let mut out = Subjects::new(subscribe);
+        out.deny(unwanted.iter().map(String::as_str));
+        let told = Subjects::new(publish);
+        let mut rules = Rules { out, taken: told.clone(), told };
+        // A leafnode that may read the sessions here keeps its own devices' sessions here too.
+        let may_get = |prefix: &str| {
+            let get = format!("{prefix}.API.STREAM.MSG.GET.$MQTT_sess");
+            rules.taken.allow_within(get.as_bytes(), None, usize::MAX)
+        };
+        if !may_get("$JS") && !may_get("$JS.*") {
+            rules.restrict_mqtt();
+        }
+        rules
+    }
+
+    /// Applies the lists to MQTT's internal subjects too, which otherwise bypass allow lists. A
+    /// stored or retained message then counts as one of its topic.
+    pub fn restrict_mqtt(&mut self) {
+        for subjects in [&mut self.out, &mut self.told, &mut self.taken] {
+            subjects.restricts_mqtt = true;
+        }
+    }
+
+    /// The rules on the connecting side, from the peer's INFO and the local `deny_exports` and
+    /// `deny_imports`.
+    #[must_use]
+    pub fn of_dialer(
+        export: Option<&SubjectLists>,
+        import: Option<&SubjectLists>,
+        deny_exports: &[String],
+        deny_imports: &[String],
+    ) -> Rules {
+        let mut out = Subjects::new(export);
+        out.deny(deny_exports.iter().map(String::as_str));
+        let mut told = Subjects::new(import);
+        told.deny(deny_imports.iter().map(String::as_str));
+        Rules { out, taken: told.clone(), told }
+    }
+
+    /// Keeps the MQTT sessions of a side that stores them itself away from the other side's
+    /// streams, which listen on the same subjects and would reply too. A side that has a domain or
+    /// accepts the connection may also store the sessions of the other one, so it only keeps its
+    /// records from leaving.
+    pub fn separate_mqtt_sessions(&mut self, own_domain: &str, dials: bool) {
+        if own_domain.is_empty() && dials {
+            self.out.deny(MQTT_SESSIONS);
+            self.taken.deny(MQTT_SESSIONS);
+            for subjects in [&mut self.out, &mut self.told, &mut self.taken] {
+                subjects.deny(MQTT_ACKS);
+            }
+        } else {
+            self.out.deny([mqtt_records(own_domain).as_str()]);
+        }
+    }
+
+    /// Keeps the JetStreams of both sides apart. Requests to the own domain do not leave.
+    pub fn separate_jetstream(&mut self, system_account: bool, own_domain: &str, domain: &str) {
+        let subjects = if system_account { &JETSTREAM_OF_SYSTEM[..] } else { &JETSTREAM[..] };
+        self.out.deny(subjects.iter().copied());
+        self.told.deny(subjects.iter().copied());
+        if !own_domain.is_empty() && own_domain != domain {
+            self.out.deny([format!("$JS.{own_domain}.API.>").as_str()]);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn lists(allow: &[&str], deny: &[&str]) -> SubjectLists {
+        let owned = |list: &[&str]| list.iter().map(|s| (*s).to_owned()).collect();
+        SubjectLists { allow: owned(allow), deny: owned(deny) }
+    }
+
+    #[test]
+    fn interest_crosses_if_a_part_of_it_is_allowed_and_messages_are_looked_at() {
+        let rules = Subjects::new(Some(&lists(&["a.*", "b q"], &["a.secret", "c g", "a.x.>"])));
+        for (subject, queue, interest) in [
+            ("a.b", None, true),
+            ("a.secret", None, false),
+            ("a.*", None, true),
+            (">", None, true),
+            ("z", None, false),
+            ("$LDS.x", None, true),
+            ("_GR_.>", None, true),
+            ("b", Some("q"), true),
+        ] {
+            let queue = queue.map(str::as_bytes);
+            assert_eq!(rules.allow_interest(subject.as_bytes(), queue), interest, "{subject}");
+        }
+        assert!(rules.allow_message(b"a.b"));
+        assert!(!rules.allow_message(b"a.secret") && !rules.allow_message(b"z"));
+        let group = Subjects::new(Some(&lists(&[], &["c g"])));
+        assert!(group.allow_interest(b"c", None) && group.allow_interest(b"c", Some(b"h")));
+        assert!(!group.allow_interest(b"c", Some(b"g")) && group.allow_message(b"c"));
+    }
+
+    #[test]
+    fn an_entry_with_a_queue_is_only_about_the_groups_that_match_it() {
+        let rules = Subjects::new(Some(&lists(&["a q1", "b v1.*", "c"], &["c v1.*"])));
+        for (text, allowed) in [
+            ("a", false),
+            ("a q1", true),
+            ("a q2", false),
+            ("b v1.a", true),
+            ("b v2.a", false),
+            ("c", true),
+            ("c v1.a", false),
+            ("c v2.a", true),
+        ] {
+            let Entry { subject, queue } = Entry::new(text);
+            assert_eq!(rules.allow_interest(&subject, queue.as_deref()), allowed, "{text}");
+            let crosses = match queue {
+                Some(queue) => rules.groups(&subject).contains(&queue),
+                None => rules.allow_message(&subject),
+            };
+            assert_eq!(crosses, allowed, "{text}");
+        }
+        assert!(rules.allow_for_any(b"a", &[&b"q2"[..], &b"q1"[..]]));
+        assert!(!rules.allow_for_any(b"a", &[&b"q2"[..]]) && rules.allow_for_any(b"c", &[]));
+    }
+
+    #[test]
+    fn each_side_keeps_its_jetstream_and_asks_for_the_other_one_by_domain() {
+        let mut rules = Rules::default();
+        rules.separate_jetstream(false, "edge", "hub");
+        assert!(!rules.out.allow_message(b"$JS.API.INFO") && !rules.out.allow_message(b"$KV.b.k"));
+        assert!(!rules.told.allow_interest(b"$JS.API.>", None));
+        assert!(rules.out.allow_message(b"$JS.hub.API.INFO"));
+        assert!(!rules.out.allow_message(b"$JS.edge.API.INFO"));
+        assert!(rules.out.allow_message(b"$JS.ACK.x") && rules.taken.is_everything());
+    }
+
+    #[test]
+    fn both_sides_have_their_say() {
+        let (publish, subscribe) = (lists(&["up.>"], &[]), lists(&["down.>"], &[]));
+        let hub = Rules::of_acceptor(Some(&publish), Some(&subscribe), &["down.no".to_owned()]);
+        assert!(hub.out.allow_message(b"down.a") && !hub.out.allow_message(b"down.no"));
+        assert!(hub.taken.allow_message(b"up.a") && !hub.taken.allow_message(b"down.a"));
+        let deny = ["up.own".to_owned()];
+        let spoke = Rules::of_dialer(Some(&publish), Some(&subscribe), &deny, &[]);
+        assert!(spoke.out.allow_message(b"up.a") && !spoke.out.allow_message(b"up.own"));
+        assert!(spoke.told.allow_interest(b"down.a", None));
+        assert!(!spoke.told.allow_interest(b"up.a", None));
+    }
+
+    /// A leafnode that was limited to `ok.>` emptied work queues, and read what services answered
+    /// to other accounts.
+    #[test]
+    fn acknowledgements_and_responses_need_permission() {
+        for (allow, expected) in [(["ok.>", "_INBOX.>"], false), (["$JS.ACK.S.>", "_R_.>"], true)] {
+            let rules = Subjects::new(Some(&lists(&allow, &[])));
+            for subject in ["$JS.ACK.S.c.1.1.1.1.0", "_R_.a.b", "_GR_.aaaaaa.bbbbbb._R_.a.b"] {
+                assert!(is_ack_or_response(subject.as_bytes()), "{subject}");
+                assert_eq!(rules.allow_message(subject.as_bytes()), expected, "{subject}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_wildcard_is_denied_only_by_an_entry_that_covers_it() {
+        let rules = Subjects::new(Some(&lists(&[], &["a.*", "b.>"])));
+        for (subject, allowed) in [("a.*", false), ("a.>", true), ("b.*.>", false), (">", true)] {
+            assert_eq!(rules.allow_interest(subject.as_bytes(), None), allowed, "{subject}");
+        }
+    }
+
+    #[test]
+    fn a_long_or_invalid_allow_list_gives_no_further_rights() {
+        let allow = (0..2 * MAX_STEPS).map(|n| format!("$JS.{n}.API.INFO")).collect();
+        for publish in [SubjectLists { allow, deny: Vec::new() }, lists(&["a..b"], &[])] {
+            let taken = Rules::of_acceptor(Some(&publish), None, &[]).taken;
+            assert!(!taken.allow_message(b"a") && !taken.allow_message(b"$MQTT.sess.x"));
+        }
+    }
+
+    #[test]
+    fn denials_follow_a_mapping_if_they_are_strict_or_about_a_part_of_jetstream() {
+        let delete = ("$JS.hub.API.STREAM.DELETE.S", "$JS.API.STREAM.DELETE.S");
+        let put = ("$JS.hub.API.$KV.b.k", "$KV.b.k");
+        // The last column: whether it is allowed by default, and if strict.
+        for (deny, (subject, mapped), expected) in [
+            ("$JS.API.STREAM.PURGE.*", delete, [true, true]),
+            ("$JS.API.STREAM.DELETE.*", delete, [false, false]),
+            ("$JS.API.>", delete, [true, false]),
+            ("$KV.b.>", put, [false, false]),
+            ("$KV.>", put, [true, false]),
+            ("$KV.b.>", ("old.k", "$KV.b.k"), [true, false]),
+            ("secret.>", ("old.x", "secret.x"), [true, false]),
+        ] {
+            let rules = Subjects::new(Some(&lists(&["$JS.hub.API.>", "old.>"], &[deny])));
+            let allows = |strict| rules.allow_mapped(subject.as_bytes(), mapped.as_bytes(), strict);
+            assert_eq!([false, true].map(allows), expected, "{subject} without {deny}");
+        }
+    }
+
+    #[test]
+    fn separate_mqtt_sessions_do_not_acknowledge_each_others_messages() {
+        let mut rules = Rules::of_acceptor(None, None, &[]);
+        rules.separate_mqtt_sessions("", true);
+        for (names, crosses) in
+            [("$MQTT_msgs.c", false), ("_.hash.$MQTT_out.c", false), ("S.c", true)]
+        {
+            let ack = format!("$JS.ACK.{names}.1.1.1.1.0");
+            for subjects in [&rules.out, &rules.told, &rules.taken] {
+                assert_eq!(subjects.allow_message(ack.as_bytes()), crosses, "{ack}");
+            }
+        }
+    }
+}

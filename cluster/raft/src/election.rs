@@ -1,0 +1,621 @@
+//! Elections: campaigning, voting, rescue.
+//!
+//! Unlike in the Go server, a candidate repeats its request within the term, and a term that can no
+//! longer be won or has two candidates is given up early, so that a lost message or a split vote
+//! costs less than a second.
+//!
+//! Before a member raises its term, a majority must tell it that they have no leader either: the
+//! pre-vote of Ongaro's thesis, section 9.6. So a server that returns from a partition or a pause
+//! deposes nobody. Logs are compared only in the election itself, whose requests also tell damaged
+//! members what the others have.
+
+use super::durable::{Durable, refuse};
+use super::effects::{Effects, Event, Notice, Outgoing};
+use super::engine::{Raft, Role};
+use super::error::RaftError;
+use super::follower::Follower;
+use super::parameters::Safeguard;
+use super::quiescence::Liveness;
+use super::quorum::{Outcome, Tally, Vote};
+use super::types::{
+    Extension, ExtensionKind, HardState, Inbox, Index, PeerId, Position, Term, VoteRequest,
+    VoteResponse,
+};
+use jetstream_util::time::Time;
+
+/// A server outside the group campaigns once it has refused candidates for so many terms. One lost
+/// election does not show that the members need it.
+const REFUSED_TERMS: u64 = 2;
+/// A new cluster serves nobody before its first election, so it campaigns so many times sooner. Its
+/// later terms have the usual timeouts, which distant servers need to avoid split votes.
+const QUICK_DIVISOR: u32 = 6;
+const QUICK_TERMS: Term = Term(4);
+
+/// The state of a candidate.
+pub(super) struct Candidate {
+    votes: Tally,
+    /// The [`Raft::required_voters`] that have voted for it.
+    approvals: Vec<PeerId>,
+    /// The candidate's own vote is durable. It cannot win before.
+    is_saved: bool,
+    /// When the request is repeated. `Time::MAX` until it may be sent.
+    pub(super) repeat_due: Time,
+}
+
+/// A follower's question whether the others have a leader.
+pub(super) struct PreVote {
+    /// The members that have none.
+    granted: Vec<PeerId>,
+    pub(super) repeat_due: Time,
+}
+
+impl Raft {
+    /// Campaigns soon. The layer above calls this on the member that it prefers as leader.
+    pub fn campaign(&mut self, now: Time) {
+        let mut delay = self.random.between(self.parameters.campaign_timeout);
+        if self.is_new_meta_group() && self.hard_state.term < QUICK_TERMS {
+            delay /= QUICK_DIVISOR;
+        }
+        self.election_due = self.election_due.min(now + delay);
+    }
+
+    fn is_new_meta_group(&self) -> bool {
+        !self.managed && self.log.last() == Position::START
+    }
+
+    /// Campaigns as soon as a new group's other members have had time to open it. A candidate
+    /// repeats its request for those that are later.
+    pub fn campaign_now(&mut self, now: Time) {
+        self.election_due = self.election_due.min(now + self.parameters.transfer_timeout);
+    }
+
+    /// Does not campaign for one election timeout. The layer above thereby leaves the first
+    /// election to a member that it prefers.
+    pub fn postpone_campaign(&mut self, now: Time) {
+        self.election_due = now + self.random.between(self.parameters.election_timeout);
+    }
+
+    /// Changes the expected size of a group that has never had a leader.
+    pub fn expect_members(&mut self, count: u32, now: Time, effects: &mut Effects) {
+        if self.log.last() != Position::START || !self.members.incomplete() {
+            return;
+        }
+        let members =
+            super::types::PeerState { cluster_size: count, ..self.members.current().clone() };
+        self.members.replace(members.clone());
+        self.log.write(super::types::LogWrite::Peers(members), effects);
+        self.check_recovery(now, effects);
+        self.campaign(now);
+    }
+
+    /// Lowers the quorum of a group that has lost most of its members for good, until they are
+    /// removed or for five minutes. Entries that only they had are lost. Returns the quorum before
+    /// and after.
+    pub fn rescue(&mut self, quorum: usize, now: Time) -> Result<(usize, usize), RaftError> {
+        let before = self.quorum();
+        if matches!(self.role, Role::Closed) {
+            return Err(RaftError::Closed);
+        }
+        if quorum == 0 || quorum > before {
+            return Err(RaftError::RescueQuorum);
+        }
+        if self.leader().is_some() {
+            return Err(RaftError::LeaderKnown);
+        }
+        if self.observer || !self.members.contains(self.id) {
+            return Err(RaftError::NotVoting);
+        }
+        if self.log.last() == Position::START {
+            return Err(RaftError::EmptyLog);
+        }
+
+        self.rescue = Some((quorum, now + self.parameters.rescue));
+        self.campaign(now);
+        Ok((before, quorum))
+    }
+
+    /// Names the members that the meta layer has dropped from the assignment. They delete their
+    /// logs, so an election that needs every member's vote does not wait for theirs: an entry that
+    /// the damaged members have lost, and only a dropped one had, is lost for good. The quorum
+    /// stays as it is, unlike with [`Raft::evict`]. This holds until [`Raft::assign`] names them
+    /// again.
+    pub fn record_dropped(&mut self, peers: &[PeerId]) {
+        self.dropped = peers.to_vec();
+    }
+
+    /// Removes members without writing a log entry, from a managed group that cannot elect a leader
+    /// because of them. The meta layer must have removed them already. If no member is left, this
+    /// server becomes the only one. Returns the peers that were evicted.
+    ///
+    /// The next election needs the votes of all [assigned](Raft::assign) peers, members or not. The
+    /// evicted may have committed entries with any one of them. Or each of them takes itself for
+    /// the only member. Neither matters if each quorum of the remaining members was a quorum
+    /// before, as with two of three.
+    pub fn evict(
+        &mut self,
+        peers: &[PeerId],
+        now: Time,
+        effects: &mut Effects,
+    ) -> Result<Vec<PeerId>, RaftError> {
+        if !self.managed {
+            return Err(RaftError::NotManaged);
+        }
+        if self.leader().is_some() {
+            return Err(RaftError::NotLeaderless);
+        }
+        // An uncommitted change counts in elections too, and a restart forgets what is committed.
+        let committed = self.members.at(self.commit);
+        let before = self.members.current().clone();
+        let others_are_quorum = |voters: &[PeerId]| {
+            let others = voters.iter().filter(|peer| **peer != self.id && !peers.contains(peer));
+            others.count() > voters.len() / 2
+        };
+        if others_are_quorum(&committed.peers) || others_are_quorum(&before.peers) {
+            return Err(RaftError::QuorumPossible);
+        }
+
+        let evicted: Vec<PeerId> = peers
+            .iter()
+            .filter(|peer| **peer != self.id && self.may_be_member(**peer))
+            .copied()
+            .collect();
+        if !evicted.is_empty() {
+            self.members.evict(&evicted, self.id, self.commit);
+            self.record_removed(&before, now);
+            self.assigned.retain(|peer| !evicted.contains(peer));
+            let keeps_quorum = self.log.last() != Position::START
+                && self.members.majority() > before.cluster_size as usize / 2
+                && self.members.current().peers.iter().all(|peer| before.peers.contains(peer));
+            if *self.members.current() != before && !keeps_quorum {
+                self.evicted_in = Some(self.log.last().term);
+            }
+            if let Some(recovery) = &mut self.recovery {
+                recovery.forget(&evicted);
+            }
+            let members = self.members.current().clone();
+            self.log.write(super::types::LogWrite::Peers(members), effects);
+        }
+        Ok(evicted)
+    }
+
+    /// Lets a joining member campaign with its empty log, because the peer that was to fill it is
+    /// removed. It needs the votes of all assigned peers, so it wins only if none has an entry.
+    /// Returns whether the member was still joining.
+    pub fn stop_joining(&mut self, now: Time) -> bool {
+        if !self.joining {
+            return false;
+        }
+        self.evicted_in = Some(self.log.last().term);
+        self.set_observer(false, now);
+        true
+    }
+
+    /// The peers whose votes a candidate needs besides a quorum; see [`Raft::evict`].
+    pub(super) fn required_voters(&self) -> impl Iterator<Item = PeerId> {
+        let last = self.log.last();
+        let is_unsettled = self.evicted_in.is_some_and(|term| last.term <= term);
+        self.assigned.iter().copied().filter(move |peer| is_unsettled && *peer != self.id)
+    }
+
+    /// Lets this member campaign before it has applied all that is committed, until the group has a
+    /// leader. For a group that has long been without one: the member may need a leader to go on
+    /// applying, while its log is the only one that can win.
+    pub fn campaign_unapplied(&mut self) {
+        self.campaigns_unapplied = self.leader().is_none();
+    }
+
+    /// Handles the election timeout.
+    pub(super) fn campaign_if_allowed(&mut self, now: Time, effects: &mut Effects) {
+        if self.observer || (self.applied < self.commit && !self.campaigns_unapplied) {
+            self.election_due = now + self.parameters.campaign_retry;
+            if !self.has_live_leader(now) {
+                // The layer above helps a group only once it is known to have no leader.
+                if self.managed && self.leader().is_some() {
+                    self.become_follower(now, effects);
+                }
+                self.call_leader(effects);
+            }
+        } else if !self.is_needed_as_candidate() {
+            self.become_follower(now, effects);
+            self.election_due = now + self.parameters.election_timeout.0;
+            self.call_leader(effects);
+        } else if self.needs_pre_vote() {
+            self.start_pre_vote(now, effects);
+        } else {
+            self.start_campaign(now, effects);
+        }
+    }
+
+    /// Whether a campaign begins with a pre-vote. Go servers would not reply to one, a successor is
+    /// meant to depose its leader, and the first term deposes none.
+    fn needs_pre_vote(&self) -> bool {
+        self.has_extensions
+            && !self.transfer
+            && self.rescue.is_none()
+            && self.hard_state.term > Term(0)
+    }
+
+    /// Whether this member leads a quorum, or has lately heard from a leader.
+    pub fn has_live_leader(&self, now: Time) -> bool {
+        match &self.role {
+            Role::Leader(_) => !self.is_isolated_leader(now),
+            Role::Follower(follower) => {
+                follower.leader_seen().is_some_and(|seen| now < seen + self.parameters.silence())
+                    && follower.leader_shard().is_none_or(Liveness::is_connected)
+            }
+            Role::Candidate(_) | Role::Closed => false,
+        }
+    }
+
+    fn start_pre_vote(&mut self, now: Time, effects: &mut Effects) {
+        self.become_follower(now, effects);
+        self.election_due = now + self.random.between(self.parameters.election_timeout);
+        if let Role::Follower(follower) = &mut self.role {
+            follower.pre_vote = Some(PreVote { granted: Vec::new(), repeat_due: now });
+        }
+        self.request_pre_votes(now, effects);
+        self.count_pre_vote(self.id, now, effects);
+    }
+
+    pub(super) fn request_pre_votes(&mut self, now: Time, effects: &mut Effects) {
+        let Role::Follower(Follower { pre_vote: Some(pre_vote), .. }) = &mut self.role else {
+            return;
+        };
+        if pre_vote.repeat_due > now {
+            return;
+        }
+        pre_vote.repeat_due = now + self.parameters.vote_repeat;
+        if self.has_extensions {
+            self.send_extension(None, ExtensionKind::PreVote, (0, Index(0)), effects);
+        } else {
+            // A member has turned out to be a Go server.
+            self.campaign_if_allowed(now, effects);
+        }
+    }
+
+    /// Answers a request for a pre-vote. Changes neither term nor vote.
+    pub(super) fn on_pre_vote(
+        &mut self,
+        from: PeerId,
+        reply: Inbox,
+        now: Time,
+        effects: &mut Effects,
+    ) {
+        if self.has_live_leader(now) {
+            self.offer_to_lead(from, now, effects);
+        } else {
+            self.send_extension(Some(reply), ExtensionKind::PreVoteGrant, (0, Index(0)), effects);
+        }
+        self.wake_as_leader(now);
+    }
+
+    /// Whether this member would campaign at once if its leader named it as the successor.
+    pub fn accepts_transfer(&self) -> bool {
+        !self.observer && !self.fitness.is_unfit
+    }
+
+    /// Handles the entry `index`, which names this member as the successor. An observer declines,
+    /// and so does an unfit member.
+    pub(super) fn on_transfer(&mut self, index: Index, now: Time, effects: &mut Effects) {
+        let declines = self.has_extensions && !self.accepts_transfer();
+        if declines {
+            self.send_extension(None, ExtensionKind::TransferDeclined, (0, index), effects);
+        }
+        if !self.observer {
+            let delay =
+                if declines { self.unfit_delay() } else { self.parameters.transfer_timeout };
+            self.transfer = true;
+            self.election_due = now + delay;
+        }
+    }
+
+    /// How long an unfit member leaves the election after a declined transfer to the others.
+    fn unfit_delay(&mut self) -> Time {
+        2 * self.parameters.campaign_retry + self.random.between(self.parameters.campaign_timeout)
+    }
+
+    /// Campaigns in place of a successor that has declined. The other followers go first, then the
+    /// former leader, then the unfit members.
+    pub(super) fn on_declined_transfer(&mut self, message: Extension, now: Time) {
+        let is_current =
+            message.term == self.hard_state.term && self.members.contains(message.from);
+        if !is_current || self.observer || !matches!(self.role, Role::Follower(_)) {
+            return;
+        }
+
+        self.end_quiescence(now);
+        self.transfer = true;
+        if self.fitness.is_unfit {
+            let due = now + self.unfit_delay();
+            self.election_due = self.election_due.min(due);
+        } else if self.handed_over_in == Some(message.term) {
+            self.election_due = self.election_due.min(now + self.parameters.campaign_retry);
+        } else {
+            self.campaign(now);
+        }
+    }
+
+    pub(super) fn on_pre_vote_grant(&mut self, grant: Extension, now: Time, effects: &mut Effects) {
+        let Role::Follower(follower) = &mut self.role else { return };
+        let Some(pre_vote) = follower.pre_vote.take() else { return };
+        if grant.term > self.hard_state.term && self.is_plausible(grant.term, effects) {
+            self.adopt_term(grant.term, now, effects);
+        }
+        if let Role::Follower(follower) = &mut self.role {
+            follower.pre_vote = Some(pre_vote);
+        }
+        self.count_pre_vote(grant.from, now, effects);
+    }
+
+    fn count_pre_vote(&mut self, voter: PeerId, now: Time, effects: &mut Effects) {
+        let counts = self.may_vote(voter);
+        let quorum = self.quorum();
+        let Role::Follower(Follower { pre_vote: Some(pre_vote), .. }) = &mut self.role else {
+            return;
+        };
+        if counts && !pre_vote.granted.contains(&voter) {
+            pre_vote.granted.push(voter);
+        }
+        if pre_vote.granted.len() >= quorum && !self.observer {
+            self.start_campaign(now, effects);
+        }
+    }
+
+    fn may_vote(&self, voter: PeerId) -> bool {
+        self.members.contains(voter) || self.members.incomplete()
+    }
+
+    /// Whether this server is a member, or the group may not get a leader without it. A server
+    /// outside the group does not count its own vote, and hands over as soon as it has committed an
+    /// entry.
+    fn is_needed_as_candidate(&self) -> bool {
+        // A member that is being removed may be the only one with the removal entry. Then no other
+        // member can be elected, and the removal completes only if this member leads once more. The
+        // Go server waits forever.
+        let is_member = self.may_be_member(self.id);
+        // The commit index is forgotten in a restart, so the server may not know that others still
+        // count on it. And a damaged member votes for nobody whose log is worse than that of any
+        // server it has heard from.
+        is_member || self.blocks_elections()
+    }
+
+    /// Whether several terms have passed without a leader since this server refused a candidate
+    /// for its worse log, and it has not campaigned itself.
+    pub fn blocks_elections(&self) -> bool {
+        self.refusing_since.is_some_and(|since| self.hard_state.term.0 >= since.0 + REFUSED_TERMS)
+    }
+
+    fn start_campaign(&mut self, now: Time, effects: &mut Effects) {
+        self.become_follower(now, effects);
+        self.refusing_since = None;
+        self.overrun = false;
+        // A client waits for a new group's first leader, so its voters sync at the same time as the
+        // candidate.
+        let repeat_due = if self.initializing { now } else { Time::MAX };
+
+        self.role = Role::Candidate(Candidate {
+            votes: Tally::default(),
+            approvals: Vec::new(),
+            is_saved: false,
+            repeat_due,
+        });
+        self.election_due = now + self.random.between(self.parameters.election_timeout);
+        let term = Term(self.hard_state.term.0.saturating_add(1));
+        self.set_hard_state(HardState { term, vote: Some(self.id) }, effects);
+        if !self.guards(Safeguard::VotesAreSaved) {
+            self.vote_saved(now, effects);
+        }
+        self.request_votes(now, effects);
+    }
+
+    /// Sends the vote or vote request that waited for term and vote to become durable.
+    pub(super) fn vote_saved(&mut self, now: Time, effects: &mut Effects) {
+        let Some(saved) = self.saved_vote() else { return };
+        if let Some(to) = self.waiting_candidate.take() {
+            let response = saved.grant(self.id, self.votes_empty());
+            effects.messages.push(Outgoing::VoteResponse { to, response });
+        }
+        if let Role::Candidate(candidate) = &mut self.role
+            && !std::mem::replace(&mut candidate.is_saved, true)
+        {
+            candidate.repeat_due = now;
+            self.request_votes(now, effects);
+            self.count_own_vote(now, effects);
+            self.decide(now, effects);
+        }
+    }
+
+    /// Counts the candidate's own vote once it is durable. A damaged candidate inquires like any
+    /// damaged voter: its log may have lost the entry that added a member.
+    pub(super) fn count_own_vote(&mut self, now: Time, effects: &mut Effects) {
+        let Role::Candidate(candidate) = &self.role else { return };
+        let voters: Vec<PeerId> = candidate.votes.granted().collect();
+        let may_vote = self.rescue.is_some() || self.is_best_log(self.log.last(), &voters);
+        if candidate.is_saved && may_vote {
+            let is_empty = self.recovery.is_some() || self.votes_empty();
+            self.count(self.id, if is_empty { Vote::Empty } else { Vote::Full }, now, effects);
+        }
+    }
+
+    fn saved_vote(&self) -> Option<Durable<HardState>> {
+        if self.guards(Safeguard::VotesAreSaved) {
+            self.log.durable_hard_state(self.hard_state)
+        } else {
+            Some(Durable::reported(self.hard_state))
+        }
+    }
+
+    pub(super) fn request_votes(&mut self, now: Time, effects: &mut Effects) {
+        let last = self.log.last();
+        let reply = self.vote_inbox.clone();
+        if let Role::Candidate(candidate) = &mut self.role
+            && candidate.repeat_due <= now
+        {
+            candidate.repeat_due = now + self.parameters.vote_repeat;
+            let request = VoteRequest { term: self.hard_state.term, last, candidate: self.id };
+            effects.messages.push(Outgoing::VoteRequest { request, reply });
+        }
+    }
+
+    /// Whether this member marks its votes as empty, because its log may lack confirmed entries.
+    fn votes_empty(&self) -> bool {
+        let damaged = self.recovery.is_some() && self.guards(Safeguard::DamagedVotesAreEmpty);
+        damaged || self.missed_the_beginning()
+    }
+
+    /// Whether the log is empty although the group may have entries.
+    fn missed_the_beginning(&self) -> bool {
+        self.log.last() == Position::START && !self.initializing
+    }
+
+    pub(super) fn on_vote_request(
+        &mut self,
+        request: VoteRequest,
+        reply: Inbox,
+        now: Time,
+        effects: &mut Effects,
+    ) {
+        if request.candidate == self.id {
+            return effects.notice(Notice::SameId);
+        }
+        if !self.is_plausible(request.term, effects) {
+            return;
+        }
+
+        if request.term > self.hard_state.term {
+            self.adopt_term(request.term, now, effects);
+        }
+        self.wake_as_leader(now);
+
+        if !self.may_vote_for(&request) {
+            if self.is_new_meta_group() && request.last == Position::START && self.has_extensions {
+                // The candidate has heard from all servers, so they can answer this one now.
+                self.inquire(now, effects);
+            }
+            // The candidate asks again.
+            return;
+        }
+
+        let vote = self.hard_state.vote;
+        let free = vote.is_none_or(|vote| vote == request.candidate);
+        let good = request.last >= self.log.last() || !self.guards(Safeguard::BetterLogsWin);
+        let good = good && !(self.has_only_state && request.last == Position::START);
+        if request.term == self.hard_state.term && free && good {
+            self.election_due = now + self.random.between(self.parameters.election_timeout);
+            if vote.is_none() {
+                let term = request.term;
+                self.set_hard_state(HardState { term, vote: Some(request.candidate) }, effects);
+            }
+            self.waiting_candidate = Some(reply);
+            return self.vote_saved(now, effects);
+        }
+
+        if request.term == self.hard_state.term && vote.is_none() {
+            // This member's log is more up to date. Unless it campaigns, candidates with worse logs
+            // keep trying.
+            self.refusing_since.get_or_insert(request.term);
+            self.campaign(now);
+        } else if self.outranks_rival(&request) {
+            // The member that could decide between the two may be the leader that has just died.
+            self.campaign(now);
+        }
+        let response = refuse(self.hard_state.term, self.id, self.votes_empty());
+        effects.messages.push(Outgoing::VoteResponse { to: reply, response });
+    }
+
+    /// Whether this member is a candidate in the term of `rival`, and the one of the two that tries
+    /// again. If both did, slow disks could split their votes again and again.
+    fn outranks_rival(&self, rival: &VoteRequest) -> bool {
+        matches!(self.role, Role::Candidate(_))
+            && rival.term == self.hard_state.term
+            && (self.log.last(), self.id) > (rival.last, rival.candidate)
+    }
+
+    pub(super) fn on_vote_response(
+        &mut self,
+        response: VoteResponse,
+        now: Time,
+        effects: &mut Effects,
+    ) {
+        if !self.is_plausible(response.term, effects) {
+            return;
+        }
+        if response.term > self.hard_state.term {
+            return self.adopt_term(response.term, now, effects);
+        }
+        if response.term == self.hard_state.term && response.voter != self.id {
+            let vote = match (response.granted, response.empty) {
+                (false, _) => Vote::Refused,
+                (true, false) if !self.missed_the_beginning() => Vote::Full,
+                // New members vote for an empty log. They must not elect one that restarted while
+                // it joined.
+                (true, _) => Vote::Empty,
+            };
+            self.count(response.voter, vote, now, effects);
+            if self.recovery.is_some() {
+                self.count_own_vote(now, effects);
+            }
+        }
+    }
+
+    fn count(&mut self, voter: PeerId, vote: Vote, now: Time, effects: &mut Effects) {
+        let is_member = self.may_vote(voter);
+        let is_required = self.required_voters().any(|peer| peer == voter);
+        let Role::Candidate(candidate) = &mut self.role else { return };
+        if is_member {
+            candidate.votes.take(voter, vote);
+        }
+        if is_required && !candidate.approvals.contains(&voter) {
+            if vote == Vote::Refused {
+                return self.campaign(now);
+            }
+            candidate.approvals.push(voter);
+        }
+        if is_member || is_required {
+            self.decide(now, effects);
+        }
+    }
+
+    fn decide(&mut self, now: Time, effects: &mut Effects) {
+        let Role::Candidate(candidate @ Candidate { is_saved: true, .. }) = &self.role else {
+            return;
+        };
+
+        let members = self.members.current().cluster_size as usize;
+        // The rescue quorum counts empty votes too, provided that this member has a log to save.
+        let rescued = self.rescue.is_some_and(|(quorum, _)| {
+            self.log.last() != Position::START && candidate.votes.granted().count() >= quorum
+        });
+        let majority = self.rescue.map_or_else(|| self.members.majority(), |(quorum, _)| quorum);
+        let mut dropped = self.dropped.clone();
+        dropped.retain(|peer| self.members.contains(*peer));
+        let is_approved = self.required_voters().all(|peer| candidate.approvals.contains(&peer));
+
+        match candidate.votes.outcome(majority, members, &dropped) {
+            Outcome::Won if !is_approved => {}
+            Outcome::Won => {
+                if candidate.votes.outcome(majority, members, &[]) != Outcome::Won {
+                    effects.notice(Notice::ElectedWithout(dropped));
+                }
+                self.win(now, effects);
+            }
+            _ if rescued => self.win(now, effects),
+            Outcome::Lost => self.campaign(now),
+            Outcome::Open => {}
+        }
+    }
+
+    fn win(&mut self, now: Time, effects: &mut Effects) {
+        let role = std::mem::replace(&mut self.role, Role::Follower(Follower::default()));
+        if let Role::Candidate(candidate) = role {
+            let voters: Vec<PeerId> = candidate.votes.granted().collect();
+            self.campaigns_unapplied = false;
+            effects.events.push(Event::Leader(Some(self.id)));
+            let members = self.members.current().cluster_size as usize;
+            let may_lack_entries =
+                candidate.votes.may_lack_entries(self.members.majority(), members)
+                    && self.log.last() != Position::START;
+            self.become_leader(&voters, may_lack_entries, now, effects);
+        }
+    }
+}

@@ -1,0 +1,150 @@
+//! Leaders that keep their quorum, and still should not lead. No election timeout ends their term,
+//! so they ask the layer above to hand over.
+//!
+//! - The leader's disk hangs. Its followers commit without it, but it cannot apply for long. Only a
+//!   comparison shows that: the slower the disks are known to be, the longer the leader waits.
+//! - A member has no route to the leader, and neither have its clients. It keeps asking for
+//!   pre-votes. A follower that hears both offers to lead.
+//!
+//! Invariant: nothing here changes a term, a vote or the log.
+
+use super::effects::{Effects, Notice};
+use super::engine::{Raft, Role};
+use super::types::{Extension, ExtensionKind, Index, PeerId, Term};
+use jetstream_util::time::Time;
+
+/// Heartbeats without a finished write, while a quorum is ahead, after which a disk is stalled.
+const STALLED_AFTER: u32 = 5;
+/// [`STALLED_AFTER`] grows by this multiple of what writes take. Among slow disks, chance alone
+/// puts one seconds behind the others.
+const WRITE_TIME_FACTOR: u32 = 10;
+/// The most heartbeats to which [`STALLED_AFTER`] grows.
+const MAX_STALLED_AFTER: u32 = 30;
+/// Heartbeats for which a leader that did not reach a member makes no offers itself. Otherwise a
+/// member that nobody reaches would keep the leadership moving.
+const NO_OFFERS_FOR: u32 = 300;
+/// Heartbeats without a request for a pre-vote that end [`NO_OFFERS_FOR`] early. The member has
+/// found its leader then, and its next request is about another fault.
+const SETTLED_AFTER: u32 = 10;
+
+/// What a member knows of its fitness to lead.
+#[derive(Default)]
+pub(super) struct Fitness {
+    /// Since when the disk has lacked committed entries without finishing a write.
+    behind_since: Option<Time>,
+    /// Since when the disk has had entries to write without finishing a write.
+    writing_since: Option<Time>,
+    /// The longest of the disk's recent writes. Each further write halves it.
+    write_time: Time,
+    /// The first and the latest of a run of offers that this leader has got.
+    offers: Option<(Time, Time)>,
+    no_offers_until: Time,
+    /// When this member last learned that another one does not reach the leader.
+    unreached_at: Time,
+    /// The last term in which this member has asked to hand over.
+    resigned_in: Term,
+    /// See [`Raft::set_unfit`].
+    pub(super) is_unfit: bool,
+}
+
+impl Fitness {
+    /// Records that the log has finished a write.
+    pub(super) fn record_sync(&mut self, now: Time) {
+        let took = self.writing_since.take().map_or(Time::ZERO, |since| now.saturating_sub(since));
+        self.write_time = took.max(self.write_time / 2);
+        self.behind_since = None;
+    }
+}
+
+impl Raft {
+    /// Sets whether the layer above could not serve as the leader, which a current log does not
+    /// show. The member then declines transfers and makes no offers. Unlike an observer it still
+    /// campaigns: its log may be the only one that can win.
+    pub fn set_unfit(&mut self, is_unfit: bool) {
+        self.fitness.is_unfit = is_unfit;
+    }
+
+    /// Whether this member's disk has finished nothing for seconds, while those of a quorum have.
+    pub fn has_stalled_disk(&self, now: Time) -> bool {
+        let Some((writing, behind)) = self.fitness.writing_since.zip(self.fitness.behind_since)
+        else {
+            return false;
+        };
+        let quorum_time = behind.saturating_sub(writing);
+        let allowance = WRITE_TIME_FACTOR * quorum_time.max(self.fitness.write_time);
+        let heartbeat = self.parameters.heartbeat;
+        let limit = (STALLED_AFTER * heartbeat + allowance).min(MAX_STALLED_AFTER * heartbeat);
+        behind + limit <= now
+    }
+
+    /// Compares the disk with the commit index, after each step.
+    pub(super) fn watch_disk(&mut self, now: Time, effects: &mut Effects) {
+        let durable = self.log.durable_last().get().index;
+        if durable < self.log.last().index {
+            self.fitness.writing_since.get_or_insert(now);
+        } else {
+            self.fitness.writing_since = None;
+        }
+
+        if durable >= self.commit {
+            self.fitness.behind_since = None;
+            return;
+        }
+        self.fitness.behind_since.get_or_insert(now);
+        if self.has_stalled_disk(now) {
+            self.resign(Notice::StalledDisk, effects);
+        }
+    }
+
+    /// Offers to lead, because `peer` asks for pre-votes while this member hears its leader.
+    pub(super) fn offer_to_lead(&mut self, peer: PeerId, now: Time, effects: &mut Effects) {
+        if self.fitness.unreached_at + SETTLED_AFTER * self.parameters.heartbeat <= now {
+            self.fitness.no_offers_until = Time::ZERO;
+        }
+        self.fitness.unreached_at = now;
+
+        let is_fit = matches!(self.role, Role::Follower(_))
+            && !self.observer
+            && !self.fitness.is_unfit
+            && !self.damaged()
+            && !self.is_catching_up()
+            && !self.has_stalled_disk(now)
+            && self.fitness.no_offers_until <= now;
+        if is_fit && self.has_extensions && self.members.contains(peer) {
+            let about = (u64::from_le_bytes(peer.0), Index(0));
+            self.send_extension(None, ExtensionKind::Wake, about, effects);
+        }
+    }
+
+    /// Takes the offer that a `Wake` may carry, once offers have kept coming for a while: the
+    /// routes of a server that returns do not all come up at once.
+    pub(super) fn on_offer(&mut self, offer: Extension, now: Time, effects: &mut Effects) {
+        let Role::Leader(leader) = &self.role else { return };
+        let peer = PeerId(offer.id.to_le_bytes());
+        let silence = self.parameters.silence();
+        if offer.term != self.hard_state.term
+            || !self.members.contains(peer)
+            || !self.members.contains(offer.from)
+            || leader.is_live(peer, self.parameters.heartbeat, now)
+        {
+            return;
+        }
+
+        let run = self.fitness.offers.filter(|(_, latest)| now < *latest + silence);
+        let first = run.map_or(now, |(first, _)| first);
+        self.fitness.offers = Some((first, now));
+        if first + silence <= now && !leader.is_live(peer, silence, now) {
+            self.fitness.no_offers_until = now + NO_OFFERS_FOR * self.parameters.heartbeat;
+            self.fitness.unreached_at = now;
+            self.resign(Notice::Unreached { peer, successor: offer.from }, effects);
+        }
+    }
+
+    /// Asks the layer above to hand over, once in a term that this member leads.
+    fn resign(&mut self, reason: Notice, effects: &mut Effects) {
+        if matches!(self.role, Role::Leader(_)) && self.fitness.resigned_in < self.hard_state.term {
+            self.fitness.resigned_in = self.hard_state.term;
+            effects.notice(reason);
+        }
+    }
+}

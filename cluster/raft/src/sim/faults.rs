@@ -1,0 +1,88 @@
+//! Which faults a run has. Each seed has a few of them: with all at once nothing would ever
+//! progress.
+
+use jetstream_util::random::Random;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fault {
+    Loss,
+    Reordering,
+    Doubles,
+    Partitions,
+    OneWayPartitions,
+    Flapping,
+    PowerLoss,
+    PowerLossEverywhere,
+    Kill,
+    Pause,
+    SlowSyncs,
+    FailingSyncs,
+    Damage,
+    Membership,
+    Transfers,
+    SlowApply,
+}
+
+impl Fault {
+    const ALL: [Fault; 16] = [
+        Fault::Loss,
+        Fault::Reordering,
+        Fault::Doubles,
+        Fault::Partitions,
+        Fault::OneWayPartitions,
+        Fault::Flapping,
+        Fault::PowerLoss,
+        Fault::PowerLossEverywhere,
+        Fault::Kill,
+        Fault::Pause,
+        Fault::SlowSyncs,
+        Fault::FailingSyncs,
+        Fault::Damage,
+        Fault::Membership,
+        Fault::Transfers,
+        Fault::SlowApply,
+    ];
+
+    /// Whether the Go server survives this fault without data loss.
+    fn is_harmless(self) -> bool {
+        !matches!(
+            self,
+            Fault::Reordering
+                | Fault::Doubles
+                | Fault::PowerLoss
+                | Fault::PowerLossEverywhere
+                | Fault::FailingSyncs
+                | Fault::Damage
+                | Fault::Membership
+        )
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Faults(Vec<Fault>);
+
+impl Faults {
+    /// Picks random faults. If the group `is_mixed`, only those that the Go server survives.
+    pub(super) fn some(is_mixed: bool, random: &mut Random) -> Faults {
+        let chosen = Fault::ALL.into_iter().filter(|_| random.below(3) == 0);
+        Faults(chosen.filter(|fault| !is_mixed || fault.is_harmless()).collect())
+    }
+
+    pub(super) fn none() -> Faults {
+        Faults(Vec::new())
+    }
+
+    pub(super) fn has(&self, fault: Fault) -> bool {
+        self.0.contains(&fault)
+    }
+
+    /// One time in `rarity`, if the run has this fault.
+    pub(super) fn happens(&self, fault: Fault, rarity: u64, random: &mut Random) -> bool {
+        self.has(fault) && random.below(rarity) == 0
+    }
+
+    pub(super) fn any(&self, random: &mut Random) -> Option<Fault> {
+        let at = random.below(self.0.len().max(1) as u64) as usize;
+        self.0.get(at).copied()
+    }
+}

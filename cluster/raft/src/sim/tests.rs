@@ -1,0 +1,109 @@
+//! Runs of many seeds. `SEEDS=1000..2000` chooses others, `RAFT_LOG=1` prints their steps.
+
+use super::*;
+use jetstream_util::seeds::{self, are_chosen};
+
+/// `RAFT_WITHOUT=LostVotesAreInquired` takes out this safeguard only.
+fn chosen_safeguard() -> Option<Safeguard> {
+    let chosen = std::env::var("RAFT_WITHOUT").ok()?;
+    let is_chosen = |safeguard: &Safeguard| format!("{safeguard:?}") == chosen;
+    Some(Safeguard::ALL.into_iter().find(is_chosen).expect("the name of a safeguard"))
+}
+
+/// Runs a seed. A panic is a find like any other.
+fn attempt(options: &Options) -> Result<Report, String> {
+    match std::panic::catch_unwind(|| run(options)) {
+        Ok(Ok(report)) => Ok(report),
+        Ok(Err(failure)) => Err(failure.to_string()),
+        Err(_) => Err(format!("seed {} panicked", options.seed)),
+    }
+}
+
+#[test]
+#[ignore = "long"]
+fn nothing_confirmed_is_lost_and_groups_recover() {
+    let (mut coverage, mut steps, mut failures) = (Coverage::default(), 0, Vec::new());
+    let log = std::env::var("RAFT_LOG").is_ok();
+    for seed in seeds::chosen(0..300) {
+        let options = Options { log, without: chosen_safeguard(), ..Options::new(seed) };
+        match attempt(&options) {
+            Ok(report) => {
+                if seed % 10 == 0 || !are_chosen() {
+                    assert_eq!(Ok(&report), attempt(&options).as_ref(), "a seed is one run");
+                }
+                coverage.add(&report.coverage);
+                steps += report.steps;
+            }
+            Err(failure) => failures.push(failure),
+        }
+    }
+    println!("{steps} steps: {coverage:?}");
+    failures.iter().for_each(|failure| println!("{failure}"));
+    assert!(failures.is_empty(), "{} seeds failed", failures.len());
+    if !are_chosen() {
+        assert_eq!(coverage.missing(), []);
+    }
+}
+
+/// Ours lead members of the Go server's kind and follow them.
+#[test]
+#[ignore = "long"]
+fn mixed_groups_lose_nothing_and_recover() {
+    let mut failures = Vec::new();
+    let log = std::env::var("RAFT_LOG").is_ok();
+    // 6100455: a conflict lies more than one catch-up window after the follower's commit index.
+    for seed in seeds::chosen((0..100).chain([6_100_455])) {
+        let options = Options { log, is_mixed: true, ..Options::new(seed) };
+        failures.extend(attempt(&options).err());
+    }
+    failures.iter().take(3).for_each(|failure| println!("{failure}"));
+    assert!(failures.is_empty(), "{} seeds failed", failures.len());
+}
+
+/// Runs groups on the real log, whose disk loses and keeps what a real one may.
+#[test]
+fn groups_on_the_real_log_lose_nothing_either() {
+    let mut failures = Vec::new();
+    for seed in seeds::chosen(0..15) {
+        let options = Options { real_log: true, steps: 4000, ..Options::new(seed) };
+        failures.extend(attempt(&options).err());
+    }
+    failures.iter().take(3).for_each(|failure| println!("{failure}"));
+    assert!(failures.is_empty(), "{} seeds failed", failures.len());
+}
+
+/// Takes out each safeguard in turn. Some are missed within a few seeds. For the others, which take
+/// up to hundreds, run `SEEDS=0..1000 cargo test -p cluster-raft safeguard --
+/// --nocapture`: it tells which seed notices which. `RAFT_WITHOUT=OnlyOwnTermCommits` tries that
+/// one only.
+#[test]
+fn safeguards_are_missed_when_they_are_taken_out() {
+    use Safeguard::{BetterLogsWin, EntriesAreSaved, MatchingEntriesStay, VotesAreSaved};
+    let thorough = are_chosen();
+    let quick = [
+        VotesAreSaved,
+        EntriesAreSaved,
+        BetterLogsWin,
+        MatchingEntriesStay,
+        Safeguard::ReadsNeedQuorum,
+        Safeguard::ReadsAwaitOwnTerm,
+    ];
+    let chosen: Vec<Safeguard> = match chosen_safeguard() {
+        Some(safeguard) => vec![safeguard],
+        // A scenario of its own shows what that one is for.
+        None if thorough => Safeguard::ALL
+            .into_iter()
+            .filter(|it| *it != Safeguard::LostVotesConfirmNoReads)
+            .collect(),
+        None => quick.to_vec(),
+    };
+    let mut unnoticed = Vec::new();
+    for safeguard in chosen {
+        let without = |seed| Options { without: Some(safeguard), ..Options::new(seed) };
+        match seeds::chosen(0..100).into_iter().find_map(|seed| attempt(&without(seed)).err()) {
+            Some(failure) => println!("{safeguard:?}: {}", failure.lines().next().unwrap_or("")),
+            None => unnoticed.push(safeguard),
+        }
+    }
+    assert!(unnoticed.is_empty(), "{unnoticed:?}");
+}

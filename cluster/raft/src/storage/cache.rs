@@ -1,0 +1,36 @@
+//! `cache.idx`: the [page cache](jetstream_disk::Disk::cache_id) that holds a log's unsynced
+//! entries. It tells a killed process, which has lost nothing, from a power loss.
+//!
+//! The file is never synced, and its errors do not matter: without it the entries count as lost.
+
+use jetstream_disk::OpenMode;
+
+use super::location::LogLocation;
+
+const FILE: &str = "cache.idx";
+
+/// The record of the present cache. Its line end keeps the rest of a longer name from counting.
+fn current(location: &LogLocation) -> Option<String> {
+    Some(location.disk.cache_id(&location.dir)? + "\n")
+}
+
+/// Records the present cache. Any earlier loss must be recorded durably by now.
+pub(super) fn record(location: &LogLocation) {
+    if let Some(name) = current(location)
+        && let Ok(file) = location.disk.open(&location.dir.join(FILE), OpenMode::Create)
+    {
+        let _ = file.write_at(name.as_bytes(), 0);
+    }
+}
+
+/// Withdraws the record: after an I/O error, a cache can show bytes that it will never write.
+pub(super) fn forget(location: &LogLocation) {
+    // A disk that fails this too has to be mounted again, which gives its cache another name.
+    let _ = location.disk.remove_file(&location.dir.join(FILE));
+}
+
+/// Whether the recorded cache is still the present one.
+pub(super) fn has_survived(location: &LogLocation) -> bool {
+    let recorded = location.disk.read(&location.dir.join(FILE));
+    current(location).is_some_and(|name| recorded.is_ok_and(|it| it.starts_with(name.as_bytes())))
+}

@@ -1,0 +1,532 @@
+//! The messages and stored state of RAFT members, and the interface between a group's engine and
+//! its log.
+//!
+//! The engine reads and writes no file. Each of its steps returns [`LogWrite`]s in the order in
+//! which they were decided; the log numbers them ([`WriteId`], the first one of a started engine is
+//! 1) and carries them out in that order. It answers with [`LogEvent`]s:
+//!
+//! - `Synced(n)`: writes 1 to `n` are durable, all of them. Only what was written before a sync
+//!   began counts.
+//! - `Failed`: the log cannot promise anything any more. The engine closes; its driver may start
+//!   the group again from the disk.
+//!
+//! After a crash the log is what some prefix of the writes has left, with one exception in each
+//! direction: appended entries may be lost from the end, one by one, and [`LogWrite::HardState`] is
+//! durable *before* a later `Append` may reach the disk, so that the log never has a term which
+//! `tav.idx` does not know.
+//!
+//! Because a confirmation names the write and not the index, a sync that ends after a truncation
+//! cannot confirm the entry that has taken the index since.
+
+use std::fmt;
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+
+/// A term: a period with at most one leader.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Term(pub u64);
+
+/// The place of an append entry in the log. The first one is 1; 0 is the place before it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Index(pub u64);
+
+/// An entry's term and index. Of two logs, the one whose last position is greater is the better
+/// one.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Position {
+    /// The term in which the entry was written. Compared first.
+    pub term: Term,
+    /// The entry's index.
+    pub index: Index,
+}
+
+/// A member's id: eight characters made of its server's name.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct PeerId(pub [u8; 8]);
+
+/// A subject that one member listens on, as the `reply` of a message gives it.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub struct Inbox(pub Bytes);
+
+/// A candidate asks for a vote.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct VoteRequest {
+    /// The term to be voted on.
+    pub term: Term,
+    /// The candidate's last entry.
+    pub last: Position,
+    /// The candidate.
+    pub candidate: PeerId,
+}
+
+/// The reply to a [`VoteRequest`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct VoteResponse {
+    /// The voter's term.
+    pub term: Term,
+    /// The voter.
+    pub voter: PeerId,
+    /// Whether the candidate has the vote.
+    pub granted: bool,
+    /// The voter's log is empty or damaged: its vote counts only if every member answers.
+    pub empty: bool,
+}
+
+/// A message that the Go server does not have. None is sent in a group that is known to have a Go
+/// member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Extension {
+    /// The kind of message.
+    pub kind: ExtensionKind,
+    /// The sender.
+    pub from: PeerId,
+    /// The sender's term.
+    pub term: Term,
+    /// A round of reads or a shard, as the kind says; else 0.
+    pub id: u64,
+    /// An entry, as the kind says; else 0.
+    pub index: Index,
+}
+
+/// The kinds of [`Extension`], with their bytes on the wire.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ExtensionKind {
+    /// Asks who else has no leader. Only those reply.
+    PreVote = 1,
+    /// The reply to `PreVote` from a member that has no leader.
+    PreVoteGrant,
+    /// The leader asks who is still in its term, for the round `id`.
+    Probe,
+    /// The reply to `Probe` from a member that is in the leader's term.
+    ProbeReply,
+    /// A follower asks for the read index of its round `id`.
+    ReadRequest,
+    /// The reads of round `id` may be served once the entry `index` is applied.
+    ReadReply,
+    /// The leader, on the shard `id`, proposes to end heartbeats. Its log ends at `index`.
+    Quiesce,
+    /// A follower on the shard `id` has applied the entry `index`, and expects no more heartbeats.
+    Quiesced,
+    /// The sender wants to hear from the leader, or from a candidate. If `id` is that of a member,
+    /// that member does, and the sender offers to lead because it hears both.
+    Wake,
+    /// The entry `index` names the sender as the successor, but it is an observer or unfit.
+    TransferDeclined,
+    /// The entries of a catch-up have arrived up to `index`, and may not be durable. Only the drivers
+    /// use this, for flow control.
+    Received,
+}
+
+/// What an [`Entry`] holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum EntryKind {
+    /// An operation of the replicated state.
+    Normal,
+    /// A snapshot as old versions wrote it.
+    OldSnapshot,
+    /// The members: a [`PeerState`].
+    PeerState,
+    /// A member joins: its id.
+    AddPeer,
+    /// A member leaves: its id.
+    RemovePeer,
+    /// The leader names its successor: the successor's id.
+    LeaderTransfer,
+    /// The replicated state as a whole.
+    Snapshot,
+    /// A kind of a later version, or 7, which the Go server never writes. Preserved but ignored.
+    Unknown(u8),
+}
+
+/// One operation of an [`AppendEntry`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Entry {
+    /// How to read `data`.
+    pub kind: EntryKind,
+    /// The operation.
+    pub data: Bytes,
+}
+
+/// What a leader sends to be appended: one place in the log, however many entries it holds. Without
+/// entries it is a heartbeat and is never stored.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AppendEntry {
+    /// The leader. Eight zero bytes on the wire stand for `None`.
+    pub leader: Option<PeerId>,
+    /// The term in which the entry was written.
+    pub term: Term,
+    /// The leader's commit index when it sent this.
+    pub commit: Index,
+    /// The position before this one.
+    pub previous: Position,
+    /// What is appended.
+    pub entries: Vec<Entry>,
+    /// The sender's term where it sends an older entry to a member that catches up; else 0
+    /// (`lterm`).
+    pub sender_term: Term,
+}
+
+/// The reply to an [`AppendEntry`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AppendEntryResponse {
+    /// Term and index of the responder's last synced entry; the responder's own term if it has seen
+    /// a later leader than the sender.
+    pub position: Position,
+    /// The responder.
+    pub peer: PeerId,
+    /// Whether the log matches the leader's up to `position`. `false` with an inbox asks for what
+    /// is missing.
+    pub success: bool,
+}
+
+/// The members of a group as `peers.idx`, snapshots and entries hold them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PeerState {
+    /// How many members there are to be. Greater than the number of `peers` until all are known.
+    pub cluster_size: u32,
+    /// The members known.
+    pub peers: Vec<PeerId>,
+    /// Whether JetStream's domain extends another one: 0 unknown, 1 yes, 2 no.
+    pub domain_extension: u16,
+}
+
+/// Term and vote, as `tav.idx` holds them.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HardState {
+    /// The latest term this member has seen.
+    pub term: Term,
+    /// The candidate it voted for in that term.
+    pub vote: Option<PeerId>,
+}
+
+/// The replicated state up to an index, in place of the entries that made it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Snapshot {
+    /// The last entry that the snapshot covers.
+    pub last: Position,
+    /// The members as of that entry.
+    pub peers: PeerState,
+    /// The replicated state.
+    pub data: Bytes,
+}
+
+/// An append entry and its bytes. The same bytes are stored and sent: they are made once at most,
+/// by `wire.rs`, or kept from the message that brought the entry.
+pub struct Record {
+    /// The entry.
+    pub entry: AppendEntry,
+    /// The entry's encoded form, once there is one.
+    pub(super) encoded: OnceLock<Bytes>,
+}
+
+/// Whether a member still has all that it ever confirmed and promised ("damaged is
+/// not short").
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Condition {
+    /// Everything is there, as far as anyone can tell.
+    #[default]
+    Sound,
+    /// Something is missing.
+    Damaged(Damage),
+}
+
+/// What is missing from a damaged member's files.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Damage {
+    /// The log had reached this position at least: it ends below it now, or does not match a
+    /// leader's yet.
+    pub mark: Position,
+    /// `tav.idx` is lost, so the member no longer knows its term or its votes.
+    pub votes_lost: bool,
+}
+
+/// The number of a [`LogWrite`], counted from 1 by engine and log alike.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct WriteId(pub u64);
+
+/// What the engine asks its log to write.
+#[derive(Clone, Debug)]
+pub enum LogWrite {
+    /// Term and vote (`tav.idx`).
+    HardState(HardState),
+    /// The committed members (`peers.idx`).
+    Peers(PeerState),
+    /// Append at `entry.previous.index + 1`, which is the end of the log.
+    Append(Arc<Record>),
+    /// Remove every entry above this index.
+    Truncate(Index),
+    /// A leader's snapshot takes the place of snapshot and log: the next entry follows `last`.
+    Install(Arc<Snapshot>),
+    /// An own snapshot: the entries up to `last` are no longer needed once it is durable, later
+    /// ones stay.
+    Compact(Arc<Snapshot>),
+    /// The log is damaged, or sound again. Must outlive a restart: a damaged log that is restarted
+    /// before it has caught up is still damaged, whatever mark was written since.
+    Condition(Condition),
+}
+
+/// What the log tells the engine.
+#[derive(Clone, Debug)]
+pub enum LogEvent {
+    /// All writes up to this one are durable.
+    Synced(WriteId),
+    /// The log has failed and accepts no more writes.
+    Failed(String),
+    /// The reply to a [`LogRead`].
+    Read(LogReadOutcome),
+}
+
+/// What the engine asks its log to read, for a member that catches up. One at a time for each
+/// member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LogRead {
+    /// The member.
+    pub peer: PeerId,
+    /// The first entry wanted. If the log begins later, the snapshot is wanted instead.
+    pub from: Index,
+    /// The last entry wanted.
+    pub through: Index,
+    /// Where to stop: the entry that reaches this many bytes is the last one of the reply.
+    pub max_bytes: usize,
+}
+
+/// The reply to a [`LogRead`].
+#[derive(Clone, Debug)]
+pub struct LogReadOutcome {
+    /// What was asked for.
+    pub read: LogRead,
+    /// What was found.
+    pub found: Found,
+}
+
+/// What a [`LogRead`] has found.
+#[derive(Clone, Debug)]
+pub enum Found {
+    /// Entries from `from` on, without a gap; at least one.
+    Entries(Vec<Arc<Record>>),
+    /// The log begins after `from`: this comes first.
+    Snapshot(Arc<Snapshot>),
+    /// Neither the entries nor a snapshot that covers them can be read. A leader steps down then.
+    Nothing,
+}
+
+/// What the log found when it was opened. The engine starts from this, or from
+/// [`Recovered::nothing`].
+#[derive(Clone, Debug, Default)]
+pub struct Recovered {
+    /// Term and vote. The term is never below that of the last entry.
+    pub hard_state: HardState,
+    /// `peers.idx`, or the snapshot's members if there is a snapshot.
+    pub peers: PeerState,
+    /// `peers.idx` alone: the members as of the last change known to be committed.
+    pub committed_peers: Vec<PeerId>,
+    /// The snapshot's last entry; (0, 0) without one.
+    pub snapshot: Position,
+    /// The log after the snapshot.
+    pub log: LogSummary,
+    /// Whether something is missing, by the mark, the files present and what
+    /// [`LogWrite::Condition`] last said.
+    pub condition: Condition,
+}
+
+/// A summary of the log for the engine: the term of each entry, and the membership changes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LogSummary {
+    /// The position that the first entry follows: the snapshot's last entry, or (0, 0).
+    pub(super) start: Position,
+    /// The last position: `start` if there is no entry.
+    pub(super) last: Position,
+    /// Where each term begins: ascending in term and index.
+    pub(super) terms: Vec<Position>,
+    /// Entries that change the members, oldest first.
+    pub(super) memberships: Vec<(Index, Entry)>,
+}
+
+impl HardState {
+    /// Whether `other` has a later term, or a vote that this one lacks.
+    pub fn is_older_than(self, other: HardState) -> bool {
+        (self.term, self.vote.is_some()) < (other.term, other.vote.is_some())
+    }
+}
+
+impl Condition {
+    /// This condition after more damage.
+    #[must_use]
+    pub fn with(self, damage: Damage) -> Condition {
+        let Condition::Damaged(known) = self else { return Condition::Damaged(damage) };
+        Condition::Damaged(Damage {
+            mark: known.mark.max(damage.mark),
+            votes_lost: known.votes_lost || damage.votes_lost,
+        })
+    }
+}
+
+impl Position {
+    /// The place before the first entry.
+    pub const START: Position = Position { term: Term(0), index: Index(0) };
+
+    /// Makes a position of plain numbers.
+    pub const fn new(term: u64, index: u64) -> Position {
+        Position { term: Term(term), index: Index(index) }
+    }
+}
+
+impl Index {
+    /// The place after this one. An index at the end of its range stays there: no log gets so far,
+    /// and a peer that claims one is refused for not matching.
+    pub const fn next(self) -> Index {
+        Index(self.0.saturating_add(1))
+    }
+
+    /// The place before this one; 0 stays 0.
+    pub const fn before(self) -> Index {
+        Index(self.0.saturating_sub(1))
+    }
+}
+
+impl EntryKind {
+    /// The kind that a byte on the wire stands for.
+    pub const fn from_byte(byte: u8) -> EntryKind {
+        match byte {
+            0 => EntryKind::Normal,
+            1 => EntryKind::OldSnapshot,
+            2 => EntryKind::PeerState,
+            3 => EntryKind::AddPeer,
+            4 => EntryKind::RemovePeer,
+            5 => EntryKind::LeaderTransfer,
+            6 => EntryKind::Snapshot,
+            other => EntryKind::Unknown(other),
+        }
+    }
+
+    /// The byte that stands for this kind on the wire.
+    pub const fn to_byte(self) -> u8 {
+        match self {
+            EntryKind::Normal => 0,
+            EntryKind::OldSnapshot => 1,
+            EntryKind::PeerState => 2,
+            EntryKind::AddPeer => 3,
+            EntryKind::RemovePeer => 4,
+            EntryKind::LeaderTransfer => 5,
+            EntryKind::Snapshot => 6,
+            EntryKind::Unknown(byte) => byte,
+        }
+    }
+
+    /// Whether the entry changes who is a member.
+    pub const fn is_membership(self) -> bool {
+        matches!(self, EntryKind::PeerState | EntryKind::AddPeer | EntryKind::RemovePeer)
+    }
+}
+
+impl AppendEntry {
+    /// The entry's own place in the log. A heartbeat has none: this is where the next entry would
+    /// stand.
+    pub const fn position(&self) -> Position {
+        Position { term: self.term, index: self.previous.index.next() }
+    }
+
+    /// The term of the leader that sent this.
+    pub fn leader_term(&self) -> Term {
+        if self.sender_term == Term(0) { self.term } else { self.sender_term }
+    }
+}
+
+impl Record {
+    /// The bytes that it counts with in queues: its operations, and an allowance for each.
+    pub fn weight(&self) -> usize {
+        self.entry.entries.iter().map(|entry| entry.data.len() + 64).sum()
+    }
+
+    /// An entry that has not been encoded yet.
+    pub fn new(entry: AppendEntry) -> Record {
+        Record { entry, encoded: OnceLock::new() }
+    }
+
+    /// An entry and the bytes that it was decoded from.
+    pub fn received(entry: AppendEntry, bytes: Bytes) -> Record {
+        Record { entry, encoded: OnceLock::from(bytes) }
+    }
+
+    /// The place of the entry's bytes. `Record::bytes` in `wire.rs` makes them, which can fail.
+    pub(super) fn encoded(&self) -> &OnceLock<Bytes> {
+        &self.encoded
+    }
+}
+
+impl Recovered {
+    /// An empty directory. `was_member`: the group has run with this member before, so its files
+    /// are lost; `false` for a group that is being created. Where nobody can tell (`_meta_`), the
+    /// reply is `true`.
+    pub fn nothing(peers: PeerState, was_member: bool) -> Recovered {
+        let lost = Damage { mark: Position::START, votes_lost: true };
+        let condition = if was_member { Condition::Damaged(lost) } else { Condition::Sound };
+        Recovered { peers, condition, ..Recovered::default() }
+    }
+}
+
+impl LogSummary {
+    /// A log without entries that goes on after `start`.
+    pub fn new(start: Position) -> LogSummary {
+        LogSummary { start, last: start, terms: Vec::new(), memberships: Vec::new() }
+    }
+
+    /// Adds the next entry. Returns `false` and changes nothing if it does not follow the last one
+    /// or has a lower term.
+    pub fn push(&mut self, entry: &AppendEntry) -> bool {
+        let position = entry.position();
+        if entry.previous != self.last
+            || position.term < self.last.term
+            || position.index == entry.previous.index
+        {
+            return false;
+        }
+        if self.terms.last().is_none_or(|run| run.term != position.term) {
+            self.terms.push(position);
+        }
+        for change in entry.entries.iter().filter(|entry| entry.kind.is_membership()) {
+            self.memberships.push((position.index, change.clone()));
+        }
+        self.last = position;
+        true
+    }
+
+    /// The last position.
+    pub fn last(&self) -> Position {
+        self.last
+    }
+}
+
+impl fmt::Display for PeerId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.escape_ascii().fmt(f)
+    }
+}
+
+impl fmt::Debug for PeerId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl fmt::Debug for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}:{}", self.term.0, self.index.0)
+    }
+}
+
+impl fmt::Debug for Inbox {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.0.escape_ascii(), f)
+    }
+}
+
+impl fmt::Debug for Record {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let AppendEntry { leader, term, commit, previous, entries, sender_term } = &self.entry;
+        let kinds: Vec<EntryKind> = entries.iter().map(|entry| entry.kind).collect();
+        let (term, commit, sender_term) = (term.0, commit.0, sender_term.0);
+        write!(f, "{leader:?} in {term} for {sender_term} commits {commit}: {previous:?} {kinds:?}")
+    }
+}

@@ -1,0 +1,187 @@
+//! Whether a stream admits another consumer.
+
+use super::ConsumerLimits;
+use crate::config::{AckPolicy, ConsumerConfig, DeliverPolicy, RetentionPolicy, StreamConfig};
+use crate::error::{ApiError, ErrorKind};
+use crate::overlaps::have_collision;
+use jetstream_util::random::Random;
+use sublist::gsl::Patterns;
+use sublist::subject::num_tokens;
+
+const MAX_NAME_LEN: usize = 255;
+/// The length of a name made up for a consumer without one.
+const GENERATED_NAME_LEN: usize = 8;
+/// How many consumers of mirrors and sources a stream may have, if its account's limit is lower.
+const MAX_INTERNAL: usize = 1_000;
+
+/// A consumer up to this [`weight`] is bounded well enough by the number of consumers.
+const FREE_WEIGHT: usize = 4 << 10;
+/// What the heavier consumers of a stream may weigh: so much for each consumer that the account
+/// allows, and at least [`MIN_TOTAL_WEIGHT`].
+const WEIGHT_PER_CONSUMER: usize = 64 << 10;
+const MIN_TOTAL_WEIGHT: usize = 32 << 20;
+/// The most [`Patterns::steps`] of their filters together, which each message may take.
+const MAX_TOTAL_STEPS: usize = 8_192;
+
+/// About the bytes that a configuration takes with its copies and its nodes in the filter indexes.
+/// Patterns count too: a message is matched against all of them once for each that it matches.
+fn weight(config: &ConsumerConfig) -> usize {
+    let texts = config
+        .filters()
+        .chain(config.metadata.iter().flat_map(|(key, value)| [key, value]))
+        .chain([&*config.sample_freq, &*config.deliver_group]);
+    let bytes: usize = texts.map(str::len).sum();
+    let tokens: usize = config.filters().map(str::as_bytes).map(num_tokens).sum();
+    let Patterns { count, steps } = Patterns::of(config.filters().map(str::as_bytes));
+    count.saturating_mul(32 * steps).saturating_add(2 * bytes + 128 * tokens)
+}
+
+/// Checks that a new or updated consumer of a limited account keeps its stream's consumers within
+/// their total weight. `all` includes the consumer's current configuration, if it has one.
+///
+/// # Errors
+/// `10012`.
+pub fn check_weight<'a>(
+    config: &ConsumerConfig,
+    limits: &ConsumerLimits,
+    all: impl Iterator<Item = (&'a str, &'a ConsumerConfig)>,
+) -> Result<(), ApiError> {
+    let Ok(limit @ 1..) = usize::try_from(limits.account_max_consumers) else { return Ok(()) };
+    let own = weight(config);
+    if own <= FREE_WEIGHT {
+        return Ok(());
+    }
+
+    let mut total = own;
+    let mut heavy = vec![config];
+    for (name, other) in all {
+        let theirs = weight(other);
+        if name == config.given_name() {
+            // Clients repeat their requests, also where a Go server has admitted too much.
+            if own <= theirs && config.filters().eq(other.filters()) {
+                return Ok(());
+            }
+        } else if theirs > FREE_WEIGHT {
+            total = total.saturating_add(theirs);
+            heavy.push(other);
+        }
+    }
+
+    let filters = heavy.into_iter().flat_map(|it| it.filters()).map(str::as_bytes);
+    if total > limit.saturating_mul(WEIGHT_PER_CONSUMER).max(MIN_TOTAL_WEIGHT)
+        || Patterns::of(filters).steps > MAX_TOTAL_STEPS
+    {
+        let text = "filters and metadata of the stream's consumers are too large in total";
+        return Err(ErrorKind::ConsumerCreate.with(text));
+    }
+    Ok(())
+}
+
+/// Checks a new consumer that is marked as that of a mirror or source. These do not count towards
+/// `max_consumers`, but any client can set the mark, so a limited account has a limit for them too.
+///
+/// # Errors
+/// `10026` when there are too many.
+pub fn check_internal<'a>(
+    config: &ConsumerConfig,
+    limits: &ConsumerLimits,
+    others: impl Iterator<Item = (&'a str, &'a ConsumerConfig)>,
+) -> Result<(), ApiError> {
+    if config.is_internal()
+        && let Ok(limit @ 1..) = usize::try_from(limits.account_max_consumers)
+        && others.filter(|(_, other)| other.is_internal()).count() >= limit.max(MAX_INTERNAL)
+    {
+        return Err(ErrorKind::MaximumConsumersLimit.into());
+    }
+    Ok(())
+}
+
+/// Checks a new consumer against the others of its stream, given by name and configuration.
+///
+/// # Errors
+/// `10026` when there are too many; on work queues `10098`, `10101`, `10099` and `10100`; `10102`
+/// for a name that is too long.
+pub fn check_new<'a>(
+    config: &ConsumerConfig,
+    stream: &StreamConfig,
+    limits: &ConsumerLimits,
+    others: impl Iterator<Item = (&'a str, &'a ConsumerConfig)> + Clone,
+) -> Result<(), ApiError> {
+    check_internal(config, limits, others.clone())?;
+
+    let of_account = limits.account_max_consumers;
+    let mut allowed = stream.max_consumers;
+    if allowed <= 0 || (of_account > 0 && of_account < allowed) {
+        allowed = of_account;
+    }
+    if allowed <= 0 {
+        allowed = limits.server_max_consumers;
+    }
+    // There may be very many consumers, so count only up to the limit.
+    let counts = |(_, other): &(&str, &ConsumerConfig)| !other.is_internal();
+    let full = usize::try_from(allowed).ok().filter(|allowed| *allowed > 0);
+    if let Some(full) = full
+        && !config.is_internal()
+        && others.clone().filter(counts).take(full).count() >= full
+    {
+        return Err(ErrorKind::MaximumConsumersLimit.into());
+    }
+
+    if stream.retention == RetentionPolicy::WorkQueue && !config.is_internal() {
+        if !matches!(config.ack_policy, AckPolicy::Explicit | AckPolicy::FlowControl) {
+            return Err(ErrorKind::ConsumerWorkQueueRequiresExplicitAck.into());
+        }
+        if config.deliver_policy != DeliverPolicy::All {
+            return Err(ErrorKind::ConsumerWorkQueueConsumerNotDeliverAll.into());
+        }
+        if others.clone().any(|other| counts(&other)) {
+            if config.filters().next().is_none() {
+                return Err(ErrorKind::ConsumerWorkQueueMultipleUnfiltered.into());
+            }
+            check_partition(config, others)?;
+        }
+    }
+
+    if config.given_name().len() > MAX_NAME_LEN {
+        return Err(ErrorKind::ConsumerNameTooLong.with(MAX_NAME_LEN));
+    }
+    Ok(())
+}
+
+/// Checks that no other consumer of a work queue gets a message this one would get.
+///
+/// # Errors
+/// `10100`.
+pub fn check_partition<'a>(
+    config: &ConsumerConfig,
+    others: impl Iterator<Item = (&'a str, &'a ConsumerConfig)> + Clone,
+) -> Result<(), ApiError> {
+    // A mirror or source shares the jobs of the workers, also when it asks for its consumer again.
+    if config.sourcing {
+        return Ok(());
+    }
+
+    let name = config.given_name();
+    let others: Vec<&ConsumerConfig> = others
+        .filter(|(other, config)| *other != name && !config.is_internal())
+        .map(|(_, config)| config)
+        .collect();
+    if others.is_empty() || config.filters().next().is_none() {
+        return Ok(());
+    }
+    let taken = others.iter().flat_map(|other| other.filters()).map(str::as_bytes);
+    if others.iter().any(|other| other.filters().next().is_none())
+        || have_collision(config.filters().map(str::as_bytes), taken)
+            .map_err(|error| ErrorKind::StreamInvalidConfig.with(error))?
+    {
+        return Err(ErrorKind::ConsumerWorkQueueConsumerNotUnique.into());
+    }
+    Ok(())
+}
+
+/// A name for a consumer that was given none; `random` is different each time.
+pub fn generated_name(random: u64) -> String {
+    let mut name = String::with_capacity(GENERATED_NAME_LEN);
+    Random::new(random).append_name(GENERATED_NAME_LEN, &mut name);
+    name
+}

@@ -1,0 +1,149 @@
+//! A request to create or update a consumer, against the subject it came on.
+
+use crate::config::{AckPolicy, ConsumerConfig, RetentionPolicy, StreamConfig};
+use crate::error::{ApiError, ErrorKind};
+
+/// How the subjects start.
+const CREATE: [&str; 4] = ["$JS", "API", "CONSUMER", "CREATE"];
+const DURABLE_CREATE: [&str; 5] = ["$JS", "API", "CONSUMER", "DURABLE", "CREATE"];
+
+/// The metadata with which a request moves the durable consumer of a mirror or source back behind
+/// its ack floor: a sequence or a time. A Go replica would refuse a change of the start itself.
+pub const EARLIER_START: &str = "_nats.sourcing.start";
+
+/// How a consumer is asked for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Form {
+    /// Without a name in the subject.
+    Ephemeral,
+    /// With a name, and possibly a filter.
+    Named,
+    /// The old way for durables.
+    Durable,
+}
+
+/// Checks that subject and request agree, and puts the name of the subject into the
+/// configuration. `stream_name` is the one the request gives.
+///
+/// # Errors
+/// The first rule that is broken, from the number of tokens to replicas; `None`
+/// for a subject that is not one of these at all, which gets no reply.
+pub(crate) fn check(
+    subject: &str,
+    stream_name: &str,
+    config: &mut ConsumerConfig,
+) -> Result<(), Option<ApiError>> {
+    let tokens: Vec<&str> = subject.split('.').collect();
+    let (form, rest) = if let Some(rest) = tokens.strip_prefix(&DURABLE_CREATE) {
+        if rest.len() != 2 {
+            return Err(Some(ErrorKind::ConsumerDurableNameNotInSubject.into()));
+        }
+        (Form::Durable, rest)
+    } else if let Some(rest) = tokens.strip_prefix(&CREATE) {
+        (if rest.len() == 1 { Form::Ephemeral } else { Form::Named }, rest)
+    } else {
+        return Err(None);
+    };
+    let [stream, rest @ ..] = rest else { return Err(None) };
+    check_parts(form, stream, rest, stream_name, config).map_err(Some)
+}
+
+fn check_parts(
+    form: Form,
+    stream: &str,
+    rest: &[&str],
+    stream_name: &str,
+    config: &mut ConsumerConfig,
+) -> Result<(), ApiError> {
+    if stream != stream_name {
+        return Err(ErrorKind::StreamMismatch.into());
+    }
+
+    let (name, filter) = match rest {
+        [] => (config.name.clone(), String::new()),
+        [name, filter @ ..] => ((*name).to_owned(), filter.join(".")),
+    };
+    if name.contains(['/', '\\']) {
+        return Err(ErrorKind::ConsumerNameContainsPathSeparators.into());
+    }
+    match form {
+        Form::Durable if !config.is_durable() => {
+            return Err(ErrorKind::ConsumerDurableNameNotSet.into());
+        }
+        Form::Durable | Form::Named if config.is_durable() && config.durable_name != name => {
+            return Err(ErrorKind::ConsumerDurableNameNotMatchSubject.into());
+        }
+        Form::Ephemeral if config.is_durable() => {
+            return Err(ErrorKind::ConsumerEphemeralWithDurableName.into());
+        }
+        Form::Durable | Form::Named => config.name = name,
+        Form::Ephemeral => {}
+    }
+
+    if !filter.is_empty() {
+        if !config.filter_subjects.is_empty() {
+            return Err(ErrorKind::ConsumerMultipleFiltersNotAllowed.into());
+        }
+        if filter != config.filter_subject {
+            return Err(ErrorKind::ConsumerCreateFilterSubjectMismatch.into());
+        }
+    }
+    if config.num_replicas > 1 {
+        return Err(ErrorKind::StreamReplicasNotSupported.into());
+    }
+    Ok(())
+}
+
+/// Turns the request of a source or mirror into what its origin creates.
+///
+/// `random_name` distinguishes consumers that are requested again under the same name.
+pub fn prepare_sourcing(config: &mut ConsumerConfig, stream: &StreamConfig, random_name: &str) {
+    if !config.direct || !config.sourcing || config.name.is_empty() {
+        return;
+    }
+    if stream.retention == RetentionPolicy::Limits {
+        config.name = format!("{}-{random_name}", config.name);
+    } else {
+        config.direct = false;
+        config.durable_name.clone_from(&config.name);
+        config.ack_policy = AckPolicy::FlowControl;
+        config.ack_wait = 0;
+        config.max_deliver = 0;
+        config.inactive_threshold = 0;
+    }
+}
+
+/// Keeps what a request cannot change of the consumer it names: how long it is paused, and where a
+/// durable source started.
+pub fn keep_unchangeable(config: &mut ConsumerConfig, current: &ConsumerConfig) {
+    config.pause_until = current.pause_until;
+    if config.sourcing && config.is_durable() {
+        // With other filters a source has no position, and would store its messages again.
+        if starts_earlier(config, current) && config.filters().eq(current.filters()) {
+            set_earlier_start(config);
+        }
+        config.deliver_policy = current.deliver_policy;
+        config.opt_start_seq = current.opt_start_seq;
+        config.opt_start_time = current.opt_start_time;
+    }
+}
+
+/// Makes a request move an existing durable back to the requested start.
+pub fn set_earlier_start(config: &mut ConsumerConfig) {
+    let start = match config.opt_start_time {
+        Some(time) => time.to_timestamp().to_string(),
+        None => config.opt_start_seq.max(1).to_string(),
+    };
+    config.metadata.insert(EARLIER_START, &start);
+}
+
+/// Whether the requested start may lie before the one that the consumer was created with.
+fn starts_earlier(requested: &ConsumerConfig, current: &ConsumerConfig) -> bool {
+    if requested.opt_start_seq > 0 {
+        return requested.opt_start_seq < current.opt_start_seq;
+    }
+    let [time, current_time] =
+        [requested, current].map(|it| it.opt_start_time.map(|time| time.to_timestamp()));
+    // No time is earlier than any.
+    current.opt_start_seq > 1 || time < current_time
+}

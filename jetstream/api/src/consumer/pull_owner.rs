@@ -1,0 +1,740 @@
+//! The owner of pull requests: the connection of the client that has sent them.
+//!
+//! A consumer's leader keeps waiting requests only in memory, and a link can lose a request in
+//! transit. Only the client's connection ends together with the client, so the connection records
+//! each request and counts the deliveries. When a request may be lost, the owner sends the rest of
+//! the request again, and the client notices nothing. A request may be lost if:
+//!
+//! * a server says so, with `409 Leadership Change` or `409 Server Shutdown`;
+//! * the subscriptions that receive the request have changed;
+//! * a heartbeat is missing, or the status that ends an expired request.
+//!
+//! A request that only seems lost may have deliveries on their way. So a repetition has
+//! [two steps](super::pull_tag). First the consumer drops the subscription's requests, and confirms
+//! that after its last delivery. Then the owner sends what is left. The reply subject stays that of
+//! the client, because permissions and imports on the way may allow no other subject.
+//!
+//! A Go server takes the first step for a further request, and so may hold a copy until it expires.
+//!
+//! Invariant: the client gets at most one final status for a request.
+
+use super::pull_request::PullRequest;
+use super::pull_tag::{PROBES, PULL_OWNER, PullTag, REPLACES, RESENT, WITHDRAWN};
+use crate::consumer::pull_status::PIN_ID;
+use crate::consumer::pull_status::status_with_counts;
+use crate::consumer::pull_status::{PIN_TIME_LEFT, pin_time_left};
+use crate::headers;
+use bytes::Bytes;
+use std::collections::VecDeque;
+use std::ops::Range;
+use std::time::Duration;
+use xxhash_rust::xxh64::xxh64;
+
+/// How often the driver checks who receives the open requests, unless an account has very many.
+pub const RECEIVERS_INTERVAL: Duration = Duration::from_millis(500);
+/// The delay before requests are resent. The statuses and deliveries of one event arrive within it.
+const RESEND_DELAY: Duration = Duration::from_millis(10);
+/// The delay after a new receiver has appeared. The former leader's status arrives within it, and
+/// may name a pinned client.
+const NEW_RECEIVER_DELAY: Duration = Duration::from_millis(50);
+/// The least time by which a heartbeat must be late to count as missing.
+const MIN_HEARTBEAT_DELAY: Duration = Duration::from_secs(1);
+/// How long the owner waits in silence for the status of an expired request.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long after its last message a consumer that cannot be reached is expected to return.
+const RETURN_TIMEOUT: Duration = Duration::from_secs(300);
+/// Client libraries put a random token of 22 bytes into the subject of an inbox.
+const MIN_RANDOM_TOKEN_BYTES: usize = 16;
+/// The open requests of one subscription. Client libraries have one or two.
+const MAX_REQUESTS: usize = 128;
+/// The subject, reply subject, headers and body of a request together.
+const MAX_REQUEST_BYTES: usize = 1_024;
+
+/// A pull request as a client has published it.
+#[derive(Clone, Copy, Debug)]
+pub struct PublishedPull<'a> {
+    /// The subject, in the client's account.
+    pub subject: &'a [u8],
+    /// The reply subject, which the owner's subscription matches.
+    pub reply: &'a [u8],
+    /// The header block, or empty.
+    pub header: &'a [u8],
+    /// The body.
+    pub body: &'a [u8],
+}
+
+/// What the driver does with a request that the client has published.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum PullAction {
+    /// Publish the request unchanged. The owner does not follow the request.
+    Ignore,
+    /// Publish the request with this header block, and then call [`PullOwner::sent`].
+    Send(Vec<u8>),
+    /// Publish nothing. The request leaves with the open requests that are about to be resent.
+    Defer,
+}
+
+/// What the driver does with a status for the client.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum StatusAction {
+    /// Deliver the status unchanged.
+    Deliver,
+    /// Deliver the status without the header [`PULL_OWNER`].
+    RemoveTag,
+    /// Do not deliver the status: the request goes on, or has already ended.
+    Withhold,
+}
+
+/// The result of publishing a request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PullOutcome {
+    /// A consumer, a link or the queue of a consumer without a leader has taken the request.
+    Taken,
+    /// Nobody has taken the request. The consumer may be behind a link that is down.
+    Unreachable,
+    /// The request addresses this server's JetStream, which knows no such consumer.
+    UnknownConsumer,
+}
+
+/// A change of the subscriptions that receive the requests.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ReceiverChange {
+    /// A new subscription has appeared: a new leader, or a link that has reconnected.
+    Appeared,
+    /// All subscriptions have ended.
+    Gone,
+}
+
+/// What the driver must do for a [`PullOwner`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum OwnerEffect {
+    /// Publish a request to [`PullOwner::subject`] in the client's name. Call [`PullOwner::sent`]
+    /// after the last request.
+    Resend {
+        /// The reply subject.
+        reply: Bytes,
+        /// The header block.
+        header: Vec<u8>,
+        /// The body.
+        body: String,
+    },
+    /// Send a status to the client's subscription.
+    Status {
+        /// The reply subject of the request.
+        reply: Bytes,
+        /// The header block.
+        header: String,
+    },
+    /// Tell the client that the request with this reply subject has found no responder.
+    NoResponders(Bytes),
+}
+
+/// Messages and bytes that a client expects. Bytes count only for requests with `max_bytes`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+struct Counts {
+    messages: i64,
+    bytes: i64,
+}
+
+struct OpenRequest {
+    /// The number in the request's [`PullTag`].
+    number: u64,
+    /// The request as it was last sent.
+    request: PullRequest,
+    /// The client's own header block.
+    header: Bytes,
+    expires_at: Option<Duration>,
+}
+
+/// The open requests with one reply subject.
+///
+/// A delivery does not say which of these requests it serves. So the owner counts as client
+/// libraries do, for all requests together.
+struct OpenReply {
+    subject: Bytes,
+    expected: Counts,
+    has_byte_limit: bool,
+    /// The oldest request comes first.
+    requests: VecDeque<OpenRequest>,
+}
+
+/// How far a repetition has come.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Repetition {
+    /// A consumer may hold or have served requests, so the counts may be too high.
+    NotBegun,
+    /// The first step was the last transmission.
+    Probing,
+    /// The consumer has answered the first step, and has got no request since.
+    Counted,
+}
+
+/// The pinned client that a former leader has named.
+struct Pin {
+    id: String,
+    until: Duration,
+}
+
+/// The pull requests whose messages go to one subscription of a client; see the module.
+///
+/// All times are durations since any fixed instant. The driver:
+///
+/// 1. passes each request to [`PullOwner::pull`], and each message for the subscription to
+///    [`PullOwner::delivered`] or [`PullOwner::status`];
+/// 2. reports [`PullOwner::receivers_changed`] before each request, and every
+///    [`RECEIVERS_INTERVAL`] while requests are open;
+/// 3. calls [`PullOwner::tick`] at [`PullOwner::deadline`].
+pub struct PullOwner {
+    /// See [`PullTag::inbox`].
+    inbox: u64,
+    subject: Bytes,
+    replies: Vec<OpenReply>,
+    /// The numbers of the transmissions that no later transmission has replaced.
+    numbers: Range<u64>,
+    /// The consumer may hold requests of this subscription that the client no longer counts on.
+    must_replace: bool,
+    /// Since when the client has waited without getting anything.
+    silent_since: Duration,
+    /// When the consumer last sent a message or a heartbeat.
+    served_at: Option<Duration>,
+    resend_at: Option<Duration>,
+    repetition: Repetition,
+    /// When the open requests were last resent.
+    resent_at: Option<Duration>,
+    /// Somebody has taken the last transmission.
+    is_taken: bool,
+    /// When the requests expire that a Go server may hold beside their originals.
+    copies: Vec<Duration>,
+    pin: Option<Pin>,
+    /// The subscription has had a request that the owner cannot follow, so all counts are unknown.
+    is_disabled: bool,
+}
+
+impl PullOwner {
+    /// Creates the owner for a subscription with that subject in that account. `random` must differ
+    /// between the connections of one client.
+    pub fn new(account: &str, subscription: &[u8], random: u64) -> PullOwner {
+        // The upper bits leave room for counting.
+        let first = random >> 2;
+        // Unrelated connections may share a short subject or a wildcard such as `_INBOX.>`.
+        let is_private = !subscription.ends_with(b">")
+            && subscription
+                .split(|byte| *byte == b'.')
+                .any(|it| it.len() >= MIN_RANDOM_TOKEN_BYTES);
+        let scope = if is_private { xxh64(account.as_bytes(), 0) } else { random };
+        PullOwner {
+            inbox: xxh64(subscription, scope),
+            subject: Bytes::new(),
+            replies: Vec::new(),
+            numbers: first..first,
+            must_replace: true,
+            silent_since: Duration::ZERO,
+            served_at: None,
+            resend_at: None,
+            repetition: Repetition::NotBegun,
+            resent_at: None,
+            is_taken: true,
+            copies: Vec::new(),
+            pin: None,
+            is_disabled: false,
+        }
+    }
+
+    /// The subject to which the open requests were published.
+    pub fn subject(&self) -> &Bytes {
+        &self.subject
+    }
+
+    /// The number of open requests. Each takes about a kilobyte at most.
+    pub fn open_requests(&self) -> usize {
+        self.replies.iter().map(|reply| reply.requests.len()).sum()
+    }
+
+    /// The bytes that the owner has allocated.
+    pub fn heap_bytes(&self) -> usize {
+        self.subject.len()
+            + self.replies.capacity() * size_of::<OpenReply>()
+            + self.replies.iter().map(OpenReply::heap_bytes).sum::<usize>()
+            + self.copies.capacity() * size_of::<Duration>()
+            + self.pin.as_ref().map_or(0, |pin| pin.id.capacity())
+    }
+
+    /// Records a request that the client has published.
+    pub fn pull(&mut self, pull: PublishedPull<'_>, now: Duration) -> PullAction {
+        if self.has_missed_heartbeats(now) {
+            // Client libraries start anew after two missed heartbeats.
+            self.forget_requests();
+        }
+        let Some(request) = self.parse_if_followed(pull) else {
+            self.disable();
+            return PullAction::Ignore;
+        };
+
+        if self.replies.is_empty() {
+            self.silent_since = now;
+            self.resend_at = None;
+            self.resent_at = None;
+        }
+        if self.subject != pull.subject {
+            self.subject = Bytes::copy_from_slice(pull.subject);
+            self.served_at = None;
+        }
+
+        // A client that pulls without heartbeats does not repeat its request after a reconnect, so
+        // the request from its former connection is still wanted.
+        let replaces = self.resend_at.is_none()
+            && std::mem::take(&mut self.must_replace)
+            && !request.heartbeat.is_zero();
+        if replaces {
+            self.numbers.start = self.numbers.end;
+        }
+        let tag = next_tag(self.inbox, &mut self.numbers);
+        let lifetime =
+            request.expires.map(|nanos| Duration::from_nanos(nanos.max(0).unsigned_abs()));
+        let open = OpenRequest {
+            number: tag.number,
+            request,
+            header: Bytes::copy_from_slice(pull.header),
+            expires_at: lifetime.map(|lifetime| now.saturating_add(lifetime)),
+        };
+        match self.position(pull.reply) {
+            Some(at) => self.replies[at].add(open),
+            None => self.replies.push(OpenReply::new(pull.reply, open)),
+        }
+
+        if self.resend_at.is_some() {
+            self.resend_by(now + RESEND_DELAY);
+            return PullAction::Defer;
+        }
+        self.repetition = Repetition::NotBegun;
+        let mut header = pull.header.to_vec();
+        let value = if replaces { format!("{tag} {REPLACES}") } else { tag.to_string() };
+        headers::append(&mut header, PULL_OWNER, &value);
+        PullAction::Send(header)
+    }
+
+    /// Stops following the subscription's requests permanently. The consumer's statuses then reach
+    /// the client, as they do on a Go server.
+    pub fn disable(&mut self) {
+        self.is_disabled = true;
+        self.forget_requests();
+    }
+
+    /// Records the outcome of a transmission. Requests that cannot wait for their consumer end.
+    pub fn sent(&mut self, outcome: PullOutcome, now: Duration, effects: &mut Vec<OwnerEffect>) {
+        self.is_taken = outcome == PullOutcome::Taken;
+        if self.is_taken {
+            return;
+        }
+
+        // After "no responders", a client that pulls continuously waits for missed heartbeats.
+        let is_continuous = self.heartbeats().any(|interval| !interval.is_zero())
+            && self.served_at.is_some_and(|at| now < at + RETURN_TIMEOUT);
+        let was_accepted = self.resent_at.is_some();
+        self.replies.retain(|reply| {
+            let waits = outcome == PullOutcome::Unreachable
+                && (is_continuous || was_accepted)
+                && reply.expires_at().is_some();
+            if !waits {
+                effects.push(OwnerEffect::NoResponders(reply.subject.clone()));
+            }
+            waits
+        });
+    }
+
+    /// Counts a message that a consumer has delivered on `reply`. `size` is the sum of its subject,
+    /// reply subject, headers and body in bytes.
+    pub fn delivered(&mut self, reply: &[u8], header: &[u8], size: usize, now: Duration) {
+        let Some(at) = self.position(reply) else { return };
+        self.silent_since = now;
+        self.served_at = Some(now);
+
+        let open = &mut self.replies[at];
+        open.expected.subtract(Counts { messages: 1, bytes: i64::try_from(size).unwrap_or(0) });
+        open.record_pin_id(header);
+        if open.is_complete() {
+            self.replies.swap_remove(at);
+        }
+    }
+
+    /// Follows a message on `reply` that has headers and no body, and is no delivery.
+    pub fn status(&mut self, reply: &[u8], header: &[u8], now: Duration) -> StatusAction {
+        let Some(status) = parser::headers::status(header) else { return StatusAction::Deliver };
+        let tag = PullTag::of(header);
+        let deliver = if tag.is_some() { StatusAction::RemoveTag } else { StatusAction::Deliver };
+        if self.is_disabled {
+            return deliver;
+        }
+
+        let is_interruption = status.code == 409
+            && matches!(status.description, b"Leadership Change" | b"Server Shutdown");
+        if is_interruption {
+            self.record_pin(header, now);
+        }
+        if tag.is_some_and(|tag| !self.numbers.contains(&tag.number)) {
+            return StatusAction::Withhold;
+        }
+        let position = self.position(reply);
+        if tag.is_some() && status.description == WITHDRAWN.as_bytes() {
+            if self.repetition == Repetition::Probing {
+                self.repetition = Repetition::Counted;
+            }
+            self.resend_by(now);
+            return StatusAction::Withhold;
+        }
+        if is_interruption {
+            // Without a tag or an open request, the status is for a request that has ended.
+            if tag.is_some() || position.is_some() {
+                self.resend_by(now + RESEND_DELAY);
+            }
+            return StatusAction::Withhold;
+        }
+
+        if tag.is_none()
+            && status.description == b"Request Timeout"
+            && self.ends_copy(position, now)
+        {
+            return StatusAction::Withhold;
+        }
+
+        let Some(at) = position else { return deliver };
+        self.silent_since = now;
+        if status.code == 100 {
+            self.served_at = Some(now);
+        } else if status.description == b"Consumer Deleted" {
+            self.served_at = None;
+            self.forget_requests();
+        } else {
+            self.replies[at].end_request(tag, Counts::of_status(header), now);
+            if self.replies[at].is_complete() {
+                self.replies.swap_remove(at);
+            }
+        }
+        deliver
+    }
+
+    /// Records that the open requests may be lost, because their receivers have changed.
+    pub fn receivers_changed(&mut self, change: ReceiverChange, now: Duration) {
+        self.resend_by(match change {
+            ReceiverChange::Appeared => now + NEW_RECEIVER_DELAY,
+            // A successor usually appears first.
+            ReceiverChange::Gone => now + RECEIVERS_INTERVAL,
+        });
+    }
+
+    /// When [`PullOwner::tick`] has something to do.
+    pub fn deadline(&self) -> Option<Duration> {
+        if self.replies.is_empty() {
+            return None;
+        }
+
+        let expiry = self.replies.iter().filter_map(OpenReply::expires_at).min();
+        let missing_status = match expiry {
+            Some(at) if self.is_taken => {
+                Some(at.max(self.silent_since).saturating_add(STATUS_TIMEOUT))
+            }
+            unanswered => unanswered,
+        };
+
+        // One repetition is enough: soon afterwards the client itself misses the heartbeats.
+        let shortest = self.heartbeats().filter(|interval| !interval.is_zero()).min();
+        let late_at = shortest.map(|interval| {
+            let delay = (interval / 2).max(MIN_HEARTBEAT_DELAY);
+            self.silent_since.saturating_add(interval).saturating_add(delay)
+        });
+        let missing_heartbeat = late_at.filter(|late| self.resent_at.is_none_or(|at| at < *late));
+
+        // A client can send statuses to itself, and must not gain much work from each.
+        let pause = RESEND_DELAY * self.open_requests() as u32;
+        let earliest = self.resent_at.map_or(Duration::ZERO, |at| at + pause);
+        let interrupted = self.resend_at.map(|due| due.max(earliest));
+
+        [interrupted, missing_status, missing_heartbeat].into_iter().flatten().min()
+    }
+
+    /// Resends the requests that may be lost, and ends those among them that have expired.
+    pub fn tick(&mut self, now: Duration, effects: &mut Vec<OwnerEffect>) {
+        if self.deadline().is_none_or(|due| now < due) {
+            return;
+        }
+        self.numbers.start = self.numbers.end;
+        self.must_replace = true;
+        self.resend_at = None;
+        self.resent_at = Some(now);
+        self.repetition = match self.repetition {
+            Repetition::Counted => Repetition::NotBegun,
+            Repetition::NotBegun | Repetition::Probing => Repetition::Probing,
+        };
+
+        // A client that is about to miss its heartbeats pulls again for that reason. A status
+        // would make it pull twice.
+        let tells_client = !self.has_missed_heartbeats(now);
+        let mut replies = std::mem::take(&mut self.replies);
+        for reply in &mut replies {
+            if let Some(expired) = reply.divide_among_requests(now)
+                && tells_client
+            {
+                let header =
+                    status_with_counts("408 Request Timeout", expired.messages, expired.bytes);
+                effects.push(OwnerEffect::Status { reply: reply.subject.clone(), header });
+                self.silent_since = now;
+            }
+            for open in &mut reply.requests {
+                effects.push(self.resend(&reply.subject, open, now));
+            }
+        }
+        replies.retain(|reply| !reply.requests.is_empty());
+        self.replies = replies;
+    }
+
+    /// Ends the requests that no consumer is known to hold, because the client's server closes the
+    /// connection. Other requests may be served after the client has reconnected.
+    pub fn shut_down(&mut self, effects: &mut Vec<OwnerEffect>) {
+        if self.resend_at.is_some() || !self.is_taken {
+            for OpenReply { subject, expected, .. } in self.replies.drain(..) {
+                let header =
+                    status_with_counts("409 Server Shutdown", expected.messages, expected.bytes);
+                effects.push(OwnerEffect::Status { reply: subject, header });
+            }
+        }
+    }
+
+    /// Parses a request, unless the owner could not attribute its messages or has no room for it.
+    fn parse_if_followed(&mut self, pull: PublishedPull<'_>) -> Option<PullRequest> {
+        let PublishedPull { subject, reply, header, body } = pull;
+        self.replies.iter_mut().for_each(OpenReply::forget_served_requests);
+        if self.is_disabled
+            || subject.len() + reply.len() + header.len() + body.len() > MAX_REQUEST_BYTES
+            || self.open_requests() >= MAX_REQUESTS
+            || (!self.replies.is_empty() && self.subject != subject)
+            || headers::value(header, PULL_OWNER).is_some()
+        {
+            return None;
+        }
+
+        let mut request = PullRequest::parse(body).ok()?;
+        request.batch = request.batch.max(1);
+        request.max_bytes = request.max_bytes.max(0);
+        let mixes_limits = self
+            .position(reply)
+            .is_some_and(|at| self.replies[at].has_byte_limit != (request.max_bytes > 0));
+        (!mixes_limits).then_some(request)
+    }
+
+    fn position(&self, reply: &[u8]) -> Option<usize> {
+        self.replies.iter().position(|open| open.subject == reply)
+    }
+
+    fn forget_requests(&mut self) {
+        self.replies = Vec::new();
+        self.must_replace = true;
+    }
+
+    /// The heartbeat intervals of the open requests; zero for a request without heartbeats.
+    fn heartbeats(&self) -> impl Iterator<Item = Duration> {
+        self.replies.iter().flat_map(|reply| &reply.requests).map(|open| open.request.heartbeat)
+    }
+
+    /// Whether nearly two heartbeat intervals of each open request have passed in silence.
+    fn has_missed_heartbeats(&self, now: Duration) -> bool {
+        let silence = now.saturating_sub(self.silent_since);
+        let is_missed =
+            |interval: Duration| !interval.is_zero() && interval.saturating_mul(19) / 10 <= silence;
+        !self.replies.is_empty() && self.heartbeats().all(is_missed)
+    }
+
+    fn resend_by(&mut self, due: Duration) {
+        self.resend_at = Some(self.resend_at.map_or(due, |earlier| earlier.min(due)));
+    }
+
+    /// Whether a Go server's timeout is that of a copy, whose request has already ended. A client
+    /// pulls again for each timeout, and would keep the copy for ever.
+    fn ends_copy(&mut self, position: Option<usize>, now: Duration) -> bool {
+        self.forget_old_copies(now);
+        let mut requests = position.iter().flat_map(|at| &self.replies[*at].requests);
+        if requests.any(|open| open.has_expired(now)) {
+            return false;
+        }
+        let expired = self.copies.iter().position(|expires_at| *expires_at <= now);
+        expired.map(|at| self.copies.swap_remove(at)).is_some()
+    }
+
+    fn forget_old_copies(&mut self, now: Duration) {
+        self.copies.retain(|expires_at| now < expires_at.saturating_add(STATUS_TIMEOUT));
+    }
+
+    fn record_pin(&mut self, header: &[u8], now: Duration) {
+        if header.len() <= MAX_REQUEST_BYTES
+            && let Some((id, left)) = headers::value(header, PIN_ID).zip(pin_time_left(header))
+        {
+            let id = String::from_utf8_lossy(id).into_owned();
+            self.pin = Some(Pin { id, until: now.saturating_add(left) });
+        }
+    }
+
+    fn resend(&mut self, reply: &Bytes, open: &mut OpenRequest, now: Duration) -> OwnerEffect {
+        let tag = next_tag(self.inbox, &mut self.numbers);
+        open.number = tag.number;
+        self.forget_old_copies(now);
+        if self.repetition == Repetition::Probing && self.copies.len() < MAX_REQUESTS {
+            self.copies.extend(open.expires_at);
+        }
+
+        let mut header = open.header.to_vec();
+        let step = if self.repetition == Repetition::Probing { PROBES } else { RESENT };
+        let value = if std::mem::take(&mut self.must_replace) {
+            format!("{tag} {REPLACES} {step}")
+        } else {
+            format!("{tag} {step}")
+        };
+        headers::append(&mut header, PULL_OWNER, &value);
+        if let Some(pin) = self.pin.as_ref().filter(|pin| now < pin.until) {
+            headers::append(&mut header, PIN_ID, &pin.id);
+            headers::append(&mut header, PIN_TIME_LEFT, &(pin.until - now).as_nanos().to_string());
+        }
+
+        let nanos_left = |at: Duration| i64::try_from((at - now).as_nanos()).unwrap_or(i64::MAX);
+        open.request.expires = open.expires_at.map(nanos_left);
+        OwnerEffect::Resend { reply: reply.clone(), header, body: open.request.encode() }
+    }
+}
+
+fn next_tag(inbox: u64, numbers: &mut Range<u64>) -> PullTag {
+    let number = numbers.end;
+    numbers.end += 1;
+    PullTag { inbox, number }
+}
+
+impl Counts {
+    /// Returns what a final status says was left of a request.
+    fn of_status(header: &[u8]) -> Option<Counts> {
+        let number = |name| str::from_utf8(headers::value(header, name)?).ok()?.parse().ok();
+        let messages = number("Nats-Pending-Messages")?;
+        Some(Counts { messages, bytes: number("Nats-Pending-Bytes").unwrap_or(0) })
+    }
+
+    fn add(&mut self, more: Counts) {
+        self.messages = self.messages.saturating_add(more.messages);
+        self.bytes = self.bytes.saturating_add(more.bytes);
+    }
+
+    fn subtract(&mut self, less: Counts) {
+        self.messages = self.messages.saturating_sub(less.messages.max(0)).max(0);
+        self.bytes = self.bytes.saturating_sub(less.bytes.max(0)).max(0);
+    }
+
+    fn is_exhausted(self, has_byte_limit: bool) -> bool {
+        self.messages == 0 || (has_byte_limit && self.bytes == 0)
+    }
+}
+
+impl OpenRequest {
+    fn counts(&self) -> Counts {
+        Counts { messages: self.request.batch, bytes: self.request.max_bytes }
+    }
+
+    fn has_expired(&self, now: Duration) -> bool {
+        self.expires_at.is_some_and(|at| at <= now)
+    }
+}
+
+impl OpenReply {
+    fn new(subject: &[u8], first: OpenRequest) -> OpenReply {
+        OpenReply {
+            subject: Bytes::copy_from_slice(subject),
+            expected: first.counts(),
+            has_byte_limit: first.request.max_bytes > 0,
+            requests: VecDeque::from([first]),
+        }
+    }
+
+    fn add(&mut self, open: OpenRequest) {
+        self.expected.add(open.counts());
+        self.requests.push_back(open);
+    }
+
+    fn heap_bytes(&self) -> usize {
+        let of_request = |open: &OpenRequest| {
+            let priority = open.request.priority.as_deref();
+            open.header.len()
+                + priority.map_or(0, |it| size_of_val(it) + it.group.capacity() + it.id.capacity())
+        };
+        self.subject.len()
+            + self.requests.capacity() * size_of::<OpenRequest>()
+            + self.requests.iter().map(of_request).sum::<usize>()
+    }
+
+    fn is_complete(&self) -> bool {
+        self.requests.is_empty() || self.expected.is_exhausted(self.has_byte_limit)
+    }
+
+    /// When the last request expires; `None` if any request has no limit.
+    fn expires_at(&self) -> Option<Duration> {
+        self.requests.iter().try_fold(Duration::ZERO, |last, open| Some(last.max(open.expires_at?)))
+    }
+
+    /// Forgets the oldest requests if the later requests ask for all that the client expects.
+    fn forget_served_requests(&mut self) {
+        let mut left = self.expected;
+        let is_needed = |open: &&OpenRequest| {
+            let is_needed = !left.is_exhausted(self.has_byte_limit);
+            left.subtract(open.counts());
+            is_needed
+        };
+        let needed = self.requests.iter().rev().take_while(is_needed).count();
+        self.requests.drain(..self.requests.len() - needed);
+    }
+
+    /// A consumer pins a client during a request, so the rest of the request needs the pin's id.
+    fn record_pin_id(&mut self, header: &[u8]) {
+        let Some(newest) = self.requests.back_mut() else { return };
+        if let Some(priority) = &mut newest.request.priority
+            && !priority.group.is_empty()
+            && let Some(id) = headers::value(header, PIN_ID)
+            && id.len() <= MAX_REQUEST_BYTES
+            && priority.id.as_bytes() != id
+        {
+            priority.id = String::from_utf8_lossy(id).into_owned();
+        }
+    }
+
+    /// Follows a final status, which may identify its request by a `tag` and say what was `left`.
+    fn end_request(&mut self, tag: Option<PullTag>, left: Option<Counts>, now: Duration) {
+        let position = match (tag, left) {
+            (Some(tag), _) => self.requests.iter().position(|open| open.number == tag.number),
+            (None, Some(_)) => self.requests.iter().position(|open| open.has_expired(now)),
+            // A consumer refuses a request as soon as the request arrives.
+            (None, None) => self.requests.len().checked_sub(1),
+        };
+        let ended = position.and_then(|at| self.requests.remove(at));
+        self.expected.subtract(left.or(ended.map(|open| open.counts())).unwrap_or_default());
+    }
+
+    /// Makes the requests that have not expired ask for exactly what the client expects, as far as
+    /// their limits allow. Returns the counts that are left for expired requests, if any.
+    fn divide_among_requests(&mut self, now: Duration) -> Option<Counts> {
+        let has_expired = self.requests.iter().any(|open| open.has_expired(now));
+        self.requests.retain(|open| !open.has_expired(now));
+        self.forget_served_requests();
+
+        let mut left = self.expected;
+        for open in self.requests.iter_mut().rev() {
+            // A `no_wait` request waits only for its first message.
+            if open.request.no_wait && left.messages < open.request.batch {
+                open.expires_at = None;
+            }
+            open.request.batch = open.request.batch.min(left.messages);
+            open.request.max_bytes = open.request.max_bytes.min(left.bytes);
+            left.subtract(open.counts());
+        }
+
+        if !has_expired || left.is_exhausted(self.has_byte_limit) {
+            return None;
+        }
+        self.expected.subtract(left);
+        Some(left)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,325 @@
+use super::*;
+use crate::consumer::pull_tag::{has_flag, tagged};
+use serde_json::{Value, json};
+
+const SECOND: i64 = 1_000_000_000;
+const LEADERSHIP_CHANGE: &str = "NATS/1.0 409 Leadership Change\r\n\r\n";
+const HEARTBEAT: &[u8] = b"NATS/1.0 100 Idle Heartbeat\r\n\r\n";
+
+/// An owner with a clock.
+struct Bench {
+    owner: PullOwner,
+    now: Duration,
+}
+
+/// The request of a client library's `consume`, with the defaults of nats.go.
+fn continuous(batch: i64) -> Value {
+    json!({ "batch": batch, "expires": 30 * SECOND, "idle_heartbeat": 15 * SECOND })
+}
+
+impl Bench {
+    fn new() -> Bench {
+        Bench { owner: PullOwner::new("A", b"inbox", 7), now: Duration::ZERO }
+    }
+
+    fn publish(&mut self, subject: &str, body: &Value) -> PullAction {
+        let body = body.to_string();
+        let (subject, body) = (subject.as_bytes(), body.as_bytes());
+        self.owner.pull(PublishedPull { subject, reply: b"inbox", header: b"", body }, self.now)
+    }
+
+    /// Publishes a request that a consumer takes, and returns its header block.
+    fn pull(&mut self, body: &Value) -> Vec<u8> {
+        let PullAction::Send(header) = self.publish("next", body) else { panic!("not sent") };
+        assert_eq!(self.sent(PullOutcome::Taken), []);
+        header
+    }
+
+    fn sent(&mut self, outcome: PullOutcome) -> Vec<OwnerEffect> {
+        let mut effects = Vec::new();
+        self.owner.sent(outcome, self.now, &mut effects);
+        effects
+    }
+
+    fn deliver(&mut self, messages: usize, size: usize) {
+        (0..messages).for_each(|_| self.owner.delivered(b"inbox", b"", size, self.now));
+    }
+
+    /// Passes on a status for the request with the header block `request`.
+    fn status(&mut self, status: &str, request: &[u8]) -> StatusAction {
+        let header = tagged(status.to_owned(), PullTag::of(request));
+        self.owner.status(b"inbox", header.as_bytes(), self.now)
+    }
+
+    /// Runs to the next deadline. Returns the resent requests and the statuses for the client.
+    fn run(&mut self) -> (Vec<(Vec<u8>, PullRequest)>, Vec<String>) {
+        self.now = self.now.max(self.owner.deadline().expect("a deadline"));
+        let (mut effects, mut requests, mut statuses) = (Vec::new(), Vec::new(), Vec::new());
+        self.owner.tick(self.now, &mut effects);
+        for effect in effects {
+            match effect {
+                OwnerEffect::Resend { header, body, .. } => {
+                    requests.push((header, PullRequest::parse(body.as_bytes()).expect("valid")));
+                }
+                OwnerEffect::Status { header, .. } => statuses.push(header),
+                OwnerEffect::NoResponders(_) => panic!("nothing was sent"),
+            }
+        }
+        (requests, statuses)
+    }
+}
+
+#[test]
+fn the_rest_of_an_interrupted_request_replaces_the_request() {
+    let mut bench = Bench::new();
+    let first = bench.pull(&json!({ "batch": 5, "max_bytes": 100, "expires": 30 * SECOND }));
+    bench.deliver(2, 10);
+    bench.now = Duration::from_secs(10);
+    assert_eq!(bench.status(LEADERSHIP_CHANGE, &first), StatusAction::Withhold);
+
+    let (requests, statuses) = bench.run();
+    let [(header, rest)] = &requests[..] else { panic!("{requests:?}") };
+    assert!(statuses.is_empty() && has_flag(header, REPLACES) && has_flag(header, PROBES));
+    assert_eq!((rest.batch, rest.max_bytes, rest.expires), (3, 80, Some(19_990_000_000)));
+
+    // The former leader's late statuses concern a request that no longer exists.
+    let timeout = status_with_counts("408 Request Timeout", 3, 80);
+    let deadline = bench.owner.deadline();
+    assert_eq!(bench.status(LEADERSHIP_CHANGE, &first), StatusAction::Withhold);
+    assert_eq!(bench.status(&timeout, &first), StatusAction::Withhold);
+    assert_eq!(bench.owner.deadline(), deadline);
+    assert_eq!(bench.status(&timeout, header), StatusAction::RemoveTag);
+    assert_eq!(bench.owner.deadline(), None);
+}
+
+/// A client gives a consumer up permanently when its request is refused as malformed.
+#[test]
+fn a_resent_request_stays_valid_however_little_time_it_has_left() {
+    for (waited, heartbeat) in [(90, 400), (590, 200), (980, 10)] {
+        let mut bench = Bench::new();
+        let first = bench.pull(&json!({ "expires": SECOND, "idle_heartbeat": 400_000_000 }));
+        bench.now = Duration::from_millis(waited);
+        bench.status(LEADERSHIP_CHANGE, &first);
+        assert_eq!(bench.run().0[0].1.heartbeat.as_millis(), heartbeat);
+    }
+}
+
+/// A request whose deliveries were waiting for their commit was served twice.
+#[test]
+fn the_rest_of_a_request_is_counted_after_the_consumer_has_withdrawn_the_request() {
+    for pulls_meanwhile in [false, true] {
+        let mut bench = Bench::new();
+        bench.pull(&continuous(40));
+        let (probes, _) = bench.run();
+        assert!(has_flag(&probes[0].0, PROBES));
+
+        bench.deliver(30, 1);
+        if pulls_meanwhile {
+            bench.pull(&continuous(5));
+        }
+        let withdrawn = status_with_counts("409 Request Withdrawn", 40, 0);
+        assert_eq!(bench.status(&withdrawn, &probes[0].0), StatusAction::Withhold);
+        let (requests, _) = bench.run();
+        assert_eq!(requests[0].1.batch, 10);
+        assert_eq!(has_flag(&requests[0].0, RESENT), !pulls_meanwhile);
+    }
+}
+
+#[test]
+fn resent_requests_ask_for_what_the_client_expects_within_their_own_limits() {
+    for (delivered, expected) in [(0, vec![8, 4]), (3, vec![5, 4]), (9, vec![3]), (11, vec![1])] {
+        let mut bench = Bench::new();
+        bench.pull(&continuous(8));
+        bench.pull(&continuous(4));
+        bench.deliver(delivered, 1);
+        bench.owner.receivers_changed(ReceiverChange::Appeared, bench.now);
+
+        let (requests, _) = bench.run();
+        assert_eq!(Vec::from_iter(requests.iter().map(|(_, it)| it.batch)), expected);
+        let replacing = requests.iter().filter(|(header, _)| has_flag(header, REPLACES));
+        assert_eq!(replacing.count(), 1);
+    }
+}
+
+#[test]
+fn a_busy_client_whose_requests_overlap_has_few_open_requests() {
+    let mut bench = Bench::new();
+    bench.pull(&continuous(10));
+    for _ in 0..1_000 {
+        bench.deliver(5, 1);
+        assert!(!has_flag(&bench.pull(&continuous(5)), REPLACES));
+        assert!(bench.owner.open_requests() <= 2);
+    }
+}
+
+#[test]
+fn only_a_first_request_with_heartbeats_replaces_that_of_a_former_connection() {
+    assert!(has_flag(&Bench::new().pull(&continuous(1)), REPLACES));
+    assert!(!has_flag(&Bench::new().pull(&json!({ "batch": 1 })), REPLACES));
+}
+
+#[test]
+fn two_connections_share_the_tag_of_an_inbox_only_if_the_inbox_is_private() {
+    for (subscription, is_shared) in [
+        ("_INBOX.Zu3Kd0PnVb6LqXr1sTaYcE", true),
+        ("_INBOX.Zu3Kd0PnVb6LqXr1sTaYcE.*", true),
+        ("_INBOX_of_all_workers.>", false),
+        ("work", false),
+    ] {
+        let [first, second] = [1, 2].map(|id| PullOwner::new("A", subscription.as_bytes(), id));
+        assert_eq!(first.inbox == second.inbox, is_shared, "{subscription}");
+    }
+}
+
+/// The interval of a request that had ended made the owner forget the other request.
+#[test]
+fn a_request_without_heartbeats_stays_open_beside_requests_with_heartbeats() {
+    let mut bench = Bench::new();
+    bench.pull(&json!({ "batch": 1, "expires": 60 * SECOND }));
+    let short = json!({ "batch": 1, "expires": SECOND, "idle_heartbeat": SECOND / 2 });
+    let first = bench.pull(&short);
+    bench.status(&status_with_counts("408 Request Timeout", 1, 0), &first);
+    bench.now = Duration::from_secs(4);
+    assert!(!has_flag(&bench.pull(&short), REPLACES));
+    assert_eq!(bench.owner.open_requests(), 2);
+}
+
+#[test]
+fn a_missing_heartbeat_causes_one_repetition_before_the_client_notices() {
+    let mut bench = Bench::new();
+    bench.pull(&json!({ "batch": 1, "expires": 600 * SECOND, "idle_heartbeat": 10 * SECOND }));
+    bench.now = Duration::from_secs(10);
+    assert_eq!(bench.owner.status(b"inbox", HEARTBEAT, bench.now), StatusAction::Deliver);
+
+    assert_eq!(bench.run().0.len(), 1);
+    assert_eq!(bench.now, Duration::from_secs(25));
+    assert_eq!(bench.owner.deadline(), Some(Duration::from_secs(600) + STATUS_TIMEOUT));
+}
+
+/// Each request that ended twice made the Java client pull twice, until it had all waiting slots.
+#[test]
+fn a_client_has_one_open_request_throughout_a_long_outage() {
+    let mut bench = Bench::new();
+    bench.pull(&continuous(9));
+    bench.now = Duration::from_secs(15);
+    bench.owner.status(b"inbox", HEARTBEAT, bench.now);
+    bench.owner.receivers_changed(ReceiverChange::Gone, bench.now);
+    bench.run();
+    assert_eq!(bench.sent(PullOutcome::Unreachable), []);
+    assert_eq!(bench.run(), (vec![], vec![status_with_counts("408 Request Timeout", 9, 0)]));
+
+    for _ in 0..5 {
+        let PullAction::Send(header) = bench.publish("next", &continuous(9)) else { panic!() };
+        assert!(has_flag(&header, REPLACES));
+        assert_eq!(bench.sent(PullOutcome::Unreachable), []);
+        assert_eq!(bench.owner.open_requests(), 1);
+
+        // The client pulls again because it has missed two heartbeats.
+        while bench.owner.deadline().is_some() {
+            assert_eq!(bench.run().1, [""; 0]);
+        }
+    }
+}
+
+#[test]
+fn a_request_finds_no_responder_unless_its_consumer_is_expected_to_return() {
+    let fetch = json!({ "batch": 1, "expires": SECOND });
+    for (was_served, body, outcome, waits) in [
+        (true, continuous(1), PullOutcome::Unreachable, true),
+        (true, continuous(1), PullOutcome::UnknownConsumer, false),
+        (true, fetch, PullOutcome::Unreachable, false),
+        (false, continuous(1), PullOutcome::Unreachable, false),
+    ] {
+        let mut bench = Bench::new();
+        if was_served {
+            bench.pull(&body);
+            bench.deliver(1, 1);
+        }
+        bench.publish("next", &body);
+        assert_eq!(bench.sent(outcome).is_empty(), waits, "{was_served} {body} {outcome:?}");
+        assert_eq!(bench.owner.open_requests(), usize::from(waits));
+    }
+}
+
+/// A Go leader does not drop replaced requests.
+#[test]
+fn a_request_waits_for_a_pending_repetition_so_that_it_is_sent_once() {
+    let mut bench = Bench::new();
+    bench.pull(&continuous(2));
+    assert_eq!(bench.status(LEADERSHIP_CHANGE, b""), StatusAction::Withhold);
+    assert_eq!(bench.publish("next", &continuous(3)), PullAction::Defer);
+    assert_eq!(Vec::from_iter(bench.run().0.iter().map(|(_, it)| it.batch)), [2, 3]);
+}
+
+/// Each reconnect of a leafnode left one more waiting request at a Go hub, permanently.
+#[test]
+fn the_client_gets_one_timeout_although_a_go_server_holds_copies_of_its_request() {
+    let mut bench = Bench::new();
+    let request = json!({ "batch": 1, "expires": 30 * SECOND });
+    bench.pull(&request);
+    for _ in 0..2 {
+        bench.owner.receivers_changed(ReceiverChange::Appeared, bench.now);
+        assert_eq!(bench.run().0.len(), 1);
+    }
+
+    let timeout = status_with_counts("408 Request Timeout", 1, 0);
+    bench.now = Duration::from_secs(30);
+    assert_eq!(bench.status(&timeout, b""), StatusAction::Deliver);
+    assert_eq!(bench.status(&timeout, b""), StatusAction::Withhold);
+    bench.pull(&request);
+    assert_eq!(bench.status(&timeout, b""), StatusAction::Withhold);
+    bench.now = Duration::from_secs(60);
+    assert_eq!(bench.status(&timeout, b""), StatusAction::Deliver);
+}
+
+#[test]
+fn the_statuses_of_a_go_server_end_requests() {
+    let statuses = [
+        status_with_counts("408 Request Timeout", 2, 0),
+        status_with_counts("409 Message Size Exceeds MaxBytes", 2, 0),
+        "NATS/1.0 404 No Messages\r\n\r\n".to_owned(),
+        "NATS/1.0 409 Consumer Deleted\r\n\r\n".to_owned(),
+    ];
+    for status in statuses {
+        let mut bench = Bench::new();
+        bench.pull(&continuous(3));
+        bench.deliver(1, 1);
+        assert_eq!(bench.status(&status, b""), StatusAction::Deliver);
+        assert_eq!(bench.owner.open_requests(), 0, "{status}");
+    }
+}
+
+#[test]
+fn requests_that_cannot_be_followed_leave_all_statuses_to_the_client() {
+    let long = json!({ "batch": 1, "group": "g".repeat(MAX_REQUEST_BYTES) });
+    for (subject, body, times) in [
+        ("other", continuous(1), 1),
+        ("next", json!({ "batch": "x" }), 1),
+        ("next", json!({ "batch": 1, "max_bytes": 9 }), 1),
+        ("next", long, 1),
+        ("next", continuous(1), MAX_REQUESTS),
+    ] {
+        let mut bench = Bench::new();
+        let first = bench.pull(&continuous(1));
+        let last = (0..times).map(|_| bench.publish(subject, &body)).last();
+        assert_eq!(last, Some(PullAction::Ignore), "{body}");
+        assert_eq!(bench.status(LEADERSHIP_CHANGE, &first), StatusAction::RemoveTag);
+        assert_eq!(bench.owner.deadline(), None);
+    }
+}
+
+#[test]
+fn a_shutdown_ends_only_the_requests_that_no_consumer_holds() {
+    for is_interrupted in [false, true] {
+        let mut bench = Bench::new();
+        let request = bench.pull(&continuous(4));
+        if is_interrupted {
+            bench.status(LEADERSHIP_CHANGE, &request);
+        }
+        let mut effects = Vec::new();
+        bench.owner.shut_down(&mut effects);
+        let header = status_with_counts("409 Server Shutdown", 4, 0);
+        let ended = is_interrupted.then(|| OwnerEffect::Status { reply: "inbox".into(), header });
+        assert_eq!(effects, Vec::from_iter(ended));
+    }
+}

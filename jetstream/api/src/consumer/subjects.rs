@@ -1,0 +1,400 @@
+//! The subjects on which clients reach a consumer: acknowledgements, flow control, requests.
+//!
+//! ```text
+//! v1: $JS.ACK.<stream>.<consumer>.<deliveries>.<stream seq>.<consumer seq>.<time>.<pending>
+//! v2: $JS.ACK.<domain or _>.<account hash>.<stream>.<consumer>.<the same>[.<more>]
+//! ```
+//! Both forms are accepted, whichever is configured.
+
+use crate::config::ConsumerConfig;
+use crate::working_memory::WorkingMemory;
+use bytes::BytesMut;
+use jetstream_util::base62::short_hash;
+use std::sync::Arc;
+
+const ACK_PREFIX: &str = "$JS.ACK.";
+/// The subject of a pull request, up to the names of its stream and consumer.
+pub const NEXT_PREFIX: &str = "$JS.API.CONSUMER.MSG.NEXT.";
+const FLOW_CONTROL_PREFIX: &str = "$JS.FC.";
+/// Tokens of an acknowledgement's subject.
+const V1_TOKENS: usize = 9;
+const V2_TOKENS: usize = 11;
+/// What stands for the domain when there is none.
+const NO_DOMAIN: &str = "_";
+
+/// What all consumers of an account share.
+#[derive(Clone, Debug)]
+pub struct ConsumerContext {
+    /// The account's name.
+    pub account: String,
+    /// The server's domain, if it has one.
+    pub domain: Option<String>,
+    /// Which form of subjects is written.
+    pub ack_format: AckFormat,
+    /// The longest message of the account; what a rate limit lets through at once, unless the
+    /// stream has a limit of its own. 0 for none.
+    pub max_payload: u64,
+    /// The meter of the account.
+    pub memory: Arc<WorkingMemory>,
+}
+
+/// The form of acknowledgement and flow control subjects.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum AckFormat {
+    /// Without domain and account.
+    #[default]
+    V1,
+    /// With domain and account, by the feature flag `js_ack_fc_v2`.
+    V2,
+}
+
+impl ConsumerContext {
+    /// What stands between `$JS.ACK.` and the stream's name in version 2.
+    fn scope(&self) -> String {
+        let domain = self.domain.as_deref().filter(|domain| !domain.is_empty());
+        format!("{}.{}.", domain.unwrap_or(NO_DOMAIN), short_hash(&self.account))
+    }
+
+    fn written_scope(&self) -> String {
+        match self.ack_format {
+            AckFormat::V1 => String::new(),
+            AckFormat::V2 => self.scope(),
+        }
+    }
+
+    /// What acknowledgement subjects of a consumer start with, up to the numbers.
+    pub(super) fn ack_prefix(&self, stream: &str, consumer: &str) -> String {
+        format!("{ACK_PREFIX}{}{stream}.{consumer}.", self.written_scope())
+    }
+
+    /// A consumer's names, as they stand in the subjects of its acknowledgements.
+    pub fn names(&self, stream: &str, consumer: &str) -> Names {
+        let ack_prefix = self.ack_prefix(stream, consumer).into_boxed_str();
+        let consumer_at = ack_prefix.len() - 1 - consumer.len();
+        let stream_at = consumer_at - 1 - stream.len();
+        // Names are at most 255 bytes long.
+        Names { stream_at: stream_at as u32, consumer_at: consumer_at as u32, ack_prefix }
+    }
+
+    /// What flow control subjects of a consumer start with.
+    pub fn flow_control_prefix(&self, stream: &str, consumer: &str) -> String {
+        format!("{FLOW_CONTROL_PREFIX}{}{stream}.{consumer}.", self.written_scope())
+    }
+
+    /// The subject on which all consumers of a stream get acknowledgements of version 2.
+    pub fn ack_subscription_v2(&self, stream: &str) -> String {
+        format!("{ACK_PREFIX}{}{stream}.*.*.*.*.*.>", self.scope())
+    }
+
+    /// The subjects on which a consumer gets replies to flow control.
+    pub fn flow_control_subscriptions(&self, stream: &str, consumer: &str) -> [String; 2] {
+        let scope = self.scope();
+        [
+            format!("{FLOW_CONTROL_PREFIX}{stream}.{consumer}.*"),
+            format!("{FLOW_CONTROL_PREFIX}{scope}{stream}.{consumer}.*"),
+        ]
+    }
+}
+
+/// The names of a consumer and its stream, in one allocation because there may be very many
+/// consumers.
+pub struct Names {
+    ack_prefix: Box<str>,
+    stream_at: u32,
+    consumer_at: u32,
+}
+
+impl Names {
+    /// What the reply subjects of its messages start with.
+    pub fn ack_prefix(&self) -> &str {
+        &self.ack_prefix
+    }
+
+    /// The name of the stream.
+    pub fn stream(&self) -> &str {
+        &self.ack_prefix[self.stream_at as usize..self.consumer_at as usize - 1]
+    }
+
+    /// The name of the consumer.
+    pub fn consumer(&self) -> &str {
+        &self.ack_prefix[self.consumer_at as usize..self.ack_prefix.len() - 1]
+    }
+}
+
+/// The subject on which a consumer gets acknowledgements of version 1.
+pub fn ack_subscription(stream: &str, consumer: &str) -> String {
+    format!("{ACK_PREFIX}{stream}.{consumer}.*.*.*.*.*")
+}
+
+/// The consumer that an acknowledgement of version 2 is for.
+pub fn acked_consumer_v2(subject: &[u8]) -> Option<&str> {
+    let name = subject.split(|byte| *byte == b'.').nth(5)?;
+    std::str::from_utf8(name).ok()
+}
+
+/// The subject on which a consumer gets pull requests.
+pub fn next_subscription(stream: &str, consumer: &str) -> String {
+    format!("{NEXT_PREFIX}{stream}.{consumer}")
+}
+
+/// Whether this is the subject of a pull request, with or without a domain.
+pub fn is_pull(subject: &[u8]) -> bool {
+    const CALL: &[u8] = b"API.CONSUMER.MSG.NEXT.";
+    let Some(rest) = subject.strip_prefix(b"$JS.") else { return false };
+    rest.starts_with(CALL)
+        || rest.splitn(2, |byte| *byte == b'.').nth(1).is_some_and(|it| it.starts_with(CALL))
+}
+
+/// Whether this is the subject of a pull request under any prefix, such as that of an import.
+#[inline]
+pub fn is_pull_with_any_prefix(subject: &[u8]) -> bool {
+    const CALL: &[u8] = b".CONSUMER.MSG.NEXT";
+    subject.len() > CALL.len()
+        && memchr::memrchr_iter(b'.', subject)
+            .nth(1)
+            .is_some_and(|at| subject[..at].ends_with(CALL))
+}
+
+/// A subscription that shows other servers that a consumer has a leader.
+pub fn leader_subscription(stream: &str, consumer: &str, config: &ConsumerConfig) -> String {
+    if config.answers_pulls() {
+        next_subscription(stream, consumer)
+    } else {
+        ack_subscription(stream, consumer)
+    }
+}
+
+/// The [`address`] of a consumer's acknowledgements.
+pub fn ack_address(stream: &str, consumer: &str) -> String {
+    format!("{ACK_PREFIX}{stream}.{consumer}.")
+}
+
+/// The [`ack_address`] of the consumer that an acknowledgement of version 2 is for.
+pub fn ack_address_of_v2(subject: &[u8]) -> Option<String> {
+    let stream = subject.split(|byte| *byte == b'.').nth(4)?;
+    Some(ack_address(std::str::from_utf8(stream).ok()?, acked_consumer_v2(subject)?))
+}
+
+/// Stands for the [`address`] of every consumer that a server does not know.
+pub const ANY_ADDRESS: &str = ">";
+
+/// The start of a subject that names a consumer: all of a pull request's, and what precedes the
+/// numbers in an acknowledgement of version 1. The consumer's subscription starts the same way.
+#[inline]
+pub fn address(subject: &[u8]) -> Option<&[u8]> {
+    if !subject.starts_with(ACK_PREFIX.as_bytes()) {
+        return subject.starts_with(NEXT_PREFIX.as_bytes()).then_some(subject);
+    }
+    let mut dots = subject.iter().enumerate().filter(|(_, byte)| **byte == b'.');
+    subject.get(..=dots.nth(3)?.0)
+}
+
+/// The names of the stream and the consumer in a subject that has an [`address`].
+pub fn addressed_consumer(subject: &[u8]) -> Option<(&str, &str)> {
+    let address = std::str::from_utf8(address(subject)?).ok()?;
+    let names = address.strip_prefix(ACK_PREFIX).or(address.strip_prefix(NEXT_PREFIX))?;
+    names.trim_end_matches('.').split_once('.')
+}
+
+/// The stream and consumer names in a reset subject.
+pub fn reset_consumer(subject: &[u8]) -> Option<(&str, &str)> {
+    let names = subject.strip_prefix(b"$JS.API.CONSUMER.RESET.")?;
+    std::str::from_utf8(names).ok()?.split_once('.')
+}
+
+/// The delivery details in an ack subject.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct AckInfo {
+    /// How often the message was delivered.
+    pub deliveries: u64,
+    /// The message's sequence in the stream.
+    pub stream: u64,
+    /// The number of the delivery.
+    pub consumer: u64,
+    /// When the message was stored, in nanoseconds.
+    pub timestamp: u64,
+    /// Messages left when it was delivered.
+    pub pending: u64,
+}
+
+impl AckInfo {
+    /// Appends the numbers of a subject.
+    #[inline]
+    pub fn write(&self, out: &mut BytesMut) {
+        let numbers = [self.deliveries, self.stream, self.consumer, self.timestamp, self.pending];
+        for (at, number) in numbers.into_iter().enumerate() {
+            if at > 0 {
+                out.extend_from_slice(b".");
+            }
+            put_number(number, out);
+        }
+    }
+
+    /// Reads a subject of either version. What is no number reads as the largest one, which no
+    /// sequence has.
+    ///
+    /// Returns `None` for a subject that has another number of tokens.
+    pub fn parse(subject: &[u8]) -> Option<AckInfo> {
+        let mut numbers = ack_numbers(subject)?;
+        Some(AckInfo {
+            deliveries: numbers.next()?,
+            stream: numbers.next()?,
+            consumer: numbers.next()?,
+            timestamp: numbers.next()?,
+            pending: numbers.next()?,
+        })
+    }
+}
+
+/// The names of the stream and the consumer in an ack subject of either version.
+pub fn acked_names(subject: &[u8]) -> Option<(&[u8], &[u8])> {
+    let mut tokens = ack_tokens(subject, 0)?;
+    Some((tokens.next()?, tokens.next()?))
+}
+
+/// The numbers of an ack subject, in the order of [`AckInfo`]. Each is parsed when it is asked for.
+pub fn ack_numbers(subject: &[u8]) -> Option<impl Iterator<Item = u64>> {
+    Some(ack_tokens(subject, 2)?.map(number))
+}
+
+/// The tokens of an ack subject from the name of the stream on, without the first `skipped`.
+#[inline]
+fn ack_tokens(subject: &[u8], skipped: usize) -> Option<impl Iterator<Item = &[u8]>> {
+    let count = memchr::memchr_iter(b'.', subject).count() + 1;
+    let names = subject.strip_prefix(ACK_PREFIX.as_bytes())?;
+    // Version 2 begins with domain and account.
+    let before_stream = match count {
+        V1_TOKENS => 0,
+        V2_TOKENS.. => 2,
+        _ => return None,
+    };
+    Some(names.split(|byte| *byte == b'.').skip(before_stream + skipped))
+}
+
+/// Appends a number. Every delivery has five, so this writes eight digits at a time.
+#[inline]
+fn put_number(number: u64, out: &mut BytesMut) {
+    const EIGHT: u64 = 100_000_000;
+    const ZEROS: u64 = u64::from_le_bytes([b'0'; 8]);
+    let (first, rest): (u64, &[u64]) = match number {
+        ..EIGHT => (number, &[]),
+        _ if number < EIGHT * EIGHT => (number / EIGHT, &[number % EIGHT]),
+        _ => (number / (EIGHT * EIGHT), &[number / EIGHT % EIGHT, number % EIGHT]),
+    };
+    let digits = eight_digits(first);
+    let leading = (digits.trailing_zeros() / 8).min(7);
+    out.extend_from_slice(&((digits >> (8 * leading)) | ZEROS).to_le_bytes());
+    out.truncate(out.len() - leading as usize);
+    for group in rest {
+        out.extend_from_slice(&(eight_digits(*group) | ZEROS).to_le_bytes());
+    }
+}
+
+/// The digits of a number below 10^8, one in each byte and the first in the lowest. Each step
+/// splits all parts at once, and divides by multiplying.
+#[inline]
+fn eight_digits(number: u64) -> u64 {
+    let fours = (number / 10_000) | ((number % 10_000) << 32);
+    let hundreds = ((fours * 10_486) >> 20) & 0x0000_007f_0000_007f;
+    let twos = hundreds | ((fours - 100 * hundreds) << 16);
+    let tens = ((twos * 103) >> 10) & 0x000f_000f_000f_000f;
+    tens | ((twos - 10 * tens) << 8)
+}
+
+fn number(token: &[u8]) -> u64 {
+    let value = token.iter().try_fold(0_u64, |value, digit| {
+        let digit = digit.checked_sub(b'0').filter(|digit| *digit <= 9)?;
+        value.checked_mul(10)?.checked_add(u64::from(digit))
+    });
+    value.filter(|_| !token.is_empty()).unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const INFO: AckInfo =
+        AckInfo { deliveries: 1, stream: 22, consumer: 333, timestamp: 4_444, pending: 0 };
+
+    fn context(ack_format: AckFormat) -> ConsumerContext {
+        ConsumerContext {
+            account: "$G".to_owned(),
+            domain: None,
+            ack_format,
+            max_payload: 1 << 20,
+            memory: Arc::default(),
+        }
+    }
+
+    fn written(ack_format: AckFormat) -> String {
+        let prefix = context(ack_format).ack_prefix("OR%DERS", "c%d");
+        let mut out = BytesMut::from(prefix.as_bytes());
+        INFO.write(&mut out);
+        String::from_utf8(out.to_vec()).expect("ASCII")
+    }
+
+    #[test]
+    fn both_versions_are_written_and_read_back() {
+        let v1 = written(AckFormat::V1);
+        assert_eq!(v1, "$JS.ACK.OR%DERS.c%d.1.22.333.4444.0");
+        let v2 = written(AckFormat::V2);
+        let hash = short_hash("$G");
+        assert_eq!(v2, format!("$JS.ACK._.{hash}.OR%DERS.c%d.1.22.333.4444.0"));
+        for subject in [v1, v2.clone(), format!("{v2}.more.tokens")] {
+            assert_eq!(AckInfo::parse(subject.as_bytes()), Some(INFO), "{subject}");
+        }
+    }
+
+    #[test]
+    fn every_group_of_four_digits_is_written_in_every_place() {
+        let mut out = BytesMut::new();
+        for place in [1, 10_u64.pow(4), 10_u64.pow(8), 10_u64.pow(12), 10_u64.pow(15)] {
+            for number in (0..10_000).flat_map(|group| [group * place, group * place + place - 1]) {
+                put_number(number, &mut out);
+                assert_eq!(out.split(), number.to_string());
+            }
+        }
+    }
+
+    #[test]
+    fn numbers_are_written_in_full() {
+        let mut out = BytesMut::new();
+        for numbers in
+            [[0, 9, 10, 1_234_567_890, u64::MAX], [99, 100, 101, 1_000, 10_005], [u64::MAX; 5]]
+        {
+            let [deliveries, stream, consumer, timestamp, pending] = numbers;
+            AckInfo { deliveries, stream, consumer, timestamp, pending }.write(&mut out);
+            assert_eq!(out.split(), numbers.map(|number| number.to_string()).join("."));
+        }
+    }
+
+    #[test]
+    fn domain_and_account_are_part_of_the_second_version() {
+        let context = ConsumerContext { domain: Some("HUB".to_owned()), ..context(AckFormat::V2) };
+        let hash = short_hash("$G");
+        assert_eq!(hash.len(), 8);
+        let names = context.names("S", "C");
+        assert_eq!(names.ack_prefix(), format!("$JS.ACK.HUB.{hash}.S.C."));
+        assert_eq!((names.stream(), names.consumer()), ("S", "C"));
+        assert_eq!(context.flow_control_prefix("S", "C"), format!("$JS.FC.HUB.{hash}.S.C."));
+        assert_eq!(ack_subscription("S", "C"), "$JS.ACK.S.C.*.*.*.*.*");
+        let of_stream = context.ack_subscription_v2("S");
+        assert_eq!(of_stream, format!("$JS.ACK.HUB.{hash}.S.*.*.*.*.*.>"));
+        let subject = format!("$JS.ACK.HUB.{hash}.S.C.1.22.333.4444.0");
+        assert_eq!(acked_consumer_v2(subject.as_bytes()), Some("C"));
+    }
+
+    #[test]
+    fn subjects_with_other_tokens_are_refused_and_odd_numbers_match_nothing() {
+        for subject in
+            ["", "$JS.ACK.S.C.1.2.3.4", "$JS.ACK.S.C.1.2.3.4.5.6", "$JS.NAK.S.C.1.2.3.4.5"]
+        {
+            assert_eq!(AckInfo::parse(subject.as_bytes()), None, "{subject}");
+        }
+        let info = AckInfo::parse(b"$JS.ACK.S.C.x.-1..99999999999999999999.5").expect("9 tokens");
+        assert_eq!(
+            [info.deliveries, info.stream, info.consumer, info.timestamp, info.pending],
+            [u64::MAX, u64::MAX, u64::MAX, u64::MAX, 5]
+        );
+    }
+}

@@ -1,0 +1,163 @@
+//! The rules by which this server drops or rewrites a message that the Go server would deliver.
+//!
+//! Each rule has a row in docs/compatibility.md. The server counts and logs every application of a
+//! rule in one place; engines report theirs through `Host::intervene`.
+
+macro_rules! interventions {
+    ($($(#[$doc:meta])* $rule:ident = $name:literal, $effect:literal, $remedy:literal;)*) => {
+        /// The reason why a message was dropped or rewritten.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Intervention {
+            $($(#[$doc])* $rule,)*
+        }
+
+        impl Intervention {
+            /// All reasons, in the order of their discriminants.
+            pub const ALL: &[Intervention] = &[$(Intervention::$rule,)*];
+
+            /// The name in log lines, in `/varz` and in the label of the metric.
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Intervention::$rule => $name,)*
+                }
+            }
+
+            /// What happened to the message, and why.
+            pub fn effect(self) -> &'static str {
+                match self {
+                    $(Intervention::$rule => $effect,)*
+                }
+            }
+
+            /// What an operator can change if the message was legitimate.
+            pub fn remedy(self) -> &'static str {
+                match self {
+                    $(Intervention::$rule => $remedy,)*
+                }
+            }
+        }
+    };
+}
+
+interventions! {
+    /// A stream import of `>` or `$JS.>` matched a command of the exporter's JetStream.
+    ImportedCommand = "imported_command",
+        "A JetStream command was not passed on through a broad stream import",
+        "import the command's subjects by name, or give the import a prefix";
+
+    /// A receiver could have mistaken a delivery for a publish that its sender may not make.
+    HiddenSubject = "hidden_subject",
+        "A consumer's delivery was passed on as a publish on its deliver subject, because the \
+         receiver also listens on the message's own subject",
+        "import that subject too or allow it for the leafnode, or subscribe to only the deliver \
+         subject";
+
+    /// The reply subject of a delivery addresses a consumer other than the sender.
+    AckCollision = "ack_collision",
+        "A consumer's delivery was refused, because its acknowledgement would reach another consumer",
+        "rename one of the two consumers or streams";
+
+    /// The exporter of a stream named a reply subject that belongs to the importer.
+    UnansweredImport = "unanswered_import",
+        "A stream did not acknowledge an imported message, because the reply subject does not lead \
+         back to the publisher's account",
+        "export the reply subject to the publisher's account";
+
+    /// See [`Reach`](crate::stream::reach::Reach).
+    UncoveredHeader = "uncovered_header",
+        "Another account's rollup or schedule was refused, because it acts on subjects that no \
+         import covers",
+        "import those subjects too";
+
+    /// See [`Reach::remove_from_delivery`](crate::stream::reach::Reach::remove_from_delivery).
+    DeliveredHeader = "delivered_header",
+        "A stream got a consumer's delivery without its rollup or schedule headers, because they act \
+         on other subjects",
+        "copy the messages with a source or with republish";
+
+    /// JetStream reads the subject of a rollup, a direct get or a consumer's creation as a filter.
+    UncoveredWildcard = "uncovered_wildcard",
+        "A message was not passed on through an import, because its subject has > where the import \
+         has *",
+        "use * in the subject, or > in the export and the import";
+
+    /// A message crossed more accounts than one publish may.
+    ImportDepth = "import_depth",
+        "A message was not delivered to all accounts, because imports lead it through too many",
+        "shorten the chain of service imports";
+
+    /// A traced message entered an account that has not agreed to traces.
+    DisabledTrace = "disabled_trace",
+        "The trace destination of a message from another account was disabled",
+        "set allow_trace on the service export or stream import";
+
+    /// Some client libraries would read a forged header after the bare line end.
+    HeaderLineEnd = "header_line_end",
+        "A bare CR or LF in the header of a message from another account was replaced with a space",
+        "encode line ends in header values";
+
+    /// See [`crate::reserved`].
+    ReservedSubject = "reserved_subject",
+        "A message was dropped, because its subject or reply subject is reserved for servers",
+        "use an ordinary subject";
+
+    /// See [`crate::admission`].
+    NotARequest = "not_a_request",
+        "A response, a delivery or a copy was not passed to a service of the server",
+        "use an ordinary reply subject or destination";
+
+    /// See [`crate::admission`].
+    UnstoredAnswer = "unstored_answer",
+        "A stream did not store a response, because the requester has chosen the response's subject",
+        "use a reply subject that no stream listens on, or one that begins with _INBOX";
+
+    /// See [`crate::admission`].
+    UnstoredLogin = "unstored_login",
+        "A stream did not store the request of an auth callout, because the request holds credentials",
+        "let the authorization service record the logins";
+
+    /// The consumer would publish where its creator may not.
+    ForeignDeadLetters = "foreign_dead_letters",
+        "A request through a service import was refused, because the requester may not publish to \
+         the consumer's dead_letter_subject",
+        "import that subject as a service under the same name, and allow it for the user";
+
+    /// Permissions also apply to acknowledgements, responses, mapped subjects and MQTT's subjects.
+    LeafnodePermission = "leafnode_permission",
+        "A message did not cross a leafnode connection, because the leafnode's permissions forbid \
+         its subject",
+        "allow the subject for the leafnode's user";
+
+    /// The other server would have closed the link.
+    LinkLimit = "link_limit",
+        "A message was not sent, because it exceeds the limits of another server or has white space \
+         in a subject",
+        "give all servers the same max_payload and max_control_line, and check the subject";
+
+    /// The origin of a mirror or source delivered a subject that was not requested.
+    OutsideFilter = "outside_filter",
+        "A mirror or source ignored a message outside its filters",
+        "check the filters of the origin's consumer";
+
+    /// The Go server treats the topic levels `*` and `>` as wildcards.
+    MqttWildcard = "mqtt_wildcard",
+        "An MQTT subscription matches the levels * and > literally, not as wildcards",
+        "subscribe with + and #";
+
+    /// A stream's successor could not tell whether another leader has stored the publish.
+    FailedHandOver = "failed_hand_over",
+        "A publish may have been dropped, because a transfer of its stream's leadership failed",
+        "repeat publishes that time out, with a message id";
+
+    /// JetStream shed messages of one account to protect the other accounts.
+    Overload = "overload",
+        "JetStream dropped a message, because a link or the account's subscriptions cannot keep up",
+        "request less data at a time, or reduce the account's wildcard subscriptions";
+
+    /// See [`crate::working_memory`].
+    WorkingMemory = "working_memory",
+        "JetStream refused a request, paused a consumer or will not resend a pull request, because \
+         the account's working memory is full",
+        "find the largest use under working_memory in /jsz?accounts=true, or raise \
+         max_working_memory";
+}

@@ -1,0 +1,304 @@
+//! The kinds of problems that a server reports, and what its parts find of them.
+//!
+//! Each kind has a section of its name in docs/runbook.md.
+
+use jetstream_util::time::Timestamp;
+use serde::{Deserialize, Serialize};
+use std::fmt::{self, Display};
+use std::time::Duration;
+
+/// The characters of a text that are kept. Clients and other servers choose parts of them.
+const MAX_TEXT_CHARS: usize = 400;
+
+/// How long a refusal or a drop counts, unless its cause is fixed.
+pub const REFUSAL_KEPT: Duration = Duration::from_secs(10 * 60);
+
+/// How bad a problem is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Severity {
+    /// Work is delayed, or one more failure would stop it.
+    Warning,
+    /// Work fails, or data is lost.
+    Critical,
+}
+
+/// Who can mend a problem.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Owner {
+    /// Whoever runs the servers.
+    Operator,
+    /// The users of the account. Such a problem fails no probe.
+    Account,
+}
+
+/// What all problems of one kind have in common.
+#[derive(Clone, Copy, Debug)]
+pub struct Description {
+    /// The name in documents, labels and the runbook.
+    pub name: &'static str,
+    /// How bad it is.
+    pub severity: Severity,
+    /// Who can mend it.
+    pub owner: Owner,
+    /// How long a finding must last to be a problem. An election or a reconnect is none.
+    pub grace: Duration,
+    /// A few words for people.
+    pub title: &'static str,
+    /// What to do.
+    pub action: &'static str,
+}
+
+macro_rules! kinds {
+    ($(
+        $(#[$doc:meta])*
+        $kind:ident = $name:literal, $severity:ident, $owner:ident, $grace_seconds:literal,
+        $title:literal, $action:literal;
+    )*) => {
+        /// What is wrong.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+        pub enum Kind {
+            $($(#[$doc])* $kind,)*
+        }
+
+        impl Kind {
+            /// Every kind, the critical ones first.
+            pub const ALL: &[Kind] = &[$(Kind::$kind,)*];
+
+            /// Returns what all problems of this kind have in common.
+            pub fn description(self) -> Description {
+                match self {
+                    $(Kind::$kind => Description {
+                        name: $name,
+                        severity: Severity::$severity,
+                        owner: Owner::$owner,
+                        grace: Duration::from_secs($grace_seconds),
+                        title: $title,
+                        action: $action,
+                    },)*
+                }
+            }
+        }
+    };
+}
+
+kinds! {
+    /// JetStream is configured, and does not run or does not answer.
+    JetStreamStopped = "jetstream_stopped", Critical, Operator, 4, "JetStream has stopped",
+        "Mend the cause that the server's log names, and restart the server.";
+    /// The meta group has no leader, or no quorum.
+    NoMetaLeader = "no_meta_leader", Critical, Operator, 4, "No meta leader",
+        "Start the missing servers.";
+    /// The disk of a store has no room.
+    DiskFull = "disk_full", Critical, Operator, 0, "Disk is full",
+        "Make room on the disk, or purge streams.";
+    /// A stream or consumer cannot open, read or write its files, or the disk hangs.
+    StoreFailed = "store_failed", Critical, Operator, 0, "Store has failed",
+        "Mend the disk or the file, and restart the server if the problem stays.";
+    /// Messages are damaged, and no replica has them.
+    MessagesLost = "messages_lost", Critical, Operator, 0, "Messages are lost",
+        "Check the disk. Restore a backup, or accept the loss.";
+    /// A stream has started again without its messages.
+    StreamEmptied = "stream_emptied", Critical, Operator, 0, "Stream was re-created empty",
+        "Restore a backup, or accept the loss.";
+    /// A server keeps the files of a stream that its cluster could not take over.
+    StreamSetAside = "stream_set_aside", Critical, Operator, 0, "Stream was set aside",
+        "Export and restore it if you need it. Then move its files out of the store.";
+    /// The system account reaches a meta group that this server is not in.
+    ForeignCluster = "foreign_cluster", Critical, Operator, 10, "Two clusters are linked",
+        "Remove the link between them, or move all streams to one of them first.";
+    /// A follower's messages differ from its leader's.
+    ReplicaDiffers = "replica_differs", Critical, Operator, 0, "Replica differs",
+        "Remove the wrong replica, so that it is copied again.";
+    /// A stream has no leader or no quorum, or needs a newer server.
+    StreamUnavailable = "stream_unavailable", Critical, Operator, 4, "Stream is unavailable",
+        "Start its missing servers.";
+    /// A consumer of an available stream has no quorum.
+    ConsumerUnavailable = "consumer_unavailable", Critical, Operator, 4, "Consumer is unavailable",
+        "Start its missing servers.";
+    /// A certificate of a port or remote has expired.
+    CertificateExpired = "certificate_expired", Critical, Operator, 0, "Certificate has expired",
+        "Replace its files; the server loads them by itself.";
+    /// A stream refuses messages at the storage limit of a server.
+    ServerLimit = "server_limit", Critical, Operator, 0, "Server is at its limit",
+        "Purge streams, or raise max_file_store or max_memory_store.";
+    /// A stream refuses messages at a limit of its account.
+    AccountLimit = "account_limit", Critical, Account, 0, "Account is at its limit",
+        "Purge streams, or have the account's limit raised.";
+    /// A stream refuses messages at its `max_msgs` or `max_bytes`.
+    StreamLimit = "stream_limit", Critical, Account, 0, "Stream is at its limit",
+        "Raise its limit, or consume or purge its messages.";
+    /// A limit of a work queue, or a time to live, removes jobs that nobody has acknowledged.
+    JobsDiscarded = "jobs_discarded", Critical, Account, 0, "Work queue discards jobs",
+        "Add workers, raise its limit, or set discard to new.";
+    /// The server refuses clients at its `max_connections`.
+    ConnectionLimit = "connection_limit", Critical, Operator, 0, "Server refuses connections",
+        "Close leaked connections, or raise max_connections.";
+    /// The server refuses clients at the connection limit of their account.
+    AccountConnectionLimit = "account_connection_limit", Critical, Account, 0,
+        "Account refuses connections",
+        "Close leaked connections, or have the account's limit raised.";
+    /// The last reload of the configuration has failed.
+    ReloadFailed = "reload_failed", Warning, Operator, 0, "Reload has failed",
+        "Correct the configuration, and reload it again.";
+    /// A member of the meta group cannot be reached.
+    ServerOffline = "server_offline", Warning, Operator, 4, "Server is offline",
+        "Start it or mend its routes. If it is lost for good, remove it.";
+    /// A server fails its readiness probe.
+    ServerUnhealthy = "server_unhealthy", Warning, Operator, 10, "Server is not ready",
+        "Read its /healthz?details=true. Restart no other server meanwhile.";
+    /// A replica of a stream is behind, stopped or not placed.
+    StreamDegraded = "stream_degraded", Warning, Operator, 4, "Stream lacks a replica",
+        "Wait for the catch-up, or start or add a server. Restart no other server meanwhile.";
+    /// A configured route, gateway or leafnode remote is not connected.
+    LinkDown = "link_down", Warning, Operator, 4, "Link is down",
+        "Start the other side, or mend what the server's log names.";
+    /// A certificate of a port or remote expires soon.
+    CertificateExpiring = "certificate_expiring", Warning, Operator, 0, "Certificate expires soon",
+        "Replace its files; the server loads them by itself.";
+    /// A replicated stream stamps its messages with a time that its leader's clock has not reached.
+    TimestampsAhead = "timestamps_ahead", Warning, Operator, 0, "Time stamps are ahead",
+        "Set the clocks right. Then wait until that time, or create the stream again.";
+    /// A mirror or source receives nothing from its origin.
+    OriginUnreachable = "origin_unreachable", Warning, Account, 4, "Origin is unreachable",
+        "Bring the origin back, or mend the link or import that leads to it.";
+    /// A mirror has other messages than its restored or recreated origin.
+    MirrorDiverged = "mirror_diverged", Warning, Account, 0, "Mirror differs from its origin",
+        "Delete the mirror, and create it again.";
+    /// No stream stores a consumer's dead letters.
+    DeadLettersStuck = "dead_letters_stuck", Warning, Account, 0, "Dead letters are stuck",
+        "Create a stream for the dead-letter subject, or make room in it.";
+    /// Several messages in a row have reached a consumer's `max_deliver`.
+    MessagesExhausted = "messages_exhausted", Warning, Account, 0, "Consumer gives up messages",
+        "Fix its clients. Then publish the failed messages again.";
+    /// A consumer is at its `max_ack_pending`, and acknowledgements are overdue.
+    AckPendingFull = "ack_pending_full", Warning, Account, 4, "Consumer waits for acknowledgements",
+        "Have its clients acknowledge or terminate the messages, or raise max_ack_pending.";
+    /// A consumer has many pending messages, and delivers none.
+    ConsumerBacklog = "consumer_backlog", Warning, Account, 4, "Consumer is not read",
+        "Start its clients, or pause or delete it.";
+    /// The status page lacks figures of a server. Only the page finds this.
+    FiguresMissing = "figures_missing", Warning, Operator, 0, "Figures are missing",
+        "Check that the server runs, and ask its own monitoring port.";
+}
+
+/// What a problem is about. Without any name, that is the server itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Location {
+    /// The account, whose users may see the problem.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub account: String,
+    /// A stream of the account.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub stream: String,
+    /// A consumer of the stream.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub consumer: String,
+    /// An origin, server, link or certificate.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub item: String,
+}
+
+impl Display for Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Location { account, stream, consumer, item } = self;
+        match [account, stream, consumer, item].map(String::as_str) {
+            ["", _, _, ""] => f.write_str("this server"),
+            ["", ..] => write!(f, "'{item}'"),
+            [_, "", ..] => write!(f, "account '{account}'"),
+            [_, _, "", _] => write!(f, "stream '{account} > {stream}'"),
+            _ => write!(f, "consumer '{account} > {stream} > {consumer}'"),
+        }
+    }
+}
+
+/// Something that is wrong at this moment.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Finding {
+    /// What is wrong.
+    pub kind: Kind,
+    /// What it is about.
+    pub place: Location,
+    /// A sentence that the users of the account may read.
+    pub cause: String,
+    /// What only the operator may read, such as an error with a path.
+    pub detail: String,
+}
+
+impl Finding {
+    /// A finding about the server itself.
+    pub fn new(kind: Kind, cause: impl Display) -> Finding {
+        Finding { kind, place: Location::default(), cause: one_line(cause), detail: String::new() }
+    }
+
+    /// Makes it a finding about an account, stream or consumer. The last names may be empty.
+    #[must_use]
+    pub fn of(mut self, names: [&str; 3]) -> Finding {
+        let [account, stream, consumer] = names.map(str::to_owned);
+        self.place = Location { account, stream, consumer, item: self.place.item };
+        self
+    }
+
+    /// Names the origin, server, link or certificate.
+    #[must_use]
+    pub fn with_item(mut self, item: impl Display) -> Finding {
+        self.place.item = one_line(item);
+        self
+    }
+
+    /// Adds what only the operator may read.
+    #[must_use]
+    pub fn with_detail(mut self, detail: impl Display) -> Finding {
+        self.detail = one_line(detail);
+        self
+    }
+}
+
+/// Counts the refusals or drops of one reason, and starts again after [`REFUSAL_KEPT`] without any.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RecentCount {
+    count: u64,
+    last: Timestamp,
+}
+
+impl RecentCount {
+    /// Counts events that have just happened.
+    pub fn add(&mut self, events: u64, now: Timestamp) {
+        self.count = self.get(now).saturating_add(events);
+        self.last = now;
+    }
+
+    /// Returns the count; 0 if the last event is too long ago.
+    pub fn get(&self, now: Timestamp) -> u64 {
+        if now.saturating_since(self.last) < REFUSAL_KEPT { self.count } else { 0 }
+    }
+}
+
+fn one_line(text: impl Display) -> String {
+    let printable = |letter: char| if letter.is_control() { ' ' } else { letter };
+    text.to_string().chars().take(MAX_TEXT_CHARS).map(printable).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_recent_count_starts_again_after_a_long_pause() {
+        let (mut count, mut now) = (RecentCount::default(), Timestamp::from_seconds(1));
+        for (pause, expected) in [(Duration::ZERO, 2), (REFUSAL_KEPT / 2, 4), (REFUSAL_KEPT, 2)] {
+            now = now.saturating_add(pause);
+            count.add(2, now);
+            assert_eq!(count.get(now), expected);
+        }
+        assert_eq!(count.get(now.saturating_add(REFUSAL_KEPT)), 0);
+    }
+
+    #[test]
+    fn a_foreign_text_is_cut_and_cannot_forge_a_log_line() {
+        let cause = Finding::new(Kind::OriginUnreachable, "a\r\n".repeat(1000)).cause;
+        assert_eq!((cause.len(), cause.lines().count()), (MAX_TEXT_CHARS, 1));
+    }
+}

@@ -1,0 +1,136 @@
+//! The body of a request for stored messages, through the API or as a direct get.
+
+use crate::decode::decode;
+use crate::error::{ApiError, ErrorKind};
+use crate::gojson::or_default;
+use crate::limits::{MAX_REQUEST_BYTES, check_filters};
+use crate::shapes;
+use jetstream_util::time::DateTime;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+
+/// The status of a direct get that names no message.
+pub const EMPTY: &str = "408 Empty Request";
+const MALFORMED: &str = "408 Malformed Request";
+/// The status of a direct get whose fields contradict each other.
+pub const CONFLICTING: &str = "408 Bad Request";
+const TOO_LARGE: &str = "408 Request Too Large";
+
+/// The body of a request.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct GetRequest {
+    /// The message of this sequence, or the first one from it on.
+    #[serde(deserialize_with = "or_default")]
+    pub seq: u64,
+    /// The last message of this subject.
+    #[serde(rename = "last_by_subj", deserialize_with = "or_default")]
+    pub last_for: String,
+    /// The next message of this subject.
+    #[serde(rename = "next_by_subj", deserialize_with = "or_default")]
+    pub next_for: String,
+    /// The number of messages wanted; 0 for a single message without a pending count.
+    #[serde(deserialize_with = "or_default")]
+    pub batch: i64,
+    /// Bytes after which the reply ends; 0 for the server's bound.
+    #[serde(deserialize_with = "or_default")]
+    pub max_bytes: i64,
+    /// The time from which on messages are wanted.
+    pub start_time: Option<DateTime>,
+    /// The last message of each of these subjects.
+    #[serde(rename = "multi_last", deserialize_with = "or_default")]
+    pub multi_last_for: Vec<String>,
+    /// No message after this sequence.
+    #[serde(deserialize_with = "or_default")]
+    pub up_to_seq: u64,
+    /// No message from this time on.
+    pub up_to_time: Option<DateTime>,
+    /// Whether payloads come without any header.
+    #[serde(rename = "no_hdr", deserialize_with = "or_default")]
+    pub no_headers: bool,
+}
+
+impl GetRequest {
+    /// Whether the request asks for the next message of a subject.
+    pub fn can_be_followed(&self) -> bool {
+        !self.next_for.is_empty()
+    }
+
+    /// Whether it asks for one message, in one way.
+    ///
+    /// # Errors
+    /// `10003` when it contradicts itself or asks for more.
+    pub fn check_single(&self) -> Result<(), ApiError> {
+        let seq = self.seq > 0;
+        let start = self.start_time;
+        let last = !self.last_for.is_empty();
+        let next = !self.next_for.is_empty();
+        if self.batch > 0
+            || self.max_bytes > 0
+            || (seq && last)
+            || !(seq || last || next || start.is_some())
+            || (seq && start.is_some())
+            || (start.is_some() && last)
+            || (last && next)
+        {
+            return Err(ErrorKind::BadRequest.into());
+        }
+        Ok(())
+    }
+
+    /// The request in a body, which is one JSON value. Unknown fields are passed over.
+    pub fn parse(body: &[u8]) -> Result<Self, &'static str> {
+        if body.len() > MAX_REQUEST_BYTES {
+            return Err(TOO_LARGE);
+        }
+        // An object with exact and unique names, as clients send it, needs only one pass.
+        if body.starts_with(b"{")
+            && let Ok(request) = serde_json::from_slice(body)
+        {
+            return Ok(request);
+        }
+
+        // `decode` would accept several values in a row.
+        serde_json::from_slice::<IgnoredAny>(body).map_err(|_| MALFORMED)?;
+        decode(body, &shapes::MSG_GET_REQUEST, false).map_err(|_| MALFORMED)
+    }
+
+    /// Validates a direct get. The error is the status of the reply.
+    pub fn check(&self) -> Result<(), &'static str> {
+        let seq = self.seq > 0;
+        let start = self.start_time.is_some();
+        let last = !self.last_for.is_empty();
+        let next = !self.next_for.is_empty();
+        let multi = !self.multi_last_for.is_empty();
+        if !(seq || last || next || multi || start) {
+            return Err(EMPTY);
+        }
+
+        let batch = self.batch > 0;
+        let ceilings = self.up_to_seq > 0 && self.up_to_time.is_some();
+        let conflicting = [
+            (seq, last),
+            (seq, start),
+            (start, last),
+            (last, next),
+            (last, batch),
+            (last, multi),
+            (next, multi),
+        ]
+        .contains(&(true, true));
+        if conflicting || ceilings {
+            return Err(CONFLICTING);
+        }
+
+        let filters = self.multi_last_for.iter().chain([&self.last_for, &self.next_for]);
+        let filters = filters.map(String::as_str).filter(|filter| !filter.is_empty());
+        check_filters(filters).map_err(|_| TOO_LARGE)
+    }
+
+    /// Whether the request says nothing but how the reply should look.
+    pub fn is_blank(&self) -> bool {
+        let no_headers = self.no_headers;
+        let max_bytes = self.max_bytes;
+        *self == GetRequest { no_headers, max_bytes, ..GetRequest::default() }
+    }
+}

@@ -1,0 +1,7 @@
+//! What clients tell a stream: its configuration, the headers of a publish, and requests for messages.
+
+pub mod config;
+pub mod get_request;
+pub mod publish_headers;
+pub mod reach;
+pub mod source_names;

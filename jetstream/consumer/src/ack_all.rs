@@ -1,0 +1,54 @@
+//! The messages that one acknowledgement of policy `all` covers, which may be millions.
+
+use crate::store::paged_map::PagedMap;
+use crate::store::pending_map::PendingMap;
+use jetstream_api::types::StreamSequence;
+use jetstream_util::work_counter;
+
+/// The maximum number of messages of one part.
+const PART: usize = 250;
+
+/// Messages that were delivered and not acknowledged before: those that were pending, and those
+/// that were given up.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Acknowledged {
+    pending: PendingMap,
+    redelivered: PagedMap<StreamSequence, u64>,
+}
+
+impl Acknowledged {
+    pub(super) fn new(pending: PendingMap, redelivered: PagedMap<StreamSequence, u64>) -> Self {
+        Acknowledged { pending, redelivered }
+    }
+
+    /// The highest of the acknowledged sequences that was pending.
+    pub(super) fn last_pending(&self) -> Option<StreamSequence> {
+        self.pending.last_key_value().map(|(last, _)| *last)
+    }
+
+    /// The highest of the acknowledged sequences, if that was past `max_deliver`.
+    pub(super) fn last_if_exhausted(&self) -> Option<StreamSequence> {
+        let last = self.redelivered.last_key_value().map(|(last, _)| *last);
+        last.filter(|_| last > self.last_pending())
+    }
+
+    /// Whether all messages were taken.
+    pub fn is_empty(&self) -> bool {
+        self.pending.is_empty() && self.redelivered.is_empty()
+    }
+
+    /// Takes the next few hundred messages, as ascending ranges from first to last. Gaps are left
+    /// out: this consumer did not deliver those messages, and they may be waiting for a future one.
+    pub fn take_part(&mut self) -> Vec<(StreamSequence, StreamSequence)> {
+        let ends = [self.pending.keys().nth(PART), self.redelivered.keys().nth(PART)];
+        let end = ends.into_iter().flatten().min().copied().unwrap_or(StreamSequence::MAX);
+        let mut part: Vec<StreamSequence> = self.pending.take_below(&end).keys().copied().collect();
+        part.extend(self.redelivered.take_below(&end).keys());
+        // This sort merges the two ascending runs in one pass.
+        part.sort();
+        part.dedup();
+        work_counter::count(part.len());
+        let runs = part.chunk_by(|before, after| before.next() == *after);
+        runs.filter_map(|run| Some((*run.first()?, *run.last()?))).collect()
+    }
+}

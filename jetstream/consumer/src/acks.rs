@@ -1,0 +1,371 @@
+//! Acknowledgements: ACK, NAK, TERM, progress and next.
+
+use super::advisory::{DeliveryInfo, Event};
+use super::{Consumer, Turn};
+use jetstream_api::config::AckPolicy;
+use jetstream_api::consumer::subjects::ack_numbers;
+use jetstream_api::types::{ConsumerSequence, SequencePair, StreamSequence};
+use jetstream_util::time::Timestamp;
+use parser::compat::duration;
+use parser::compat::json_read;
+use parser::compat::json_read::{Kind, Value};
+use std::time::Duration;
+
+const NAK: &[u8] = b"-NAK";
+const NEXT: &[u8] = b"+NXT";
+const TERM: &[u8] = b"+TERM";
+const PROGRESS: &[u8] = b"+WPI";
+const NAK_OPTIONS: [(&str, Kind); 1] =
+    [("delay", Kind::Integer("time.Duration", i64::MIN, i64::MAX))];
+
+/// The reason given when the server itself terminates a message.
+pub(super) const DELETED_BY_LIMITS: &str = "Message deleted by stream limits";
+/// As [`DELETED_BY_LIMITS`], for one message that was removed.
+pub(super) const UNACKED_DELETED: &str = "Unacknowledged message was deleted";
+
+/// The bytes of a bad NAK that are quoted, which makes up to four of each.
+const MAX_SHOWN_BYTES: usize = 256;
+
+/// The delivery that an ack subject identifies.
+#[derive(Clone, Copy, Default)]
+pub(super) struct AckTarget {
+    pub(super) stream: StreamSequence,
+    pub(super) consumer: ConsumerSequence,
+    pub(super) deliveries: u64,
+}
+
+impl AckTarget {
+    fn parse(subject: &[u8]) -> Option<AckTarget> {
+        let mut numbers = ack_numbers(subject)?;
+        let deliveries = numbers.next()?;
+        let stream = numbers.next()?;
+        let consumer = numbers.next()?;
+        Some(AckTarget { stream: stream.into(), consumer: consumer.into(), deliveries })
+    }
+
+    pub(super) fn info(self) -> DeliveryInfo {
+        DeliveryInfo {
+            consumer_seq: self.consumer.get(),
+            stream_seq: self.stream.get(),
+            deliveries: self.deliveries,
+        }
+    }
+}
+
+impl Consumer {
+    /// Handles an acknowledgement of any kind. `subject` is the message's reply subject; `reply` is
+    /// where the client wants a confirmation, or empty. `payload` excludes headers.
+    pub fn ack(&mut self, turn: &mut Turn<'_>, subject: &[u8], reply: &[u8], payload: &[u8]) {
+        if self.closed {
+            return;
+        }
+        if self.config().inactive_threshold > 0 {
+            self.record_use(turn.now);
+        }
+
+        let target = AckTarget::parse(subject).unwrap_or_default();
+        let is_ack = matches!(payload, b"" | b"+ACK" | b"+OK");
+        if is_ack || payload.starts_with(NEXT) {
+            self.exhausted_in_a_row = None;
+        }
+        let is_confirmed = match payload {
+            _ if is_ack => self.acknowledge(turn, target, true),
+            PROGRESS => {
+                self.progress_update(target.stream, turn.now);
+                true
+            }
+            _ if payload.starts_with(NEXT) => {
+                self.acknowledge(turn, target, true);
+                self.pull(turn, reply, b"", &payload[NEXT.len()..]);
+                // The reply subject belongs to the pull request.
+                false
+            }
+            _ if payload.starts_with(NAK) => {
+                self.nak(target, &payload[NAK.len()..], turn.now);
+                true
+            }
+            _ if payload.starts_with(TERM) => {
+                let reason = String::from_utf8_lossy(payload[TERM.len()..].trim_ascii());
+                !self.dead_letter_terminated(target, &reason, reply, turn.now)
+                    && self.terminate(turn, target, reason.into_owned())
+            }
+            _ => true,
+        };
+
+        if is_confirmed && !target.stream.is_zero() {
+            if is_ack || payload.starts_with(TERM) {
+                self.confirm_finished(target.stream, reply);
+            } else {
+                self.confirm(reply);
+            }
+        }
+        self.publish_dead_letters(turn);
+        self.check_invariants();
+    }
+
+    /// Takes an acknowledgement; returns whether it may be confirmed.
+    pub(super) fn acknowledge(
+        &mut self,
+        turn: &mut Turn<'_>,
+        target: AckTarget,
+        sample: bool,
+    ) -> bool {
+        let AckTarget { stream, consumer, .. } = target;
+        // Flow control acknowledges the last delivery that the client has seen, which may arrive
+        // late.
+        if stream >= self.progress.next_stream && !self.config().flow_control {
+            let last = turn.store.fast_state().last_seq;
+            if stream > last {
+                self.warn(format!(
+                    "JetStream consumer '{}' ACK sequence {stream} past last stream \
+                     sequence of {last}",
+                    self.label()
+                ));
+            }
+            return false;
+        }
+
+        let unblocks = self.is_at_max_ack_pending();
+        let was_delivered;
+        let consumer = match self.config().ack_policy {
+            AckPolicy::None => return false,
+            AckPolicy::Explicit => {
+                // What was never delivered here may be another consumer's.
+                was_delivered = self.progress.pending.contains_key(&stream)
+                    || self.progress.redelivered.contains_key(&stream);
+                self.acknowledge_one(target, sample, turn.now).unwrap_or(consumer)
+            }
+            AckPolicy::All | AckPolicy::FlowControl => {
+                self.acknowledge_all(target, turn.now);
+                return true;
+            }
+        };
+
+        self.record_acked(consumer, stream, turn.now);
+        if was_delivered {
+            self.release(stream, stream);
+        }
+        self.ready |= unblocks;
+        true
+    }
+
+    /// Takes an acknowledgement that covers all earlier messages.
+    fn acknowledge_all(&mut self, target: AckTarget, now: Timestamp) {
+        // What was never delivered cannot be acknowledged, whatever the client says.
+        let delivered = self.progress.delivered();
+        let mut floor = SequencePair {
+            consumer: target.consumer.min(delivered.consumer),
+            stream: target.stream.min(delivered.stream),
+        };
+        if floor.consumer.is_zero() {
+            return;
+        }
+
+        let current = self.progress.floor;
+        let acknowledged = if floor.consumer > current.consumer && floor.stream > current.stream {
+            self.ready |= self.is_at_max_ack_pending();
+            floor = self.progress.below_pending(floor);
+            self.redelivery.keep_from(floor.stream.next());
+            self.record_acked(floor.consumer, floor.stream, now);
+            self.progress.acknowledge_up_to(floor)
+        } else {
+            // The floor passes messages that reach `max_deliver`, which can be acknowledged late.
+            self.progress.take_exhausted(floor.stream)
+        };
+
+        // The store and the replicas raise their floor only for a message that is pending for them.
+        if let Some(last) = acknowledged.last_pending().filter(|last| *last < floor.stream) {
+            self.record_acked(floor.consumer, last, now);
+        }
+        if let Some(last) = acknowledged.last_if_exhausted() {
+            self.record_acked(floor.consumer, last, now);
+        }
+        self.release_all(acknowledged);
+    }
+
+    /// Takes one message off what is pending; returns the number of its first delivery.
+    fn acknowledge_one(
+        &mut self,
+        target: AckTarget,
+        sample: bool,
+        now: Timestamp,
+    ) -> Option<ConsumerSequence> {
+        let pending = self.progress.pending.remove(&target.stream);
+        if let Some(pending) = pending {
+            if sample && self.is_sampled() {
+                // A stored state rounds the delivery's time up, and a delayed NAK can move it ahead.
+                let ack_time = now.nanos().saturating_sub(pending.timestamp.nanos()).max(1);
+                self.advise(Event::Acked { delivery: target.info(), ack_time }, now);
+            }
+            self.progress.raise_floor(pending.sequence, target.stream);
+            self.forget_pending(target.stream);
+        }
+        self.progress.redelivered.remove(&target.stream);
+        self.redelivery.remove(target.stream);
+        pending.map(|pending| pending.sequence)
+    }
+
+    fn is_sampled(&mut self) -> bool {
+        match self.config().sample_percent() {
+            0 => false,
+            100.. => true,
+            // One in a hundred more than asked for, as in the Go server.
+            percent => self.random.below(100) <= percent,
+        }
+    }
+
+    /// Handles `+WPI`: restarts the ack wait.
+    fn progress_update(&mut self, stream: StreamSequence, now: Timestamp) {
+        if !self.is_parked(stream)
+            && let Some(pending) = self.progress.pending.set_time(stream, now)
+        {
+            self.record_delivered(pending.sequence, stream, 1, now, now);
+        }
+    }
+
+    /// Handles `-NAK`: redelivers the message, now or after a delay.
+    fn nak(&mut self, target: AckTarget, argument: &[u8], now: Timestamp) {
+        let AckTarget { stream, consumer, .. } = target;
+        let is_known = consumer > self.progress.floor.consumer
+            && consumer <= self.progress.next_consumer
+            && self.progress.pending.contains_key(&stream);
+        if !is_known || self.is_parked(stream) {
+            return;
+        }
+
+        self.advise(Event::Nak(target.info()), now);
+        if self.dead_letter_if_exhausted(stream, now) {
+            return;
+        }
+
+        let argument = argument.trim_ascii();
+        if !argument.is_empty() {
+            if let Some(delay) = nak_delay(argument) {
+                // As on the Go server, the delay replaces only the first value of `backoff`, and so
+                // grows with the later values. Applications rely on that to outlast an outage.
+                self.delay_redelivery(stream, delay, self.ack_wait(), now);
+                return;
+            }
+            let shown = parser::compat::quote::quote_bytes(
+                argument.get(..MAX_SHOWN_BYTES).unwrap_or(argument),
+            );
+            self.warn(format!(
+                "JetStream consumer '{}' bad NAK delay value: {shown}",
+                self.label()
+            ));
+        }
+
+        if let Some(delay) = self.default_nak_delay(stream) {
+            return self.delay_redelivery(stream, delay, self.ack_wait_of(stream), now);
+        }
+        self.record_due(stream, now);
+        self.redelivery.push(stream);
+        self.ready = true;
+    }
+
+    /// The delay in nanoseconds that `nak_backoff` gives a NAK without a delay. The last allowed
+    /// delivery has no delay, because no redelivery follows and the advisory is due.
+    fn default_nak_delay(&self, stream: StreamSequence) -> Option<i64> {
+        let deliveries = self.progress.next_count(stream).saturating_sub(1);
+        if self.max_deliver().is_some_and(|max| deliveries >= max) {
+            return None;
+        }
+        self.config().nak_backoff(deliveries)
+    }
+
+    /// Persists and proposes that a message's ack wait is over. The redelivery queue is lost at a
+    /// restart or a change of leader.
+    fn record_due(&mut self, stream: StreamSequence, now: Timestamp) {
+        let Some(wait) = self.ack_wait_of(stream) else { return };
+        let Some(first) = self.progress.pending.get(&stream).map(|it| it.sequence) else { return };
+        // Time 0 would mark it as held, and a stored state rounds fractions of a second up.
+        let timestamp = Timestamp::from_seconds(now.saturating_sub(wait).seconds().max(1));
+        let last_delivery = self.last_delivery;
+        self.record_delivered(first, stream, 1, timestamp, now);
+        self.last_delivery = last_delivery;
+    }
+
+    /// Restarts the ack wait of a pending message, with `delay` nanoseconds in place of
+    /// `replaced_wait`.
+    fn delay_redelivery(
+        &mut self,
+        stream: StreamSequence,
+        delay: i64,
+        replaced_wait: Option<Duration>,
+        now: Timestamp,
+    ) {
+        let Some(wait) = replaced_wait else { return };
+        self.redelivery.remove(stream);
+        let count = self.progress.redeliveries(stream).saturating_add(1);
+        // Stores and replicas know only the timestamp, so the delay is recorded as a shift.
+        let nanos = now.saturating_sub(wait).nanos().saturating_add(delay);
+        // Time 0 would mark it as held.
+        let timestamp = Timestamp::from_nanos(if nanos == 0 { 1 } else { nanos });
+        let Some(pending) = self.progress.pending.set_time(stream, timestamp) else { return };
+        self.record_delivered(pending.sequence, stream, count, timestamp, now);
+        self.expect_ack(stream, timestamp);
+    }
+
+    /// Handles `+TERM`: stops redelivery. Returns whether it may be confirmed.
+    fn terminate(&mut self, turn: &mut Turn<'_>, target: AckTarget, reason: String) -> bool {
+        let is_confirmed = self.acknowledge(turn, target, false);
+        self.advise(Event::Terminated { delivery: target.info(), reason }, turn.now);
+        is_confirmed
+    }
+
+    /// Gives up a pending message that is gone from the stream.
+    pub(super) fn terminate_gone(
+        &mut self,
+        turn: &mut Turn<'_>,
+        stream: StreamSequence,
+        reason: &str,
+    ) {
+        let Some(pending) = self.progress.pending.get(&stream) else { return };
+        let deliveries = self.progress.redeliveries(stream).max(1);
+        let target = AckTarget { stream, consumer: pending.sequence, deliveries };
+        if self.is_held(stream) {
+            // No client has got it, so there is no delivery to report as terminated.
+            self.acknowledge(turn, target, false);
+            return;
+        }
+
+        let is_first = self.progress.pending.first_key_value().is_some_and(|(at, _)| *at == stream);
+        let is_alone = is_first && self.progress.redelivered.range(..stream).next().is_none();
+        if self.config().ack_policy == AckPolicy::Explicit || is_alone {
+            self.terminate(turn, target, reason.to_owned());
+            return;
+        }
+
+        // Acknowledging it would acknowledge those before it, which were not deleted. The
+        // Go server does that, and so forgets messages that nobody acknowledged.
+        self.ready |= self.is_at_max_ack_pending();
+        self.progress.pending.remove(&stream);
+        self.forget_pending(stream);
+        self.progress.redelivered.remove(&stream);
+        self.redelivery.remove(stream);
+        self.record_dropped(&[stream]);
+        self.last_ack = Some(turn.now);
+        if is_first {
+            self.progress.raise_floor(pending.sequence, stream);
+            self.record_floor();
+        }
+
+        let delivery = target.info();
+        self.advise(Event::Terminated { delivery, reason: reason.to_owned() }, turn.now);
+    }
+}
+
+/// The delay a NAK asks for in nanoseconds: an object with `delay`, or a duration.
+fn nak_delay(argument: &[u8]) -> Option<i64> {
+    if argument.first() != Some(&b'{') {
+        return duration::parse(argument).ok();
+    }
+    let mut delay = 0;
+    json_read::decode(argument, "ConsumerNakOptions", &NAK_OPTIONS, &mut |_, value| {
+        if let Value::Integer(nanos) = value {
+            delay = nanos;
+        }
+    })
+    .ok()?;
+    Some(delay)
+}

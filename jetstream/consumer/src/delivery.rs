@@ -1,0 +1,611 @@
+//! Which message is next, and sending it.
+//!
+//! A message is counted as delivered only once it is certain to be sent, so nothing ever has to be
+//! rolled back.
+
+use super::pending_scan::{MAX_CHECKED_PER_TURN, Pass};
+use super::slow_read::{MAX_SEARCHED_PER_TURN, Reading};
+use super::wait_queue::Served;
+use super::{Consumer, ConsumerEffect, Delivery, Mode, Turn};
+use crate::store::pending_map::NEVER_DELIVERED;
+use bytes::{Bytes, BytesMut};
+use jetstream_api::config::{AckPolicy, RetentionPolicy};
+use jetstream_api::consumer::pull_status::PIN_ID;
+use jetstream_api::headers;
+use jetstream_api::types::{ConsumerSequence, StreamSequence};
+use jetstream_store::error::{StoreError, StoreResult};
+use jetstream_store::filter::SubjectFilter;
+use jetstream_store::lease::StoreRef;
+use jetstream_store::message::StoredMessage;
+use jetstream_store::read_budget::ALLOWANCE;
+use jetstream_store::{Lookup, Search, Store};
+use jetstream_util::time::Timestamp;
+use jetstream_util::work_counter;
+use std::time::Duration;
+
+/// How often a consumer checks a receiver that is backed up.
+const RECEIVER_CHECK_INTERVAL: Duration = Duration::from_millis(10);
+/// Room for the reply subjects of the messages of one call: so many share one allocation.
+const REPLY_BUFFER_LEN: usize = 2048;
+
+/// How much may be delivered in one call.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Budget {
+    /// The maximum number of messages.
+    pub messages: usize,
+    /// Bytes of subjects, headers and payloads; one message may exceed it.
+    pub bytes: usize,
+}
+
+impl Budget {
+    /// For a consumer that pays a sync on a quorum for each call: the 500 messages that clients
+    /// pull by default fit.
+    pub const REPLICATED: Budget = Budget { messages: 512, bytes: 256 << 10 };
+}
+
+impl Default for Budget {
+    /// Enough to make a write to a socket worthwhile.
+    fn default() -> Self {
+        Budget { messages: 256, bytes: 256 << 10 }
+    }
+}
+
+/// What was delivered.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Delivered {
+    /// The number of messages.
+    pub messages: usize,
+    /// Bytes of subjects, headers and payloads.
+    pub bytes: usize,
+}
+
+/// What the lookups of one call may still spend.
+struct Allowance {
+    /// For [`Store::search_next`].
+    search: u64,
+    /// For [`jetstream_store::read_budget::quickly`].
+    quick: u64,
+    /// Messages that are given up, or found to be gone.
+    passed: usize,
+    /// Whether the account has working memory for further pending messages.
+    has_memory: bool,
+}
+
+impl Allowance {
+    /// Counts a message that was passed over.
+    fn pass(&mut self) -> Result<(), Stall> {
+        work_counter::count(1);
+        self.passed = self.passed.checked_sub(1).ok_or(Stall::Searching)?;
+        Ok(())
+    }
+}
+
+/// Where a message comes from.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Origin {
+    Stream,
+    SkipList,
+    Redelivery,
+    /// It was held until an earlier message of its subject was acknowledged.
+    Held,
+}
+
+/// A message that can be delivered.
+struct Candidate {
+    message: StoredMessage,
+    /// The count of its delivery.
+    count: u64,
+    origin: Origin,
+}
+
+/// Why nothing can be delivered now.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Stall {
+    /// There is no message, or no receiver.
+    Idle,
+    /// Too many messages are not acknowledged.
+    MaxAckPending,
+    /// The rate limit or replay pace delays the message.
+    Paced,
+    /// The message is not durable yet. If it were lost, another would get its sequence and count as
+    /// delivered.
+    NotDurable,
+    /// The search for the next message goes on in the next call.
+    Searching,
+    /// The stream could not be read, or the receiver was backed up. A timer tries again.
+    Unreadable,
+    /// The receiver of the next pull request is backed up, or the account's working memory is full.
+    BackedUp,
+}
+
+impl Consumer {
+    /// Delivers what can be delivered, within a budget. When the budget ends it,
+    /// [`Consumer::is_ready`] stays true.
+    pub fn deliver(&mut self, turn: &mut Turn<'_>, budget: Budget) -> Delivered {
+        let mut delivered = Delivered::default();
+        self.awaits_commit = false;
+        if !self.is_ready() {
+            return delivered;
+        }
+        if self.next_receiver().is_some_and(|subject| turn.interest.is_backed_up(subject)) {
+            self.wait_for_receiver(turn);
+            return delivered;
+        }
+
+        let mut replies = BytesMut::new();
+        let mut allowance = Allowance {
+            search: MAX_SEARCHED_PER_TURN,
+            quick: ALLOWANCE,
+            passed: MAX_CHECKED_PER_TURN,
+            has_memory: self.has_memory_for_pending(),
+        };
+        self.insist_on_dead_letter();
+        while delivered.messages < budget.messages && delivered.bytes < budget.bytes {
+            match self.deliver_next(turn, &mut replies, &mut allowance) {
+                Ok(bytes) => {
+                    delivered.messages += 1;
+                    delivered.bytes = delivered.bytes.saturating_add(bytes);
+                }
+                Err(stall) => {
+                    self.stall(turn, stall);
+                    break;
+                }
+            }
+        }
+
+        self.publish_dead_letters(turn);
+        self.check_invariants();
+        delivered
+    }
+
+    /// The deliver subject, or the reply subject of the pull request that is served next.
+    fn next_receiver(&self) -> Option<&[u8]> {
+        match &self.mode {
+            Mode::Push(push) => Some(&push.subject),
+            Mode::Pull(pull) => pull.waiting.front().map(|request| &request.reply[..]),
+        }
+    }
+
+    /// Leaves the messages in the stream for a moment, where they cost no memory.
+    fn wait_for_receiver(&mut self, turn: &mut Turn<'_>) {
+        self.ready = false;
+        if self.reading.deadline().is_none() {
+            self.reading = Reading::BackedUpUntil(turn.now.saturating_add(RECEIVER_CHECK_INTERVAL));
+        }
+        // The deadline of a paced message would stay due.
+        if let Some(pacing) = &mut self.pacing {
+            pacing.clear_held();
+        }
+        self.publish_dead_letters(turn);
+    }
+
+    /// Whether somebody could get a message now.
+    pub(super) fn can_deliver(&self) -> bool {
+        if self.pause_deadline.is_some() {
+            return false;
+        }
+        match &self.mode {
+            Mode::Push(push) => {
+                push.active
+                    && !push.flow.as_ref().is_some_and(|flow| flow.is_stalled())
+                    && !self.awaits_durable()
+            }
+            Mode::Pull(pull) => !pull.waiting.is_empty(),
+        }
+    }
+
+    fn deliver_next(
+        &mut self,
+        turn: &mut Turn<'_>,
+        replies: &mut BytesMut,
+        allowance: &mut Allowance,
+    ) -> Result<usize, Stall> {
+        if !self.can_deliver() {
+            return Err(Stall::Idle);
+        }
+        if self.reading.deadline().is_some() {
+            return Err(Stall::Unreadable);
+        }
+
+        let candidate = self.next_candidate(turn, allowance)?;
+        let sequence = candidate.message.sequence();
+        if sequence > turn.visible {
+            return Err(Stall::NotDurable);
+        }
+
+        // A message whose subject is at `max_ack_pending_per_subject` is held instead.
+        let is_first = candidate.origin != Origin::Redelivery;
+        let order = self.subject_order.as_ref().filter(|_| is_first);
+        let key = order.map(|order| order.key(candidate.message.subject()));
+        if let Some((order, key)) = order.zip(key)
+            && candidate.origin != Origin::Held
+            && order.is_at_limit(key)
+        {
+            if !order.can_hold_more() {
+                return Err(Stall::MaxAckPending);
+            }
+            self.hold(&candidate, key, turn.now);
+            // It counts against the budget, so that passing over a backlog takes many short turns.
+            return Ok(candidate.message.payload().len());
+        }
+
+        let left = self.num_pending().saturating_sub(u64::from(is_first));
+        let info = jetstream_api::consumer::subjects::AckInfo {
+            deliveries: candidate.count,
+            stream: sequence.get(),
+            consumer: self.progress.next_consumer.get(),
+            timestamp: u64::try_from(candidate.message.timestamp().nanos()).unwrap_or(0),
+            pending: left,
+        };
+        let is_marked = candidate.count == 1 && self.has_new_epoch();
+        let reply = ack_reply(self.names.ack_prefix(), &info, is_marked, replies);
+
+        let headers_only = self.config().headers_only;
+        let mut header = headers_only.then(|| {
+            let mut header = candidate.message.header().to_vec();
+            let size = candidate.message.payload().len();
+            headers::append(&mut header, headers::MESSAGE_SIZE, &size.to_string());
+            Bytes::from(header)
+        });
+        let payload_len = if headers_only { 0 } else { candidate.message.payload().len() };
+        let header_len = header.as_ref().map_or(candidate.message.header().len(), Bytes::len);
+        let content_len = reply.len() + header_len + payload_len;
+        let size = candidate.message.subject().len() + content_len;
+
+        if let Some(pacing) = &mut self.pacing
+            && !pacing.admit(sequence, candidate.message.timestamp(), size as u64, turn.now)
+        {
+            return Err(Stall::Paced);
+        }
+
+        let mut served = None;
+        let to = match &self.mode {
+            Mode::Push(push) => push.subject.clone(),
+            Mode::Pull(_) => {
+                let min_pending = left.saturating_add(1);
+                let selected = self.select_request(turn, size, min_pending)?;
+                if let Some(id) = selected.pin_id {
+                    let stored = header.as_deref().unwrap_or(candidate.message.header());
+                    let mut pinned = stored.to_vec();
+                    headers::append(&mut pinned, PIN_ID, &id);
+                    header = Some(Bytes::from(pinned));
+                }
+                let to = selected.served.reply.clone();
+                served = Some(selected.served);
+                to
+            }
+        };
+
+        // Nothing can stall from here on, so the delivery is counted.
+        let flow_len = to.len() + content_len;
+        let delivery = Delivery { to, reply, header, headers_only, message: candidate.message };
+        self.commit(sequence, candidate.count, candidate.origin, turn.now);
+        if let Some((order, key)) = self.subject_order.as_mut().zip(key) {
+            order.delivered(sequence, key);
+        }
+        self.effect(ConsumerEffect::Deliver(delivery));
+        self.after_delivery(served, flow_len, turn.now);
+        Ok(size)
+    }
+
+    /// Passes over a message whose subject is at its limit, and records it as pending.
+    fn hold(&mut self, candidate: &Candidate, key: u64, now: Timestamp) {
+        let sequence = candidate.message.sequence();
+        // Holding is no delivery, so the time of the last one is restored below.
+        let last_delivery = self.last_delivery;
+        let consumer = self.advance(sequence, candidate.origin);
+        self.record_delivered(consumer, sequence, 1, NEVER_DELIVERED, now);
+        self.last_delivery = last_delivery;
+        self.progress.track(sequence, consumer, NEVER_DELIVERED);
+        if let Some(order) = &mut self.subject_order {
+            order.hold(sequence, key);
+        }
+    }
+
+    /// Moves past a message; returns the number of its delivery.
+    fn advance(&mut self, sequence: StreamSequence, origin: Origin) -> ConsumerSequence {
+        match origin {
+            Origin::Held => {}
+            Origin::Redelivery => {
+                self.redelivery.pop();
+                self.progress.record_redelivery(sequence);
+            }
+            Origin::SkipList => {
+                self.num_pending.decrement();
+                self.progress.next_stream = sequence.next();
+                self.skip(sequence);
+            }
+            Origin::Stream => {
+                self.include_in_run(sequence);
+                self.num_pending.decrement();
+                self.progress.next_stream = sequence.next();
+            }
+        }
+        let consumer = self.progress.next_consumer;
+        self.progress.next_consumer = consumer.next();
+        consumer
+    }
+
+    /// Counts a delivery.
+    fn commit(&mut self, sequence: StreamSequence, count: u64, origin: Origin, now: Timestamp) {
+        let consumer = self.advance(sequence, origin);
+        self.record_delivered(consumer, sequence, count, now, now);
+        if self.config().ack_policy == AckPolicy::None {
+            self.progress.floor.consumer = consumer;
+            self.progress.floor.stream = self.progress.floor.stream.max(sequence);
+            self.release(sequence, sequence);
+        } else {
+            self.progress.track(sequence, consumer, now);
+            self.expect_ack(sequence, now);
+        }
+    }
+
+    /// What follows a delivery: flow control, heartbeats, the end of a request, activity.
+    fn after_delivery(&mut self, served: Option<Served>, bytes: usize, now: Timestamp) {
+        let wants_acks =
+            self.config().ack_policy == AckPolicy::FlowControl && self.is_at_max_ack_pending();
+        match &mut self.mode {
+            Mode::Push(push) => {
+                let is_due =
+                    push.flow.as_mut().is_some_and(|flow| flow.sent(bytes as u64, wants_acks));
+                if is_due {
+                    self.send_flow_control();
+                }
+                self.restart_heartbeat(now);
+            }
+            Mode::Pull(pull) => {
+                pull.last_used = now;
+                if let Some(served) = served {
+                    self.finish_request(served);
+                }
+            }
+        }
+    }
+
+    /// The next message: one that is due again, else one that was held, else the next of the skip
+    /// list, else of the stream.
+    fn next_candidate(
+        &mut self,
+        turn: &mut Turn<'_>,
+        allowance: &mut Allowance,
+    ) -> Result<Candidate, Stall> {
+        if let Some(candidate) = self.next_redelivery(turn, allowance)? {
+            return Ok(candidate);
+        }
+
+        // Redeliveries are pending already, so the limit applies only to what follows.
+        if self.is_at_max_ack_pending() {
+            return Err(Stall::MaxAckPending);
+        }
+
+        while let Some(sequence) = self.subject_order.as_ref().and_then(|o| o.next_released()) {
+            match self.load(turn, sequence, allowance)? {
+                Ok(Some(message)) => {
+                    return Ok(Candidate { message, count: 1, origin: Origin::Held });
+                }
+                Ok(None) => {
+                    self.terminate_gone(turn, sequence, super::acks::UNACKED_DELETED);
+                    allowance.pass()?;
+                }
+                Err(error) => return Err(self.lookup_failed(&error, &turn.store)),
+            }
+        }
+
+        // Released messages are pending already too. Their acknowledgements free memory.
+        if !allowance.has_memory && !self.caught_up {
+            self.report_wait_for_memory();
+            return Err(Stall::BackedUp);
+        }
+
+        while let Some(list) = &mut self.skip_list {
+            let Some(sequence) = list.sequences.keys().next().copied() else {
+                // It is not built yet. Messages that the stream still lacks may never come, and a
+                // shorter list only skips less.
+                list.resume = list.resume.min(turn.store.fast_state().last_seq);
+                self.recount(turn);
+                return Err(Stall::Searching);
+            };
+            match self.load(turn, sequence, allowance)? {
+                Ok(Some(message)) => {
+                    return Ok(Candidate { message, count: 1, origin: Origin::SkipList });
+                }
+                Ok(None) => {
+                    // It was removed since; the others are still there.
+                    self.skip(sequence);
+                    allowance.pass()?;
+                }
+                Err(error) => return Err(self.lookup_failed(&error, &turn.store)),
+            }
+        }
+
+        let filter = &self.filter;
+        let start = self.progress.next_stream;
+        let search =
+            |store: &mut dyn Store| store.search_next(filter, start, &mut allowance.search);
+        let found = turn.store.with(|store| {
+            self.reading.look_up(store, &mut allowance.quick, (filter, start), search)
+        });
+        match found.ok_or(Stall::Searching)? {
+            Ok(Search::Ended(Lookup::Found(message))) => {
+                Ok(Candidate { message, count: 1, origin: Origin::Stream })
+            }
+            Ok(Search::Paused(next)) => {
+                self.progress.next_stream = self.progress.next_stream.max(next);
+                Err(Stall::Searching)
+            }
+            Ok(Search::Ended(Lookup::Exhausted(last))) => {
+                self.progress.next_stream = self.progress.next_stream.max(last.next());
+                self.caught_up = true;
+                self.reached_end(turn);
+                Err(Stall::Idle)
+            }
+            Err(error) => Err(self.lookup_failed(&error, &turn.store)),
+        }
+    }
+
+    /// Loads a message whose sequence is known.
+    fn load(
+        &mut self,
+        turn: &mut Turn<'_>,
+        sequence: StreamSequence,
+        allowance: &mut Allowance,
+    ) -> Result<StoreResult<Option<StoredMessage>>, Stall> {
+        let wanted = (&SubjectFilter::All, sequence);
+        let left = &mut allowance.quick;
+        let load = |store: &mut dyn Store| load_known(store, sequence);
+        let found = turn.store.with(|store| self.reading.look_up(store, left, wanted, load));
+        found.ok_or(Stall::Searching)
+    }
+
+    /// Passes over a message of the skip list.
+    pub(super) fn skip(&mut self, sequence: StreamSequence) -> bool {
+        let Some(list) = &mut self.skip_list else { return false };
+        let was_listed = list.sequences.remove(&sequence).is_some();
+        self.end_empty_skip_list();
+        was_listed
+    }
+
+    /// Resumes the stream once the skip list is used up.
+    pub(super) fn end_empty_skip_list(&mut self) {
+        if let Some(list) =
+            self.skip_list.take_if(|list| list.is_built && list.sequences.is_empty())
+        {
+            self.progress.next_stream = self.progress.next_stream.max(list.resume.next());
+            // Replicas see the gaps when they apply the deliveries.
+            if self.retention == RetentionPolicy::Interest && !self.is_replica() {
+                self.effect(ConsumerEffect::Skipped { first: list.first, last: list.resume });
+            }
+        }
+    }
+
+    /// The next message that is due again and may be delivered.
+    fn next_redelivery(
+        &mut self,
+        turn: &mut Turn<'_>,
+        allowance: &mut Allowance,
+    ) -> Result<Option<Candidate>, Stall> {
+        // A message that went to a new deliver subject before that pass has reached it would be
+        // queued again.
+        let is_queuing = self.passes.iter().any(|pass| matches!(pass, Pass::Redeliver { .. }));
+        if is_queuing || self.redelivery.has_stale() {
+            self.continue_passes(turn);
+            return Err(Stall::Searching);
+        }
+
+        while let Some(sequence) = self.redelivery.front() {
+            if sequence > turn.visible {
+                // An earlier leader has delivered it, and this server's replica of the stream is
+                // behind.
+                return Err(Stall::NotDurable);
+            }
+
+            let count = self.progress.next_count(sequence);
+            if self.gave_up_redelivery(sequence, count, turn.now) {
+                self.redelivery.remove(sequence);
+                allowance.pass()?;
+                continue;
+            }
+
+            match self.load(turn, sequence, allowance)? {
+                Ok(Some(message)) => {
+                    return Ok(Some(Candidate { message, count, origin: Origin::Redelivery }));
+                }
+                Err(error) => {
+                    // It stays pending, and is tried again when it expires.
+                    self.redelivery.pop();
+                    return Err(self.lookup_failed(&error, &turn.store));
+                }
+                Ok(None) => {
+                    self.redelivery.pop();
+                    self.terminate_gone(turn, sequence, super::acks::UNACKED_DELETED);
+                    allowance.pass()?;
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    fn lookup_failed(&mut self, error: &StoreError, store: &StoreRef<'_>) -> Stall {
+        if store.lost().is_some() {
+            // Another replica sends the message again.
+            return Stall::NotDurable;
+        }
+        let text = format!(
+            "Received an error looking up message for consumer '{}': {error}",
+            self.label()
+        );
+        self.effect(ConsumerEffect::Error(text));
+        self.reading = Reading::Failed;
+        Stall::Unreadable
+    }
+
+    /// Stops delivering until the cause of the stall changes.
+    fn stall(&mut self, turn: &mut Turn<'_>, stall: Stall) {
+        if stall == Stall::Searching {
+            return;
+        }
+        if stall == Stall::BackedUp {
+            return self.wait_for_receiver(turn);
+        }
+        if stall == Stall::NotDurable {
+            self.awaits_commit = true;
+            return;
+        }
+
+        self.ready = false;
+        if matches!(stall, Stall::Paced | Stall::Unreadable) {
+            return;
+        }
+        if let Some(pacing) = &mut self.pacing {
+            pacing.clear_held();
+            pacing.caught_up(self.progress.next_stream);
+            self.drop_idle_pacing();
+        }
+
+        if let Mode::Pull(pull) = &self.mode {
+            // One-shot requests end here, but not while only acknowledgements are missing.
+            let ends = stall != Stall::MaxAckPending && pull.waiting.has_no_wait();
+            let is_due = pull.next_check().is_some_and(|deadline| deadline <= turn.now);
+            if ends || is_due {
+                self.check_waiting(turn.interest, turn.now, stall != Stall::MaxAckPending);
+            }
+        }
+    }
+}
+
+/// The reply subject of a delivery, cut off a buffer that others share. For `is_marked`, see
+/// [`Consumer::follow_epoch`].
+#[inline]
+fn ack_reply(
+    prefix: &str,
+    info: &jetstream_api::consumer::subjects::AckInfo,
+    is_marked: bool,
+    buffer: &mut BytesMut,
+) -> Bytes {
+    // Five numbers of at most 20 digits, and dots.
+    let needed = prefix.len() + 5 * 21;
+    if buffer.capacity() < needed {
+        // The first buffer fits exactly one subject, since a call may deliver only one message.
+        let is_first = buffer.capacity() == 0;
+        let len = if is_first { needed } else { REPLY_BUFFER_LEN.max(needed) };
+        *buffer = BytesMut::with_capacity(len);
+    }
+    buffer.extend_from_slice(prefix.as_bytes());
+    if is_marked {
+        buffer.extend_from_slice(b"0");
+    }
+    info.write(buffer);
+    buffer.split().freeze()
+}
+
+/// Loads a message that the stream once had; `None` if it is gone for good.
+pub(super) fn load_known(
+    store: &mut dyn Store,
+    sequence: StreamSequence,
+) -> StoreResult<Option<StoredMessage>> {
+    match store.load_unless_lost(sequence)? {
+        // This server's replica of the stream is behind.
+        None if sequence > store.fast_state().last_seq => Err(StoreError::Eof),
+        found => Ok(found),
+    }
+}

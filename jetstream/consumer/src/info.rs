@@ -1,0 +1,207 @@
+//! Consumer info for the API.
+
+use super::{Consumer, Mode, Turn};
+use jetstream_api::config::ConsumerConfig;
+use jetstream_api::error::ApiError;
+use jetstream_api::gojson::is_default;
+use jetstream_api::responses::ClusterInfo;
+use jetstream_api::types::{SequencePair, StreamSequence};
+use jetstream_util::time::{DateTime, Timestamp};
+use serde::Serialize;
+
+/// The type of the reply to a reset.
+pub const RESET_TYPE: &str = "io.nats.jetstream.api.v1.consumer_reset_response";
+
+/// The state of a consumer, in the form of the API.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct ConsumerInfo {
+    /// The consumer's stream.
+    pub stream_name: String,
+    /// The consumer's name.
+    pub name: String,
+    /// When it was created.
+    pub created: DateTime,
+    /// The consumer's configuration.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub config: Option<ConsumerConfig>,
+    /// The last delivery.
+    pub delivered: SequenceInfo,
+    /// Everything up to here is acknowledged.
+    pub ack_floor: SequenceInfo,
+    /// Messages delivered and not acknowledged.
+    pub num_ack_pending: usize,
+    /// Messages delivered more than once.
+    pub num_redelivered: usize,
+    /// Pull requests that wait.
+    pub num_waiting: usize,
+    /// Messages to be delivered.
+    pub num_pending: u64,
+    /// The servers that have it, in a cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<Box<ClusterInfo>>,
+    /// Whether anybody listens on its deliver subject.
+    #[serde(skip_serializing_if = "is_default")]
+    pub push_bound: bool,
+    /// Whether it is paused.
+    #[serde(skip_serializing_if = "is_default")]
+    pub paused: bool,
+    /// The remaining pause, in nanoseconds.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub pause_remaining: Option<u64>,
+    /// When this info was collected.
+    #[serde(rename = "ts")]
+    pub timestamp: Timestamp,
+    /// The consumer's first priority group.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub priority_groups: Vec<PriorityGroupInfo>,
+    /// With `max_ack_pending_per_subject`: messages that wait for earlier ones of their subjects.
+    /// They are part of `num_pending`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub num_held: Option<usize>,
+    /// With `dead_letter_subject`: its counters.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dead_letters: Option<DeadLetterInfo>,
+}
+
+/// The dead letters of a consumer since this server began to lead it.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
+pub struct DeadLetterInfo {
+    /// Dead letters that a stream has acknowledged.
+    pub stored: u64,
+    /// Dead letters that are not stored yet. They are part of `num_ack_pending`.
+    pub waiting: usize,
+    /// Publishes that were refused or not answered.
+    pub failed_attempts: u64,
+    /// Why the last failed publish failed.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub last_error: String,
+}
+
+/// A position, and when it was last reached.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
+pub struct SequenceInfo {
+    /// The position.
+    #[serde(flatten)]
+    pub sequence: SequencePair,
+    /// The time of the last delivery or acknowledgement.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_active: Option<Timestamp>,
+}
+
+/// A priority group.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
+pub struct PriorityGroupInfo {
+    /// The group's name.
+    pub group: String,
+    /// The client that is pinned, empty for none.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub pinned_client_id: String,
+    /// When the client was pinned.
+    pub pinned_ts: Timestamp,
+}
+
+/// The response to a reset request.
+#[derive(Serialize)]
+pub(super) struct ResetResponse {
+    pub(super) r#type: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) error: Option<ApiError>,
+    #[serde(flatten)]
+    pub(super) info: Option<ConsumerInfo>,
+    /// Where the consumer starts; zero if the reset was refused.
+    pub(super) reset_seq: StreamSequence,
+}
+
+impl Consumer {
+    /// The consumer's current info. Also ends expired pull requests and corrects an impossible
+    /// pending count.
+    pub fn info(&mut self, turn: &mut Turn<'_>) -> ConsumerInfo {
+        self.limit_num_pending(turn);
+        let is_throttled = matches!(&self.mode, Mode::Pull(pull) if !pull.may_check(turn.now));
+        if !is_throttled {
+            self.check_waiting(turn.interest, turn.now, false);
+        }
+
+        let config = self.config();
+        let mut delivered = self.progress.delivered();
+        let mut ack_floor = self.progress.floor;
+        if let Ok(state) = self.store.state() {
+            // Use the recorded state: the next sequence may be far beyond the last delivery.
+            if self.store.has_state() {
+                delivered = state.delivered;
+            }
+            ack_floor = state.ack_floor;
+        }
+        // A new leader's own store is empty until its first delivery.
+        if let Some(state) = self.committed_state().filter(|_| !self.store.has_state()) {
+            ack_floor.stream = ack_floor.stream.max(state.ack_floor.stream);
+        }
+        // A follower delivers nothing: it shows the state that its group has committed.
+        let committed = self.committed_state().filter(|_| self.is_asleep());
+        if let Some(state) = committed {
+            delivered = state.delivered;
+            ack_floor = state.ack_floor;
+        }
+
+        let remaining = self.pause_remaining(turn.now);
+        // Without redeliveries, the count would only show messages that reached `max_deliver`.
+        let num_redelivered = if config.max_deliver == 1 {
+            0
+        } else if let Some(state) = committed {
+            state.redelivered.len()
+        } else {
+            self.progress.redelivered.len()
+        };
+
+        ConsumerInfo {
+            cluster: None,
+            stream_name: self.stream().to_owned(),
+            name: self.name().to_owned(),
+            created: self.created,
+            config: Some(config.clone()),
+            delivered: SequenceInfo { sequence: delivered, last_active: self.last_delivery },
+            ack_floor: SequenceInfo { sequence: ack_floor, last_active: self.last_ack },
+            num_ack_pending: committed
+                .map_or_else(|| self.num_ack_pending(), |state| state.pending.len()),
+            num_redelivered,
+            num_waiting: match &self.mode {
+                Mode::Pull(pull) => pull.waiting.len(),
+                Mode::Push(_) => 0,
+            },
+            num_pending: self.num_pending(),
+            push_bound: self.is_active(),
+            paused: remaining.is_some(),
+            pause_remaining: remaining
+                .map(|remaining| u64::try_from(remaining.as_nanos()).unwrap_or(u64::MAX)),
+            timestamp: turn.now,
+            priority_groups: self.priority_groups(),
+            num_held: self.subject_order.as_ref().map(|order| order.held()),
+            dead_letters: self.dead_letters.as_ref().map(|letters| letters.info()),
+        }
+    }
+
+    fn priority_groups(&self) -> Vec<PriorityGroupInfo> {
+        let pin = match &self.mode {
+            Mode::Pull(pull) => pull.pin.as_ref(),
+            Mode::Push(_) => None,
+        };
+        let describe = |group: &String| PriorityGroupInfo {
+            group: group.clone(),
+            pinned_client_id: pin.map(|pin| pin.id.clone()).unwrap_or_default(),
+            pinned_ts: pin.map(|pin| pin.since).unwrap_or_default(),
+        };
+        self.config().priority_groups.first().map(describe).into_iter().collect()
+    }
+
+    /// Caps `num_pending` at the number of messages that the stream can still deliver.
+    fn limit_num_pending(&mut self, turn: &Turn<'_>) {
+        let state = turn.store.fast_state();
+        let next = self.progress.next_stream;
+        if next > state.last_seq {
+            self.num_pending.set(0);
+        } else if self.num_pending.get() > 0 {
+            let ahead = state.last_seq.get().saturating_sub(next.get()).saturating_add(1);
+            self.num_pending.set(self.num_pending.get().min(state.messages).min(ahead));
+        }
+    }
+}

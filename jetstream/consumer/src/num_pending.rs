@@ -1,0 +1,309 @@
+//! Counting a consumer's pending messages. Counting by subject is slow in a large stream, so the
+//! driver runs it on another thread.
+//!
+//! After a change that cannot be tracked incrementally, [`Consumer::needs_task`] asks for a recount
+//! and [`Consumer::take_count`] takes the result. A count needed for an API response is computed
+//! before the request is applied: [`Consumer::with_count`].
+
+use super::pending_scan::MAX_CHECKED_PER_TURN;
+use super::slow_read::Reading;
+use super::start::{MAX_START, SkipList};
+use super::stream_changes::is_gone;
+use super::subject_order::IndexState;
+use super::{Consumer, Turn};
+use jetstream_api::config::{ConsumerConfig, DeliverPolicy};
+use jetstream_api::types::StreamSequence;
+use jetstream_store::error::StoreResult;
+use jetstream_store::filter::{BYTES_OF_A_MATCH, SubjectFilter};
+use jetstream_store::lease::StoreRef;
+use jetstream_store::limits::LARGE;
+use jetstream_store::{Pending, Store};
+use sublist::subject::MAX_SUBJECT_BYTES;
+
+/// Which messages are to be counted.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Count {
+    from: StreamSequence,
+    filter: SubjectFilter,
+    last_per_subject: bool,
+    /// The initial messages that a `last_per_subject` consumer has left. It delivers every message
+    /// after them.
+    skip_list: Option<Box<SkipList>>,
+}
+
+/// The result of a count.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Counted {
+    count: Count,
+    pending: StoreResult<Pending>,
+    /// The skip list, if the count had to build it.
+    built: Option<Box<SkipList>>,
+}
+
+impl Count {
+    /// Counts the matching messages in `store`.
+    pub fn of(self, store: &mut dyn Store) -> Counted {
+        let built = match self.build_list(store) {
+            Ok(built) => built.map(Box::new),
+            Err(error) => return Counted { count: self, pending: Err(error), built: None },
+        };
+        let pending = self.pending(built.as_deref().or(self.skip_list.as_deref()), store);
+        Counted { count: self, pending, built }
+    }
+
+    /// Builds the skip list of a restored consumer, unless a replay has yet to bring its messages.
+    fn build_list(&self, store: &mut dyn Store) -> StoreResult<Option<SkipList>> {
+        match &self.skip_list {
+            Some(list) if !list.is_built && list.resume <= store.fast_state().last_seq => {
+                SkipList::build(&self.filter, self.from, list.resume, store).map(Some)
+            }
+            _ => Ok(None),
+        }
+    }
+
+    fn pending(&self, list: Option<&SkipList>, store: &mut dyn Store) -> StoreResult<Pending> {
+        let Some(list) = list else {
+            // With one message for each subject, counting the subjects is as exact and faster.
+            let by_subject = self.last_per_subject && store.config().max_msgs_per_subject == 1;
+            return store.num_pending(self.from, &self.filter, by_subject);
+        };
+        if store.fast_state().last_seq <= list.resume {
+            // They are still the last of their subjects, which a store counts without lookups.
+            return store.num_pending(self.from, &self.filter, true);
+        }
+
+        let later = store.num_pending(self.from.max(list.resume.next()), &self.filter, false)?;
+        // Only a purge takes the messages of a bulk removal off the list.
+        let mut store = StoreRef::Free(store);
+        let listed = list.sequences.keys().filter(|it| !is_gone(&mut store, **it)).count();
+        Ok(Pending { total: later.total + listed as u64, ..later })
+    }
+
+    /// Counts for several consumers, reusing the result for consecutive identical counts.
+    pub fn all<Id>(wanted: Vec<(Id, Count)>, store: &mut dyn Store) -> Vec<(Id, Counted)> {
+        let mut all: Vec<(Id, Counted)> = Vec::with_capacity(wanted.len());
+        for (consumer, count) in wanted {
+            let same = all.last().filter(|(_, last)| last.count == count);
+            let counted = same.map(|(_, last)| last.clone()).unwrap_or_else(|| count.of(store));
+            all.push((consumer, counted));
+        }
+        all
+    }
+
+    /// Whether [`Count::all`] surely reuses the result of `previous`. Skip lists are too long to be
+    /// compared in a turn.
+    pub fn repeats(&self, previous: &Count) -> bool {
+        self.skip_list.is_none() && self == previous
+    }
+
+    /// Whether counting may take long, or wait for a job that has the store.
+    pub fn takes_long(&self, store: &StoreRef<'_>) -> bool {
+        let listed = self.skip_list.as_ref().map_or(0, |list| list.sequences.len() as u64);
+        let is_by_subject = !self.filter.is_all() || self.last_per_subject;
+        store.is_leased()
+            || (is_by_subject
+                && self.filter.cost_of(store.fast_state().messages).max(listed) >= LARGE)
+    }
+}
+
+/// The number of messages that a consumer has not delivered yet.
+///
+/// Invariant: a stored message counts once, by a full count or by [`NumPending::stored`].
+#[derive(Default)]
+pub(super) struct NumPending {
+    /// May be negative while the count is out of date.
+    count: i64,
+    /// The last sequence included in the last full count.
+    counted_through: StreamSequence,
+    /// A count computed in advance for the update or reset that is running.
+    prepared: Option<Box<Counted>>,
+}
+
+impl NumPending {
+    pub(super) fn get(&self) -> u64 {
+        u64::try_from(self.count).unwrap_or(0)
+    }
+
+    /// Counts a matching message, unless the last full count has.
+    pub(super) fn stored(&mut self, sequence: StreamSequence) {
+        self.count += i64::from(sequence > self.counted_through);
+    }
+
+    /// A message was delivered or removed.
+    pub(super) fn decrement(&mut self) {
+        self.count -= 1;
+    }
+
+    pub(super) fn set(&mut self, count: u64) {
+        self.count = i64::try_from(count).unwrap_or(i64::MAX);
+    }
+
+    /// The consumer is past `last`, the stream's last message.
+    pub(super) fn reached_end(&mut self, last: StreamSequence) {
+        if self.count != 0 {
+            self.count = 0;
+            self.counted_through = last;
+        }
+    }
+}
+
+impl Consumer {
+    pub(super) fn count_from(&self, from: StreamSequence) -> Count {
+        let last_per_subject = self.config().deliver_policy == DeliverPolicy::LastPerSubject;
+        Count {
+            from,
+            filter: self.filter.clone(),
+            last_per_subject,
+            skip_list: self.skip_list.clone(),
+        }
+    }
+
+    /// Whether the driver must run [`Consumer::wanted_count`] or [`Consumer::take_indexing`] before
+    /// anything else happens to the consumer or its stream.
+    pub fn needs_task(&self) -> bool {
+        (self.is_count_stale || self.index_state == IndexState::Wanted) && !self.closed
+    }
+
+    /// The count that the driver should run, if any.
+    pub fn wanted_count(&self) -> Option<Count> {
+        (self.is_count_stale && !self.closed).then(|| self.count_from(self.progress.next_stream))
+    }
+
+    /// Applies the result of [`Consumer::wanted_count`], unless the consumer wants another by now.
+    pub fn take_count(&mut self, counted: Counted) {
+        if self.wanted_count().is_some_and(|wanted| wanted == counted.count) {
+            self.set_count(counted);
+        }
+    }
+
+    fn set_count(&mut self, counted: Counted) {
+        self.is_count_stale = false;
+        if counted.built.is_some() {
+            self.skip_list = counted.built;
+            self.end_empty_skip_list();
+        }
+        self.set_pending(counted.pending);
+    }
+
+    /// The count needed for an update to `config`, if that changes the filters.
+    pub fn count_of_update(&self, config: &ConsumerConfig) -> Option<Count> {
+        let filter = SubjectFilter::any(config.filters());
+        if filter == self.filter {
+            return None;
+        }
+        let starts_anew = config.sourcing && !config.direct;
+        let count = if starts_anew {
+            self.count_of_reset(None)
+        } else {
+            self.count_from(self.progress.next_stream)
+        };
+        Some(Count { filter, ..count })
+    }
+
+    /// The count needed for a reset to `sequence`.
+    pub fn count_of_reset(&self, sequence: Option<StreamSequence>) -> Count {
+        Count { skip_list: None, ..self.count_from(self.restart(sequence)) }
+    }
+
+    /// The first sequence to deliver after a reset.
+    pub(super) fn restart(&self, sequence: Option<StreamSequence>) -> StreamSequence {
+        let first = sequence.unwrap_or_else(|| self.progress.floor.stream.next());
+        first.clamp(StreamSequence::new(1), MAX_START)
+    }
+
+    /// Runs an update or a reset with the count that was made for it, which is valid only that
+    /// long.
+    pub fn with_count<R>(
+        &mut self,
+        counted: Option<Counted>,
+        change: impl FnOnce(&mut Consumer) -> R,
+    ) -> R {
+        self.num_pending.prepared = counted.map(Box::new);
+        let result = change(self);
+        self.num_pending.prepared = None;
+        result
+    }
+
+    /// Counts the messages to be delivered anew, or has the driver do it where that takes long.
+    pub(super) fn recount(&mut self, turn: &mut Turn<'_>) {
+        let count = self.count_from(self.progress.next_stream);
+        if let Some(prepared) =
+            self.num_pending.prepared.as_ref().filter(|known| known.count == count)
+        {
+            let counted = Counted::clone(prepared);
+            self.set_count(counted);
+        } else if count.takes_long(&turn.store) {
+            self.is_count_stale = true;
+        } else {
+            self.count_pending(turn);
+        }
+    }
+
+    /// Counts the messages to be delivered anew.
+    pub(super) fn count_pending(&mut self, turn: &mut Turn<'_>) {
+        let count = self.count_from(self.progress.next_stream);
+        let counted = turn.store.with(|store| count.of(store));
+        self.set_count(counted);
+    }
+
+    fn set_pending(&mut self, pending: StoreResult<Pending>) {
+        match pending {
+            Ok(pending) => {
+                self.num_pending.set(pending.total);
+                self.num_pending.counted_through = pending.valid_through;
+            }
+            Err(error) => {
+                self.reading = Reading::Failed;
+                self.warn(format!(
+                    "JetStream consumer '{}' could not count its messages: {error}",
+                    self.label()
+                ));
+            }
+        }
+    }
+
+    /// What a bulk removal costs for the consumer's filters, in notifications: each is compared
+    /// with that of a purge, and a small stream is counted at once.
+    pub fn cost_of_filters(&self, store: &StoreRef<'_>) -> usize {
+        let compared: usize =
+            self.config().filters().map(|filter| 1 + filter.len() / BYTES_OF_A_MATCH).sum();
+        if store.is_leased()
+            || matches!(self.filter, SubjectFilter::All | SubjectFilter::Literal(_))
+        {
+            return compared;
+        }
+        let state = store.fast_state();
+        let matches = self.filter.cost_of(state.messages);
+        if matches >= LARGE {
+            return compared;
+        }
+        // A count copies the subjects, which may be most of the bytes.
+        let copied = state.bytes.min(state.num_subjects.saturating_mul(MAX_SUBJECT_BYTES as u64));
+        compared + (matches / 8 + copied / 4096) as usize
+    }
+
+    /// The number of entries that one call checks when messages are removed.
+    pub fn deliveries_under_way(&self) -> usize {
+        let listed = self.skip_list.as_ref().map_or(0, |list| list.sequences.len());
+        let lengths = [self.progress.pending.len(), self.progress.redelivered.len(), listed];
+        lengths.into_iter().map(|len| len.min(MAX_CHECKED_PER_TURN)).sum()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_counts_once_and_the_end_of_the_stream_corrects_a_wrong_count() {
+        let mut pending =
+            NumPending { count: 2, counted_through: 5.into(), ..NumPending::default() };
+        (4..=6).for_each(|sequence| pending.stored(sequence.into()));
+        assert_eq!(pending.get(), 3);
+        (0..4).for_each(|_| pending.decrement());
+        assert_eq!(pending.get(), 0);
+        pending.reached_end(7.into());
+        (7..=8).for_each(|sequence| pending.stored(sequence.into()));
+        assert_eq!(pending.get(), 1);
+    }
+}

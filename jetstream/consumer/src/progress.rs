@@ -1,0 +1,295 @@
+//! A consumer's delivery progress, as its leader tracks it.
+//!
+//! The consumer's store holds the recorded part of the same state. This view may be ahead: a
+//! filtered consumer's next sequence can be far beyond its last delivery.
+//!
+//! Invariants ([`Progress::check_invariants`]): the floors are below what comes next; a message
+//! is pending only if it was delivered.
+
+use super::ack_all::Acknowledged;
+use crate::store::paged_map::PagedMap;
+use crate::store::pending_map::PendingMap;
+use crate::store::state::{ConsumerState, PendingDelivery};
+use jetstream_api::types::{ConsumerSequence, SequencePair, StreamSequence};
+use jetstream_util::time::Timestamp;
+
+/// The next sequences, the ack floor, and the unacknowledged messages.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(super) struct Progress {
+    /// The first message not yet looked at.
+    pub(super) next_stream: StreamSequence,
+    /// The number of the next delivery.
+    pub(super) next_consumer: ConsumerSequence,
+    /// Everything up to here is acknowledged.
+    pub(super) floor: SequencePair,
+    /// Messages delivered and not acknowledged.
+    pub(super) pending: PendingMap,
+    /// How often messages were delivered again; never 0.
+    pub(super) redelivered: PagedMap<StreamSequence, u64>,
+    /// Pending messages whose only delivery reached nobody, so that the next one is their first.
+    pub(super) unreached: PagedMap<StreamSequence, ()>,
+}
+
+impl Progress {
+    /// A consumer that starts at a message.
+    pub(super) fn starting_at(first: StreamSequence) -> Self {
+        Progress {
+            next_stream: first,
+            next_consumer: ConsumerSequence::new(1),
+            floor: SequencePair { consumer: ConsumerSequence::ZERO, stream: first.previous() },
+            ..Progress::default()
+        }
+    }
+
+    /// A consumer as its store remembers it.
+    pub(super) fn restored(state: &ConsumerState) -> Self {
+        // The state comes from a file: what contradicts itself is read so that nothing is skipped
+        // that could be pending.
+        let last = state.pending.last_key_value().map(|(last, _)| *last).unwrap_or_default();
+        let delivered = SequencePair {
+            stream: state.delivered.stream.max(last),
+            consumer: state.delivered.consumer,
+        };
+        Progress {
+            next_stream: delivered.stream.next(),
+            next_consumer: delivered.consumer.next(),
+            floor: SequencePair {
+                stream: state.ack_floor.stream.min(delivered.stream),
+                consumer: state.ack_floor.consumer.min(delivered.consumer),
+            },
+            pending: state.pending.clone(),
+            redelivered: state.redelivered.clone(),
+            unreached: PagedMap::default(),
+        }
+    }
+
+    /// What a store is to remember.
+    pub(super) fn to_state(&self) -> ConsumerState {
+        ConsumerState {
+            delivered: self.delivered(),
+            ack_floor: self.floor,
+            pending: self.pending.clone(),
+            redelivered: self.redelivered.clone(),
+            stream_end: StreamSequence::ZERO,
+            run: None,
+        }
+    }
+
+    /// The last delivery, or just before the first.
+    pub(super) fn delivered(&self) -> SequencePair {
+        SequencePair {
+            consumer: self.next_consumer.previous(),
+            stream: self.next_stream.previous(),
+        }
+    }
+
+    /// How often a message was delivered again so far.
+    pub(super) fn redeliveries(&self, sequence: StreamSequence) -> u64 {
+        self.redelivered.get(&sequence).copied().unwrap_or(0)
+    }
+
+    /// The count of the next delivery of a message that was delivered before.
+    pub(super) fn next_count(&self, sequence: StreamSequence) -> u64 {
+        if self.unreached.contains_key(&sequence) {
+            return 1;
+        }
+        self.redeliveries(sequence).saturating_add(2)
+    }
+
+    /// Records a delivery of a message that was delivered before.
+    pub(super) fn record_redelivery(&mut self, sequence: StreamSequence) {
+        if self.unreached.remove(&sequence).is_none() {
+            self.redelivered.insert(sequence, self.redeliveries(sequence).saturating_add(1));
+        }
+    }
+
+    /// Takes back a delivery that reached nobody.
+    pub(super) fn forget_delivery(&mut self, sequence: StreamSequence) {
+        match self.redeliveries(sequence) {
+            0 => self.unreached.insert(sequence, ()),
+            1 => drop(self.redelivered.remove(&sequence)),
+            count => self.redelivered.insert(sequence, count - 1),
+        }
+    }
+
+    /// A message was delivered; one that was delivered before keeps its number.
+    pub(super) fn track(
+        &mut self,
+        stream: StreamSequence,
+        consumer: ConsumerSequence,
+        now: Timestamp,
+    ) {
+        let sequence = self.pending.get(&stream).map_or(consumer, |before| before.sequence);
+        self.pending.insert(stream, PendingDelivery { sequence, timestamp: now });
+    }
+
+    /// Moves the floor after a message, which was pending, was taken out.
+    pub(super) fn raise_floor(&mut self, consumer: ConsumerSequence, stream: StreamSequence) {
+        if self.pending.is_empty() {
+            self.floor = self.delivered();
+        } else if consumer == self.floor.consumer.next() {
+            self.floor = SequencePair { consumer, stream };
+            // Mostly nothing is pending below, and the next one is the first.
+            let next = match self.pending.first_key_value() {
+                Some((first, _)) if *first <= stream => self.pending.range(stream.next()..).next(),
+                first => first,
+            };
+            if let Some((stream, pending)) = next
+                && !pending.sequence.is_zero()
+            {
+                self.floor = SequencePair {
+                    consumer: pending.sequence.previous(),
+                    stream: stream.previous(),
+                };
+            }
+        }
+    }
+
+    /// Lowers a new floor to below the deliveries that stay pending. A redelivery has a higher
+    /// consumer sequence than they have, and their acknowledgements would count as repeated.
+    pub(super) fn below_pending(&self, floor: SequencePair) -> SequencePair {
+        let Some((_, next)) = self.pending.range(floor.stream.next()..).next() else {
+            return floor;
+        };
+        // The Go server shows the first delivery of the acknowledged message.
+        let first = self.pending.get(&floor.stream).map(|own| own.sequence);
+        let bounds = first.into_iter().chain([next.sequence.previous()]);
+        // The store and the replicas ignore a floor that does not rise.
+        let rising = bounds.filter(|bound| *bound > self.floor.consumer);
+        SequencePair { consumer: rising.fold(floor.consumer, Ord::min), ..floor }
+    }
+
+    /// Acknowledges everything up to a delivery.
+    pub(super) fn acknowledge_up_to(&mut self, floor: SequencePair) -> Acknowledged {
+        self.floor = floor;
+        let above = floor.stream.next();
+        self.unreached.take_below(&above);
+        Acknowledged::new(self.pending.take_below(&above), self.redelivered.take_below(&above))
+    }
+
+    /// Takes the messages past `max_deliver` up to `last` that precede all pending ones.
+    pub(super) fn take_exhausted(&mut self, last: StreamSequence) -> Acknowledged {
+        let pending =
+            self.pending.first_key_value().map_or(StreamSequence::MAX, |(first, _)| *first);
+        let exhausted = self.redelivered.take_below(&last.next().min(pending));
+        Acknowledged::new(PendingMap::default(), exhausted)
+    }
+
+    /// Rolls the state back to `last` after the stream lost its tail.
+    pub(super) fn reconcile(&mut self, last: StreamSequence) {
+        if self.floor.stream > last {
+            self.floor = SequencePair { consumer: self.next_consumer.previous(), stream: last };
+            self.pending.clear();
+        }
+        self.pending = self.pending.take_below(&last.next());
+        self.redelivered = self.redelivered.take_below(&last.next());
+        self.unreached.clear();
+        let highest = self.pending.values().map(|pending| pending.sequence).max();
+        self.next_consumer = highest.unwrap_or(self.floor.consumer).next();
+
+        // The Go server resumes after the last pending message, and so repeats acknowledged messages.
+        self.next_stream = last.next();
+        if self.pending.is_empty() {
+            self.floor.stream = last;
+        }
+    }
+
+    /// Checks what the structure relies on.
+    pub(super) fn check_invariants(&self) {
+        self.pending.check_invariants();
+        self.redelivered.check_invariants();
+        assert!(self.floor.stream < self.next_stream || self.next_stream.is_zero());
+        assert!(self.floor.consumer < self.next_consumer);
+        if let Some((last, _)) = self.pending.last_key_value() {
+            assert!(*last < self.next_stream, "{last} is pending before it was delivered");
+        }
+        assert!(self.unreached.keys().all(|stream| self.pending.contains_key(stream)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: Timestamp = Timestamp::from_seconds(1_700_000_000);
+
+    fn progress(pending: &[(u64, u64)], next: (u64, u64), floor: (u64, u64)) -> Progress {
+        let mut progress = Progress {
+            next_stream: next.1.into(),
+            next_consumer: next.0.into(),
+            floor: SequencePair { consumer: floor.0.into(), stream: floor.1.into() },
+            ..Progress::default()
+        };
+        for (consumer, stream) in pending {
+            progress.track((*stream).into(), (*consumer).into(), NOW);
+        }
+        progress.check_invariants();
+        progress
+    }
+
+    fn floor(progress: &Progress) -> (u64, u64) {
+        (progress.floor.consumer.get(), progress.floor.stream.get())
+    }
+
+    #[test]
+    fn floor_waits_for_the_gap_to_close() {
+        let mut progress = progress(&[(1, 10), (2, 20), (3, 30)], (4, 41), (0, 9));
+        progress.pending.remove(&20.into());
+        progress.raise_floor(2.into(), 20.into());
+        assert_eq!(floor(&progress), (0, 9));
+        progress.pending.remove(&10.into());
+        progress.raise_floor(1.into(), 10.into());
+        assert_eq!(floor(&progress), (2, 29));
+        progress.pending.remove(&30.into());
+        progress.raise_floor(3.into(), 30.into());
+        assert_eq!(floor(&progress), (3, 40));
+    }
+
+    #[test]
+    fn failed_deliveries_do_not_count() {
+        let mut progress = progress(&[(1, 1)], (2, 2), (0, 0));
+        let sequence = StreamSequence::new(1);
+        assert_eq!(progress.next_count(sequence), 2);
+        progress.forget_delivery(sequence);
+        assert_eq!((progress.next_count(sequence), progress.redeliveries(sequence)), (1, 0));
+        progress.record_redelivery(sequence);
+        assert_eq!(progress.next_count(sequence), 2);
+        assert!(progress.redelivered.is_empty());
+        progress.record_redelivery(sequence);
+        assert_eq!((progress.next_count(sequence), progress.redeliveries(sequence)), (3, 1));
+        progress.forget_delivery(sequence);
+        assert_eq!(progress.next_count(sequence), 2);
+    }
+
+    #[test]
+    fn state_survives_store_and_back() {
+        let mut progress = progress(&[(2, 20), (3, 30)], (4, 31), (1, 19));
+        progress.redelivered.insert(20.into(), 3);
+        assert_eq!(Progress::restored(&progress.to_state()), progress);
+        progress.forget_delivery(30.into());
+        assert_eq!(progress.to_state().redelivered.len(), 1);
+    }
+
+    #[test]
+    fn state_that_contradicts_itself_is_made_to_fit() {
+        let mut state = progress(&[(2, 20)], (3, 21), (1, 19)).to_state();
+        state.pending.insert(99.into(), PendingDelivery { sequence: 50.into(), timestamp: NOW });
+        state.ack_floor = SequencePair { consumer: 70.into(), stream: 200.into() };
+        let restored = Progress::restored(&state);
+        restored.check_invariants();
+        assert_eq!(restored.next_stream.get(), 100);
+        assert_eq!(restored.pending.len(), 2);
+    }
+
+    #[test]
+    fn stream_that_lost_its_end_takes_the_consumer_back() {
+        let mut ahead = progress(&[], (8, 8), (7, 7));
+        ahead.reconcile(5.into());
+        assert_eq!((floor(&ahead), ahead.next_stream.get()), ((7, 5), 6));
+        let mut pending = progress(&[(3, 3), (4, 4), (6, 6)], (8, 8), (2, 2));
+        pending.reconcile(5.into());
+        assert_eq!((pending.next_stream.get(), pending.next_consumer.get()), (6, 5));
+        assert_eq!(pending.pending.len(), 2);
+        pending.check_invariants();
+    }
+}

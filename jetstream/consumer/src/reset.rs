@@ -1,0 +1,240 @@
+//! Resetting a consumer to another sequence.
+
+use super::info::{RESET_TYPE, ResetResponse};
+use super::pending_scan::Pass;
+use super::progress::Progress;
+use super::replicated::ConsumerOp;
+use super::{Consumer, Turn};
+use crate::store::run::DeliveryRun;
+use bytes::Bytes;
+use jetstream_api::config::{ConsumerConfig, DeliverPolicy, RetentionPolicy};
+use jetstream_api::consumer::config::request::EARLIER_START;
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::gojson;
+use jetstream_api::level;
+use jetstream_api::responses::ClusterInfo;
+use jetstream_api::types::StreamSequence;
+use jetstream_store::error::{StoreError, StoreResult};
+use jetstream_util::time::{DateTime, Timestamp};
+use parser::compat::json_read;
+use parser::compat::json_read::{Kind, Value};
+
+const FIELDS: [(&str, Kind); 1] = [("seq", Kind::Integer("uint64", 0, i64::MAX))];
+
+/// The sequence in a reset request, if it has one.
+///
+/// # Errors
+/// `10025` when that is not JSON of the request.
+pub fn sequence_of(body: &[u8]) -> Result<Option<StreamSequence>, ApiError> {
+    let mut sequence = 0;
+    if !body.is_empty() {
+        json_read::decode(body, "JSApiConsumerResetRequest", &FIELDS, &mut |_, value| {
+            if let Value::Integer(number) = value {
+                sequence = u64::try_from(number).unwrap_or(0);
+            }
+        })
+        .map_err(|error| ErrorKind::InvalidJson.with(error))?;
+    }
+    Ok((sequence != 0).then_some(sequence.into()))
+}
+
+impl Consumer {
+    /// Handles a request on the consumer's reset subject. Returns the JSON response and whether the
+    /// reset succeeded.
+    pub fn reply_to_reset(
+        &mut self,
+        turn: &mut Turn<'_>,
+        header: &[u8],
+        body: &[u8],
+        cluster: Option<Box<ClusterInfo>>,
+    ) -> (Vec<u8>, bool) {
+        let (error, info, reset_seq) = match self.take_reset(turn, header, body) {
+            Ok(sequence) => {
+                let mut info = self.info(turn);
+                info.cluster = cluster;
+                if let Some(config) = &mut info.config {
+                    level::add_dynamic(&mut config.metadata);
+                }
+                (None, Some(info), sequence)
+            }
+            Err(error) => (Some(error), None, StreamSequence::ZERO),
+        };
+        let response = ResetResponse { r#type: RESET_TYPE, error, info, reset_seq };
+        // Texts and numbers always have a JSON form.
+        (gojson::to_vec(&response).unwrap_or_default(), response.error.is_none())
+    }
+
+    fn take_reset(
+        &mut self,
+        turn: &mut Turn<'_>,
+        header: &[u8],
+        body: &[u8],
+    ) -> Result<StreamSequence, ApiError> {
+        if level::exceeds_level(header) {
+            return Err(ErrorKind::RequiredApiLevel.into());
+        }
+        self.reset(turn, sequence_of(body)?)
+    }
+
+    /// Moves the consumer to `sequence`, or to just after the ack floor if none is given. Waiting
+    /// pull requests stay.
+    ///
+    /// Returns the first message that is delivered next.
+    ///
+    /// # Errors
+    /// `10204` where the consumer's deliver policy forbids it.
+    pub fn reset(
+        &mut self,
+        turn: &mut Turn<'_>,
+        sequence: Option<StreamSequence>,
+    ) -> Result<StreamSequence, ApiError> {
+        let result = self.reset_to(turn, sequence);
+        self.check_invariants();
+        result.map_err(|reason| ErrorKind::ConsumerInvalidReset.with(reason))
+    }
+
+    /// Resets the durable consumer of a mirror or source that waits for the reply to its request. A
+    /// leader that applied the request as a follower has not done so, and a Go server takes all
+    /// that the reply shows as delivered for stored.
+    ///
+    /// # Errors
+    /// `10012` if the stream cannot be searched for the requested start.
+    pub fn reset_for_source(&mut self, turn: &mut Turn<'_>) -> Result<(), ApiError> {
+        let is_waiting = self.config().sourcing && !self.config().direct && !self.is_active();
+        if !is_waiting || self.is_silent() {
+            return Ok(());
+        }
+        let earlier = self.earlier_start(self.config(), turn);
+        let earlier = earlier.map_err(|error| self.start_not_found(&error))?;
+        if earlier.is_some() || !self.progress.delivered().consumer.is_zero() {
+            self.move_to(turn, earlier);
+        }
+        Ok(())
+    }
+
+    /// The sequence that [`EARLIER_START`] names in `config`, if the ack floor has passed it.
+    pub(super) fn earlier_start(
+        &self,
+        config: &ConsumerConfig,
+        turn: &mut Turn<'_>,
+    ) -> StoreResult<Option<StreamSequence>> {
+        let Some(start) = config.metadata.get(EARLIER_START) else { return Ok(None) };
+        let sequence = if let Ok(sequence) = start.parse::<u64>() {
+            StreamSequence::new(sequence)
+        } else if let Ok(time) = DateTime::parse(start) {
+            turn.store.with(|store| store.sequence_from_time(time.to_timestamp()))?
+        } else {
+            // No server has written this value.
+            return Ok(None);
+        };
+        let first = sequence.max(turn.store.fast_state().first_seq);
+        Ok((first <= self.progress.floor.stream).then_some(first))
+    }
+
+    /// Logs a failure of [`Consumer::earlier_start`], and returns the error that makes the source
+    /// ask again. After a success it would skip the messages below the ack floor.
+    pub(super) fn start_not_found(&mut self, error: &StoreError) -> ApiError {
+        self.warn(format!(
+            "JetStream consumer '{}' could not find its new start: {error}",
+            self.label()
+        ));
+        ErrorKind::ConsumerCreate.with("the stream cannot be read")
+    }
+
+    pub(super) fn reset_to(
+        &mut self,
+        turn: &mut Turn<'_>,
+        sequence: Option<StreamSequence>,
+    ) -> Result<StreamSequence, &'static str> {
+        if let Some(sequence) = sequence {
+            self.check_reset(turn, sequence)?;
+        }
+        Ok(self.move_to(turn, sequence))
+    }
+
+    /// Resets the consumer whatever its deliver policy is. Returns the sequence to deliver next.
+    pub(super) fn move_to(
+        &mut self,
+        turn: &mut Turn<'_>,
+        sequence: Option<StreamSequence>,
+    ) -> StreamSequence {
+        let first = self.restart(sequence);
+        let run = self.run_after_reset(first);
+        self.progress = Progress::starting_at(first);
+        self.redelivery.clear();
+        self.passes.retain(|pass| matches!(pass, Pass::FindActivity { .. }));
+        self.skip_list = None;
+        self.index_subjects(turn);
+        if let Some(letters) = &mut self.dead_letters {
+            letters.clear();
+        }
+        self.caught_up = false;
+        self.pending_deadline = None;
+        self.last_delivery = None;
+        self.last_ack = None;
+
+        let end = Some(turn.store.fast_state().last_seq.next()).filter(|end| *end < first);
+        if let Err(error) =
+            self.store.reset_in_stream(first.previous(), end.unwrap_or_default(), turn.now)
+        {
+            self.warn(format!(
+                "JetStream consumer '{}' could not write its reset: {error}",
+                self.label()
+            ));
+        }
+        self.propose_reset(first, run);
+        if let Some(end) = end {
+            self.propose(ConsumerOp::StreamEnd(end));
+        }
+        if self.retention == RetentionPolicy::Interest {
+            // The stream checks the range in parts, and keeps what another consumer needs.
+            let state = turn.store.fast_state();
+            if state.first_seq < first && first.previous() <= state.last_seq {
+                self.release(state.first_seq, first.previous());
+            }
+        }
+
+        self.recount(turn);
+        self.ready = true;
+        first
+    }
+
+    /// Proposes a reset to `first`. That ends any run, so one that survives is recorded again.
+    pub(super) fn propose_reset(&mut self, first: StreamSequence, run: Option<DeliveryRun>) {
+        self.propose(ConsumerOp::Reset(first, Bytes::new()));
+        if let Some(run) = run {
+            self.record_run(run, first);
+        }
+    }
+
+    /// The time that a reset to a given sequence looks up in the stream, if any.
+    pub fn time_of_reset_check(&self) -> Option<Timestamp> {
+        let config = self.config();
+        let time = config.opt_start_time.map(|time| time.to_timestamp()).unwrap_or_default();
+        (config.deliver_policy == DeliverPolicy::ByStartTime).then_some(time)
+    }
+
+    fn check_reset(
+        &self,
+        turn: &mut Turn<'_>,
+        sequence: StreamSequence,
+    ) -> Result<(), &'static str> {
+        let config = self.config();
+        match config.deliver_policy {
+            DeliverPolicy::All => Ok(()),
+            DeliverPolicy::ByStartSequence if sequence.get() < config.opt_start_seq => {
+                Err("below start seq")
+            }
+            DeliverPolicy::ByStartSequence => Ok(()),
+            DeliverPolicy::ByStartTime => {
+                let time = self.time_of_reset_check().unwrap_or_default();
+                let first = turn
+                    .store
+                    .with(|store| store.sequence_from_time(time))
+                    .map_err(|_| "the stream cannot be read")?;
+                if sequence < first { Err("below start time") } else { Ok(()) }
+            }
+            _ => Err("not allowed"),
+        }
+    }
+}

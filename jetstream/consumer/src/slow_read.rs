@@ -1,0 +1,175 @@
+//! Lookups of the next message that are too slow for a turn ([`jetstream_store::read_budget`]). The
+//! driver repeats them in a job. A timer repeats those that have failed.
+
+use super::subject_order::IndexState;
+use super::{Consumer, Turn};
+use jetstream_api::types::StreamSequence;
+use jetstream_store::filter::SubjectFilter;
+use jetstream_store::read_budget::{ALLOWANCE, briefly, quickly};
+use jetstream_store::{Lookup, Search, Store};
+use jetstream_util::time::Timestamp;
+use std::time::Duration;
+
+/// The bytes of blocks after which one call stops searching for messages that match its filter. It
+/// is less than [`ALLOWANCE`], so that a search of loaded blocks pauses before it gives up.
+pub(super) const MAX_SEARCHED_PER_TURN: u64 = 2 << 20;
+/// The highest [`SubjectFilter::cost`] with which a search is a short job.
+const MAX_COST_OF_SHORT_READ: usize = 2;
+/// How long a consumer waits after it could not read its stream.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How a consumer makes its next lookup.
+#[derive(Debug, Default)]
+pub(super) enum Reading {
+    /// It gives up if it would take long.
+    #[default]
+    Quick,
+    /// The last one gave up, and the driver has not taken it yet.
+    Wanted(Box<SlowRead>),
+    /// A job has loaded what it needs. It does not give up again, even if that was evicted since,
+    /// unless a costly filter has far to search.
+    Prepared,
+    /// A lookup, a count or the indexing has just failed. The next tick sets the time of the retry.
+    Failed,
+    /// Nothing is delivered before the retry at this time.
+    RetryAt(Timestamp),
+    /// The receiver has too much waiting. Nothing is delivered before the next check at this time.
+    BackedUpUntil(Timestamp),
+}
+
+/// The search for the first message at or after `start` that matches `filter`.
+#[derive(Debug)]
+pub struct SlowRead {
+    pub(super) filter: SubjectFilter,
+    pub(super) start: StreamSequence,
+}
+
+impl SlowRead {
+    /// Whether its filter makes the search too long for a short job.
+    pub fn is_long(&self) -> bool {
+        self.filter.cost() > MAX_COST_OF_SHORT_READ
+    }
+
+    /// Searches, in files for a block or two. Returns a sequence before which nothing matches;
+    /// `None` after an error.
+    pub fn run(&self, store: &mut dyn Store) -> Option<StreamSequence> {
+        let mut allowance = MAX_SEARCHED_PER_TURN;
+        let search = store.search_next(&self.filter, self.start, &mut allowance).ok()?;
+        Some(match search {
+            Search::Ended(Lookup::Found(message)) => message.sequence(),
+            Search::Ended(Lookup::Exhausted(last)) => last.next(),
+            Search::Paused(next) => next,
+        })
+    }
+}
+
+impl Reading {
+    /// When [`Consumer::retry_reading`] is due, if reading has stopped.
+    pub(super) fn deadline(&self) -> Option<Timestamp> {
+        match self {
+            Reading::Failed => Some(Timestamp::ZERO),
+            Reading::RetryAt(at) | Reading::BackedUpUntil(at) => Some(*at),
+            Reading::Quick | Reading::Wanted(_) | Reading::Prepared => None,
+        }
+    }
+
+    pub(super) fn is_wanted(&self) -> bool {
+        matches!(self, Reading::Wanted(_))
+    }
+
+    /// Takes the lookup that has given up, if any. The next one does not give up.
+    pub(super) fn take_wanted(&mut self) -> Option<SlowRead> {
+        match std::mem::take(self) {
+            Reading::Wanted(read) => {
+                *self = Reading::Prepared;
+                Some(*read)
+            }
+            other => {
+                *self = other;
+                None
+            }
+        }
+    }
+
+    /// Runs `read`, which looks for `filter` from `start` on. `None` if it must be repeated in a
+    /// later turn.
+    #[inline(always)]
+    pub(super) fn look_up<T>(
+        &mut self,
+        store: &mut dyn Store,
+        allowance: &mut u64,
+        (filter, start): (&SubjectFilter, StreamSequence),
+        read: impl FnOnce(&mut dyn Store) -> T,
+    ) -> Option<T> {
+        if !matches!(self, Reading::Quick) {
+            *self = Reading::Quick;
+            if filter.cost() <= MAX_COST_OF_SHORT_READ {
+                return Some(read(store));
+            }
+            // The message that the job has found may be gone, or the filter may have changed.
+            let found = briefly(store, read);
+            if found.is_none() {
+                *self = Reading::Wanted(Box::new(SlowRead { filter: filter.clone(), start }));
+            }
+            return found;
+        }
+        let is_fresh = *allowance == ALLOWANCE;
+        let found = quickly(store, allowance, read);
+        if found.is_none() && is_fresh {
+            *self = Reading::Wanted(Box::new(SlowRead { filter: filter.clone(), start }));
+        }
+        found
+    }
+}
+
+impl Consumer {
+    /// Schedules or makes the next attempt after a failed read or a backed-up receiver.
+    pub(super) fn retry_reading(&mut self, turn: &mut Turn<'_>) {
+        if matches!(self.reading, Reading::Failed) {
+            self.reading = Reading::RetryAt(turn.now.saturating_add(RETRY_INTERVAL));
+            return;
+        }
+        self.ready = true;
+        if let Reading::BackedUpUntil(_) = std::mem::take(&mut self.reading) {
+            return;
+        }
+        self.recount(turn);
+        if self.index_state == IndexState::Failed {
+            self.index_subjects(turn);
+        }
+    }
+
+    /// Whether a lookup has given up. If the driver does not take it, the next
+    /// [`Consumer::deliver`] makes it.
+    pub fn has_slow_read(&self) -> bool {
+        self.reading.is_wanted()
+            || self.dead_letters.as_ref().is_some_and(|letters| letters.reading.is_wanted())
+    }
+
+    /// Takes the lookup that has given up, to run it in a job.
+    pub fn take_slow_read(&mut self) -> Option<SlowRead> {
+        self.reading.take_wanted().or_else(|| self.dead_letters.as_mut()?.reading.take_wanted())
+    }
+
+    /// Takes the result of [`SlowRead::run`], unless the consumer has moved or changed its filter
+    /// since.
+    pub fn end_slow_read(&mut self, read: &SlowRead, next: Option<StreamSequence>) {
+        let Some(next) = next else {
+            // The next lookup meets the error itself, but a costly one may give up before it, and
+            // would start job after job.
+            if read.is_long() && matches!(self.reading, Reading::Prepared) {
+                self.reading = Reading::Failed;
+            }
+            return;
+        };
+        if next > read.start
+            && read.start == self.progress.next_stream
+            && read.filter == self.filter
+            && self.reading.deadline().is_none()
+        {
+            self.progress.next_stream = next;
+            // The search goes on in another block, or has found its message.
+            self.reading = Reading::Quick;
+        }
+    }
+}

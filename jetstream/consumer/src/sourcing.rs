@@ -1,0 +1,111 @@
+//! The consumer of a mirror or source, after a change of its stream's retention or epoch.
+//!
+//! A limits stream gives such a reader a direct consumer, and any other stream a durable. Only the
+//! reader knows what it has stored, so it has to ask for the other kind itself:
+//!
+//! * A direct consumer stops delivering, holds its messages, and has its reader ask again.
+//! * A durable serves its reader until that asks again for any reason.
+//!
+//! Both expire once their reader has left.
+
+use super::{Consumer, Mode};
+use jetstream_api::config::{AckPolicy, RetentionPolicy};
+use jetstream_api::headers;
+use jetstream_store::epochs::EpochId;
+use jetstream_util::time::Timestamp;
+use std::time::Duration;
+
+/// How long a consumer of the former kind outlives its reader's subscription. That covers two of
+/// the reader's longest waits between requests.
+pub const OUTDATED_THRESHOLD: Duration = Duration::from_secs(300);
+
+/// What the reader of a push consumer knows of the stream's epochs. A restart or a new leader of the
+/// consumer forgets this, so the reader asks once more.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct ToldEpoch {
+    newest: EpochId,
+    is_outdated: bool,
+}
+
+impl Consumer {
+    /// Records that the reader is told the stream's epochs, up to `newest`.
+    pub fn tell_epoch(&mut self, newest: EpochId) {
+        if let Mode::Push(push) = &mut self.mode {
+            push.epoch = ToldEpoch { newest, is_outdated: false };
+        }
+    }
+
+    /// Compares the stream's `newest` epoch with what a mirror or source was told. While they
+    /// differ, everything that the consumer sends has a mark, which makes a reader on one of our
+    /// servers ask again. A single notice could be lost, and a Go server would store a header with
+    /// the message. So a delivery is marked by a leading zero in its delivery count, which all other
+    /// readers ignore.
+    pub fn follow_epoch(&mut self, newest: impl FnOnce() -> EpochId) {
+        let (config, is_asleep) = (self.config(), self.is_asleep());
+        let serves_copy = config.sourcing || config.ack_policy == AckPolicy::FlowControl;
+        if serves_copy && let Mode::Push(push) = &mut self.mode {
+            if is_asleep {
+                // Another leader may tell the reader of other epochs.
+                push.epoch.newest = EpochId::UNKNOWN;
+            }
+            push.epoch.is_outdated = push.epoch.newest != newest();
+        }
+    }
+
+    /// Whether deliveries are marked; see [`Consumer::follow_epoch`].
+    pub(super) fn has_new_epoch(&self) -> bool {
+        matches!(&self.mode, Mode::Push(push) if push.epoch.is_outdated)
+    }
+
+    /// Marks the header of a heartbeat or of flow control; see [`Consumer::follow_epoch`].
+    pub(super) fn mark_new_epoch(&self, header: &mut Vec<u8>) {
+        if self.has_new_epoch() {
+            headers::append(header, headers::NEW_EPOCH, "true");
+        }
+    }
+
+    /// Whether this direct consumer only holds messages for the durable that will replace it.
+    pub(super) fn awaits_durable(&self) -> bool {
+        self.retention != RetentionPolicy::Limits && self.config().is_source_direct()
+    }
+
+    /// The name of the durable for which this direct consumer holds messages, if it does.
+    pub fn awaited_durable(&self) -> Option<&str> {
+        let (durable, _) = self.name().rsplit_once('-')?;
+        self.awaits_durable().then_some(durable)
+    }
+
+    /// Whether this is a direct consumer whose reader has moved on to the `durable`.
+    pub fn is_replaced_by(&self, durable: &str) -> bool {
+        self.name().strip_prefix(durable).is_some_and(|suffix| suffix.starts_with('-'))
+            && (self.awaits_durable() || !self.is_active())
+    }
+
+    /// The inactive threshold that applies in place of the configured one, if any; zero for never.
+    pub(super) fn threshold_of_source(&self) -> Option<Duration> {
+        if !self.config().is_source_durable() {
+            self.awaits_durable().then_some(OUTDATED_THRESHOLD)
+        } else if self.retention == RetentionPolicy::Limits {
+            Some(OUTDATED_THRESHOLD)
+        } else {
+            // A Go server or version 0.1 may have given it the threshold of its stream.
+            Some(Duration::ZERO)
+        }
+    }
+
+    /// Adapts the consumer of a mirror or source to its stream's new retention policy.
+    pub fn review_kind(&mut self, retention: RetentionPolicy, now: Timestamp) {
+        self.follow_retention(retention);
+        if self.is_silent() {
+            return;
+        }
+
+        self.ready = true;
+        self.set_inactive_threshold();
+        if !self.is_active() {
+            self.restart_inactivity(now);
+        } else if self.awaits_durable() {
+            self.send_push_heartbeat(now);
+        }
+    }
+}

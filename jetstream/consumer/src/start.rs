@@ -1,0 +1,241 @@
+//! Where a new consumer starts.
+
+use super::progress::Progress;
+use super::{Consumer, Turn};
+use crate::store::paged_map::PagedMap;
+use crate::store::state::ConsumerState;
+use jetstream_api::config::{ConsumerConfig, DeliverPolicy, RetentionPolicy};
+use jetstream_api::types::MAX_SEQUENCE;
+use jetstream_api::types::StreamSequence;
+use jetstream_store::Store;
+use jetstream_store::error::StoreResult;
+use jetstream_store::filter::SubjectFilter;
+use jetstream_store::lease::StoreRef;
+use jetstream_store::limits::LARGE;
+use jetstream_store::read_budget::{ALLOWANCE, quickly};
+use jetstream_util::time::Timestamp;
+use std::time::Duration;
+use sublist::subject::subject_has_wildcard;
+
+/// The maximum number of subjects of a stream in which a wildcard is searched within a turn.
+const MAX_SUBJECTS: u64 = 2_048;
+/// The most that a consumer which has lost its state starts before the time of its creation.
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(30);
+
+/// The last message of each subject, as it was when the consumer was made.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct SkipList {
+    /// The first message that was listed, or where a restored consumer has gone on.
+    pub(super) first: StreamSequence,
+    /// The stream's last sequence at that time; delivery continues after it.
+    pub(super) resume: StreamSequence,
+    /// The messages still to be delivered.
+    pub(super) sequences: PagedMap<StreamSequence, ()>,
+    /// Where the check for purged messages goes on; zero if none is unfinished.
+    pub(super) purge_cursor: StreamSequence,
+    /// Only `resume` is stored. After a restart, the next count finds `sequences` again.
+    pub(super) is_built: bool,
+}
+
+impl SkipList {
+    /// Lists the last message up to `resume` of each matching subject, except those before `from`.
+    pub(super) fn build(
+        filter: &SubjectFilter,
+        from: StreamSequence,
+        resume: StreamSequence,
+        store: &mut dyn Store,
+    ) -> StoreResult<SkipList> {
+        let filters: Vec<SubjectFilter> = filter.parts().into_iter().cloned().collect();
+        let last = store.multi_last_sequences(&filters, resume, 0)?;
+        let left = last.into_iter().filter(|sequence| (from..=resume).contains(sequence));
+        let sequences = left.map(|sequence| (sequence, ())).collect();
+        Ok(SkipList {
+            first: from,
+            resume,
+            sequences,
+            purge_cursor: StreamSequence::ZERO,
+            is_built: true,
+        })
+    }
+}
+
+/// The highest start sequence: one past the last that a stream can have. A stored state with a
+/// higher one could not be decoded.
+pub(super) const MAX_START: StreamSequence = StreamSequence::new(MAX_SEQUENCE + 1);
+
+impl Consumer {
+    /// Whether creating a consumer with this configuration searches the stream, for its start or
+    /// its pending count.
+    pub fn searches_at_start(config: &ConsumerConfig) -> bool {
+        config.filters().next().is_some() || config.deliver_policy == DeliverPolicy::ByStartTime
+    }
+
+    /// Whether a new consumer's searches fit into a turn. It tries them, which loads no block.
+    pub fn starts_quickly(config: &ConsumerConfig, store: &mut dyn Store) -> bool {
+        let state = store.fast_state();
+        let filter = SubjectFilter::any(config.filters());
+        if filter.cost_of(state.messages) < LARGE || !Consumer::searches_at_start(config) {
+            return true;
+        }
+
+        let has_wildcard = config.filters().any(|filter| subject_has_wildcard(filter.as_bytes()));
+        let search = |store: &mut dyn Store| {
+            let first = chosen_start(config, &filter, &mut StoreRef::Free(store), &mut None)?
+                .max(state.first_seq);
+            store.num_pending(
+                first,
+                &filter,
+                config.deliver_policy == DeliverPolicy::LastPerSubject,
+            )
+        };
+        (!has_wildcard || filter.cost_of(state.num_subjects) <= MAX_SUBJECTS)
+            && quickly(store, &mut { ALLOWANCE / 4 }, search).is_some()
+    }
+
+    /// The state for a consumer that has lost its own, and has not seen the messages after `seen`.
+    /// The policies that start at the stream's end would skip those. `None` if its policy will do.
+    /// `created` may be ahead of the time stamps of messages by `clock_skew`, as far as is known.
+    pub fn state_after_loss(
+        config: &ConsumerConfig,
+        created: Timestamp,
+        clock_skew: Duration,
+        seen: StreamSequence,
+        store: &mut dyn Store,
+    ) -> StoreResult<Option<ConsumerState>> {
+        // An interest stream still has what was not acknowledged, and removes what is skipped.
+        let is_interest = store.config().retention == RetentionPolicy::Interest;
+        let seen = if is_interest { StreamSequence::ZERO } else { seen };
+        let starts_at_end = match config.deliver_policy {
+            DeliverPolicy::New | DeliverPolicy::Last => true,
+            // A watcher only needs the current values.
+            DeliverPolicy::LastPerSubject => {
+                config.is_durable() && store.config().max_msgs_per_subject != 1
+            }
+            DeliverPolicy::All | DeliverPolicy::ByStartSequence | DeliverPolicy::ByStartTime => {
+                false
+            }
+        };
+        let last = store.fast_state().last_seq;
+        if !starts_at_end || last <= seen {
+            return Ok(None);
+        }
+
+        // An interest stream would lose what is skipped, so it does not rely on a known skew. What
+        // `last_per_subject` skips is superseded.
+        let may_lose = is_interest && config.deliver_policy != DeliverPolicy::LastPerSubject;
+        let margin = if may_lose { MAX_CLOCK_SKEW } else { clock_skew.min(MAX_CLOCK_SKEW) };
+        let missed = store.sequence_from_time(created.saturating_sub(margin))?.max(seen.next());
+        if config.deliver_policy == DeliverPolicy::LastPerSubject {
+            let state = ConsumerState { stream_end: missed, ..ConsumerState::default() };
+            return Ok((missed <= last).then_some(state));
+        }
+        let filter = SubjectFilter::any(config.filters());
+        let chosen = chosen_start(config, &filter, &mut StoreRef::Free(store), &mut None)?;
+        Ok((missed < chosen).then(|| Progress::starting_at(missed).to_state()))
+    }
+
+    /// Has a restored `last_per_subject` consumer go on with its initial messages. `lost_after` is
+    /// the stream's last sequence, if other messages may get the later ones.
+    pub(super) fn restore_skip_list(
+        &mut self,
+        lost_after: Option<StreamSequence>,
+    ) -> StoreResult<()> {
+        let is_wanted = self.config().deliver_policy == DeliverPolicy::LastPerSubject;
+        let Some(mut resume) = self.store.state()?.last_initial().filter(|_| is_wanted) else {
+            return Ok(());
+        };
+        if let Some(last) = lost_after.filter(|last| *last < resume) {
+            resume = last;
+            self.store.set_stream_end(last.next());
+        }
+
+        self.skip_list = Some(Box::new(SkipList {
+            first: self.progress.next_stream,
+            resume,
+            sequences: PagedMap::default(),
+            purge_cursor: StreamSequence::ZERO,
+            is_built: false,
+        }));
+        Ok(())
+    }
+
+    /// Finds the first message, and remembers it.
+    pub(super) fn select_start(&mut self, turn: &mut Turn<'_>) -> StoreResult<()> {
+        let state = turn.store.fast_state();
+        let chosen =
+            chosen_start(self.store.config(), &self.filter, &mut turn.store, &mut self.skip_list)?;
+        let config = self.config();
+        // An explicit start sequence applies even if the stream has not reached it yet.
+        let may_be_ahead = config.opt_start_seq > 0;
+        let mut first = if state.first_seq.is_zero() && !may_be_ahead {
+            StreamSequence::new(1)
+        } else if chosen > state.last_seq && !may_be_ahead {
+            state.last_seq.next()
+        } else {
+            chosen.max(state.first_seq)
+        };
+
+        // A mirror or source skips to its consumer's start. That must not pass removed sequences
+        // that are not durable, because the stream uses them again after a crash.
+        if config.is_internal() && first == state.first_seq {
+            let passed = first.previous().min(turn.visible);
+            first = passed.next().max(StreamSequence::new(config.opt_start_seq));
+        }
+
+        let first = first.clamp(StreamSequence::new(1), MAX_START);
+        let is_alone = config.replicas(turn.store.config()) <= 1;
+        self.progress = Progress::starting_at(first);
+        if let Some(list) = &self.skip_list {
+            self.store.set_stream_end(list.resume.next());
+        }
+        if is_alone {
+            self.store.set_starting(first.previous(), turn.now)?;
+        }
+        Ok(())
+    }
+}
+
+/// The sequence that the deliver policy names. `last_per_subject` may also set `skip_list`.
+fn chosen_start(
+    config: &ConsumerConfig,
+    filter: &SubjectFilter,
+    store: &mut StoreRef<'_>,
+    skip_list: &mut Option<Box<SkipList>>,
+) -> StoreResult<StreamSequence> {
+    let state = store.fast_state();
+    if config.opt_start_seq > 0 {
+        return Ok(config.opt_start_seq.into());
+    }
+    Ok(match config.deliver_policy {
+        DeliverPolicy::All => state.first_seq,
+        DeliverPolicy::Last if filter.is_all() => state.last_seq,
+        DeliverPolicy::Last => {
+            let first = StreamSequence::new(1);
+            store.with(|store| store.filtered_state(first, filter))?.last
+        }
+        DeliverPolicy::LastPerSubject if store.config().max_msgs_per_subject == 1 => {
+            state.first_seq
+        }
+        DeliverPolicy::LastPerSubject => {
+            let list = store.with(|store| {
+                SkipList::build(filter, StreamSequence::ZERO, state.last_seq, store)
+            })?;
+            let first = list.sequences.keys().next().copied();
+            if let Some(first) = first {
+                *skip_list = Some(Box::new(SkipList { first, ..list }));
+            }
+            first.unwrap_or(state.last_seq)
+        }
+        DeliverPolicy::ByStartTime => {
+            let time = config.opt_start_time.map(|time| time.to_timestamp());
+            let from = store.with(|store| store.sequence_from_time(time.unwrap_or_default()))?;
+            if filter.is_all() {
+                return Ok(from);
+            }
+            // If all matching messages come after the start time, skip ahead to the first of them.
+            let first = store.with(|store| store.filtered_state(state.first_seq, filter))?.first;
+            if first > from && first < state.last_seq { first } else { from }
+        }
+        DeliverPolicy::New | DeliverPolicy::ByStartSequence => state.last_seq.next(),
+    })
+}

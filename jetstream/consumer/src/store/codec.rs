@@ -1,0 +1,156 @@
+//! The encoded state of a consumer: `o.dat`, and snapshots of replicated consumers.
+//!
+//! The layout:
+//! ```text
+//! u8 22 | u8 2
+//! uvarint ack floor consumer | uvarint ack floor stream | uvarint delivered consumer | uvarint delivered stream
+//! uvarint pending | if any: varint base seconds, then for each
+//!     uvarint stream - floor | uvarint consumer - floor | varint base - seconds
+//! uvarint redelivered | for each: uvarint stream - floor | uvarint count
+//! if there is a stream end (our extension): u8 1 | uvarint stream end
+//! if there is a run (our extension): u8 2 | uvarint first | uvarint digest of the filters
+//! ```
+//! Differences wrap, so that an entry below the floor survives. Times keep whole seconds. Version
+//! 1 had no consumer sequence, added to the base, and counted delivered from the floor.
+
+use super::run::DeliveryRun;
+use super::state::{ConsumerState, PendingDelivery};
+use jetstream_api::types::MAX_SEQUENCE;
+use jetstream_api::types::SequencePair;
+use jetstream_store::error::{StoreError, StoreResult};
+use jetstream_util::time::Timestamp;
+use jetstream_util::varint::{put_uvarint, put_varint, take_uvarint, take_varint};
+use jetstream_util::work_counter;
+
+const MAGIC: u8 = 22;
+const VERSION: u8 = 2;
+/// Our extension, behind the last entry, where the Go server and version 0.1 do not look.
+const STREAM_END: u8 = 1;
+const SECOND: i64 = 1_000_000_000;
+
+/// The encoded state. `now` becomes the base of the times.
+pub fn encode(state: &ConsumerState, now: Timestamp) -> Vec<u8> {
+    let mut out = Vec::with_capacity(32 + state.pending.len() * 6 + state.redelivered.len() * 4);
+    work_counter::count(state.entries());
+    out.extend_from_slice(&[MAGIC, VERSION]);
+    let floor = state.ack_floor;
+    put_uvarint(&mut out, floor.consumer.get());
+    put_uvarint(&mut out, floor.stream.get());
+    put_uvarint(&mut out, state.delivered.consumer.get());
+    put_uvarint(&mut out, state.delivered.stream.get());
+
+    put_uvarint(&mut out, state.pending.len() as u64);
+    if !state.pending.is_empty() {
+        let base = now.nanos().saturating_add(SECOND / 2).div_euclid(SECOND);
+        put_varint(&mut out, base);
+        for (stream, pending) in state.pending.iter() {
+            put_uvarint(&mut out, stream.get().wrapping_sub(floor.stream.get()));
+            put_uvarint(&mut out, pending.sequence.get().wrapping_sub(floor.consumer.get()));
+            // Rounded up, or an ack wait or the delay of a NAK would end early.
+            let seconds = pending.timestamp.nanos().saturating_add(SECOND - 1).div_euclid(SECOND);
+            put_varint(&mut out, base.saturating_sub(seconds));
+        }
+    }
+
+    put_uvarint(&mut out, state.redelivered.len() as u64);
+    for (stream, count) in state.redelivered.iter() {
+        put_uvarint(&mut out, stream.get().wrapping_sub(floor.stream.get()));
+        put_uvarint(&mut out, *count);
+    }
+
+    if !state.stream_end.is_zero() {
+        out.push(STREAM_END);
+        put_uvarint(&mut out, state.stream_end.get());
+    }
+    if let Some(run) = state.run {
+        run.encode(&mut out);
+    }
+    out
+}
+
+/// Reads an encoded state.
+///
+/// # Errors
+/// [`StoreError::UnsupportedVersion`]; [`StoreError::CorruptState`] for anything else that is not
+/// a state. Redelivered entries that break off are left out without an error.
+pub fn decode(bytes: &[u8]) -> StoreResult<ConsumerState> {
+    let [MAGIC, version, input @ ..] = bytes else { return Err(StoreError::CorruptState) };
+    if !(1..=VERSION).contains(version) {
+        return Err(StoreError::UnsupportedVersion(*version));
+    }
+    work_counter::count(input.len());
+    decode_fields(input, *version).ok_or(StoreError::CorruptState)
+}
+
+/// The earliest time at which a state can have been encoded, by the clock of its writer. Only a
+/// state with pending messages has one.
+pub fn encoded_at(bytes: &[u8]) -> Option<Timestamp> {
+    let [MAGIC, VERSION, input @ ..] = bytes else { return None };
+    let input = &mut &*input;
+    for _ in 0..4 {
+        take_uvarint(input)?;
+    }
+    take_uvarint(input).filter(|pending| *pending > 0)?;
+    // The base is rounded to whole seconds.
+    Some(Timestamp::from_seconds(take_varint(input)?.saturating_sub(1)))
+}
+
+fn decode_fields(mut input: &[u8], version: u8) -> Option<ConsumerState> {
+    let input = &mut input;
+    let [floor_consumer, floor_stream, mut consumer, mut stream] =
+        [take_uvarint(input)?, take_uvarint(input)?, take_uvarint(input)?, take_uvarint(input)?];
+    if version == 1 {
+        consumer = consumer.wrapping_add(floor_consumer.saturating_sub(1));
+        stream = stream.wrapping_add(floor_stream.saturating_sub(1));
+    }
+    // No stream reaches such a sequence.
+    if floor_consumer.max(floor_stream).max(consumer).max(stream) > MAX_SEQUENCE {
+        return None;
+    }
+
+    let mut state = ConsumerState {
+        delivered: SequencePair { consumer: consumer.into(), stream: stream.into() },
+        ack_floor: SequencePair { consumer: floor_consumer.into(), stream: floor_stream.into() },
+        ..ConsumerState::default()
+    };
+
+    // Like the redelivered entries, a count that breaks off counts as none.
+    let pending = take_uvarint(input).unwrap_or(0);
+    if pending > 0 {
+        let base = take_varint(input)?;
+        for _ in 0..pending {
+            let stream = take_uvarint(input)?.wrapping_add(floor_stream);
+            let (sequence, seconds) = if version == 1 {
+                (0, base.wrapping_add(take_varint(input)?))
+            } else {
+                let sequence = take_uvarint(input)?.wrapping_add(floor_consumer);
+                (sequence, base.wrapping_sub(take_varint(input)?))
+            };
+            if stream == 0 {
+                return None;
+            }
+            let timestamp = Timestamp::from_seconds(seconds);
+            let delivery = PendingDelivery { sequence: sequence.into(), timestamp };
+            state.pending.insert(stream.into(), delivery);
+        }
+    }
+
+    let redelivered = take_uvarint(input).unwrap_or(0);
+    for _ in 0..redelivered {
+        let (Some(above), Some(count)) = (take_uvarint(input), take_uvarint(input)) else { break };
+        // A message past its last delivery keeps its entry, also at or below the floor.
+        let stream = above.wrapping_add(floor_stream);
+        if stream > 0 && count > 0 {
+            state.redelivered.insert(stream.into(), count);
+        }
+    }
+
+    if let Some((&STREAM_END, mut rest)) = input.split_first()
+        && let Some(end) = take_uvarint(&mut rest)
+    {
+        state.stream_end = end.into();
+        *input = rest;
+    }
+    state.run = DeliveryRun::decode(input);
+    Some(state)
+}

@@ -1,0 +1,47 @@
+//! The part of a work queue in which a consumer's position proves acknowledgements.
+//!
+//! A job that its consumer has passed and does not await was acknowledged, or else skipped: by a
+//! reset, or under another filter. The consumer's state tells them apart by its [`DeliveryRun`].
+//! The Go server and version 0.1 ignore that and drop it, so their states prove nothing.
+
+use jetstream_api::config::ConsumerConfig;
+use jetstream_api::types::StreamSequence;
+use jetstream_store::file::record::NamedHash;
+use jetstream_util::varint::{put_uvarint, take_uvarint};
+
+/// Begins an encoded run. Another extension of `o.dat` uses 1.
+const TAG: u8 = 2;
+
+/// From `first` up to its position, a consumer has delivered every job that its filters match, and
+/// has forgotten none without an acknowledgement.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct DeliveryRun {
+    /// The first job of the run.
+    pub first: StreamSequence,
+    /// The digest of the filters. A configuration is stored and replicated apart from the state, so
+    /// it may be older or newer.
+    pub filters: u64,
+}
+
+impl DeliveryRun {
+    /// Appends `u8 2 | uvarint first | uvarint filters`.
+    pub fn encode(self, out: &mut Vec<u8>) {
+        out.push(TAG);
+        put_uvarint(out, self.first.get());
+        put_uvarint(out, self.filters);
+    }
+
+    /// Reads the run that `bytes` begin with, if any.
+    pub fn decode(bytes: &[u8]) -> Option<DeliveryRun> {
+        let mut rest = bytes.strip_prefix(&[TAG])?;
+        let first = StreamSequence::new(take_uvarint(&mut rest)?);
+        Some(DeliveryRun { first, filters: take_uvarint(&mut rest)? })
+    }
+}
+
+/// The digest of a consumer's filters, whatever their order.
+pub(crate) fn filter_digest(config: &ConsumerConfig) -> u64 {
+    let hash = NamedHash::new("filters");
+    let sums = config.filters().map(|filter| u64::from_le_bytes(hash.sum(filter.as_bytes())));
+    sums.fold(0, u64::wrapping_add)
+}

@@ -1,0 +1,368 @@
+//! How a consumer reacts to messages stored in or removed from its stream.
+
+use super::acks::UNACKED_DELETED;
+use super::delivery::load_known;
+use super::pending_scan::{MAX_CHECKED_PER_TURN, Pass};
+use super::replicated::ConsumerOp;
+use super::{Consumer, Turn};
+use jetstream_api::config::{AckPolicy, DeliverPolicy, RetentionPolicy};
+use jetstream_api::types::StreamSequence;
+use jetstream_store::ListedMessages;
+use jetstream_store::filter::BYTES_OF_A_MATCH;
+use jetstream_store::lease::StoreRef;
+use jetstream_store::read_budget::quickly;
+use jetstream_util::work_counter;
+use std::ops::Bound::{Excluded, Included, Unbounded};
+use sublist::subject::Tokenized;
+
+/// How what was purged relates to what the consumer delivers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purged {
+    /// No purged subject matches the consumer's filters.
+    Nothing,
+    /// All matching messages were purged, up to the new first message.
+    All,
+    /// Some matching messages may have been purged.
+    Some,
+}
+
+impl Consumer {
+    /// The stream stored a message. To be called for every message whose subject matches, in
+    /// order; for others it costs one comparison.
+    pub fn stored(&mut self, sequence: StreamSequence, subject: &[u8]) {
+        if self.is_silent() || !self.filter.matches(subject) {
+            return;
+        }
+        self.num_pending.stored(sequence);
+        if sequence < self.progress.next_stream {
+            return;
+        }
+        if self.caught_up {
+            self.caught_up = false;
+            self.progress.next_stream = sequence;
+        }
+        if !self.ready {
+            self.ready = self.can_deliver() && !self.is_at_max_ack_pending();
+        }
+    }
+
+    /// Whether messages of that subject are for this consumer.
+    pub fn takes(&self, subject: &[u8]) -> bool {
+        self.filter.matches(subject)
+    }
+
+    /// What matching that subject costs, in ordinary matches.
+    #[inline]
+    pub fn cost_of_match(&self, subject: &[u8]) -> usize {
+        self.filter.cost() + subject.len() / BYTES_OF_A_MATCH
+    }
+
+    /// Whether it has unacknowledged deliveries or a skip list. After a filter change, these may be
+    /// on subjects that no longer match.
+    pub fn holds_deliveries(&self) -> bool {
+        !self.progress.pending.is_empty()
+            || !self.progress.redelivered.is_empty()
+            || self.skip_list.is_some()
+    }
+
+    /// Handles a message that was deleted, expired, or pushed out by a limit. To be called where
+    /// the subject matches, or [`Consumer::holds_deliveries`].
+    pub fn removed(&mut self, turn: &mut Turn<'_>, sequence: StreamSequence, subject: &[u8]) {
+        if self.is_silent() {
+            return;
+        }
+        self.uncount_removed(sequence, subject);
+        self.forget_removed(turn, sequence);
+        self.check_invariants();
+    }
+
+    /// Forgets the deliveries of a message that has left the stream.
+    fn forget_removed(&mut self, turn: &mut Turn<'_>, sequence: StreamSequence) {
+        if self.progress.pending.contains_key(&sequence) {
+            self.terminate_gone(turn, sequence, UNACKED_DELETED);
+        } else if self.progress.redelivered.remove(&sequence).is_some() {
+            self.redelivery.remove(sequence);
+            // With sequence 0, only the count of redeliveries is forgotten.
+            self.record_acked(0.into(), sequence, turn.now);
+        }
+    }
+
+    fn uncount_removed(&mut self, sequence: StreamSequence, subject: &[u8]) {
+        if let Some(resume) = self.skip_list.as_ref().map(|list| list.resume)
+            && sequence <= resume
+        {
+            // Of what was there at the start, only the last of each subject are counted.
+            if self.skip(sequence) {
+                self.num_pending.decrement();
+            }
+        } else if sequence >= self.progress.next_stream && self.filter.matches(subject) {
+            self.num_pending.decrement();
+        }
+    }
+
+    /// Many messages went away at once, from the start of the stream or anywhere in it. False if
+    /// the call must be repeated before anything else happens to consumer or stream: many pending
+    /// messages are checked in parts. `is_listed` says that [`Consumer::purged`] has had the messages.
+    pub fn removed_many(&mut self, turn: &mut Turn<'_>, is_listed: bool) -> bool {
+        if self.is_silent() {
+            self.removal_cursor = StreamSequence::ZERO;
+            return true;
+        }
+        if self.is_replica() && !self.propose_removed_redeliveries(turn) {
+            return false;
+        }
+        self.forget_removed_redeliveries(turn);
+        let is_done = self.check_floor(turn);
+        if is_done {
+            if !is_listed {
+                self.recount(turn);
+            }
+            self.look_for_gone_exhausted(turn);
+        }
+        self.check_invariants();
+        is_done
+    }
+
+    /// Starts a [`Pass::DropGoneExhausted`] after removals whose sequences the consumer does not
+    /// know. A redelivery notices any other message that is gone.
+    pub(super) fn look_for_gone_exhausted(&mut self, turn: &mut Turn<'_>) {
+        let state = turn.store.fast_state();
+        let span = state.last_seq.get().saturating_sub(state.first_seq.previous().get());
+        if state.messages < span && !self.progress.redelivered.is_empty() {
+            self.passes.retain(|pass| !matches!(pass, Pass::DropGoneExhausted { .. }));
+            self.passes.push(Pass::DropGoneExhausted { from: StreamSequence::ZERO });
+        }
+    }
+
+    /// A part of [`Pass::DropGoneExhausted`].
+    pub(super) fn drop_gone_exhausted(&mut self, turn: &mut Turn<'_>, from: StreamSequence) {
+        let rest = self.progress.redelivered.range(from..).map(|(stream, _)| *stream);
+        let mut part: Vec<StreamSequence> = rest.take(MAX_CHECKED_PER_TURN + 1).collect();
+        if part.len() > MAX_CHECKED_PER_TURN
+            && let Some(from) = part.pop()
+        {
+            self.passes.push(Pass::DropGoneExhausted { from });
+        }
+
+        work_counter::count(part.len());
+        for stream in part {
+            let is_delivered_again = self.progress.pending.contains_key(&stream)
+                && self.max_deliver().is_none_or(|max| self.progress.next_count(stream) <= max);
+            if !is_delivered_again && is_gone(&mut turn.store, stream) {
+                self.forget_removed(turn, stream);
+            }
+        }
+    }
+
+    /// Has all replicas forget a part of the redeliveries below the stream's first message. False
+    /// if there may be more.
+    fn propose_removed_redeliveries(&mut self, turn: &mut Turn<'_>) -> bool {
+        let first = turn.store.fast_state().first_seq;
+        let gone = self.progress.redelivered.range(..first).take(MAX_CHECKED_PER_TURN);
+        let gone: Vec<StreamSequence> = gone.map(|(stream, _)| *stream).collect();
+        work_counter::count(gone.len());
+        for &stream in &gone {
+            self.progress.redelivered.remove(&stream);
+            self.redelivery.remove(stream);
+            if !self.progress.pending.contains_key(&stream) {
+                self.propose(ConsumerOp::Acked { consumer: 0.into(), stream });
+            }
+        }
+        if let Some(last) = gone.last() {
+            self.store.remove_redelivered_below(last.next());
+        }
+        gone.len() < MAX_CHECKED_PER_TURN
+    }
+
+    /// The stream was purged: all of it, or messages of `purged` only, of which `first` is the
+    /// first that is left, or comes next. False if the call must be repeated, as for
+    /// [`Consumer::removed_many`]. The `listed` messages replace a count that would take long.
+    pub fn purged(
+        &mut self,
+        turn: &mut Turn<'_>,
+        purged: Option<&str>,
+        first: StreamSequence,
+        listed: Option<&ListedMessages>,
+    ) -> bool {
+        let from = std::mem::take(&mut self.removal_cursor);
+        if self.is_silent() {
+            return true;
+        }
+
+        let state = turn.store.fast_state();
+        let (kind, first) = match purged.filter(|purged| !purged.is_empty()) {
+            None => (Purged::All, state.first_seq),
+            Some(purged) => match self.share_of(purged) {
+                Purged::All => (Purged::All, first),
+                other => (other, state.first_seq),
+            },
+        };
+
+        // A quick count may have seen this purge already, while handling an earlier removal.
+        let uses_list = listed.is_some()
+            && self.config().deliver_policy != DeliverPolicy::LastPerSubject
+            && self.count_from(self.progress.next_stream).takes_long(&turn.store);
+        if uses_list && from.is_zero() && kind != Purged::Nothing {
+            // The consumer may skip messages whose removal it has yet to hear of.
+            self.is_count_stale |= self.progress.next_stream < first;
+            for (sequence, subject) in listed.into_iter().flatten() {
+                self.uncount_removed(*sequence, subject);
+            }
+        }
+
+        if kind == Purged::Nothing {
+            // The purge may have taken messages that were delivered under a former filter.
+            if self.is_replica() && !self.propose_removed_redeliveries(turn) {
+                return false;
+            }
+            self.look_for_gone_exhausted(turn);
+        } else {
+            if from.is_zero() && !self.drop_purged_skips(turn, first) {
+                return false;
+            }
+            if let Some(next) = self.drop_purged(turn, from, first, kind == Purged::Some) {
+                self.removal_cursor = next;
+                return false;
+            }
+            self.end_purge();
+        }
+
+        self.forget_removed_redeliveries(turn);
+        if !uses_list {
+            self.recount(turn);
+        }
+        self.check_invariants();
+        true
+    }
+
+    /// How much of what the consumer delivers is part of `purged`.
+    fn share_of(&self, purged: &str) -> Purged {
+        let mut filters = self.config().filters().map(str::as_bytes).peekable();
+        if filters.peek().is_none() {
+            return Purged::Some;
+        }
+        let purged = Tokenized::new(purged.as_bytes());
+        let mut all = true;
+        let mut some = false;
+        for filter in filters {
+            let is_part = purged.covers(filter);
+            all &= is_part;
+            some |= is_part || purged.overlaps(filter);
+        }
+        match (all, some) {
+            (true, _) => Purged::All,
+            (false, true) => Purged::Some,
+            (false, false) => Purged::Nothing,
+        }
+    }
+
+    /// Advances past the purged messages, and forgets a part of them that begins at `from`. With
+    /// `look`, also checks whether messages after `first` still exist. Returns where the next part
+    /// begins.
+    fn drop_purged(
+        &mut self,
+        turn: &mut Turn<'_>,
+        from: StreamSequence,
+        first: StreamSequence,
+        look: bool,
+    ) -> Option<StreamSequence> {
+        let is_replica = self.is_replica();
+        let progress = &mut self.progress;
+        progress.next_stream = progress.next_stream.max(first);
+        let is_behind = progress.floor.stream < first;
+        if !look && !is_replica {
+            // Nothing of what the consumer delivers is left below.
+            progress.redelivered.take_below(&first);
+        }
+
+        let rest = (Included(from), if look { Unbounded } else { Excluded(first) });
+        let ends = [
+            progress.pending.range(rest).nth(MAX_CHECKED_PER_TURN).map(|(stream, _)| *stream),
+            progress.redelivered.range(rest).nth(MAX_CHECKED_PER_TURN).map(|(stream, _)| *stream),
+        ];
+        let next = ends.into_iter().flatten().min();
+        if is_behind && next.is_none() {
+            progress.floor.stream = first.previous();
+        }
+
+        let part = (rest.0, next.map_or(rest.1, Excluded));
+        let mut is_purged = |stream: &StreamSequence| look && is_gone(&mut turn.store, *stream);
+        let pending = progress.pending.range(part).map(|(stream, _)| *stream);
+        let mut gone: Vec<StreamSequence> =
+            pending.filter(|stream| (is_behind && *stream < first) || is_purged(stream)).collect();
+        let redelivered = progress.redelivered.range(part).map(|(stream, _)| *stream);
+        gone.extend(redelivered.filter(|stream| !look || is_purged(stream)));
+        let mut exhausted = if is_replica { gone.clone() } else { Vec::new() };
+        exhausted.retain(|it| !progress.pending.contains_key(it));
+        work_counter::count(gone.len());
+
+        for stream in &gone {
+            if progress.pending.remove(stream).is_some() {
+                self.last_ack = Some(turn.now);
+            }
+            progress.redelivered.remove(stream);
+            self.redelivery.remove(*stream);
+        }
+        if is_replica && self.retention == RetentionPolicy::WorkQueue {
+            // The jobs of a former filter are still stored, and must not count as acknowledged.
+            let pending = gone.iter().filter(|job| exhausted.binary_search(job).is_err());
+            for &job in pending.filter(|job| !is_gone(&mut turn.store, **job)) {
+                self.store.drop_unacknowledged(job);
+                self.propose(ConsumerOp::Dropped(job));
+            }
+        }
+        self.record_dropped(&gone);
+        for stream in exhausted {
+            // With the other policies an acknowledgement would release earlier messages.
+            let is_first = self.progress.pending.range(..stream).next().is_none()
+                && self.progress.redelivered.range(..stream).next().is_none();
+            let releases_no_other = is_first || self.config().ack_policy == AckPolicy::Explicit;
+            if releases_no_other && is_gone(&mut turn.store, stream) {
+                // With sequence 0, followers only forget the count of redeliveries.
+                self.propose(ConsumerOp::Acked { consumer: 0.into(), stream });
+            } else {
+                self.store.drop_unacknowledged(stream);
+                self.propose(ConsumerOp::Dropped(stream));
+            }
+        }
+        for stream in gone {
+            self.forget_pending(stream);
+        }
+        next
+    }
+
+    /// Moves the floor up to the deliveries that a purge has left.
+    fn end_purge(&mut self) {
+        let progress = &mut self.progress;
+        if let Some((_, awaited)) = progress.pending.first_key_value() {
+            progress.floor.consumer = progress.floor.consumer.max(awaited.sequence.previous());
+        } else {
+            progress.floor = progress.delivered();
+        }
+        self.ready = true;
+        self.record_state("purge");
+    }
+
+    /// Of the last messages of each subject, those that were purged are not delivered. False if
+    /// more are to be checked.
+    fn drop_purged_skips(&mut self, turn: &mut Turn<'_>, first: StreamSequence) -> bool {
+        let Some(list) = &mut self.skip_list else { return true };
+        list.sequences.take_below(&first);
+        let rest = list.sequences.range(list.purge_cursor..).map(|(stream, ())| *stream);
+        let part: Vec<StreamSequence> = rest.take(MAX_CHECKED_PER_TURN).collect();
+        work_counter::count(part.len());
+        for stream in part.iter().filter(|stream| is_gone(&mut turn.store, **stream)) {
+            list.sequences.remove(stream);
+        }
+        let next = part.get(MAX_CHECKED_PER_TURN - 1).map(|last| last.next());
+        list.purge_cursor = next.unwrap_or_default();
+        self.end_empty_skip_list();
+        next.is_none()
+    }
+}
+
+/// Whether a message is gone for good. A store knows that without reading it.
+pub(super) fn is_gone(store: &mut StoreRef<'_>, sequence: StreamSequence) -> bool {
+    store.with(|store| quickly(store, &mut 0, |store| load_known(store, sequence)))
+        == Some(Ok(None))
+}

@@ -1,0 +1,191 @@
+//! Changing a consumer that exists.
+
+use super::advisory::Event;
+use super::{Consumer, ConsumerEffect, Mode, Turn};
+use crate::store::run::filter_digest;
+use bytes::Bytes;
+use jetstream_api::config::{ConsumerConfig, RetentionPolicy};
+use jetstream_api::consumer::config::update;
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::level;
+use jetstream_api::types::StreamSequence;
+use jetstream_store::error::StoreResult;
+use jetstream_store::filter::SubjectFilter;
+use jetstream_util::time::{DateTime, Timestamp};
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+/// How soon pending messages are rechecked after the ack wait changes.
+const CHANGED_WAIT_DELAY: Duration = Duration::from_millis(100);
+
+impl Consumer {
+    /// Takes over a checked configuration with its defaults.
+    ///
+    /// When the deliver subject or group changes, the driver watches the new one for interest and
+    /// reports it with [`Consumer::interest_changed`].
+    ///
+    /// # Errors
+    /// What cannot change (`10012`, `10013`, `10116`); `10012` after a failed read or write;
+    /// `10149` when the consumer is closed.
+    pub fn update_config(
+        &mut self,
+        turn: &mut Turn<'_>,
+        mut requested: ConsumerConfig,
+    ) -> Result<(), ApiError> {
+        if self.closed {
+            return Err(ErrorKind::ConsumerDoesNotExist.into());
+        }
+        let deliver_subject = self.config().deliver_subject.as_bytes();
+        let is_bound = self.config().deliver_subject != requested.deliver_subject
+            && turn.interest.has_interest(deliver_subject);
+        update::check(self.config(), &requested, is_bound)?;
+        requested.pause_until = requested.pause_until.map(DateTime::to_utc);
+        let earlier = self.requested_start(&requested, turn);
+        let earlier = earlier.map_err(|error| self.start_not_found(&error))?;
+        self.apply_config(turn, requested, earlier)
+            .map_err(|error| ErrorKind::ConsumerCreate.with(error))?;
+        self.advise_if_paused(turn.now);
+        self.check_invariants();
+        Ok(())
+    }
+
+    /// Takes over a configuration that the meta group has committed. Its leader has checked the
+    /// change; a replica that refused it now, because somebody has subscribed to the old deliver
+    /// subject since, would differ from the others for good.
+    ///
+    /// # Errors
+    /// `10012` with the text of a failed write.
+    pub fn follow_config(
+        &mut self,
+        turn: &mut Turn<'_>,
+        mut config: ConsumerConfig,
+    ) -> Result<(), ApiError> {
+        config.pause_until = config.pause_until.map(DateTime::to_utc);
+        // `reset_for_source` repeats a failed search before the reply, and refuses the request.
+        let earlier = self.requested_start(&config, turn).ok().flatten();
+        self.apply_config(turn, config, earlier)
+            .map_err(|error| ErrorKind::ConsumerCreate.with(error))?;
+        self.check_invariants();
+        Ok(())
+    }
+
+    /// Pauses the consumer until the given time, or resumes it if that is `None` or past.
+    ///
+    /// # Errors
+    /// `10104` if the configuration cannot be written.
+    pub fn pause(&mut self, turn: &mut Turn<'_>, until: Option<DateTime>) -> Result<(), ApiError> {
+        let mut config = self.config().clone();
+        config.pause_until = until.filter(|until| !until.is_zero()).map(DateTime::to_utc);
+        let level = config.required_api_level();
+        level::set_required(&mut config.metadata, level);
+        self.apply_config(turn, config, None)
+            .map_err(|error| ErrorKind::ConsumerStoreFailed.with(error))?;
+        self.check_invariants();
+        Ok(())
+    }
+
+    /// The [`Consumer::earlier_start`] of `new`, if that is a source's request for its durable.
+    fn requested_start(
+        &self,
+        new: &ConsumerConfig,
+        turn: &mut Turn<'_>,
+    ) -> StoreResult<Option<StreamSequence>> {
+        let is_request =
+            new.sourcing && !new.direct && self.config().deliver_subject != new.deliver_subject;
+        if is_request && !self.is_asleep() { self.earlier_start(new, turn) } else { Ok(None) }
+    }
+
+    fn apply_config(
+        &mut self,
+        turn: &mut Turn<'_>,
+        config: ConsumerConfig,
+        earlier: Option<StreamSequence>,
+    ) -> StoreResult<()> {
+        let old = self.config().clone();
+        self.store.update_config(config)?;
+        let new = self.config().clone();
+        self.update_committed_config(&new)?;
+        self.filter_digest = filter_digest(&new);
+        self.end_run_of_other_filters();
+        if old.priority_policy != new.priority_policy {
+            self.priority_policy_changed(turn.now);
+        }
+        if self.is_asleep() {
+            self.filter = SubjectFilter::any(new.filters());
+            return Ok(());
+        }
+
+        let now = turn.now;
+        if old.deliver_subject != new.deliver_subject {
+            self.change_deliver_subject(&new.deliver_subject, now);
+        }
+        if old.max_ack_pending != new.max_ack_pending {
+            self.ready = true;
+        }
+        let order = |config: &ConsumerConfig| {
+            (config.max_ack_pending_per_subject(), config.max_held_messages())
+        };
+        if order(&old) != order(&new) {
+            self.index_subjects(turn);
+        }
+        self.configure_dead_letters(turn);
+
+        let changes_wait = old.ack_wait != new.ack_wait || old.backoff != new.backoff;
+        if changes_wait && !self.progress.pending.is_empty() {
+            self.pending_deadline = Some(now.saturating_add(CHANGED_WAIT_DELAY));
+        }
+        if old.rate_limit_bps != new.rate_limit_bps {
+            self.set_rate_limit(turn);
+        }
+        if old.inactive_threshold != new.inactive_threshold {
+            self.set_inactive_threshold();
+            if !self.is_active() {
+                self.restart_inactivity(now);
+            }
+        }
+        if pause_of(&old) != pause_of(&new) {
+            self.set_pause_deadline(now);
+            self.advise(Event::pause(&new, now), now);
+        }
+
+        let filters = |config: &ConsumerConfig| -> BTreeSet<String> {
+            config.filters().map(str::to_owned).collect()
+        };
+        let changes_filters = filters(&old) != filters(&new);
+        if changes_filters {
+            self.filter = SubjectFilter::any(new.filters());
+            self.caught_up = false;
+        }
+        if new.sourcing && !new.direct {
+            // A source that requests its consumer again resumes after its ack floor at the latest.
+            self.move_to(turn, earlier);
+        }
+        if changes_filters {
+            if self.retention == RetentionPolicy::Interest {
+                // A reset beyond the stream's end has released nothing below the floor.
+                let (floor, state) = (self.progress.floor.stream, turn.store.fast_state());
+                let from = if floor > state.last_seq {
+                    state.first_seq
+                } else {
+                    self.first_retained().min(floor).max(state.first_seq)
+                };
+                self.effect(ConsumerEffect::InterestChanged { from });
+            }
+            self.recount(turn);
+            self.ready = true;
+        }
+        Ok(())
+    }
+
+    /// Switches the deliver subject, and redelivers the pending messages to the new one.
+    fn change_deliver_subject(&mut self, subject: &str, now: Timestamp) {
+        if let Mode::Push(push) = &mut self.mode {
+            push.subject = Bytes::copy_from_slice(subject.as_bytes());
+            self.expire_all_pending(now);
+        }
+    }
+}
+
+fn pause_of(config: &ConsumerConfig) -> Timestamp {
+    config.pause_until.map(|until| until.to_timestamp()).unwrap_or_default()
+}

@@ -1,0 +1,697 @@
+//! Disk work that needs no access to the engine that requested it: syncs, replacing small files,
+//! renaming and removing directories. Any thread may run a job; its owner then collects the result.
+//!
+//! A job runs once. A second caller blocks until the first finishes, so an owner that needs the
+//! result calls [`DiskJob::run`] itself, whether or not another thread has started the job.
+//!
+//! A transient error, such as a lack of descriptors or disk space, also stops the job, but the
+//! owner can resume it later with [`DiskJob::try_again`]. A failed file sync is never retried: the
+//! operating system may have dropped the unwritten data.
+//!
+//! On a disk with a [journal](super::Journal), a small job makes its changes durable there, with
+//! one sync that other jobs share. If that is not possible, it runs its steps one by one.
+
+use super::gate::Gate;
+use super::journal::{Commit, MAX_JOB_BYTES};
+use super::{
+    Disk, DiskFile, Durability, OpenMode, SharedDisk, is_exhausted, is_full, lacks_descriptor,
+    remove_dir_if_exists, remove_file_if_exists, replace_together, staging_path,
+};
+use parking_lot::{Mutex, MutexGuard};
+use std::collections::BTreeSet;
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Weak};
+
+/// The longest append that goes through the journal although its commit has nothing else. For a
+/// longer one the journal's file grows as its own does, so that sync would be no cheaper.
+const MAX_LONE_APPEND_BYTES: u64 = 32 << 10;
+
+/// One operation of a job.
+#[derive(Debug)]
+enum DiskStep {
+    SyncFile(Arc<dyn DiskFile>, PathBuf),
+    SyncNamed(SharedDisk, PathBuf),
+    SyncWritten(SharedDisk, PathBuf, Option<Arc<dyn DiskFile>>, Range<u64>),
+    SyncDir(SharedDisk, PathBuf),
+    SyncAdded(SharedDisk, PathBuf, Vec<PathBuf>),
+    Replace(SharedDisk, PathBuf, Vec<u8>, Durability),
+    ReplaceIfRoom(SharedDisk, PathBuf, Vec<u8>),
+    ReplaceWith(SharedDisk, PathBuf, Content, Durability),
+    ReplaceTogether(SharedDisk, PathBuf, Vec<(PathBuf, Vec<u8>)>),
+    Rename(SharedDisk, PathBuf, PathBuf),
+    RenameOrRemove(SharedDisk, PathBuf, PathBuf),
+    RemoveFile(SharedDisk, PathBuf),
+    RemoveDir(SharedDisk, PathBuf),
+    After(Arc<DiskJob>),
+}
+
+/// Makes the content of a file, on the job's thread.
+struct Content {
+    make: Box<dyn Fn() -> Vec<u8> + Send>,
+    estimated_len: u64,
+}
+
+impl std::fmt::Debug for Content {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("Content")
+    }
+}
+
+impl DiskStep {
+    fn run(&self, gate: &Gate) -> Result<(), JobError> {
+        let (path, done) = match self {
+            DiskStep::SyncFile(file, path) | DiskStep::SyncWritten(_, path, Some(file), _) => {
+                (path, file.sync_data())
+            }
+            DiskStep::SyncNamed(disk, path) | DiskStep::SyncWritten(disk, path, None, _) => {
+                let file = gate.on(disk).open(path, OpenMode::ReadWrite);
+                (path, file.and_then(|file| file.sync_data()))
+            }
+            DiskStep::SyncDir(disk, path) | DiskStep::SyncAdded(disk, path, _) => {
+                (path, disk.sync_dir(path))
+            }
+            DiskStep::Replace(disk, path, content, durability) => {
+                (path, gate.on(disk).write_atomic(path, content, *durability))
+            }
+            DiskStep::ReplaceIfRoom(disk, path, content) => {
+                let written = gate.on(disk).write_atomic(path, content, Durability::Synced);
+                (path, written.or_else(|error| if is_full(&error) { Ok(()) } else { Err(error) }))
+            }
+            DiskStep::ReplaceWith(disk, path, content, durability) => {
+                (path, gate.on(disk).write_atomic(path, &(content.make)(), *durability))
+            }
+            DiskStep::ReplaceTogether(disk, dir, files) => {
+                (dir, replace_together(&gate.on(disk), dir, files))
+            }
+            DiskStep::Rename(disk, from, to) => (from, gate.on(disk).rename(from, to)),
+            DiskStep::RenameOrRemove(disk, dir, to) => match gate.on(disk).rename(dir, to) {
+                Err(error) if error.kind() == io::ErrorKind::CrossesDevices => {
+                    (dir, gate.on(disk).remove_dir_all(dir))
+                }
+                renamed => (dir, renamed),
+            },
+            DiskStep::RemoveFile(disk, path) => {
+                (path, remove_file_if_exists(&gate.on(disk), path).map(drop))
+            }
+            DiskStep::RemoveDir(disk, path) => {
+                (path, remove_dir_if_exists(&gate.on(disk), path).map(|_| ()))
+            }
+            DiskStep::After(job) => return job.run(),
+        };
+
+        done.map_err(|error| JobError {
+            path: path.clone(),
+            kind: error.kind(),
+            code: error.raw_os_error(),
+            text: error.to_string(),
+            can_be_repeated: self.can_be_repeated(&error),
+        })
+    }
+
+    /// Whether the step may be retried after `error`.
+    fn can_be_repeated(&self, error: &io::Error) -> bool {
+        match self {
+            // A descriptor error comes from the open, so the sync itself has not failed.
+            DiskStep::SyncFile(..)
+            | DiskStep::SyncNamed(..)
+            | DiskStep::SyncWritten(..)
+            | DiskStep::SyncDir(..)
+            | DiskStep::SyncAdded(..) => lacks_descriptor(error),
+            _ => is_full(error) || is_exhausted(error),
+        }
+    }
+
+    /// The step's disk, and about how many bytes the journal would get for it. `None` if the
+    /// journal cannot stand in for it. `new_dir` is the directory that its job creates.
+    fn journal_bytes(&self, new_dir: Option<&Path>) -> Option<(&SharedDisk, u64)> {
+        let is_new = |path: &Path| new_dir.is_some_and(|dir| path.starts_with(dir));
+        match self {
+            DiskStep::SyncWritten(disk, _, _, range) => {
+                Some((disk, range.end.checked_sub(range.start)?))
+            }
+            DiskStep::SyncAdded(disk, ..) => Some((disk, 0)),
+            DiskStep::ReplaceWith(disk, _, content, _) => Some((disk, content.estimated_len)),
+            DiskStep::ReplaceTogether(disk, _, files) => {
+                Some((disk, files.iter().map(|(_, content)| content.len() as u64).sum()))
+            }
+            DiskStep::SyncNamed(disk, path) if is_new(path) => Some((disk, 0)),
+            DiskStep::SyncDir(disk, dir) if new_dir?.starts_with(dir) => Some((disk, 0)),
+            DiskStep::Rename(disk, from, to) if is_new(to) && *from == staging_path(to) => {
+                Some((disk, 0))
+            }
+            _ => None,
+        }
+    }
+
+    /// Adds the records of a step that has [`DiskStep::journal_bytes`], and the files that it has
+    /// staged.
+    fn add_records(&self, commit: &mut Commit<'_>, staged: &mut Vec<PathBuf>) -> io::Result<()> {
+        match self {
+            DiskStep::SyncWritten(_, path, file, range) => {
+                commit.add_written(path, file.as_deref(), range.clone())?;
+            }
+            DiskStep::SyncAdded(_, _, files) => {
+                files.iter().try_for_each(|it| commit.add_new_file(it))?
+            }
+            DiskStep::ReplaceWith(_, path, content, _) => {
+                commit.add_replacement(path, &(content.make)())?;
+                staged.push(path.clone());
+            }
+            DiskStep::ReplaceTogether(_, _, files) => {
+                for (path, content) in files {
+                    commit.add_replacement(path, content)?;
+                    staged.push(path.clone());
+                }
+            }
+            DiskStep::Rename(_, _, path) => {
+                commit.add_staged(path)?;
+                staged.push(path.clone());
+            }
+            // The records of the new directory cover the other steps.
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+/// The error that stopped a job.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct JobError {
+    /// The file or directory of the failed step.
+    pub path: PathBuf,
+    kind: io::ErrorKind,
+    code: Option<i32>,
+    text: String,
+    /// Whether [`DiskJob::try_again`] can help.
+    pub can_be_repeated: bool,
+}
+
+impl JobError {
+    /// The error of the operating system.
+    pub fn error(&self) -> io::Error {
+        match self.code {
+            Some(code) => io::Error::from_raw_os_error(code),
+            None => io::Error::new(self.kind, self.text.clone()),
+        }
+    }
+}
+
+#[derive(Debug)]
+enum State {
+    Waiting(Vec<DiskStep>),
+    Done(Result<(), JobError>),
+    /// The first of these steps failed and may be retried.
+    Stuck(Vec<DiskStep>, JobError),
+}
+
+impl Default for State {
+    fn default() -> Self {
+        State::Waiting(Vec::new())
+    }
+}
+
+/// A list of disk operations that runs once, in order, on any thread.
+#[derive(Debug, Default)]
+pub struct DiskJob {
+    state: Mutex<State>,
+    /// Closed when the job is abandoned.
+    gate: Gate,
+    /// The jobs of its [`DiskStep::After`] steps, which are abandoned with it.
+    earlier: Vec<Weak<DiskJob>>,
+    /// See [`DiskJob::creates`].
+    new_dir: Option<PathBuf>,
+    /// See [`DiskJob::mark_refill`].
+    is_refill: bool,
+}
+
+impl DiskJob {
+    fn add(&mut self, step: DiskStep) {
+        if let State::Waiting(steps) = self.state.get_mut() {
+            steps.push(step);
+        }
+    }
+
+    /// Adds a sync of a file; the path is for the error.
+    pub fn sync_file(&mut self, file: Arc<dyn DiskFile>, path: PathBuf) {
+        self.add(DiskStep::SyncFile(file, path));
+    }
+
+    /// Adds a sync of a file by path, so that the file need not stay open until the job runs.
+    pub fn sync_named(&mut self, disk: SharedDisk, path: PathBuf) {
+        self.add(DiskStep::SyncNamed(disk, path));
+    }
+
+    /// Adds a sync of a file that is durable except for `range`, at its end. Without `file` it is
+    /// opened by path.
+    pub fn sync_written(
+        &mut self,
+        disk: SharedDisk,
+        path: PathBuf,
+        file: Option<Arc<dyn DiskFile>>,
+        range: Range<u64>,
+    ) {
+        self.add(DiskStep::SyncWritten(disk, path, file, range));
+    }
+
+    /// Adds a sync of a directory whose only unsynced changes are the new `files`.
+    pub fn sync_added(&mut self, disk: SharedDisk, dir: PathBuf, files: Vec<PathBuf>) {
+        self.add(DiskStep::SyncAdded(disk, dir, files));
+    }
+
+    /// Declares that the job is the first to make anything of the new directory `dir` durable. The
+    /// journal then takes all of it, with its subdirectories, in place of the job's syncs there.
+    pub fn creates(&mut self, dir: PathBuf) {
+        self.new_dir = Some(dir);
+    }
+
+    /// Declares that the job syncs what a catch-up has written. That is to be written back, and not
+    /// only durable, so the journal takes [little](super::MAX_JOURNALED_REFILL_BYTES) of it.
+    pub fn mark_refill(&mut self) {
+        self.is_refill = true;
+    }
+
+    /// Adds a sync of a directory.
+    pub fn sync_dir(&mut self, disk: SharedDisk, path: PathBuf) {
+        self.add(DiskStep::SyncDir(disk, path));
+    }
+
+    /// Adds the replacement of a small file, as [`super::Disk::write_atomic`] does it.
+    pub fn replace(
+        &mut self,
+        disk: SharedDisk,
+        path: PathBuf,
+        content: Vec<u8>,
+        durability: Durability,
+    ) {
+        self.add(DiskStep::Replace(disk, path, content, durability));
+    }
+
+    /// Like a synced [`DiskJob::replace`], but on a full disk the old file stays and the job goes
+    /// on: its later steps may be what makes room.
+    pub fn replace_if_room(&mut self, disk: SharedDisk, path: PathBuf, content: Vec<u8>) {
+        self.add(DiskStep::ReplaceIfRoom(disk, path, content));
+    }
+
+    /// Like [`DiskJob::replace`], for content of about `estimated_len` bytes that is made when the
+    /// job runs.
+    pub fn replace_with(
+        &mut self,
+        disk: SharedDisk,
+        path: PathBuf,
+        estimated_len: u64,
+        content: impl Fn() -> Vec<u8> + Send + 'static,
+        durability: Durability,
+    ) {
+        let content = Content { make: Box::new(content), estimated_len };
+        self.add(DiskStep::ReplaceWith(disk, path, content, durability));
+    }
+
+    /// Adds the replacement of small files of one directory, as [`replace_together`] does it.
+    pub fn replace_together(
+        &mut self,
+        disk: SharedDisk,
+        dir: PathBuf,
+        files: Vec<(PathBuf, Vec<u8>)>,
+    ) {
+        self.add(DiskStep::ReplaceTogether(disk, dir, files));
+    }
+
+    /// Adds the syncs and renames that put files written by [`super::stage_together`] in place.
+    pub fn name_together(&mut self, disk: SharedDisk, dir: PathBuf, paths: Vec<PathBuf>) {
+        for path in &paths {
+            self.sync_named(disk.clone(), staging_path(path));
+        }
+        for path in paths {
+            self.rename(disk.clone(), staging_path(&path), path);
+        }
+        self.sync_dir(disk, dir);
+    }
+
+    /// Adds a rename of a file or directory.
+    pub fn rename(&mut self, disk: SharedDisk, from: PathBuf, to: PathBuf) {
+        self.add(DiskStep::Rename(disk, from, to));
+    }
+
+    /// Adds the rename of a directory that is no longer needed. It is removed instead if it cannot
+    /// be renamed, as in a lower layer of overlayfs.
+    pub fn rename_or_remove(&mut self, disk: SharedDisk, dir: PathBuf, to: PathBuf) {
+        self.add(DiskStep::RenameOrRemove(disk, dir, to));
+    }
+
+    /// Adds the removal of a file, if it exists.
+    pub fn remove_file(&mut self, disk: SharedDisk, path: PathBuf) {
+        self.add(DiskStep::RemoveFile(disk, path));
+    }
+
+    /// Adds the recursive removal of a directory, if it exists.
+    pub fn remove_dir(&mut self, disk: SharedDisk, path: PathBuf) {
+        self.add(DiskStep::RemoveDir(disk, path));
+    }
+
+    /// Adds a step that runs `job`, unless it has already run.
+    pub fn after(&mut self, job: Arc<DiskJob>) {
+        self.earlier.push(Arc::downgrade(&job));
+        self.add(DiskStep::After(job));
+    }
+
+    /// Takes the removals of directories off the end of a job that has not started, and returns
+    /// those directories.
+    pub fn split_off_removals(&self) -> Vec<PathBuf> {
+        let State::Waiting(steps) = &mut *self.state.lock() else { return Vec::new() };
+        let last_other = steps.iter().rposition(|step| !matches!(step, DiskStep::RemoveDir(..)));
+        let removals = steps.drain(last_other.map_or(0, |at| at + 1)..);
+        removals
+            .filter_map(
+                |step| if let DiskStep::RemoveDir(_, dir) = step { Some(dir) } else { None },
+            )
+            .collect()
+    }
+
+    /// Whether the job has no steps. Meaningful only before the job runs.
+    pub fn is_empty(&self) -> bool {
+        let state = self.state.lock();
+        matches!(&*state, State::Waiting(steps) if steps.is_empty())
+    }
+
+    /// Cancels the job and those that it comes [after](DiskJob::after): from now on they change no
+    /// file by path, and count as done. If a thread is running one, this waits for a call that
+    /// names a file, but not for a sync, unless the journal has to settle that file first.
+    pub fn abandon(&self) {
+        self.gate.close();
+        self.earlier.iter().filter_map(Weak::upgrade).for_each(|job| job.abandon());
+        if let Some(mut state) = self.state.try_lock() {
+            *state = State::Done(Ok(()));
+        }
+    }
+
+    /// Whether the job has finished or failed. False while a thread is running it.
+    pub fn is_done(&self) -> bool {
+        self.state.try_lock().is_some_and(|state| !matches!(&*state, State::Waiting(_)))
+    }
+
+    /// Runs the steps in order, up to the first error. If another thread is running the job, waits
+    /// for it. If the job has already run, returns its result.
+    ///
+    /// # Errors
+    /// The first error.
+    pub fn run(&self) -> Result<(), JobError> {
+        let mut state = self.state.lock();
+        commit_to_journal(&mut [(self, &mut state)]);
+        self.run_steps(&mut state)
+    }
+
+    /// Runs jobs so that those which [share syncs](DiskJob::shares_syncs) need only one. Their
+    /// owners get the results from [`DiskJob::run`].
+    pub fn run_together(jobs: &[&DiskJob]) {
+        // A job that is locked is being run by its owner.
+        let mut locked: Vec<(&DiskJob, MutexGuard<'_, State>)> =
+            jobs.iter().filter_map(|job| Some((*job, job.state.try_lock()?))).collect();
+        commit_to_journal(
+            &mut locked.iter_mut().map(|(job, state)| (*job, &mut **state)).collect::<Vec<_>>(),
+        );
+        locked.into_iter().for_each(|(job, mut state)| _ = job.run_steps(&mut state));
+        // This waits for the jobs that other threads are running.
+        jobs.iter().for_each(|job| _ = job.run());
+    }
+
+    /// Whether the journal can do all of the job, so that it would not hold up others that run with
+    /// it.
+    pub fn shares_syncs(&self) -> bool {
+        self.state.try_lock().is_some_and(|state| {
+            matches!(&*state, State::Waiting(steps)
+                if self.journal_steps(steps).is_some_and(|(_, count)| count == steps.len()))
+        })
+    }
+
+    /// The disk whose journal can do all steps but the removals of files at the end, and how many
+    /// that are.
+    fn journal_steps<'a>(&self, steps: &'a [DiskStep]) -> Option<(&'a SharedDisk, usize)> {
+        let count = steps.iter().rposition(|step| !matches!(step, DiskStep::RemoveFile(..)))? + 1;
+        let mut journaled = None;
+        let mut total = 0_u64;
+        for step in steps.iter().take(count) {
+            let (disk, bytes) = step.journal_bytes(self.new_dir.as_deref())?;
+            journaled = disk.journal().map(|_| disk);
+            total = total.saturating_add(bytes);
+        }
+        let disk = journaled?;
+        let room = if self.is_refill { disk.journal()?.room_for_refill() } else { MAX_JOB_BYTES };
+        (total <= room).then_some((disk, count))
+    }
+
+    /// Syncs the directories that were created on the way to a new one. They are shared with
+    /// others, so the journal does not take them.
+    fn sync_outer_dirs(&self, steps: &[DiskStep]) -> bool {
+        let is_outer = |step: &&DiskStep| {
+            let outermost = self.new_dir.as_deref().and_then(Path::parent).and_then(Path::parent);
+            matches!(step, DiskStep::SyncDir(_, dir)
+                if outermost.is_some_and(|it| it.starts_with(dir)))
+        };
+        steps.iter().filter(is_outer).all(|step| step.run(&self.gate).is_ok())
+    }
+
+    /// Adds the records of steps. Returns the files that they have staged.
+    fn add_records(&self, steps: &[DiskStep], commit: &mut Commit<'_>) -> io::Result<Vec<PathBuf>> {
+        if self.is_refill {
+            let sizes = steps.iter().filter_map(|step| step.journal_bytes(None));
+            commit.count_refill(sizes.map(|(_, bytes)| bytes).sum())?;
+        }
+
+        let mut staged = Vec::new();
+        self.gate.pass(|| {
+            self.new_dir.iter().try_for_each(|dir| commit.add_new_dir(dir))?;
+            steps.iter().try_for_each(|step| step.add_records(commit, &mut staged))
+        })?;
+        // A file that was staged twice has its last content.
+        let mut seen = BTreeSet::new();
+        staged.retain(|path| seen.insert(path.clone()));
+        Ok(staged)
+    }
+
+    fn run_steps(&self, state: &mut State) -> Result<(), JobError> {
+        let steps = match &mut *state {
+            State::Done(result) => return result.clone(),
+            State::Stuck(_, error) => return Err(error.clone()),
+            State::Waiting(steps) => steps,
+        };
+
+        let mut result = Ok(());
+        let mut done = 0;
+        for step in &*steps {
+            result = step.run(&self.gate);
+            if self.gate.is_closed() {
+                result = Ok(());
+                break;
+            }
+            if result.is_err() {
+                break;
+            }
+            done += 1;
+        }
+
+        *state = match &result {
+            Err(error) if error.can_be_repeated => {
+                State::Stuck(steps.split_off(done), error.clone())
+            }
+            _ => State::Done(result.clone()),
+        };
+        result
+    }
+
+    /// Makes the next [`DiskJob::run`] resume at the failed step, if that step can be retried.
+    pub fn try_again(&self) {
+        let mut state = self.state.lock();
+        if let State::Stuck(steps, _) = &mut *state {
+            let steps = std::mem::take(steps);
+            for step in &steps {
+                if let DiskStep::After(job) = step {
+                    job.try_again();
+                }
+            }
+            *state = State::Waiting(steps);
+        }
+    }
+}
+
+/// Does with one commit the steps that the journal can do, and takes them off their jobs. Leaves a
+/// long append that would share the commit with nothing.
+fn commit_to_journal(jobs: &mut [(&DiskJob, &mut State)]) {
+    let mut shared: Option<SharedDisk> = None;
+    let mut taken = Vec::new();
+    for (job, state) in jobs {
+        if let State::Waiting(steps) = &mut **state
+            && let Some((disk, count)) = job.journal_steps(steps)
+            && Arc::ptr_eq(shared.get_or_insert_with(|| disk.clone()), disk)
+            && job.sync_outer_dirs(steps)
+        {
+            taken.push((*job, steps, count, None));
+        }
+    }
+
+    if let [(_, steps, 1, _)] = taken.as_slice()
+        && let Some(DiskStep::SyncWritten(.., range)) = steps.first()
+        && range.end.saturating_sub(range.start) > MAX_LONE_APPEND_BYTES
+    {
+        return;
+    }
+
+    let Some(mut commit) = shared.as_ref().and_then(|disk| disk.journal()?.begin()) else { return };
+    for (job, steps, count, staged) in &mut taken {
+        *staged = commit.all_or_none(|commit| job.add_records(&steps[..*count], commit));
+    }
+    if !commit.sync() {
+        // The jobs keep their steps, and run them one by one.
+        return;
+    }
+
+    for (job, steps, count, staged) in taken {
+        let Some(staged) = staged else { continue };
+        if job.gate.pass(|| staged.iter().try_for_each(|path| commit.rename_staged(path))).is_ok() {
+            steps.drain(..count);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Fault, OpenMode, SimDisk};
+    use std::sync::Barrier;
+
+    fn job(disk: &SimDisk) -> DiskJob {
+        let mut job = DiskJob::default();
+        let file = disk.open(Path::new("/d/a"), OpenMode::Create).expect("made");
+        file.write_at(b"data", 0).expect("written");
+        job.sync_file(Arc::from(file), "/d/a".into());
+        let shared: SharedDisk = Arc::new(disk.clone());
+        job.replace(shared.clone(), "/d/b".into(), b"new".to_vec(), Durability::Lazy);
+        job.sync_dir(shared, "/d".into());
+        job
+    }
+
+    #[test]
+    fn a_job_is_done_once_and_survives_a_power_loss() {
+        let disk = SimDisk::new(3);
+        disk.create_dir_all(Path::new("/d")).expect("made");
+        disk.sync_dir(Path::new("/")).expect("synced");
+        let job = job(&disk);
+        assert_eq!(job.run(), Ok(()));
+        let calls = disk.calls();
+        assert_eq!(job.run(), Ok(()));
+        assert_eq!(disk.calls(), calls, "not done again");
+        disk.power_loss();
+        assert_eq!(disk.read(Path::new("/d/a")).expect("there"), b"data");
+        assert_eq!(disk.read(Path::new("/d/b")).expect("there"), b"new");
+    }
+
+    #[test]
+    fn a_job_that_lacked_a_descriptor_goes_on_where_it_stopped() {
+        let disk = SimDisk::new(3);
+        disk.create_dir_all(Path::new("/d")).expect("made");
+        disk.sync_dir(Path::new("/")).expect("synced");
+        let mut outer = DiskJob::default();
+        outer.after(Arc::new(job(&disk)));
+        disk.set_descriptors(Some(disk.open_files()));
+        let failed = outer.run().expect_err("the new file cannot be opened");
+        assert!(failed.can_be_repeated && is_exhausted(&failed.error()), "{failed:?}");
+        disk.set_descriptors(None);
+        assert_eq!(outer.run(), Err(failed), "not before it is told to");
+        outer.try_again();
+        let synced = disk.sync_counts().files;
+        assert_eq!(outer.run(), Ok(()));
+        assert_eq!(disk.sync_counts().files, synced + 1, "the first file is not synced again");
+        disk.power_loss();
+        assert_eq!(disk.read(Path::new("/d/a")).expect("there"), b"data");
+        assert_eq!(disk.read(Path::new("/d/b")).expect("there"), b"new");
+    }
+
+    /// A file whose sync lasts until the test ends it.
+    #[derive(Debug)]
+    struct SlowFile(Barrier);
+
+    impl DiskFile for SlowFile {
+        fn read_at(&self, _: &mut [u8], _: u64) -> io::Result<usize> {
+            Ok(0)
+        }
+
+        fn write_at(&self, _: &[u8], _: u64) -> io::Result<()> {
+            Ok(())
+        }
+
+        fn set_len(&self, _: u64) -> io::Result<()> {
+            Ok(())
+        }
+
+        fn len(&self) -> io::Result<u64> {
+            Ok(0)
+        }
+
+        fn sync_data(&self) -> io::Result<()> {
+            self.0.wait();
+            self.0.wait();
+            Ok(())
+        }
+    }
+
+    #[test]
+    fn a_job_is_abandoned_without_waiting_for_its_sync_and_then_changes_nothing() {
+        let disk = SimDisk::new(3);
+        disk.create_dir_all(Path::new("/d")).expect("made");
+        let (file, mut job) = (Arc::new(SlowFile(Barrier::new(2))), DiskJob::default());
+        job.sync_file(file.clone(), "/d/a".into());
+        job.replace(Arc::new(disk.clone()), "/d/b".into(), b"new".to_vec(), Durability::Lazy);
+        std::thread::scope(|scope| {
+            let running = scope.spawn(|| job.run());
+            file.0.wait();
+            job.abandon();
+            file.0.wait();
+            assert_eq!(running.join().expect("ends"), Ok(()));
+        });
+        assert_eq!(disk.list(Path::new("/d")).expect("there"), []);
+    }
+
+    #[test]
+    fn no_step_changes_a_file_behind_a_closed_gate() {
+        let sim = SimDisk::new(3);
+        sim.create_dir_all(Path::new("/d")).expect("made");
+        sim.write_atomic(Path::new("/d/a"), b"kept", Durability::Lazy).expect("written");
+        let (disk, mut job): (SharedDisk, _) = (Arc::new(sim.clone()), DiskJob::default());
+        job.replace(disk.clone(), "/d/a".into(), Vec::new(), Durability::Lazy);
+        job.replace_together(disk.clone(), "/d".into(), vec![("/d/a".into(), Vec::new())]);
+        job.rename(disk.clone(), "/d/a".into(), "/d/b".into());
+        job.remove_file(disk.clone(), "/d/a".into());
+        job.remove_dir(disk, "/d".into());
+        job.gate.close();
+        let State::Waiting(steps) = &*job.state.lock() else { panic!("it ran") };
+        for step in steps {
+            assert!(step.run(&job.gate).is_err(), "{step:?}");
+        }
+        assert_eq!(sim.read(Path::new("/d/a")).expect("there"), b"kept");
+    }
+
+    /// It may be queued on its own, as a sync is that a purge takes over.
+    #[test]
+    fn an_earlier_job_is_abandoned_too() {
+        let disk = SimDisk::new(3);
+        disk.create_dir_all(Path::new("/d")).expect("made");
+        let (earlier, mut outer) = (Arc::new(job(&disk)), DiskJob::default());
+        outer.after(earlier.clone());
+        outer.abandon();
+        assert_eq!(earlier.run(), Ok(()));
+        assert!(!disk.exists(Path::new("/d/b")));
+    }
+
+    #[test]
+    fn the_first_error_ends_a_job_and_is_told_to_all_who_ask() {
+        let disk = SimDisk::new(3);
+        disk.create_dir_all(Path::new("/d")).expect("made");
+        let job = job(&disk);
+        disk.set_fault(disk.calls(), Fault::Fail);
+        let failed = job.run().expect_err("the sync fails");
+        assert_eq!(failed.path, Path::new("/d/a"));
+        assert_eq!(job.run(), Err(failed));
+        assert!(!disk.exists(Path::new("/d/b")), "what follows is not done");
+    }
+}

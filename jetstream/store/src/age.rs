@@ -1,0 +1,292 @@
+//! Who decides that a message has passed its stream's `max_age`, or its own time to live.
+//!
+//! Each server has its own clock, and learns of a new age at another time, so a replica that decided
+//! alone could remove what the others keep. Instead the leader's store proposes how far messages have
+//! expired, and all replicas remove them when that entry is committed.
+//!
+//! Invariant: a store that follows a log applies this rule on its own only under a Go leader.
+
+use crate::StoreEffect;
+use crate::timewheel::TimeWheel;
+use jetstream_api::ttl::MAX_OVERDUE;
+use jetstream_api::types::StreamSequence;
+use jetstream_util::clock::ClockStep;
+use jetstream_util::time::Timestamp;
+use std::collections::VecDeque;
+use std::time::Duration;
+
+/// The times to live that one proposal ends, unless more end in the same nanosecond.
+const TTLS_PER_PROPOSAL: usize = 10_000;
+/// The proposals for due times to live in one pass. The next pass repeats those not applied yet.
+const MAX_TTL_PROPOSALS: usize = 25;
+
+/// The messages that have expired by the leader's clock.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Expired {
+    /// The highest sequence that can belong to an expired message.
+    pub last: StreamSequence,
+    /// Selects the messages whose time to live ends by this time. With `None`, all messages up to
+    /// `last` have passed `max_age`, except messages that never expire.
+    pub ttls_until: Option<Timestamp>,
+}
+
+impl Expired {
+    /// The messages up to `last`, which have passed `max_age`.
+    pub fn by_age(last: u64) -> Expired {
+        Expired { last: last.into(), ttls_until: None }
+    }
+
+    /// The messages up to `last` whose time to live ends by `until`.
+    pub fn by_ttl(last: u64, until: Timestamp) -> Expired {
+        Expired { last: last.into(), ttls_until: Some(until) }
+    }
+
+    /// Leaves out the messages after `last`.
+    #[must_use]
+    pub fn up_to(self, last: StreamSequence) -> Expired {
+        Expired { last: self.last.min(last), ..self }
+    }
+}
+
+/// The latest expiry that the [`AgeRule`] applies to, if any. The stream decides about each later
+/// message by itself. For `proposes` see [`Store::set_proposes_expiry`](super::Store::set_proposes_expiry).
+pub(crate) fn rule_cutoff(has_markers: bool, proposes: bool, now: Timestamp) -> Option<Timestamp> {
+    let cutoff = if proposes { now.saturating_sub(MAX_OVERDUE) } else { now };
+    (!has_markers).then_some(cutoff)
+}
+
+/// What a store does with messages that are past its `max_age` or their time to live.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum AgeRule {
+    /// The store keeps old messages: the leader decides, or the age may have been raised without
+    /// its knowledge.
+    #[default]
+    Keep,
+    /// The store is the leader's, and reports old messages with [`StoreEffect::ProposeExpiry`].
+    Propose,
+    /// The store removes old messages: the stream is unreplicated, or a Go server leads it.
+    Remove,
+}
+
+/// What a pass does with one message that is too old.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Aged {
+    Remove,
+    /// It waits for the log. The pass goes on after this sequence.
+    SkipThrough(u64),
+    /// It stays, and so do all later ones.
+    Stop,
+}
+
+/// A store's [`AgeRule`], and the expiries that the store has proposed.
+#[derive(Debug)]
+pub(crate) struct AgeExpiry {
+    rule: AgeRule,
+    proposed_through: u64,
+    /// The value of `proposed_through` before the current pass.
+    reported_through: u64,
+    /// The current pass has left a message.
+    has_left_message: bool,
+    /// See [`AgeExpiry::waits_since`].
+    waits_since: Option<Timestamp>,
+    /// See [`AgeExpiry::alignment_due`].
+    has_aligned: bool,
+}
+
+impl AgeExpiry {
+    pub(crate) fn new(rule: AgeRule) -> AgeExpiry {
+        AgeExpiry {
+            rule,
+            proposed_through: 0,
+            reported_through: 0,
+            has_left_message: false,
+            waits_since: None,
+            has_aligned: false,
+        }
+    }
+
+    pub(crate) fn rule(&self) -> AgeRule {
+        self.rule
+    }
+
+    /// Changes the rule. Returns a past time if the change makes an expiry pass due.
+    pub(crate) fn set_rule(&mut self, rule: AgeRule) -> Option<Timestamp> {
+        let before = std::mem::replace(&mut self.rule, rule);
+        if rule != before {
+            self.has_aligned = false;
+        }
+        self.waits_since().filter(|_| rule != before && rule != AgeRule::Keep)
+    }
+
+    /// The time since which messages that the last pass has left may be waiting.
+    pub(crate) fn waits_since(&self) -> Option<Timestamp> {
+        self.waits_since
+    }
+
+    /// Forgets the proposals, after a change of the age, the leader or the sequences.
+    pub(crate) fn forget(&mut self) {
+        *self = AgeExpiry::new(self.rule);
+    }
+
+    /// Decides about a message that is too old. A pass asks in the order of the sequences.
+    pub(crate) fn decide(&mut self, sequence: u64) -> Aged {
+        match self.rule {
+            AgeRule::Remove => Aged::Remove,
+            AgeRule::Propose => {
+                self.has_left_message = true;
+                self.proposed_through = self.proposed_through.max(sequence);
+                Aged::SkipThrough(self.proposed_through)
+            }
+            AgeRule::Keep => {
+                self.has_left_message = true;
+                Aged::Stop
+            }
+        }
+    }
+
+    /// Ends a pass, and returns the proposal of the pass. `is_complete` is `false` if the budget of
+    /// the pass ran out.
+    pub(crate) fn end_pass(&mut self, is_complete: bool, now: Timestamp) -> Option<StoreEffect> {
+        if std::mem::take(&mut self.has_left_message) {
+            self.waits_since.get_or_insert(now);
+        } else if is_complete {
+            self.waits_since = None;
+        }
+
+        let last = self.proposed_through;
+        let reported = std::mem::replace(&mut self.reported_through, last);
+        (last > reported).then(|| StoreEffect::ProposeExpiry(Expired::by_age(last)))
+    }
+
+    /// Returns a past time if a new leader has yet to propose the expiry of messages that it has
+    /// already removed for their time to live. Under a Go leader each replica removes such messages
+    /// independently, so the followers may still have them.
+    pub(crate) fn alignment_due(&self) -> Option<Timestamp> {
+        (self.rule == AgeRule::Propose && !self.has_aligned).then_some(Timestamp::from_nanos(0))
+    }
+
+    /// Applies the rule to the times to live that end by the [`rule_cutoff`], in a store that ends at
+    /// `last`. Returns the entries of `wheel` that the store must remove or leave to the stream, in
+    /// the order of their sequences.
+    pub(crate) fn decide_ttls(
+        &mut self,
+        wheel: &TimeWheel,
+        last: u64,
+        cutoff: Option<Timestamp>,
+        now: Timestamp,
+        effects: &mut VecDeque<StoreEffect>,
+    ) -> Vec<(u64, Timestamp)> {
+        let mut due: Vec<(u64, Timestamp)> = match (self.rule, cutoff) {
+            (AgeRule::Remove, _) | (_, None) => wheel.expired(now).collect(),
+            (AgeRule::Keep, Some(cutoff)) => wheel.expired_after(cutoff, now).collect(),
+            (AgeRule::Propose, Some(cutoff)) => {
+                for until in self.propose_ttls(wheel, cutoff, now) {
+                    effects.push_back(StoreEffect::ProposeExpiry(Expired::by_ttl(last, until)));
+                }
+                wheel.expired_after(cutoff, now).collect()
+            }
+        };
+        due.sort_unstable();
+        due
+    }
+
+    /// Returns the times up to which this pass proposes to end times to live.
+    fn propose_ttls(
+        &mut self,
+        wheel: &TimeWheel,
+        cutoff: Timestamp,
+        now: Timestamp,
+    ) -> Vec<Timestamp> {
+        let next = wheel.next_expiry();
+        let has_aligned = std::mem::replace(&mut self.has_aligned, true);
+        if next.is_none_or(|next| cutoff < next) {
+            let ended =
+                next.map_or(now, |next| now.min(next.saturating_sub(Duration::from_nanos(1))));
+            return if has_aligned { Vec::new() } else { vec![ended] };
+        }
+
+        let ends = wheel.expired(cutoff).skip(TTLS_PER_PROPOSAL - 1).step_by(TTLS_PER_PROPOSAL);
+        ends.map(|(_, expiry)| expiry).chain([cutoff]).take(MAX_TTL_PROPOSALS).collect()
+    }
+
+    /// Shifts [`AgeExpiry::waits_since`] after a step of the wall clock.
+    pub(crate) fn clock_stepped(&mut self, step: ClockStep) {
+        if let Some(since) = &mut self.waits_since {
+            let mut nanos = since.nanos();
+            step.shift_nanos([&mut nanos]);
+            *since = Timestamp::from_nanos(nanos);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_message_is_proposed_once_and_left_to_the_log() {
+        let at = Timestamp::from_seconds;
+        let mut age = AgeExpiry::new(AgeRule::Keep);
+        assert_eq!(age.decide(1), Aged::Stop);
+        assert_eq!(age.end_pass(true, at(1)), None);
+
+        assert_eq!(age.set_rule(AgeRule::Propose), Some(at(1)));
+        assert_eq!(age.decide(1), Aged::SkipThrough(1));
+        assert_eq!(age.decide(2), Aged::SkipThrough(2));
+        assert_eq!(
+            age.end_pass(true, at(100)),
+            Some(StoreEffect::ProposeExpiry(Expired::by_age(2)))
+        );
+        assert_eq!(age.decide(1), Aged::SkipThrough(2));
+        assert_eq!(age.end_pass(true, at(109)), None);
+
+        assert_eq!(age.decide(3), Aged::SkipThrough(3));
+        age.set_rule(AgeRule::Keep);
+        assert_eq!(age.decide(1), Aged::Stop);
+    }
+
+    /// What a pass at `second` proposes, and the sequences that it removes.
+    fn ttl_pass(
+        age: &mut AgeExpiry,
+        wheel: &TimeWheel,
+        second: i64,
+    ) -> (Vec<StoreEffect>, Vec<u64>) {
+        let (now, mut effects) = (Timestamp::from_seconds(second), VecDeque::new());
+        let due = age.decide_ttls(wheel, 99_999, Some(now), now, &mut effects);
+        (effects.into(), due.iter().map(|(sequence, _)| *sequence).collect())
+    }
+
+    fn until(second: i64) -> StoreEffect {
+        StoreEffect::ProposeExpiry(Expired::by_ttl(99_999, Timestamp::from_seconds(second)))
+    }
+
+    #[test]
+    fn times_to_live_follow_the_same_rule() {
+        let mut wheel = TimeWheel::new();
+        wheel.insert(1, Timestamp::from_seconds(105));
+        wheel.insert(2, Timestamp::from_seconds(10));
+        let mut age = AgeExpiry::new(AgeRule::Keep);
+        for (rule, second, proposed, removed) in [
+            (AgeRule::Propose, 1, vec![until(1)], vec![]),
+            (AgeRule::Propose, 2, vec![], vec![]),
+            (AgeRule::Propose, 100, vec![until(100)], vec![]),
+            (AgeRule::Propose, 110, vec![until(110)], vec![]),
+            (AgeRule::Keep, 200, vec![], vec![]),
+            (AgeRule::Propose, 300, vec![until(300)], vec![]),
+            (AgeRule::Remove, 301, vec![], vec![1, 2]),
+        ] {
+            age.set_rule(rule);
+            assert_eq!(ttl_pass(&mut age, &wheel, second), (proposed, removed), "at {second}");
+        }
+    }
+
+    #[test]
+    fn many_times_to_live_end_in_several_proposals() {
+        let mut wheel = TimeWheel::new();
+        for second in 1..=25_000_i64 {
+            wheel.insert(second.unsigned_abs(), Timestamp::from_seconds(second));
+        }
+        let (proposed, _) = ttl_pass(&mut AgeExpiry::new(AgeRule::Propose), &wheel, 24_000);
+        assert_eq!(proposed, [10_000, 20_000, 24_000].map(until));
+    }
+}

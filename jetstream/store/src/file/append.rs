@@ -1,0 +1,588 @@
+//! The write path: appending records, rolling blocks, flushing.
+//!
+//! Records are encoded into the last block's tail and handed to its file in large writes, at the
+//! latest when [`FLUSH_THRESHOLD`] bytes wait. The `sync` module makes them durable.
+
+use std::sync::Arc;
+
+use super::block::{Block, Mark};
+use super::encryption::AssetKey;
+use super::files::disk_error;
+use super::record::{DEPENDENT_TIME, NewRecord, RecordKind, stored_len};
+use super::{FLUSH_THRESHOLD, FileStore, SubjectInfo};
+use crate::error::{StoreError, StoreResult};
+use crate::{DiscardNewCheck, NewMessage, StoreEffect, Stored};
+use jetstream_api::config::StoreCompression;
+use jetstream_api::headers;
+use jetstream_api::types::MAX_SEQUENCE;
+use jetstream_api::types::{MessageTtl, StreamSequence};
+use jetstream_disk::{Durability, OpenMode, is_full, write_new};
+use jetstream_util::time::Timestamp;
+
+/// Deletes that may pile up in a block by skips before a new one is started.
+const MAX_SKIPS_IN_BLOCK: u64 = 64 << 10;
+/// A clock that is set back by more than this starts a new block.
+const MAX_DISORDER_NANOS: i64 = 1_000_000_000;
+/// How often a store that is written checks that its open file still has a name.
+const LINK_CHECK_NANOS: u64 = 1_000_000_000;
+
+/// What a subject held before a message was stored.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct HeldBefore {
+    pub messages: u64,
+    /// As in [`SubjectInfo::last`].
+    pub last: u64,
+}
+
+impl FileStore {
+    /// Implements [`crate::Store::store_raw_message`].
+    pub(super) fn store(
+        &mut self,
+        message: NewMessage<'_>,
+        sequence: u64,
+        timestamp: i64,
+        check: DiscardNewCheck,
+    ) -> StoreResult<Stored> {
+        self.writable()?;
+        self.check_limits_enforced()?;
+        let seq = self.next_sequence(sequence)?;
+        let len = stored_len(message.subject.len(), message.header.len(), message.payload.len());
+        let replaced = self.admit(&message, len, check)?;
+        if seq != self.totals.last.seq + 1 {
+            return Err(StoreError::SequenceMismatch);
+        }
+
+        if !self.maintenance.displaced.is_empty() && self.records_displacements() {
+            // Recovery or expiry has removed these, and this message may make room for them.
+            self.append_tombstones_of_displaced(None)?;
+        }
+        // A message that comes with its sequence has a time that an origin or a backup has chosen,
+        // and must not cost a block.
+        if sequence == 0 {
+            self.roll_if_earlier(timestamp)?;
+        }
+        self.find_room(len)?;
+
+        let record = NewRecord {
+            seq,
+            timestamp,
+            kind: RecordKind::Message,
+            subject: message.subject,
+            header: message.header,
+            payload: message.payload,
+        };
+        self.append_record(&record)?;
+
+        let held = self.account_message(&record, len, message.ttl);
+        self.sources.record(message.header, Timestamp::from_nanos(timestamp));
+        self.effects
+            .push_back(StoreEffect::Added { sequence: StreamSequence::new(seq), bytes: len });
+        self.expiry.on_stored(
+            seq,
+            Timestamp::from_nanos(timestamp),
+            &message,
+            &self.config,
+            Timestamp::from_nanos(self.now),
+        );
+
+        // A subject's only message needs no search.
+        let enforced = if replaced && held.messages > 1 {
+            self.remove_oldest_of(message.subject).map(drop)
+        } else {
+            self.enforce_per_subject_on(message.subject, held)
+        };
+        let enforced = enforced.and_then(|()| self.enforce_stream_limits());
+        self.defer_if_unreadable(enforced)?;
+        if !self.maintenance.displaced.is_empty() && self.records_displacements() {
+            // The message is stored regardless. A later call reports the write error.
+            let _ = self.record_displacements();
+        }
+        self.tidy()?;
+
+        if self.blocks.back().is_some_and(|block| block.pending() >= FLUSH_THRESHOLD) {
+            // The message is stored regardless. A later call reports the write error, at the latest
+            // the sync.
+            let _ = self.flush_last();
+        }
+        self.index.mark_stale();
+        Ok(Stored {
+            sequence: StreamSequence::new(seq),
+            timestamp: Timestamp::from_nanos(timestamp),
+            bytes: len,
+        })
+    }
+
+    /// The sequence to use when the caller gave `sequence`, 0 for any.
+    fn next_sequence(&self, sequence: u64) -> StoreResult<u64> {
+        let next = self.totals.last.seq.saturating_add(1);
+        if sequence != 0 && sequence != next {
+            return Err(StoreError::SequenceMismatch);
+        }
+        if next > MAX_SEQUENCE { Err(StoreError::SequencesExhausted) } else { Ok(next) }
+    }
+
+    /// Adds an appended message to the block's and stream's totals. Returns what its subject held
+    /// before.
+    fn account_message(&mut self, record: &NewRecord<'_>, len: u64, ttl: MessageTtl) -> HeldBefore {
+        let mark = Mark { seq: record.seq, timestamp: record.timestamp };
+        let block = self.blocks.back_mut().expect("the record was appended to it");
+        if block.raw_len == len {
+            block.file_first = record.seq;
+        }
+        block.file_first = block.file_first.min(record.seq);
+        if block.is_empty() {
+            block.first = mark;
+        } else if record.seq > block.last.seq + 1 {
+            block.deleted.insert_range(block.last.seq + 1..=record.seq - 1);
+        }
+        block.last = mark;
+        block.messages += 1;
+        block.bytes += len;
+
+        if matches!(ttl, MessageTtl::Seconds(_)) {
+            block.ttls += 1;
+        }
+        if !record.header.is_empty() && headers::has_value(record.header, headers::SCHEDULE) {
+            block.schedules += 1;
+        }
+        let index = block.index;
+
+        if self.totals.messages == 0 {
+            self.totals.first = mark;
+        }
+        self.totals.messages += 1;
+        self.totals.bytes += len;
+        self.totals.last = mark;
+
+        if !record.subject.is_empty() {
+            let fresh =
+                SubjectInfo { total: 0, first_block: index, last_block: index, last: record.seq };
+            if let Some((info, _)) = self.subjects.entry_or_insert_with(record.subject, || fresh) {
+                let held = HeldBefore { messages: info.total, last: info.last };
+                info.total += 1;
+                info.last_block = index;
+                info.last = record.seq;
+                return held;
+            }
+        }
+        HeldBefore::default()
+    }
+
+    /// Skips a sequence. Its time becomes the last of its block, so it must not be before that of a
+    /// message: a search by time would pass over the block.
+    pub(super) fn skip_one(
+        &mut self,
+        sequence: u64,
+        dates_last: bool,
+        now: Timestamp,
+    ) -> StoreResult<u64> {
+        self.writable()?;
+        let seq = self.next_sequence(sequence)?;
+        let last_time = self.totals.last.timestamp;
+        let timestamp = if dates_last || last_time == 0 { now.nanos() } else { last_time };
+        if dates_last && sequence == 0 {
+            self.roll_if_earlier(timestamp)?;
+        }
+        self.append_record(&NewRecord::skip(seq, timestamp))?;
+        self.account_skips(seq, timestamp);
+        Ok(seq)
+    }
+
+    /// Skips `count` sequences with one record.
+    pub(super) fn skip_range(
+        &mut self,
+        sequence: u64,
+        count: u64,
+        now: Timestamp,
+    ) -> StoreResult<()> {
+        self.writable()?;
+        let first = self.next_sequence(sequence)?;
+        if count == 0 {
+            return Ok(());
+        }
+        let last = first.saturating_add(count - 1);
+        if last > MAX_SEQUENCE {
+            return Err(StoreError::SequencesExhausted);
+        }
+
+        if self.blocks.back().is_some_and(|block| !fits_skips(block, count)) {
+            self.roll()?;
+        }
+
+        let last_time = self.totals.last.timestamp;
+        let timestamp = if last_time == 0 { now.nanos() } else { last_time };
+        self.append_record(&NewRecord::skip(last, timestamp))?;
+        self.account_skips(last, timestamp);
+        Ok(())
+    }
+
+    fn account_skips(&mut self, last: u64, timestamp: i64) {
+        let mark = Mark { seq: last, timestamp };
+        let block = self.blocks.back_mut().expect("the record was appended to it");
+        block.file_first = block.file_first.min(last);
+        if block.is_empty() {
+            block.last = mark;
+            block.set_empty();
+        } else {
+            block.deleted.insert_range(block.last.seq + 1..=last);
+            block.last = mark;
+        }
+        self.totals.last = mark;
+        if self.totals.messages == 0 {
+            let seq = last + 1;
+            self.totals.first = Mark { seq, timestamp: Timestamp::ZERO.nanos() };
+        }
+        self.index.mark_stale();
+    }
+
+    /// Writes a tombstone for a sequence to the last block.
+    pub(super) fn append_tombstone(&mut self, seq: u64, timestamp: i64) -> StoreResult<()> {
+        let record = NewRecord::tombstone(seq, timestamp);
+        if self.repeats_indexed_tail(&record) {
+            // The index would look up to date, and recovery would miss the records between the two
+            // copies.
+            self.drop_index_file()?;
+            self.sync_names()?;
+        }
+        self.append_record(&record)?;
+        let last = self.blocks.len() - 1;
+        if let Some(target) = self.earlier_block_of(seq, last).map(|block| block.index) {
+            self.reclaimer.pin(self.blocks[last].index, target, 1);
+        }
+        Ok(())
+    }
+
+    /// Returns whether [`FileStore::append_tombstone`] would wait for a sync.
+    pub(super) fn tombstone_waits(&self, seq: u64, timestamp: i64) -> bool {
+        let record = NewRecord::tombstone(seq, timestamp);
+        self.repeats_indexed_tail(&record)
+            || (self.missing_key().is_some() && !self.last_block_takes(record.encoded_len()))
+    }
+
+    /// Whether a record is identical to the one that marks the end of the last block in an index
+    /// file. Only tombstones can be written twice.
+    fn repeats_indexed_tail(&self, record: &NewRecord<'_>) -> bool {
+        if self.index.tails().is_empty() {
+            return false;
+        }
+        let Some(block) = self.blocks.back() else { return false };
+        let encoded = record.encode(&mut Vec::new(), &block.hash);
+        encoded.is_some_and(|checksum| self.index.tails().contains(&checksum))
+    }
+
+    /// Encodes a record into the last block, rolling it when it is full.
+    fn append_record(&mut self, record: &NewRecord<'_>) -> StoreResult<()> {
+        let len = record.encoded_len();
+        if len > super::record::MAX_RECORD_LEN as u64 || record.subject.len() > 0xffff {
+            return Err(StoreError::MessageTooLarge);
+        }
+
+        // A dependent tombstone must lie in the same block as the message that it follows.
+        let is_dependent =
+            record.kind == RecordKind::Tombstone && record.timestamp == DEPENDENT_TIME;
+        let stays = is_dependent && self.blocks.back().is_some_and(|block| !block.sealed);
+        let rolled = if stays { Ok(()) } else { self.roll_if_full(len) };
+        match rolled {
+            // A removal must persist, so let the last block grow slightly past its size.
+            Err(error) if error.is_passing() && record.kind == RecordKind::Tombstone => {
+                if self.blocks.back().is_none_or(|block| block.sealed) {
+                    self.start_block_without_file(error)?;
+                }
+            }
+            rolled => rolled?,
+        }
+
+        let block = self.blocks.back_mut().expect("rolling made one");
+        if block.append(record, self.cache.spare_tails()).is_none() {
+            return Err(StoreError::MessageTooLarge);
+        }
+        self.cache.record_append(block);
+        if block.pending() >= 2 * FLUSH_THRESHOLD {
+            // The record is buffered regardless and must be accounted for. The next call reports
+            // the error.
+            let _ = self.flush_last();
+        }
+        Ok(())
+    }
+
+    /// Starts a new last block if the last one does not take a record of that length.
+    pub(super) fn roll_if_full(&mut self, len: u64) -> StoreResult<()> {
+        if self.last_block_takes(len) { Ok(()) } else { self.roll() }
+    }
+
+    /// Starts a new last block if the clock was set back. A search by time takes a block's last
+    /// time for its latest, but expects no order among blocks.
+    fn roll_if_earlier(&mut self, timestamp: i64) -> StoreResult<()> {
+        let is_earlier = self.blocks.back().is_some_and(|block| {
+            !block.is_empty() && block.last.timestamp.saturating_sub(timestamp) > MAX_DISORDER_NANOS
+        });
+        if is_earlier { self.roll() } else { Ok(()) }
+    }
+
+    /// Returns whether a record of that length goes into the last block. A full block that
+    /// [must be synced first](FileStore::must_sync_before) grows by up to an eighth, for
+    /// tombstones and for the header that a source adds after that check.
+    pub(super) fn last_block_takes(&self, len: u64) -> bool {
+        self.blocks.back().is_some_and(|block| {
+            fits(block, len, self.block_size)
+                || (self.must_sync_before(len)
+                    && fits(block, len, self.block_size + self.block_size / 8))
+        })
+    }
+
+    /// Returns whether a record of that length must wait until the preceding block is durable. A
+    /// power loss can keep any subset of the unsynced files, and recovery cannot tell a gap between
+    /// two blocks from removed messages.
+    pub(super) fn must_sync_before(&self, len: u64) -> bool {
+        if !self.config.resumes_from_last_message() {
+            return false;
+        }
+        let mut blocks = self.blocks.iter().rev().peekable();
+        blocks.next_if(|last| fits(last, len, self.block_size));
+        blocks.next().is_some_and(|preceding| !self.syncs.is_durable(preceding))
+    }
+
+    /// Like [`FileStore::must_sync_before`], for a mirror that skips `count` sequences.
+    pub(super) fn must_sync_before_skip(&self, count: u64) -> bool {
+        let must_sync = |last: &Block| !fits_skips(last, count) && !self.syncs.is_durable(last);
+        self.failed.is_none() && self.blocks.back().is_some_and(must_sync)
+    }
+
+    /// Starts a new last block.
+    pub(super) fn roll(&mut self) -> StoreResult<()> {
+        self.flush_last()?;
+        let index = match self.blocks.back() {
+            None => self.maintenance.next_block_index,
+            Some(block) => block.index.checked_add(1).ok_or(StoreError::NoMessageBlock)?,
+        };
+        let block = self.create_block(index)?;
+
+        if let Some(old) = self.blocks.back_mut() {
+            self.syncs.close_block(old);
+            self.maintenance.summaries.close_block(old.index);
+            if self.compression == StoreCompression::S2 && old.raw_len >= 8 {
+                self.maintenance.compress.insert(old.index);
+            }
+            if old.is_empty() {
+                self.maintenance.emptied = true;
+            } else {
+                self.reclaimer.consider(old);
+            }
+        }
+
+        self.blocks.push_back(block);
+        // Keep as many recent blocks loaded as fit, for readers that follow the writer.
+        let last = self.blocks.len() - 1;
+        self.cache.shrink(&mut self.blocks, last, self.now);
+        self.syncs.add_block(index);
+        self.maintenance.next_block_index = index.saturating_add(1);
+        self.keep_room_for_tombstones(0);
+        Ok(())
+    }
+
+    /// Makes the files of a new block.
+    fn create_block(&mut self, index: u32) -> StoreResult<Block> {
+        self.settle_purge()?;
+        let dir = self.paths.msgs.clone();
+        let ahead = self.maintenance.next_key.take().filter(|next| next.index == index);
+        self.create_block_in(&dir, index, "blk", ahead.and_then(|next| next.key))
+            // A transient error has changed nothing, so the store does not fail.
+            .map_err(|error| if error.is_passing() { error } else { self.fail(error) })
+    }
+
+    /// Writes and syncs the key file of a new block in `dir`, if the store is encrypted.
+    pub(super) fn create_key_in(
+        &mut self,
+        dir: &std::path::Path,
+        index: u32,
+    ) -> StoreResult<Option<AssetKey>> {
+        let Some((key, file)) = self.generate_key(index) else { return Ok(None) };
+        let path = dir.join(format!("{index}.key"));
+        self.write_key_file(&path, &file)?;
+        Ok(Some(key))
+    }
+
+    /// A key for a new block, and the content of its file; `None` unless the store is encrypted.
+    pub(super) fn generate_key(&mut self, index: u32) -> Option<(AssetKey, Vec<u8>)> {
+        let context = format!("{}:{index}", self.config.name);
+        let random = &mut self.random;
+        Some(self.encryption.as_ref()?.generate(&context, &mut |bytes| random.fill(bytes)))
+    }
+
+    /// Writes a key file so that a power loss leaves all of it or none: a Go server cannot open a
+    /// store with an empty one.
+    pub(super) fn write_key_file(
+        &mut self,
+        path: &std::path::Path,
+        file: &[u8],
+    ) -> StoreResult<()> {
+        let written = if self.is_temporary {
+            write_new(self.disk.as_ref(), path, file).inspect(|()| {
+                self.syncs.first_steps().sync_named(self.disk.clone(), path.to_owned())
+            })
+        } else {
+            self.disk.write_atomic(path, file, Durability::Lazy)
+        };
+        written.map_err(|error| disk_error("write", path, &error))
+    }
+
+    /// Makes the files of a new block in `dir`; the block's name ends like `suffix`. `key` is the
+    /// block's key if its key file exists already.
+    pub(super) fn create_block_in(
+        &mut self,
+        dir: &std::path::Path,
+        index: u32,
+        suffix: &str,
+        key: Option<AssetKey>,
+    ) -> StoreResult<Block> {
+        let key = match key {
+            None => self.create_key_in(dir, index)?,
+            key => key,
+        };
+        let path = dir.join(format!("{index}.{suffix}"));
+        let mut block = Block::new(index, self.hash_for_block(index), key, self.totals.last);
+        match self.disk.open(&path, OpenMode::CreateTruncate) {
+            Ok(file) => block.file = Some(Arc::from(file)),
+            Err(error) => {
+                return Err(match disk_error("create", &path, &error) {
+                    denied @ StoreError::PermissionDenied(_) => denied,
+                    passing if passing.is_passing() => passing,
+                    other => StoreError::Io(format!("Error creating msg block file: {other}")),
+                });
+            }
+        }
+        Ok(block)
+    }
+
+    /// Hands the last block's waiting bytes to its file.
+    pub(super) fn flush_last(&mut self) -> StoreResult<()> {
+        self.write_last(true).map(drop)
+    }
+
+    /// Writes the last block's buffered bytes to its file. On a full disk it makes room, which is
+    /// slow, or returns `false` if `makes_room` is not set.
+    pub(super) fn write_last(&mut self, makes_room: bool) -> StoreResult<bool> {
+        let Some(block) = self.blocks.back() else { return Ok(true) };
+        if block.pending() == 0 {
+            return Ok(true);
+        }
+
+        if block.file.is_none() {
+            self.settle_purge()?;
+            self.record_new_file();
+        }
+        self.check_linked()?;
+
+        let Some(block) = self.blocks.back_mut() else { return Ok(true) };
+        self.cache.record_write(block, self.now);
+        let path = self.paths.block(block.index);
+        let mut written = write_pending(self.disk.as_ref(), &path, block);
+        if written.as_ref().is_err_and(is_full) && !makes_room {
+            return Ok(false);
+        }
+        if written.as_ref().is_err_and(is_full) && self.unlink_early()? {
+            let block = self.blocks.back_mut().expect("the last block is never dropped");
+            written = write_pending(self.disk.as_ref(), &path, block);
+        }
+
+        if written.as_ref().is_err_and(is_full) && self.erase_instead()? {
+            return Ok(true);
+        }
+        written.map_err(|error| self.fail_for_now(disk_error("write", &path, &error)))?;
+
+        if let Some(block) = self.blocks.back_mut() {
+            block.file.take_if(|file| !file.may_stay_open());
+        }
+        Ok(true)
+    }
+
+    /// Fails the store if another process has deleted its last block. Writes and syncs of the open
+    /// file would go on succeeding.
+    fn check_linked(&mut self) -> StoreResult<()> {
+        if self.now.abs_diff(self.link_checked_at) < LINK_CHECK_NANOS {
+            return Ok(());
+        }
+        self.link_checked_at = self.now;
+
+        let is_unlinked = |block: &&Block| block.file.as_ref().is_some_and(|it| it.is_unlinked());
+        let Some(block) = self.blocks.back().filter(is_unlinked) else { return Ok(()) };
+        let path = self.paths.block(block.index);
+        // Some file systems count no links, and a purge puts its block in place only at its end.
+        if self.syncs.is_purging() || self.has_file(&path) != Ok(false) {
+            return Ok(());
+        }
+        let error = std::io::Error::other("the file was deleted while in use");
+        Err(self.fail(disk_error("write", &path, &error)))
+    }
+
+    /// The file of a block that was started on a full disk is about to be made.
+    pub(super) fn record_new_file(&mut self) {
+        // In doubt, the directory is synced once more.
+        let is_new = |block: &Block| {
+            block.written == 0 && self.has_file(&self.paths.block(block.index)) != Ok(true)
+        };
+        if self.blocks.back().is_some_and(is_new) {
+            self.syncs.names_changed();
+        }
+    }
+
+    /// Removes the index file, which is about to become stale.
+    pub(super) fn drop_index_file(&mut self) -> StoreResult<()> {
+        if self.index.is_on_disk() {
+            let path = self.paths.index_db();
+            self.remove_file(&path)?;
+            self.index.removed();
+            self.syncs.names_changed();
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether a record of `len` bytes can be appended to a block of at most `size` bytes.
+fn fits(block: &Block, len: u64, size: u64) -> bool {
+    !block.sealed && (block.raw_len == 0 || block.raw_len + len <= size)
+}
+
+/// Returns whether a block can take `count` more skipped sequences.
+fn fits_skips(block: &Block, count: u64) -> bool {
+    block.is_empty() || block.deleted.len().saturating_add(count) <= MAX_SKIPS_IN_BLOCK
+}
+
+/// Writes a block's buffered bytes to its file. A partial write is cut off, to leave its space for
+/// smaller records.
+pub(super) fn write_pending(
+    disk: &dyn jetstream_disk::Disk,
+    path: &std::path::Path,
+    block: &mut Block,
+) -> std::io::Result<()> {
+    if block.file.is_none() {
+        let mode = if block.written == 0 { OpenMode::Create } else { OpenMode::ReadWrite };
+        block.file = Some(Arc::from(disk.open(path, mode)?));
+    }
+    let (Some(file), Some(loaded)) = (&block.file, &mut block.loaded) else {
+        return Ok(());
+    };
+
+    loaded.seal_tail();
+    let from = block.written as usize;
+    for (start, bytes) in loaded.segments_from(from) {
+        let skip = from.saturating_sub(start);
+        let at = (start + skip) as u64;
+        let written = match &block.key {
+            None => file.write_at(&bytes[skip..], at),
+            Some(key) => {
+                let mut sealed = bytes[skip..].to_vec();
+                key.apply_keystream(&mut sealed, at);
+                file.write_at(&sealed, at)
+            }
+        };
+        block.unsynced_from = Some(block.unsynced_from.map_or(at, |from| from.min(at)));
+        if let Err(error) = written {
+            // If this fails too, the remainder is overwritten later or cut off at the next open.
+            let _ = file.set_len(block.written);
+            return Err(error);
+        }
+        block.written = at + (bytes.len() - skip) as u64;
+    }
+    Ok(())
+}

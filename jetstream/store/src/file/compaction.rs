@@ -1,0 +1,255 @@
+//! Rewriting blocks without their dead records, as the `reclaimer` decides.
+//!
+//! A rewrite discards the evidence of why messages were removed. Two things must therefore be
+//! durable first: the messages that displaced the block's dead records, and the removal of the
+//! files that pinned the block's tombstones.
+
+use super::FileStore;
+use super::block::{Block, Loaded, Mark};
+use super::purge::each_record;
+use super::reclaimer::{Scope, Tombstones};
+use super::record::{NewRecord, RecordKind};
+use crate::error::{StoreError, StoreResult};
+use jetstream_util::work_counter;
+
+/// The bytes of blocks that one tick reads, after which the stream gets its store back.
+const BYTES_PER_TICK: u64 = 32 << 20;
+/// What a smaller block counts towards [`BYTES_PER_TICK`], for its syncs.
+const MIN_BYTES_PER_BLOCK: u64 = 1 << 20;
+
+/// The records of a block that a rewrite keeps.
+#[derive(Default)]
+struct KeptRecords {
+    content: Vec<u8>,
+    /// A skip record marks where the block ends.
+    ends_in_skip: bool,
+    /// The block has nothing else.
+    is_everything: bool,
+}
+
+impl FileStore {
+    /// The block before `position` whose file may have a record of `seq`.
+    pub(super) fn earlier_block_of(&self, seq: u64, position: usize) -> Option<&Block> {
+        let found = self.position_at_or_after(seq);
+        self.blocks.get(found).filter(|block| found < position && block.file_first <= seq)
+    }
+
+    /// Requests a pass if any block is worth a rewrite.
+    pub(super) fn look_for_garbage(&mut self) {
+        if self.is_last_worth_closing() || self.next_to_compact(0, Scope::All).is_some() {
+            self.reclaimer.request(Scope::All);
+        }
+    }
+
+    /// Continues the requested pass, if that is due.
+    pub(super) fn reclaim(&mut self, now: i64) -> StoreResult<()> {
+        let Some((_, scope)) = self.reclaimer.next_pass(now).filter(|(due, _)| *due <= now) else {
+            return Ok(());
+        };
+
+        match self.compact_blocks(scope) {
+            Ok(true) => self.reclaimer.end_pass(now),
+            Ok(false) => {}
+            Err(error) => {
+                self.reclaimer.postpone_pass(now);
+                self.tolerate(error)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Logs an error that has left the old files intact, and returns any other.
+    fn tolerate(&mut self, error: StoreError) -> StoreResult<()> {
+        if self.failed.is_some() {
+            return Err(error);
+        }
+        if !matches!(error, StoreError::NoSpace(_) | StoreError::Exhausted(_)) {
+            self.warn(format!("Could not compact a message block: {error}"));
+        }
+        Ok(())
+    }
+
+    /// Rewrites the oldest blocks first, because that may let later ones go without a rewrite.
+    /// Returns whether none is left.
+    fn compact_blocks(&mut self, scope: Scope) -> StoreResult<bool> {
+        self.unlink_unneeded()?;
+        let mut outcome = Ok(());
+        if scope == Scope::All && self.is_last_worth_closing() {
+            self.index.mark_stale();
+            outcome = self.roll();
+            self.unlink_unneeded()?;
+        }
+
+        let mut spent = 0;
+        while let Some(position) = self.next_to_compact(self.reclaimer.lowest_untried(), scope) {
+            self.writable()?;
+            if spent >= BYTES_PER_TICK {
+                return Ok(false);
+            }
+
+            let Block { index, raw_len, bytes, .. } = self.blocks[position];
+            let compacted = self.check_room_for(bytes).and_then(|()| {
+                spent += raw_len.max(MIN_BYTES_PER_BLOCK);
+                self.compact_block(position, scope)
+            });
+            match compacted {
+                Ok(()) => self.unlink_unneeded()?,
+                Err(error) => {
+                    // A later block may need less room, and make some.
+                    self.reclaimer.pass_over(index);
+                    self.tolerate(error)?;
+                }
+            }
+        }
+        outcome.map(|()| true)
+    }
+
+    fn is_last_worth_closing(&self) -> bool {
+        self.blocks.back().is_some_and(|last| self.reclaimer.is_worth_closing(last))
+    }
+
+    /// The position of the first block from number `lowest` on that is worth a rewrite.
+    fn next_to_compact(&self, lowest: u32, scope: Scope) -> Option<usize> {
+        let start = self.blocks.partition_point(|block| block.index < lowest);
+        (start..self.blocks.len().saturating_sub(1))
+            .find(|position| self.reclaimer.is_worth_rewriting(&self.blocks[*position], scope))
+    }
+
+    /// Fails if a rewrite would only take the last free bytes from other writers.
+    fn check_room_for(&self, bytes: u64) -> StoreResult<()> {
+        match self.disk.free_bytes(&self.paths.dir) {
+            Some(free) if free < bytes => Err(StoreError::NoSpace("no room to compact".into())),
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn unlink_unneeded(&mut self) -> StoreResult<()> {
+        self.maintenance.emptied = true;
+        self.tidy()?;
+        if self.syncs.has_dropped() {
+            self.sync_now()?;
+        }
+        Ok(())
+    }
+
+    /// Reads a block, and rewrites it if that is still worth it and the block cannot go as a whole.
+    fn compact_block(&mut self, position: usize, scope: Scope) -> StoreResult<()> {
+        let was_loaded = self.blocks[position].is_loaded();
+        let kept = self.read_kept(position)?;
+
+        let block = &self.blocks[position];
+        let stays = !block.is_empty() || self.has_needed_tombstones(position);
+        if kept.is_everything {
+            self.reclaimer.record_clean(block);
+        } else if stays && self.reclaimer.is_worth_rewriting(block, scope) {
+            self.write_kept(position, kept)?;
+        }
+
+        if !was_loaded {
+            self.blocks[position].unload();
+        }
+        Ok(())
+    }
+
+    /// Durably rewrites a block, keeping only live messages and the tombstones that are needed.
+    pub(super) fn rewrite_live(&mut self, position: usize) -> StoreResult<()> {
+        let kept = self.read_kept(position)?;
+        self.write_kept(position, kept)
+    }
+
+    /// Reads the records that a block needs, and tells the reclaimer of its tombstones.
+    fn read_kept(&mut self, position: usize) -> StoreResult<KeptRecords> {
+        self.expiry.saves_schedules = true;
+        // A sync may append to the last block, so it comes before the reading.
+        self.sync_now()?;
+        self.load_block(position)?;
+        if self.maintenance.erase.contains(&self.blocks[position].index) {
+            // Damage may have hit tombstones. Writing them may evict the block.
+            self.repeat_tombstones(position)?;
+            self.load_block(position)?;
+        }
+        let loaded = self.blocks[position].loaded.as_mut();
+        let content = loaded.map(Loaded::contiguous).ok_or(StoreError::NoMessageBlock)?;
+
+        let block = &self.blocks[position];
+        let last = self.totals.last;
+        let mut kept = KeptRecords::default();
+        let mut tombstones = Tombstones::new();
+        let mut previous = 0;
+        let mut had_last = false;
+        let mut keeps_last = false;
+        each_record(&content, &block.hash, |raw, bytes| {
+            work_counter::count(1);
+            had_last |= raw.seq == last.seq;
+            // Tombstones and skips are encoded anew: one that has overwritten a message is as long.
+            match raw.kind {
+                RecordKind::Message => {
+                    let is_repeated = raw.seq <= previous;
+                    previous = previous.max(raw.seq);
+                    if is_repeated || !block.is_live(raw.seq) {
+                        return;
+                    }
+                    kept.content.extend_from_slice(bytes);
+                    keeps_last |= raw.seq == last.seq;
+                }
+                RecordKind::Tombstone => {
+                    let Some(target) = self.earlier_block_of(raw.seq, position) else { return };
+                    if !self.reclaimer.is_pinned_by(block.index, target) {
+                        return;
+                    }
+                    *tombstones.entry(target.index).or_default() += 1;
+                    let tombstone = NewRecord::tombstone(raw.seq, raw.timestamp);
+                    tombstone.encode(&mut kept.content, &block.hash);
+                    keeps_last |= raw.seq == last.seq;
+                }
+                RecordKind::Erased if raw.seq == block.last.seq && !block.is_live(raw.seq) => {
+                    NewRecord::skip(raw.seq, raw.timestamp).encode(&mut kept.content, &block.hash);
+                    kept.ends_in_skip = true;
+                    keeps_last |= raw.seq == last.seq && raw.timestamp == last.timestamp;
+                }
+                RecordKind::Erased => {}
+            }
+        });
+
+        if had_last && !keeps_last {
+            // Otherwise the stream might give out its last sequence again after a restart.
+            NewRecord::tombstone(last.seq, last.timestamp).encode(&mut kept.content, &block.hash);
+        }
+        kept.is_everything = kept.content == content;
+        self.reclaimer.record_read(block.index, &tombstones);
+        Ok(kept)
+    }
+
+    /// Replaces a block's file with what [`FileStore::read_kept`] has just returned.
+    fn write_kept(&mut self, position: usize, kept: KeptRecords) -> StoreResult<()> {
+        // The index file may list messages that the new file lacks, which would look like a loss.
+        self.drop_index_file()?;
+        self.index.mark_stale();
+        let is_last = position + 1 == self.blocks.len();
+        self.rewrite_block(position, kept.content, !is_last)?;
+
+        let block = &mut self.blocks[position];
+        if !is_last && !kept.ends_in_skip {
+            pull_back_last(block);
+        }
+        block.file_first = block.first.seq;
+        block.displaced.clear();
+        self.reclaimer.record_clean(block);
+        self.maintenance.compress.remove(&block.index);
+        if !is_last {
+            // A busy bucket rewrites blocks faster than the backlog of summaries is worked off.
+            self.maintenance.summaries.close_block(block.index);
+        }
+        self.maintenance.emptied = true;
+        self.sync_names()
+    }
+}
+
+/// Moves a loaded block's end back to its last live message. The deleted sequences after it become
+/// a gap between blocks.
+fn pull_back_last(block: &mut Block) {
+    let Some(seq) = block.previous_live(block.last.seq) else { return };
+    let timestamp = block.timestamp(seq).unwrap_or(block.last.timestamp);
+    block.deleted.remove_above(seq);
+    block.last = Mark { seq, timestamp };
+}

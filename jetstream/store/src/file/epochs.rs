@@ -1,0 +1,85 @@
+//! `epochs.db`: the stream's [`EpochRecord`], as JSON in a [`SideFile`].
+//!
+//! A changed record is part of the next sync, and goes through the journal with the messages of
+//! that sync.
+
+use super::FileStore;
+use crate::epochs::EpochRecord;
+use crate::error::StoreResult;
+use jetstream_disk::{DiskJob, SideFile};
+use std::sync::Arc;
+
+/// With less free space, a sync must not depend on the file: the sync may be what makes room.
+const NEEDED_ROOM: u64 = 1 << 20;
+
+/// The record of a file store, and how far the record is saved.
+#[derive(Debug, Default)]
+pub(super) struct EpochFile {
+    pub(super) record: Option<Arc<EpochRecord>>,
+    /// Recovery has found that a Go server has had the store, and so has not kept the file up to date.
+    pub(super) is_outdated: bool,
+    /// No sync has taken the record yet.
+    pub(super) is_changed: bool,
+    /// The latest sync has taken the record.
+    is_in_sync: bool,
+    /// That sync may have found no room, so the next sync tries again.
+    lacked_room: bool,
+}
+
+impl FileStore {
+    /// Reads the file. Neither a damaged nor an outdated file is believed.
+    pub(super) fn recover_epochs(&mut self) -> StoreResult<()> {
+        let Some(file) = self.read_file(&SideFile::Epochs.path(&self.paths.dir))? else {
+            return Ok(());
+        };
+        let read =
+            SideFile::Epochs.decode(&file).and_then(|json| Ok(serde_json::from_slice(json)?));
+        let is_outdated = self.epochs.is_outdated || self.index.was_foreign;
+        match read {
+            Ok(record) if is_outdated && EpochRecord::has_epochs(&record) => {
+                self.change_epochs(Arc::new(record.without_epochs()));
+            }
+            Ok(record) => self.epochs.record = Some(Arc::new(record)),
+            Err(error) => {
+                self.warn(format!("Ignoring {}: {error}", SideFile::Epochs.name()));
+                self.change_epochs(Arc::default());
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn change_epochs(&mut self, record: Arc<EpochRecord>) {
+        // A rewind begins and ends at a source's current position. After a crash, a rescan finds an
+        // older position if the source's last message was dropped for lack of interest.
+        self.sources_unsaved |=
+            record.has_rewind() || self.epochs.record.as_ref().is_some_and(|it| it.has_rewind());
+        self.epochs.record = Some(record);
+        self.epochs.is_changed = true;
+    }
+
+    /// Whether a sync has yet to save the record, or to end.
+    pub(super) fn awaits_epochs(&self) -> bool {
+        self.epochs.is_changed || (self.epochs.is_in_sync && self.syncs.job().is_some())
+    }
+
+    /// Adds the file to a sync, if the record has changed.
+    pub(super) fn save_epochs(&mut self, job: &mut DiskJob) {
+        let epochs = &mut self.epochs;
+        epochs.is_in_sync = std::mem::take(&mut epochs.is_changed);
+        let Some(record) = &epochs.record else { return };
+        if !epochs.is_in_sync && !epochs.lacked_room {
+            return;
+        }
+
+        let (disk, dir) = (self.disk.clone(), self.paths.dir.clone());
+        let file = SideFile::Epochs.encode(serde_json::json!(**record).to_string().as_bytes());
+        let path = SideFile::Epochs.path(&dir);
+        let needed = NEEDED_ROOM + file.len() as u64;
+        epochs.lacked_room = disk.free_bytes(&dir).is_some_and(|free| free < needed);
+        if epochs.lacked_room {
+            job.replace_if_room(disk, path, file);
+        } else {
+            job.replace_together(disk, dir, vec![(path, file)]);
+        }
+    }
+}

@@ -1,0 +1,57 @@
+//! Why a store takes no more writes.
+//!
+//! Invariant: the writes can be retried only if every failure since the first was transient.
+
+use crate::error::StoreError;
+
+/// The write error that has stopped a store, if any, and whether the writes can be retried.
+#[derive(Debug, Default)]
+pub(super) struct Failure {
+    error: Option<StoreError>,
+    can_retry: bool,
+}
+
+impl Failure {
+    pub(super) fn error(&self) -> Option<&StoreError> {
+        self.error.as_ref()
+    }
+
+    pub(super) fn is_some(&self) -> bool {
+        self.error.is_some()
+    }
+
+    pub(super) fn is_none(&self) -> bool {
+        self.error.is_none()
+    }
+
+    pub(super) fn can_retry(&self) -> bool {
+        self.can_retry
+    }
+
+    /// Records a failed write. Returns whether it is the first.
+    pub(super) fn record(&mut self, error: &StoreError, can_retry: bool) -> bool {
+        let is_first = self.is_none();
+        self.can_retry = can_retry && (is_first || self.can_retry);
+        self.error.get_or_insert_with(|| error.clone());
+        is_first
+    }
+
+    /// Reports the error of a retry from now on.
+    pub(super) fn replace_error(&mut self, error: StoreError) {
+        self.error = Some(error);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_lasting_failure_ends_all_retries_and_the_first_error_stays() {
+        let (mut failure, full) = (Failure::default(), StoreError::NoSpace("full".to_owned()));
+        assert!(failure.record(&full, true) && failure.can_retry());
+        assert!(!failure.record(&StoreError::CorruptState, false));
+        assert!(!failure.record(&full, true) && !failure.can_retry());
+        assert_eq!(failure.error(), Some(&full));
+    }
+}

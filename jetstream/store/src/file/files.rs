@@ -1,0 +1,244 @@
+//! The files of a store directory: names, reading and replacing message blocks.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use bytes::Bytes;
+
+use super::FileStore;
+use super::compression::{self, CompressionError};
+use super::encryption::AssetKey;
+use super::record::{NamedHash, Record};
+use crate::error::{StoreError, StoreResult};
+use jetstream_disk::{
+    DirEntry, Disk, DiskFile, Durability, OpenMode, SideFile, if_exists, is_exhausted, is_full,
+    read_full_at,
+};
+
+/// The longest block content that is read. Blocks hold 8 MiB, or one record of 32 MiB.
+pub(super) const MAX_BLOCK_CONTENT: u64 = 256 << 20;
+
+/// What follows a block's number in the name of its summary.
+pub(super) const SUMMARY_SUFFIX: &str = ".summary.fss";
+
+/// The paths of one store.
+#[derive(Debug, Clone)]
+pub(super) struct Paths {
+    pub dir: PathBuf,
+    pub msgs: PathBuf,
+}
+
+impl Paths {
+    pub(super) fn new(dir: &Path) -> Paths {
+        Paths { dir: dir.to_path_buf(), msgs: dir.join("msgs") }
+    }
+
+    pub(super) fn block(&self, index: u32) -> PathBuf {
+        self.msgs.join(format!("{index}.blk"))
+    }
+
+    pub(super) fn block_key(&self, index: u32) -> PathBuf {
+        self.msgs.join(format!("{index}.key"))
+    }
+
+    pub(super) fn summary(&self, index: u32) -> PathBuf {
+        self.msgs.join(format!("{index}{SUMMARY_SUFFIX}"))
+    }
+
+    /// All files that a block may have, in the order in which they must be unlinked.
+    pub(super) fn files_of(&self, index: u32) -> [PathBuf; 3] {
+        [self.summary(index), self.block(index), self.block_key(index)]
+    }
+
+    pub(super) fn index_db(&self) -> PathBuf {
+        self.msgs.join("index.db")
+    }
+
+    pub(super) fn ttl_db(&self) -> PathBuf {
+        self.msgs.join("thw.db")
+    }
+
+    pub(super) fn schedules_db(&self) -> PathBuf {
+        self.msgs.join("sched.db")
+    }
+
+    pub(super) fn sources_db(&self) -> PathBuf {
+        self.dir.join("sources.db")
+    }
+
+    pub(super) fn lost_db(&self) -> PathBuf {
+        SideFile::Lost.path(&self.dir)
+    }
+
+    pub(super) fn consumers(&self) -> PathBuf {
+        self.dir.join("obs")
+    }
+
+    pub(super) fn purged(&self) -> PathBuf {
+        self.dir.join("__msgs__")
+    }
+
+    pub(super) fn new_msgs(&self) -> PathBuf {
+        self.dir.join("__new_msgs__")
+    }
+
+    pub(super) fn meta(&self) -> PathBuf {
+        self.dir.join("meta.inf")
+    }
+
+    pub(super) fn meta_sum(&self) -> PathBuf {
+        self.dir.join("meta.sum")
+    }
+
+    pub(super) fn meta_key(&self) -> PathBuf {
+        self.dir.join("meta.key")
+    }
+}
+
+impl FileStore {
+    /// Whether a file or directory exists.
+    pub(super) fn has_file(&self, path: &Path) -> StoreResult<bool> {
+        self.disk.try_exists(path).map_err(|error| disk_error("stat", path, &error))
+    }
+
+    /// The length of a file; 0 if it does not exist.
+    pub(super) fn file_len(&self, path: &Path) -> StoreResult<u64> {
+        let found = if_exists(self.disk.metadata(path));
+        let found = found.map_err(|error| disk_error("stat", path, &error))?;
+        Ok(found.map_or(0, |found| found.len))
+    }
+
+    /// The content of a file; `None` if it does not exist.
+    pub(super) fn read_file(&self, path: &Path) -> StoreResult<Option<Vec<u8>>> {
+        self.disk.read_if_exists(path).map_err(|error| disk_error("read", path, &error))
+    }
+
+    /// The entries of a directory that must exist.
+    pub(super) fn list_files(&self, dir: &Path) -> StoreResult<Vec<DirEntry>> {
+        self.disk.list(dir).map_err(|error| disk_error("list", dir, &error))
+    }
+}
+
+/// The number in a name like `12.blk`; only the form the server writes is believed.
+pub(super) fn numbered(name: &str, suffix: &str) -> Option<u32> {
+    let number = name.strip_suffix(suffix)?;
+    let parsed: u32 = number.parse().ok()?;
+    (number.bytes().all(|b| b.is_ascii_digit())).then_some(parsed)
+}
+
+/// The numbers of the entries that are [`numbered`] with this suffix, ascending.
+pub(super) fn numbers_of(entries: &[DirEntry], suffix: &str) -> Vec<u32> {
+    let mut numbers = Vec::from_iter(entries.iter().filter_map(|it| numbered(&it.name, suffix)));
+    numbers.sort_unstable();
+    numbers.dedup();
+    numbers
+}
+
+/// The content of a block file, in the clear.
+#[derive(Debug)]
+pub(super) struct BlockContent {
+    pub data: Bytes,
+    /// The length of the file, which may be compressed.
+    pub file_len: u64,
+    pub compressed: bool,
+    /// The error that stopped decompression. `data` is the content before the error.
+    pub damage: Option<CompressionError>,
+    /// The number of content bytes that are missing because of the decompression error.
+    pub missing: u64,
+}
+
+/// Opens a block file for reading. Only its directory can tell that a block is gone: without that,
+/// the volume may be away, and come back with all messages.
+fn open_block(disk: &dyn Disk, path: &Path) -> io::Result<Box<dyn DiskFile>> {
+    match disk.open(path, OpenMode::Read) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            if !disk.try_exists(path.parent().unwrap_or(path))? {
+                return Err(io::Error::other("its directory is missing"));
+            }
+            // The directory may have come back just now.
+            disk.open(path, OpenMode::Read)
+        }
+        opened => opened,
+    }
+}
+
+/// Reads a block file. [`io::ErrorKind::NotFound`] means that it is gone for good.
+pub(super) fn read_block(
+    disk: &dyn Disk,
+    path: &Path,
+    key: Option<&AssetKey>,
+    hash: &NamedHash,
+) -> io::Result<BlockContent> {
+    let file = open_block(disk, path)?;
+    let len = file.len()?;
+    if len > MAX_BLOCK_CONTENT {
+        let text = StoreError::BlockSizeExceeded.to_string();
+        return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+    }
+    let mut data = vec![0; len as usize];
+    let got = read_full_at(file.as_ref(), &mut data, 0)?;
+    data.truncate(got);
+    if let Some(key) = key {
+        key.apply_keystream(&mut data, 0);
+    }
+    Ok(open_content(data, hash))
+}
+
+/// Decompresses what was read from a block file, if it is compressed.
+pub(super) fn open_content(data: Vec<u8>, hash: &NamedHash) -> BlockContent {
+    let file_len = data.len() as u64;
+    if !compression::has_block_header(&data) || Record::read(&data, hash).is_ok() {
+        return BlockContent {
+            data: Bytes::from(data),
+            file_len,
+            compressed: false,
+            damage: None,
+            missing: 0,
+        };
+    }
+    let salvaged = compression::decompress_block(&data, MAX_BLOCK_CONTENT as usize);
+    let missing = match salvaged.damage {
+        None => 0,
+        Some(_) => salvaged
+            .stated
+            .clamp(1, MAX_BLOCK_CONTENT)
+            .saturating_sub(salvaged.data.len() as u64)
+            .max(1),
+    };
+    BlockContent {
+        data: salvaged.data.into(),
+        file_len,
+        compressed: true,
+        damage: salvaged.damage,
+        missing,
+    }
+}
+
+/// Replaces a block file as a whole. The new content is durable before it gets the block's name;
+/// that it has the name is durable with the next sync of the directory.
+pub(super) fn replace_block(
+    disk: &dyn Disk,
+    path: &Path,
+    key: Option<&AssetKey>,
+    mut content: Vec<u8>,
+) -> io::Result<()> {
+    if let Some(key) = key {
+        key.apply_keystream(&mut content, 0);
+    }
+    disk.write_atomic(path, &content, Durability::Lazy)
+}
+
+/// An error of the disk as the store reports it.
+pub fn disk_error(action: &str, path: &Path, error: &io::Error) -> StoreError {
+    let path = jetstream_disk::shown_path(path).display();
+    match error.kind() {
+        _ if is_full(error) => {
+            StoreError::NoSpace(format!("{action} {path}: no space left on device"))
+        }
+        _ if is_exhausted(error) => StoreError::Exhausted(format!("{action} {path}: {error}")),
+        io::ErrorKind::PermissionDenied => {
+            StoreError::PermissionDenied(format!("{action} {path}: permission denied"))
+        }
+        _ => StoreError::Io(format!("{action} {path}: {error}")),
+    }
+}

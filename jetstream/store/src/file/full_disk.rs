@@ -1,0 +1,560 @@
+//! Storing and removing messages on a full or nearly full disk.
+//!
+//! A message is accepted only if disk space for the message is guaranteed: when space is low, the
+//! store asks the file system to reserve the space. Removals need space too, for tombstones. On a
+//! full disk, records are erased in place, and a purge unlinks files before its tombstone is
+//! durable. The purge unlinks the oldest files first, and never unlinks the only record of the last
+//! durable sequence, so a crash leaves merely a partial purge.
+
+use super::FileStore;
+use super::block::{Block, Mark};
+use super::files::{disk_error, read_block};
+use super::purge::highest;
+use super::record::{
+    DEPENDENT_TIME, EMPTY_RECORD_LEN, NamedHash, NewRecord, RawRecord, Record, RecordKind,
+    erase_in_place, tombstone_in_place, trailing_checksum,
+};
+use super::remove::Removal;
+use super::scan::{ScanItem, scan_verified};
+use crate::RandomSource;
+use crate::error::{StoreError, StoreResult};
+use jetstream_api::config::StoreCompression;
+use jetstream_disk::{Disk, OpenMode};
+use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// With this much free space, none is reserved per message.
+const AMPLE_ROOM: u64 = 64 << 20;
+/// The bytes that may then be stored, and the nanoseconds that may pass, before free space is
+/// checked again.
+const UNASKED_BYTES: u64 = 1 << 20;
+const UNASKED_NANOS: i64 = 1_000_000_000;
+/// With less free space, a new block may find no room for its first record.
+const ROOM_FOR_NEW_BLOCK: u64 = 64 << 10;
+/// Room that is kept behind each message for tombstones.
+const FOR_TOMBSTONES: u64 = 4 << 10;
+/// Room for tombstones in compressed stores, kept even with ample space: their records cannot be
+/// erased in place, so every removal needs a tombstone. Enough for about 1,900.
+const FOR_TOMBSTONES_OF_PACKED: u64 = 64 << 10;
+/// Bytes that a compressed store may append before it reserves room again.
+const UNASKED_BYTES_OF_PACKED: u64 = 256 << 10;
+
+/// What may be stored without asking the disk for room.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct SpaceReserve {
+    bytes: u64,
+    until: i64,
+}
+
+/// Leaves bytes that are to be overwritten as they are.
+pub(super) struct Unchanged;
+
+impl RandomSource for Unchanged {
+    fn fill(&mut self, _: &mut [u8]) {}
+}
+
+impl FileStore {
+    /// Ensures that there is room for a message of `len` bytes. Changes nothing if there is none.
+    #[inline]
+    pub(super) fn find_room(&mut self, len: u64) -> StoreResult<()> {
+        if len <= self.room.bytes && self.now < self.room.until {
+            self.room.bytes -= len;
+            return Ok(());
+        }
+        self.look_for_room(len)
+    }
+
+    pub(super) fn look_for_room(&mut self, len: u64) -> StoreResult<()> {
+        if self.has_ample_room() {
+            let until = self.now.saturating_add(UNASKED_NANOS);
+            let packs = self.keep_room_for_tombstones(len);
+            let bytes = if packs { UNASKED_BYTES_OF_PACKED } else { UNASKED_BYTES };
+            self.room = SpaceReserve { bytes, until };
+            return Ok(());
+        }
+        self.room = SpaceReserve::default();
+        match self.keep_room(len) {
+            Err(StoreError::NoSpace(_))
+                if self.syncs.can_unlink_early() && self.unlink_early()? =>
+            {
+                self.keep_room(len)
+            }
+            kept => kept,
+        }
+    }
+
+    /// Whether finding room for a message may unlink blocks, or flush to start a new one. After a
+    /// sync it does not.
+    #[inline]
+    pub(super) fn finds_room_slowly(&self, len: u64) -> bool {
+        let flushes =
+            || !self.last_block_takes(len) && self.blocks.back().is_some_and(|it| it.pending() > 0);
+        len > self.room.bytes
+            && (self.syncs.can_unlink_early() || flushes())
+            && self.failed.is_none()
+            && !self.has_ample_room()
+    }
+
+    /// See [`Store::try_flush`](crate::Store::try_flush).
+    pub(super) fn flush_if_room(&mut self) -> bool {
+        let mut flush = || {
+            self.writable()?;
+            if self.syncs.has_dropped() && !self.last_is_recorded() {
+                if self.tombstone_waits(self.totals.last.seq, self.totals.last.timestamp) {
+                    return self.write_last(false).map(|_| false);
+                }
+                self.preserve_last_sequence()?;
+            }
+            self.write_last(false)
+        };
+        flush().unwrap_or(true) && self.unmarked.len() <= self.unmarkable
+    }
+
+    /// Reserves space for tombstones, so that messages in compressed blocks can be removed on a
+    /// full disk. Returns whether the store has such blocks.
+    pub(super) fn keep_room_for_tombstones(&self, len: u64) -> bool {
+        if self.compression != StoreCompression::S2 || self.blocks.len() < 2 {
+            return false;
+        }
+        if let Some(block) = self.blocks.back().filter(|block| !block.sealed)
+            && let Some(file) = &block.file
+        {
+            let ahead = len + UNASKED_BYTES_OF_PACKED + FOR_TOMBSTONES_OF_PACKED;
+            // If this fails, it is tried again before a later message is accepted.
+            let _ = file.reserve(block.written, block.pending().saturating_add(ahead));
+        }
+        true
+    }
+
+    pub(super) fn has_ample_room(&self) -> bool {
+        self.has_free_bytes(AMPLE_ROOM)
+    }
+
+    /// Whether the disk has this much free space, or does not tell.
+    pub(super) fn has_free_bytes(&self, bytes: u64) -> bool {
+        self.disk.free_bytes(&self.paths.dir).is_none_or(|free| free >= bytes)
+    }
+
+    /// Reserves space in the last block's file.
+    fn keep_room(&mut self, len: u64) -> StoreResult<()> {
+        self.roll_if_full(len)?;
+        self.settle_purge()?;
+        if self.blocks.back().is_some_and(|block| block.file.is_none()) {
+            self.record_new_file();
+        }
+        let Some(block) = self.blocks.back_mut() else { return Ok(()) };
+        let path = self.paths.block(block.index);
+        let failed = |error: io::Error| disk_error("write", &path, &error);
+        if block.file.is_none() {
+            let mode = if block.written == 0 { OpenMode::Create } else { OpenMode::ReadWrite };
+            block.file = Some(Arc::from(self.disk.open(&path, mode).map_err(failed)?));
+        }
+        let wanted = block.pending().saturating_add(len).saturating_add(FOR_TOMBSTONES);
+        let Some(file) = &block.file else { return Ok(()) };
+        file.reserve(block.written, wanted).map_err(failed)
+    }
+
+    /// Records a failure, which can be retried if it is transient.
+    pub(super) fn fail_for_now(&mut self, error: StoreError) -> StoreError {
+        let can_retry = error.is_passing();
+        self.record_failure(error, can_retry)
+    }
+
+    pub(super) fn clear_failure(&mut self) {
+        self.failed = Default::default();
+        self.unmarked.clear();
+        self.unmarkable = 0;
+    }
+
+    /// Retries the failed writes, and accepts messages again on success.
+    pub(super) fn write_again(&mut self) -> StoreResult<()> {
+        if !self.failed.can_retry() {
+            return self.writable();
+        }
+        if let Some(job) = self.syncs.job() {
+            job.try_again();
+        }
+        let done =
+            self.settle_sync().and_then(|()| self.flush_last()).and_then(|()| self.sync_names());
+        match &done {
+            Ok(()) => self.clear_failure(),
+            Err(error) if error.is_passing() => {}
+            Err(error) => self.failed.replace_error(error.clone()),
+        }
+        done
+    }
+
+    /// Starts a last block without a file, after `error` prevented creating one; the file follows
+    /// when there is room. Not possible with encryption, which needs a key file at once.
+    pub(super) fn start_block_without_file(&mut self, error: StoreError) -> StoreResult<()> {
+        if !error.is_passing() || self.encryption.is_some() {
+            return Err(error);
+        }
+        let last = self.blocks.back().map(|block| block.index.saturating_add(1));
+        let index = last.unwrap_or(self.maintenance.next_block_index);
+        let block = Block::new(index, self.hash_for_block(index), None, self.totals.last);
+        self.blocks.push_back(block);
+        self.maintenance.next_block_index = index.saturating_add(1);
+        Ok(())
+    }
+
+    /// Erases in place the messages removed while writes were failing, which makes the removals
+    /// durable before their tombstones.
+    pub(super) fn mark_removed(&mut self) -> StoreResult<()> {
+        if self.unmarked.len() <= self.unmarkable {
+            return Ok(());
+        }
+        let wanted = std::mem::take(&mut self.unmarked);
+        let erased = self.erase_records(&wanted, &mut Unchanged);
+        if erased != Ok(true) {
+            self.unmarked = wanted;
+        }
+        self.unmarkable = self.unmarked.len();
+        erased.map(drop)
+    }
+
+    /// Erases messages in place instead of writing their buffered tombstones, and drops those.
+    /// Returns `false` if other records are buffered too, or a tombstone is needed.
+    pub(super) fn erase_instead(&mut self) -> StoreResult<bool> {
+        let Some((wanted, waits_alone)) = self.waiting_tombstones() else { return Ok(false) };
+        if !self.erase_records(&wanted, &mut Unchanged)? {
+            self.unmarked.extend(wanted);
+            return Ok(false);
+        }
+        if !waits_alone {
+            return Ok(false);
+        }
+
+        let Some(block) = self.blocks.back_mut() else { return Ok(false) };
+        let path = self.paths.block(block.index);
+        let content = match read_block(self.disk.as_ref(), &path, block.key.as_ref(), &block.hash) {
+            Ok(content) => content.data,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Default::default(),
+            Err(error) => return Err(disk_error("read", &path, &error)),
+        };
+
+        let highest_seq = std::mem::replace(&mut block.highest_seq, highest(&content, &block.hash));
+        let last_is_recorded = self.last_is_recorded();
+        let Some(block) = self.blocks.back_mut().filter(|_| last_is_recorded) else {
+            if let Some(block) = self.blocks.back_mut() {
+                block.highest_seq = highest_seq;
+            }
+            return Ok(false);
+        };
+
+        block.raw_len = block.written;
+        block.last_checksum = trailing_checksum(&content).unwrap_or_default();
+        block.loaded = None;
+        block.search.reset();
+        Ok(true)
+    }
+
+    /// The sequences of the tombstones that wait to be written, and whether nothing else waits.
+    fn waiting_tombstones(&mut self) -> Option<(BTreeSet<u64>, bool)> {
+        let block = self.blocks.back_mut()?;
+        let written = usize::try_from(block.written).ok()?;
+        let loaded = block.loaded.as_mut()?;
+        loaded.seal_tail();
+        let mut sequences = BTreeSet::new();
+        let mut waits_alone = true;
+        for (start, bytes) in loaded.segments_from(written) {
+            let mut rest = bytes.get(written.saturating_sub(start)..)?;
+            while !rest.is_empty() {
+                let record = RawRecord::parse(rest).ok()?;
+                if record.kind == RecordKind::Tombstone && record.timestamp != DEPENDENT_TIME {
+                    sequences.insert(record.seq);
+                } else {
+                    waits_alone = false;
+                }
+                rest = rest.get(record.len..)?;
+            }
+        }
+        Some((sequences, waits_alone))
+    }
+
+    /// Erases records in place, which needs no space, and syncs. Returns `false`, possibly after
+    /// erasing some, if a block is compressed or no other record would preserve the last sequence.
+    ///
+    /// A power loss can leave such a record torn; recovery then skips it.
+    pub(super) fn erase_records(
+        &mut self,
+        wanted: &BTreeSet<u64>,
+        filler: &mut dyn RandomSource,
+    ) -> StoreResult<bool> {
+        self.settle_purge()?;
+        // The index file still lists these messages.
+        self.drop_index_file()?;
+        self.sync_names()?;
+
+        let last = self.totals.last;
+        let mut others = wanted.clone();
+        // Only a durable last sequence must be preserved: a later one was never acknowledged.
+        let with_last = last.seq <= self.syncs.durable() && others.remove(&last.seq);
+        let mut to_preserve = with_last.then_some(last);
+        for position in 0..self.blocks.len() {
+            if !self.erase_in_block(position, &others, &mut to_preserve, filler)? {
+                return Ok(false);
+            }
+        }
+
+        if !with_last {
+            return Ok(true);
+        }
+        // Its own record may be torn while it is overwritten, so a tombstone must preserve the
+        // sequence first.
+        let Some(position) = self.position_of_last_file().filter(|_| to_preserve.is_none()) else {
+            return Ok(false);
+        };
+        self.erase_in_block(position, &BTreeSet::from([last.seq]), &mut None, filler)
+    }
+
+    /// The block in whose file the record of the last sequence can be.
+    fn position_of_last_file(&self) -> Option<usize> {
+        let last = self.totals.last.seq;
+        self.blocks.iter().rposition(|block| block.file_first <= last && block.last.seq >= last)
+    }
+
+    /// As [`FileStore::erase_records`], in one block. The first record becomes a tombstone for
+    /// `to_preserve`.
+    fn erase_in_block(
+        &mut self,
+        position: usize,
+        wanted: &BTreeSet<u64>,
+        to_preserve: &mut Option<Mark>,
+        filler: &mut dyn RandomSource,
+    ) -> StoreResult<bool> {
+        let block = &self.blocks[position];
+        let (first, last) = (block.file_first, block.last.seq);
+        if first > last || wanted.range(first..=last).next().is_none() {
+            return Ok(true);
+        }
+
+        self.cache.forget_windows_of(block.index);
+        let path = self.paths.block(block.index);
+        let content = match read_block(self.disk.as_ref(), &path, block.key.as_ref(), &block.hash) {
+            Ok(content) if content.compressed => return Ok(false),
+            Ok(content) => content.data,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(true),
+            Err(error) => return Err(disk_error("read", &path, &error)),
+        };
+
+        let mut places = Vec::new();
+        scan_verified(&content, &block.hash, &mut |item| {
+            if let ScanItem::Record(at, record) = item
+                && record.kind == RecordKind::Message
+                && wanted.contains(&record.seq)
+            {
+                places.push((at, record.len, record.seq));
+            }
+        });
+        if places.is_empty() {
+            return Ok(true);
+        }
+
+        self.discard_summaries(&[block.index])?;
+        let block = &self.blocks[position];
+        let mut content = content.to_vec();
+        let erased = (|| {
+            let file = self.disk.open(&path, OpenMode::ReadWrite)?;
+            for (at, len, seq) in places {
+                let Some(record) = content.get_mut(at..at + len) else { continue };
+                match to_preserve.take() {
+                    Some(last) => tombstone_in_place(record, last.seq, last.timestamp, &block.hash),
+                    None => {
+                        let fill = &mut |bytes: &mut [u8]| filler.fill(bytes);
+                        erase_in_place(record, len, seq, &block.hash, fill)
+                    }
+                };
+                let mut written = record.to_vec();
+                if let Some(key) = &block.key {
+                    key.apply_keystream(&mut written, at as u64);
+                }
+                file.write_at(&written, at as u64)?;
+            }
+            file.sync_data()
+        })();
+        if let Err(error) = erased {
+            return Err(self.fail(disk_error("write", &path, &error)));
+        }
+
+        let block = &mut self.blocks[position];
+        // A rewrite or a summary of the loaded bytes would bring the messages back.
+        block.unload();
+        if block.pending() == 0 {
+            // The last record may have changed.
+            block.last_checksum = trailing_checksum(&content).unwrap_or_default();
+        }
+        Ok(true)
+    }
+
+    /// Makes room for a purge: removes all blocks before the one that records the last durable
+    /// sequence, and cuts that one down to a tombstone.
+    pub(super) fn purge_first_blocks(&mut self) -> StoreResult<()> {
+        let Some(reporting) = self.blocks.iter().rposition(|block| self.records_durable(block))
+        else {
+            return Ok(());
+        };
+
+        let (mut messages, mut bytes) = (0, 0);
+        for position in 0..=reporting {
+            let (gone, size) = self.empty_block(position, Removal::Request)?;
+            messages += gone;
+            bytes += size;
+        }
+        self.report_many(messages, bytes);
+
+        for block in self.blocks.drain(..reporting) {
+            self.reclaimer.forget(block.index);
+        }
+        // Also those of blocks that were dropped before and not unlinked yet.
+        let first = self.blocks[0].index;
+        let gone = self.block_numbers()?.into_iter().filter(|index| *index < first);
+        let files: Vec<PathBuf> = gone.flat_map(|index| self.paths.files_of(index)).collect();
+        self.syncs.forget_dropped();
+        self.unlink(files)?;
+        self.sync_names()?;
+        self.cut_first_block()
+    }
+
+    /// Cuts the only block of an empty store down to a tombstone, if the disk is full. That block
+    /// could not go otherwise: it records the last sequence, and a new one finds no room to do so.
+    pub(super) fn shrink_if_empty_and_full(&mut self) -> StoreResult<()> {
+        let is_full = |free| free < ROOM_FOR_NEW_BLOCK;
+        if self.totals.messages > 0 || !self.disk.free_bytes(&self.paths.dir).is_some_and(is_full) {
+            return Ok(());
+        }
+
+        // The cut forgets all tombstones, so the files of earlier blocks must be gone for good.
+        self.unlink_unneeded()?;
+        self.sync_with_sources()?;
+        if self.blocks.len() != 1 {
+            return Ok(());
+        }
+
+        self.drop_index_file()?;
+        self.sync_names()?;
+        self.cache.forget_windows_of(self.blocks[0].index);
+        self.cut_first_block()?;
+
+        // The removed messages held the positions in sources, which may only now find room.
+        self.sync_with_sources()
+    }
+
+    fn sync_with_sources(&mut self) -> StoreResult<()> {
+        self.sources_unsaved = true;
+        self.sync_now().map(drop)
+    }
+
+    /// Whether the file of a block proves that the last durable sequence was given out.
+    fn records_durable(&self, block: &Block) -> bool {
+        let path = self.paths.block(block.index);
+        self.syncs.durable() == 0
+            || read_block(self.disk.as_ref(), &path, block.key.as_ref(), &block.hash)
+                .is_ok_and(|content| highest(&content.data, &block.hash) >= self.syncs.durable())
+    }
+
+    /// Reduces the first block's file to a tombstone for the last durable sequence, if that is
+    /// possible in place.
+    fn cut_first_block(&mut self) -> StoreResult<()> {
+        let last = Mark { seq: self.syncs.durable(), timestamp: self.totals.last.timestamp };
+        self.discard_summaries(&[self.blocks[0].index])?;
+        let block = &mut self.blocks[0];
+        if block.key.is_some() {
+            // Reusing the keystream for different bytes would reveal both.
+            return Ok(());
+        }
+        let path = self.paths.block(block.index);
+        match cut_to_tombstone(self.disk.as_ref(), &path, &block.hash, last) {
+            Ok(None) => Ok(()),
+            Ok(Some(len)) => {
+                block.file = None;
+                block.loaded = None;
+                block.marks.clear();
+                block.raw_len = len;
+                block.written = len;
+                Ok(())
+            }
+            Err(error) => Err(self.fail(disk_error("truncate", &path, &error))),
+        }
+    }
+
+    /// Unlinks the files of dropped blocks before the buffered records are durable, to make room
+    /// for them. Returns whether any were unlinked.
+    ///
+    /// Only requested removals may go ahead like this: a message displaced by a limit must stay
+    /// until the message that displaced it is durable.
+    pub(super) fn unlink_early(&mut self) -> StoreResult<bool> {
+        self.settle_sync()?;
+        if !self.syncs.can_unlink_early() {
+            return Ok(false);
+        }
+        let Some(reporting) = self.blocks.iter().rfind(|block| self.records_durable(block)) else {
+            return Ok(false);
+        };
+        let path = self.paths.block(reporting.index);
+        let synced = self.disk.open(&path, OpenMode::ReadWrite).and_then(|file| file.sync_data());
+        if let Err(error) = synced {
+            return Err(self.fail(disk_error("sync", &path, &error)));
+        }
+        let dropped = self.syncs.take_early();
+        self.unlink(dropped)?;
+        self.sync_names()?;
+        Ok(true)
+    }
+}
+
+/// Writes a tombstone over the first records of a block's file, and cuts off the rest once that is
+/// durable. Returns the new length, or `None` when the file cannot be cut like this: it is
+/// compressed, or only its first records hold the last sequence.
+fn cut_to_tombstone(
+    disk: &dyn Disk,
+    path: &Path,
+    hash: &NamedHash,
+    last: Mark,
+) -> io::Result<Option<u64>> {
+    let content = read_block(disk, path, None, hash)?;
+    if content.compressed {
+        return Ok(None);
+    }
+    let Some(front) = tombstone_over(&content.data, hash, last) else { return Ok(None) };
+    let file = disk.open(path, OpenMode::ReadWrite)?;
+    if !front.is_empty() {
+        // The later record that preserves the last sequence must be durable.
+        file.sync_data()?;
+        file.write_at(&front, 0)?;
+        file.sync_data()?;
+    }
+
+    let len = front.len().min(EMPTY_RECORD_LEN) as u64;
+    file.set_len(len)?;
+    file.sync_data()?;
+    Ok(Some(len))
+}
+
+/// A tombstone and an erased filler record that together exactly cover the first few records.
+fn tombstone_over(content: &[u8], hash: &NamedHash, last: Mark) -> Option<Vec<u8>> {
+    let mut front = Vec::new();
+    if last.seq == 0 {
+        return Some(front);
+    }
+
+    let mut room = 0;
+    let mut covers_last = false;
+    while room < 2 * EMPTY_RECORD_LEN {
+        let record = Record::read(content.get(room..)?, hash).ok()?;
+        covers_last |= record.seq >= last.seq;
+        room += record.len;
+    }
+    // The overwritten records may be torn, so a later one must preserve the last sequence.
+    if covers_last && highest(content.get(room..)?, hash) < last.seq {
+        return None;
+    }
+
+    NewRecord::tombstone(last.seq, last.timestamp).encode(&mut front, hash)?;
+    let filler = front.len();
+    front.resize(room, 0);
+    erase_in_place(&mut front[filler..], room - filler, 0, hash, &mut |bytes| bytes.fill(0));
+    Some(front)
+}

@@ -1,0 +1,506 @@
+//! Finding the messages that match a filter in a block that is not loaded.
+//!
+//! Consumers, gets, counts, purges and per-subject limits all take this path:
+//! 1. The subject tree gives the range of blocks (`lookup`).
+//! 2. The directory of each block's [`BlockIndex`] rules the block out, or names a page.
+//! 3. The page gives the sequences.
+//! 4. The marks give the offset of each record (`point_read`).
+//!
+//! The index is derived data. After any problem with it, the search loads the block instead, and
+//! maintenance writes the block's summary again. Corruption and read errors are logged. Until a
+//! block has an index on the disk, a stream that exceeds its cache keeps one in memory
+//! (`growing_index`).
+
+use std::collections::VecDeque;
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+
+use super::block::Block;
+use super::block_index::{BlockIndex, IndexReader, Pages};
+use super::growing_index::index_in_memory;
+use super::lookup::{Candidate, MAX_REQUESTED};
+use super::point_read::{COST_OF_SEEK, Marks};
+use super::readahead::WINDOW;
+use super::summary::file_ends_with;
+use super::{COST_OF_INDEX_LOOKUP, FileStore, summary_file};
+use crate::error::{StoreError, StoreResult};
+use crate::filter::SubjectFilter;
+use crate::memory_budget::Purpose;
+use crate::read_budget::COST_OF_VISIT;
+use jetstream_util::meter::Charge;
+
+/// The number of filters whose matches a block keeps.
+const MAX_RECENT: usize = 8;
+/// A search that decodes about two pages at most never counts towards loading its block.
+const MAX_NARROW_COST: u64 = 96 << 10;
+/// A window is read in place of single records if it holds this many further matches.
+const MATCHES_PER_WINDOW: usize = 8;
+
+/// How to search a block for a filter.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Prepared {
+    /// The block has no match.
+    RuledOut,
+    /// [`Block::listed_from`] and [`Block::last_listed`] have the matches.
+    Listed,
+    /// The block is loaded.
+    Loaded,
+}
+
+/// An index that its store and the server's memory budget count until it is dropped.
+#[derive(Debug)]
+struct ResidentIndex {
+    index: Arc<BlockIndex>,
+    _charges: [Charge; 2],
+}
+
+/// The sequences of the messages in a block that match a filter. Some may have been removed since.
+#[derive(Debug)]
+struct Matches {
+    filter: SubjectFilter,
+    sequences: VecDeque<u64>,
+    /// Later messages have not been searched.
+    through: u64,
+}
+
+/// What a block keeps in memory for searches. Any change of its records but an append resets it.
+#[derive(Debug, Default)]
+pub(super) struct BlockSearch {
+    /// Stays when the block is unloaded, because each search passes many blocks.
+    resident: Option<ResidentIndex>,
+    /// The summary file has no valid index.
+    is_rejected: bool,
+    /// The matches of the latest filters, most recent first, so that a consumer reads them once.
+    recent: Vec<Matches>,
+    /// What broad searches and dense readers have cost since the block was unloaded.
+    pub spent: u64,
+}
+
+impl BlockSearch {
+    /// Forgets the index and the matches, because the block's records change.
+    pub(super) fn reset(&mut self) {
+        *self = BlockSearch::default();
+    }
+
+    /// Frees the matches, which are evicted like the bytes of the block.
+    pub(super) fn forget_matches(&mut self) {
+        self.recent = Vec::new();
+        self.spent = 0;
+    }
+
+    pub(super) fn has_matches(&self) -> bool {
+        !self.recent.is_empty()
+    }
+
+    /// The bytes of memory that the matches take.
+    pub(super) fn match_bytes(&self) -> usize {
+        let filter_len = |filter: &SubjectFilter| filter.as_subject().map_or(0, <[u8]>::len);
+        let entries = self.recent.iter();
+        entries
+            .map(|it| size_of_val(it) + filter_len(&it.filter) + it.sequences.capacity() * 8)
+            .sum()
+    }
+
+    pub(super) fn index(&self) -> Option<&Arc<BlockIndex>> {
+        self.resident.as_ref().map(|resident| &resident.index)
+    }
+}
+
+impl Block {
+    /// The live matches from `start` on, after a search that was [`Prepared::Listed`].
+    pub(super) fn listed_from(&self, start: u64) -> impl Iterator<Item = u64> {
+        let lists = self.search.recent.first().into_iter().map(|it| &it.sequences);
+        lists
+            .flat_map(move |list| list.range(list.partition_point(|seq| *seq < start)..))
+            .copied()
+            .filter(|seq| self.is_live(*seq))
+    }
+
+    /// The last live match up to `end`, after a search that was [`Prepared::Listed`].
+    pub(super) fn last_listed(&self, end: u64) -> Option<u64> {
+        let list = &self.search.recent.first()?.sequences;
+        let before = list.range(..list.partition_point(|seq| *seq <= end));
+        before.copied().rfind(|seq| self.is_live(*seq))
+    }
+
+    /// The first listed match from `start` on. Announces a window if more matches follow closely.
+    pub(super) fn next_listed(&mut self, start: u64) -> Option<u64> {
+        let seq = self.listed_from(start).next()?;
+        if self.is_read_densely(start) {
+            self.marks.window_at = seq;
+            // The window also holds the records that this reader skips.
+            self.search.spent += (seq - start) * (self.bytes / self.messages.max(1));
+        }
+        Some(seq)
+    }
+
+    /// Whether searches have cost more than loading the block, which all its readers then share.
+    fn is_better_loaded(&self) -> bool {
+        self.search.spent > self.raw_len
+    }
+
+    /// Whether a reader at `start` has just read a listed match, and many more follow closely.
+    fn is_read_densely(&self, start: u64) -> bool {
+        let Some(Matches { sequences: list, .. }) = self.search.recent.first() else {
+            return false;
+        };
+        let at = list.partition_point(|seq| *seq < start);
+        let previous = at.checked_sub(1).and_then(|before| list.get(before));
+        let (Some(previous), Some(next), Some(later)) =
+            (previous, list.get(at), list.get(at + MATCHES_PER_WINDOW))
+        else {
+            return false;
+        };
+        let record_len = self.bytes / self.messages.max(1);
+        previous + 1 == start && (later - next).saturating_mul(record_len) < WINDOW
+    }
+
+    /// Makes the matches of `filter` the most recent ones. Returns whether the block has them, and
+    /// holds all records that were appended since.
+    fn recall_matches(&mut self, filter: &SubjectFilter) -> bool {
+        let recent = &mut self.search.recent;
+        let Some(at) = recent.iter().position(|it| it.filter == *filter) else { return false };
+        recent[..=at].rotate_right(1);
+        let through = recent[0].through;
+        if self.first_after(through).is_some_and(|seq| !self.has_tail_from(seq)) {
+            self.search.recent.remove(0);
+            return false;
+        }
+
+        // Limits and work queues remove at the ends, and no search may pass those messages twice.
+        let mut list = std::mem::take(&mut self.search.recent[0].sequences);
+        while list.front().is_some_and(|seq| !self.is_live(*seq)) {
+            list.pop_front();
+        }
+        while list.back().is_some_and(|seq| !self.is_live(*seq)) {
+            list.pop_back();
+        }
+        self.search.recent[0].sequences = list;
+        true
+    }
+}
+
+impl FileStore {
+    /// Prepares a block for a search of one subject.
+    pub(super) fn prepare_subject_search(
+        &mut self,
+        position: usize,
+        subject: &[u8],
+    ) -> StoreResult<Prepared> {
+        let block = &self.blocks[position];
+        let rules_out = |index: &Arc<BlockIndex>| {
+            !index.may_have(subject) && block.first_newer_than(index).is_none()
+        };
+        if block.search.index().is_some_and(rules_out) {
+            self.meter.spend(COST_OF_INDEX_LOOKUP)?;
+            return Ok(Prepared::RuledOut);
+        }
+        if !block.is_loaded() {
+            let filter = SubjectFilter::Literal(subject.into());
+            if let Some(prepared) = self.search_index(position, &filter, None)? {
+                return Ok(prepared);
+            }
+        }
+        self.load_for_index(position).map(|()| Prepared::Loaded)
+    }
+
+    /// Prepares a block for a search. `candidates` are all subjects that match, if they are known.
+    #[inline]
+    pub(super) fn prepare_search(
+        &mut self,
+        position: usize,
+        filter: &SubjectFilter,
+        candidates: Option<&[Candidate]>,
+    ) -> StoreResult<Prepared> {
+        if !self.blocks[position].is_loaded()
+            && let Some(prepared) = self.search_index(position, filter, candidates)?
+        {
+            return Ok(prepared);
+        }
+        self.load_block(position).map(|()| Prepared::Loaded)
+    }
+
+    /// Lists the matches of a block by its index. Returns `None` if the block must be loaded.
+    fn search_index(
+        &mut self,
+        position: usize,
+        filter: &SubjectFilter,
+        candidates: Option<&[Candidate]>,
+    ) -> StoreResult<Option<Prepared>> {
+        let block = &mut self.blocks[position];
+        if !block.is_better_loaded() && block.recall_matches(filter) {
+            self.cache.record_read(block, self.now);
+            self.complete_matches(position, filter)?;
+            return Ok(Some(Prepared::Listed));
+        }
+
+        let Some(index) = self.index_for_search(position)? else { return Ok(None) };
+        let pages = self.pages_for(position, &index, filter, candidates)?;
+        if pages.is_empty() && self.blocks[position].first_newer_than(&index).is_none() {
+            return Ok(Some(Prepared::RuledOut));
+        }
+        let found = self.read_index(position, &index, |reader| {
+            let mut found = Vec::new();
+            reader.visit(pages, |entry| {
+                if reader.store.meter.matches(filter, entry.subject) {
+                    reader.visit_live(entry, |seq| found.push(seq))?;
+                }
+                Some(())
+            })?;
+            Some(found)
+        })?;
+        let Some(mut found) = found else { return Ok(None) };
+
+        found.sort_unstable();
+        found.dedup();
+        let is_long = found.len() * 8 > COST_OF_INDEX_LOOKUP as usize;
+        let block = &mut self.blocks[position];
+        block.search.recent.truncate(MAX_RECENT - 1);
+        let (sequences, through) = (found.into(), index.last_seq);
+        block.search.recent.insert(0, Matches { filter: filter.clone(), sequences, through });
+        self.cache.record_read(block, self.now);
+        self.cache.arm(self.now);
+        // Shrinking visits all blocks, which costs more than a few matches are worth.
+        if is_long {
+            self.cache.shrink(&mut self.blocks, position, self.now);
+        }
+        self.complete_matches(position, filter)?;
+        Ok(Some(Prepared::Listed))
+    }
+
+    /// Adds the messages that were appended since to the most recent matches, those of `filter`.
+    #[inline]
+    fn complete_matches(&mut self, position: usize, filter: &SubjectFilter) -> StoreResult<()> {
+        let block = &self.blocks[position];
+        let newer = block.search.recent.first().and_then(|it| block.first_after(it.through));
+        let Some(start) = newer else { return Ok(()) };
+
+        let found = self.matches_in_tail(position, filter, start)?;
+        let block = &mut self.blocks[position];
+        if let Some(matches) = block.search.recent.first_mut() {
+            matches.sequences.extend(found);
+            matches.through = block.last.seq;
+        }
+        Ok(())
+    }
+
+    /// Counts the live messages from `start` on whose subjects `is_counted` accepts. It must accept
+    /// only `candidates`. Returns `None` if the block must be loaded.
+    pub(super) fn count_in_index(
+        &mut self,
+        position: usize,
+        (filter, candidates): (&SubjectFilter, &[Candidate]),
+        start: u64,
+        is_counted: impl Fn(&FileStore, &[u8]) -> bool,
+    ) -> StoreResult<Option<u64>> {
+        let Some(index) = self.index_for_search(position)? else { return Ok(None) };
+        let pages = self.pages_for(position, &index, filter, Some(candidates))?;
+        let newer = self.blocks[position].first_newer_than(&index);
+        if let Some(first) = newer {
+            self.pay_for_tail(position, first.max(start))?;
+        }
+        self.read_index(position, &index, |reader| {
+            let block = reader.block;
+            let counts_all =
+                newer.is_none() && start <= block.first.seq && block.messages == index.messages;
+            let mut count = 0_u64;
+            let first = newer.and_then(|first| block.next_live(first.max(start)));
+            for seq in std::iter::successors(first, |seq| block.first_after(*seq)) {
+                let subject = block.loaded.as_ref()?.subject_of(seq)?;
+                count += u64::from(is_counted(reader.store, subject));
+            }
+            reader.visit(pages, |entry| {
+                match is_counted(reader.store, entry.subject) {
+                    false => {}
+                    true if counts_all => count = count.checked_add(entry.messages)?,
+                    true => reader.visit_live(entry, |seq| count += u64::from(seq >= start))?,
+                }
+                Some(())
+            })?;
+            (count <= block.messages).then_some(count)
+        })
+    }
+
+    /// The pages of an index that may list a match.
+    fn pages_for(
+        &self,
+        position: usize,
+        index: &BlockIndex,
+        filter: &SubjectFilter,
+        candidates: Option<&[Candidate]>,
+    ) -> StoreResult<Vec<Range<usize>>> {
+        if let Some(candidates) = candidates.filter(|all| all.len() <= MAX_REQUESTED) {
+            self.meter.spend(candidates.len() as u64 * COST_OF_INDEX_LOOKUP)?;
+            let number = self.blocks[position].index;
+            let here = candidates.iter().filter(|one| one.may_be_in(number));
+            return Ok(here.filter_map(|one| index.page_of(&one.subject)).collect());
+        }
+
+        let parts = filter.parts();
+        self.meter.spend(parts.len() as u64 * COST_OF_INDEX_LOOKUP)?;
+        let pages_of = |part: &SubjectFilter| match part {
+            SubjectFilter::Literal(subject) => index.page_of(subject),
+            _ => Some(index.pages_with_prefix(part.literal_prefix())),
+        };
+        Ok(parts.into_iter().filter_map(pages_of).collect())
+    }
+
+    /// Runs `read` on the index of a block. Returns `None`, and rejects the index, if `read` does.
+    pub(super) fn read_index<T>(
+        &mut self,
+        position: usize,
+        index: &BlockIndex,
+        read: impl FnOnce(&IndexReader<'_>) -> Option<T>,
+    ) -> StoreResult<Option<T>> {
+        let (result, cost) = {
+            let reader = IndexReader::new(self, &self.blocks[position], index);
+            (read(&reader).ok_or_else(|| reader.failure()), reader.cost())
+        };
+        if self.meter.is_exceeded() {
+            return Err(StoreError::WouldBlock);
+        }
+
+        let search = &mut self.blocks[position].search;
+        if let Err(error) = &result {
+            self.reject_index(position, Some(error));
+            self.maintenance.summaries.want_backlog();
+        } else if cost > MAX_NARROW_COST && search.recent.len() == MAX_RECENT {
+            search.spent += cost;
+        }
+        Ok(result.ok())
+    }
+
+    /// Whether a search of the block could do without loading it.
+    pub(super) fn may_have_index(&self, block: &Block) -> bool {
+        block.search.resident.is_some() || self.maintenance.summaries.has(block.index)
+    }
+
+    /// The index for a search of a block that is not loaded. Returns `None` if the block has none,
+    /// or is better loaded.
+    fn index_for_search(&mut self, position: usize) -> StoreResult<Option<Arc<BlockIndex>>> {
+        if self.blocks[position].is_better_loaded() {
+            return Ok(None);
+        }
+        if let Some(index) = self.current_index(position)? {
+            return Ok(Some(index));
+        }
+        if position + 1 < self.blocks.len() {
+            self.maintenance.summaries.want_backlog();
+        }
+
+        if !self.wants_index_in_memory() {
+            return Ok(None);
+        }
+        self.meter.spend_slowly(self.blocks[position].messages * COST_OF_VISIT)?;
+        self.load_outlines(position)?;
+        let block = &self.blocks[position];
+        let is_loaded = block.is_loaded();
+        let index = index_in_memory(block).map(|index| self.keep_index(position, index));
+        Ok(index.filter(|_| !is_loaded))
+    }
+
+    /// Whether an index is worth building for a block that has none on the disk.
+    pub(super) fn wants_index_in_memory(&self) -> bool {
+        !self.is_log && self.has_room_for_index() && !self.cache.fits(&self.blocks)
+    }
+
+    /// The index of a block, if it has one in memory or in its summary file.
+    pub(super) fn index_of(&mut self, position: usize) -> StoreResult<Option<Arc<BlockIndex>>> {
+        let block = &self.blocks[position];
+        if let Some(index) = block.search.index() {
+            return Ok(Some(index.clone()));
+        }
+        if self.is_log || block.search.is_rejected || !self.maintenance.summaries.has(block.index) {
+            return Ok(None);
+        }
+
+        self.meter.spend(2 * COST_OF_SEEK)?;
+        match self.read_directory(block) {
+            Ok(Some(index)) => return Ok(Some(self.keep_index(position, index))),
+            Ok(None) => self.reject_index(position, None),
+            Err(error) => self.reject_index(position, Some(&error)),
+        }
+        Ok(None)
+    }
+
+    /// The index in a block's summary file. Returns `None` if the summary has no index or is
+    /// incomplete, and fails unless the index is valid and agrees with the block's file.
+    fn read_directory(&self, block: &Block) -> io::Result<Option<BlockIndex>> {
+        let found =
+            summary_file::read_directory(&*self.disk, &self.paths.summary(block.index), block)?;
+        let Some((directory, pages)) = found else { return Ok(None) };
+        let path = self.paths.block(block.index);
+        match BlockIndex::decode(&directory, Pages::File(pages), block) {
+            Some(index)
+                if file_ends_with(&*self.disk, &path, block.key.as_ref(), index.file_end)? =>
+            {
+                Ok(Some(index))
+            }
+            _ => Err(summary_file::corrupt("it does not match the block")),
+        }
+    }
+
+    /// Makes `index` that of a block, if the store has room for it.
+    pub(super) fn keep_index(&mut self, position: usize, index: BlockIndex) -> Arc<BlockIndex> {
+        let index = Arc::new(index);
+        self.blocks[position].search.resident = None;
+        if self.has_room_for_index() {
+            let in_budget = self.cache.budget().charge(Purpose::IndexDirectories);
+            let mut charges = [self.index_bytes.charge(0), in_budget];
+            charges.iter_mut().for_each(|charge| charge.set(index.memory() as u64));
+            let resident = ResidentIndex { index: index.clone(), _charges: charges };
+            self.blocks[position].search.resident = Some(resident);
+        }
+        index
+    }
+
+    /// Whether the store may keep another directory. Otherwise each search reads the directory.
+    fn has_room_for_index(&self) -> bool {
+        self.cache.budget().admits_directory(self.index_bytes.total())
+    }
+
+    /// Frees directories, beginning with the oldest block, while those of all stores exceed their
+    /// part of the memory budget.
+    pub(super) fn release_directories(&mut self) {
+        let budget = self.cache.budget();
+        for block in &mut self.blocks {
+            if budget.used_for(Purpose::IndexDirectories) <= budget.directory_limit() {
+                break;
+            }
+            block.search.resident = None;
+        }
+    }
+
+    /// Stops using the index in a block's summary file, and plans a new summary. There is no `error`
+    /// for a summary that is incomplete, or of version 0.2.
+    fn reject_index(&mut self, position: usize, error: Option<&io::Error>) {
+        let block = &mut self.blocks[position];
+        block.search = BlockSearch { is_rejected: true, ..BlockSearch::default() };
+        let number = block.index;
+        self.maintenance.summaries.plan_again(number);
+        if let Some(error) = error {
+            self.warn(format!("The index of message block {number}.blk will be rebuilt: {error}"));
+        }
+    }
+
+    /// The marks in the index of a block.
+    pub(super) fn indexed_marks(&mut self, position: usize) -> Option<Marks> {
+        let index = self.index_of(position).ok()??;
+        self.read_index(position, &index, |reader| reader.marks()).ok()?
+    }
+
+    /// Reads the directories of a store that was just opened and exceeds its cache. The first
+    /// search would otherwise read them all.
+    pub(super) fn read_directories(&mut self) {
+        let is_large = !self.cache.fits(&self.blocks);
+        for position in 0..self.blocks.len() {
+            self.blocks[position].search.reset();
+            if is_large && self.has_room_for_index() {
+                // Only a quick read fails here. A block without a valid index gets a new summary.
+                let _ = self.index_of(position);
+            }
+        }
+        self.index_last_block();
+    }
+}

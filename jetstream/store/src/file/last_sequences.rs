@@ -1,0 +1,275 @@
+//! The last messages of many subjects.
+//!
+//! A search for each subject would load the same blocks again and again, once they exceed the
+//! cache. So all subjects share one backward pass, which reads a block, its table or the pages of
+//! its index at most once.
+//!
+//! This module keeps no data of its own. It only decides in which order the blocks are asked.
+
+use std::collections::{BTreeMap, HashMap};
+
+use super::block::Block;
+use super::lookup::{MAX_REQUESTED, last_in_block};
+use super::remove::LAST_BLOCK_IS_BOUND;
+use super::{COST_OF_INDEX_LOOKUP, FileStore, SubjectInfo};
+use crate::error::{StoreError, StoreResult};
+use crate::filter::SubjectFilter;
+use crate::read_budget::{COST_OF_VISIT, MAX_VISITED};
+use jetstream_api::types::StreamSequence;
+use jetstream_util::work_counter;
+
+/// A subject with its entry in the stream's tree.
+pub(super) type SubjectEntry = (Box<[u8]>, SubjectInfo);
+
+/// A subject with the sequence that was found for it.
+type Resolved = (Box<[u8]>, u64);
+
+impl FileStore {
+    /// The last sequence of every subject that matches, at or below `max`.
+    pub(super) fn last_sequences(
+        &mut self,
+        filters: &[SubjectFilter],
+        max: u64,
+        max_allowed: usize,
+    ) -> StoreResult<Vec<StreamSequence>> {
+        self.check_open()?;
+        let totals = self.totals;
+        if totals.messages == 0 || (max != 0 && max < totals.first.seq) {
+            return Ok(Vec::new());
+        }
+
+        let max = if max == 0 { totals.last.seq } else { max.min(totals.last.seq) };
+        // Filters may be many, and match the same subjects.
+        let Some(filter) = SubjectFilter::union_of(filters) else { return Ok(Vec::new()) };
+        let allowed = if max_allowed == 0 { usize::MAX } else { max_allowed };
+
+        self.meter.walk(&filter, &self.subjects)?;
+        let mut sequences: Vec<u64> = Vec::new();
+        let mut unknown: Vec<SubjectEntry> = Vec::new();
+        let all = filter.visit(&self.subjects, |subject, info| {
+            work_counter::count(1);
+            if info.last != LAST_BLOCK_IS_BOUND && (1..=max).contains(&info.last) {
+                sequences.push(info.last);
+            } else {
+                unknown.push((subject.into(), *info));
+            }
+            let certain = if max < totals.last.seq { 0 } else { unknown.len() };
+            sequences.len() + certain <= allowed
+        });
+        if !all {
+            return Err(StoreError::TooManyResults);
+        }
+
+        let found = self.search_lasts(unknown, max, allowed.saturating_sub(sequences.len()))?;
+        sequences.extend(found);
+        sequences.sort_unstable();
+        Ok(sequences.into_iter().map(StreamSequence::new).collect())
+    }
+
+    /// Finds the last sequences of these subjects, in no order, and records them in the tree.
+    pub(super) fn resolve_lasts(&mut self, subjects: Vec<SubjectEntry>) -> StoreResult<Vec<u64>> {
+        self.search_lasts(subjects, self.totals.last.seq, usize::MAX)
+    }
+
+    /// Finds the last sequences up to `max`, in no order. Fails if there are more than `allowed`.
+    fn search_lasts(
+        &mut self,
+        subjects: Vec<SubjectEntry>,
+        max: u64,
+        allowed: usize,
+    ) -> StoreResult<Vec<u64>> {
+        let mut sequences = Vec::new();
+        if subjects.is_empty() {
+            return Ok(sequences);
+        }
+
+        let mut unresolved = Unresolved::new(subjects);
+        let end = (self.position_at_or_after(max) + 1).min(self.blocks.len());
+        for position in (0..end).rev() {
+            let block = &self.blocks[position];
+            let (index, is_whole) = (block.index, block.last.seq <= max);
+            unresolved.reach(index);
+            if block.is_empty() || block.first.seq > max || !unresolved.may_be_in(index) {
+                continue;
+            }
+
+            for (subject, seq) in self.lasts_in_block(position, max, &mut unresolved)? {
+                sequences.push(seq);
+                // Otherwise the subject may have a later message.
+                if let Some(info) = self.subjects.find_mut(&subject)
+                    && (max == self.totals.last.seq || (is_whole && info.last_block == index))
+                {
+                    info.last = seq;
+                    info.last_block = index;
+                    info.first_block = info.first_block.min(index);
+                }
+            }
+            if sequences.len() > allowed {
+                return Err(StoreError::TooManyResults);
+            }
+        }
+        Ok(sequences)
+    }
+
+    /// Takes the subjects out of `unresolved` that have a message up to `max` in a block.
+    fn lasts_in_block(
+        &mut self,
+        position: usize,
+        max: u64,
+        unresolved: &mut Unresolved,
+    ) -> StoreResult<Vec<Resolved>> {
+        // A stream that can stay loaded serves the next request faster from its blocks.
+        if self.cache.fits(&self.blocks) {
+            self.load_block(position)?;
+        } else if let Some(found) = self.lasts_in_index(position, max, unresolved)? {
+            return Ok(found);
+        } else {
+            self.load_outlines(position)?;
+        }
+
+        let block = &self.blocks[position];
+        let subjects = unresolved.reached.len() as u64;
+        if block.is_loaded() && subjects < block.messages {
+            self.meter.spend(subjects * COST_OF_INDEX_LOOKUP)?;
+            self.load_for_index(position)?;
+            return Ok(unresolved.look_up(&mut self.blocks[position], max));
+        }
+
+        let cost = block.messages * COST_OF_VISIT;
+        if block.messages > MAX_VISITED as u64 {
+            self.meter.spend_slowly(cost)?;
+        } else {
+            self.meter.spend(cost)?;
+        }
+        Ok(unresolved.scan(block, max))
+    }
+
+    /// Does [`FileStore::lasts_in_block`] by the block's index, if that is the cheapest way.
+    fn lasts_in_index(
+        &mut self,
+        position: usize,
+        max: u64,
+        unresolved: &mut Unresolved,
+    ) -> StoreResult<Option<Vec<Resolved>>> {
+        if self.blocks[position].is_loaded() || unresolved.reached.len() > MAX_REQUESTED {
+            return Ok(None);
+        }
+        let Some(index) = self.current_index(position)? else { return Ok(None) };
+        let has_newer = self.blocks[position].first_newer_than(&index).is_some();
+        if has_newer {
+            self.pay_for_index(position)?;
+        }
+
+        // Iterating takes time in proportion to the capacity.
+        unresolved.reached.shrink_to_fit();
+        let subjects = &unresolved.reached;
+        self.meter.spend(subjects.len() as u64 * COST_OF_INDEX_LOOKUP)?;
+        let pages = subjects.keys().filter_map(|subject| index.page_of(subject)).collect();
+        let found = self.read_index(position, &index, |reader| {
+            let mut found: Vec<Resolved> = Vec::new();
+            reader.visit(pages, |entry| {
+                let mut last = None;
+                if subjects.contains_key(entry.subject) {
+                    reader.visit_live(entry, |seq| {
+                        last = if seq <= max { Some(seq) } else { last }
+                    })?;
+                }
+                found.extend(last.map(|seq| (entry.subject.into(), seq)));
+                Some(())
+            })?;
+            Some(found)
+        })?;
+
+        let Some(mut found) = found else { return Ok(None) };
+        if has_newer {
+            let block = &mut self.blocks[position];
+            let mut lasts = BTreeMap::from_iter(found);
+            for subject in unresolved.reached.keys() {
+                lasts.extend(last_in_block(block, subject, max).map(|seq| (subject.clone(), seq)));
+            }
+            found = Vec::from_iter(lasts);
+        }
+        for (subject, _) in &found {
+            unresolved.remove(subject);
+        }
+        Ok(Some(found))
+    }
+}
+
+/// The subjects for which a backward pass has found no message yet.
+struct Unresolved {
+    /// Those whose last block the pass has yet to reach, by ascending last block.
+    waiting: Vec<SubjectEntry>,
+    /// The others, each with its first block.
+    reached: HashMap<Box<[u8]>, u32, ahash::RandomState>,
+    /// How many of `reached` have each first block.
+    first_blocks: BTreeMap<u32, usize>,
+}
+
+impl Unresolved {
+    fn new(mut waiting: Vec<SubjectEntry>) -> Unresolved {
+        waiting.sort_unstable_by_key(|(_, info)| info.last_block);
+        let reached = HashMap::with_hasher(ahash::RandomState::new());
+        Unresolved { waiting, reached, first_blocks: BTreeMap::new() }
+    }
+
+    /// Moves the pass back to the block with this index.
+    fn reach(&mut self, index: u32) {
+        let earlier = self.waiting.partition_point(|(_, info)| info.last_block < index);
+        for (subject, info) in self.waiting.drain(earlier..) {
+            if info.first_block <= index {
+                self.reached.insert(subject, info.first_block);
+                *self.first_blocks.entry(info.first_block).or_default() += 1;
+            }
+        }
+    }
+
+    /// Whether the block that the pass has reached may have any of the subjects.
+    fn may_be_in(&self, index: u32) -> bool {
+        self.first_blocks.first_key_value().is_some_and(|(first, _)| *first <= index)
+    }
+
+    /// Resolves subjects by the index of a loaded block.
+    fn look_up(&mut self, block: &mut Block, max: u64) -> Vec<Resolved> {
+        // Iterating takes time in proportion to the capacity.
+        self.reached.shrink_to_fit();
+        work_counter::count(self.reached.len());
+        let mut found: Vec<Resolved> = Vec::new();
+        for subject in self.reached.keys() {
+            if let Some(seq) = last_in_block(block, subject, max) {
+                found.push((subject.clone(), seq));
+            }
+        }
+        for (subject, _) in &found {
+            self.remove(subject);
+        }
+        found
+    }
+
+    /// Resolves subjects by the outlines of a block's messages.
+    fn scan(&mut self, block: &Block, max: u64) -> Vec<Resolved> {
+        let mut found = Vec::new();
+        let mut next = block.previous_live(max);
+        while let Some(seq) = next
+            && !self.reached.is_empty()
+        {
+            work_counter::count(1);
+            if let Some(subject) = block.outline(seq).and_then(|it| self.remove(it.subject)) {
+                found.push((subject, seq));
+            }
+            next = seq.checked_sub(1).and_then(|before| block.previous_live(before));
+        }
+        found
+    }
+
+    fn remove(&mut self, subject: &[u8]) -> Option<Box<[u8]>> {
+        let (subject, first_block) = self.reached.remove_entry(subject)?;
+        if let Some(count) = self.first_blocks.get_mut(&first_block) {
+            *count -= 1;
+            if *count == 0 {
+                self.first_blocks.remove(&first_block);
+            }
+        }
+        Some(subject)
+    }
+}

@@ -1,0 +1,269 @@
+//! Limits by count and size.
+//!
+//! Removals by limits leave no tombstone, because opening the store enforces the limits again. The
+//! limits remove the same messages only if nothing has made room in the meantime, so any operation
+//! that makes room writes the tombstones.
+//!
+//! Invariant: no new message and no requested removal overtakes the removals that a failed read has
+//! postponed. Otherwise the limits would remove different messages than on a replica whose read
+//! succeeded.
+
+use super::FileStore;
+use super::append::HeldBefore;
+use super::record::DEPENDENT_TIME;
+use super::remove::{LAST_BLOCK_IS_BOUND, Removal};
+use crate::error::{StoreError, StoreResult};
+use crate::filter::SubjectFilter;
+use crate::limits::{Admission, Held, Limits, limit};
+use crate::{DiscardNewCheck, NewMessage, StoreEffect};
+use jetstream_api::config::DiscardPolicy;
+
+/// The maximum number of messages that a lowered limit removes one by one; more are removed in one
+/// scan.
+const MAX_REMOVED_SINGLY: u64 = 1_000;
+
+impl FileStore {
+    /// Checks a message against the limits of a stream that discards new messages. Returns true if
+    /// it replaces the oldest message of its subject.
+    pub(super) fn admit(
+        &mut self,
+        message: &NewMessage<'_>,
+        len: u64,
+        check: DiscardNewCheck,
+    ) -> StoreResult<bool> {
+        if self.config.discard != DiscardPolicy::New || check == DiscardNewCheck::Skip {
+            return Ok(false);
+        }
+
+        let of_subject = if self.config.max_msgs_per_subject > 0 && !message.subject.is_empty() {
+            self.subjects.find(message.subject).map_or(0, |info| info.total)
+        } else {
+            0
+        };
+        let held = Held { messages: self.totals.messages, bytes: self.totals.bytes, of_subject };
+        let admission = Admission::check(&self.config, held, message.header, len)?;
+        admission.confirm(|| match self.first_of_subject(message.subject)? {
+            Some(seq) => self.record_len(seq),
+            None => Ok(0),
+        })
+    }
+
+    /// Whether the stream has more messages or bytes than `limits` allow.
+    pub(super) fn exceeds(&self, limits: Limits) -> bool {
+        let is_over = |held, limit| limit > 0 && held > limit;
+        is_over(self.totals.messages, limits.messages) || is_over(self.totals.bytes, limits.bytes)
+    }
+
+    /// Whether what a message displaces gets its tombstones at once. With limits on both bytes and
+    /// subjects, a message that replaces a larger one makes room, so recovery could not tell what
+    /// `max_bytes` had removed. With limits on both messages and subjects, a Go server that takes
+    /// over after a kill would count replaced messages against `max_msgs`, and remove live ones.
+    pub(super) fn records_displacements(&self) -> bool {
+        let Limits { messages, bytes, per_subject } = Limits::of(&self.config);
+        (messages > 0 || bytes > 0) && per_subject > 0
+    }
+
+    /// Writes tombstones for what the last message has displaced, without a sync between the two. A
+    /// replica's log has that message. Otherwise a power loss may take it, and must then void them.
+    pub(super) fn record_displacements(&mut self) -> StoreResult<()> {
+        if self.lost.expects_repair {
+            return self.append_tombstones_of_displaced(None).map(drop);
+        }
+        self.syncs.record_displacement(self.totals.last.seq);
+        self.append_tombstones_of_displaced(Some(DEPENDENT_TIME)).map(drop)
+    }
+
+    /// Takes the outcome of enforcing limits after a change. A failed read does not undo that
+    /// change, so it only makes the limits overdue.
+    #[inline]
+    pub(super) fn defer_if_unreadable(&mut self, enforced: StoreResult<()>) -> StoreResult<()> {
+        match enforced {
+            Err(error @ StoreError::ReadFailed(_)) => {
+                self.overdue_limits = Some(error.clone());
+                self.effects.push_back(StoreEffect::LimitsOverdue(error));
+                Ok(())
+            }
+            other => other,
+        }
+    }
+
+    /// Fails while limits are overdue.
+    #[inline]
+    pub(super) fn check_limits_enforced(&self) -> StoreResult<()> {
+        self.overdue_limits.as_ref().map_or(Ok(()), |error| Err(error.clone()))
+    }
+
+    /// Makes the removals that a failed read has put off, in the same order as recovery would.
+    pub(super) fn enforce_overdue_limits(&mut self) -> StoreResult<()> {
+        if self.overdue_limits.take().is_none() {
+            return Ok(());
+        }
+        self.removable()?;
+        self.enforce_per_subject_everywhere()
+            .and_then(|()| self.enforce_stream_limits())
+            .inspect_err(|error| self.overdue_limits = Some(error.clone()))?;
+
+        self.tidy()?;
+        // The next message would write these tombstones before their cause is durable.
+        if self.records_displacements() { self.bury_displaced() } else { Ok(()) }
+    }
+
+    /// Enforces the per-subject limit after a message was stored on `subject`.
+    pub(super) fn enforce_per_subject_on(
+        &mut self,
+        subject: &[u8],
+        before: HeldBefore,
+    ) -> StoreResult<()> {
+        let Some(max) = limit(self.config.max_msgs_per_subject) else { return Ok(()) };
+        if before.messages < max {
+            return Ok(());
+        }
+        // The only message of a subject is its oldest, and it is known which that is.
+        if before.messages == 1 && before.last != 0 && before.last != LAST_BLOCK_IS_BOUND {
+            self.remove_one(before.last, Removal::Limit)?;
+            return Ok(());
+        }
+        self.enforce_per_subject(subject)
+    }
+
+    /// Removes the oldest messages of a subject until its limit is kept.
+    pub(super) fn enforce_per_subject(&mut self, subject: &[u8]) -> StoreResult<()> {
+        let Some(max) = limit(self.config.max_msgs_per_subject) else { return Ok(()) };
+        while self.subjects.find(subject).is_some_and(|info| info.total > max) {
+            if !self.remove_oldest_of(subject)? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the oldest message of a subject that is above its limit. Returns whether it did.
+    pub(super) fn remove_oldest_of(&mut self, subject: &[u8]) -> StoreResult<bool> {
+        let Some(seq) = self.first_of_subject(subject)? else { return Ok(false) };
+
+        // The lookup may have found older messages damaged, and so have met the limit already.
+        let held = self.subjects.find(subject).map_or(0, |info| info.total);
+        if limit(self.config.max_msgs_per_subject).is_none_or(|max| held <= max) {
+            return Ok(false);
+        }
+        self.remove_one(seq, Removal::Limit)
+    }
+
+    /// Removes the oldest messages above the stream's limits. A stream that discards new messages
+    /// keeps what it has, even above a lowered limit.
+    pub(super) fn enforce_stream_limits(&mut self) -> StoreResult<()> {
+        if self.config.discard != DiscardPolicy::Old {
+            return Ok(());
+        }
+        self.enforce_max_messages()?;
+        self.enforce_max_bytes()
+    }
+
+    /// Removes the oldest messages until `max_msgs` is kept.
+    fn enforce_max_messages(&mut self) -> StoreResult<()> {
+        let Some(max) = limit(self.config.max_msgs) else { return Ok(()) };
+        while self.totals.messages > max {
+            let excess = self.totals.messages - max;
+            if !self.remove_front(|messages, _| messages <= excess)? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the oldest messages until `max_bytes` is kept.
+    fn enforce_max_bytes(&mut self) -> StoreResult<()> {
+        let Some(max) = limit(self.config.max_bytes) else { return Ok(()) };
+        while self.totals.bytes > max {
+            let excess = self.totals.bytes - max;
+            if !self.remove_front(|_, bytes| bytes <= excess)? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the whole first block if `whole` accepts its messages and bytes, else the first
+    /// message. Returns false if there is nothing to remove.
+    fn remove_front(&mut self, whole: impl Fn(u64, u64) -> bool) -> StoreResult<bool> {
+        let Some(position) = self.blocks.iter().position(|block| !block.is_empty()) else {
+            return Ok(false);
+        };
+        let block = &self.blocks[position];
+        if position + 1 < self.blocks.len() && whole(block.messages, block.bytes) {
+            let (messages, bytes) = self.empty_block(position, Removal::Limit)?;
+            self.effects.push_back(StoreEffect::RemovedMany { messages, bytes });
+            return Ok(true);
+        }
+        let seq = block.first.seq;
+        let before = self.totals.messages;
+        // A message that turned out to be damaged is gone too.
+        Ok(self.remove_one(seq, Removal::Limit)? || self.totals.messages < before)
+    }
+
+    /// Enforces the limit per subject on all subjects, as after it was lowered.
+    pub(super) fn enforce_per_subject_everywhere(&mut self) -> StoreResult<()> {
+        self.enforce_on_all_subjects(MAX_REMOVED_SINGLY)
+    }
+
+    /// Removes the replaced messages that recovery has found. No consumer needs to hear of each, so
+    /// this always takes the scan, for which summaries are enough.
+    pub(super) fn enforce_per_subject_at_open(&mut self) -> StoreResult<()> {
+        self.enforce_on_all_subjects(0)
+    }
+
+    fn enforce_on_all_subjects(&mut self, max_singly: u64) -> StoreResult<()> {
+        let Some(max) = limit(self.config.max_msgs_per_subject) else { return Ok(()) };
+        let mut excess = 0;
+        let mut first_block = u32::MAX;
+        let mut over: Vec<(u32, Box<[u8]>)> = Vec::new();
+        self.subjects.iter_ordered(|subject, info| {
+            if info.total > max {
+                excess += info.total - max;
+                first_block = first_block.min(info.first_block);
+                if excess <= max_singly {
+                    over.push((info.first_block, subject.into()));
+                }
+            }
+            true
+        });
+
+        if excess > max_singly {
+            return self.remove_excess(max, excess, first_block);
+        }
+        // In the order of the subjects, each would load a block that the one before has evicted.
+        over.sort_unstable();
+        for (_, subject) in over {
+            self.enforce_per_subject(&subject)?;
+        }
+        self.tidy()
+    }
+
+    /// Removes the `excess` oldest messages of subjects that have more than `max`. One scan costs
+    /// less than a lookup for each. No block below `first_block` has such a subject.
+    fn remove_excess(&mut self, max: u64, excess: u64, first_block: u32) -> StoreResult<()> {
+        let (mut messages, mut bytes) = (0, 0);
+        let mut next = self.totals.first.seq;
+        while messages < excess
+            && let Some((seq, position)) = self.find_next(&SubjectFilter::All, next)?
+        {
+            let block = &self.blocks[position];
+            if block.index < first_block {
+                next = block.last.seq + 1;
+                continue;
+            }
+
+            next = seq + 1;
+            self.load_outlines(position).inspect_err(|_| self.report_many(messages, bytes))?;
+            let Some(outline) = self.blocks[position].outline(seq) else { continue };
+            if self.subjects.find(outline.subject).is_some_and(|info| info.total > max)
+                && let Some(removed) = self.take_out(seq, Removal::Limit)?
+            {
+                messages += 1;
+                bytes += removed.bytes;
+            }
+        }
+        self.report_many(messages, bytes);
+        self.tidy()
+    }
+}

@@ -1,0 +1,338 @@
+//! Background maintenance: compressing and compacting blocks, dropping cached blocks, writing the
+//! index file, emptying the trash.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use super::FileStore;
+use super::block::{Block, Loaded};
+use super::compression;
+use super::encryption::AssetKey;
+use super::files::{disk_error, replace_block};
+use super::repair::SuspectBlocks;
+use super::summaries::Summaries;
+use crate::StoreEffect;
+use crate::error::StoreResult;
+use jetstream_disk::{OpenMode, read_full_at, remove_dir_if_exists, remove_file_if_exists};
+use jetstream_util::clock::ClockStep;
+use jetstream_util::time::Timestamp;
+
+/// How often the index file is written while the stream changes.
+const INDEX_INTERVAL: Duration = Duration::from_secs(120);
+/// Above this many subjects or deletes, the periodic write of the index file is skipped.
+const MAX_OPTIONAL_ENTRIES: u64 = 1_000_000;
+/// The maximum number of tombstones for displaced messages that a periodic write of the index file
+/// may cost.
+const MAX_BURIED: u64 = 100_000;
+/// An empty last block larger than this is replaced with a new one.
+const IDLE_EMPTY_BLOCK: u64 = 64 << 10;
+/// Purged files removed per maintenance pass.
+const TRASH_BATCH: usize = 64;
+
+/// The key of a block that does not exist yet. Its file is written ahead, because that takes a
+/// sync. Recovery ignores a key file without a block.
+#[derive(Debug)]
+pub(super) struct NextKey {
+    pub index: u32,
+    /// `None` if the file could not be written.
+    pub key: Option<AssetKey>,
+}
+
+/// Pending maintenance work.
+#[derive(Debug, Default)]
+pub(super) struct Maintenance {
+    /// A block became empty; the block list is to be tidied.
+    pub emptied: bool,
+    /// Blocks with bytes that a rewrite must remove: corruption, or erased messages that could not
+    /// be overwritten for lack of disk space.
+    pub erase: BTreeSet<u32>,
+    /// Blocks to be compressed.
+    pub compress: BTreeSet<u32>,
+    /// Blocks that may hold displaced messages without tombstones.
+    pub displaced: BTreeSet<u32>,
+    /// A purge left a directory behind.
+    pub trash: bool,
+    /// The number for the next block if the store has no blocks.
+    pub next_block_index: u32,
+    pub next_key: Option<NextKey>,
+    pub summaries: Summaries,
+    pub suspects: SuspectBlocks,
+    index_deadline: Option<i64>,
+}
+
+impl Maintenance {
+    /// No pending work. `next_block_index` is the number of the first block.
+    pub(super) fn new(next_block_index: u32, summaries: Summaries) -> Maintenance {
+        Maintenance { next_block_index, summaries, ..Maintenance::default() }
+    }
+
+    pub(super) fn forget_block(&mut self, index: u32) {
+        self.erase.remove(&index);
+        self.compress.remove(&index);
+        self.displaced.remove(&index);
+        self.summaries.forget_block(index);
+    }
+
+    /// Forgets all blocks; `last` is the one that stays.
+    pub(super) fn forget_all_blocks(&mut self, last: u32) {
+        self.erase.clear();
+        self.compress.clear();
+        self.displaced.clear();
+        self.summaries.forget_all_blocks();
+        self.next_key = None;
+        self.emptied = false;
+        self.next_block_index = last.saturating_add(1);
+    }
+
+    /// Shifts the deadline after a step of the wall clock.
+    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
+        step.shift_nanos(&mut self.index_deadline);
+        self.summaries.clock_stepped(step);
+    }
+
+    fn has_work(&self) -> bool {
+        !self.compress.is_empty() || self.trash
+    }
+}
+
+fn nanos(duration: Duration) -> i64 {
+    i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)
+}
+
+impl FileStore {
+    pub(super) fn maintenance_deadline(&self) -> Option<i64> {
+        if self.closed || self.failed.is_some() {
+            return None;
+        }
+        if self.maintenance.has_work()
+            || self.wanted_key().is_some()
+            || !self.maintenance.suspects.is_empty()
+        {
+            return Some(self.now);
+        }
+        let index = if self.index.is_stale() {
+            Some(self.maintenance.index_deadline.unwrap_or(self.now))
+        } else {
+            None
+        };
+        let pass = self.reclaimer.next_pass(self.now).map(|(due, _)| due);
+        let summary = self.next_summary().map(|(due, _)| due);
+        [self.cache.deadline(), index, pass, summary, self.next_room_check()]
+            .into_iter()
+            .flatten()
+            .min()
+    }
+
+    /// Runs the maintenance that is due. A transient error, such as a full disk, only postpones it:
+    /// the old files are intact.
+    pub(super) fn run_maintenance(&mut self, now: Timestamp) -> StoreResult<()> {
+        match self.maintain_files(now) {
+            Err(error) if error.is_passing() && self.failed.is_none() => Ok(()),
+            done => done,
+        }
+    }
+
+    fn maintain_files(&mut self, now: Timestamp) -> StoreResult<()> {
+        let now = now.nanos();
+        let is_leaving = |last: &Block| last.loaded.is_some() && self.cache.has_expired(last, now);
+        if self.blocks.back().is_some_and(is_leaving) {
+            self.index_last_block();
+        }
+        self.cache.expire(&mut self.blocks, now);
+        self.scrub_suspect();
+        if self.failed.is_some() {
+            return Ok(());
+        }
+
+        self.yield_summaries()?;
+        if let Some(index) = self.wanted_key() {
+            self.write_key_ahead(index)?;
+        }
+        if self.effects.iter().any(|effect| matches!(effect, StoreEffect::ProposeRemoval { .. })) {
+            // The stream removes these expired messages next, on a thread that must not wait for
+            // the disk.
+            self.bury_displaced()?;
+        }
+
+        if self.maintenance.trash {
+            self.empty_trash();
+        }
+        match self.retire_empty_last_block() {
+            // If no new block can be created, the old one stays in use.
+            Err(error) if error.is_passing() && self.failed.is_none() => {}
+            retired => retired?,
+        }
+
+        if self.index.is_stale() && self.maintenance.index_deadline.is_some_and(|due| due <= now) {
+            // Before the index file is written, because a rewrite removes that.
+            self.look_for_garbage();
+            if self.has_room_for_summaries() {
+                self.maintenance.summaries.retry();
+            }
+        }
+        self.reclaim(now)?;
+
+        if self.maintenance.has_work() {
+            // A block's file is replaced only when all that was appended to it is durable.
+            self.sync_now()?;
+        }
+        if let Some(index) = self.maintenance.compress.pop_first() {
+            self.compress_block(index)?;
+        }
+        self.write_summaries();
+
+        if self.index.is_stale() {
+            match self.maintenance.index_deadline {
+                None => {
+                    self.maintenance.index_deadline =
+                        Some(now.saturating_add(nanos(INDEX_INTERVAL)))
+                }
+                Some(due) if due <= now => {
+                    self.maintenance.index_deadline =
+                        Some(now.saturating_add(nanos(INDEX_INTERVAL)));
+                    while let Some(index) = self.maintenance.erase.first().copied() {
+                        if let Some(position) = self.position_of_block(index) {
+                            self.rewrite_live(position)?;
+                        }
+                        self.maintenance.erase.remove(&index);
+                    }
+                    self.write_index_if_small()?;
+                    // The tombstones that were written for the index may make a rewrite worth it.
+                    self.look_for_garbage();
+                }
+                Some(_) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// The block whose key is to be written ahead: the next one, once the last block is a quarter
+    /// full and growing.
+    fn wanted_key(&self) -> Option<u32> {
+        let is_due = |last: &Block| !last.is_empty() && last.raw_len >= self.block_size / 4;
+        self.missing_key()
+            .filter(|_| self.index.is_stale() && self.blocks.back().is_some_and(is_due))
+    }
+
+    /// The next block, if it needs a key that is not written yet.
+    pub(super) fn missing_key(&self) -> Option<u32> {
+        self.encryption.as_ref()?;
+        let index = self.blocks.back()?.index.checked_add(1)?;
+        self.maintenance.next_key.as_ref().is_none_or(|next| next.index != index).then_some(index)
+    }
+
+    pub(super) fn write_key_ahead(&mut self, index: u32) -> StoreResult<()> {
+        self.settle_purge()?;
+        // After an error, the creation of the block tries again and reports it.
+        let key = self.create_key_in(&self.paths.msgs.clone(), index).unwrap_or_default();
+        self.maintenance.next_key = Some(NextKey { index, key });
+        Ok(())
+    }
+
+    fn write_index_if_small(&mut self) -> StoreResult<()> {
+        let deletes: u64 = self.blocks.iter().map(|block| block.deleted.len()).sum();
+        let displaced: u64 = self.blocks.iter().map(|block| block.displaced.len()).sum();
+        if self.subjects.len() as u64 > MAX_OPTIONAL_ENTRIES
+            || deletes > MAX_OPTIONAL_ENTRIES
+            || displaced > MAX_BURIED
+        {
+            // Opening after a crash reads the blocks instead, which costs time, not data.
+            return if self.syncs.has_dropped() { self.sync_now().map(drop) } else { Ok(()) };
+        }
+        self.write_index()
+    }
+
+    /// Removes one batch of purged files. After an error, the rest is retried when the store is
+    /// next opened.
+    pub(super) fn empty_trash(&mut self) {
+        let trash = self.paths.purged();
+        let Ok(entries) = self.disk.list(&trash) else {
+            self.maintenance.trash = false;
+            return;
+        };
+
+        let left = entries.len();
+        for entry in entries.into_iter().take(TRASH_BATCH) {
+            let path = trash.join(entry.name);
+            let removed = if entry.is_dir {
+                remove_dir_if_exists(self.disk.as_ref(), &path)
+            } else {
+                remove_file_if_exists(self.disk.as_ref(), &path)
+            };
+            if removed.is_err() {
+                self.maintenance.trash = false;
+                return;
+            }
+        }
+
+        if left <= TRASH_BATCH {
+            let _ = remove_dir_if_exists(self.disk.as_ref(), &trash);
+            self.maintenance.trash = false;
+        }
+    }
+
+    /// Replaces an empty last block that holds many dead bytes. It would otherwise keep them until
+    /// it fills up.
+    fn retire_empty_last_block(&mut self) -> StoreResult<()> {
+        let idle = self
+            .blocks
+            .back()
+            .is_some_and(|block| block.is_empty() && block.raw_len > IDLE_EMPTY_BLOCK);
+        if idle {
+            self.shrink_if_empty_and_full()?;
+            self.roll()?;
+            self.index.mark_stale();
+            self.maintenance.emptied = true;
+            self.tidy()?;
+        }
+        Ok(())
+    }
+
+    fn compress_block(&mut self, index: u32) -> StoreResult<()> {
+        self.settle_sync()?;
+        let Some(position) = self.position_of_block(index) else { return Ok(()) };
+        if position + 1 == self.blocks.len() || self.blocks[position].raw_len < 8 {
+            return Ok(());
+        }
+
+        let was_loaded = self.blocks[position].is_loaded();
+        self.load_block(position)?;
+        let block = &mut self.blocks[position];
+        let content = block.loaded.as_mut().map(Loaded::contiguous).unwrap_or_default();
+        let Ok(packed) = compression::compress_block(&content) else { return Ok(()) };
+        if packed.len() as u64 >= block.raw_len {
+            return Ok(());
+        }
+
+        self.discard_summaries(&[index])?;
+        let path = self.paths.block(index);
+        let block = &mut self.blocks[position];
+        block.file = None;
+        let replaced = replace_block(self.disk.as_ref(), &path, block.key.as_ref(), packed);
+        if let Err(error) = replaced {
+            let error = disk_error("write", &path, &error);
+            return Err(if error.is_passing() { error } else { self.fail(error) });
+        }
+
+        self.syncs.names_changed();
+        self.blocks[position].packed = true;
+        if !was_loaded {
+            self.blocks[position].unload();
+        }
+        Ok(())
+    }
+}
+
+/// Whether a block's file starts like a compressed one.
+pub(super) fn file_is_compressed(store: &FileStore, block: &Block) -> std::io::Result<bool> {
+    let path = store.paths.block(block.index);
+    let file = store.disk.open(&path, OpenMode::Read)?;
+    let mut start = [0u8; 5];
+    if read_full_at(file.as_ref(), &mut start, 0)? < start.len() {
+        return Ok(false);
+    }
+    if let Some(key) = &block.key {
+        key.apply_keystream(&mut start, 0);
+    }
+    Ok(compression::is_compressed(&start))
+}

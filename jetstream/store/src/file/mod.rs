@@ -1,0 +1,741 @@
+//! The file store: a stream's messages in message blocks.
+//!
+//! A [`FileStore`] owns one stream's directory. It has no thread and no clock: its driver appends,
+//! then calls [`Store::sync`](crate::Store::sync), which makes everything appended so far
+//! durable with one sync of one file, and runs its timers with
+//! [`Store::tick`](crate::Store::tick).
+//!
+//! How acknowledged data stays safe:
+//! * Removals reach the files only after everything appended before them is durable: emptied blocks
+//!   are unlinked, and blocks rewritten, after a sync. So a crash that loses a new message never
+//!   also loses the message it displaced.
+//! * Removals that limits would not repeat write a tombstone, which is synced like a message.
+//! * A replacement file is synced before it is renamed into place.
+//! * After a failed write or sync, the store accepts nothing until it is reopened. After a
+//!   transient error, such as a full disk, the unwritten data is still in memory, and
+//!   [`Store::try_again`](crate::Store::try_again) writes it.
+//!
+//! We assume that changes to a directory become durable in the order in which they were made.
+//!
+//! The parts: `record`, `highway64` (checksums), `compression`, `encryption` (formats), `block`,
+//! `subject_index`, `scan`, `sketch`, `point_read` (one block in memory, or one record of it),
+//! `schedules` (firing and recovering them),
+//! `append` (write path), `sync`, `remove`, `purge`, `limits`, `expiry`, `maintenance`, `full_disk`
+//! (removal), `repair` (lost messages), `lookup`, `counts`, `prefetch` (queries), `index_db`,
+//! `recovery`, `subject_totals`, `sources`, `meta` (opening), `checkpoint`, `snapshot`, `archive`
+//! (backups), `raft_log` (for RAFT logs), `reclaimer`, `compaction` (freeing space),
+//! `last_sequences` (one search for many subjects), `summary_cache` (what recovery keeps),
+//! `sync_order` (what is synced before what is unlinked), `cache` (what stays in memory),
+//! `summary`, `message_table`, `summary_file`, `summaries` (what recovery reads instead of a block),
+//! `takeover` (the index of a Go server), `block_index`, `index_search`, `growing_index`
+//! (searching a block that is not loaded).
+
+mod append;
+pub mod archive;
+pub mod audit;
+mod block;
+mod block_index;
+mod block_scan;
+mod cache;
+mod checkpoint;
+mod compaction;
+pub mod compression;
+mod counts;
+pub mod encryption;
+mod epochs;
+mod expiry;
+mod failure;
+mod files;
+mod full_disk;
+mod growing_index;
+mod point_read;
+// Checksums are most of the cost of storing; the module explains its unsafe code.
+#[allow(unsafe_code)]
+mod highway64;
+pub mod index_db;
+mod index_search;
+mod index_state;
+mod last_sequences;
+mod limits;
+mod lookup;
+mod maintenance;
+mod message_table;
+mod meta;
+mod prefetch;
+mod purge;
+mod raft_log;
+mod readahead;
+mod rebuild;
+mod reclaimer;
+pub mod record;
+mod recovery;
+mod remove;
+mod repair;
+mod scan;
+mod schedules;
+mod sketch;
+mod snapshot;
+mod sources;
+mod store;
+mod subject_index;
+mod subject_totals;
+mod summaries;
+mod summary;
+mod summary_cache;
+mod summary_file;
+mod surcharge;
+mod sync;
+mod sync_order;
+mod takeover;
+#[cfg(test)]
+mod tests;
+
+use std::cell::Cell;
+use std::collections::{BTreeSet, VecDeque};
+use std::fmt;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use bytes::Bytes;
+use sublist::stree::SubjectTree;
+
+use self::block::{Block, Mark};
+use self::encryption::{AssetKey, EncryptionConfig};
+use self::files::Paths;
+use self::record::NamedHash;
+use crate::age::AgeRule;
+use crate::error::{StoreError, StoreResult};
+use crate::memory_budget::MemoryBudget;
+use crate::read_budget::{COST_OF_VISIT, MAX_VISITED, ReadMeter};
+use crate::source_positions::SourcePositions;
+use crate::{RandomSource, StoreEffect};
+use jetstream_api::config::{StoreCompression, StreamConfig};
+use jetstream_api::types::{StreamSequence, StreamState};
+use jetstream_disk::SharedDisk;
+use jetstream_util::meter::Meter;
+use jetstream_util::parallel::{ParallelFor, in_turn};
+use jetstream_util::time::{DateTime, Timestamp};
+
+pub use self::files::disk_error;
+pub use self::meta::block_size_for;
+pub use self::raft_log::SuspendedLog;
+
+/// The largest block size that is accepted, in bytes.
+pub const MAX_BLOCK_SIZE: u64 = 8 << 20;
+/// How long a loaded block stays without being read.
+pub const DEFAULT_CACHE_EXPIRE: Duration = Duration::from_secs(10);
+/// The default for `summaries_from`. A smaller stream is quickly read, and its blocks mostly go soon.
+const DEFAULT_SUMMARIES_FROM: usize = 8;
+/// Buffered bytes at which the store writes to the file without waiting for a flush.
+const FLUSH_THRESHOLD: u64 = 256 << 10;
+/// What a quick read pays for a lookup in a block's index.
+const COST_OF_INDEX_LOOKUP: u64 = 256;
+
+/// How a store is opened; what belongs to the stream is in its [`StreamConfig`].
+pub struct FileStoreOptions {
+    /// The disk.
+    pub disk: SharedDisk,
+    /// The stream's directory.
+    pub dir: PathBuf,
+    /// Bytes of a message block; 0 for the default of the stream's configuration. At most
+    /// [`MAX_BLOCK_SIZE`].
+    pub block_size: u64,
+    /// The budget for loaded blocks, buffers, read windows and indexes. By default the store has a
+    /// budget of its own.
+    pub memory: MemoryBudget,
+    /// How long a loaded block stays without being read.
+    pub cache_expire: Duration,
+    /// Encryption at rest; `None` for files in the clear.
+    pub encryption: Option<EncryptionConfig>,
+    /// When the stream was created; written to `meta.inf`.
+    pub created: DateTime,
+    /// Randomness for keys and nonces.
+    pub random: Box<dyn RandomSource + Send>,
+    /// The threads that scan the blocks if there is no valid index file.
+    pub parallel_for: ParallelFor,
+    /// Closed blocks get summaries while the store has at least this many blocks. Recovery need not
+    /// scan a block that has a summary.
+    pub summaries_from: usize,
+    /// How many directories above `dir` may exist without being durable. The first sync makes these
+    /// directories durable.
+    pub unsynced_parents: usize,
+    /// The store is opened after a crash only if all of it was synced, so a block's key need not be
+    /// durable first.
+    pub is_temporary: bool,
+    /// The store holds a RAFT log. It has no consumers, sources or repairs, and so none of their
+    /// files. Corruption behind the last message of a block uses up one sequence, so that it shows
+    /// as a gap like all other corruption, even after a crash in recovery. A torn write does not.
+    pub is_log: bool,
+    /// The caller knows that the messages up to this sequence are durable. If the store has a
+    /// single block that ends at this sequence, opening the store needs no fsync, even without an
+    /// index file.
+    pub synced_through: Option<StreamSequence>,
+    /// The rule until [`Store::set_age_rule`](crate::Store::set_age_rule). With
+    /// [`AgeRule::Remove`], opening removes the messages that are too old.
+    pub age_rule: AgeRule,
+}
+
+impl fmt::Debug for FileStoreOptions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FileStoreOptions")
+            .field("dir", &self.dir)
+            .field("block_size", &self.block_size)
+            .field("encryption", &self.encryption)
+            .finish_non_exhaustive()
+    }
+}
+
+impl FileStoreOptions {
+    /// Options with defaults: derived block size, default cache, no encryption.
+    pub fn new(
+        disk: SharedDisk,
+        dir: impl Into<PathBuf>,
+        created: DateTime,
+        random: Box<dyn RandomSource + Send>,
+    ) -> FileStoreOptions {
+        FileStoreOptions {
+            disk,
+            dir: dir.into(),
+            block_size: 0,
+            unsynced_parents: 0,
+            is_temporary: false,
+            is_log: false,
+            synced_through: None,
+            age_rule: AgeRule::Remove,
+            memory: MemoryBudget::default(),
+            cache_expire: DEFAULT_CACHE_EXPIRE,
+            encryption: None,
+            created,
+            random,
+            parallel_for: in_turn(),
+            summaries_from: DEFAULT_SUMMARIES_FROM,
+        }
+    }
+}
+
+/// What the stream-wide index knows of a subject.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct SubjectInfo {
+    total: u64,
+    /// No block below this one holds the subject.
+    first_block: u32,
+    last_block: u32,
+    /// The last sequence, 0 when it must be looked up in the last block.
+    last: u64,
+}
+
+/// The stream's message count, bytes, and first and last message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+struct Totals {
+    messages: u64,
+    bytes: u64,
+    first: Mark,
+    last: Mark,
+}
+
+/// What was found lost since the store was opened.
+#[derive(Debug, Default)]
+struct Lost {
+    sequences: BTreeSet<u64>,
+    bytes: u64,
+    /// The store is a replica, and peers can send these messages again.
+    expects_repair: bool,
+    /// Some were not damaged, but removed by entries that the log has lost.
+    may_have_tombstones: bool,
+    /// The store was opened with a `lost.db`.
+    was_on_disk: bool,
+}
+
+impl Lost {
+    fn is_empty(&self) -> bool {
+        self.sequences.is_empty() && self.bytes == 0
+    }
+}
+
+/// The file store of one stream. The module doc gives its durability rules.
+pub struct FileStore {
+    disk: SharedDisk,
+    paths: Paths,
+    config: StreamConfig,
+    created: DateTime,
+    random: Box<dyn RandomSource + Send>,
+    encryption: Option<EncryptionConfig>,
+    /// See [`FileStoreOptions::is_temporary`].
+    is_temporary: bool,
+    /// See [`FileStoreOptions::is_log`].
+    is_log: bool,
+    /// The stream's own key, when it is encrypted.
+    key: Option<AssetKey>,
+    block_size: u64,
+    /// How blocks are compressed. A configuration change applies only to blocks rolled after the
+    /// next open.
+    compression: StoreCompression,
+    cache: cache::BlockCache,
+    meter: ReadMeter,
+    /// The block of the last lookup, which is tried first: a reader mostly stays in its block.
+    last_position: Cell<usize>,
+    name_hash: NamedHash,
+
+    totals: Totals,
+    blocks: VecDeque<Block>,
+    subjects: SubjectTree<SubjectInfo>,
+    /// The memory of the indexes that the blocks keep.
+    index_bytes: Meter,
+    lost: Lost,
+    /// The index of the block of [`Store::unreadable`](crate::Store::unreadable).
+    unreadable: Option<u32>,
+    /// When a write has last checked that its file still has a name.
+    link_checked_at: i64,
+    consumers: u64,
+    sources: SourcePositions,
+    /// The source positions have changed without a message to show it; the next sync writes them.
+    sources_unsaved: bool,
+    epochs: epochs::EpochFile,
+
+    failed: failure::Failure,
+    /// The error of [`StoreEffect::LimitsOverdue`].
+    overdue_limits: Option<StoreError>,
+    /// Sequences removed since the failure that are not yet erased in place.
+    unmarked: BTreeSet<u64>,
+    /// How many of `unmarked` the last attempt could not erase. The next one waits for another
+    /// removal.
+    unmarkable: usize,
+    room: full_disk::SpaceReserve,
+    closed: bool,
+    syncs: sync_order::SyncOrder,
+    index: index_state::IndexState,
+
+    effects: VecDeque<StoreEffect>,
+    surcharge: surcharge::Surcharge,
+    /// The latest time passed to any call.
+    now: i64,
+    maintenance: maintenance::Maintenance,
+    reclaimer: reclaimer::Reclaimer,
+    expiry: expiry::Expiry,
+    snapshots: snapshot::Running,
+}
+
+impl fmt::Debug for FileStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FileStore")
+            .field("dir", &self.paths.dir)
+            .field("totals", &self.totals)
+            .field("blocks", &self.blocks.len())
+            .finish_non_exhaustive()
+    }
+}
+
+impl FileStore {
+    /// Checks that messages can be removed. That is still possible after a transient write error.
+    fn removable(&self) -> StoreResult<()> {
+        if self.failed.can_retry() {
+            self.check_open()?;
+        } else {
+            self.writable()?;
+        }
+        self.check_limits_enforced()
+    }
+
+    fn check_open(&self) -> StoreResult<()> {
+        if self.closed { Err(StoreError::Closed) } else { Ok(()) }
+    }
+
+    fn writable(&self) -> StoreResult<()> {
+        if let Some(error) = self.failed.error() {
+            return Err(error.clone());
+        }
+        self.check_open()
+    }
+
+    /// Remembers a failed write: what is on disk is not known any more.
+    fn fail(&mut self, error: StoreError) -> StoreError {
+        self.record_failure(error, false)
+    }
+
+    fn record_failure(&mut self, error: StoreError, can_retry: bool) -> StoreError {
+        if self.failed.record(&error, can_retry) {
+            self.warn(format!("Critical write error: {error}"));
+        }
+        error
+    }
+
+    fn warn(&mut self, text: String) {
+        self.effects.push_back(StoreEffect::Warn { text });
+    }
+
+    fn record_time(&mut self, now: Timestamp) {
+        self.now = self.now.max(now.nanos());
+    }
+
+    fn hash_for_block(&self, index: u32) -> NamedHash {
+        NamedHash::for_block(&self.config.name, index)
+    }
+
+    /// The position of the block whose range holds `seq`, or the first one behind it.
+    fn position_at_or_after(&self, seq: u64) -> usize {
+        let below =
+            |position: usize| self.blocks.get(position).is_some_and(|block| block.last.seq < seq);
+        let is_it = |position: &usize| {
+            position.checked_sub(1).is_none_or(below)
+                && *position < self.blocks.len()
+                && !below(*position)
+        };
+        if is_it(&self.last_position.get()) {
+            return self.last_position.get();
+        }
+
+        // Blocks mostly span similar numbers of sequences, so try the interpolated position before
+        // a binary search.
+        let guess = self.interpolated_position(seq);
+        let near = [guess, guess + 1, guess.saturating_sub(1)].into_iter().find(is_it);
+        let found =
+            near.unwrap_or_else(|| self.blocks.partition_point(|block| block.last.seq < seq));
+        self.last_position.set(found);
+        found
+    }
+
+    /// Where a sequence would lie if all blocks spanned as many.
+    fn interpolated_position(&self, seq: u64) -> usize {
+        let (Some(front), Some(back)) = (self.blocks.front(), self.blocks.back()) else { return 0 };
+        let span = back.last.seq.saturating_sub(front.first.seq).saturating_add(1);
+        let share = seq.saturating_sub(front.first.seq).checked_mul(self.blocks.len() as u64);
+        share.map_or(0, |share| usize::try_from(share / span).unwrap_or(0))
+    }
+
+    /// The position of the block in which `seq` is live.
+    fn position_of(&self, seq: u64) -> Option<usize> {
+        let position = self.position_at_or_after(seq);
+        self.blocks.get(position).filter(|block| block.is_live(seq)).map(|_| position)
+    }
+
+    fn position_of_block(&self, index: u32) -> Option<usize> {
+        self.blocks.binary_search_by_key(&index, |block| block.index).ok()
+    }
+
+    /// Loads and indexes a block. Live messages without a valid record are removed and reported as
+    /// lost.
+    fn load_block(&mut self, position: usize) -> StoreResult<()> {
+        self.load_block_with(position, Self::declare_lost)
+    }
+
+    /// Loads and indexes a block, and passes the live messages without a valid record to `on_loss`.
+    fn load_block_with(
+        &mut self,
+        position: usize,
+        on_loss: fn(&mut Self, usize, block::MissingRecords),
+    ) -> StoreResult<()> {
+        let now = self.now;
+        let Some(block) = self.blocks.get_mut(position) else {
+            return Err(StoreError::NoMessageBlock);
+        };
+        self.cache.record_read(block, now);
+        if block.is_loaded() {
+            return Ok(());
+        }
+
+        self.meter.spend_slowly(block.raw_len)?;
+        self.settle_purge()?;
+        let block = &mut self.blocks[position];
+        let load = self.cache.budget().begin_load(block.raw_len);
+        self.cache.record_miss(block, now);
+        let path = self.paths.block(block.index);
+        let mut content =
+            match files::read_block(self.disk.as_ref(), &path, block.key.as_ref(), &block.hash) {
+                Ok(content) => {
+                    block.packed = content.compressed;
+                    content.data
+                }
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => Bytes::new(),
+                Err(error) => {
+                    self.unreadable = Some(block.index);
+                    return Err(self.read_failed(disk_error("read", &path, &error)));
+                }
+            };
+
+        match &mut block.loaded {
+            Some(loaded) => {
+                // The newest records are held already; the file gives what is before them.
+                content.truncate(loaded.start);
+                loaded.prepend(content);
+            }
+            None => block.loaded = Some(block::Loaded::whole(content)),
+        }
+
+        block.table = None;
+        let damage = block.index_and_find_damage();
+        let index = block.index;
+        // Handling damage loads further blocks.
+        drop(load);
+        self.cache.arm(now);
+        match damage {
+            None => {}
+            Some(missing) if missing.sequences.is_empty() => self.plan_mending(index),
+            Some(missing) => {
+                on_loss(self, position, missing);
+                // Counting the subjects of all blocks may have evicted this one, and a search
+                // would then pass over its sound messages.
+                if self.blocks.get(position).is_some_and(|block| !block.is_loaded()) {
+                    return self.load_block_with(position, on_loss);
+                }
+            }
+        }
+        self.cache.shrink(&mut self.blocks, position, now);
+        Ok(())
+    }
+
+    /// Tells the store's owner of a failed read, and returns its error.
+    fn read_failed(&mut self, error: StoreError) -> StoreError {
+        // A RAFT log has its own rules for what it retries.
+        let error = if self.is_log { error } else { StoreError::ReadFailed(error.to_string()) };
+        if !matches!(self.effects.back(), Some(StoreEffect::ReadFailed(_))) {
+            self.effects.push_back(StoreEffect::ReadFailed(error.clone()));
+        }
+        error
+    }
+
+    /// Loads a block whose subjects are then looked up in its index.
+    fn load_for_index(&mut self, position: usize) -> StoreResult<()> {
+        self.load_block(position)?;
+        self.pay_for_index(position)
+    }
+
+    /// Charges a quick read for a lookup among the loaded records of a block.
+    fn pay_for_index(&self, position: usize) -> StoreResult<()> {
+        let loaded = self.blocks.get(position).and_then(|block| block.loaded.as_ref());
+        let records = loaded.map_or(0, block::Loaded::unindexed);
+        let cost = COST_OF_INDEX_LOOKUP + records as u64 * COST_OF_VISIT;
+        if records > MAX_VISITED { self.meter.spend_slowly(cost) } else { self.meter.spend(cost) }
+    }
+
+    /// Removes messages with damaged records from the totals, and reports them as lost.
+    fn declare_lost(&mut self, position: usize, missing: block::MissingRecords) {
+        self.subtract_lost(position, missing);
+        // Which subjects the lost messages had is not known: the totals are counted anew.
+        self.rebuild_subjects();
+    }
+
+    /// Like [`FileStore::declare_lost`], for a caller that counts the subjects itself.
+    fn subtract_lost(&mut self, position: usize, missing: block::MissingRecords) {
+        let Some(block) = self.blocks.get_mut(position) else { return };
+        let count = missing.sequences.len() as u64;
+        let bytes = block.bytes.saturating_sub(missing.live_bytes);
+
+        for seq in &missing.sequences {
+            block.deleted.insert(*seq);
+        }
+        block.messages = block.messages.saturating_sub(count);
+        block.bytes = missing.live_bytes;
+        // Its highest record may be one of the damaged ones.
+        block.highest_seq = 0;
+        let index = block.index;
+        if block.messages == 0 {
+            block.set_empty();
+        } else if let Some(first) = block.deleted.next_absent(block.first.seq) {
+            block.first.seq = first;
+            block.first.timestamp = block.timestamp(first).unwrap_or(block.first.timestamp);
+            block.deleted.remove_below(first);
+        }
+
+        self.totals.messages = self.totals.messages.saturating_sub(count);
+        self.totals.bytes = self.totals.bytes.saturating_sub(bytes);
+        self.lost.sequences.extend(&missing.sequences);
+        self.lost.bytes += bytes;
+        self.remember_lost();
+        self.select_first();
+        self.index.mark_stale();
+
+        let (low, high) = (missing.sequences.first(), missing.sequences.last());
+        self.warn(format!(
+            "Message block {index}.blk is damaged: {count} messages ({bytes} bytes) between \
+             sequences {} and {} cannot be read",
+            low.copied().unwrap_or_default(),
+            high.copied().unwrap_or_default()
+        ));
+        self.report_unreadable();
+        self.effects.push_back(StoreEffect::RemovedMany { messages: count, bytes });
+
+        if let Err(error) = self.retire_summary(position) {
+            self.warn(format!("The next start may overlook the damage: {error}"));
+        }
+    }
+
+    /// Counts all subjects anew from the blocks, after messages went whose subjects are unknown.
+    fn rebuild_subjects(&mut self) {
+        // A quick read that has found damage must not give up halfway.
+        let meter = std::mem::take(&mut self.meter);
+        let counted = self.count_subjects();
+        self.meter = meter;
+        let Err(error) = counted else { return };
+
+        // The old entries still cover all blocks of their subjects, so lookups stay right. Their
+        // totals are too high, and must reach neither the limits nor the index file.
+        std::mem::take(&mut self.subjects).iter_unordered(|subject, info| {
+            self.subjects
+                .insert(subject, SubjectInfo { last: remove::LAST_BLOCK_IS_BOUND, ..*info });
+            true
+        });
+        self.fail(error);
+    }
+
+    /// Replaces the subject tree, if all blocks can be read.
+    fn count_subjects(&mut self) -> StoreResult<()> {
+        let mut subjects = SubjectTree::default();
+        for position in 0..self.blocks.len() {
+            let was_loaded = self.blocks[position].is_loaded();
+            if self.blocks[position].is_empty() {
+                continue;
+            }
+
+            let block = &self.blocks[position];
+            if let Some(listed) = self.listed_subjects(block) {
+                for it in listed.iter() {
+                    add_subject(&mut subjects, it.subject, it.total, block.index);
+                }
+                continue;
+            }
+
+            // A nested count for each damaged block would overflow the stack.
+            let messages = self.totals.messages;
+            self.load_block_with(position, Self::subtract_lost)?;
+            let is_damaged = self.totals.messages != messages;
+            let block = &mut self.blocks[position];
+            let index = block.index;
+            if let Some(loaded) = &mut block.loaded {
+                loaded.visit_subjects(|subject, messages| {
+                    add_subject(&mut subjects, subject, messages, index);
+                });
+            }
+            if !was_loaded && !is_damaged && position + 1 < self.blocks.len() {
+                self.blocks[position].unload();
+            }
+        }
+        self.subjects = subjects;
+        Ok(())
+    }
+
+    /// Sets the stream's first sequence from the blocks.
+    fn select_first(&mut self) {
+        match self.blocks.iter().find(|block| !block.is_empty()) {
+            Some(block) => self.totals.first = block.first,
+            None => {
+                self.totals.first =
+                    Mark { seq: self.totals.last.seq + 1, timestamp: Timestamp::ZERO.nanos() };
+            }
+        }
+    }
+
+    /// Time of a block's first message, looked up when it is not known.
+    fn refresh_first_time(&mut self, position: usize) -> StoreResult<()> {
+        let Some(block) = self.blocks.get(position) else { return Ok(()) };
+        if block.is_empty() || block.first.timestamp != 0 {
+            return Ok(());
+        }
+        if let Some(record) = self.read_cold(position, block.first.seq) {
+            self.blocks[position].first.timestamp = record.raw.timestamp;
+            return Ok(());
+        }
+        self.load_block(position)?;
+        if let Some(block) = self.blocks.get_mut(position)
+            && let Some(timestamp) = block.timestamp(block.first.seq)
+        {
+            block.first.timestamp = timestamp;
+        }
+        Ok(())
+    }
+
+    fn state_without_lists(&self) -> StreamState {
+        let totals = &self.totals;
+        let span = (totals.last.seq > totals.first.seq)
+            .then(|| (totals.last.seq - totals.first.seq + 1).saturating_sub(totals.messages));
+        StreamState {
+            messages: totals.messages,
+            bytes: totals.bytes,
+            first_seq: StreamSequence::new(totals.first.seq),
+            first_time: time_of(totals.first),
+            last_seq: StreamSequence::new(totals.last.seq),
+            last_time: time_of(totals.last),
+            num_subjects: self.subjects.len() as u64,
+            num_deleted: span.unwrap_or_default(),
+            consumers: self.consumers,
+            ..StreamState::default()
+        }
+    }
+
+    /// Checks what must hold between the calls; for tests and simulations.
+    ///
+    /// # Panics
+    /// When an invariant does not hold.
+    pub fn check_invariants(&self) {
+        let mut messages = 0;
+        let mut bytes = 0;
+        let mut last = 0;
+        for block in &self.blocks {
+            messages += block.messages;
+            bytes += block.bytes;
+            assert!(
+                block.table.is_none() || self.maintenance.summaries.has(block.index),
+                "the table of block {} has outlived its summary",
+                block.index
+            );
+            if block.is_empty() {
+                assert_eq!(block.first.seq, block.last.seq + 1, "empty block {}", block.index);
+                assert!(block.deleted.is_empty(), "empty block {} has deletes", block.index);
+            } else {
+                assert!(block.first.seq > last, "blocks overlap at {}", block.index);
+                let span = block.last.seq - block.first.seq + 1;
+                assert_eq!(span - block.deleted.len(), block.messages, "block {}", block.index);
+                assert!(!block.deleted.contains(block.first.seq), "block {}", block.index);
+            }
+            assert!(
+                block.last.seq >= last,
+                "blocks out of order at {}: {:?}",
+                block.index,
+                self.blocks.iter().map(|b| (b.index, b.first.seq, b.last.seq)).collect::<Vec<_>>()
+            );
+            last = block.last.seq;
+        }
+
+        assert_eq!(messages, self.totals.messages);
+        assert_eq!(bytes, self.totals.bytes);
+        assert!(last <= self.totals.last.seq);
+        if messages > 0 {
+            let first = self.blocks.iter().find(|block| !block.is_empty());
+            assert_eq!(first.map(|block| block.first.seq), Some(self.totals.first.seq));
+        }
+
+        let mut indexed = 0;
+        self.subjects.iter_unordered(|_, info| {
+            assert!(info.total > 0 && info.first_block <= info.last_block);
+            indexed += info.total;
+            true
+        });
+
+        if self.failed.is_none() {
+            assert!(indexed <= messages);
+            self.reclaimer.check_invariants(|index| self.position_of_block(index).is_some());
+        }
+        if let Some(last) = self.blocks.back().filter(|_| self.failed.is_none()) {
+            assert!(!self.maintenance.summaries.has(last.index), "the last block has a summary");
+        }
+        if !self.closed {
+            self.cache.check_invariants(&self.blocks);
+        }
+    }
+}
+
+fn time_of(mark: Mark) -> Timestamp {
+    if mark.timestamp == 0 { Timestamp::ZERO } else { Timestamp::from_nanos(mark.timestamp) }
+}
+
+fn add_subject(subjects: &mut SubjectTree<SubjectInfo>, subject: &[u8], messages: u64, block: u32) {
+    if subject.is_empty() || messages == 0 {
+        return;
+    }
+    let fresh = SubjectInfo { total: 0, first_block: block, last_block: block, last: 0 };
+    if let Some((info, _)) = subjects.entry_or_insert_with(subject, || fresh) {
+        info.total += messages;
+        info.first_block = info.first_block.min(block);
+        info.last_block = info.last_block.max(block);
+        info.last = 0;
+    }
+}

@@ -1,0 +1,296 @@
+//! Reading single records of blocks that are not loaded.
+//!
+//! Random reads in a large stream, or updates of a large key-value stream, would otherwise load a
+//! whole block per record. Every block that was once appended to or loaded keeps the offsets of
+//! some records ([`Marks`]), and any other block takes them from its index. So only the span
+//! between two marks is read, or a larger window for sequential readers ([`super::readahead`]). A
+//! read that meets anything unexpected loads the block, which handles corruption.
+
+use bytes::Bytes;
+
+use super::FileStore;
+use super::block::Block;
+use super::readahead::{WINDOW, Window};
+use super::record::{RawRecord, RecordKind};
+use jetstream_disk::{OpenMode, read_full_at};
+use jetstream_util::varint::{put_uvarint, take_uvarint};
+
+/// Bytes between two marks, at least.
+const SPACING: u32 = 16 << 10;
+/// A read at most this many sequences after the previous one counts as sequential.
+const NEAR: u64 = 64;
+/// The first window of a sequential reader, who may want only a few adjacent messages.
+const FIRST_WINDOW: u64 = 64 << 10;
+/// Single reads after which a block of a stream that fits into the cache is loaded.
+const READS_BEFORE_LOADING: u32 = 32;
+/// The maximum number of bytes behind a block's last mark that are read for one record. Only a load
+/// marks them.
+const MAX_UNMARKED: u64 = 2 << 20;
+/// What a quick read pays at least for asking the disk.
+pub(super) const COST_OF_SEEK: u64 = 128 << 10;
+
+/// Where some records of a block begin: offset and sequence, both ascending.
+#[derive(Debug, Default)]
+pub(super) struct Marks {
+    places: Vec<(u32, u64)>,
+    /// The sequence of the last single read, and the number of such reads.
+    last_read: u64,
+    reads: u32,
+    /// The sequence at which a filtered reader is known to need a window.
+    pub window_at: u64,
+    /// The block's index was asked for its marks already.
+    has_asked_index: bool,
+}
+
+impl Marks {
+    /// Records a message record. Records must be noted in offset order.
+    #[inline]
+    pub(super) fn record(&mut self, offset: u32, seq: u64) {
+        match self.places.last() {
+            Some((last, _)) if offset - last < SPACING => {}
+            _ => self.places.push((offset, seq)),
+        }
+    }
+
+    /// Records a message record that was read, if it lies after the last mark.
+    fn record_read(&mut self, offset: u32, seq: u64) {
+        if self.places.last().is_none_or(|(last, marked)| *last < offset && *marked < seq) {
+            self.record(offset, seq);
+        }
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.places.clear();
+        self.reads = 0;
+        self.has_asked_index = false;
+    }
+
+    /// Appends the marks in the form that they have in a summary.
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        put_uvarint(out, self.places.len() as u64);
+        let (mut last_offset, mut last_seq) = (0_u32, 0_u64);
+        for &(offset, seq) in &self.places {
+            put_uvarint(out, u64::from(offset - last_offset));
+            put_uvarint(out, seq - last_seq);
+            (last_offset, last_seq) = (offset, seq);
+        }
+    }
+
+    /// Takes encoded marks off `input`. Returns `None` unless they lie within `raw_len` bytes.
+    pub(super) fn decode(input: &mut &[u8], raw_len: u64) -> Option<Marks> {
+        let mut marks = Marks::default();
+        let (mut offset, mut seq) = (0_u64, 0_u64);
+        for _ in 0..take_uvarint(input)? {
+            offset = offset.checked_add(take_uvarint(input)?).filter(|it| *it < raw_len)?;
+            seq = seq.checked_add(take_uvarint(input)?)?;
+            marks.record_read(u32::try_from(offset).ok()?, seq);
+        }
+        Some(marks)
+    }
+
+    /// The offsets between which the record of a sequence begins; the second is open at the end.
+    fn around(&self, seq: u64) -> Option<(u32, Option<u32>)> {
+        let after = self.places.partition_point(|(_, marked)| *marked <= seq);
+        let (start, _) = *self.places.get(after.checked_sub(1)?)?;
+        Some((start, self.places.get(after).map(|(offset, _)| *offset)))
+    }
+}
+
+/// A verified record that was read without loading its block.
+#[derive(Debug, Clone)]
+pub(super) struct ColdRecord {
+    pub raw: RawRecord,
+    /// The record's bytes up to the end of its payload.
+    pub bytes: Bytes,
+}
+
+impl Block {
+    /// Whether the record of a live sequence is only in the file, where the marks may find it.
+    #[inline]
+    fn is_cold(&self, seq: u64) -> bool {
+        !self.packed && self.loaded.as_ref().is_none_or(|it| it.start > 0 && seq < it.base)
+    }
+
+    /// Whether only the newest records are in memory, and they include all from `seq` on.
+    #[inline]
+    pub(super) fn has_tail_from(&self, seq: u64) -> bool {
+        self.loaded.as_ref().is_some_and(|loaded| loaded.start > 0 && seq >= loaded.base)
+    }
+}
+
+impl FileStore {
+    /// Reads a live record without loading its block, if that is the cheaper way and all goes well.
+    pub(super) fn read_cold(&mut self, position: usize, seq: u64) -> Option<ColdRecord> {
+        let block = self.blocks.get(position)?;
+        if block.packed && block.loaded.is_none() {
+            return self.cache.find(block.index, seq, self.now);
+        }
+        if !block.is_cold(seq) {
+            return None;
+        }
+        if let Some(record) = self.cache.find(block.index, seq, self.now) {
+            return Some(record);
+        }
+
+        // Blocks that were taken over from an index file have no marks before they are read.
+        let begins = block.marks.places.is_empty() && block.next_live(0) == Some(seq);
+        if begins || self.cache.windows().ends_before(block.index, seq, NEAR) {
+            return self.open_window(position, seq, WINDOW);
+        }
+        self.complete_marks(position, seq);
+        let block = &self.blocks[position];
+        if block.marks.window_at == seq {
+            return self.open_window(position, seq, WINDOW);
+        }
+        if self.is_sequential(block, seq) {
+            return self.open_window(position, seq, FIRST_WINDOW);
+        }
+
+        let (start, end) = self.span_of(block, seq)?;
+        let piece = self.read_piece(block, start, end)?;
+        let (raw, at) = find(&piece, block, seq)?;
+        let index = block.index;
+        let marks = &mut self.blocks.get_mut(position)?.marks;
+        marks.last_read = seq;
+        marks.reads = marks.reads.saturating_add(1);
+        let bytes = Bytes::from(piece).slice(at..at + raw.payload.end);
+        let record = ColdRecord { raw, bytes };
+        if self.config.max_msgs_per_subject > 0 {
+            self.cache.keep_record(index, record.clone(), self.now);
+        }
+        Some(record)
+    }
+
+    /// Takes the marks of a block from its index, unless it has marks close to `seq`.
+    fn complete_marks(&mut self, position: usize, seq: u64) {
+        let block = &self.blocks[position];
+        let is_close = |(start, end): (u32, Option<u32>)| {
+            let span = end.map_or(block.raw_len, u64::from).saturating_sub(start.into());
+            span <= 2 * u64::from(SPACING)
+        };
+        if block.marks.has_asked_index || block.marks.around(seq).is_some_and(is_close) {
+            return;
+        }
+
+        let Some(indexed) = self.indexed_marks(position) else { return };
+        let marks = &mut self.blocks[position].marks;
+        marks.has_asked_index = true;
+        if !indexed.places.is_empty() {
+            marks.places = indexed.places;
+        }
+    }
+
+    /// Whether [`FileStore::read_cold`] knows where to find the record. It reads only the index.
+    pub(super) fn can_read_cold(&mut self, position: usize, seq: u64) -> bool {
+        if !self.blocks.get(position).is_some_and(|block| block.is_cold(seq)) {
+            return false;
+        }
+        self.complete_marks(position, seq);
+        let block = &self.blocks[position];
+        self.span_of(block, seq).is_some()
+            || self.is_sequential(block, seq)
+            || self.cache.find(block.index, seq, self.now).is_some()
+    }
+
+    /// Whether a reader that goes backwards should load the block for `seq`. Windows only reach
+    /// forward, and single reads never have a block loaded if the stream exceeds the cache.
+    pub(super) fn is_read_backwards(&self, position: usize, seq: u64) -> bool {
+        let follows = |it: &Block| (1..=NEAR).contains(&it.marks.last_read.saturating_sub(seq));
+        self.blocks.get(position).is_some_and(|it| it.is_cold(seq) && follows(it))
+            && !self.cache.fits(&self.blocks)
+    }
+
+    /// Whether reading `seq` continues an earlier read.
+    fn is_sequential(&self, block: &Block, seq: u64) -> bool {
+        let last_read = block.marks.last_read;
+        self.cache.windows().ends_before(block.index, seq, NEAR)
+            || (last_read != 0 && seq.wrapping_sub(last_read) <= NEAR)
+    }
+
+    /// The offsets between which a record lies. `None` if its block is better loaded.
+    fn span_of(&self, block: &Block, seq: u64) -> Option<(u32, u64)> {
+        if block.marks.reads >= READS_BEFORE_LOADING && self.cache.fits(&self.blocks) {
+            return None;
+        }
+        match block.marks.around(seq)? {
+            // A block that was appended to after a start has no marks in what it had before.
+            (start, Some(end)) if block.loaded.is_some() && u64::from(end - start) > WINDOW => None,
+            (start, Some(end)) => Some((start, end.into())),
+            (start, None) => {
+                let is_near = block.raw_len.saturating_sub(start.into()) <= MAX_UNMARKED;
+                is_near.then_some((start, block.raw_len))
+            }
+        }
+    }
+
+    /// Reads the piece of a block in which a reader goes on with `seq`, of at least `len` bytes.
+    fn open_window(&mut self, position: usize, seq: u64, len: u64) -> Option<ColdRecord> {
+        let block = self.blocks.get(position)?;
+        let (start, end) = match block.marks.places.as_slice() {
+            [] => (0, None),
+            _ => block.marks.around(seq)?,
+        };
+        // Behind the last mark, the record may be anywhere.
+        let (end, len) = end.map_or((0, WINDOW), |end| (u64::from(end), len));
+        let end = end.max(u64::from(start) + len).min(block.raw_len);
+        let piece = self.read_piece(block, start, end)?;
+        let window = Window::new(block.index, piece, &block.hash, self.now);
+        let index = block.index;
+        let marks = &mut self.blocks.get_mut(position)?.marks;
+        for (seq, at) in window.records() {
+            marks.record_read(start + at, *seq);
+        }
+        self.cache.add_window(window, self.now);
+        self.cache.find(index, seq, self.now)
+    }
+
+    /// Copies the window that begins with `seq` from a compressed block that was just loaded, if the
+    /// next round of the budget may evict the block. The file cannot be read in pieces.
+    pub(super) fn keep_unpacked_window(&mut self, position: usize, seq: u64) {
+        if self.cache.is_under_pressure()
+            && let Some(block) = self.blocks.get_mut(position).filter(|block| block.packed)
+            && let Some(loaded) = &mut block.loaded
+            && let Some(start) = loaded.record_offset(seq)
+            && let Some(rest) = loaded.contiguous().get(start..)
+        {
+            let piece = rest.get(..WINDOW as usize).unwrap_or(rest).to_vec();
+            self.cache.add_window(Window::new(block.index, piece, &block.hash, self.now), self.now);
+        }
+    }
+
+    /// The bytes of a block from `start` to `end`, in the clear.
+    pub(super) fn read_piece(&self, block: &Block, start: u32, end: u64) -> Option<Vec<u8>> {
+        let start = u64::from(start);
+        let len = end.min(block.written).checked_sub(start)?;
+        self.meter.spend(len.max(COST_OF_SEEK)).ok()?;
+        let mut piece = vec![0; usize::try_from(len).ok()?];
+        let read = match &block.file {
+            Some(file) => read_full_at(file.as_ref(), &mut piece, start),
+            None => {
+                let file = self.disk.open(&self.paths.block(block.index), OpenMode::Read).ok()?;
+                read_full_at(file.as_ref(), &mut piece, start)
+            }
+        };
+        if read.ok()? != piece.len() {
+            return None;
+        }
+        if let Some(key) = &block.key {
+            key.apply_keystream(&mut piece, start);
+        }
+        Some(piece)
+    }
+}
+
+/// Finds and verifies the record of `seq` in a piece of its block.
+fn find(piece: &[u8], block: &Block, seq: u64) -> Option<(RawRecord, usize)> {
+    let mut at = 0;
+    loop {
+        let rest = piece.get(at..)?;
+        let raw = RawRecord::parse(rest).ok()?;
+        if raw.kind == RecordKind::Message && raw.seq == seq {
+            raw.clone().verify(rest, &block.hash).ok()?;
+            return Some((raw, at));
+        }
+        at += raw.len;
+    }
+}

@@ -1,0 +1,135 @@
+//! Loading ahead the blocks that a publish or a removal will need, preparing the directory and the
+//! key of a new block, and making room on a full disk.
+
+use super::FileStore;
+use super::record::NewRecord;
+use crate::Access;
+use crate::error::StoreResult;
+use crate::filter::SubjectFilter;
+use crate::limits::limit;
+use jetstream_api::config::DiscardPolicy;
+
+impl FileStore {
+    /// Loads and indexes the blocks that `access` needs. It changes no message.
+    pub(super) fn load_for(&mut self, access: &Access<'_>) -> StoreResult<()> {
+        match access {
+            Access::Read(seq) => self.next_message(&SubjectFilter::All, seq.get()).map(drop),
+            Access::Metadata(seq) => self.find_metadata(seq.get()).map(drop),
+            Access::Remove(seq) => {
+                self.prepare_key(NewRecord::tombstone(seq.get(), 0).encoded_len())?;
+                self.load_for_request(seq.get())
+            }
+            Access::Expire(seq) => {
+                if self.has_displaced() {
+                    self.meter.spend_slowly(0)?;
+                    self.removable()?;
+                    self.bury_displaced()?;
+                }
+                self.load_for(&Access::Remove(*seq))
+            }
+            Access::Sync(seq) if seq.get() <= self.syncs.durable() => Ok(()),
+            Access::Skip(count) if !self.must_sync_before_skip(*count) => Ok(()),
+            Access::Sync(_) | Access::Skip(_) => {
+                self.meter.spend_slowly(0)?;
+                self.sync_now().map(drop)
+            }
+            Access::Publish { subject, bytes, last_of } => {
+                if let Some(subject) = last_of
+                    && let Some(seq) = self.last_of_subject(subject)?
+                    && let Some(position) = self.position_of(seq)
+                    && !self.blocks[position].has_tail_from(seq)
+                    && !self.can_read_cold(position, seq)
+                {
+                    self.load_block(position)?;
+                }
+
+                if self.must_sync_before(*bytes) && self.failed.is_none() {
+                    self.meter.spend_slowly(0)?;
+                    self.sync_now()?;
+                }
+
+                // A new block needs the message directory, which a purge is replacing.
+                if self.syncs.is_purging() && !self.last_block_takes(*bytes) {
+                    self.meter.spend_slowly(0)?;
+                    self.settle_purge()?;
+                }
+
+                self.prepare_key(*bytes)?;
+                if self.finds_room_slowly(*bytes) {
+                    self.meter.spend_slowly(0)?;
+                    self.sync_now()?;
+                }
+                self.load_for_limits(subject, *bytes)
+            }
+        }
+    }
+
+    /// Writes the key of the next block, if a record of that length would start the block.
+    fn prepare_key(&mut self, bytes: u64) -> StoreResult<()> {
+        if let Some(index) = self.missing_key()
+            && self.failed.is_none()
+            && !self.last_block_takes(bytes)
+        {
+            self.meter.spend_slowly(0)?;
+            self.write_key_ahead(index)?;
+        }
+        Ok(())
+    }
+
+    fn load_for_limits(&mut self, subject: &[u8], bytes: u64) -> StoreResult<()> {
+        if let Some(max) = limit(self.config.max_msgs_per_subject)
+            && self.subjects.find(subject).is_some_and(|info| info.total >= max)
+            && let Some(oldest) = self.first_of_subject(subject)?
+        {
+            self.load_for_removal(oldest)?;
+        }
+        let totals = &self.totals;
+        let is_full = limit(self.config.max_msgs).is_some_and(|max| totals.messages >= max)
+            || limit(self.config.max_bytes).is_some_and(|max| totals.bytes + bytes > max);
+        if is_full && self.config.discard == DiscardPolicy::Old {
+            self.load_for_removal(totals.first.seq)?;
+        }
+        Ok(())
+    }
+
+    /// Prepares a removal by a limit. Admitting the new message may need the block too.
+    fn load_for_removal(&mut self, seq: u64) -> StoreResult<()> {
+        let Some(position) = self.position_of(seq) else { return Ok(()) };
+        if !self.removes_cold(position, seq) {
+            self.load_block(position)?;
+        }
+        Ok(())
+    }
+
+    /// Prepares a requested removal, for which a table is enough. After a start, retention asks
+    /// this for every delivered message, and mostly needs only its subject.
+    fn load_for_request(&mut self, seq: u64) -> StoreResult<()> {
+        let Some(position) = self.position_of(seq) else { return Ok(()) };
+        let had_table = self.blocks[position].table.is_some();
+        if had_table || !self.removes_cold(position, seq) {
+            self.load_outlines(position)?;
+        }
+
+        // Consumers in many blocks must not evict each other's tables for ever.
+        let block = &mut self.blocks[position];
+        if !had_table && block.table.is_some() {
+            self.cache.record_miss(block, self.now);
+        }
+        Ok(())
+    }
+
+    /// Whether [`FileStore::take_out`] can do with a read of the one record. After a block's first
+    /// message it also needs the time of the next message.
+    fn removes_cold(&mut self, position: usize, seq: u64) -> bool {
+        let block = &self.blocks[position];
+        block.has_tail_from(seq)
+            || (!self.is_worth_loading_to_remove(position, seq)
+                && self.can_read_cold(position, seq))
+    }
+
+    /// The removal of a block's first message is mostly followed by that of the next messages.
+    /// Under pressure, a round would evict the block before then.
+    pub(super) fn is_worth_loading_to_remove(&self, position: usize, seq: u64) -> bool {
+        self.blocks[position].first.seq == seq && !self.cache.is_under_pressure()
+    }
+}

@@ -1,0 +1,1005 @@
+//! Purge, compact and truncate.
+
+use std::collections::VecDeque;
+use std::ops::RangeInclusive;
+
+use bytes::Bytes;
+
+use super::block::{Block, Loaded, Mark};
+use super::files::{disk_error, read_block, replace_block};
+use super::index_db::{IndexedSubject, IndexedSubjects};
+use super::index_search::Prepared;
+use super::lookup::{Candidate, MAX_REQUESTED, sublist_indexes, visit_matches};
+use super::reclaimer::{Reclaimer, URGENT_BYTES};
+use super::record::{NamedHash, RawRecord, RecordKind};
+use super::remove::{LAST_BLOCK_IS_BOUND, Removal};
+use super::scan::{ScanItem, scan_verified};
+use super::{FileStore, Totals};
+use crate::deletes::DeleteBlock;
+use crate::error::{StoreError, StoreResult};
+use crate::filter::SubjectFilter;
+use crate::{PurgeRequest, StoreEffect};
+use jetstream_api::config::StoreCompression;
+use jetstream_api::types::MAX_SEQUENCE;
+use jetstream_api::types::StreamSequence;
+use jetstream_disk::{DiskJob, OpenMode, remove_dir_if_exists, write_new};
+use jetstream_util::time::Timestamp;
+
+/// A purge of more messages from the start of a stream drops whole blocks, without the tombstones
+/// for which a full disk has no room.
+const MAX_PURGED_SINGLY: u64 = 1_000;
+/// The most messages in a [`StoreEffect::Listed`]. A store with no more messages is quickly counted.
+const MAX_LISTED: u64 = 1_000;
+/// A purge of more messages from one block reads the block's table instead of their records.
+const MAX_READ_SINGLY: usize = 8;
+/// The same limit for a block without a table, which has to be loaded instead.
+const MAX_READ_WITHOUT_TABLE: usize = 128;
+
+/// What is known of the messages that match a filter.
+struct Matches {
+    /// `None` for subjects that are not indexed.
+    total: Option<u64>,
+    /// The number of their subjects.
+    subjects: usize,
+    /// The numbers of the blocks that may have them.
+    blocks: RangeInclusive<u32>,
+}
+
+impl FileStore {
+    /// Removes everything; the next message gets `next`, or one past the last sequence.
+    ///
+    /// A new block with a tombstone for the last sequence is synced in a new directory, which then
+    /// replaces the message directory: after a crash either all messages are there or none. The
+    /// slow disk work runs in a sync, which has started when this returns.
+    ///
+    /// On a full disk, the oldest blocks are removed first to make room, and the purge completes at
+    /// once. That also clears the full-disk failure, since the unwritten data is purged.
+    pub(super) fn purge_to(&mut self, next: Option<u64>) -> StoreResult<u64> {
+        self.check_open()?;
+        // A failure shows in `writable` below.
+        let _ = self.settle_purge();
+        if self.failed.can_retry()
+            && matches!(self.failed.error(), Some(StoreError::Exhausted(_)))
+            && let Err(error @ StoreError::Exhausted(_)) = self.write_again()
+        {
+            // A purge makes room, but frees no descriptor.
+            return Err(error);
+        }
+        let mut is_full = match self.writable() {
+            Ok(()) => false,
+            Err(error) if error.is_passing() => true,
+            Err(error) => return Err(error),
+        };
+
+        let Totals { messages: held, mut last, .. } = self.totals;
+        if let Some(next) = next.filter(|next| *next > last.seq + 1) {
+            last.seq = next - 1;
+        }
+        let index = match self.blocks.back() {
+            None => self.maintenance.next_block_index,
+            Some(block) => block.index.checked_add(1).ok_or(StoreError::NoMessageBlock)?,
+        };
+        let before = std::mem::replace(&mut self.totals.last, last);
+
+        let mut redo_meta = false;
+        if is_full && self.settle_sync().is_err() {
+            // Drop the failing sync, which would block the purge.
+            redo_meta = self.syncs.give_up();
+        }
+
+        let mut swapped = self.swap_directory(index, last);
+        if !is_full
+            && let Err(error @ StoreError::Exhausted(_)) = &swapped
+            && self.discard_staged(index)
+        {
+            self.totals.last = before;
+            return Err(error.clone());
+        }
+        if swapped.as_ref().is_err_and(StoreError::is_passing) {
+            is_full = true;
+            let _ = self.settle_sync();
+            let _ = remove_dir_if_exists(self.disk.as_ref(), &self.paths.new_msgs());
+            swapped = self.purge_first_blocks().and_then(|()| self.swap_directory(index, last));
+        }
+        match swapped {
+            Ok(block) => {
+                self.blocks.clear();
+                self.blocks.push_back(block);
+            }
+            Err(error) => {
+                self.totals.last = before;
+                return Err(self.fail(error));
+            }
+        }
+
+        let Totals { messages, bytes, .. } = self.totals;
+        self.totals = Totals {
+            messages: 0,
+            bytes: 0,
+            first: Mark { seq: last.seq + 1, timestamp: Timestamp::ZERO.nanos() },
+            last,
+        };
+        self.subjects.clear();
+        self.expiry.clear();
+        self.maintenance.forget_all_blocks(index);
+        self.reclaimer = Reclaimer::default();
+        self.index = Default::default();
+        self.index.mark_stale();
+        self.clear_failure();
+        self.overdue_limits = None;
+        self.report_many(messages, bytes);
+
+        if is_full {
+            self.settle_sync()?;
+        }
+        if redo_meta {
+            self.change_meta()?;
+        }
+        Ok(held)
+    }
+
+    /// Cleans up after a purge that could not stage its block. Returns whether the store can go on:
+    /// for a staged key, recovery would remove the block that later gets this `index`.
+    fn discard_staged(&self, index: u32) -> bool {
+        let staging = self.paths.new_msgs();
+        let has_key = self.has_file(&staging.join(format!("{index}.key")));
+        // Recovery or the next purge removes what stays.
+        let _ = remove_dir_if_exists(self.disk.as_ref(), &staging);
+        has_key == Ok(false)
+    }
+
+    fn swap_directory(&mut self, index: u32, last: Mark) -> StoreResult<Block> {
+        let staging = self.paths.new_msgs();
+        let old = self.paths.purged();
+        let disk = self.disk.clone();
+        let failed = |action: &str, path: &std::path::Path| {
+            let action = action.to_owned();
+            let path = path.to_path_buf();
+            move |error: std::io::Error| disk_error(&action, &path, &error)
+        };
+
+        remove_dir_if_exists(disk.as_ref(), &staging).map_err(failed("remove", &staging))?;
+        disk.create_dir_all(&staging).map_err(failed("create", &staging))?;
+        let mut swap = DiskJob::default();
+        let mut key = None;
+        if let Some((new_key, content)) = self.generate_key(index) {
+            // The job syncs the key, so that the shard does not wait for the disk.
+            let path = staging.join(format!("{index}.key.tmp"));
+            write_new(disk.as_ref(), &path, &content).map_err(failed("write", &path))?;
+            swap.sync_named(disk.clone(), path.clone());
+            swap.rename(disk.clone(), path, staging.join(format!("{index}.key")));
+            key = Some(new_key);
+        }
+        // The block is renamed last, because its final name tells recovery to finish the purge.
+        let mut block = self.create_block_in(&staging, index, "blk.tmp", key)?;
+        if last.seq > 0 {
+            let record = super::record::NewRecord::tombstone(last.seq, last.timestamp);
+            block.append(&record, self.cache.spare_tails()).ok_or(StoreError::MessageTooLarge)?;
+        }
+        let path = staging.join(format!("{index}.blk.tmp"));
+        super::append::write_pending(disk.as_ref(), &path, &mut block)
+            .map_err(failed("write", &path))?;
+
+        if let Some(content) = self.sources_content() {
+            // The messages that hold the source positions are about to be purged.
+            swap.replace_if_room(disk.clone(), self.paths.sources_db(), content);
+        }
+        if let Some(file) = &block.file {
+            swap.sync_file(file.clone(), path.clone());
+        }
+        block.unsynced_from = None;
+        swap.rename(disk.clone(), path, staging.join(format!("{index}.blk")));
+        swap.sync_dir(disk.clone(), staging.clone());
+        swap.remove_dir(disk.clone(), old.clone());
+        // Durable before the old directory goes: from here on recovery finishes the purge.
+        swap.sync_dir(disk.clone(), self.paths.dir.clone());
+        swap.rename_or_remove(disk.clone(), self.paths.msgs.clone(), old);
+        swap.rename(disk.clone(), staging, self.paths.msgs.clone());
+        swap.sync_dir(disk, self.paths.dir.clone());
+
+        self.syncs.start_purge(swap, last.seq);
+        Ok(block)
+    }
+
+    /// Removes what `request` names.
+    pub(super) fn purge_request(&mut self, request: &PurgeRequest) -> StoreResult<u64> {
+        let before = self.totals.bytes;
+        let messages = self.remove_requested(request)?;
+        if before.saturating_sub(self.totals.bytes) >= URGENT_BYTES {
+            self.look_for_garbage();
+        }
+        Ok(messages)
+    }
+
+    fn remove_requested(&mut self, request: &PurgeRequest) -> StoreResult<u64> {
+        self.removable()?;
+        let below = request.below.get();
+        if below == 1 {
+            return Ok(0);
+        }
+        if request.filter.is_all() {
+            if below > 1 {
+                return self.compact_to(below);
+            }
+            if request.keep == 0 {
+                return self.purge_to(None);
+            }
+        }
+
+        let Matches { total, subjects, blocks } = self.matches(&request.filter);
+        let wanted = match total {
+            Some(total) => total.saturating_sub(request.keep),
+            None if request.keep > 0 => 0,
+            None => u64::MAX,
+        };
+        let is_listed =
+            !request.filter.is_all() && wanted <= MAX_LISTED && self.totals.messages > MAX_LISTED;
+        if wanted == 0 {
+            self.effects.extend(is_listed.then(|| StoreEffect::Listed(Box::default())));
+            return Ok(0);
+        }
+        if request.filter.is_all()
+            && wanted > MAX_PURGED_SINGLY
+            && let Some(first_kept) = self.nth_live(wanted)
+        {
+            return self.compact_to(first_kept);
+        }
+
+        let candidates = match &request.filter {
+            SubjectFilter::Wildcard(_) | SubjectFilter::Any(_) if subjects <= MAX_REQUESTED => {
+                Some(self.candidates(&request.filter)?)
+            }
+            _ => None,
+        };
+        let search = (&request.filter, candidates.as_deref());
+
+        let (mut messages, mut bytes) = (0u64, 0u64);
+        let mut last_removed = 0u64;
+        let mut listed = Vec::new();
+        let mut position = self.blocks.partition_point(|block| block.index < *blocks.start());
+        let Totals { messages: mut held, first, .. } = self.totals;
+        // The matches that turn out to be damaged, each at the lowest sequence that it can have.
+        // They count towards `wanted`, or messages that are to be kept would go in their place.
+        let mut lost: Vec<u64> = Vec::new();
+        'blocks: while messages < wanted
+            && let Some(block) = self.blocks.get(position).filter(|b| blocks.contains(&b.index))
+            && (below == 0 || block.first.seq < below)
+        {
+            let found = self.matches_in_block(position, search, below, wanted - messages);
+            for seq in found.inspect_err(|_| self.report_many(messages, bytes))? {
+                if request.keep > 0 && self.totals.messages + messages != held {
+                    // A store that could not count its subjects anew has failed.
+                    self.removable()?;
+                    held = self.totals.messages + messages;
+                    let left = self.matches(&request.filter).total.unwrap_or(0);
+                    let count = total.unwrap_or(0).saturating_sub(messages + left) as usize;
+                    lost = self.lost.sequences.range(first.seq..).take(count).copied().collect();
+                }
+                if messages + lost.partition_point(|it| *it < seq) as u64 >= wanted {
+                    break 'blocks;
+                }
+
+                let taken = self.take_out(seq, Removal::Request);
+                if let Some(removed) = taken.inspect_err(|_| self.report_many(messages, bytes))? {
+                    messages += 1;
+                    bytes += removed.bytes;
+                    last_removed = seq;
+                    if is_listed {
+                        // A slice would keep its whole block in memory.
+                        listed.push((seq.into(), Bytes::copy_from_slice(&removed.subject)));
+                    }
+                }
+            }
+            // Removals only append blocks, so the position stays valid.
+            position += 1;
+        }
+
+        match messages {
+            0 => {}
+            1 => {
+                let (sequence, subject) = listed.pop().unwrap_or_else(|| {
+                    let filter = request.filter.as_subject().unwrap_or_default();
+                    (StreamSequence::new(last_removed), Bytes::copy_from_slice(filter))
+                });
+                self.effects.push_back(StoreEffect::Removed { sequence, subject, bytes });
+            }
+            _ => self.effects.push_back(StoreEffect::RemovedMany { messages, bytes }),
+        }
+        if is_listed {
+            self.effects.push_back(StoreEffect::Listed(listed.into()));
+        }
+        self.tidy()?;
+        Ok(messages)
+    }
+
+    /// The sequence of the message that has `count` messages before it.
+    fn nth_live(&self, mut count: u64) -> Option<u64> {
+        for block in &self.blocks {
+            if count < block.messages {
+                return (0..count).try_fold(block.first.seq, |seq, _| block.next_live(seq + 1));
+            }
+            count -= block.messages;
+        }
+        None
+    }
+
+    /// How many messages match, and in which blocks they may be.
+    fn matches(&self, filter: &SubjectFilter) -> Matches {
+        if filter.is_all() {
+            return Matches {
+                total: Some(self.totals.messages),
+                subjects: 0,
+                blocks: 0..=u32::MAX,
+            };
+        }
+        if let SubjectFilter::Literal(subject) = filter
+            && !sublist_indexes(subject)
+        {
+            // Subjects that are not indexed need a scan.
+            return Matches { total: None, subjects: 0, blocks: 0..=u32::MAX };
+        }
+        let (mut total, mut subjects) = (0, 0);
+        let (mut first, mut last) = (u32::MAX, 0);
+        filter.visit(&self.subjects, |_, info| {
+            total += info.total;
+            subjects += 1;
+            first = first.min(info.first_block);
+            last = last.max(info.last_block);
+            true
+        });
+        Matches { total: Some(total), subjects, blocks: first..=last }
+    }
+
+    /// The first matches in a block below `below`, if that is not 0; at most `max`.
+    fn matches_in_block(
+        &mut self,
+        position: usize,
+        (filter, candidates): (&SubjectFilter, Option<&[Candidate]>),
+        below: u64,
+        max: u64,
+    ) -> StoreResult<Vec<u64>> {
+        let mut found = Vec::new();
+        if self.blocks[position].is_empty() {
+            return Ok(found);
+        }
+
+        let prepared = if filter.is_all() {
+            // No index lists the messages without a subject.
+            self.load_block(position).map(|()| Prepared::Loaded)?
+        } else {
+            self.prepare_search(position, filter, candidates)?
+        };
+        match prepared {
+            Prepared::RuledOut => return Ok(found),
+            Prepared::Listed => return self.listed_for_purge(position, below, max),
+            Prepared::Loaded => {}
+        }
+
+        let block = &mut self.blocks[position];
+        let sequences = block.first.seq..if below == 0 { u64::MAX } else { below };
+        let Some(loaded) = &mut block.loaded else { return Ok(found) };
+        visit_matches(loaded, filter, sequences, &self.meter, |seq| {
+            found.push(seq);
+            (found.len() as u64) < max
+        });
+        Ok(found)
+    }
+
+    /// Does [`FileStore::matches_in_block`] with the matches from the block's index.
+    fn listed_for_purge(&mut self, position: usize, below: u64, max: u64) -> StoreResult<Vec<u64>> {
+        let block = &self.blocks[position];
+        let listed = block.listed_from(0).take_while(|seq| below == 0 || *seq < below);
+        let found = Vec::from_iter(listed.take(usize::try_from(max).unwrap_or(usize::MAX)));
+
+        let has_table = self.maintenance.summaries.has(block.index);
+        let most = if has_table { MAX_READ_SINGLY } else { MAX_READ_WITHOUT_TABLE };
+        let Some(&first) = found.first() else { return Ok(found) };
+        // Without the table, removing a compressed message loads the block.
+        if found.len() > most
+            || !(block.has_tail_from(first) || self.can_read_cold(position, first))
+        {
+            self.load_outlines(position)?;
+        }
+        Ok(found)
+    }
+
+    /// Removes everything below `seq`.
+    pub(super) fn compact_to(&mut self, seq: u64) -> StoreResult<u64> {
+        self.removable()?;
+        if seq == 0 {
+            return self.purge_to(None);
+        }
+        // An empty stream that has used all sequences begins after the last one.
+        if seq > MAX_SEQUENCE + 1 {
+            return Err(StoreError::SequencesExhausted);
+        }
+        if seq > self.totals.last.seq {
+            return self.purge_to(Some(seq));
+        }
+        if self.totals.messages == 0 || seq <= self.totals.first.seq {
+            return Ok(0);
+        }
+
+        self.bury_displaced()?;
+        let (mut messages, mut bytes) = (0, 0);
+        let mut position = 0;
+        while let Some(block) = self.blocks.get(position)
+            && block.last.seq < seq
+        {
+            if !block.is_empty() {
+                let emptied = self.empty_block(position, Removal::Request);
+                let (gone, size) = emptied.inspect_err(|_| self.report_many(messages, bytes))?;
+                messages += gone;
+                bytes += size;
+                self.syncs.record_purged_block();
+            }
+            position += 1;
+        }
+
+        if let Some(block) = self.blocks.get(position)
+            && block.first.seq < seq
+            && !block.is_empty()
+        {
+            let removed = self.remove_head(position, seq);
+            let (gone, size) = removed.inspect_err(|_| self.report_many(messages, bytes))?;
+            messages += gone;
+            bytes += size;
+        }
+
+        self.select_first();
+        if self.totals.messages > 0 {
+            let position = self.position_of(self.totals.first.seq).unwrap_or_default();
+            // A timestamp that cannot be read now is looked up on demand.
+            let _ = self.refresh_first_time(position);
+            self.select_first();
+        }
+
+        self.report_many(messages, bytes);
+        self.tidy()?;
+        Ok(messages)
+    }
+
+    /// Removes the messages of one block that are below `seq`, with a tombstone for each, or by
+    /// rewriting the block when most of it goes.
+    fn remove_head(&mut self, position: usize, seq: u64) -> StoreResult<(u64, u64)> {
+        self.load_block(position)?;
+        let block = &self.blocks[position];
+        let index = block.index;
+        let goes = block.messages - block.live_from(seq);
+        let rewrite = block.raw_len > 2 << 20 && goes * 2 > block.messages && self.has_ample_room();
+
+        let (mut messages, mut bytes) = (0, 0);
+        let mut unburied = Vec::new();
+        while let Some(block) = self.blocks.get(position)
+            && let Some(first) = block.next_live(block.first.seq)
+            && first < seq
+        {
+            let removal = if rewrite { Removal::Replay } else { Removal::Request };
+            match self
+                .take_out(first, removal)
+                .inspect_err(|_| self.report_many(messages, bytes))?
+            {
+                Some(removed) => {
+                    messages += 1;
+                    bytes += removed.bytes;
+                    if rewrite {
+                        unburied.push(first);
+                    }
+                }
+                None if self.blocks.get(position).is_some_and(|b| b.is_live(first)) => break,
+                None => {}
+            }
+        }
+
+        if rewrite {
+            // These removals have no tombstones, so the rewrite must be durable before anything
+            // relies on it, and the files of dropped blocks must be gone first.
+            self.tidy()?;
+            self.sync_now()?;
+            if let Some(position) = self.position_of_block(index) {
+                match self.rewrite_live(position) {
+                    Err(error) if error.is_passing() => {
+                        let timestamp = self.totals.last.timestamp;
+                        for seq in unburied {
+                            self.append_tombstone(seq, timestamp)?;
+                        }
+                    }
+                    rewritten => rewritten?,
+                }
+                self.sync_names()?;
+            }
+        }
+        Ok((messages, bytes))
+    }
+
+    /// Removes everything above `seq`, which becomes the last sequence.
+    pub(super) fn truncate_to(&mut self, seq: u64, now: Timestamp) -> StoreResult<()> {
+        self.writable()?;
+        self.settle_sync()?;
+        self.give_up_lost(seq.saturating_add(1), u64::MAX);
+        if seq == 0 {
+            self.save_sources_for_truncation(seq)?;
+            return self.reset(now);
+        }
+        if seq >= self.totals.last.seq {
+            return if seq == self.totals.last.seq { Ok(()) } else { Err(StoreError::Eof) };
+        }
+
+        self.cache.forget_windows();
+        self.bury_displaced()?;
+        self.sync_now()?;
+        self.drop_index_file()?;
+        self.sync_names()?;
+
+        let position = self.position_of_cut(seq);
+        let changing = Vec::from_iter(self.blocks.range(position..).map(|block| block.index));
+        let before = (self.totals.messages, self.lost.sequences.len());
+        let truncated = self.subjects_above(position, seq)?;
+        self.discard_summaries(&changing)?;
+        let timestamp = self.truncated_time(position, seq)?;
+        let absent = self.position_of(seq).is_none();
+
+        // The blocks to be removed may hold tombstones, so copy those to new blocks first.
+        // Tombstones below the cut are kept; those above it only until their records are gone.
+        let (mut kept, above) =
+            self.tombstones_behind(position, seq)?.into_iter().partition::<Vec<_>, _>(below(seq));
+        if absent {
+            // No message has the new last sequence, so only this tombstone preserves it.
+            kept.push((seq, timestamp));
+        }
+
+        let end = self.blocks.len();
+        self.append_block_of_tombstones(kept)?;
+        let kept_end = self.blocks.len();
+        self.append_block_of_tombstones(above)?;
+        self.sync_now()?;
+
+        self.save_sources_for_truncation(seq)?;
+        let cut = self.cut_blocks(position, (end, kept_end), Mark { seq, timestamp });
+        // Blocks may be gone even if that has failed.
+        self.recount_after_truncation();
+        let synced = cut.and_then(|()| self.sync_now());
+        let (messages, lost) = before;
+        let is_exact = |truncated: &IndexedSubjects| {
+            let counted: u64 = truncated.iter().map(|it| it.total).sum();
+            counted + self.totals.messages == messages && self.lost.sequences.len() == lost
+        };
+        match (truncated, changing.first()) {
+            (Some(truncated), Some(&last_block)) if synced.is_ok() && is_exact(&truncated) => {
+                self.forget_truncated(&truncated, last_block);
+            }
+            _ if self.subjects.is_empty() => {}
+            _ => self.rebuild_subjects(),
+        }
+        synced?;
+
+        // Other messages may get these sequences, and must not inherit a time to live or a schedule.
+        if let Some(wheel) = &mut self.expiry.ttls {
+            wheel.truncate(seq);
+        }
+        if let Some(schedules) = &mut self.expiry.schedules {
+            schedules.retain(|it| it <= seq);
+        }
+        self.expiry.forget_proposals();
+        self.maintenance.emptied = true;
+        self.tidy()?;
+        self.sync_now()?;
+        self.index.mark_stale();
+        Ok(())
+    }
+
+    /// The subjects of the messages above `seq`, which lie in the blocks from `position` on. Returns
+    /// `None` if the store indexes no subjects, or a block that is about to go cannot be read.
+    fn subjects_above(
+        &mut self,
+        position: usize,
+        seq: u64,
+    ) -> StoreResult<Option<IndexedSubjects>> {
+        if self.subjects.is_empty() {
+            return Ok(None);
+        }
+        let mut subjects = IndexedSubjects::default();
+        let mut add = |subject: &[u8], total| {
+            subjects.push(IndexedSubject { subject, total, first_block: 0, last_block: 0 });
+        };
+        for at in position..self.blocks.len() {
+            let block = &self.blocks[at];
+            if block.live_from(seq + 1) == 0 {
+                continue;
+            }
+            if block.first.seq > seq
+                && let Some(listed) = self.listed_subjects(block)
+            {
+                listed.iter().for_each(|it| add(it.subject, it.total));
+                continue;
+            }
+
+            if at == position || self.has_needed_tombstones(at) {
+                // The truncation needs this block anyway, to cut it or to copy its tombstones.
+                self.load_block(at)?;
+            }
+            let block = &mut self.blocks[at];
+            if let Some(loaded) = block.loaded.as_mut().filter(|loaded| loaded.start == 0) {
+                loaded.visit_from(seq + 1, |_, subject| {
+                    add(subject, 1);
+                    true
+                });
+                continue;
+            }
+
+            // Loading the block would report damage to messages that are about to go as a loss.
+            let path = self.paths.block(block.index);
+            let Ok(content) = read_block(&*self.disk, &path, block.key.as_ref(), &block.hash)
+            else {
+                return Ok(None);
+            };
+            let mut previous = seq;
+            each_record(&content.data, &block.hash, |raw, bytes| {
+                if raw.kind == RecordKind::Message
+                    && raw.seq > previous
+                    && block.is_live(raw.seq)
+                    && let Some(subject) = bytes.get(raw.subject.clone())
+                {
+                    previous = raw.seq;
+                    add(subject, 1);
+                }
+            });
+        }
+        Ok(Some(subjects))
+    }
+
+    /// Takes truncated messages out of the subject tree. No block above `last_block` has messages.
+    fn forget_truncated(&mut self, truncated: &IndexedSubjects, last_block: u32) {
+        for IndexedSubject { subject, total, .. } in truncated.iter() {
+            let Some(info) = self.subjects.find_mut(subject) else { continue };
+            info.total = info.total.saturating_sub(total);
+            info.last_block = info.last_block.min(last_block);
+            info.last = LAST_BLOCK_IS_BOUND;
+            if info.total == 0 {
+                self.subjects.delete(subject);
+            }
+        }
+    }
+
+    /// Takes the totals from the blocks that are left, and reports what has gone. Must follow the
+    /// removal of blocks before anything can fail: a failed store still serves reads.
+    fn recount_after_truncation(&mut self) {
+        let before = self.totals;
+        self.totals.messages = self.blocks.iter().map(|block| block.messages).sum();
+        self.totals.bytes = self.blocks.iter().map(|block| block.bytes).sum();
+        self.select_first();
+        let messages = before.messages.saturating_sub(self.totals.messages);
+        let bytes = before.bytes.saturating_sub(self.totals.bytes);
+        self.report_many(messages, bytes);
+    }
+
+    /// Ends the block at `position` with `last`, and removes all later ones except those from `end`
+    /// to `kept_end`.
+    fn cut_blocks(
+        &mut self,
+        position: usize,
+        (end, kept_end): (usize, usize),
+        last: Mark,
+    ) -> StoreResult<()> {
+        let Mark { seq, timestamp } = last;
+        let above = self.blocks.split_off(kept_end);
+        let spared = self.blocks.split_off(end);
+        let behind = self.blocks.split_off(self.blocks.len().min(position + 1));
+
+        self.unlink_blocks(behind)?;
+        if position < self.blocks.len() {
+            self.cut_block(position, seq, timestamp)?;
+            let block = &self.blocks[position];
+            if !spared.is_empty() && self.compression == StoreCompression::S2 {
+                // It is not the last block any more.
+                self.maintenance.compress.insert(block.index);
+            }
+        }
+        self.unlink_blocks(above)?;
+
+        for mut block in spared {
+            block.last = last;
+            block.set_empty();
+            block.file_first = seq + 1;
+            self.blocks.push_back(block);
+        }
+        self.totals.last = last;
+        Ok(())
+    }
+
+    /// The block that a truncation to `seq` ends.
+    fn position_of_cut(&self, seq: u64) -> usize {
+        let position = self.position_at_or_after(seq);
+        if self
+            .blocks
+            .get(position)
+            .is_some_and(|block| !block.is_empty() && block.first.seq <= seq)
+        {
+            return position;
+        }
+        // A crash may have lost messages around the cut but left their tombstones. Those must go
+        // too, because the sequences are reused.
+        self.blocks.range(..position).rposition(|block| !block.is_empty()).unwrap_or(0)
+    }
+
+    /// Writes tombstones to new blocks.
+    fn append_block_of_tombstones(&mut self, tombstones: Vec<(u64, i64)>) -> StoreResult<()> {
+        if !tombstones.is_empty() {
+            self.roll()?;
+        }
+        for (target, timestamp) in tombstones {
+            self.append_tombstone(target, timestamp)?;
+        }
+        Ok(())
+    }
+
+    /// Removes the files of blocks, the newest first, and makes it durable that they are gone.
+    fn unlink_blocks(&mut self, blocks: VecDeque<Block>) -> StoreResult<()> {
+        if blocks.is_empty() {
+            return Ok(());
+        }
+        for block in blocks.into_iter().rev() {
+            for path in self.paths.files_of(block.index) {
+                self.remove_file(&path)?;
+            }
+            self.maintenance.forget_block(block.index);
+            self.reclaimer.forget(block.index);
+        }
+        self.syncs.names_changed();
+        self.sync_names()
+    }
+
+    fn truncated_time(&mut self, position: usize, seq: u64) -> StoreResult<i64> {
+        let Some(block) = self.blocks.get(position) else {
+            return Ok(self.totals.last.timestamp);
+        };
+        if !block.is_live(seq) {
+            return Ok(block.last.timestamp);
+        }
+        self.load_block(position)?;
+        let block = &self.blocks[position];
+        Ok(block.timestamp(seq).unwrap_or(block.last.timestamp))
+    }
+
+    /// The tombstones in the blocks from `position` on that refer to earlier blocks, except those
+    /// for `seq`, the sequence of the cut.
+    fn tombstones_behind(&mut self, position: usize, seq: u64) -> StoreResult<Vec<(u64, i64)>> {
+        let mut kept = Vec::new();
+        for at in position..self.blocks.len() {
+            let block = &self.blocks[at];
+            if !self.has_needed_tombstones(at) {
+                continue;
+            }
+            if at == position && block.file_first <= seq {
+                // This block is cut, and its own tombstones are looked at then.
+                continue;
+            }
+
+            let was_loaded = block.is_loaded();
+            self.load_block(at)?;
+            let block = &mut self.blocks[at];
+            let content = block.loaded.as_mut().map(Loaded::contiguous).unwrap_or_default();
+            each_record(&content, &block.hash, |raw, _| {
+                if raw.kind == RecordKind::Tombstone && raw.seq != seq {
+                    kept.push((raw.seq, raw.timestamp));
+                }
+            });
+            if !was_loaded {
+                block.unload();
+            }
+        }
+        Ok(kept)
+    }
+
+    /// Takes all records of sequences above `seq` out of a block.
+    fn cut_block(&mut self, position: usize, seq: u64, timestamp: i64) -> StoreResult<()> {
+        // The later blocks are gone already, so the truncation cannot be repeated.
+        self.load_block(position).map_err(|error| self.fail(error))?;
+        let block = &mut self.blocks[position];
+        let content = block.loaded.as_mut().map(Loaded::contiguous).unwrap_or_default();
+        // Tombstones of sequences that will be given out again must go too.
+        let mut kept = Vec::with_capacity(content.len());
+        each_record(&content, &block.hash, |raw, bytes| {
+            if raw.seq <= seq {
+                kept.extend_from_slice(bytes);
+            }
+        });
+
+        let path = self.paths.block(block.index);
+        let in_place = content.starts_with(&kept) && !block.sealed && is_raw_file(self, position);
+        let block = &mut self.blocks[position];
+        let result = if in_place {
+            cut_file(self.disk.as_ref(), &path, block, kept.len() as u64)
+        } else {
+            block.file = None;
+            replace_block(self.disk.as_ref(), &path, block.key.as_ref(), kept.clone())
+                .and_then(|()| self.disk.sync_dir(&self.paths.msgs))
+        };
+        if let Err(error) = result {
+            return Err(self.fail(disk_error("truncate", &path, &error)));
+        }
+
+        let block = &mut self.blocks[position];
+        block.sealed = false;
+        block.packed = false;
+        block.unsynced_from = None;
+        block.set_written(&kept);
+        let kept = Bytes::from(kept);
+        block.highest_seq = highest(&kept, &block.hash);
+
+        let gone = block.live_from(seq + 1);
+        block.messages = block.messages.saturating_sub(gone);
+        block.deleted.remove_above(seq);
+        if block.last.seq > seq {
+            block.last = Mark { seq, timestamp };
+        }
+        block.file_first = block.file_first.min(seq + 1);
+        if block.messages == 0 {
+            block.set_empty();
+        }
+
+        block.loaded = Some(Loaded::whole(kept));
+        block.bytes = block.live_bytes_loaded();
+        self.reclaimer.mark_unread(block);
+        if let Some(missing) = block.index_loaded() {
+            self.declare_lost(position, missing);
+        }
+        Ok(())
+    }
+
+    /// Removes everything and forgets the sequences: numbering starts again.
+    fn reset(&mut self, now: Timestamp) -> StoreResult<()> {
+        // After a crash any block may be the last, even a dropped one, and must then have no summary.
+        let numbers = self.find_blocks_and_summaries().map_err(|error| self.fail(error))?;
+        self.discard_summaries(&numbers)?;
+
+        self.cache.forget_windows();
+        self.syncs.forget_all_blocks();
+        self.drop_index_file()?;
+        let mut files = Vec::new();
+        while let Some(block) = self.blocks.pop_back() {
+            files.extend(self.paths.files_of(block.index));
+        }
+        self.recount_after_truncation();
+        self.subjects.clear();
+        self.expiry.clear();
+
+        // Blocks that were dropped before must not come back either.
+        let entries = self.list_files(&self.paths.msgs).map_err(|error| self.fail(error))?;
+        for entry in entries.into_iter().rev() {
+            if super::files::numbered(&entry.name, ".blk").is_some()
+                || super::files::numbered(&entry.name, ".key").is_some()
+            {
+                files.push(self.paths.msgs.join(entry.name));
+            }
+        }
+
+        for path in files {
+            self.remove_file(&path)?;
+        }
+        self.syncs.names_changed();
+        self.sync_names()?;
+
+        self.maintenance.forget_all_blocks(0);
+        self.reclaimer = Reclaimer::default();
+        self.totals = Totals::default();
+        self.totals.last.timestamp = 0;
+        self.roll()?;
+        self.totals.last.timestamp = now.nanos();
+        self.totals.first = Mark::default();
+        if let Some(block) = self.blocks.back_mut() {
+            block.last.timestamp = now.nanos();
+        }
+
+        self.sync_now()?;
+        self.index.mark_stale();
+        Ok(())
+    }
+
+    /// Removes the messages of a replica's delete blocks.
+    pub(super) fn remove_deleted(&mut self, blocks: &[DeleteBlock]) -> StoreResult<()> {
+        self.removable()?;
+        for block in blocks {
+            let (first, last, _) = block.state();
+            if first > self.totals.last.seq {
+                break;
+            }
+            if matches!(block, DeleteBlock::Range { .. }) {
+                self.empty_blocks_within(first, last)?;
+            }
+
+            let mut seq = first.max(self.totals.first.seq);
+            while seq <= last
+                && let Some((live, _)) = self.find_next(&SubjectFilter::All, seq)?
+                && live <= last
+            {
+                let listed = match block {
+                    DeleteBlock::Range { .. } => true,
+                    DeleteBlock::Set(set) => set.contains(live),
+                };
+                if listed {
+                    self.remove_one(live, Removal::Request)?;
+                }
+                seq = live + 1;
+            }
+        }
+        self.tidy()
+    }
+}
+
+impl FileStore {
+    /// Empties the blocks that lie wholly in a range of deletes. They leave no tombstones, so
+    /// their files have to go: the last block stays, and so do blocks with tombstones that
+    /// earlier ones need.
+    fn empty_blocks_within(&mut self, first: u64, last: u64) -> StoreResult<()> {
+        let inside =
+            |block: &Block| !block.is_empty() && block.first.seq >= first && block.last.seq <= last;
+        let (mut messages, mut bytes) = (0, 0);
+        let mut position = 0;
+        while position + 1 < self.blocks.len() {
+            let goes = inside(&self.blocks[position]) && !self.has_needed_tombstones(position);
+            if goes {
+                if messages == 0 {
+                    self.bury_displaced()?;
+                }
+                let emptied = self.empty_block(position, Removal::Request);
+                let (gone, size) = emptied.inspect_err(|_| self.report_many(messages, bytes))?;
+                messages += gone;
+                bytes += size;
+            }
+            position += 1;
+        }
+        self.report_many(messages, bytes);
+        self.tidy()
+    }
+}
+
+fn below(seq: u64) -> impl FnMut(&(u64, i64)) -> bool {
+    move |(target, _)| *target < seq
+}
+
+fn cut_file(
+    disk: &dyn jetstream_disk::Disk,
+    path: &std::path::Path,
+    block: &mut Block,
+    len: u64,
+) -> std::io::Result<()> {
+    if block.file.is_none() {
+        block.file = Some(std::sync::Arc::from(disk.open(path, OpenMode::ReadWrite)?));
+    }
+    if let Some(file) = &block.file {
+        file.set_len(len)?;
+        file.sync_data()?;
+    }
+    Ok(())
+}
+
+fn is_raw_file(store: &FileStore, position: usize) -> bool {
+    let Some(block) = store.blocks.get(position) else { return false };
+    let path = store.paths.block(block.index);
+    store.disk.metadata(&path).is_ok_and(|found| found.len == block.raw_len)
+        && matches!(super::maintenance::file_is_compressed(store, block), Ok(false))
+}
+
+/// The highest sequence of the records of a block.
+pub(super) fn highest(content: &[u8], hash: &NamedHash) -> u64 {
+    let mut highest = 0;
+    each_record(content, hash, |raw, _| highest = highest.max(raw.seq));
+    highest
+}
+
+/// Visits a block's valid records with their bytes. Skips damage, so that a rewrite does not lose
+/// the records after it.
+pub(super) fn each_record(
+    content: &[u8],
+    hash: &NamedHash,
+    mut visit: impl FnMut(&RawRecord, &[u8]),
+) {
+    scan_verified(content, hash, &mut |item| {
+        if let ScanItem::Record(at, record) = item
+            && let Some(bytes) = content.get(at..at + record.len)
+        {
+            visit(record, bytes);
+        }
+    });
+}

@@ -1,0 +1,110 @@
+//! Additions to [`crate::Store`] for RAFT logs, of which a server may have thousands.
+
+use super::block::Block;
+use super::encryption::AssetKey;
+use super::{FileStore, FileStoreOptions, Totals};
+use crate::error::StoreResult;
+use jetstream_api::config::StreamConfig;
+use jetstream_api::types::StreamSequence;
+use jetstream_util::time::Timestamp;
+
+/// What an index file would say of a closed log that has one block.
+///
+/// Invariant: all of the block is durable, and its directory has no index file.
+pub struct SuspendedLog {
+    block: Block,
+    totals: Totals,
+    key: Option<AssetKey>,
+}
+
+impl FileStore {
+    /// Closes a log of one block without writing an index file, because startup reads that block
+    /// anyway. Returns `None` and leaves the store open if the store is not such a log, or has a
+    /// current index file.
+    ///
+    /// # Errors
+    /// An earlier index file cannot be removed, or the store cannot be synced.
+    pub fn suspend(&mut self) -> StoreResult<Option<SuspendedLog>> {
+        if !self.is_log || self.failed.is_some() || !self.subjects.is_empty() {
+            return Ok(None);
+        }
+        self.sync_now()?;
+        // Removing an index takes a sync, and after an upgrade every log has one.
+        let has_current_index = self.index.is_on_disk() && !self.index.is_stale();
+        if self.blocks.len() != 1 || has_current_index {
+            return Ok(None);
+        }
+
+        self.drop_index_file()?;
+        self.sync_names()?;
+        self.rest_until_used();
+        self.closed = true;
+        let totals = std::mem::take(&mut self.totals);
+        Ok(self.blocks.pop_back().map(|block| SuspendedLog { block, totals, key: self.key.take() }))
+    }
+
+    /// Opens a [suspended](FileStore::suspend) log without a call to the disk. The options and the
+    /// name must be the same as before.
+    ///
+    /// # Errors
+    /// The configuration is invalid.
+    pub fn resume(
+        SuspendedLog { mut block, totals, key }: SuspendedLog,
+        options: FileStoreOptions,
+        config: StreamConfig,
+        now: Timestamp,
+    ) -> StoreResult<FileStore> {
+        let mut store = FileStore::unopened(options, config, now)?;
+        store.key = key;
+        store.totals = totals;
+        store.maintenance.next_block_index = block.index.saturating_add(1);
+        store.reclaimer.mark_unread(&block);
+        // Its reads were counted by the former store's cache.
+        block.usage = Default::default();
+        store.blocks.push_back(block);
+        store.index.mark_stale();
+
+        // With nothing to write, this only records how far the store is durable.
+        store.sync_now()?;
+        Ok(store)
+    }
+
+    /// How far towards `sequence` [`compact`](crate::Store::compact) can go by only removing
+    /// whole files, without writing tombstones or rewriting a block.
+    pub fn start_of_block(&self, sequence: StreamSequence) -> StreamSequence {
+        let seq = sequence.get();
+        let block = self.blocks.get(self.position_at_or_after(seq));
+        match block {
+            Some(block) if !block.is_empty() => StreamSequence::new(block.first.seq.min(seq)),
+            _ => sequence,
+        }
+    }
+
+    /// Unlinks the blocks that a compaction has dropped, without the usual preceding fsync. After a
+    /// power loss, any of the blocks may reappear with torn writes. The caller must tolerate such
+    /// blocks, and must already have made their replacement durable.
+    ///
+    /// # Errors
+    /// A file cannot be removed.
+    pub fn unlink_compacted(&mut self) -> StoreResult<()> {
+        if self.syncs.job().is_some() || !self.last_is_recorded() {
+            return Ok(());
+        }
+        let dropped = self.syncs.take_compacted();
+        self.unlink(dropped)
+    }
+
+    /// Removes the files that a completed purge has set aside. A stream's timers remove such files,
+    /// but a log has no timers.
+    pub fn unlink_purged(&mut self) {
+        while self.maintenance.trash {
+            self.empty_trash();
+        }
+    }
+
+    /// Closes the files and frees the memory of all durable data. The next message reopens the
+    /// files and allocates the memory again.
+    pub fn rest_until_used(&mut self) {
+        self.cache.clear(&mut self.blocks);
+    }
+}

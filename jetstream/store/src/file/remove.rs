@@ -1,0 +1,577 @@
+//! Removing single messages and whole blocks from the store's totals and indexes, and dropping
+//! emptied blocks.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+
+use super::block::{Block, Mark};
+use super::compression;
+use super::files::{disk_error, replace_block};
+use super::full_disk::Unchanged;
+use super::purge::highest;
+use super::record::{RawRecord, erase_in_place};
+use super::{FileStore, SubjectInfo};
+use crate::error::{StoreError, StoreResult};
+use crate::{RandomSource, StoreEffect};
+use jetstream_api::config::StoreCompression;
+use jetstream_api::types::MessageTtl;
+use jetstream_disk::Journal;
+use jetstream_util::work_counter;
+
+/// What [`SubjectInfo::last`] holds when even the last block is only an upper bound.
+pub(super) const LAST_BLOCK_IS_BOUND: u64 = u64::MAX;
+
+/// Why a message is removed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Removal {
+    /// An explicit request. A tombstone records the removal.
+    Request,
+    /// A limit displaced it. Recovery derives that from the newer messages, so a tombstone is
+    /// written only before one of those is removed too.
+    Limit,
+    /// Recovery found a tombstone for it.
+    Replay,
+}
+
+/// The subject and size of a removed message.
+#[derive(Debug)]
+pub(super) struct RemovedMessage {
+    pub subject: Bytes,
+    pub bytes: u64,
+}
+
+impl FileStore {
+    /// Removes a message on request.
+    pub(super) fn remove_message(&mut self, seq: u64) -> StoreResult<bool> {
+        self.removable()?;
+        self.check_removable(seq)?;
+        if !self.remove_one(seq, Removal::Request)? {
+            return Ok(false);
+        }
+        self.tidy()?;
+        Ok(true)
+    }
+
+    /// Takes a message out and reports that; false if it was not there.
+    pub(super) fn remove_one(&mut self, seq: u64, why: Removal) -> StoreResult<bool> {
+        let Some(RemovedMessage { subject, bytes }) = self.take_out(seq, why)? else {
+            return Ok(false);
+        };
+        self.effects.push_back(StoreEffect::Removed { sequence: seq.into(), subject, bytes });
+        Ok(true)
+    }
+
+    /// Reports messages that were taken out together, if there were any.
+    pub(super) fn report_many(&mut self, messages: u64, bytes: u64) {
+        if messages > 0 {
+            self.effects.push_back(StoreEffect::RemovedMany { messages, bytes });
+        }
+    }
+
+    fn check_removable(&self, seq: u64) -> StoreResult<()> {
+        if seq == 0 {
+            return Err(StoreError::MessageNotFound);
+        }
+        if seq > self.totals.last.seq {
+            return Err(StoreError::Eof);
+        }
+        if self.totals.messages == 0 || seq < self.totals.first.seq {
+            return Err(StoreError::MessageNotFound);
+        }
+        Ok(())
+    }
+
+    /// Removes a message and overwrites its bytes in the file. Encrypted blocks are not
+    /// overwritten: reusing the keystream for different bytes would reveal the plaintext.
+    pub(super) fn erase_message(
+        &mut self,
+        seq: u64,
+        random: &mut dyn RandomSource,
+    ) -> StoreResult<bool> {
+        self.removable()?;
+        self.check_removable(seq)?;
+        if self.failed.is_some() {
+            return self.remove_message(seq);
+        }
+
+        self.settle_sync()?;
+        let Some(position) = self.position_of(seq) else { return Ok(false) };
+        if self.encryption.is_some() || self.blocks[position].key.is_some() {
+            return self.remove_message(seq);
+        }
+
+        self.load_block(position)?;
+        let Some(position) = self.position_of(seq) else { return Ok(false) };
+        let block = &mut self.blocks[position];
+        let index = block.index;
+        let place = block
+            .verified(seq)
+            .ok()
+            .and_then(|raw| Some((block.loaded.as_ref()?.record_offset(seq)?, raw.len)));
+
+        if !self.remove_one(seq, Removal::Request)? {
+            return Ok(false);
+        }
+        if let Some((offset, len)) = place {
+            match self.overwrite(index, seq, offset, len, random) {
+                Err(error) if error.is_passing() && self.failed.is_none() => {
+                    // There is no room for a new file, so overwrite the record in place. In a
+                    // compressed block, the overwrite must wait for free space; meanwhile a
+                    // tombstone marks the removal.
+                    if !self.erase_records(&BTreeSet::from([seq]), random)? {
+                        self.maintenance.erase.insert(index);
+                    }
+                }
+                overwritten => overwritten?,
+            }
+        }
+
+        self.tidy()?;
+        self.expiry.saves_schedules = true;
+        self.sync_now()?;
+        // The journal may have the message too.
+        let scrubbed = self.disk.journal().map_or(Ok(()), Journal::scrub);
+        scrubbed.map_err(|error| disk_error("sync", &self.paths.msgs, &error))?;
+        Ok(true)
+    }
+
+    fn overwrite(
+        &mut self,
+        index: u32,
+        seq: u64,
+        offset: usize,
+        len: usize,
+        random: &mut dyn RandomSource,
+    ) -> StoreResult<()> {
+        self.flush_last()?;
+        let Some(position) = self.position_of_block(index) else { return Ok(()) };
+        self.load_block(position)?;
+        let is_last = position + 1 == self.blocks.len();
+        let block = &mut self.blocks[position];
+        let Some(loaded) = &mut block.loaded else { return Ok(()) };
+        let mut content = loaded.contiguous().to_vec();
+        let Some(record) = content.get_mut(offset..) else { return Ok(()) };
+        if !erase_in_place(record, len, seq, &block.hash, &mut |bytes| random.fill(bytes)) {
+            return Ok(());
+        }
+        self.rewrite_block(position, content, !is_last)
+    }
+
+    /// Replaces a block's records with `content`, which must hold the same live messages. The block
+    /// must have no pending writes.
+    pub(super) fn rewrite_block(
+        &mut self,
+        position: usize,
+        content: Vec<u8>,
+        may_compress: bool,
+    ) -> StoreResult<()> {
+        self.cache.forget_windows_of(self.blocks[position].index);
+        self.settle_sync()?;
+        self.discard_summaries(&[self.blocks[position].index])?;
+
+        let compress =
+            may_compress && self.compression == StoreCompression::S2 && content.len() >= 8;
+        let path = self.paths.block(self.blocks[position].index);
+        let block = &self.blocks[position];
+        debug_assert_eq!(block.pending(), 0);
+        let stored = if compress {
+            compression::compress_block(&content)
+                .map_err(|error| StoreError::Other(error.to_string()))?
+        } else {
+            content.clone()
+        };
+
+        let replaced = replace_block(self.disk.as_ref(), &path, block.key.as_ref(), stored);
+        if let Err(error) = replaced {
+            let error = disk_error("write", &path, &error);
+            // The block is unchanged.
+            return Err(if error.is_passing() { error } else { self.fail(error) });
+        }
+        self.syncs.names_changed();
+
+        let block = &mut self.blocks[position];
+        // The open handle refers to the replaced file.
+        block.file = None;
+        block.unsynced_from = None;
+        block.packed = compress;
+        block.set_written(&content);
+        let content = Bytes::from(content);
+        block.highest_seq = highest(&content, &block.hash);
+        block.loaded = Some(super::block::Loaded::whole(content));
+        let missing = block.index_loaded();
+        if let Some(missing) = missing {
+            self.declare_lost(position, missing);
+        }
+        Ok(())
+    }
+
+    /// The bytes that the removal of a message would free; none if it is absent or damaged.
+    pub(super) fn record_len(&mut self, seq: u64) -> StoreResult<u64> {
+        Ok(self.read_for_removal(seq, Removal::Limit)?.map_or(0, |(removed, ..)| removed.bytes))
+    }
+
+    /// Removes a live message from all totals and indexes, and writes a tombstone if the removal
+    /// was requested. Returns `None` if the message is absent or damaged.
+    pub(super) fn take_out(
+        &mut self,
+        seq: u64,
+        why: Removal,
+    ) -> StoreResult<Option<RemovedMessage>> {
+        work_counter::count(1);
+        jetstream_util::cpu_yield::offer_in_round(self.totals.messages);
+        if self.position_of(seq).is_none() {
+            return Ok(None);
+        }
+
+        if why == Removal::Request {
+            self.bury_displaced()?;
+        }
+
+        let Some((removed, timestamp, ttl)) = self.read_for_removal(seq, why)? else {
+            return Ok(None);
+        };
+        let Some(position) = self.position_of(seq) else { return Ok(None) };
+        let len = removed.bytes;
+
+        if why == Removal::Request {
+            // If this rolls the block, the new one is appended, so `position` stays valid.
+            match self.append_tombstone(seq, timestamp) {
+                Err(error) if error.is_passing() => {
+                    if !self.erase_records(&BTreeSet::from([seq]), &mut Unchanged)? {
+                        return Err(error);
+                    }
+                }
+                written => written?,
+            }
+            if self.failed.can_retry() {
+                self.unmarked.insert(seq);
+            }
+        }
+
+        let is_last = position + 1 == self.blocks.len();
+        let block = &mut self.blocks[position];
+        block.forget_slot(seq);
+        if why == Removal::Limit {
+            if block.displaced.is_empty() {
+                self.maintenance.displaced.insert(block.index);
+            }
+            block.displaced.insert(seq);
+        }
+        block.messages -= 1;
+        block.bytes = block.bytes.saturating_sub(len);
+        if block.messages == 0 {
+            block.set_empty();
+            self.maintenance.emptied = true;
+        } else if seq == block.first.seq {
+            let next = block.deleted.next_absent(seq + 1).unwrap_or(block.last.seq);
+            let timestamp = block.timestamp(next).unwrap_or(0);
+            block.first = Mark { seq: next, timestamp };
+            block.deleted.remove_below(next);
+        } else {
+            block.deleted.insert(seq);
+        }
+        if !is_last && !block.is_empty() {
+            self.reclaimer.consider(block);
+        }
+
+        let index = block.index;
+        self.totals.messages -= 1;
+        self.totals.bytes = self.totals.bytes.saturating_sub(len);
+        self.forget_subject(&removed.subject, seq, index);
+        // A timestamp that cannot be read now is looked up on demand.
+        let _ = self.refresh_first_time(position);
+        if seq == self.totals.first.seq {
+            self.select_first();
+        }
+
+        self.expiry.on_removed(seq, timestamp, ttl);
+        self.index.mark_stale();
+        Ok(Some(removed))
+    }
+
+    /// The subject, size, timestamp and TTL of a message; `None` if it is absent or damaged.
+    fn read_for_removal(
+        &mut self,
+        seq: u64,
+        why: Removal,
+    ) -> StoreResult<Option<(RemovedMessage, i64, MessageTtl)>> {
+        let Some(position) = self.position_of(seq) else { return Ok(None) };
+        if let Some(outline) = self.blocks[position].listed(seq) {
+            let subject = Bytes::copy_from_slice(outline.subject);
+            let removed = RemovedMessage { subject, bytes: outline.len };
+            return Ok(Some((removed, outline.timestamp, outline.ttl())));
+        }
+
+        let cold = if why != Removal::Request && self.is_worth_loading_to_remove(position, seq) {
+            None
+        } else {
+            self.read_cold(position, seq)
+        };
+        let (raw, record) = match cold {
+            Some(cold) => (cold.raw, cold.bytes),
+            None => match self.loaded_record(seq)? {
+                Some(found) => found,
+                None => return Ok(None),
+            },
+        };
+
+        let subject = record.slice(raw.subject.clone());
+        let ttl = match record.get(raw.header.clone()) {
+            Some(header) if !header.is_empty() && self.expiry.has_ttls() => {
+                MessageTtl::of_header(header).unwrap_or_default()
+            }
+            _ => MessageTtl::Unset,
+        };
+        Ok(Some((RemovedMessage { subject, bytes: raw.len as u64 }, raw.timestamp, ttl)))
+    }
+
+    /// The record of a live message, from its block; `None` when it turns out to be damaged.
+    fn loaded_record(&mut self, seq: u64) -> StoreResult<Option<(RawRecord, Bytes)>> {
+        let Some(position) = self.position_of(seq) else { return Ok(None) };
+        let block = &self.blocks[position];
+        if !(block.has_tail_from(seq) && block.verified(seq).is_ok()) {
+            self.load_block(position)?;
+        }
+        let Some(position) = self.position_of(seq) else { return Ok(None) };
+        if self.blocks[position].verified(seq).is_err() {
+            self.find_damage(position);
+        }
+        let Some(block) = self.blocks.get_mut(position).filter(|block| block.is_live(seq)) else {
+            return Ok(None);
+        };
+        let Ok(raw) = block.verified(seq) else { return Ok(None) };
+        let Some(bytes) = block.record_bytes(seq) else { return Ok(None) };
+        // Only the bytes before the payload are needed. Copy them: a slice would keep the whole
+        // block in memory.
+        let Some(before) = bytes.get(..raw.payload.start) else { return Ok(None) };
+        Ok(Some((raw, Bytes::copy_from_slice(before))))
+    }
+
+    fn forget_subject(&mut self, subject: &[u8], seq: u64, block: u32) {
+        if subject.is_empty() {
+            return;
+        }
+        let Some(info) = self.subjects.find_mut(subject) else { return };
+        info.total -= 1;
+        if info.last == seq {
+            info.last = LAST_BLOCK_IS_BOUND;
+        } else if info.last == 0 && info.last_block == block {
+            // The message may have been the subject's last in this block.
+            info.last = LAST_BLOCK_IS_BOUND;
+        }
+
+        // Otherwise the next put of a key would search all blocks since the value that went now.
+        if info.total == 1 && info.last != 0 && info.last != LAST_BLOCK_IS_BOUND {
+            info.first_block = info.last_block;
+        }
+        if info.total == 0 {
+            self.subjects.delete(subject);
+        }
+    }
+
+    /// Checks every record of a block, after one was found damaged.
+    pub(super) fn find_damage(&mut self, position: usize) {
+        let missing = self.blocks[position].index_loaded_verifying();
+        if let Some(missing) = missing {
+            self.declare_lost(position, missing);
+        }
+    }
+
+    /// Removes all messages of a block from the totals and indexes. Returns their count and bytes.
+    pub(super) fn empty_block(&mut self, position: usize, why: Removal) -> StoreResult<(u64, u64)> {
+        self.forget_subjects_and_ttls(position)?;
+
+        let block = &mut self.blocks[position];
+        let Block { index, messages, bytes, .. } = *block;
+        if messages > 0 && block.schedules > 0 {
+            let mut seq = block.first.seq;
+            while let Some(live) = block.next_live(seq) {
+                self.expiry.unschedule(live);
+                seq = live + 1;
+            }
+        }
+        if messages > 0 && why == Removal::Limit {
+            let mut next = block.next_live(0);
+            while let Some(seq) = next {
+                block.displaced.insert(seq);
+                next = block.next_live(seq + 1);
+            }
+            self.maintenance.displaced.insert(index);
+        }
+
+        block.set_empty();
+        if block.pending() == 0 {
+            block.unload();
+        } else {
+            // Keep the unwritten bytes loaded, and reindex so that none of their records counts as
+            // live.
+            block.index_loaded();
+        }
+
+        self.maintenance.emptied = true;
+        self.totals.messages -= messages;
+        self.totals.bytes = self.totals.bytes.saturating_sub(bytes);
+        self.select_first();
+        self.index.mark_stale();
+        Ok((messages, bytes))
+    }
+
+    /// Removes a block's messages from the subject tree and the TTL wheel. Reads the block only if
+    /// its summary does not tell enough.
+    fn forget_subjects_and_ttls(&mut self, position: usize) -> StoreResult<()> {
+        let block = &self.blocks[position];
+        let index = block.index;
+        if block.is_empty() || (self.subjects.is_empty() && block.ttls == 0) {
+            return Ok(());
+        }
+
+        self.forget_ttls(position)?;
+        if let Some(listed) = self.listed_subjects(&self.blocks[position]) {
+            for it in listed.iter() {
+                forget_many(&mut self.subjects, it.subject, it.total, index);
+            }
+            return Ok(());
+        }
+
+        self.load_block(position)?;
+        if let Some(loaded) = &mut self.blocks[position].loaded {
+            let subjects = &mut self.subjects;
+            loaded.visit_subjects(|subject, count| forget_many(subjects, subject, count, index));
+        }
+        Ok(())
+    }
+
+    /// Removes a block's messages from the TTL wheel.
+    fn forget_ttls(&mut self, position: usize) -> StoreResult<()> {
+        if self.blocks[position].ttls == 0 || !self.expiry.has_ttls() {
+            return Ok(());
+        }
+
+        self.load_outlines(position)?;
+        let block = &self.blocks[position];
+        let mut next = block.next_live(block.first.seq);
+        while let Some(seq) = next {
+            if let Some(outline) = block.outline(seq) {
+                self.expiry.on_removed(seq, outline.timestamp, outline.ttl());
+            }
+            next = block.next_live(seq + 1);
+        }
+        Ok(())
+    }
+
+    /// Whether a block file may hold displaced messages without tombstones.
+    pub(super) fn has_displaced(&self) -> bool {
+        !self.maintenance.displaced.is_empty() || self.syncs.has_dropped_displaced()
+    }
+
+    /// Writes tombstones for messages that limits displaced and that are still in block files. Must
+    /// precede any requested removal: once the newer messages are gone, recovery could not derive
+    /// the displacement.
+    pub(super) fn bury_displaced(&mut self) -> StoreResult<()> {
+        if self.has_displaced() {
+            // A crash must not keep the tombstones but lose the messages that caused the
+            // displacement. Nor may it bring back the files of dropped blocks, whose displaced
+            // messages get no tombstones.
+            self.sync_now()?;
+        }
+        if self.append_tombstones_of_displaced(None)? {
+            // Nor may a crash lose these tombstones but keep later writes, which may remove the
+            // displacing messages: disks do not guarantee write order.
+            self.sync_now()?;
+        }
+        Ok(())
+    }
+
+    /// Appends a tombstone for each displaced message, with this `time` or that of its block.
+    /// Returns whether there were any.
+    pub(super) fn append_tombstones_of_displaced(
+        &mut self,
+        time: Option<i64>,
+    ) -> StoreResult<bool> {
+        let mut has_any = false;
+        while let Some(index) = self.maintenance.displaced.pop_first() {
+            work_counter::count(1);
+            let Some(position) = self.position_of_block(index) else { continue };
+            let block = &mut self.blocks[position];
+            let displaced = std::mem::take(&mut block.displaced);
+            let timestamp = time.unwrap_or(block.last.timestamp);
+            for seq in displaced.iter() {
+                self.append_tombstone(seq, timestamp)?;
+                has_any = true;
+            }
+        }
+        Ok(has_any)
+    }
+
+    /// Drops blocks that hold no live message and no needed tombstone. The next sync unlinks their
+    /// files.
+    pub(super) fn tidy(&mut self) -> StoreResult<()> {
+        if !std::mem::take(&mut self.maintenance.emptied) {
+            return Ok(());
+        }
+        let mut position = 0;
+        while position + 1 < self.blocks.len() {
+            let block = &self.blocks[position];
+            let needed = !block.is_empty() || self.has_needed_tombstones(position);
+            if needed {
+                self.reclaimer.consider(block);
+                position += 1;
+            } else {
+                self.drop_block(position);
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether a block may hold tombstones for messages in the files of blocks before it.
+    pub(super) fn has_needed_tombstones(&self, position: usize) -> bool {
+        self.reclaimer.is_pinned(self.blocks[position].index, self.blocks.range(..position))
+    }
+
+    fn drop_block(&mut self, position: usize) {
+        let Some(mut block) = self.blocks.remove(position) else { return };
+        block.recycle(self.cache.spare_tails());
+        self.reclaimer.record_dropped(&block);
+        self.maintenance.forget_block(block.index);
+        self.syncs.drop_block(block, &self.paths);
+    }
+
+    /// Whether a record in some block has the stream's last sequence.
+    pub(super) fn last_is_recorded(&self) -> bool {
+        let last = self.totals.last.seq;
+        last == 0
+            || self
+                .blocks
+                .iter()
+                .rev()
+                .any(|block| block.highest_seq >= last || block.is_live(last))
+    }
+
+    /// Writes a tombstone for the stream's last sequence unless a remaining block records it.
+    /// Otherwise, unlinking the dropped blocks could cause sequences to be reused after a restart.
+    pub(super) fn preserve_last_sequence(&mut self) -> StoreResult<()> {
+        if self.last_is_recorded() {
+            return Ok(());
+        }
+        self.append_tombstone(self.totals.last.seq, self.totals.last.timestamp)
+    }
+}
+
+fn forget_many(
+    subjects: &mut sublist::stree::SubjectTree<SubjectInfo>,
+    subject: &[u8],
+    count: u64,
+    block: u32,
+) {
+    let Some(info) = subjects.find_mut(subject) else { return };
+    info.total = info.total.saturating_sub(count);
+    if info.last_block == block {
+        info.last = LAST_BLOCK_IS_BOUND;
+    } else if info.first_block == block {
+        info.first_block = block + 1;
+    }
+    if info.total == 0 {
+        subjects.delete(subject);
+    }
+}

@@ -1,0 +1,361 @@
+//! Restoring lost messages in a replica's store.
+//!
+//! An unreplicated store reports a corrupt message once, and readers continue after it. For a
+//! replica, *lost is not deleted*: the store records lost sequences in `lost.db`, and neither
+//! readers nor the first sequence move past a lost sequence until a peer sends the message or
+//! reports it as deleted.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::block::{Loaded, MAX_SPAN, Mark};
+use super::purge::each_record;
+use super::record::{NewRecord, RecordKind};
+use super::remove::LAST_BLOCK_IS_BOUND;
+use super::{FileStore, SubjectInfo};
+use crate::deletes::ReplicatedState;
+use crate::error::{StoreError, StoreResult};
+use crate::seqset::SequenceSet;
+use crate::{NewMessage, Restored, Scrubbed, StoreEffect};
+use jetstream_api::headers;
+use jetstream_api::types::{MessageTtl, StreamSequence};
+use jetstream_disk::{SideFile, remove_file_if_exists, replace_together};
+use jetstream_util::time::Timestamp;
+
+/// The blocks in which a reader has met damage that it cannot account for, such as a backup on
+/// another thread. The store's maintenance scrubs them. Clones share the set.
+#[derive(Debug, Default, Clone)]
+pub(super) struct SuspectBlocks(Arc<Mutex<BTreeSet<u32>>>);
+
+impl SuspectBlocks {
+    pub(super) fn report(&self, index: u32) {
+        self.0.lock().insert(index);
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.lock().is_empty()
+    }
+
+    fn pop(&self) -> Option<u32> {
+        self.0.lock().pop_first()
+    }
+}
+
+impl FileStore {
+    /// Sets whether lost messages are expected to be repaired from a peer.
+    pub(super) fn expect_repairs(&mut self, is_replica: bool) {
+        self.lost.expects_repair = is_replica;
+        if self.lost.was_on_disk || !self.lost.sequences.is_empty() {
+            self.remember_lost();
+        }
+    }
+
+    /// Counts the messages as lost that `state` has and this store lacks.
+    pub(super) fn declare_missing(&mut self, state: &ReplicatedState) {
+        let held = state.held_until(self.totals.last.seq);
+        let missing = held.filter(|seq| self.position_of(*seq).is_none());
+        let missing: Vec<u64> = missing.take(MAX_SPAN as usize).collect();
+        if !missing.is_empty() {
+            self.lost.sequences.extend(missing);
+            self.lost.may_have_tombstones = true;
+            self.remember_lost();
+        }
+    }
+
+    /// Tells the store's owner which messages cannot be read.
+    pub(super) fn report_unreadable(&mut self) {
+        let lost = &self.lost.sequences;
+        let [first, last] = [lost.first(), lost.last()].map(|seq| seq.copied().unwrap_or(0));
+        let messages = lost.len() as u64;
+        self.effects.push_back(StoreEffect::Unreadable { messages, first, last });
+    }
+
+    /// Reads which messages an earlier run has lost.
+    pub(super) fn recall_lost(&mut self) -> StoreResult<()> {
+        let path = self.paths.lost_db();
+        let Some(file) = self.read_file(&path)? else { return Ok(()) };
+        self.lost.was_on_disk = true;
+        let Ok(Ok((set, _))) = SideFile::Lost.decode(&file).map(SequenceSet::decode) else {
+            self.warn(format!("{} is damaged: lost messages count as deleted", path.display()));
+            return Ok(());
+        };
+        let is_absent =
+            |seq: &u64| *seq <= self.totals.last.seq && self.position_of(*seq).is_none();
+        let absent: Vec<u64> = set.iter().take(MAX_SPAN as usize).filter(is_absent).collect();
+        self.lost.sequences.extend(absent);
+        self.lost.may_have_tombstones = true;
+        Ok(())
+    }
+
+    /// Persists the lost sequences: once the index lists them as absent, nothing else distinguishes
+    /// them from deleted ones.
+    pub(super) fn remember_lost(&mut self) {
+        if !self.lost.expects_repair {
+            return;
+        }
+        let path = self.paths.lost_db();
+        let written = if self.lost.sequences.is_empty() {
+            remove_file_if_exists(self.disk.as_ref(), &path).map(|_| ())
+        } else {
+            let mut set = Vec::new();
+            self.lost.sequences.iter().copied().collect::<SequenceSet>().encode_into(&mut set);
+            let file = SideFile::Lost.encode(&set);
+            replace_together(self.disk.as_ref(), &self.paths.dir, &[(path.clone(), file)])
+        };
+        if let Err(error) = written {
+            self.warn(format!("Could not write {}: {error}", path.display()));
+        }
+    }
+
+    /// The first and last sequence that await repair.
+    pub(super) fn lost_range(&self) -> Option<(u64, u64)> {
+        let lost = Some(&self.lost.sequences).filter(|_| self.lost.expects_repair)?;
+        Some((*lost.first()?, *lost.last()?))
+    }
+
+    /// Fails while any message awaits repair, which a backup would show as deleted. Beginning a
+    /// backup can find damage, so this comes after that.
+    pub(super) fn check_repaired(&self) -> StoreResult<()> {
+        let Some((first, last)) = self.lost_range() else { return Ok(()) };
+        Err(StoreError::Other(format!(
+            "messages between sequences {first} and {last} await repair from a peer; try again"
+        )))
+    }
+
+    /// Fails if a message in `first..=last` awaits repair.
+    pub(super) fn check_not_lost(&self, first: u64, last: u64) -> StoreResult<()> {
+        if !self.lost.expects_repair || first > last {
+            return Ok(());
+        }
+        match self.lost.sequences.range(first..=last).next() {
+            Some(seq) => Err(self.lost_message(*seq)),
+            None => Ok(()),
+        }
+    }
+
+    /// Stops waiting for the messages from `first` to `last`.
+    pub(super) fn give_up_lost(&mut self, first: u64, last: u64) {
+        let before = self.lost.sequences.len();
+        self.lost.sequences.retain(|seq| !(first..=last).contains(seq));
+        if self.lost.sequences.is_empty() {
+            self.lost.bytes = 0;
+        }
+        if self.lost.sequences.len() < before {
+            self.remember_lost();
+        }
+    }
+
+    /// Writes lost messages back into their blocks, ignoring those in `messages` that are not lost.
+    /// Returns the number restored.
+    pub(super) fn restore_lost(&mut self, messages: &[Restored<'_>]) -> StoreResult<u64> {
+        self.writable()?;
+
+        let mut by_block: BTreeMap<u32, BTreeMap<u64, &Restored<'_>>> = BTreeMap::new();
+        for restored in messages {
+            let seq = restored.sequence.get();
+            if self.lost.sequences.contains(&seq) && self.position_of(seq).is_none() {
+                let block = self.blocks.get(self.position_at_or_after(seq));
+                let index = block.ok_or(StoreError::NoMessageBlock)?.index;
+                by_block.entry(index).or_default().insert(seq, restored);
+            }
+        }
+        if by_block.is_empty() {
+            return Ok(0);
+        }
+
+        // A rewrite removes the block's summary, and the damage may have hit tombstones too.
+        for index in by_block.keys() {
+            if self.maintenance.erase.contains(index)
+                && let Some(position) = self.position_of_block(*index)
+            {
+                self.repeat_tombstones(position)?;
+            }
+        }
+
+        self.sync_now()?;
+        self.drop_index_file()?;
+        self.sync_names()?;
+        if self.lost.may_have_tombstones {
+            self.drop_tombstones(&by_block.values().flat_map(BTreeMap::keys).copied().collect())?;
+        }
+
+        let mut count = 0;
+        for (index, restored) in &by_block {
+            let position = self.position_of_block(*index).ok_or(StoreError::NoMessageBlock)?;
+            self.merge_records(position, restored)?;
+            self.account_restored(position, restored);
+            count += restored.len() as u64;
+        }
+        self.sync_names()?;
+        self.remember_lost();
+
+        // Limits may have kept older messages in the place of the lost ones.
+        let mut restored = by_block.values().flat_map(BTreeMap::values);
+        let enforced = restored.try_for_each(|it| self.enforce_per_subject(it.message.subject));
+        let enforced = enforced.and_then(|()| self.enforce_stream_limits());
+        self.defer_if_unreadable(enforced)?;
+        self.effects.push_back(StoreEffect::RemovedMany { messages: 0, bytes: 0 });
+        self.tidy()?;
+        Ok(count)
+    }
+
+    /// Rewrites the blocks that have tombstones of the `restored` sequences, which the next start
+    /// would remove again.
+    fn drop_tombstones(&mut self, restored: &BTreeSet<u64>) -> StoreResult<()> {
+        let Some(first) = restored.first() else { return Ok(()) };
+        for position in self.position_at_or_after(*first) + 1..self.blocks.len() {
+            self.load_block(position)?;
+            let block = self.blocks.get_mut(position).ok_or(StoreError::NoMessageBlock)?;
+            let content = block.loaded.as_mut().map(Loaded::contiguous).unwrap_or_default();
+            let mut kept = Vec::with_capacity(content.len());
+            each_record(&content, &block.hash, |raw, bytes| {
+                if raw.kind != RecordKind::Tombstone || !restored.contains(&raw.seq) {
+                    kept.extend_from_slice(bytes);
+                }
+            });
+            if kept.len() < content.len() {
+                self.rewrite_block(position, kept, position + 1 < self.blocks.len())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Rewrites a block with its valid records and the restored ones, in sequence order.
+    fn merge_records(
+        &mut self,
+        position: usize,
+        restored: &BTreeMap<u64, &Restored<'_>>,
+    ) -> StoreResult<()> {
+        self.load_block(position)?;
+        let is_last = position + 1 == self.blocks.len();
+        let block = self.blocks.get_mut(position).ok_or(StoreError::NoMessageBlock)?;
+        if restored.keys().next().is_some_and(|first| block.last.seq - first >= MAX_SPAN) {
+            return Err(StoreError::BlockSizeExceeded);
+        }
+
+        let content = block.loaded.as_mut().map(Loaded::contiguous).unwrap_or_default();
+        let mut merged = Vec::with_capacity(content.len());
+        let mut fits = true;
+        let mut left = restored.iter().peekable();
+        let mut add_below = |end: u64, merged: &mut Vec<u8>| {
+            while let Some((seq, restored)) = left.next_if(|(seq, _)| **seq < end) {
+                let NewMessage { subject, header, payload, .. } = restored.message;
+                let timestamp = restored.timestamp.nanos();
+                let kind = RecordKind::Message;
+                let record = NewRecord { seq: *seq, timestamp, kind, subject, header, payload };
+                fits &= record.encode(merged, &block.hash).is_some();
+            }
+        };
+
+        each_record(&content, &block.hash, |raw, bytes| {
+            if raw.kind != RecordKind::Tombstone {
+                add_below(raw.seq, &mut merged);
+            }
+            // A lost message that was the stream's last may have a tombstone as a placeholder.
+            if !restored.contains_key(&raw.seq) {
+                merged.extend_from_slice(bytes);
+            }
+        });
+        add_below(u64::MAX, &mut merged);
+
+        if !fits {
+            return Err(StoreError::MessageTooLarge);
+        }
+        self.rewrite_block(position, merged, !is_last)
+    }
+
+    fn account_restored(&mut self, position: usize, restored: &BTreeMap<u64, &Restored<'_>>) {
+        let Some(block) = self.blocks.get_mut(position) else { return };
+        for (&seq, Restored { timestamp, message, .. }) in restored {
+            let mark = Mark { seq, timestamp: timestamp.nanos() };
+            if seq < block.first.seq {
+                if seq + 1 < block.first.seq {
+                    block.deleted.insert_range(seq + 1..=block.first.seq - 1);
+                }
+                block.first = mark;
+            }
+
+            let (subject, header) = (message.subject, message.header);
+            let bytes =
+                super::record::stored_len(subject.len(), header.len(), message.payload.len());
+            block.deleted.remove(seq);
+            block.displaced.remove(seq);
+            block.file_first = block.file_first.min(seq);
+            block.messages += 1;
+            block.bytes += bytes;
+            block.ttls += u64::from(matches!(message.ttl, MessageTtl::Seconds(_)));
+            block.schedules += u64::from(headers::has_value(header, headers::SCHEDULE));
+
+            if self.totals.messages == 0 || seq < self.totals.first.seq {
+                self.totals.first = mark;
+            }
+            self.totals.messages += 1;
+            self.totals.bytes += bytes;
+
+            let index = block.index;
+            let fresh = SubjectInfo { total: 0, first_block: index, last_block: index, last: 0 };
+            if let Some((info, _)) = self.subjects.entry_or_insert_with(subject, || fresh) {
+                info.total += 1;
+                info.first_block = info.first_block.min(index);
+                info.last_block = info.last_block.max(index);
+                info.last = LAST_BLOCK_IS_BOUND;
+            }
+
+            let now = Timestamp::from_nanos(self.now);
+            self.expiry.track(seq, *timestamp, message, &self.config, now);
+            if let Some(schedules) = &mut self.expiry.schedules {
+                schedules.on_restored(seq, subject, header, *timestamp, now);
+            }
+            self.lost.sequences.remove(&seq);
+            self.effects
+                .push_back(StoreEffect::Added { sequence: StreamSequence::new(seq), bytes });
+        }
+
+        block.search.reset();
+        block.is_without_ids = false;
+        self.reclaimer.mark_unread(block);
+        if self.lost.sequences.is_empty() {
+            self.lost.bytes = 0;
+        }
+        self.index.mark_stale();
+        if let Some(missing) = block.index_loaded() {
+            self.declare_lost(position, missing);
+        }
+    }
+
+    /// Scrubs one of the [`SuspectBlocks`], which turns its damaged messages into lost ones.
+    pub(super) fn scrub_suspect(&mut self) {
+        let Some(index) = self.maintenance.suspects.pop() else { return };
+        if let Some(position) = self.position_of_block(index)
+            && !self.blocks[position].is_empty()
+            && let Err(error) = self.scrub_block(self.blocks[position].first.seq)
+        {
+            self.warn(format!("Could not check message block {index}.blk: {error}"));
+        }
+    }
+
+    /// Rereads the first non-empty block at or after `from` from the disk, and verifies every
+    /// record.
+    pub(super) fn scrub_block(&mut self, from: u64) -> StoreResult<Option<Scrubbed>> {
+        self.check_open()?;
+        let mut positions = self.position_at_or_after(from)..self.blocks.len();
+        let has_messages = |at: &usize| self.blocks.get(*at).is_some_and(|block| !block.is_empty());
+        let Some(position) = positions.find(has_messages) else { return Ok(None) };
+        let block = &mut self.blocks[position];
+        let next = StreamSequence::new(block.last.seq).next();
+        let bytes = block.raw_len;
+
+        // Drop the cached copy: it says nothing about the bytes on disk.
+        let was_loaded = block.is_loaded();
+        block.unload();
+        let index = block.index;
+        self.load_block(position)?;
+        self.unreadable.take_if(|unreadable| *unreadable == index);
+        if let Some(block) = self.blocks.get_mut(position).filter(|_| !was_loaded) {
+            block.unload();
+        }
+        Ok(Some(Scrubbed { next, bytes }))
+    }
+}

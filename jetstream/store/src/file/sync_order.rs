@@ -1,0 +1,403 @@
+//! The order in which a store's files are synced and unlinked.
+//!
+//! [`SyncOrder`] keeps what is not durable yet and the files that are no longer needed, and is the
+//! only place that turns them into a [`DiskJob`]; `sync` drives it.
+//!
+//! Invariants:
+//! * At most one sync is in progress. Blocks that are dropped meanwhile wait for the next one.
+//! * A sync unlinks only after it has synced all that was appended: first the index file, then the
+//!   blocks in the order in which they were dropped.
+//! * A block with displaced messages is never unlinked ahead of its sync to make room.
+
+use std::collections::VecDeque;
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use super::block::Block;
+use super::files::Paths;
+use super::index_state::IndexState;
+use jetstream_disk::{DiskFile, DiskJob, SharedDisk};
+
+/// The entries of the message directory that are not durable.
+#[derive(Debug, Default, PartialEq, Eq)]
+enum Names {
+    #[default]
+    Synced,
+    /// Only those of new blocks, with these indexes.
+    Added(RangeInclusive<u32>),
+    Changed,
+}
+
+/// A sync in progress.
+struct InFlightSync {
+    job: Arc<DiskJob>,
+    /// The last sequence it makes durable.
+    last: u64,
+    /// It syncs no block with a lower number.
+    first_block: u32,
+    /// Whether it ends by unlinking the index file and dropped blocks.
+    unlinks: bool,
+    /// Whether a purge has dropped any of those blocks.
+    unlinks_purged: bool,
+    /// How many of the oldest index files can no longer reappear after a crash once this sync is
+    /// done.
+    indexes_gone: usize,
+    /// Whether it renames staged meta files into place.
+    changes_meta: bool,
+    /// Whether it includes a purge. If so, the message directory is not in place until it is done.
+    purges: bool,
+}
+
+/// The first part of a sync, from [`SyncOrder::take_unsynced`]: all that precedes its unlinks.
+#[must_use]
+pub(super) struct Syncs {
+    job: DiskJob,
+    covers_directory: bool,
+    first_block: u32,
+}
+
+impl Syncs {
+    /// The job, for further steps that must precede the unlinks.
+    pub(super) fn job_mut(&mut self) -> &mut DiskJob {
+        &mut self.job
+    }
+}
+
+/// What the next sync has to do, and the one in progress. The module doc gives its rules.
+#[derive(Default)]
+pub(super) struct SyncOrder {
+    /// What the next sync does before anything else.
+    first: DiskJob,
+    /// `first` includes renaming staged meta files.
+    meta_staged: bool,
+    /// The next sync covers records of a catch-up.
+    has_refill: bool,
+    /// Blocks before the last one whose files have unsynced bytes.
+    unsynced: Vec<u32>,
+    names: Names,
+    /// Files to unlink once everything appended is durable.
+    dropped: Vec<PathBuf>,
+    /// The files in `dropped` that have unsynced bytes.
+    dropped_unsynced: Vec<(Option<Arc<dyn DiskFile>>, PathBuf)>,
+    /// A dropped block that is not unlinked yet holds displaced messages without tombstones.
+    dropped_displaced: bool,
+    /// A file in `dropped` holds purged messages without tombstones.
+    dropped_purged: bool,
+    /// The last message that is followed by dependent tombstones.
+    last_displacing: u64,
+    under_way: Option<InFlightSync>,
+    durable: u64,
+}
+
+impl SyncOrder {
+    /// The last sequence that a completed sync has covered.
+    pub(super) fn durable(&self) -> u64 {
+        self.durable
+    }
+
+    /// Whether all records of a block are durable.
+    pub(super) fn is_durable(&self, block: &Block) -> bool {
+        block.pending() == 0
+            && !block.is_unsynced()
+            && self.under_way.as_ref().is_none_or(|sync| block.index < sync.first_block)
+    }
+
+    /// Whether a sync is in progress, or the next one has more to do than the last block.
+    pub(super) fn has_work(&self) -> bool {
+        self.has_unsynced_names()
+            || !self.first.is_empty()
+            || self.under_way.is_some()
+            || self.has_dropped()
+            || !self.unsynced.is_empty()
+    }
+
+    /// The steps with which the next sync begins.
+    pub(super) fn first_steps(&mut self) -> &mut DiskJob {
+        &mut self.first
+    }
+
+    /// Has the next sync rename the staged meta `files` in `dir` into place.
+    pub(super) fn stage_meta(&mut self, disk: SharedDisk, dir: PathBuf, files: Vec<PathBuf>) {
+        self.first.name_together(disk, dir, files);
+        self.meta_staged = true;
+    }
+
+    /// Whether the next or the current sync renames new meta files into place.
+    pub(super) fn has_staged_meta(&self) -> bool {
+        self.meta_staged || self.under_way.as_ref().is_some_and(|sync| sync.changes_meta)
+    }
+
+    /// Makes the next sync that of a [refill](DiskJob::mark_refill).
+    pub(super) fn mark_refill(&mut self) {
+        self.has_refill = true;
+    }
+
+    /// Records that a block is no longer the last one. Its file closes once it is durable.
+    pub(super) fn close_block(&mut self, block: &mut Block) {
+        if block.is_unsynced() {
+            self.unsynced.push(block.index);
+        } else {
+            block.file = None;
+        }
+    }
+
+    /// Records that the files of a new block were created.
+    pub(super) fn add_block(&mut self, index: u32) {
+        self.names = match &self.names {
+            Names::Synced => Names::Added(index..=index),
+            Names::Added(added) if added.end().checked_add(1) == Some(index) => {
+                Names::Added(*added.start()..=index)
+            }
+            _ => Names::Changed,
+        };
+    }
+
+    /// Records that a file in the message directory was created, replaced or removed.
+    pub(super) fn names_changed(&mut self) {
+        self.names = Names::Changed;
+    }
+
+    /// Records that the message directory needs no sync.
+    pub(super) fn names_synced(&mut self) {
+        self.names = Names::Synced;
+    }
+
+    /// Whether the message directory needs a sync.
+    pub(super) fn has_unsynced_names(&self) -> bool {
+        self.names != Names::Synced
+    }
+
+    /// Has the next sync unlink the files of an empty block.
+    pub(super) fn drop_block(&mut self, block: Block, paths: &Paths) {
+        assert!(block.is_empty(), "block {} has messages", block.index);
+        self.dropped_displaced |= !block.displaced.is_empty();
+        if block.is_unsynced() {
+            self.dropped_unsynced.push((block.file, paths.block(block.index)));
+        }
+        self.drop_files_of(block.index, paths);
+    }
+
+    /// Has the next sync unlink the files of a block that the store does not list.
+    pub(super) fn drop_files_of(&mut self, index: u32, paths: &Paths) {
+        self.dropped.extend(paths.files_of(index));
+    }
+
+    /// Whether the next sync unlinks blocks.
+    pub(super) fn has_dropped(&self) -> bool {
+        !self.dropped.is_empty()
+    }
+
+    /// Whether a crash could bring back a dropped block with displaced messages.
+    pub(super) fn has_dropped_displaced(&self) -> bool {
+        self.dropped_displaced
+    }
+
+    /// Records that a purge has emptied a block without writing tombstones.
+    pub(super) fn record_purged_block(&mut self) {
+        self.dropped_purged = true;
+    }
+
+    /// Whether a crash of the process would undo a purge, until the current or the next sync ends.
+    pub(super) fn has_unfinished_purge(&self) -> bool {
+        (self.dropped_purged && self.has_dropped())
+            || self.under_way.as_ref().is_some_and(|sync| sync.purges || sync.unlinks_purged)
+    }
+
+    /// Records that message `seq` has displaced others, which have dependent tombstones.
+    pub(super) fn record_displacement(&mut self, seq: u64) {
+        self.last_displacing = seq;
+    }
+
+    /// Whether there are dropped blocks that may go ahead of their sync.
+    pub(super) fn can_unlink_early(&self) -> bool {
+        self.has_dropped() && !self.dropped_displaced && self.last_displacing <= self.durable
+    }
+
+    /// Returns the dropped files for the caller to unlink at once, to make room.
+    pub(super) fn take_early(&mut self) -> Vec<PathBuf> {
+        assert!(self.can_unlink_early(), "the displacing messages must be durable first");
+        assert!(self.under_way.is_none(), "blocks that were dropped earlier go first");
+        // An unlinked file keeps its space until it is closed.
+        self.dropped_unsynced.clear();
+        std::mem::take(&mut self.dropped)
+    }
+
+    /// Returns the dropped files of a RAFT log, whose snapshot has durably replaced them.
+    pub(super) fn take_compacted(&mut self) -> Vec<PathBuf> {
+        assert!(self.under_way.is_none(), "blocks that were dropped earlier go first");
+        self.dropped_unsynced.clear();
+        std::mem::take(&mut self.dropped)
+    }
+
+    /// Records that dropped files were unlinked.
+    pub(super) fn record_unlinked(&mut self) {
+        self.names_changed();
+        self.dropped_displaced &= self.has_dropped();
+    }
+
+    /// Forgets the dropped files, which a purge removes by itself.
+    pub(super) fn forget_dropped(&mut self) {
+        self.dropped.clear();
+        self.dropped_unsynced.clear();
+    }
+
+    /// Forgets all blocks, which a purge or a reset removes by itself.
+    pub(super) fn forget_all_blocks(&mut self) {
+        self.unsynced.clear();
+        self.dropped.clear();
+        self.dropped_unsynced.clear();
+        self.dropped_displaced = false;
+        self.last_displacing = 0;
+    }
+
+    /// Lists all that is not durable, and no longer marks it so. The caller has flushed the last
+    /// block, and passes the result to [`SyncOrder::start`].
+    pub(super) fn take_unsynced(
+        &mut self,
+        blocks: &mut VecDeque<Block>,
+        is_encrypted: bool,
+        disk: &SharedDisk,
+        paths: &Paths,
+    ) -> Syncs {
+        assert!(blocks.back().is_none_or(|last| last.pending() == 0), "records are not written");
+        let mut job = std::mem::take(&mut self.first);
+
+        let mut first_block = u32::MAX;
+        let mut sync = |block: &mut Block| {
+            first_block = first_block.min(block.index);
+            let written = block.unsynced_from.take().unwrap_or(0)..block.written;
+            job.sync_written(disk.clone(), paths.block(block.index), block.file.clone(), written);
+        };
+        for index in std::mem::take(&mut self.unsynced) {
+            if let Ok(position) = blocks.binary_search_by_key(&index, |block| block.index) {
+                sync(&mut blocks[position]);
+                blocks[position].file = None;
+            }
+        }
+        if let Some(last) = blocks.back_mut().filter(|last| last.is_unsynced()) {
+            sync(last);
+        }
+        debug_assert!(
+            !self.has_dropped() || !blocks.iter().any(Block::is_unsynced),
+            "an unlink would overtake the sync of a block"
+        );
+        // The mark may come before its records, so it stays until a sync has some.
+        if first_block != u32::MAX && std::mem::take(&mut self.has_refill) {
+            job.mark_refill();
+        }
+
+        for (file, path) in std::mem::take(&mut self.dropped_unsynced) {
+            // A crash may bring the file back, and a torn file would look like data loss.
+            match file {
+                Some(file) => job.sync_file(file, path),
+                None => job.sync_named(disk.clone(), path),
+            }
+        }
+
+        let covers_directory = self.names == Names::Changed;
+        match std::mem::take(&mut self.names) {
+            Names::Synced => {}
+            Names::Added(indexes) => {
+                let key = |index| is_encrypted.then(|| paths.block_key(index));
+                let files = indexes.flat_map(|index| [key(index), Some(paths.block(index))]);
+                job.sync_added(disk.clone(), paths.msgs.clone(), files.flatten().collect());
+            }
+            Names::Changed => job.sync_dir(disk.clone(), paths.msgs.clone()),
+        }
+        Syncs { job, covers_directory, first_block }
+    }
+
+    /// Starts the sync that makes the sequences up to `last` durable and then unlinks the dropped
+    /// files. Returns `None` if it has nothing to do.
+    pub(super) fn start(
+        &mut self,
+        Syncs { mut job, covers_directory, first_block }: Syncs,
+        last: u64,
+        index: &IndexState,
+        disk: &SharedDisk,
+        paths: &Paths,
+    ) -> Option<Arc<DiskJob>> {
+        assert!(self.under_way.is_none(), "a sync is in progress");
+        let unlinks = self.has_dropped();
+        if job.is_empty() && !unlinks {
+            self.durable = last;
+            return None;
+        }
+
+        if unlinks && index.is_on_disk() {
+            // A block that the index lists but that is missing would look like data loss.
+            job.remove_file(disk.clone(), paths.index_db());
+        }
+        for path in std::mem::take(&mut self.dropped) {
+            job.remove_file(disk.clone(), path);
+        }
+
+        let job = Arc::new(job);
+        self.under_way = Some(InFlightSync {
+            job: job.clone(),
+            last,
+            first_block,
+            unlinks,
+            unlinks_purged: std::mem::take(&mut self.dropped_purged),
+            indexes_gone: if covers_directory { index.replaced() } else { 0 },
+            changes_meta: std::mem::take(&mut self.meta_staged),
+            purges: false,
+        });
+        Some(job)
+    }
+
+    /// Starts a purge: `swap` replaces the message directory with a new one. The sync in progress
+    /// and the first steps of the next run before it.
+    pub(super) fn start_purge(&mut self, swap: DiskJob, last: u64) {
+        let changes_meta = self.has_staged_meta();
+        let mut job = DiskJob::default();
+        if let Some(under_way) = self.under_way.take() {
+            job.after(under_way.job);
+        }
+        job.after(Arc::new(std::mem::take(&mut self.first)));
+        job.after(Arc::new(swap));
+
+        self.meta_staged = false;
+        self.forget_all_blocks();
+        self.names_synced();
+        self.under_way = Some(InFlightSync {
+            job: Arc::new(job),
+            last,
+            first_block: 0,
+            unlinks: false,
+            unlinks_purged: false,
+            indexes_gone: 0,
+            changes_meta,
+            purges: true,
+        });
+    }
+
+    /// The job of the sync in progress.
+    pub(super) fn job(&self) -> Option<&Arc<DiskJob>> {
+        self.under_way.as_ref().map(|sync| &sync.job)
+    }
+
+    /// Whether the sync in progress includes a purge.
+    pub(super) fn is_purging(&self) -> bool {
+        self.under_way.as_ref().is_some_and(|sync| sync.purges)
+    }
+
+    /// Records that the job of the sync in progress has succeeded.
+    pub(super) fn finish(&mut self, index: &mut IndexState) {
+        let sync = self.under_way.take().expect("the caller has run its job");
+        // Syncs end in order, so the sequence falls only after a truncation.
+        self.durable = sync.last;
+        index.forget(sync.indexes_gone);
+        if sync.unlinks {
+            index.removed();
+            self.record_unlinked();
+        }
+    }
+
+    /// Forgets the sync in progress, which has made nothing durable. Returns whether it was to
+    /// rename meta files into place.
+    pub(super) fn give_up(&mut self) -> bool {
+        self.under_way.take().is_some_and(|sync| sync.changes_meta)
+    }
+}

@@ -1,0 +1,109 @@
+//! Taking over the removals that only an index file knows.
+//!
+//! This store writes all missing tombstones before an index file, and so may drop that file at any
+//! time. The Go server writes none for what limits remove. So an index without
+//! [`IndexFile::has_all_tombstones`] is turned into tombstones when the store is opened.
+
+use super::FileStore;
+use super::index_db::IndexFile;
+use super::purge::each_record;
+use super::record::{RawRecord, RecordKind};
+use super::remove::Removal;
+use crate::error::{StoreError, StoreResult};
+use crate::seqset::SequenceSet;
+
+impl FileStore {
+    /// Whether an index may be the only record of some removals. A log has no limits.
+    pub(super) fn may_lack_tombstones(&self, index: &IndexFile) -> bool {
+        !self.is_log && !index.has_all_tombstones
+    }
+
+    /// Writes the tombstones that dead records lack, after an index was adopted. Reads only
+    /// the blocks that are longer than their live messages.
+    pub(super) fn complete_tombstones(&mut self) -> StoreResult<()> {
+        let mut buried = SequenceSet::new();
+        // Backwards, because a tombstone follows its message.
+        for position in (0..self.blocks.len()).rev() {
+            if self.blocks[position].raw_len == self.blocks[position].bytes {
+                continue;
+            }
+            // Our own index spares the next start this search.
+            self.index.mark_stale();
+
+            let mut stored = Vec::new();
+            self.visit_records(position, |record, _| match record.kind {
+                RecordKind::Message => stored.push(record.seq),
+                RecordKind::Tombstone => _ = buried.insert(record.seq),
+                RecordKind::Erased => {}
+            })?;
+            for seq in stored {
+                let is_dead = seq <= self.totals.last.seq && self.position_of(seq).is_none();
+                if is_dead && !buried.remove(seq) {
+                    let block = &mut self.blocks[position];
+                    block.displaced.insert(seq);
+                    self.maintenance.displaced.insert(block.index);
+                }
+            }
+
+            // A start must not fill the disk. They then precede the next removal or index file.
+            if self.has_ample_room() {
+                self.append_tombstones_of_displaced(None)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Removes the messages that a rebuild has found, and that the `prior` index lists as removed.
+    pub(super) fn repeat_removals(&mut self, prior: &IndexFile) -> StoreResult<()> {
+        if !self.has_last_record_of(prior)? {
+            return Ok(());
+        }
+
+        for listed in &prior.blocks {
+            let Some(position) = self.position_of_block(listed.index) else { continue };
+            let mut next = 0;
+            while let Some(seq) = self.blocks[position].next_live(next)
+                && seq <= listed.last_seq
+            {
+                next = seq + 1;
+                if seq < listed.first_seq || listed.deleted.contains(seq) {
+                    self.load_outlines(position)?;
+                    self.take_out(seq, Removal::Limit)?;
+                }
+            }
+        }
+        if self.has_ample_room() {
+            self.append_tombstones_of_displaced(None)?;
+        }
+        Ok(())
+    }
+
+    /// Whether the blocks continue what an index describes. Otherwise the causes of its removals
+    /// may be lost, and its sequences may have been given out again.
+    fn has_last_record_of(&mut self, index: &IndexFile) -> StoreResult<bool> {
+        let Some(position) = self.position_of_block(index.last_block) else { return Ok(false) };
+        let mut is_found = self.blocks[position].last_checksum == index.last_checksum;
+        if !is_found {
+            self.visit_records(position, |_, bytes| {
+                is_found |= bytes.ends_with(&index.last_checksum);
+            })?;
+        }
+        Ok(is_found)
+    }
+
+    fn visit_records(
+        &mut self,
+        position: usize,
+        visit: impl FnMut(&RawRecord, &[u8]),
+    ) -> StoreResult<()> {
+        self.load_block(position)?;
+        if !self.blocks[position].is_loaded() {
+            // Damage has had the subjects of all blocks counted, which has evicted this one.
+            self.load_block(position)?;
+        }
+        let block = &mut self.blocks[position];
+        let loaded = block.loaded.as_mut().ok_or(StoreError::NoMessageBlock)?;
+        each_record(&loaded.contiguous(), &block.hash, visit);
+        Ok(())
+    }
+}

@@ -1,0 +1,213 @@
+//! What a store charges to the server's memory budget, and what it gives back in a round.
+
+use super::*;
+use crate::memory_budget::{MemoryBudget, Purpose};
+
+const BLOCK_BYTES: u64 = 1 << 20;
+
+fn budget(rig: &mut Rig) -> MemoryBudget {
+    rig.store().cache.budget().clone()
+}
+
+fn fill(rig: &mut Rig, count: u64) {
+    for _ in 0..count {
+        let number = rig.store().totals.last.seq + 1;
+        rig.put("foo", &format!("{number:0>10000}"));
+    }
+}
+
+fn assert_readable(rig: &mut Rig, number: u64) {
+    let message = rig.store().load(seq(number)).unwrap().unwrap();
+    assert_eq!(message.payload(), format!("{number:0>10000}").as_bytes());
+}
+
+#[test]
+fn each_purpose_is_charged_until_the_stream_is_idle() {
+    let mut rig = Rig::small(BLOCK_BYTES, |_| {});
+    fill(&mut rig, 250);
+    rig.store().sync().unwrap();
+    let memory = budget(&mut rig);
+    let closed = 2 * BLOCK_BYTES;
+    assert!(memory.used_for(Purpose::Blocks).abs_diff(closed) < closed / 4, "{memory:?}");
+    assert!((400_000..800_000).contains(&memory.used_for(Purpose::WriteBuffers)), "{memory:?}");
+    assert!(memory.used_for(Purpose::BlockIndexes) > 0);
+
+    rig.tick_after(11.0);
+    assert_eq!(memory.used(), 0);
+    (1..=3).for_each(|number| assert_readable(&mut rig, number));
+    assert!(memory.used_for(Purpose::ReadWindows) >= 64 << 10, "{memory:?}");
+    rig.close_roughly();
+    assert_eq!(memory.used(), 0);
+}
+
+/// Each stream had a buffer of 272 KiB from its first message on.
+#[test]
+fn a_quiet_stream_has_a_small_buffer_and_a_flush_is_one_write() {
+    let mut rig = Rig::new();
+    rig.put("foo", "x");
+    rig.store().sync().unwrap();
+    assert!((1..8 << 10).contains(&budget(&mut rig).used()));
+
+    let calls = [1, 20].map(|count| {
+        fill(&mut rig, count);
+        let before = rig.disk.calls();
+        rig.store().flush().unwrap();
+        rig.disk.calls() - before
+    });
+    assert_eq!(calls[0], calls[1]);
+}
+
+#[test]
+fn a_release_writes_buffered_records_and_keeps_the_newest() {
+    let mut rig = Rig::small(BLOCK_BYTES, |_| {});
+    fill(&mut rig, 200);
+    assert!(rig.store().blocks.back().unwrap().pending() > 0);
+
+    rig.store().release_to(100_000, None);
+    rig.store().check_invariants();
+    assert!((30_000..=100_000).contains(&budget(&mut rig).used()));
+    let last = rig.store().blocks.back().unwrap();
+    assert!(last.record_bytes(200).is_some() && last.record_bytes(190).is_none());
+
+    fill(&mut rig, 1);
+    (1..=201).rev().for_each(|number| assert_readable(&mut rig, number));
+}
+
+#[test]
+fn records_that_cannot_be_written_stay_in_memory() {
+    let mut rig = Rig::small(BLOCK_BYTES, |_| {});
+    fill(&mut rig, 3);
+    rig.disk.set_fault(rig.disk.calls(), jetstream_disk::Fault::FailFromNow);
+    rig.store().release_to(0, None);
+    rig.store().check_invariants();
+    assert!(budget(&mut rig).used() >= 30_000);
+    assert!(rig.store().sync().is_err());
+}
+
+#[test]
+fn a_block_that_was_loaded_for_a_reader_survives_one_round() {
+    let mut rig = Rig::small(BLOCK_BYTES, |_| {});
+    rig.cache_bytes = 1 << 10;
+    fill(&mut rig, 150);
+    rig.reopen();
+    rig.unload();
+    rig.store().load_block(0).unwrap();
+
+    for expected in [vec![1], vec![]] {
+        let now = rig.time();
+        assert!(rig.store().eviction_rank(now) > Some(0));
+        rig.store().release_memory();
+        assert_eq!(rig.loaded(), expected);
+    }
+}
+
+#[test]
+fn a_store_that_is_opened_under_pressure_keeps_no_block() {
+    let mut rig = Rig::small(BLOCK_BYTES, |_| {});
+    fill(&mut rig, 50);
+    rig.cache_bytes = 1 << 10;
+    rig.lose_index();
+    let memory = budget(&mut rig);
+    assert_eq!((rig.loaded(), memory.used()), (vec![], memory.used_for(Purpose::IndexDirectories)));
+}
+
+#[test]
+fn directories_are_freed_only_beyond_half_of_the_budget() {
+    let mut rig = Rig::small(64 << 10, |_| {});
+    (rig.cache_bytes, rig.summaries_from) = (64 << 10, 0);
+    rig.reopen();
+    (0..2_000).for_each(|number| _ = rig.put(&format!("s.{number}"), &"x".repeat(200)));
+    rig.sum_up();
+    rig.reopen();
+    let memory = budget(&mut rig);
+    let directories = || memory.used_for(Purpose::IndexDirectories);
+    let held = directories();
+    assert!(held > 0);
+
+    let mut of_others = memory.charge(Purpose::IndexDirectories);
+    let limit = memory.directory_limit();
+    for (others, kept) in [(limit - held, held), (2 * limit, 0)] {
+        of_others.set(others);
+        let now = rig.time();
+        assert!(rig.store().eviction_rank(now).is_some());
+        rig.store().release_memory();
+        assert_eq!(directories() - others, kept);
+    }
+
+    // A search works without room for directories, and keeps them again when there is room.
+    for (others, keeps) in [(2 * limit, false), (limit, true)] {
+        of_others.set(others);
+        rig.unload();
+        let found = rig.store().load_next(&filter("s.700"), seq(1)).unwrap();
+        assert_eq!(found.sequence(), seq(701));
+        assert_eq!(directories() > others, keeps);
+    }
+}
+
+/// Each search of a small stream loaded its last block, which the next round trimmed again.
+#[test]
+fn under_pressure_only_the_first_search_loads_the_last_block() {
+    let mut rig = Rig::small(BLOCK_BYTES, |_| {});
+    (1..=200).for_each(|number| _ = rig.put(&format!("s.{number}"), &"x".repeat(4_000)));
+    let memory = budget(&mut rig);
+    let mut of_others = memory.charge(Purpose::Blocks);
+    of_others.set(memory.limit());
+    assert!(memory.begin_round(rig.time()));
+
+    let reads = [10, 100, 30, 199, 120].map(|number| {
+        rig.store().release_to(100_000, None);
+        rig.bytes_read_by(|rig| {
+            let found = rig.store().load_next(&filter(&format!("s.{number}")), seq(2)).unwrap();
+            assert_eq!(found.sequence(), seq(number));
+        })
+    });
+    assert!(reads[1..].iter().all(|it| *it < 100_000), "{reads:?}");
+
+    assert_eq!(rig.put("s.10", "x"), 201);
+    let found = rig.store().load_next(&filter("s.10"), seq(11)).unwrap();
+    assert_eq!(found.sequence(), seq(201));
+}
+
+/// Each publish loaded the first block, which the next round evicted again.
+#[test]
+fn under_pressure_a_stream_at_its_limit_loads_no_block_for_a_publish() {
+    let mut rig = Rig::small(BLOCK_BYTES, |config| config.max_msgs = 250);
+    fill(&mut rig, 250);
+    rig.store().sync().unwrap();
+    let memory = budget(&mut rig);
+    let mut of_others = memory.charge(Purpose::Blocks);
+    of_others.set(memory.limit());
+    assert!(memory.begin_round(rig.time()));
+
+    for _ in 0..5 {
+        rig.store().release_to(100_000, None);
+        let read = rig.bytes_read_by(|rig| {
+            let access =
+                crate::Access::Publish { subject: b"foo"[..].into(), bytes: 10_033, last_of: None };
+            rig.store().load_for(&access).unwrap();
+            fill(rig, 1);
+        });
+        assert!(read < BLOCK_BYTES / 2, "{read} bytes");
+    }
+}
+
+/// Each message cost the decompression of a block, which the next round evicted again.
+#[test]
+fn under_pressure_the_reader_of_a_compressed_block_keeps_a_window() {
+    let s2 = jetstream_api::config::StoreCompression::S2;
+    let mut rig = Rig::small(BLOCK_BYTES, |config| config.compression = s2);
+    fill(&mut rig, 250);
+    rig.sum_up();
+    rig.store().release_to(0, None);
+    assert!(rig.store().blocks[0].packed);
+    let memory = budget(&mut rig);
+    let mut of_others = memory.charge(Purpose::Blocks);
+    of_others.set(memory.limit());
+    assert!(memory.begin_round(rig.time()));
+
+    assert!(rig.bytes_read_by(|rig| assert_readable(rig, 1)) > 0);
+    for number in 2..20 {
+        rig.store().release_to(BLOCK_BYTES * 3 / 4, None);
+        assert_eq!(rig.bytes_read_by(|rig| assert_readable(rig, number)), 0);
+    }
+}

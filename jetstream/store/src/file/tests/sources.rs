@@ -1,0 +1,154 @@
+//! Positions in sources survive a crash at any point, also when no message shows them any more.
+
+use super::crashes::crash_everywhere;
+use super::*;
+use crate::Access;
+use crate::error::StoreResult;
+use jetstream_api::config::StreamSource;
+
+fn configure(rig: &mut Rig, names: &[&str]) -> StoreResult<()> {
+    let source = |name: &&str| StreamSource { name: (*name).to_owned(), ..StreamSource::default() };
+    let config = StreamConfig { sources: names.iter().map(source).collect(), ..rig.config.clone() };
+    let now = rig.time();
+    rig.store().update_config(config.clone(), now)?;
+    // From here on, a start may find this configuration.
+    rig.config = config;
+    rig.store().sync().map(drop)
+}
+
+fn put_from(rig: &mut Rig, origin: &str, sequence: u64) {
+    let header = format!("NATS/1.0\r\nNats-Stream-Source: {origin} {sequence} > > a\r\n\r\n");
+    rig.put_with("a", &header, "");
+}
+
+fn position(rig: &mut Rig, origin: &str) -> Option<u64> {
+    Some(rig.store().source_positions().get(&format!("{origin} > >"))?.sequence)
+}
+
+/// A power loss kept only the block that the skip had started, and the mirror resumed there.
+#[test]
+fn a_skip_that_starts_a_block_waits_for_a_sync() {
+    let mut rig = Rig::new();
+    rig.put_many("a", 3);
+    assert!(rig.store().is_cached(&Access::Skip(10)));
+    assert!(!rig.store().is_cached(&Access::Skip(70_000)));
+
+    rig.store().prefetch(&Access::Skip(70_000));
+    assert_eq!(rig.store().syncs.durable(), 3);
+    assert!(rig.store().is_cached(&Access::Skip(70_000)));
+}
+
+#[test]
+fn an_added_source_has_its_position_before_the_configuration_names_it() {
+    for before in [&[][..], &["A"]] {
+        crash_everywhere(
+            |rig| {
+                configure(rig, before).unwrap();
+                put_from(rig, "A", 7);
+            },
+            |rig| configure(rig, &["B"]),
+            |rig, context| assert!(!rig.store().source_positions().is_lost("B > >"), "{context}"),
+        );
+    }
+}
+
+#[test]
+fn freeing_the_last_block_on_a_full_disk_keeps_the_positions() {
+    let mut rig = Rig::new();
+    configure(&mut rig, &["A"]).unwrap();
+    let header = "NATS/1.0\r\nNats-Stream-Source: A 7 > > a\r\n\r\n";
+    super::full_disk::empty_a_large_block(&mut rig, header, 2);
+    rig.disk.fill_up();
+    rig.tick_after(10.0);
+
+    rig.close_roughly();
+    rig.open();
+    assert_eq!(position(&mut rig, "A"), Some(7));
+}
+
+#[test]
+fn a_purge_keeps_the_positions() {
+    crash_everywhere(
+        |rig| {
+            configure(rig, &["A"]).unwrap();
+            put_from(rig, "A", 7);
+        },
+        |rig| {
+            rig.store().compact(seq(2))?;
+            rig.store().sync().map(drop)
+        },
+        |rig, context| assert_eq!(position(rig, "A"), Some(7), "{context}"),
+    );
+}
+
+/// Replay truncated a work queue's replica behind the stamp of the file, and the next start forgot
+/// all positions.
+#[test]
+fn a_truncation_keeps_the_positions() {
+    crash_everywhere(
+        |rig| {
+            configure(rig, &["A", "B"]).unwrap();
+            put_from(rig, "A", 7);
+            put_from(rig, "B", 1);
+            rig.reopen();
+        },
+        |rig| {
+            let now = rig.time();
+            rig.store().truncate(seq(1), now)
+        },
+        |rig, context| assert_eq!(position(rig, "A"), Some(7), "{context}"),
+    );
+}
+
+#[test]
+fn a_source_resumes_before_an_unwritten_gap_but_keeps_what_follows_corruption() {
+    for (filler, is_indexed, expected) in [(0, false, 1), (0, true, 3), (0xff, false, 3)] {
+        for start in [0, 3, 40] {
+            Rig::each(
+                0,
+                |_| {},
+                |rig| {
+                    configure(rig, &["A"]).unwrap();
+                    (1..=3).for_each(|sequence| put_from(rig, "A", sequence));
+                    if is_indexed {
+                        rig.reopen();
+                    }
+                    // This record makes the index outdated.
+                    rig.put("b", "");
+                    rig.store().sync().unwrap();
+                    rig.close_roughly();
+
+                    let mut block = rig.read_file("1.blk");
+                    let len = (block.len() - 31) / 3;
+                    block[len + start..2 * len].fill(filler);
+                    rig.write_file("1.blk", &block);
+                    rig.open();
+                    assert_eq!(
+                        position(rig, "A"),
+                        Some(expected),
+                        "{filler} from {start}, {is_indexed}"
+                    );
+                },
+            );
+        }
+    }
+}
+
+/// A replica gets its tail back. A single stream must source those messages again.
+#[test]
+fn only_a_replica_keeps_its_positions_when_it_has_lost_its_tail() {
+    for (replicas, expected) in [(3, Some(7)), (1, None)] {
+        let mut rig = Rig::with(|config| config.num_replicas = replicas);
+        configure(&mut rig, &["A"]).unwrap();
+        put_from(&mut rig, "A", 6);
+        rig.roll();
+        put_from(&mut rig, "A", 7);
+        rig.reopen();
+        rig.close_roughly();
+        for name in ["2.blk", "index.db"] {
+            rig.disk.remove_file(&rig.file(name)).unwrap();
+        }
+        rig.open();
+        assert_eq!((rig.shape().2, position(&mut rig, "A")), (1, expected), "{replicas} replicas");
+    }
+}

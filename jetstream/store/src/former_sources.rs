@@ -1,0 +1,178 @@
+//! The positions of the sources that were removed from a work queue or an interest stream.
+//!
+//! A position belongs to an index name, which changes with filters and destinations, so an edited
+//! source starts over. The stream has removed its finished jobs, so the jobs would run again. The
+//! new source therefore skips the messages that its [`Predecessor`]s have stored.
+//!
+//! Invariant: an entry may be missing or behind, which only causes duplicates, but is never ahead.
+//!
+//! The entries are saved and exported among the positions, as `.<start time> <index name>`. A
+//! stream name cannot contain a dot, so a Go server and version 0.1 match the entries to no source.
+
+use crate::source_positions::SourcePosition;
+use jetstream_api::config::{RetentionPolicy, StreamConfig, StreamSource};
+use jetstream_api::stream::source_names::{index_name, old_origin_name};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use sublist::subject::match_literal;
+
+/// The most entries of a stream. The one that has stored nothing for longest goes first.
+const MAX_ENTRIES: usize = 256;
+/// The length of the longest key. Each sync of `sources.db` writes them all.
+const MAX_KEY_BYTES: usize = 1_024;
+/// The most entries that each delivery of a source is compared with.
+const MAX_PREDECESSORS: usize = 8;
+
+/// A former source with the same origin and start as a current source.
+#[derive(Clone, Debug)]
+pub struct Predecessor {
+    /// Separated by form feeds, as in an index name.
+    filters: Vec<u8>,
+    /// The [`index_name`] of the former source.
+    pub index_name: String,
+    /// How far the former source has copied.
+    pub position: SourcePosition,
+}
+
+impl Predecessor {
+    /// Whether the former source has copied the origin's message with this sequence and subject.
+    pub fn covers(&self, sequence: u64, subject: &[u8]) -> bool {
+        let mut filters = self.filters.split(|byte| *byte == b'\x0c');
+        sequence <= self.position.sequence && filters.any(|filter| match_literal(subject, filter))
+    }
+}
+
+/// The last positions of a stream's former sources.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(super) struct FormerSources {
+    entries: BTreeMap<Vec<u8>, SourcePosition>,
+}
+
+impl FormerSources {
+    /// Whether the name of a saved position is the key of a former source.
+    pub(super) fn is_key(name: &[u8]) -> bool {
+        name.starts_with(b".")
+    }
+
+    /// Adds an entry, unless a later one has its key.
+    pub(super) fn insert(&mut self, key: &[u8], position: SourcePosition) {
+        let is_older = self.entries.get(key).is_some_and(|known| position.stored < known.stored);
+        if is_older || key.len() > MAX_KEY_BYTES {
+            return;
+        }
+
+        self.entries.insert(key.to_vec(), position);
+        if self.entries.len() > MAX_ENTRIES {
+            let oldest = self.entries.iter().min_by_key(|(_, position)| position.stored);
+            if let Some(key) = oldest.map(|(key, _)| key.clone()) {
+                self.entries.remove(&key);
+            }
+        }
+    }
+
+    /// The keys and positions, to be saved.
+    pub(super) fn entries(&self) -> impl Iterator<Item = (&[u8], &SourcePosition)> {
+        self.entries.iter().map(|(key, position)| (key.as_slice(), position))
+    }
+
+    /// Drops the entries that `is_lost` selects.
+    pub(super) fn forget(&mut self, is_lost: impl Fn(&SourcePosition) -> bool) {
+        self.entries.retain(|_, position| !is_lost(position));
+    }
+
+    /// The latest former sources whose messages `source` does not store again.
+    pub(super) fn predecessors(&self, source: &StreamSource) -> Vec<Predecessor> {
+        let Some(start) = start_of(source) else { return Vec::new() };
+        let prefix = format!("{start} {} ", old_origin_name(source));
+        let all = self.entries.iter().filter_map(|(key, position)| {
+            let rest = key.strip_prefix(prefix.as_bytes())?;
+            Some((key.as_slice(), rest.split(|byte| *byte == b' ').next()?, position))
+        });
+
+        let mut all: Vec<(&[u8], &[u8], &SourcePosition)> = all.collect();
+        all.sort_by_key(|(.., position)| Reverse(position.stored));
+        all.into_iter()
+            .take(MAX_PREDECESSORS)
+            .map(|(key, filters, at)| Predecessor {
+                filters: filters.to_vec(),
+                index_name: String::from_utf8_lossy(index_name_in(key)).into_owned(),
+                position: at.clone(),
+            })
+            .collect()
+    }
+}
+
+/// The index name in the key of a former source.
+pub(super) fn index_name_in(key: &[u8]) -> &[u8] {
+    key.splitn(2, |byte| *byte == b' ').nth(1).unwrap_or_default()
+}
+
+/// The first field of a source's key. `None` for a source that says exactly what it wants, by a
+/// start sequence or a provided consumer.
+fn start_of(source: &StreamSource) -> Option<String> {
+    let time = source.opt_start_time.map_or(0, |time| time.to_timestamp().nanos());
+    (source.opt_start_seq == 0 && source.consumer.is_none()).then(|| format!(".{time}"))
+}
+
+/// The index names and keys of the sources that an update removes, and that are to be remembered.
+pub(super) fn removed_sources(old: &StreamConfig, new: &StreamConfig) -> Vec<(String, String)> {
+    if new.retention == RetentionPolicy::Limits || old.sources == new.sources {
+        return Vec::new();
+    }
+
+    // With transforms, two sources may make different jobs of one message, and one of them may lag.
+    let mut origins: BTreeMap<String, (usize, bool)> = BTreeMap::new();
+    for source in &old.sources {
+        let (count, transforms) = origins.entry(old_origin_name(source)).or_default();
+        *count += 1;
+        *transforms |= !source.subject_transforms.is_empty();
+    }
+
+    let staying: BTreeSet<String> = new.sources.iter().map(index_name).collect();
+    let removed = old.sources.iter().filter_map(|source| {
+        let may_fan_out = matches!(origins.get(&old_origin_name(source)), Some((2.., true)));
+        let name = index_name(source);
+        let key = format!("{} {name}", start_of(source)?);
+        (!may_fan_out && !staying.contains(&name)).then_some((name, key))
+    });
+    removed.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use jetstream_api::config::SubjectTransformConfig;
+    use jetstream_util::time::Timestamp;
+
+    #[test]
+    fn sources_that_make_several_jobs_of_a_message_do_not_stand_for_each_other() {
+        let queue = |destinations: &[&str]| {
+            let sources = destinations.iter().map(|to| {
+                let destination = (*to).to_owned();
+                let transform = SubjectTransformConfig { source: "a".to_owned(), destination };
+                let subject_transforms = vec![transform].into();
+                StreamSource { name: "O".to_owned(), subject_transforms, ..StreamSource::default() }
+            });
+            let retention = RetentionPolicy::Interest;
+            StreamConfig { retention, sources: sources.collect(), ..StreamConfig::default() }
+        };
+        assert_eq!(removed_sources(&queue(&["x"]), &queue(&["y"])).len(), 1);
+        assert!(removed_sources(&queue(&["x", "y"]), &queue(&["y"])).is_empty());
+    }
+
+    #[test]
+    fn only_the_latest_entries_are_kept() {
+        let mut former = FormerSources::default();
+        for number in 1..=300 {
+            let stored = Timestamp::from_nanos(number);
+            let position = SourcePosition { sequence: 1, stored, identity: String::new() };
+            former.insert(format!(".0 O {number} >").as_bytes(), position);
+        }
+        assert_eq!(former.entries().count(), MAX_ENTRIES);
+
+        let source = StreamSource { name: "O".to_owned(), ..StreamSource::default() };
+        let found = former.predecessors(&source);
+        assert_eq!(found.len(), MAX_PREDECESSORS);
+        assert!(found[0].covers(1, b"300") && !found[0].covers(2, b"300"));
+    }
+}

@@ -1,0 +1,158 @@
+//! Confirmations of acknowledgements that wait until a replicated work queue has removed their jobs.
+//!
+//! Until then only the consumer's log says that a job is done, and the consumer may be deleted. The
+//! stream holds them, so they outlast the consumer and its leadership.
+//!
+//! Invariant: a held confirmation is sent only when its job is gone from the local replica, or the
+//! queue has got a mirror or source. Otherwise it is dropped, and its client may ask again.
+
+use super::{Outbound, QueueReaders, Stream, StreamEffect};
+use bytes::Bytes;
+use jetstream_api::config::RetentionPolicy;
+use jetstream_api::intervention::Intervention;
+use jetstream_api::types::StreamSequence;
+use jetstream_api::working_memory::{Use, WorkingMemory};
+use jetstream_util::clock::ClockStep;
+use jetstream_util::meter::Charge;
+use jetstream_util::time::Timestamp;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// How often the stream looks for jobs that a purge, a limit or a snapshot has removed.
+const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
+/// A confirmation is dropped after so many sweeps, which outlast elections and a client's patience.
+const MAX_SWEEPS: u8 = 120;
+/// The bytes that a held confirmation takes besides its reply subject.
+const OVERHEAD: usize = 128;
+
+/// The confirmations that one stream holds.
+pub(super) struct HeldConfirmations {
+    /// Each job and reply subject, with the number of sweeps that it has waited.
+    waiting: BTreeMap<(StreamSequence, Bytes), u8>,
+    bytes: usize,
+    charge: Charge,
+    sweep_at: Option<Timestamp>,
+}
+
+impl HeldConfirmations {
+    pub(super) fn new(memory: &WorkingMemory) -> Self {
+        let charge = memory.charge(Use::Replies);
+        HeldConfirmations { waiting: BTreeMap::new(), bytes: 0, charge, sweep_at: None }
+    }
+
+    pub(super) fn deadline(&self) -> Option<Timestamp> {
+        self.sweep_at
+    }
+
+    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
+        step.shift(&mut self.sweep_at);
+    }
+
+    fn insert(&mut self, job: StreamSequence, reply: Bytes, sweeps: u8, now: Timestamp) {
+        let bytes = reply.len() + OVERHEAD;
+        if sweeps >= MAX_SWEEPS {
+            return;
+        }
+        if self.waiting.insert((job, reply), sweeps).is_none() {
+            self.bytes += bytes;
+            self.charge.set_rounded(self.bytes as u64);
+        }
+        self.sweep_at.get_or_insert(now.saturating_add(SWEEP_INTERVAL));
+    }
+
+    /// Takes one of the reply subjects that wait for `job`.
+    fn pop(&mut self, job: StreamSequence) -> Option<Bytes> {
+        let (key, _) = self.waiting.range((job, Bytes::new())..).next()?;
+        let key = (key.0 == job).then(|| key.clone())?;
+        self.waiting.remove(&key);
+        self.bytes -= key.1.len() + OVERHEAD;
+        self.charge.set_rounded(self.bytes as u64);
+        Some(key.1)
+    }
+}
+
+impl Stream {
+    /// Whether the confirmation of an acknowledgement means that its job is removed. A job stays for
+    /// a mirror or source, which must not hold up the workers.
+    pub fn confirms_removals(&self) -> bool {
+        self.config.retention == RetentionPolicy::WorkQueue
+            && self.is_replicated()
+            && self.replica_status().readers != QueueReaders::Copies
+    }
+
+    /// Whether clients wait for the removal of their jobs.
+    pub fn holds_confirmations(&self) -> bool {
+        !self.confirmations.waiting.is_empty()
+    }
+
+    /// Holds the confirmation of a committed acknowledgement, or returns its subject if it need not
+    /// wait. The stream's deadline may have changed.
+    pub fn hold_confirmation(
+        &mut self,
+        job: StreamSequence,
+        reply: Bytes,
+        now: Timestamp,
+    ) -> Option<Bytes> {
+        if !self.confirms_removals() || self.has_removed(job) {
+            return Some(reply);
+        }
+        // The acknowledgement itself is applied in any case, and its client may ask again.
+        if self.context.memory.admits(Use::Replies, &self.confirmations.charge) {
+            self.confirmations.insert(job, reply, 0, now);
+        } else {
+            self.intervene(Intervention::WorkingMemory, reply);
+        }
+        None
+    }
+
+    /// Sends the confirmations for a job whose removal is applied.
+    pub(super) fn confirm_removal(&mut self, job: StreamSequence) {
+        while let Some(reply) = self.confirmations.pop(job) {
+            self.send_confirmation(reply);
+        }
+    }
+
+    /// Sends the confirmations that need not wait any longer, and drops the old ones.
+    pub(super) fn sweep_confirmations(&mut self, now: Timestamp) {
+        let is_copied = self.replica_status().readers == QueueReaders::Copies;
+        let empty = HeldConfirmations::new(&self.context.memory);
+        for ((job, reply), sweeps) in std::mem::replace(&mut self.confirmations, empty).waiting {
+            if is_copied || self.has_removed(job) {
+                self.send_confirmation(reply);
+            } else {
+                self.confirmations.insert(job, reply, sweeps + 1, now);
+            }
+        }
+    }
+
+    fn send_confirmation(&mut self, reply: Bytes) {
+        self.outbox.push(StreamEffect::Send(Outbound::answer(reply, Bytes::new())));
+    }
+
+    /// Whether a message is known to be removed, rather than lost or still to come.
+    fn has_removed(&mut self, job: StreamSequence) -> bool {
+        !self.store.is_leased()
+            && self.replica_status().is_consistent
+            && self.lost().is_none()
+            && job <= self.position().min(self.last_sequence)
+            && self.store.with(|store| store.next_sequence_from(job)) != Some(job)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn held_confirmations_are_charged_and_leave_with_their_own_job() {
+        let memory = WorkingMemory::default();
+        let mut held = HeldConfirmations::new(&memory);
+        let reply = Bytes::from(vec![b'r'; (1 << 20) - OVERHEAD]);
+        for (job, sweeps) in [(1, MAX_SWEEPS), (2, 0), (2, 0), (3, 0)] {
+            held.insert(StreamSequence::new(job), reply.clone(), sweeps, Timestamp::ZERO);
+        }
+        assert_eq!(memory.report().used, 2 << 20);
+        let found = [1, 2, 2, 3].map(|job| held.pop(StreamSequence::new(job)).is_some());
+        assert_eq!((found, memory.report().used), ([false, true, false, true], 0));
+    }
+}

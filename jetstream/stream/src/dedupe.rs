@@ -1,0 +1,420 @@
+//! Message deduplication: the ids of recently stored messages.
+
+use super::Stream;
+use super::id_log::{Entry, IdLog};
+use jetstream_api::headers;
+use jetstream_api::types::StreamSequence;
+use jetstream_api::working_memory::{Use, WorkingMemory};
+use jetstream_store::error::{StoreError, StoreResult};
+use jetstream_store::filter::SubjectFilter;
+use jetstream_store::{Lookup, Store};
+use jetstream_util::clock::ClockStep;
+use jetstream_util::meter::Charge;
+use jetstream_util::time::Timestamp;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+use std::borrow::Cow;
+use std::ops::Range;
+use std::time::Duration;
+
+/// Expired ids are cleared away no more often than this.
+const MIN_INTERVAL: Duration = Duration::from_millis(50);
+/// The maximum number of ids that one call clears away.
+const MAX_EXPIRED_PER_TURN: usize = 4_000;
+/// Longer ids are remembered by their digest.
+const MAX_PLAIN_ID_BYTES: usize = 128;
+/// What an id is charged: about what a UUID takes with its record and its place in the index.
+const BYTES_PER_ID: u64 = 128;
+/// The ids that one call of [`Stream::removed_ids`] looks at. The result must fit into a header.
+const IDS_PER_PAGE: usize = 64;
+
+/// The ids of a window of time. As many are held as were stored within the window.
+#[derive(Debug, Default)]
+pub(super) struct Dedupe {
+    window: Duration,
+    ids: IdLog,
+    deadline: Option<Timestamp>,
+    /// `None` until the ids belong to a stream.
+    charge: Option<Charge>,
+}
+
+/// Whether a stream knows the ids of the messages in its store.
+pub(super) enum IdRecovery {
+    /// The ids are still to be read.
+    Due,
+    /// Reading the ids has failed in this second since 1970, and is tried again in another.
+    Failed { error: Box<StoreError>, second: i64 },
+    /// The ids were read, and have followed every message since, with or without replicas.
+    Done,
+}
+
+/// What is kept of an id. A digest begins with a line end, so that no header value equals it.
+fn key_of(id: &[u8]) -> Cow<'_, [u8]> {
+    if id.len() <= MAX_PLAIN_ID_BYTES {
+        return Cow::Borrowed(id);
+    }
+    Cow::Owned([&b"\r\n"[..], &Sha256::digest(id)[..]].concat())
+}
+
+/// The window a configuration asks for; nothing is remembered without one.
+fn window_of(nanos: i64) -> Duration {
+    Duration::from_nanos(u64::try_from(nanos).unwrap_or(0))
+}
+
+/// The ids in the duplicate window of a store, read before its stream starts. The window can hold
+/// millions of messages, so the thread that opens the store reads them, not the shard.
+#[derive(Debug)]
+pub struct RecentIds {
+    dedupe: Dedupe,
+    last: StreamSequence,
+}
+
+impl RecentIds {
+    /// Reads the ids, unless the store is so small that its stream can do that itself.
+    pub fn of(store: &mut dyn Store, now: Timestamp) -> Option<Box<RecentIds>> {
+        let state = store.fast_state();
+        let window = store.config().duplicate_window;
+        let last = state.last_seq;
+        if state.messages < jetstream_store::limits::LARGE {
+            return None;
+        }
+        // After an error, the stream tries again and reports it.
+        let dedupe = Dedupe::read(store, window, last, now).ok()?;
+        Some(Box::new(RecentIds { dedupe, last }))
+    }
+
+    /// The ids, if the stream still has the window and the last message that they were read with.
+    pub(super) fn into_dedupe(self, window_nanos: i64, last: StreamSequence) -> Option<Dedupe> {
+        (self.dedupe.window == window_of(window_nanos) && self.last == last).then_some(self.dedupe)
+    }
+}
+
+impl Dedupe {
+    /// Reads the ids of the messages up to `last` that were stored within the window.
+    pub(super) fn read(
+        store: &mut dyn Store,
+        window_nanos: i64,
+        last: StreamSequence,
+        now: Timestamp,
+    ) -> StoreResult<Self> {
+        let mut dedupe = Dedupe::new(window_nanos);
+        if dedupe.window.is_zero() {
+            return Ok(dedupe);
+        }
+
+        let mut next = store.sequence_from_time(now.saturating_sub(dedupe.window))?;
+        let mut span_end = StreamSequence::ZERO;
+        while next <= last {
+            if next > span_end {
+                let Some(span) = store.next_span_with_ids(next) else { break };
+                (next, span_end) = span;
+            }
+            let message = match store.load_next(&SubjectFilter::All, next) {
+                Ok(Lookup::Found(message)) => message,
+                // The id of a lost message is added when the message is restored.
+                Err(StoreError::CorruptMessage { .. }) => {
+                    next = next.next();
+                    continue;
+                }
+                Ok(Lookup::Exhausted(_)) => break,
+                Err(error) => return Err(error),
+            };
+
+            if let Some(id) = headers::value(message.header(), headers::MESSAGE_ID)
+                && !id.is_empty()
+            {
+                dedupe.insert(id, message.sequence(), message.timestamp());
+            }
+            next = message.sequence().next();
+        }
+
+        // Startup reads the ids of all streams before a round of the memory budget can begin.
+        store.release_memory();
+        dedupe.expire(now);
+        Ok(dedupe)
+    }
+
+    pub(super) fn new(window_nanos: i64) -> Self {
+        Dedupe { window: window_of(window_nanos), ..Dedupe::default() }
+    }
+
+    /// Counts the ids in `memory` from now on.
+    pub(super) fn charged_to(mut self, memory: &WorkingMemory) -> Self {
+        self.charge = Some(memory.charge(Use::MessageIds));
+        self.update_charge();
+        self
+    }
+
+    /// Whether `memory` has room for another id. Without a window, no id is kept.
+    pub(super) fn has_room(&self, memory: &WorkingMemory) -> bool {
+        self.window.is_zero()
+            || self.charge.as_ref().is_none_or(|own| memory.admits(Use::MessageIds, own))
+    }
+
+    fn update_charge(&mut self) {
+        if let Some(charge) = &mut self.charge {
+            charge.set_rounded(self.ids.entries().saturating_mul(BYTES_PER_ID));
+        }
+    }
+
+    /// The sequence under which a message of this id is stored.
+    pub(super) fn find(&self, id: &[u8], now: Timestamp) -> Option<StreamSequence> {
+        let entry = self.ids.latest(&key_of(id))?;
+        (!self.is_expired(entry.stored, now)).then_some(entry.sequence)
+    }
+
+    /// Remembers that a message of this id was stored.
+    pub(super) fn insert(&mut self, id: &[u8], sequence: StreamSequence, stored: Timestamp) {
+        if self.window.is_zero() {
+            return;
+        }
+        self.ids.push(&key_of(id), Entry { sequence, stored });
+        self.update_charge();
+        if self.deadline.is_none() {
+            self.deadline = Some(stored.saturating_add(self.window));
+        }
+    }
+
+    /// Forgets the ids of messages that were cut off behind `last`.
+    pub(super) fn forget_above(&mut self, last: StreamSequence) {
+        self.ids.forget_above(last);
+    }
+
+    /// Takes over another window, which also counts for the ids held.
+    pub(super) fn set_window(&mut self, nanos: i64, now: Timestamp) {
+        self.window = window_of(nanos);
+        self.expire(now);
+    }
+
+    fn is_expired(&self, stored: Timestamp, now: Timestamp) -> bool {
+        now.saturating_since(stored) >= self.window
+    }
+
+    /// Shifts the timestamps after a step of the wall clock, so that the window keeps its length.
+    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
+        step.shift_stored(self.ids.times_mut());
+        self.deadline = self.ids.oldest().map(|oldest| oldest.stored.saturating_add(self.window));
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Timestamp> {
+        self.deadline
+    }
+
+    /// Clears away a bounded number of the ids that are past the window. If more are left, it is
+    /// due again at once.
+    pub(super) fn expire(&mut self, now: Timestamp) {
+        for _ in 0..MAX_EXPIRED_PER_TURN {
+            let Some(oldest) = self.ids.oldest() else { break };
+            if !self.is_expired(oldest.stored, now) {
+                let expires = oldest.stored.saturating_add(self.window);
+                self.deadline = Some(expires.max(now.saturating_add(MIN_INTERVAL)));
+                return;
+            }
+            self.ids.pop_oldest();
+            self.update_charge();
+        }
+        self.deadline = self.ids.oldest().map(|_| now);
+    }
+
+    /// How many ids are held.
+    pub(super) fn len(&self) -> usize {
+        self.ids.len()
+    }
+}
+
+/// The id of a removed message, as a catch-up carries it: the sequence, the time in nanoseconds, and
+/// what is kept of the id, with one character for each byte.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct RemovedId(u64, i64, String);
+
+impl Stream {
+    /// The positions of all remembered ids, for [`Stream::removed_ids`].
+    pub fn id_positions(&self) -> Range<u64> {
+        self.dedupe.ids.positions()
+    }
+
+    /// Takes a bounded number of `positions`, and returns those of their ids that a copy of the
+    /// store up to `last` would lack.
+    pub fn removed_ids(
+        &mut self,
+        positions: &mut Range<u64>,
+        last: StreamSequence,
+    ) -> Vec<RemovedId> {
+        positions.start = positions.start.max(self.id_positions().start);
+        let mut removed = Vec::new();
+        // Ids are mostly in order, so one search covers a run of removed messages.
+        let mut gap = StreamSequence::ZERO..StreamSequence::ZERO;
+        for position in positions.by_ref().take(IDS_PER_PAGE) {
+            let Some((key, Entry { sequence, stored })) = self.dedupe.ids.at(position) else {
+                continue;
+            };
+            if !gap.contains(&sequence) {
+                gap = sequence
+                    ..self
+                        .store
+                        .with(|store| store.next_sequence_from(sequence))
+                        .unwrap_or(last.next());
+            }
+            if sequence <= last && gap.contains(&sequence) {
+                let key = key.iter().copied().map(char::from).collect();
+                removed.push(RemovedId(sequence.get(), stored.nanos(), key));
+            }
+        }
+        removed
+    }
+
+    /// Remembers another replica's [`Stream::removed_ids`], unless later messages have used them.
+    pub fn import_ids(&mut self, ids: Vec<RemovedId>) {
+        for RemovedId(sequence, stored, key) in ids {
+            let sequence = StreamSequence::new(sequence);
+            let key: Result<Vec<u8>, _> = key.chars().map(u8::try_from).collect();
+            if let Ok(key) = key
+                && self.dedupe.ids.latest(&key).is_none_or(|known| known.sequence < sequence)
+            {
+                self.dedupe.insert(&key, sequence, Timestamp::from_nanos(stored));
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use jetstream_util::clock::WallClock;
+    use proptest::prelude::*;
+    use std::collections::BTreeMap;
+
+    const SECOND: i64 = 1_000_000_000;
+
+    fn at(seconds: i64) -> Timestamp {
+        Timestamp::from_seconds(seconds)
+    }
+
+    fn sequence(number: u64) -> StreamSequence {
+        StreamSequence::new(number)
+    }
+
+    #[test]
+    fn id_is_known_until_the_window_has_passed() {
+        let mut dedupe = Dedupe::new(2 * SECOND);
+        dedupe.insert(b"a", sequence(1), at(10));
+        assert_eq!(dedupe.find(b"a", at(11)), Some(sequence(1)));
+        assert_eq!(dedupe.find(b"b", at(11)), None);
+        assert_eq!(dedupe.find(b"a", at(12)), None);
+        assert_eq!(dedupe.next_deadline(), Some(at(12)));
+        dedupe.expire(at(12));
+        assert_eq!((dedupe.len(), dedupe.next_deadline()), (0, None));
+    }
+
+    #[test]
+    fn without_a_window_nothing_is_remembered() {
+        let mut dedupe = Dedupe::new(0);
+        dedupe.insert(b"a", sequence(1), at(10));
+        assert_eq!((dedupe.find(b"a", at(10)), dedupe.len()), (None, 0));
+        assert_eq!(dedupe.next_deadline(), None);
+    }
+
+    #[test]
+    fn id_stored_again_lives_on() {
+        let mut dedupe = Dedupe::new(2 * SECOND);
+        dedupe.insert(b"a", sequence(1), at(10));
+        dedupe.insert(b"a", sequence(5), at(11));
+        dedupe.expire(at(12));
+        assert_eq!(dedupe.find(b"a", at(12)), Some(sequence(5)));
+    }
+
+    #[test]
+    fn setting_the_clock_leaves_the_window_as_long_as_it_is() {
+        for seconds in [-3600, 3600] {
+            let mut dedupe = Dedupe::new(120 * SECOND);
+            dedupe.insert(b"a", sequence(1), at(10_000));
+            let mut clock = WallClock::new(at(10_020), Duration::ZERO);
+            let step = clock.look(at(10_020 + seconds), Duration::ZERO).expect("a step");
+            dedupe.clock_stepped(step);
+            assert_eq!(dedupe.find(b"a", at(10_119 + seconds)), Some(sequence(1)));
+            assert_eq!(dedupe.next_deadline(), Some(at(10_120 + seconds)));
+            dedupe.expire(at(10_120 + seconds));
+            assert_eq!(dedupe.len(), 0);
+        }
+    }
+
+    /// The ids from the store moved into the future, and kept all later ones from expiring.
+    #[test]
+    fn ids_expire_after_a_clock_that_was_behind_at_the_start_is_corrected() {
+        let mut dedupe = Dedupe::new(120 * SECOND);
+        dedupe.insert(b"stored", sequence(1), at(10_000));
+        dedupe.insert(b"new", sequence(2), at(5));
+        let step = WallClock::new(at(10), Duration::ZERO).look(at(10_020), Duration::ZERO);
+        dedupe.clock_stepped(step.expect("a step"));
+        assert_eq!(dedupe.find(b"stored", at(10_119)), Some(sequence(1)));
+        assert_eq!(dedupe.next_deadline(), Some(at(10_140)));
+        dedupe.expire(at(10_140));
+        assert_eq!(dedupe.len(), 0);
+    }
+
+    #[test]
+    fn shorter_window_forgets_at_once_and_longer_one_keeps() {
+        let mut dedupe = Dedupe::new(10 * SECOND);
+        dedupe.insert(b"a", sequence(1), at(10));
+        dedupe.insert(b"b", sequence(2), at(13));
+        dedupe.set_window(2 * SECOND, at(14));
+        assert_eq!(dedupe.find(b"a", at(14)), None);
+        assert_eq!(dedupe.find(b"b", at(14)), Some(sequence(2)));
+        dedupe.set_window(20 * SECOND, at(14));
+        assert_eq!(dedupe.find(b"b", at(30)), Some(sequence(2)));
+        dedupe.set_window(0, at(30));
+        assert_eq!(dedupe.len(), 0);
+    }
+
+    #[test]
+    fn many_ids_come_and_go_in_short_steps() {
+        const IDS: u64 = 100_000;
+        let mut dedupe = Dedupe::new(SECOND);
+        let mut longest = 0;
+        for number in 1..=IDS {
+            let insert = || dedupe.insert(&number.to_le_bytes(), sequence(number), at(10));
+            longest = longest.max(jetstream_util::work_counter::of(insert).0);
+        }
+        for number in 1..=IDS {
+            assert_eq!(dedupe.find(&number.to_le_bytes(), at(10)), Some(sequence(number)));
+        }
+        dedupe.forget_above(sequence(IDS - 1));
+        assert_eq!(dedupe.find(&IDS.to_le_bytes(), at(10)), None);
+        while dedupe.next_deadline().is_some_and(|deadline| deadline <= at(11)) {
+            longest = longest.max(jetstream_util::work_counter::of(|| dedupe.expire(at(11))).0);
+        }
+        assert!((1..=IDS / 10).contains(&longest), "{longest} ids in one step");
+        assert_eq!((dedupe.len(), dedupe.next_deadline()), (0, None));
+    }
+
+    proptest! {
+        /// Against a list of all that was ever stored.
+        #[test]
+        fn finds_what_a_full_history_finds(
+            steps in prop::collection::vec((0_u8..6, 0_i64..4, any::<bool>()), 1..80),
+        ) {
+            let window = 5;
+            let mut dedupe = Dedupe::new(window * SECOND);
+            let mut history = BTreeMap::new();
+            let mut now = 100;
+            for (number, (id, pause, tick)) in (1..).zip(steps) {
+                now += pause;
+                if tick {
+                    dedupe.expire(at(now));
+                }
+                let expected = history
+                    .get(&id)
+                    .filter(|(_, stored)| now - stored < window)
+                    .map(|(number, _)| sequence(*number));
+                prop_assert_eq!(dedupe.find(&[id], at(now)), expected);
+                if expected.is_none() {
+                    dedupe.insert(&[id], sequence(number), at(now));
+                    history.insert(id, (number, now));
+                }
+            }
+            dedupe.expire(at(now));
+            let alive = history.values().filter(|(_, stored)| now - stored < window).count();
+            prop_assert_eq!(dedupe.len(), alive);
+        }
+    }
+}

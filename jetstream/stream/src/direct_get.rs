@@ -1,0 +1,486 @@
+//! Direct gets: messages read from the stream itself, without the API.
+//!
+//! A request becomes a [`DirectGet`], which gives the reply message by message, so that a driver
+//! can spread a large reply over time. What is read is the stream at the moment of each step.
+
+use super::Stream;
+use super::message::Outbound;
+use super::republish::{open_block, put, put_bytes};
+use bytes::Bytes;
+use jetstream_api::headers;
+use jetstream_api::level;
+use jetstream_api::stream::get_request::{CONFLICTING, EMPTY, GetRequest};
+use jetstream_api::types::StreamSequence;
+use jetstream_store::Store;
+use jetstream_store::error::{StoreError, StoreResult};
+use jetstream_store::filter::SubjectFilter;
+use jetstream_store::message::StoredMessage;
+use std::collections::VecDeque;
+
+/// Most subjects that a request for the last messages of several may match.
+const MAX_SUBJECTS: usize = 1024;
+
+const LEVEL_TOO_HIGH: &str = "412 Required Api Level";
+const NOT_FOUND: &str = "404 Message Not Found";
+const NO_RESULTS: &str = "404 No Results";
+const TOO_MANY: &str = "413 Too Many Results";
+const BUSY: &str = "429 Too Many Requests";
+
+/// A direct get response in progress. Until it is done, pass what [`DirectGet::read`] finds to
+/// [`Stream::advance_direct`].
+#[derive(Debug)]
+pub struct DirectGet {
+    reply: Bytes,
+    no_headers: bool,
+    /// Bytes still to be sent before the reply ends.
+    bytes_left: u64,
+    phase: GetPhase,
+}
+
+#[derive(Debug)]
+enum GetPhase {
+    /// The request needs the store to tell which messages it is about.
+    Start(Box<GetRequest>),
+    /// The reply is a single message.
+    Single(Target),
+    /// The reply is a run of matching messages.
+    Batch(Batch),
+    /// The last messages of several subjects.
+    Multi(Multi),
+    /// A status ends the reply.
+    Status(Vec<u8>),
+    Done,
+}
+
+/// What the store had for the next step of a [`DirectGet`].
+#[derive(Debug)]
+pub struct Reading(Found);
+
+#[derive(Debug)]
+enum Found {
+    /// Nothing to send; the reply goes on with this.
+    NextPhase(GetPhase),
+    Message(StoredMessage),
+    /// The header of the last message.
+    End(Vec<u8>),
+}
+
+#[derive(Debug)]
+enum Target {
+    Sequence(StreamSequence),
+    Last(SubjectFilter),
+    Next(SubjectFilter, StreamSequence),
+    /// The message of that sequence, if the filter matches it.
+    Matching(SubjectFilter, StreamSequence),
+}
+
+#[derive(Debug)]
+struct Batch {
+    filter: SubjectFilter,
+    next: StreamSequence,
+    /// Messages wanted.
+    left: u64,
+    is_first: bool,
+    pending: u64,
+    /// Up to where `pending` counts.
+    valid_through: StreamSequence,
+    last: StreamSequence,
+}
+
+#[derive(Debug)]
+struct Multi {
+    sequences: VecDeque<StreamSequence>,
+    /// Messages wanted, if bounded.
+    left: Option<u64>,
+    pending: u64,
+    up_to: StreamSequence,
+    last: StreamSequence,
+}
+
+fn status(text: &str) -> Vec<u8> {
+    format!("NATS/1.0 {text}\r\n\r\n").into_bytes()
+}
+
+impl DirectGet {
+    fn ended_by(reply: Bytes, text: &str) -> Self {
+        DirectGet { reply, no_headers: false, bytes_left: 0, phase: GetPhase::Status(status(text)) }
+    }
+
+    /// Whether the reply is complete.
+    pub fn is_done(&self) -> bool {
+        matches!(self.phase, GetPhase::Done)
+    }
+
+    /// Refuses a new request with status 429, unless one lookup answers it.
+    pub fn refuse_if_long(&mut self) {
+        if matches!(self.phase, GetPhase::Start(_)) {
+            self.refuse();
+        }
+    }
+
+    /// Replies only that there are too many requests.
+    pub fn refuse(&mut self) {
+        self.phase = GetPhase::Status(status(BUSY));
+    }
+
+    /// The reply subject, if the next step may wait until its receiver has room. A status is small,
+    /// and listed messages must be sent before the stream changes.
+    pub fn receiver_to_await(&self) -> Option<&[u8]> {
+        match self.phase {
+            GetPhase::Start(_) | GetPhase::Single(_) | GetPhase::Batch(_) => Some(&self.reply),
+            _ => None,
+        }
+    }
+
+    /// Copies the reply subject, so that a long wait does not keep the buffer of the request.
+    pub fn detach(&mut self) {
+        self.reply = Bytes::copy_from_slice(&self.reply);
+    }
+
+    /// Sends no more of the reply.
+    pub fn cancel(&mut self) {
+        self.phase = GetPhase::Done;
+    }
+
+    /// Whether it has listed the messages that it will send, so that the stream must not change
+    /// until it is done.
+    pub fn has_listed(&self) -> bool {
+        matches!(self.phase, GetPhase::Multi(_))
+    }
+
+    /// Looks up what the next step needs. It changes nothing, so it can be repeated on another
+    /// thread.
+    pub fn read(&self, store: &mut dyn Store) -> Reading {
+        Reading(self.try_read(store).unwrap_or_else(|error| Found::End(failure(&error))))
+    }
+
+    fn try_read(&self, store: &mut dyn Store) -> StoreResult<Found> {
+        let or_not_found = |message: Option<StoredMessage>| {
+            message.map_or_else(|| Found::End(status(NOT_FOUND)), Found::Message)
+        };
+        Ok(match &self.phase {
+            GetPhase::Start(request) if request.multi_last_for.is_empty() => {
+                Found::NextPhase(start_sequential(request, store)?)
+            }
+            GetPhase::Start(request) => Found::NextPhase(
+                start_multi(request, store).map_or_else(GetPhase::Status, GetPhase::Multi),
+            ),
+            GetPhase::Single(target) => or_not_found(target.load(store)?),
+            GetPhase::Batch(batch) => batch.read(store)?,
+            GetPhase::Multi(multi) => {
+                match multi.sequences.front().filter(|_| multi.left != Some(0)) {
+                    Some(sequence) => or_not_found(store.load(*sequence)?),
+                    None => Found::End(end_of_batch(multi.pending, multi.last, Some(multi.up_to))),
+                }
+            }
+            GetPhase::Status(header) => Found::End(header.clone()),
+            GetPhase::Done => Found::NextPhase(GetPhase::Done),
+        })
+    }
+}
+
+impl Stream {
+    /// Handles a request to `$JS.API.DIRECT.GET.<stream>`. `None` if it has no reply subject.
+    pub fn direct_get(&self, reply: Bytes, header: &[u8], body: &[u8]) -> Option<DirectGet> {
+        if reply.is_empty() {
+            return None;
+        }
+        let request = if level::exceeds_level(header) {
+            Err(LEVEL_TOO_HIGH)
+        } else if body.is_empty() {
+            Err(EMPTY)
+        } else {
+            GetRequest::parse(body).and_then(|request| request.check().map(|()| request))
+        };
+        Some(match request {
+            Ok(request) => self.start_direct(request, reply),
+            Err(text) => DirectGet::ended_by(reply, text),
+        })
+    }
+
+    /// Handles a request to `$JS.API.DIRECT.GET.<stream>.<subject>`, for the last message of that
+    /// subject.
+    pub fn direct_get_last(
+        &self,
+        subject: &[u8],
+        reply: Bytes,
+        header: &[u8],
+        body: &[u8],
+    ) -> Option<DirectGet> {
+        if reply.is_empty() {
+            return None;
+        }
+
+        let request = if level::exceeds_level(header) {
+            Err(LEVEL_TOO_HIGH)
+        } else if body.is_empty() {
+            Ok(GetRequest::default())
+        } else {
+            GetRequest::parse(body)
+        };
+        let request = request.and_then(|request| {
+            if subject.is_empty() || !request.is_blank() { Err(CONFLICTING) } else { Ok(request) }
+        });
+
+        Some(match request {
+            Ok(request) => DirectGet {
+                reply,
+                no_headers: request.no_headers,
+                bytes_left: u64::MAX,
+                phase: GetPhase::Single(Target::Last(SubjectFilter::new(subject))),
+            },
+            Err(text) => DirectGet::ended_by(reply, text),
+        })
+    }
+
+    /// Starts the reply to a request without contradictions.
+    fn start_direct(&self, request: GetRequest, reply: Bytes) -> DirectGet {
+        let bytes_left = match u64::try_from(request.max_bytes) {
+            Ok(0) => self.context.max_pending,
+            Ok(bytes) => bytes,
+            Err(_) => 0,
+        };
+        let no_headers = request.no_headers;
+        let is_single = request.batch == 0 && request.multi_last_for.is_empty();
+        let phase = if is_single && request.start_time.is_none() {
+            GetPhase::Single(target_of(&request, StreamSequence::new(request.seq)))
+        } else {
+            GetPhase::Start(Box::new(request))
+        };
+        DirectGet { reply, no_headers, bytes_left, phase }
+    }
+
+    /// Resumes what [`DirectGet::read`] has found. Returns the next message of the reply, if that
+    /// follows.
+    pub fn advance_direct(&self, get: &mut DirectGet, reading: Reading) -> Option<Outbound> {
+        match (reading.0, std::mem::replace(&mut get.phase, GetPhase::Done)) {
+            (Found::NextPhase(phase), _) => {
+                get.phase = phase;
+                None
+            }
+            (Found::End(header), _) => Some(Outbound::status(get.reply.clone(), header)),
+            (Found::Message(message), GetPhase::Batch(batch)) => {
+                Some(self.next_of_batch(get, batch, &message))
+            }
+            (Found::Message(message), GetPhase::Multi(multi)) => {
+                Some(self.next_of_multi(get, multi, &message))
+            }
+            (Found::Message(message), _) => Some(self.respond(get, &message, None)),
+        }
+    }
+
+    fn next_of_batch(
+        &self,
+        get: &mut DirectGet,
+        mut batch: Batch,
+        message: &StoredMessage,
+    ) -> Outbound {
+        if !get.no_headers {
+            batch.pending = batch.pending.saturating_sub(1);
+        }
+        let response = self.respond(get, message, Some((batch.pending, batch.last)));
+        batch.is_first = false;
+        batch.last = message.sequence();
+        batch.next = message.sequence().next();
+        batch.left -= 1;
+        if !get.spend(message) {
+            batch.left = 0;
+        }
+        get.phase = GetPhase::Batch(batch);
+        response
+    }
+
+    fn next_of_multi(
+        &self,
+        get: &mut DirectGet,
+        mut multi: Multi,
+        message: &StoredMessage,
+    ) -> Outbound {
+        multi.sequences.pop_front();
+        multi.pending = multi.pending.saturating_sub(1);
+        let no_headers = std::mem::replace(&mut get.no_headers, false);
+        let response = self.respond(get, message, Some((multi.pending, multi.last)));
+        get.no_headers = no_headers;
+        multi.last = message.sequence();
+        multi.left = multi.left.map(|left| left - 1);
+        if !get.spend(message) {
+            multi.left = Some(0);
+        }
+        get.phase = GetPhase::Multi(multi);
+        response
+    }
+
+    /// Builds the response for a message. `follows` is the pending count and the previous sequence.
+    fn respond(
+        &self,
+        get: &DirectGet,
+        message: &StoredMessage,
+        follows: Option<(u64, StreamSequence)>,
+    ) -> Outbound {
+        let subject = get.reply.clone();
+        let payload = message.payload_bytes();
+        if get.no_headers {
+            return Outbound::answer(subject, payload);
+        }
+
+        let mut header = open_block(message.header(), 160 + message.subject().len());
+        put(&mut header, headers::STREAM, &self.config.name);
+        put_bytes(&mut header, headers::SUBJECT, message.subject());
+        put(&mut header, headers::SEQUENCE, message.sequence());
+        put(&mut header, headers::TIME_STAMP, message.timestamp());
+        if let Some((pending, last)) = follows {
+            put(&mut header, headers::NUM_PENDING, pending);
+            put(&mut header, headers::LAST_SEQUENCE, last);
+        }
+        header.extend_from_slice(b"\r\n");
+        Outbound { header: header.into(), ..Outbound::answer(subject, payload) }
+    }
+}
+
+impl DirectGet {
+    /// Counts a message as sent; false when it used up the bytes.
+    fn spend(&mut self, message: &StoredMessage) -> bool {
+        let len = message.subject().len() + message.header().len() + message.payload().len();
+        self.bytes_left = self.bytes_left.saturating_sub(len as u64);
+        self.bytes_left > 0
+    }
+}
+
+fn end_of_batch(pending: u64, last: StreamSequence, up_to: Option<StreamSequence>) -> Vec<u8> {
+    let mut header = b"NATS/1.0 204 EOB\r\n".to_vec();
+    put(&mut header, headers::NUM_PENDING, pending);
+    put(&mut header, headers::LAST_SEQUENCE, last);
+    if let Some(up_to) = up_to {
+        put(&mut header, "Nats-UpTo-Sequence", up_to);
+    }
+    header.extend_from_slice(b"\r\n");
+    header
+}
+
+/// The status for a lookup that has failed. A client must not take it for "not found".
+fn failure(error: &StoreError) -> Vec<u8> {
+    status(&format!("500 {error}").replace(['\r', '\n'], " "))
+}
+
+impl Batch {
+    fn read(&self, store: &mut dyn Store) -> StoreResult<Found> {
+        if self.left > 0 {
+            match store.load_next(&self.filter, self.next)?.found() {
+                Some(message) => return Ok(Found::Message(message)),
+                None if self.is_first => return Ok(Found::End(status(NOT_FOUND))),
+                None => {}
+            }
+        }
+        let mut pending = self.pending;
+        // Messages stored meanwhile are pending too.
+        if store.fast_state().last_seq > self.valid_through {
+            pending = store.num_pending(self.next, &self.filter, false)?.total;
+        }
+        Ok(Found::End(end_of_batch(pending, self.last, None)))
+    }
+}
+
+impl Target {
+    fn load(&self, store: &mut dyn Store) -> StoreResult<Option<StoredMessage>> {
+        match self {
+            Target::Sequence(sequence) => store.load_unless_lost(*sequence),
+            Target::Matching(filter, sequence) => {
+                let found = store.load_unless_lost(*sequence)?;
+                Ok(found.filter(|message| filter.matches(message.subject())))
+            }
+            Target::Last(filter) => store.load_last(filter),
+            Target::Next(filter, start) => Ok(store.load_next(filter, *start)?.found()),
+        }
+    }
+}
+
+/// The message that a request to `$JS.API.STREAM.MSG.GET.<stream>` asks for. It must have
+/// passed [`GetRequest::check_single`].
+///
+/// # Errors
+/// The store cannot tell whether it has the message, or cannot read it.
+pub fn find_message(
+    request: &GetRequest,
+    store: &mut dyn Store,
+) -> StoreResult<Option<StoredMessage>> {
+    target_of(request, start_of(request, store)?).load(store)
+}
+
+fn start_of(request: &GetRequest, store: &mut dyn Store) -> StoreResult<StreamSequence> {
+    match request.start_time {
+        Some(time) => store.sequence_from_time(time.to_timestamp()),
+        None => Ok(StreamSequence::new(request.seq)),
+    }
+}
+
+/// What a request for one message is about.
+fn target_of(request: &GetRequest, start: StreamSequence) -> Target {
+    if !request.next_for.is_empty() && request.seq > 0 && request.up_to_seq == request.seq {
+        // The form in which `read_permissions` passes on the get of a key's revision.
+        Target::Matching(SubjectFilter::new(&request.next_for), start)
+    } else if !request.next_for.is_empty() {
+        Target::Next(SubjectFilter::new(&request.next_for), start)
+    } else if start.is_zero() || !request.last_for.is_empty() {
+        Target::Last(SubjectFilter::new(&request.last_for))
+    } else {
+        Target::Sequence(start)
+    }
+}
+
+fn start_sequential(request: &GetRequest, store: &mut dyn Store) -> StoreResult<GetPhase> {
+    let start = start_of(request, store)?;
+    let left = match u64::try_from(request.batch) {
+        Ok(0) => return Ok(GetPhase::Single(target_of(request, start))),
+        Ok(left) => left,
+        // A negative number of messages is answered by none.
+        Err(_) => 0,
+    };
+    let filter = SubjectFilter::new(&request.next_for);
+    let pending = store.num_pending(start, &filter, false)?;
+    Ok(GetPhase::Batch(Batch {
+        filter,
+        next: start,
+        left,
+        is_first: true,
+        pending: pending.total,
+        valid_through: pending.valid_through,
+        last: StreamSequence::default(),
+    }))
+}
+
+fn start_multi(request: &GetRequest, store: &mut dyn Store) -> Result<Multi, Vec<u8>> {
+    let mut up_to = StreamSequence::new(request.up_to_seq);
+    if let Some(time) = request.up_to_time {
+        let ceiling =
+            store.sequence_from_time(time.to_timestamp()).map_err(|error| failure(&error))?;
+        if ceiling <= store.fast_state().first_seq {
+            return Err(status(NO_RESULTS));
+        }
+        up_to = ceiling.previous();
+    }
+    if up_to.is_zero() {
+        up_to = store.fast_state().last_seq;
+    }
+
+    // As a filter, an empty subject would match all.
+    let subjects = request.multi_last_for.iter().filter(|subject| !subject.is_empty());
+    let filters: Vec<SubjectFilter> = subjects.map(SubjectFilter::new).collect();
+    let sequences = match store.multi_last_sequences(&filters, up_to, MAX_SUBJECTS) {
+        Ok(sequences) => sequences,
+        Err(StoreError::TooManyResults) => return Err(status(TOO_MANY)),
+        Err(error) => return Err(failure(&error)),
+    };
+    if sequences.is_empty() {
+        return Err(status(NO_RESULTS));
+    }
+
+    let sequences: VecDeque<StreamSequence> =
+        sequences.into_iter().filter(|sequence| sequence.get() >= request.seq).collect();
+    Ok(Multi {
+        left: u64::try_from(request.batch).ok().filter(|batch| *batch > 0),
+        pending: sequences.len() as u64,
+        sequences,
+        up_to,
+        last: StreamSequence::default(),
+    })
+}

@@ -1,0 +1,135 @@
+//! Recovery from transient store errors: a full disk, a lack of file descriptors, a failed read.
+//!
+//! A message that the store rejects is refused; others may still fit. Messages that the store
+//! accepted but could not write stay in memory and are written once the error clears, and the
+//! stream then resumes. The Go server accepts no messages until it is restarted.
+
+use super::{ReplicatedMessage, Stream, rules};
+use jetstream_api::config::StorageType;
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_store::error::{StoreError, StoreResult};
+use jetstream_store::filter::SubjectFilter;
+use jetstream_store::{Lookup, Store};
+use jetstream_util::time::Timestamp;
+
+impl Stream {
+    /// Refuses a message that would use the disk reserve of a clustered server.
+    pub(super) fn check_disk_space(&self) -> Result<(), ApiError> {
+        let is_full = if self.is_replicated() {
+            self.replica_status().lacks_space
+        } else {
+            self.context.resources.is_disk_full()
+        };
+        if is_full && self.config.storage == StorageType::File {
+            return Err(ErrorKind::StreamStoreFailed.with("no space left on device"));
+        }
+        Ok(())
+    }
+
+    /// Fails a replica that could not store a committed message. After a transient error,
+    /// [`Stream::trouble`] lasts until that message fits.
+    pub(super) fn replica_write_failed(&mut self, message: &ReplicatedMessage, error: &StoreError) {
+        self.store_failed(error.clone());
+        if error.is_passing() {
+            let ReplicatedMessage { subject, header, payload, .. } = message;
+            let size =
+                rules::stored_size(self.config.storage, subject.len(), header.len(), payload.len());
+            self.failure.refused(error.clone(), size);
+        }
+    }
+
+    /// Flushes the store if that is quick. Otherwise a job should sync it, and [`Stream::synced`]
+    /// gets the result.
+    pub fn must_make_room(&mut self) -> bool {
+        let has_failed = self.write_error().is_some();
+        let Some(store) = self.store.get().free() else { return false };
+        // After a failure only further removals are worth a job.
+        !store.try_flush() && (!has_failed || !store.keeps_removals())
+    }
+
+    /// The slow part of a retry that is due, for a job. [`Stream::retried`] gets its result.
+    pub fn take_retry(
+        &mut self,
+        now: Timestamp,
+    ) -> Option<impl FnOnce(&mut dyn Store) -> bool + Send + use<>> {
+        self.failure.deadline().filter(|deadline| *deadline <= now)?;
+        self.failure.retry_later(now);
+        let has_failed = self.write_error().is_some();
+        let size = self.failure.refusal().map(|it| it.1);
+        Some(move |store: &mut dyn Store| {
+            if let Err(error) = store.try_again() {
+                return !error.is_passing();
+            }
+            // Smaller messages may fit again.
+            size.is_none_or(|size| store.has_room(size)) || has_failed
+        })
+    }
+
+    /// Completes a retry. The interval counts from its end, which leaves time for the other timers.
+    pub fn retried(&mut self, has_recovered: bool, now: Timestamp) {
+        if has_recovered { self.resume(now) } else { self.failure.retry_later(now) }
+    }
+
+    /// Resumes accepting messages if the store has recovered.
+    pub(super) fn resume(&mut self, now: Timestamp) {
+        self.failure.retry_later(now);
+        if let Err(error) = self.store.with(|store| store.try_again()) {
+            if error.needs_restart() {
+                // No retry helps any more, which the shard has to know.
+                self.failure = Default::default();
+                self.store_failed(error);
+            }
+            return;
+        }
+
+        let trouble = self.trouble().cloned();
+        if self.write_error().is_some() {
+            self.failure.set_error(None);
+            self.outbox.resume();
+            self.rollups.extend(std::mem::take(&mut self.failed_rollups));
+            if let Err(error) = self.record_last_message().and_then(|()| self.resume_batch(now)) {
+                self.store_failed(error);
+                return;
+            }
+        }
+        if self
+            .failure
+            .refusal()
+            .is_some_and(|(_, size)| !self.store.with(|store| store.has_room(*size)))
+        {
+            return;
+        }
+
+        self.failure = Default::default();
+        if let Some(error) = trouble {
+            self.incidents.resumed(&error, self.last_sequence);
+        }
+        let (account, name) = (&self.context.account, &self.config.name);
+        self.warn(format!("JetStream stores messages on stream '{account} > {name}' again"));
+        if self.is_replicated() {
+            // New links would resume after what is stored, and repeat what is only proposed yet.
+            self.sourcing.wake_idle(now);
+        } else if self.config.mirror.is_some() || !self.config.sources.is_empty() {
+            self.start_sourcing(now);
+        }
+    }
+
+    /// Accounts for messages that the store kept although storing returned an error from a later
+    /// step.
+    fn record_last_message(&mut self) -> StoreResult<()> {
+        self.drain_store();
+        let last = self.store.fast_state().last_seq;
+        while self.last_sequence < last {
+            let next = self.last_sequence.next();
+            let Lookup::Found(message) =
+                self.store.with(|store| store.load_next(&SubjectFilter::All, next))?
+            else {
+                self.last_sequence = last;
+                break;
+            };
+            self.last_sequence = message.sequence();
+            self.outbox.stored(message.sequence(), message.subject_bytes());
+        }
+        Ok(())
+    }
+}

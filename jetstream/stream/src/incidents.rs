@@ -1,0 +1,311 @@
+//! What is wrong with a stream: the state that shows it, and the refusals and losses that leave no
+//! state behind.
+//!
+//! Invariant: a stream remembers at most one incident of each kind, and none for ever.
+
+use super::Stream;
+use jetstream_api::config::{RetentionPolicy, StreamConfig};
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::problem::{Finding, Kind, REFUSAL_KEPT, RecentCount};
+use jetstream_api::types::StreamSequence;
+use jetstream_store::Store;
+use jetstream_store::error::{StoreError, StoreResult};
+use jetstream_store::limits::Limits;
+use jetstream_util::base62::short_hash;
+use jetstream_util::time::Timestamp;
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// How long a failed read or write counts. Clients that it holds up try again much sooner.
+const DISK_ERROR_KEPT: Duration = Duration::from_secs(2 * 60);
+/// How long damage counts: over a weekend, and until replicas have been compared again.
+const DAMAGE_KEPT: Duration = Duration::from_secs(3 * 24 * 3600);
+/// Time stamps that are further ahead of the leader's clock are a problem.
+const MAX_AHEAD: Duration = Duration::from_secs(10);
+/// A new value for this key in a stream's metadata ends the reports of its losses.
+const LOSS_ACCEPTED: &str = "loss_accepted";
+
+/// The recent refusals and losses of one stream on this server.
+#[derive(Default)]
+pub(super) struct Incidents {
+    latest: Vec<Incident>,
+    /// The jobs that the limits of a work queue have removed.
+    discarded_jobs: RecentCount,
+}
+
+struct Incident {
+    finding: Finding,
+    /// How long the incident counts after its first report.
+    kept: Duration,
+    /// For a refusal, the stream's last sequence at that time.
+    refused_after: Option<StreamSequence>,
+    /// When it was first reported. Each incident is reported at least once.
+    reported: Option<Timestamp>,
+}
+
+/// A loss, in the form that outlasts a restart.
+#[derive(Serialize, Deserialize)]
+struct SavedLoss {
+    cause: String,
+    time: Timestamp,
+    /// The [`loss_acceptance`] at that time, which is that of an earlier loss.
+    accepted: Option<String>,
+}
+
+/// The value of `loss_accepted` in a stream's metadata. It is hashed, because a saved loss is not
+/// encrypted.
+pub fn loss_acceptance(config: &StreamConfig) -> Option<String> {
+    config.metadata.get(LOSS_ACCEPTED).map(short_hash)
+}
+
+impl Incidents {
+    fn insert(&mut self, finding: Finding, kept: Duration, refused_after: Option<StreamSequence>) {
+        self.latest.retain(|incident| incident.finding.kind != finding.kind);
+        self.latest.push(Incident { finding, kept, refused_after, reported: None });
+    }
+
+    /// Records that a message was refused, if a limit was the reason.
+    pub(super) fn refused(&mut self, error: &ApiError, last: StreamSequence) {
+        if let Some(kind) = limit_of(error) {
+            let cause = format!("It refuses messages: {}.", error.description);
+            self.insert(Finding::new(kind, cause), REFUSAL_KEPT, Some(last));
+        }
+    }
+
+    /// Records that the stream resumes after a failed write. On a nearly full disk it fails and
+    /// resumes all the time, so this does not yet show that the trouble is over.
+    pub(super) fn resumed(&mut self, error: &StoreError, last: StreamSequence) {
+        self.insert(failed_write(error), DISK_ERROR_KEPT, Some(last));
+    }
+
+    /// Records that the disk has refused to read messages.
+    pub(super) fn read_failed(&mut self, error: &StoreError) {
+        let finding = Finding::new(Kind::StoreFailed, "It cannot read some of its messages.");
+        self.insert(finding.with_detail(error), DISK_ERROR_KEPT, None);
+    }
+
+    /// Ends the refusals, because messages were removed. If that is not enough, another follows.
+    pub(super) fn made_room(&mut self) {
+        for refusal in self.latest.iter_mut().filter(|it| it.refused_after.is_some()) {
+            refusal.kept = Duration::ZERO;
+        }
+    }
+
+    fn has_refusal(&self) -> bool {
+        self.latest.iter().any(|incident| incident.refused_after.is_some())
+    }
+
+    /// Forgets what an update of the configuration has dealt with.
+    pub(super) fn updated(&mut self, old: &StreamConfig, new: &StreamConfig) {
+        let limits = |config: &StreamConfig| (config.max_msgs, config.max_bytes, config.discard);
+        let accepted = new.metadata.get(LOSS_ACCEPTED);
+        let is_accepted = accepted.is_some() && accepted != old.metadata.get(LOSS_ACCEPTED);
+        if limits(old) != limits(new) || old.max_age != new.max_age {
+            self.discarded_jobs = RecentCount::default();
+        }
+        self.latest.retain(|incident| match incident.finding.kind {
+            Kind::StreamLimit => limits(old) == limits(new),
+            Kind::MessagesLost | Kind::StreamEmptied => !is_accepted,
+            _ => true,
+        });
+    }
+
+    /// Returns the incidents that still count, given the stream's `last` sequence.
+    fn report(&mut self, last: StreamSequence, now: Timestamp) -> Vec<Finding> {
+        self.latest.retain_mut(|incident| {
+            let Some(reported) = incident.reported else {
+                incident.reported = Some(now);
+                return true;
+            };
+            let has_stored = incident.refused_after.is_some_and(|before| before != last);
+            !has_stored && now.saturating_since(reported) < incident.kept
+        });
+        let mut findings: Vec<_> = self.latest.iter().map(|it| it.finding.clone()).collect();
+        if let count @ 1.. = self.discarded_jobs.get(now) {
+            let cause = format!("Unacknowledged jobs that its limits have removed: {count}.");
+            findings.push(Finding::new(Kind::JobsDiscarded, cause));
+        }
+        findings
+    }
+}
+
+/// Runs `expire` on a store, and returns the number of messages that it has removed.
+pub fn count_expired(
+    store: &mut dyn Store,
+    expire: impl FnOnce(&mut dyn Store) -> StoreResult<()>,
+) -> StoreResult<u64> {
+    let before = store.fast_state().messages;
+    expire(store)?;
+    Ok(before.saturating_sub(store.fast_state().messages))
+}
+
+/// The limit that an error names. That of a subject is left out: locks are built on its refusals.
+fn limit_of(error: &ApiError) -> Option<Kind> {
+    let is = |limit: StoreError| *error == ErrorKind::StreamStoreFailed.with(limit);
+    if error.is(ErrorKind::InsufficientResources) {
+        Some(Kind::ServerLimit)
+    } else if error.is(ErrorKind::AccountResourcesExceeded) || error.is(ErrorKind::NoLimits) {
+        Some(Kind::AccountLimit)
+    } else if error.is(ErrorKind::StreamStoreFailed) {
+        (is(StoreError::MaxMessages) || is(StoreError::MaxBytes)).then_some(Kind::StreamLimit)
+    } else {
+        None
+    }
+}
+
+fn no_room() -> Finding {
+    Finding::new(Kind::DiskFull, "It refuses messages for lack of space.")
+}
+
+fn failed_write(error: &StoreError) -> Finding {
+    let finding = match error {
+        StoreError::NoSpace(_) => no_room(),
+        _ => Finding::new(Kind::StoreFailed, "It cannot write."),
+    };
+    finding.with_detail(error)
+}
+
+impl Stream {
+    /// Records a loss or a difference, which [`Stream::findings`] then reports for some days.
+    pub fn record_damage(&mut self, kind: Kind, cause: String) {
+        self.incidents.insert(Finding::new(kind, cause), DAMAGE_KEPT, None);
+    }
+
+    /// Encodes a loss that has just happened, for [`Stream::recall_loss`].
+    pub fn encode_loss(&self, cause: &str, now: Timestamp) -> Vec<u8> {
+        let loss = SavedLoss {
+            cause: cause.to_owned(),
+            time: now,
+            accepted: loss_acceptance(&self.config),
+        };
+        serde_json::json!(loss).to_string().into_bytes()
+    }
+
+    /// Reports the loss of an earlier run for the rest of its time, unless it was accepted since.
+    ///
+    /// # Errors
+    /// `saved` is damaged.
+    pub fn recall_loss(&mut self, kind: Kind, saved: &[u8], now: Timestamp) -> std::io::Result<()> {
+        let loss: SavedLoss = serde_json::from_slice(saved)?;
+        let accepted = loss_acceptance(&self.config);
+        let is_accepted = accepted.is_some() && accepted != loss.accepted;
+        let left = DAMAGE_KEPT.saturating_sub(now.saturating_since(loss.time));
+        if !is_accepted && !left.is_zero() {
+            self.incidents.insert(Finding::new(kind, loss.cause), left, None);
+        }
+        Ok(())
+    }
+
+    /// Returns the number of messages, if this server leads a work queue that must remove older
+    /// jobs to store `size` more bytes.
+    pub(super) fn jobs_of_full_queue(&self, size: u64) -> Option<u64> {
+        if self.config.retention != RetentionPolicy::WorkQueue || !self.leads() {
+            return None;
+        }
+        let (limits, state) = (Limits::of(&self.config), self.store.fast_state());
+        let is_full = (limits.messages > 0 && state.messages >= limits.messages)
+            || (limits.bytes > 0 && state.bytes.saturating_add(size) > limits.bytes);
+        is_full.then_some(state.messages)
+    }
+
+    /// Counts the jobs that a new job has displaced from a queue that had `before` jobs.
+    pub(super) fn count_discarded_jobs(&mut self, before: u64, now: Timestamp) {
+        let discarded = before.saturating_add(1).saturating_sub(self.store.fast_state().messages);
+        self.record_discarded(discarded, now);
+    }
+
+    /// Records that a limit or a time to live has removed messages. In a work queue, those are lost
+    /// jobs.
+    pub fn record_discarded(&mut self, messages: u64, now: Timestamp) {
+        if messages > 0 && self.config.retention == RetentionPolicy::WorkQueue && self.leads() {
+            self.incidents.discarded_jobs.add(messages, now);
+        }
+    }
+
+    /// Records what the store cannot read as lost, unless other replicas may have it.
+    pub(super) fn record_unreadable(&mut self, messages: u64, first: u64, last: u64) {
+        // A replica's store is opened before the stream joins its group.
+        if self.is_replicated() || self.config.num_replicas > 1 {
+            return;
+        }
+        let cause = match messages {
+            0 => {
+                "A part of its files is damaged or missing, and may have held messages.".to_owned()
+            }
+            _ => format!("Damage has destroyed {messages} of the messages from {first} to {last}."),
+        };
+        self.record_damage(Kind::MessagesLost, cause);
+    }
+
+    /// Returns what is wrong with the stream on this server. It does not use the store.
+    pub fn findings(&mut self, now: Timestamp) -> Vec<Finding> {
+        let mut findings = Vec::from_iter(self.disk_finding());
+        let cannot_write = !findings.is_empty();
+        findings.extend(self.incidents.report(self.last_sequence, now));
+        findings.extend(self.clock_finding(now));
+        // A stream that refuses their messages drops the links to its origins itself.
+        if !cannot_write && !self.incidents.has_refusal() {
+            findings.extend(self.origin_findings());
+        }
+
+        let names = [self.account(), self.config.name.as_str(), ""];
+        findings.into_iter().map(|finding| finding.of(names)).collect()
+    }
+
+    fn clock_finding(&self, now: Timestamp) -> Option<Finding> {
+        let floor = self.timestamp_floor().filter(|it| it.saturating_since(now) > MAX_AHEAD)?;
+        let cause = format!("New messages get the time {floor}, which delays their expiry.");
+        Some(Finding::new(Kind::TimestampsAhead, cause))
+    }
+
+    fn disk_finding(&self) -> Option<Finding> {
+        // Full followers report too, or a change of leader would end the problem and begin another.
+        let reports = self.leads() || self.context.resources.is_disk_full();
+        match self.trouble() {
+            Some(error) => Some(failed_write(error)),
+            None => (reports && self.check_disk_space().is_err()).then(no_room),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn kinds(incidents: &mut Incidents, last: u64, after: Duration) -> Vec<Kind> {
+        let now = Timestamp::from_seconds(1).saturating_add(after);
+        incidents.report(last.into(), now).iter().map(|finding| finding.kind).collect()
+    }
+
+    #[test]
+    fn a_refusal_counts_until_a_message_is_stored_or_publishers_have_given_up() {
+        let full = ErrorKind::StreamStoreFailed.with(StoreError::MaxBytes);
+        for (last, after, remaining) in
+            [(7, REFUSAL_KEPT / 2, 1), (8, Duration::ZERO, 0), (7, REFUSAL_KEPT, 0)]
+        {
+            let mut incidents = Incidents::default();
+            incidents.refused(&full, 7.into());
+            incidents.refused(&full, 7.into());
+            assert_eq!(kinds(&mut incidents, last, Duration::ZERO), [Kind::StreamLimit]);
+            assert_eq!(kinds(&mut incidents, last, after).len(), remaining);
+        }
+    }
+
+    #[test]
+    fn a_lost_race_for_a_key_is_no_incident() {
+        let taken = ErrorKind::StreamStoreFailed.with(StoreError::MaxMessagesPerSubject);
+        assert_eq!(limit_of(&taken), None);
+        assert_eq!(limit_of(&ErrorKind::StreamWrongLastSequence.with(5)), None);
+    }
+
+    #[test]
+    fn a_loss_outlasts_new_messages_and_updates_but_not_its_time() {
+        let mut incidents = Incidents::default();
+        incidents.insert(Finding::new(Kind::MessagesLost, ""), DAMAGE_KEPT, None);
+        kinds(&mut incidents, 1, Duration::ZERO);
+        let old = StreamConfig::default();
+        incidents.updated(&old, &StreamConfig { max_msgs: 5, ..old.clone() });
+        assert_eq!(kinds(&mut incidents, 2, REFUSAL_KEPT), [Kind::MessagesLost]);
+        assert_eq!(kinds(&mut incidents, 2, DAMAGE_KEPT), []);
+    }
+}

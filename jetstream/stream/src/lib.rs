@@ -1,0 +1,741 @@
+//! The stream engine: checks, stores and acknowledges published messages.
+//!
+//! A [`Stream`] owns its store and all state that decides what is stored. It does no I/O of its
+//! own. Its driver
+//! 1. creates it over a store with [`Stream::new`], then calls [`Stream::start`], and
+//!    [`Stream::finish_batch`];
+//! 2. passes published messages to [`Stream::start_publish`], deliveries for its mirror and sources
+//!    to [`Stream::received`], and API requests to the corresponding methods;
+//! 3. calls [`Stream::tick`] once [`Stream::next_deadline`] has passed;
+//! 4. syncs the store periodically and passes the result to [`Stream::committed`], which releases
+//!    the acknowledgements and other output held for those messages. A driver that does not wait
+//!    for the disk passes [`Stream::last_sequence`] instead;
+//! 5. drains [`Stream::poll_effect`] after each of these, and calls [`Stream::next_step`] while
+//!    [`Stream::has_more`].
+//!
+//! Checking a message ([`Stream::check`]) is separate from storing it, so that a replicated stream
+//! can commit a checked message through RAFT before applying it.
+//!
+//! A stream does not own its consumers: it reports stored and removed messages, and the driver
+//! reports interest ([`Stream::set_interest`]) and acknowledgements ([`Stream::acknowledged`]).
+
+#![warn(unreachable_pub)]
+
+mod ack;
+mod advisory;
+mod allowance;
+mod apply;
+mod batch;
+mod check;
+mod confirmations;
+pub mod context;
+mod counter;
+mod decimal;
+mod dedupe;
+mod direct_get;
+mod epochs;
+mod following;
+mod full_disk;
+mod id_log;
+mod incidents;
+mod message;
+mod outbox;
+mod removal;
+mod replicated;
+mod republish;
+mod retention;
+mod rules;
+pub mod sourcing;
+mod steps;
+#[cfg(test)]
+mod tests;
+mod timed;
+mod tracing;
+mod update;
+mod write_failure;
+
+pub use advisory::Action;
+pub use apply::StorePosition;
+pub use check::last_sequence_of;
+pub use check::{Proposal, Refusal};
+pub use context::StreamContext;
+pub use dedupe::RemovedId;
+pub use direct_get::{DirectGet, Reading, find_message};
+pub use following::{Following, read_following};
+pub use incidents::count_expired;
+pub use incidents::loss_acceptance;
+use jetstream_api::stream::config::transform_of;
+pub use message::{Inbound, Origin, Outbound, Published, StreamEffect, SubscriptionId};
+pub use removal::PurgedStore;
+pub use replicated::{
+    BatchPosition, Change, Demand, NotApplied, QueueLimits, QueueReaders, Repairs, ReplicaStatus,
+    ReplicatedMessage, Standby, StoreRules, StoreTail, Verdict,
+};
+pub use rules::stored_size;
+
+use ack::AckWriter;
+use apply::BatchMember;
+use batch::{AtomicBatches, FastBatches, FastReply};
+use bytes::Bytes;
+use confirmations::HeldConfirmations;
+pub use dedupe::RecentIds;
+use dedupe::{Dedupe, IdRecovery};
+use epochs::EpochState;
+use incidents::Incidents;
+use jetstream_api::config::StreamConfig;
+use jetstream_api::guarantees::Guarantees;
+use jetstream_api::headers;
+use jetstream_api::stream::publish_headers::{PublishHeaders, given};
+use jetstream_api::types::{StreamSequence, StreamState};
+use jetstream_api::working_memory::WorkingMemory;
+use jetstream_disk::DiskJob;
+use jetstream_store::error::{StoreError, StoreResult};
+use jetstream_store::lease::{StoreLease, StoreRef, StoreSlot};
+use jetstream_store::{Cause, PurgeRequest, Store};
+use jetstream_util::clock::ClockStep;
+use jetstream_util::flow::Flow;
+use jetstream_util::random::Random;
+use jetstream_util::time::Timestamp;
+use outbox::Outbox;
+use replicated::{Queued, Replica};
+use republish::Republish;
+use retention::Interest;
+use sourcing::Sourcing;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use steps::Lookup;
+use sublist::transform::SubjectTransform;
+use tracing::Tracing;
+use write_failure::WriteFailure;
+
+/// A stream on one server. The module doc gives the order of calls.
+pub struct Stream {
+    config: StreamConfig,
+    /// Invariant: those of the server, as `config` changes them.
+    guarantees: Guarantees,
+    created: Timestamp,
+    context: StreamContext,
+    store: StoreSlot,
+    outbox: Outbox,
+    random: Random,
+    ack: AckWriter,
+    /// The last sequence assigned. Invariant: equals the store's between calls.
+    last_sequence: StreamSequence,
+    /// The id of the message with the last sequence; empty if it has none.
+    last_message_id: Vec<u8>,
+    dedupe: Dedupe,
+    /// See [`Stream::set_recent_ids`].
+    recent_ids: Option<Box<RecentIds>>,
+    id_recovery: IdRecovery,
+    interest: Interest,
+    /// The proposals or syncs of new messages, if this is a work queue.
+    flow: Flow,
+    /// Not part of `replica`, because they outlast a scale-down.
+    confirmations: HeldConfirmations,
+    transform: Option<SubjectTransform>,
+    republish: Option<Republish>,
+    atomic: AtomicBatches,
+    fast: FastBatches,
+    sourcing: Sourcing,
+    epochs: EpochState,
+    /// Deferred purges of a large stream, mostly rollups, for the driver to run.
+    rollups: VecDeque<PurgeRequest>,
+    /// The deferred purges of an unreplicated stream that run again when it resumes.
+    failed_rollups: Vec<PurgeRequest>,
+    /// Bytes of messages removed since the stream was opened.
+    removed_bytes: u64,
+    /// Messages that expired, which the store left for the stream to remove.
+    expired: VecDeque<StreamSequence>,
+    /// Messages the store wants published: markers and scheduled ones.
+    internal: VecDeque<(Inbound, Cause)>,
+    /// Independent of `lookup`: a message of a batch may need a block after its lookup.
+    loading: steps::Loading,
+    /// Set from [`Stream::start_traced`] until its outcome is taken.
+    tracing: Option<Box<Tracing>>,
+    /// The lookup of a wildcard subject's last sequence, for the message being checked.
+    lookup: Option<Lookup>,
+    failure: WriteFailure,
+    incidents: Incidents,
+    /// Set if the stream has replicas on other servers.
+    replica: Option<Box<Replica>>,
+    /// Set if this server is about to be elected, and already subscribes to the stream's subjects.
+    standby: Option<Standby>,
+}
+
+impl std::fmt::Debug for Stream {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Stream")
+            .field("account", &self.context.account)
+            .field("name", &self.config.name)
+            .field("last_sequence", &self.last_sequence)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Stream {
+    /// Creates a stream over a new or recovered store. The configuration must come from
+    /// [`config::validate`].
+    pub fn new(
+        config: StreamConfig,
+        created: Timestamp,
+        store: Box<dyn Store>,
+        context: StreamContext,
+    ) -> Self {
+        let store = StoreSlot::Free(store);
+        let state = store.fast_state();
+        let durable = store.durable_sequence().max(state.last_seq);
+        Stream {
+            guarantees: context.guarantees.of_stream(&config),
+            created,
+            outbox: Outbox::new(durable),
+            random: Random::new(context.seed),
+            ack: AckWriter::new(&config.name, context.domain.as_deref()),
+            last_sequence: state.last_seq,
+            last_message_id: Vec::new(),
+            dedupe: Dedupe::new(config.duplicate_window).charged_to(&context.memory),
+            recent_ids: None,
+            id_recovery: IdRecovery::Due,
+            interest: Interest::default(),
+            flow: Flow::default(),
+            confirmations: HeldConfirmations::new(&context.memory),
+            transform: transform_of(&config),
+            republish: Republish::of(&config),
+            atomic: AtomicBatches::default(),
+            fast: FastBatches::default(),
+            sourcing: Sourcing::default(),
+            epochs: EpochState::new(store.peek(|store| store.epochs()), context.is_clustered),
+            rollups: VecDeque::new(),
+            failed_rollups: Vec::new(),
+            removed_bytes: 0,
+            expired: VecDeque::new(),
+            internal: VecDeque::new(),
+            loading: steps::Loading::No,
+            tracing: None,
+            lookup: None,
+            failure: WriteFailure::default(),
+            incidents: Incidents::default(),
+            replica: None,
+            standby: None,
+            config,
+            context,
+            store,
+        }
+    }
+
+    /// Starts the work of an unreplicated stream: remembers the ids of recent messages, and sets up
+    /// mirror and sources.
+    pub fn start(&mut self, now: Timestamp) {
+        self.start_id_recovery(now);
+        self.start_epoch(now);
+        if let Err(error) = self.end_fired_schedules() {
+            self.start_failed(error);
+        }
+        self.start_sourcing(now);
+        self.settle(now);
+    }
+
+    /// Leaves out the sequences up to `last`, whose messages a power loss may have taken.
+    pub fn skip_lost(&mut self, last: StreamSequence, now: Timestamp) {
+        let stored = self.last_sequence;
+        if last <= stored || self.write_error().is_some() {
+            return;
+        }
+        self.warn(format!(
+            "JetStream stream '{} > {}' may have lost unsynced messages after sequence {stored}, \
+             and goes on after {last}",
+            self.context.account, self.config.name
+        ));
+        if let Err(error) = self.skip_to(last, now) {
+            self.store_failed(error.into_lasting());
+        }
+    }
+
+    /// Leaves out the sequences after the stream's end that consumers have `delivered`, and reports
+    /// their loss. A mirror fetches those messages again instead.
+    pub fn skip_delivered(
+        &mut self,
+        delivered: impl Iterator<Item = StreamSequence>,
+        now: Timestamp,
+    ) {
+        // A consumer's state has no checksum. A damaged one must not use up the sequences.
+        const MAX_GAP: u64 = 1 << 40;
+
+        if self.config.mirror.is_some() || self.write_error().is_some() {
+            return;
+        }
+        let stored = self.last_sequence.get();
+        let lost = delivered.filter(|it| (1..=MAX_GAP).contains(&it.get().saturating_sub(stored)));
+        let Some(last) = lost.max() else { return };
+
+        self.record_unreadable(last.get() - stored, stored + 1, last.get());
+        if let Err(error) = self.skip_to(last, now) {
+            self.store_failed(error.into_lasting());
+        }
+    }
+
+    /// Reads the ids of recent messages, and reports a failure.
+    fn start_id_recovery(&mut self, now: Timestamp) {
+        if let Err(error) = self.recover_ids(now) {
+            let label = format!("'{} > {}'", self.context.account, self.config.name);
+            self.warn(format!("Stream {label} cannot check message ids for now: {error}"));
+        }
+    }
+
+    /// Rebuilds the deduplication state from the messages in the duplicate window, unless that is
+    /// done. No id may be checked before this has succeeded.
+    fn recover_ids(&mut self, now: Timestamp) -> StoreResult<()> {
+        match &self.id_recovery {
+            IdRecovery::Done => return Ok(()),
+            IdRecovery::Failed { error, second } if *second == now.seconds() => {
+                return Err(StoreError::clone(error));
+            }
+            IdRecovery::Due | IdRecovery::Failed { .. } => {}
+        }
+
+        let read = self.read_ids(now);
+        self.id_recovery = match read.clone() {
+            Ok(()) => IdRecovery::Done,
+            Err(error) => IdRecovery::Failed { error: Box::new(error), second: now.seconds() },
+        };
+        read
+    }
+
+    fn read_ids(&mut self, now: Timestamp) -> StoreResult<()> {
+        self.read_last_id()?;
+        let window = self.config.duplicate_window;
+        let last = self.last_sequence;
+        let read = match self.recent_ids.take().and_then(|ids| ids.into_dedupe(window, last)) {
+            Some(read) => read,
+            None => self.store.with(|store| Dedupe::read(store, window, last, now))?,
+        };
+        self.dedupe = read.charged_to(&self.context.memory);
+        Ok(())
+    }
+
+    fn read_last_id(&mut self) -> StoreResult<()> {
+        let last = self.store.with(|store| store.load_unless_lost(self.last_sequence))?;
+        let id = last.as_ref().and_then(|last| headers::value(last.header(), headers::MESSAGE_ID));
+        self.last_message_id = id.unwrap_or_default().to_vec();
+        Ok(())
+    }
+
+    /// Gives [`Stream::start`] the ids that were read before, so that it need not read the
+    /// messages.
+    pub fn set_recent_ids(&mut self, ids: Option<Box<RecentIds>>) {
+        self.recent_ids = ids;
+    }
+
+    /// Handles a message published on one of the stream's subjects, without waiting for the disk or
+    /// other slow work. If [`awaited`](Stream::awaited) then returns a job, the driver must run it
+    /// and call [`next_step`](Stream::next_step) before any other method.
+    pub fn start_publish(&mut self, mut message: Inbound, now: Timestamp) -> Published {
+        if let Some(mut header) = headers::without_status(&message.header) {
+            // A message with a status is not traced, so nobody has checked this destination.
+            headers::remove(&mut header, "Nats-Trace-Dest");
+            message.header = header.into();
+        }
+        let published = match self.replica {
+            Some(_) => self.admit(Queued { message, link: None, cause: None }, now),
+            None => self.take_in(message, now),
+        };
+        self.settle(now);
+        published
+    }
+
+    fn take_in(&mut self, message: Inbound, now: Timestamp) -> Published {
+        let fast = FastReply::of(&message.reply, &message.header);
+        if !message.header.is_empty() {
+            let fields = PublishHeaders::parse(&message.header);
+            if fast.is_none()
+                && let Some(id) = given(fields.batch_id)
+            {
+                let id = message.header.slice_ref(id);
+                return self.publish_atomic(message, id, now);
+            }
+            if let Some(lookup) = self.needed_lookup(&fields) {
+                return self.suspend(message, lookup);
+            }
+        }
+        match fast {
+            Some(fast) => self.publish_fast(message, fast, now),
+            None => self.publish_single(message, now),
+        }
+    }
+
+    /// The disk job that must run before an atomic batch can be stored.
+    pub fn awaited(&self) -> Option<Arc<DiskJob>> {
+        self.atomic.awaited()
+    }
+
+    /// Handles a message that is not part of a batch.
+    fn publish_single(&mut self, message: Inbound, now: Timestamp) -> Published {
+        let subject = message.subject.clone();
+        let reply = message.reply.clone();
+        match self.check(message, now) {
+            Ok(proposal) => {
+                self.store_or_propose(proposal, subject, StorePosition::Next, BatchMember::No, now)
+            }
+            Err(refusal) => self.reply_with_refusal(&reply, refusal),
+        }
+    }
+
+    fn reply_with_refusal(&mut self, reply: &Bytes, refusal: Refusal) -> Published {
+        match refusal {
+            Refusal::Error(error) => self.refuse(reply, error),
+            Refusal::Duplicate(sequence) => {
+                if self.should_reply(reply) {
+                    let ack = self.ack.ack(sequence, ack::Tail::Duplicate);
+                    self.send_held(Outbound::answer(reply.clone(), ack));
+                }
+                Published::Duplicate(sequence)
+            }
+        }
+    }
+
+    /// Sends status 429 for a message dropped because the stream's queue was full, even with
+    /// `no_ack`.
+    pub fn dropped(&mut self, reply: &Bytes) {
+        if reply.is_empty() {
+            return;
+        }
+        let message = Outbound {
+            header: Bytes::from_static(b"NATS/1.0 429 Too Many Requests\r\n\r\n"),
+            ..Outbound::answer(reply.clone(), self.ack.too_many_requests())
+        };
+        self.outbox.push(StreamEffect::Send(message));
+    }
+
+    /// Records that all messages up to `durable` survive a power loss, and releases the output held
+    /// for them.
+    pub fn committed(&mut self, durable: StreamSequence) {
+        self.outbox.committed(durable);
+        self.atomic.durable(durable);
+        self.subscribe_when_saved();
+    }
+
+    /// How many messages wait for [`committed`](Stream::committed).
+    pub fn pending_acks(&self) -> usize {
+        self.outbox.held()
+    }
+
+    /// Whether answers wait for [`committed`](Stream::committed).
+    pub fn has_pending_replies(&self) -> bool {
+        self.outbox.is_holding()
+    }
+
+    /// Takes the next effect that is not held back.
+    pub fn poll_effect(&mut self) -> Option<StreamEffect> {
+        self.outbox.poll()
+    }
+
+    /// When [`tick`](Stream::tick) has work, if ever.
+    pub fn next_deadline(&self) -> Option<Timestamp> {
+        [self.store.next_deadline(), self.own_deadline()].into_iter().flatten().min()
+    }
+
+    /// When [`tick_own`](Stream::tick_own) has work, if ever.
+    pub fn own_deadline(&self) -> Option<Timestamp> {
+        [
+            self.dedupe.next_deadline(),
+            self.atomic.next_deadline(),
+            self.fast.next_deadline(),
+            self.sourcing.next_deadline(),
+            self.failure.deadline(),
+            self.flow.deadline(),
+            self.confirmations.deadline(),
+        ]
+        .into_iter()
+        .flatten()
+        .min()
+    }
+
+    /// Runs the timers that are due.
+    pub fn tick(&mut self, now: Timestamp) {
+        if self.is_maintenance_due(now) {
+            let expired = self.store.with(|store| count_expired(store, |store| store.tick(now)));
+            self.end_maintenance(expired, now);
+        }
+        self.tick_own(now);
+    }
+
+    /// Whether the store's maintenance is due.
+    pub fn is_maintenance_due(&self, now: Timestamp) -> bool {
+        self.store.next_deadline().is_some_and(|deadline| deadline <= now)
+    }
+
+    /// Records the result of the store's maintenance: the number of messages that have expired.
+    pub fn end_maintenance(&mut self, expired: StoreResult<u64>, now: Timestamp) {
+        match expired {
+            Ok(messages) => self.record_discarded(messages, now),
+            Err(error) => _ = self.store_failed(error),
+        }
+    }
+
+    /// Runs the timers that are due, except the store's.
+    pub fn tick_own(&mut self, now: Timestamp) {
+        let due = |deadline: Option<Timestamp>| deadline.is_some_and(|deadline| deadline <= now);
+        if due(self.failure.deadline()) {
+            self.resume(now);
+        }
+        if due(self.dedupe.next_deadline()) {
+            self.dedupe.expire(now);
+        }
+        if due(self.flow.deadline()) {
+            self.flow.pause();
+        }
+        if due(self.confirmations.deadline()) {
+            self.sweep_confirmations(now);
+        }
+        self.expire_atomic(now);
+        self.fast.expire(now);
+        if due(self.sourcing.next_deadline()) {
+            self.tick_sourcing(now);
+        }
+        self.settle(now);
+    }
+
+    /// Shifts all deadlines after a step of the wall clock.
+    pub fn clock_stepped(&mut self, step: ClockStep) {
+        self.store.notify(move |store| store.clock_stepped(step));
+        self.dedupe.clock_stepped(step);
+        self.atomic.clock_stepped(step);
+        self.fast.clock_stepped(step);
+        self.sourcing.clock_stepped(step);
+        self.failure.clock_stepped(step);
+        self.flow.clock_stepped(step);
+        self.confirmations.clock_stepped(step);
+    }
+
+    /// The configuration in force.
+    pub fn config(&self) -> &StreamConfig {
+        &self.config
+    }
+
+    /// When the stream syncs, and whether reads may be stale.
+    pub fn guarantees(&self) -> Guarantees {
+        self.guarantees
+    }
+
+    /// When the stream was created.
+    pub fn created(&self) -> Timestamp {
+        self.created
+    }
+
+    /// A hash of the creation time, which distinguishes this stream from earlier ones of the same
+    /// name.
+    pub fn identity(&self) -> String {
+        jetstream_api::stream::source_names::identity(self.created)
+    }
+
+    /// The last sequence assigned.
+    pub fn last_sequence(&self) -> StreamSequence {
+        self.last_sequence
+    }
+
+    /// The name of the stream's account.
+    pub fn account(&self) -> &str {
+        &self.context.account
+    }
+
+    /// The working memory of the stream's account.
+    pub fn working_memory(&self) -> &WorkingMemory {
+        &self.context.memory
+    }
+
+    /// The state, without lists.
+    pub fn state(&self) -> StreamState {
+        self.store.fast_state()
+    }
+
+    /// The store, for consumers to read and the driver to sync. Changes go through the stream.
+    pub fn store(&mut self) -> StoreRef<'_> {
+        self.store.get()
+    }
+
+    /// Lends the store out for slow work. The stream must not be changed until
+    /// [`take_back_store`](Stream::take_back_store).
+    pub fn lend_store(&mut self) -> Arc<StoreLease> {
+        self.store.lend()
+    }
+
+    /// Takes the store back after the slow work.
+    pub fn take_back_store(&mut self, lease: &StoreLease, now: Timestamp) {
+        self.store.take_back(lease);
+        self.end_truncation();
+        self.drain_store();
+        // A purge beyond the last sequence advances it.
+        self.last_sequence = self.last_sequence.max(self.store.fast_state().last_seq);
+        self.settle(now);
+    }
+
+    /// Syncs the store and releases the held output.
+    ///
+    /// # Errors
+    /// Store errors, after which the stream stores nothing more.
+    pub fn sync(&mut self) -> StoreResult<StreamSequence> {
+        let synced = self.store.with(|store| store.sync());
+        self.synced(synced)
+    }
+
+    /// The rest of [`Stream::sync`], also for a store that was synced while it was lent.
+    pub fn synced(&mut self, synced: StoreResult<StreamSequence>) -> StoreResult<StreamSequence> {
+        match synced {
+            Ok(durable) => {
+                self.committed(durable);
+                Ok(durable)
+            }
+            Err(error) => {
+                self.store_failed(error.clone());
+                Err(error)
+            }
+        }
+    }
+
+    /// Flushes the store to the operating system without syncing, and releases the held output.
+    pub fn flush(&mut self) {
+        match self.store.with(|store| store.flush()) {
+            Ok(()) => self.committed(self.last_sequence),
+            Err(error) => {
+                self.store_failed(error);
+            }
+        }
+    }
+
+    /// The asynchronous form of [`Stream::sync`]. If it returns a job, run that on any thread, then
+    /// call [`Stream::end_sync`]. Otherwise the sync is already complete.
+    pub fn start_sync(&mut self) -> Option<Arc<DiskJob>> {
+        match self.store.with(|store| store.start_sync()) {
+            Ok(Some(job)) => return Some(job),
+            Ok(None) => {
+                let durable = self.store.durable_sequence();
+                self.committed(durable);
+            }
+            Err(error) => {
+                self.store_failed(error);
+            }
+        }
+        None
+    }
+
+    /// Completes a sync whose job has run, and releases the held output. Returns whether more is
+    /// waiting to be synced.
+    pub fn end_sync(&mut self) -> bool {
+        match self.store.with(|store| store.end_sync()) {
+            Ok(durable) => self.committed(durable),
+            Err(error) => {
+                self.store_failed(error);
+            }
+        }
+        self.store.peek(|store| store.has_unsynced())
+    }
+
+    /// The highest sequence passed to [`committed`](Stream::committed).
+    pub fn committed_sequence(&self) -> StreamSequence {
+        self.outbox.durable()
+    }
+
+    /// Bytes of messages removed since the stream was opened. Running backups may still hold some
+    /// of them.
+    pub fn removed_bytes(&self) -> u64 {
+        self.removed_bytes
+    }
+
+    /// Why nothing is stored any more, if a write failed.
+    pub fn write_error(&self) -> Option<&StoreError> {
+        self.failure.error()
+    }
+
+    /// Why messages are not stored at the moment, or not all.
+    pub fn trouble(&self) -> Option<&StoreError> {
+        self.write_error().or(self.failure.refusal().map(|(error, _)| error))
+    }
+
+    /// Takes the background jobs that delete the staging stores of batches.
+    pub fn take_removals(&mut self) -> Vec<Arc<DiskJob>> {
+        self.atomic.take_removals()
+    }
+
+    /// How many message ids are remembered.
+    pub fn message_ids(&self) -> usize {
+        self.dedupe.len()
+    }
+
+    /// How many atomic and fast batches are open.
+    pub fn open_batches(&self) -> (usize, usize) {
+        (self.atomic.len(), self.fast.len())
+    }
+
+    /// Stops the stream and closes the store. Open batches are dropped. Returns a job for any
+    /// remaining disk work.
+    ///
+    /// # Errors
+    /// Any store error.
+    pub fn start_stop(&mut self, now: Timestamp) -> StoreResult<Option<Arc<DiskJob>>> {
+        // A batch that has begun to be stored is stored as a whole.
+        while self.atomic.is_storing() {
+            self.loading = steps::Loading::Done;
+            self.commit_step(now);
+        }
+
+        self.lookup = None;
+        self.loading = steps::Loading::No;
+        self.atomic.clear();
+        self.fast.clear();
+        self.stop_sourcing();
+        let stopped = self.store.with(|store| store.start_stop(now));
+        self.drain_store();
+        stopped
+    }
+
+    /// Stops the stream and deletes its data. Publishes the advisory and asks the origins of the
+    /// mirror and sources to delete their consumers. Returns a job for any remaining disk work.
+    ///
+    /// # Errors
+    /// Any store error.
+    pub fn start_delete(&mut self, now: Timestamp) -> StoreResult<Option<Arc<DiskJob>>> {
+        if self.leads() {
+            self.advise(Action::Delete, now);
+            self.delete_sourcing_consumers();
+        }
+
+        self.lookup = None;
+        self.loading = steps::Loading::No;
+        self.expired.clear();
+        self.internal.clear();
+        self.atomic.clear();
+        self.fast.clear();
+        self.stop_sourcing();
+        let deleted = self.store.with(|store| store.start_delete());
+        self.drain_store();
+        deleted
+    }
+
+    /// Panics when an invariant of the type does not hold.
+    pub fn check_invariants(&self) {
+        let state = self.store.fast_state();
+        assert!(
+            self.write_error().is_some() || self.last_sequence == state.last_seq,
+            "last sequence {} but the store's is {}",
+            self.last_sequence,
+            state.last_seq
+        );
+        self.sourcing.check_invariants();
+        self.check_leader_invariants();
+        // The store's check visits every message, and this one runs after every entry of a shard.
+        if state.messages <= 16
+            && self.write_error().is_none()
+            && let StoreSlot::Free(store) = &self.store
+        {
+            store.check_invariants();
+        }
+    }
+}
+
+/// The batch a header names.
+fn batch_id(header: &Bytes) -> Option<Bytes> {
+    if header.is_empty() {
+        return None;
+    }
+    let id = given(PublishHeaders::parse(header).batch_id)?;
+    Some(header.slice_ref(id))
+}

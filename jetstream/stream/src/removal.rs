@@ -1,0 +1,272 @@
+//! Removing messages from a stream: delete and purge.
+
+use super::Stream;
+use super::message::StreamEffect;
+use jetstream_api::config::StorageType;
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::types::MAX_SEQUENCE;
+use jetstream_api::types::StreamSequence;
+use jetstream_store::error::{StoreError, StoreResult};
+use jetstream_store::filter::SubjectFilter;
+use jetstream_store::limits::LARGE;
+use jetstream_store::{PurgeRequest, Store, StoreEffect};
+use jetstream_util::time::Timestamp;
+
+/// The result of purging a store.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PurgedStore {
+    messages: StoreResult<u64>,
+    /// The store's last sequence before the purge.
+    pub(super) last_before: StreamSequence,
+    /// The first remaining message that matches the filter.
+    matching_first: StreamSequence,
+    /// What the store reported. Left in it, they would reach consumers as soon as a job returns
+    /// the store, before the purge that explains them.
+    effects: Vec<StoreEffect>,
+}
+
+impl PurgedStore {
+    /// Purges a store. A file store that is emptied waits for its new directory, so that the next
+    /// access need not.
+    pub fn of(store: &mut dyn Store, request: &PurgeRequest) -> PurgedStore {
+        save_purged_ahead(store, request);
+        let purged = PurgedStore::without_sync(store, request);
+        if request.filter.is_all() && store.fast_state().messages == 0 {
+            // The store keeps an error.
+            let _ = store.sync();
+        }
+        purged
+    }
+
+    fn without_sync(store: &mut dyn Store, request: &PurgeRequest) -> PurgedStore {
+        let last_before = store.fast_state().last_seq;
+        // A stream cannot continue at a sequence that no record can have, so it continues at its
+        // next.
+        let has_no_end = request.below.is_zero() || request.below.get() > MAX_SEQUENCE;
+        let messages = if request.filter.is_all() && has_no_end && request.keep == 0 {
+            store.purge()
+        } else {
+            store.purge_matching(request)
+        };
+        let first = store.fast_state().first_seq;
+        let matching_first = match &messages {
+            Ok(_) if !request.filter.is_all() => {
+                store.filtered_state(first, &request.filter).map(|state| state.first)
+            }
+            _ => Ok(first),
+        };
+        let effects = std::iter::from_fn(|| store.poll_effect()).collect();
+        let matching_first = matching_first.unwrap_or(first);
+        PurgedStore { messages, last_before, matching_first, effects }
+    }
+}
+
+/// Saves the sequences that a purge is about to make a mirror skip. If a crash kept the purge
+/// without that record, the mirror would take the sequences for copied messages.
+fn save_purged_ahead(store: &mut dyn Store, request: &PurgeRequest) {
+    let before = store.fast_state().last_seq.get();
+    let last = request.below.get().saturating_sub(1);
+    let skips = request.filter.is_all() && before < last && last < MAX_SEQUENCE;
+    if skips && store.config().mirror.is_some() {
+        let record = store.epochs().unwrap_or_default().after_purge_ahead(before, last);
+        store.set_epochs(record.into());
+        // The store keeps an error, and the purge may be what makes room.
+        let _ = store.sync();
+    }
+}
+
+impl Stream {
+    /// Whether clients may delete messages.
+    ///
+    /// # Errors
+    /// `10109` when sealed, `10057` when deleting is denied.
+    pub fn check_delete(&self) -> Result<(), ApiError> {
+        if self.config.sealed {
+            return Err(ErrorKind::StreamSealed.into());
+        }
+        if self.config.deny_delete {
+            return Err(ErrorKind::StreamMsgDeleteFailed.with("message delete not permitted"));
+        }
+        Ok(())
+    }
+
+    /// Completes a client's delete with the store's result.
+    ///
+    /// # Errors
+    /// `10057` when that failed, `10043` when there was no such message.
+    pub fn end_delete(
+        &mut self,
+        sequence: StreamSequence,
+        removed: StoreResult<bool>,
+        now: Timestamp,
+    ) -> Result<(), ApiError> {
+        self.settle(now);
+        match removed {
+            Ok(true) => Ok(()),
+            Ok(false) => Err(ErrorKind::SequenceNotFound.with(sequence)),
+            Err(StoreError::Closed) => Err(ErrorKind::StreamMsgDeleteFailed.with("stream closed")),
+            Err(error) => Err(ErrorKind::StreamMsgDeleteFailed.with(error)),
+        }
+    }
+
+    /// Whether clients may purge.
+    ///
+    /// # Errors
+    /// `10003` for a sequence and a number to keep at once, `10109` when sealed, `10110` when
+    /// purging is denied.
+    pub fn check_purge(&self, request: &PurgeRequest) -> Result<(), ApiError> {
+        if !request.below.is_zero() && request.keep > 0 {
+            return Err(ErrorKind::BadRequest.into());
+        }
+        if self.config.sealed {
+            return Err(ErrorKind::StreamSealed.into());
+        }
+        if self.config.deny_purge {
+            return Err(ErrorKind::StreamPurgeFailed.with("stream purge not permitted"));
+        }
+        Ok(())
+    }
+
+    /// Completes a client's purge with the store's result. Returns the number of messages removed.
+    ///
+    /// # Errors
+    /// `10051` when it failed.
+    pub fn end_purge(
+        &mut self,
+        request: PurgeRequest,
+        purged: PurgedStore,
+        now: Timestamp,
+    ) -> Result<u64, ApiError> {
+        self.record_purged_ahead(&purged);
+        let purged = self.store_purged(request, purged);
+        if purged.is_ok() && self.failure.deadline().is_some() {
+            self.resume(now);
+        }
+        self.settle(now);
+        purged.map_err(|error| match error {
+            StoreError::Closed => ErrorKind::StreamGeneral.with("stream closed"),
+            error => ErrorKind::StreamGeneral.with(error),
+        })
+    }
+
+    /// Removes everything, as when an interest stream lost its last consumer. Where that may take
+    /// long or wait for the disk, it is put off as in [`has_rollup`](Stream::has_rollup).
+    ///
+    /// # Errors
+    /// Any store error.
+    pub fn purge_all(&mut self, now: Timestamp) -> StoreResult<()> {
+        let below = self.last_sequence.next();
+        let request = PurgeRequest { filter: SubjectFilter::All, below, keep: 0 };
+        if self.config.storage == StorageType::Memory && self.store.fast_state().messages < LARGE {
+            self.purge_store(request)?;
+        } else {
+            self.rollups.push_back(request);
+        }
+        self.settle(now);
+        Ok(())
+    }
+
+    /// Purges, and tells consumers where they go on.
+    pub(super) fn purge_store(&mut self, request: PurgeRequest) -> StoreResult<u64> {
+        let purged = self.store.with(|store| PurgedStore::without_sync(store, &request));
+        self.store_purged(request, purged)
+    }
+
+    pub(super) fn store_purged(
+        &mut self,
+        request: PurgeRequest,
+        purged: PurgedStore,
+    ) -> StoreResult<u64> {
+        let PurgedStore { messages, matching_first, effects, .. } = purged;
+
+        // Consumers learn of the purge before its bulk removal, which they would take for the work
+        // of a limit and report each unacknowledged message as terminated.
+        let mut in_bulk = Vec::new();
+        let mut listed = None;
+        for effect in effects {
+            match effect {
+                StoreEffect::RemovedMany { bytes, .. } if messages.is_ok() => in_bulk.push(bytes),
+                StoreEffect::Listed(messages) => listed = Some(messages),
+                _ => self.take_store_effect(effect),
+            }
+        }
+        let messages = messages?;
+        // If another job has the store already, a count may see a purge before its consumer does.
+        let listed = listed.filter(|_| !self.store.is_leased());
+        // Corrupt messages that the purge has found are a further bulk removal.
+        let is_listed = in_bulk.len() == 1 && listed.as_ref().is_some_and(|it| !it.is_empty());
+
+        let state = self.store.fast_state();
+        // A purge beyond the last sequence advances it.
+        self.last_sequence = self.last_sequence.max(state.last_seq);
+        self.outbox.push(StreamEffect::Purged {
+            filter: request.filter,
+            stream_first: state.first_seq,
+            matching_first,
+            last: state.last_seq,
+            listed,
+        });
+        for bytes in in_bulk {
+            self.record_removed(bytes);
+            self.outbox.push(StreamEffect::RemovedMany { is_listed });
+        }
+        self.drain_store();
+        Ok(messages)
+    }
+
+    /// Purges the messages that a rollup replaces. If that may take long or wait for the disk, the
+    /// purge is deferred, and the new message is not committed until it is done.
+    pub(super) fn replace(&mut self, request: PurgeRequest) -> StoreResult<()> {
+        let is_empty_after = request.filter.is_all() && request.keep == 0;
+        let waits = self.store.peek(|store| store.removal_waits())
+            || (is_empty_after && self.config.storage == StorageType::File);
+        if !waits && self.store.fast_state().messages < LARGE {
+            match self.purge_store(request.clone()) {
+                // A deferred purge is repeated until it succeeds.
+                Err(StoreError::ReadFailed(_)) => {}
+                purged => return purged.map(drop),
+            }
+        }
+
+        let mut is_only = false;
+        if let SubjectFilter::Literal(subject) = &request.filter {
+            let totals = self.store.with(|store| store.subjects_totals(subject))?;
+            is_only = totals.iter().all(|(_, messages)| *messages <= request.keep);
+        }
+        if !is_only {
+            // Messages stored in the meantime must stay, so bound the purge by sequence.
+            let last = self.last_sequence;
+            let below = if request.keep == 0 { last.next() } else { last };
+            self.rollups.push_back(PurgeRequest { below, keep: 0, ..request });
+        }
+        Ok(())
+    }
+
+    /// Whether a deferred purge is waiting, and can run. A replica keeps it while it has a write
+    /// error.
+    pub fn has_rollup(&self) -> bool {
+        !self.rollups.is_empty() && (self.write_error().is_none() || self.replica.is_none())
+    }
+
+    /// Takes the next deferred purge. The caller runs it and calls
+    /// [`rolled_up`](Stream::rolled_up).
+    pub fn take_rollup(&mut self) -> Option<PurgeRequest> {
+        if self.has_rollup() { self.rollups.pop_front() } else { None }
+    }
+
+    /// Completes a deferred purge.
+    pub fn rolled_up(&mut self, request: PurgeRequest, purged: PurgedStore, now: Timestamp) {
+        if let Err(error) = self.store_purged(request.clone(), purged) {
+            if self.replica.is_some() {
+                // If it were skipped, this replica would keep messages that the others have purged.
+                self.rollups.push_front(request);
+                self.failure.retry_later(now);
+            } else if error.is_passing() {
+                self.failed_rollups.push(request);
+                self.failure.retry_later(now);
+            }
+            self.store_failed(error);
+        }
+        self.settle(now);
+    }
+}

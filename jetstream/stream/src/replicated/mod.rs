@@ -1,0 +1,390 @@
+//! A stream with replicas on several servers.
+//!
+//! The leader checks a message and proposes it ([`propose`]). Every replica stores what the RAFT
+//! group has committed, in the same order and at the same sequences ([`apply`]). The leader takes
+//! every decision that depends on local state, and writes it into the entry: a follower never
+//! decides otherwise.
+//!
+//! Invariants:
+//! - The store holds only committed messages. After a restart it may be ahead of the log entries
+//!   applied so far (the `position`); replay then compares entries with the store instead of
+//!   storing them again.
+//! - What an entry does to the store does not depend on the replica's configuration, which the meta
+//!   group changes at a different point of the log on each server: see [`StoreRules`].
+//! - A leader answers nothing that depends on a proposal before that proposal is applied.
+
+mod apply;
+mod propose;
+mod retention_scan;
+mod tail;
+
+use super::Stream;
+pub use apply::Repairs;
+use apply::{OpenBatch, Truncation};
+use bytes::Bytes;
+use jetstream_api::guarantees::ReadConsistency;
+use jetstream_api::types::StreamSequence;
+use jetstream_api::working_memory::Use;
+use jetstream_store::age::{AgeRule, Expired};
+use jetstream_store::epochs::EpochRecord;
+use jetstream_store::error::StoreError;
+use jetstream_store::limits::Limits;
+use jetstream_store::source_positions::SourcePosition;
+use jetstream_util::time::Timestamp;
+use propose::Leader;
+use retention_scan::FinishedJobs;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+pub use propose::QueueLimits;
+pub(super) use propose::Queued;
+pub use retention_scan::Demand;
+pub use tail::StoreTail;
+
+/// A message as the log of a replicated stream carries it.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct ReplicatedMessage {
+    /// In the log: the number of messages proposed before it, refused ones included. In a catch-up:
+    /// its sequence.
+    pub after: u64,
+    /// The time that every replica stores it with.
+    pub timestamp: Timestamp,
+    /// The subject before the stream's transform.
+    pub subject: Bytes,
+    /// Where its acknowledgement goes.
+    pub reply: Bytes,
+    /// The header block to store.
+    pub header: Bytes,
+    /// The payload to store.
+    pub payload: Bytes,
+    /// Whether it comes from the origin of a mirror.
+    pub from_mirror: bool,
+    /// What the leader has decided.
+    pub verdict: Verdict,
+    /// `None` from a Go server: the replica's own configuration decides.
+    pub rules: Option<StoreRules>,
+}
+
+/// How a message is stored, according to the leader's configuration when it proposed the message.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct StoreRules {
+    /// The limits in force.
+    pub limits: Limits,
+    /// Whether its headers may remove other messages.
+    pub allows_rollup: bool,
+    /// The subject after the stream's transform; empty if that is the same.
+    pub subject: Bytes,
+}
+
+impl ReplicatedMessage {
+    /// Whether it stands for a sequence without a message.
+    fn is_skip(&self) -> bool {
+        self.subject.is_empty() && self.header.is_empty() && self.payload.is_empty()
+    }
+}
+
+/// What the leader has decided about a message. The Go server ignores this, and decides on each
+/// replica.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Verdict {
+    /// The leader is a Go server: each replica checks `Nats-Expected-Last-Msg-Id` and
+    /// interest itself.
+    #[default]
+    Open,
+    /// The message has passed all checks.
+    Store,
+    /// No consumer of this interest stream takes the message: it only uses up a sequence.
+    NoInterest,
+}
+
+/// The position of a message in an atomic batch.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct BatchPosition {
+    /// The batch's id.
+    pub id: Bytes,
+    /// The number of the message in the batch, from 1.
+    pub sequence: u64,
+    /// Whether the message is the last of the batch.
+    pub commits: bool,
+}
+
+/// A change that the leader of a stream proposes to its RAFT group.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Change {
+    /// Store a message.
+    Message(ReplicatedMessage),
+    /// Store a message together with the others of its atomic batch.
+    Batched(BatchPosition, ReplicatedMessage),
+    /// Remove a message that has expired, or that no consumer needs.
+    Removal(StreamSequence),
+    /// Remove messages that have passed `max_age` or their time to live.
+    Expiry(Expired),
+    /// Remove all messages up to this one: an interest stream has no consumers.
+    Purge(StreamSequence),
+    /// Enforce these limits, and remove the messages below this sequence, which have expired.
+    Limits(Limits, StreamSequence),
+    /// Record the stream's epochs, and those of the sources that have changed.
+    Epochs(Box<EpochRecord>),
+    /// Use up sequences that the origin of a mirror has no messages for.
+    Gap {
+        /// The first sequence of the gap.
+        first: u64,
+        /// The number of sequences in the gap.
+        count: u64,
+    },
+}
+
+/// Why a committed entry was not applied. The caller applies it again once the cause is gone.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum NotApplied {
+    /// The store lacks the messages before the entry, up to this sequence.
+    Missing(StreamSequence),
+    /// The store must first be given these limits.
+    Limits(Limits),
+    /// The store failed.
+    Failed(StoreError),
+    /// The stream has slow work to do first: see [`Stream::has_more`].
+    Busy,
+}
+
+/// Which kinds of consumers a replicated work queue has, according to its assignments.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum QueueReaders {
+    /// The assignments are from before the start, or this is no replicated work queue.
+    #[default]
+    Unknown,
+    /// Only workers, which share no subject: one acknowledgement finishes a job.
+    Workers,
+    /// A mirror or source too, which shares the workers' jobs.
+    Copies,
+}
+
+/// Why a server subscribes to a stream's subjects before it leads.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Standby {
+    /// Another server transfers its leadership.
+    Transfer,
+    /// The stream's only server starts or gives up a log. No other store can be newer, so this
+    /// server keeps answering direct gets.
+    Scaling,
+}
+
+/// The state of a replica, as the cluster layer sees it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct ReplicaStatus {
+    /// Replay has ended and the store is a prefix of the stream without holes, so consumers may
+    /// read it.
+    pub is_consistent: bool,
+    /// The replica is up to date with its leader, so it answers direct gets.
+    pub is_current: bool,
+    /// The replica has only just been created, or cannot read a block, so it answers direct gets
+    /// only if it leads.
+    pub avoids_gets: bool,
+    /// This server runs all consumers assigned to the stream, so it can tell which messages none of
+    /// them needs.
+    pub knows_consumers: bool,
+    /// The kinds of a work queue's consumers.
+    pub readers: QueueReaders,
+    /// Too few replicas have disk space for a quorum, so the leader refuses messages.
+    pub lacks_space: bool,
+    /// A Go server is in the group, and ignores the [`StoreRules`].
+    pub has_go_member: bool,
+    /// What the store does with expired messages.
+    pub age_rule: AgeRule,
+    /// How far the servers' clocks are known to differ. The time of a creation comes from the meta
+    /// leader and that of a message from the stream's, so closer times have no known order.
+    pub clock_skew: Duration,
+}
+
+/// The additional state of a replicated stream.
+#[derive(Debug, Default)]
+pub(super) struct Replica {
+    /// Committed messages that all replicas refused.
+    failed: u64,
+    /// The last sequence according to the snapshot and the entries applied since.
+    position: StreamSequence,
+    /// The entries of an atomic batch whose last entry has not come yet.
+    batch: Option<OpenBatch>,
+    truncation: Truncation,
+    leader: Option<Box<Leader>>,
+    /// The end of a snapshot that the store has not reached yet, and the positions of the sources
+    /// there.
+    sources: Option<(StreamSequence, BTreeMap<Vec<u8>, SourcePosition>)>,
+    replica_status: ReplicaStatus,
+    limits: QueueLimits,
+    /// The first and the last sequence of messages that consumers may not need any more.
+    review: Option<(StreamSequence, StreamSequence)>,
+    finished_jobs: FinishedJobs,
+    /// A replicated consumer has acknowledged a message since this replica started.
+    has_seen_ack: bool,
+    /// See [`Stream::give_up_restored`].
+    has_given_up_restored: bool,
+    /// The last message came from a Go server, which proposes no removals for lack of
+    /// interest.
+    follows_go_leader: bool,
+    /// This server unsubscribed before it stepped down, so no successor has got the publishes that
+    /// still wait for it.
+    has_handed_over: bool,
+    /// A limit of the configuration has changed, and this server has not proposed that.
+    pub(super) has_new_limits: bool,
+}
+
+impl Stream {
+    /// Makes the stream a replica whose log is applied from its first entry on.
+    pub fn replicate(&mut self, limits: QueueLimits, now: Timestamp) {
+        let position = StreamSequence::new(self.config.first_seq).previous();
+        self.replica = Some(Box::new(Replica { position, limits, ..Replica::default() }));
+        self.store.with(|store| store.set_replicated(true));
+        self.epochs.follow_log();
+        self.choose_expiry();
+        self.stop_sourcing();
+        self.atomic.clear();
+        self.start_id_recovery(now);
+    }
+
+    /// Makes the replica an unreplicated stream.
+    pub fn stand_alone(&mut self) {
+        self.replica = None;
+        self.store.with(|store| store.set_replicated(false));
+        self.take_over_timers();
+    }
+
+    /// Has the store ask again for the removals, markers and scheduled messages that are due. It
+    /// asks only once, and a follower drops those, as does the end of a leadership or a log.
+    fn take_over_timers(&mut self) {
+        self.choose_expiry();
+        self.internal.clear();
+        self.store.notify(|store| store.reset_proposals());
+    }
+
+    /// With strong reads, messages expire through the log: by its own clock, a replica would show a
+    /// key that another has reported as gone. A Go leader proposes no such removals.
+    pub(super) fn choose_expiry(&mut self) {
+        let follows_log = self.replica.as_ref().is_some_and(|replica| !replica.follows_go_leader);
+        let is_strong = self.guarantees.reads == ReadConsistency::Strong;
+        self.store.notify(move |store| store.set_proposes_expiry(follows_log && is_strong));
+
+        // A message from a Go server does not show that one still leads: it may be replayed.
+        let rule = self.replica_status().age_rule;
+        self.store.notify(move |store| store.set_age_rule(rule));
+    }
+
+    /// Whether the stream is a replica.
+    pub fn is_replicated(&self) -> bool {
+        self.replica.is_some()
+    }
+
+    /// Whether this server serves the stream's publishers.
+    pub fn leads(&self) -> bool {
+        self.replica.as_ref().is_none_or(|replica| replica.leader.is_some())
+    }
+
+    /// Starts or stops serving publishers. A new leader has applied all entries of earlier ones.
+    pub fn set_leads(&mut self, leads: bool, now: Timestamp) {
+        let Some(replica) = &mut self.replica else { return };
+        let former = replica.leader.take();
+        if leads {
+            replica.position = self.last_sequence;
+            replica.follows_go_leader = false;
+            replica.has_handed_over = false;
+            let latest = self.store.fast_state().last_time;
+            let limits = Limits::of(self.store.config());
+            let charge = self.context.proposed.of_tier(&self.config).charge(0);
+            let memory = self.context.memory.charge(Use::Proposals);
+            replica.leader = Some(Box::new(Leader::new(latest, limits, charge, memory)));
+
+            self.take_over_timers();
+            self.start_epoch(now);
+            self.start_sourcing(now);
+            self.resume_fast();
+        } else {
+            self.epochs.follow_log();
+            self.stop_sourcing();
+            self.atomic.clear();
+            self.fast.forget_pending();
+            self.lookup = None;
+            if let Some(leader) = former {
+                self.refuse_queued(*leader);
+            }
+        }
+        self.settle(now);
+    }
+
+    /// Records that this leader has given up its subjects, and is about to step down.
+    pub fn record_hand_over(&mut self) {
+        if let Some(replica) = &mut self.replica {
+            replica.has_handed_over = true;
+        }
+    }
+
+    /// Why this replica subscribes to the stream's subjects even if it does not lead.
+    pub fn standby(&self) -> Option<Standby> {
+        self.standby
+    }
+
+    /// Sets [`Stream::standby`].
+    pub fn set_standby(&mut self, standby: Option<Standby>) {
+        self.standby = standby;
+    }
+
+    /// The state of the replica as last set. An unreplicated stream is always in good standing.
+    pub fn replica_status(&self) -> ReplicaStatus {
+        let alone = ReplicaStatus {
+            is_consistent: true,
+            is_current: true,
+            avoids_gets: false,
+            knows_consumers: true,
+            readers: QueueReaders::Unknown,
+            lacks_space: false,
+            has_go_member: false,
+            age_rule: AgeRule::Remove,
+            clock_skew: Duration::ZERO,
+        };
+        self.replica.as_ref().map_or(alone, |replica| replica.replica_status)
+    }
+
+    /// Whether a message that was `stored` then may be older than a consumer that was `created`
+    /// then; see [`ReplicaStatus::clock_skew`].
+    pub fn may_precede(&self, stored: Timestamp, created: Timestamp) -> bool {
+        stored <= created.saturating_add(self.replica_status().clock_skew)
+    }
+
+    /// Records what the cluster knows about the replica.
+    pub fn set_replica_status(&mut self, replica_status: ReplicaStatus) {
+        let Some(replica) = &mut self.replica else { return };
+        let before = std::mem::replace(&mut replica.replica_status, replica_status);
+        if before.age_rule != replica_status.age_rule {
+            self.choose_expiry();
+        }
+    }
+
+    /// Whether the store holds messages that the applied entries do not account for.
+    pub fn is_ahead_of_log(&self) -> bool {
+        self.replica.as_ref().is_some_and(|replica| replica.position < self.last_sequence)
+    }
+
+    /// Whether the store is exactly what the applied entries make of it, so that a snapshot can
+    /// replace them.
+    pub fn matches_log(&self) -> bool {
+        let matches =
+            |replica: &Replica| replica.position == self.last_sequence && replica.batch.is_none();
+        self.replica.as_deref().is_some_and(matches)
+            && self.write_error().is_none()
+            // Its limits may be overdue.
+            && !matches!(self.trouble(), Some(StoreError::ReadFailed(_)))
+            && !self.has_rollup()
+            && self.lost().is_none()
+    }
+
+    /// The limits that the store enforces. A replica's follow its log, not its configuration.
+    pub fn limits_in_force(&self) -> Limits {
+        Limits::of(self.store.config())
+    }
+
+    /// The limits that the store must be given before it stores `committed`, if it has others.
+    pub fn limits_needed_for(&self, committed: &ReplicatedMessage) -> Option<Limits> {
+        let limits =
+            committed.rules.as_ref().map_or_else(|| Limits::of(&self.config), |it| it.limits);
+        (limits != self.limits_in_force()).then_some(limits)
+    }
+}

@@ -1,0 +1,47 @@
+//! Changing the configuration of a stream that exists.
+
+use super::Stream;
+use super::advisory::Action;
+use super::republish::Republish;
+use jetstream_api::config::StreamConfig;
+use jetstream_api::stream::config::transform_of;
+use jetstream_store::limits::Limits;
+use jetstream_util::time::Timestamp;
+
+impl Stream {
+    /// Applies a configuration returned by [`check_update`](jetstream_api::stream::config::check_update), which the
+    /// store has already, and publishes the advisory. The driver must update the subscriptions, the
+    /// account's reservation and the consumers, and remove what none of them needs if retention
+    /// changes to interest.
+    pub fn adopt_config(&mut self, config: StreamConfig, now: Timestamp) {
+        self.guarantees = self.context.guarantees.of_stream(&config);
+        self.choose_expiry();
+        let old = std::mem::replace(&mut self.config, config);
+        self.incidents.updated(&old, &self.config);
+        if let Some(replica) = &mut self.replica {
+            replica.has_new_limits |=
+                Limits::of(&old) != Limits::of(&self.config) || old.max_age != self.config.max_age;
+        }
+
+        self.transform = transform_of(&self.config);
+        self.republish = Republish::of(&self.config);
+        if self.config.duplicate_window != old.duplicate_window {
+            self.dedupe.set_window(self.config.duplicate_window, now);
+        }
+        if !self.config.allow_atomic {
+            self.atomic.clear();
+        }
+        if !self.config.allow_batched {
+            self.fast.clear();
+        }
+
+        if self.leads() {
+            if old.mirror.is_some() {
+                self.renew_epoch(now);
+            }
+            self.update_sourcing(&old, now);
+            self.advise(Action::Modify, now);
+        }
+        self.settle(now);
+    }
+}

@@ -1,0 +1,71 @@
+//! Why a stream stores no messages, or not all.
+//!
+//! Invariant: it has a deadline for a retry exactly while one of its errors is transient.
+
+use jetstream_store::error::StoreError;
+use jetstream_util::clock::ClockStep;
+use jetstream_util::time::Timestamp;
+use std::time::Duration;
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The store errors that keep a stream from storing messages, and the time of the next retry.
+#[derive(Default)]
+pub(super) struct WriteFailure {
+    error: Option<StoreError>,
+    refusal: Option<(StoreError, u64)>,
+    /// When to retry; at once if unset.
+    retry_at: Option<Timestamp>,
+}
+
+impl WriteFailure {
+    /// The error of the first failed write. Nothing is stored until it clears.
+    pub(super) fn error(&self) -> Option<&StoreError> {
+        self.error.as_ref()
+    }
+
+    pub(super) fn set_error(&mut self, error: Option<StoreError>) {
+        self.error = error;
+    }
+
+    /// The transient error with which the store last refused a message, and that message's size.
+    /// Smaller ones may still fit.
+    pub(super) fn refusal(&self) -> Option<&(StoreError, u64)> {
+        self.refusal.as_ref()
+    }
+
+    pub(super) fn refused(&mut self, error: StoreError, size: u64) {
+        self.refusal = Some((error, size));
+    }
+
+    /// When to check whether a transient error has cleared.
+    pub(super) fn deadline(&self) -> Option<Timestamp> {
+        let is_transient =
+            self.error().is_some_and(StoreError::is_passing) || self.refusal.is_some();
+        is_transient.then(|| self.retry_at.unwrap_or(Timestamp::ZERO))
+    }
+
+    pub(super) fn retry_later(&mut self, now: Timestamp) {
+        self.retry_at = Some(now.saturating_add(RETRY_INTERVAL));
+    }
+
+    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
+        step.shift(&mut self.retry_at);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_transient_errors_are_retried() {
+        let mut failure = WriteFailure::default();
+        failure.set_error(Some(StoreError::CorruptState));
+        assert_eq!(failure.deadline(), None);
+        failure.set_error(Some(StoreError::NoSpace("full".to_owned())));
+        assert_eq!(failure.deadline(), Some(Timestamp::ZERO));
+        failure.retry_later(Timestamp::from_seconds(5));
+        assert_eq!(failure.deadline(), Some(Timestamp::from_seconds(6)));
+    }
+}

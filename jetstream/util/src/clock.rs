@@ -1,0 +1,112 @@
+//! Steps of the wall clock.
+//!
+//! Messages carry wall-clock timestamps, so the engine uses the wall clock. An operator or NTP may
+//! step that clock, but timers must keep their duration. So the driver compares it with a monotonic
+//! clock ([`WallClock`]) and shifts all running timers after a step ([`ClockStep`]).
+
+use crate::time::Timestamp;
+use std::time::Duration;
+
+/// Smaller differences are drift between the two clocks, too small to affect deadlines.
+const SMALLEST_STEP: Duration = Duration::from_millis(250);
+
+/// The nanoseconds that convert the times of a clock which has already `shown` a time to the clock
+/// that shows `now`. Only a clock that is ahead can be told from time that has passed.
+pub fn offset_from(shown: Timestamp, now: Timestamp) -> i64 {
+    now.nanos().saturating_sub(shown.nanos()).min(0)
+}
+
+/// A step of the wall clock.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ClockStep {
+    /// How far it was set forward, or back if negative.
+    nanos: i64,
+    /// What it showed afterwards.
+    now: Timestamp,
+}
+
+impl ClockStep {
+    /// Moves times that are only compared with the present: when something began, or ends.
+    pub fn shift<'a>(self, times: impl IntoIterator<Item = &'a mut Timestamp>) {
+        for time in times {
+            *time = Timestamp::from_nanos(time.nanos().saturating_add(self.nanos));
+        }
+    }
+
+    /// Like [`ClockStep::shift`], for the times of stored messages, of which it moves none further
+    /// into the future. They may be from before a start with a clock that was behind.
+    pub fn shift_stored<'a>(self, times: impl IntoIterator<Item = &'a mut Timestamp>) {
+        for time in times {
+            let shifted = Timestamp::from_nanos(time.nanos().saturating_add(self.nanos));
+            *time = shifted.min(self.now.max(*time));
+        }
+    }
+
+    /// Like [`ClockStep::shift`], for times in nanoseconds.
+    pub fn shift_nanos<'a>(self, times: impl IntoIterator<Item = &'a mut i64>) {
+        for time in times {
+            *time = time.saturating_add(self.nanos);
+        }
+    }
+
+    /// Shifts deadlines that may depend on absolute time, such as message ages, but only earlier.
+    /// Firing early is harmless, because the handler checks again.
+    pub fn hasten<'a>(self, deadlines: impl IntoIterator<Item = &'a mut Timestamp>) {
+        if self.nanos < 0 {
+            self.shift(deadlines);
+        }
+    }
+}
+
+/// Detects steps of the wall clock.
+#[derive(Clone, Copy, Debug)]
+pub struct WallClock {
+    wall: Timestamp,
+    steady: Duration,
+}
+
+impl WallClock {
+    /// Starts from the current wall and monotonic times.
+    pub fn new(wall: Timestamp, steady: Duration) -> WallClock {
+        WallClock { wall, steady }
+    }
+
+    /// Takes the current wall and monotonic times. Returns the step since the last call, if any.
+    pub fn look(&mut self, wall: Timestamp, steady: Duration) -> Option<ClockStep> {
+        let expected = self.wall.saturating_add(steady.saturating_sub(self.steady));
+        *self = WallClock { wall, steady };
+        let step = wall.nanos().saturating_sub(expected.nanos());
+        let is_step = u128::from(step.unsigned_abs()) >= SMALLEST_STEP.as_nanos();
+        is_step.then_some(ClockStep { nanos: step, now: wall })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn step(seconds: i64, to: i64) -> ClockStep {
+        ClockStep { nanos: seconds * 1_000_000_000, now: Timestamp::from_seconds(to) }
+    }
+
+    #[test]
+    fn a_clock_that_is_set_is_told_from_one_that_runs() {
+        let (wall, ms) = (Timestamp::from_seconds, Duration::from_millis);
+        let mut clock = WallClock::new(wall(1000), ms(5_000));
+        assert_eq!(clock.look(wall(1002), ms(7_100)), None, "it runs a little slower");
+        assert_eq!(clock.look(wall(-2598), ms(7_100)), Some(step(-3_600, -2598)));
+        assert_eq!(clock.look(wall(-2597), ms(8_100)), None);
+        assert_eq!(clock.look(wall(-2000), ms(8_100)), Some(step(597, -2000)));
+    }
+
+    #[test]
+    fn deadlines_move_along() {
+        let mut time = Some(Timestamp::from_seconds(100));
+        step(-60, 0).shift(&mut time);
+        assert_eq!(time, Some(Timestamp::from_seconds(40)));
+        step(20, 20).hasten(&mut time);
+        assert_eq!(time, Some(Timestamp::from_seconds(40)));
+        step(-20, 0).hasten(&mut time);
+        assert_eq!(time, Some(Timestamp::from_seconds(20)));
+    }
+}

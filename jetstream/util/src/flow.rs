@@ -1,0 +1,76 @@
+//! Telling a steady flow of writes from occasional writes.
+//!
+//! Work that no client waits for can share the next log entry or sync. That pays only if a write
+//! follows soon, so such work is deferred only during a steady flow. Writes arrive at random, so a
+//! flow outlasts a pause that is too long for the deferred work.
+
+use super::clock::ClockStep;
+use super::time::Timestamp;
+use std::time::Duration;
+
+/// How long after a write deferred work waits for the next write.
+const MAX_WAIT: Duration = Duration::from_millis(250);
+/// A flow is steady when it has lasted this long, and ends with a pause of this length.
+const STEADY_AFTER: Duration = Duration::from_secs(1);
+
+/// The current run of writes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Flow {
+    first: Timestamp,
+    last: Timestamp,
+    is_steady: bool,
+}
+
+impl Flow {
+    /// Records a write. After a pause of a second, the write begins a new flow.
+    pub fn record(&mut self, now: Timestamp) {
+        let continues = now.saturating_since(self.last) < STEADY_AFTER;
+        self.first = if continues { self.first.min(now) } else { now };
+        self.last = now;
+        self.is_steady = now.saturating_since(self.first) >= STEADY_AFTER;
+    }
+
+    /// Returns whether work may wait for the next write.
+    pub fn is_steady(&self) -> bool {
+        self.is_steady
+    }
+
+    /// Returns when deferred work is due unless another write comes; `None` if no work may wait.
+    pub fn deadline(&self) -> Option<Timestamp> {
+        self.is_steady.then(|| self.last.saturating_add(MAX_WAIT))
+    }
+
+    /// Defers no work until the next write. Call this at the [`Flow::deadline`].
+    pub fn pause(&mut self) {
+        self.is_steady = false;
+    }
+
+    /// Shifts the times after a step of the wall clock.
+    pub fn clock_stepped(&mut self, step: ClockStep) {
+        step.shift([&mut self.first, &mut self.last]);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flow_is_steady_after_a_second_and_outlasts_a_shorter_pause() {
+        let at = |millis: i64| Timestamp::from_nanos((60_000 + millis) * 1_000_000);
+        let mut flow = Flow::default();
+        for millis in [100, 300, 900, 1_099] {
+            flow.record(at(millis));
+            assert_eq!(flow.deadline(), None);
+        }
+        flow.record(at(1_100));
+        assert_eq!(flow.deadline(), Some(at(1_350)));
+
+        flow.pause();
+        assert_eq!(flow.deadline(), None);
+        flow.record(at(2_000));
+        assert_eq!(flow.deadline(), Some(at(2_250)));
+        flow.record(at(3_000));
+        assert_eq!(flow.deadline(), None);
+    }
+}

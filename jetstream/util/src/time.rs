@@ -1,0 +1,365 @@
+//! Points in time as the stores and the JSON of JetStream know them.
+//!
+//! [`Timestamp`] is what message records carry: signed nanoseconds since the Unix epoch.
+//! [`DateTime`] is what an operator or client wrote in RFC 3339 form: it reaches
+//! further than 64-bit nanoseconds do and remembers its zone offset, so that a configuration is
+//! written back as it was read. Neither type reads a clock.
+
+use jiff::{SignedDuration, civil};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
+use std::fmt;
+use std::num::NonZeroU64;
+use std::time::Duration;
+
+/// Monotonic time since an arbitrary origin.
+pub type Time = Duration;
+
+const NANOS_PER_SECOND: i64 = 1_000_000_000;
+/// Moments are counted from here on the calendar, since `jiff::Timestamp` ends a day before the
+/// year 9999 does.
+const EPOCH: civil::DateTime = civil::DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
+/// Seconds from 0001-01-01 to 1970-01-01, negated: the zero time of the JSON forms.
+const ZERO_TIME_SECONDS: i64 = -62_135_596_800;
+
+/// Nanoseconds since the Unix epoch; how messages are dated.
+///
+/// [`Timestamp::ZERO`] stands for "no time", written `0001-01-01T00:00:00Z` in JSON.
+///
+/// Stored as a non-zero offset from `i64::MIN`, so that an `Option` takes no extra space: consumers
+/// have many.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Timestamp(NonZeroU64);
+
+const _: () = assert!(size_of::<Option<Timestamp>>() == size_of::<i64>());
+
+/// What the count starts at.
+const EARLIEST: u64 = i64::MIN.cast_unsigned();
+
+impl Timestamp {
+    /// No time at all. The value is the year 1 in nanoseconds, wrapped to 64 bits, because that
+    /// is what purge tombstones of never-used stores carry on disk.
+    pub const ZERO: Timestamp = Timestamp::from_nanos(-6_795_364_578_871_345_152);
+
+    /// The time `nanos` nanoseconds after the Unix epoch; the earliest is one after `i64::MIN`.
+    pub const fn from_nanos(nanos: i64) -> Self {
+        match NonZeroU64::new(nanos.cast_unsigned() ^ EARLIEST) {
+            Some(count) => Timestamp(count),
+            None => Timestamp(NonZeroU64::MIN),
+        }
+    }
+
+    /// The time `seconds` after the Unix epoch, or the farthest whole second nanoseconds can tell.
+    pub const fn from_seconds(seconds: i64) -> Self {
+        const MAX: i64 = i64::MAX / NANOS_PER_SECOND;
+        let seconds = if seconds > MAX {
+            MAX
+        } else if seconds < -MAX {
+            -MAX
+        } else {
+            seconds
+        };
+        Self::from_nanos(seconds * NANOS_PER_SECOND)
+    }
+
+    /// Nanoseconds since the Unix epoch.
+    pub const fn nanos(self) -> i64 {
+        (self.0.get() ^ EARLIEST).cast_signed()
+    }
+
+    /// Whole seconds since the Unix epoch, rounded toward zero.
+    pub const fn seconds(self) -> i64 {
+        self.nanos() / NANOS_PER_SECOND
+    }
+
+    /// Whether this is [`Timestamp::ZERO`].
+    pub const fn is_zero(self) -> bool {
+        self.nanos() == Self::ZERO.nanos()
+    }
+
+    /// This time moved forward, saturating.
+    pub fn saturating_add(self, by: Duration) -> Self {
+        let by = i64::try_from(by.as_nanos()).unwrap_or(i64::MAX);
+        Self::from_nanos(self.nanos().saturating_add(by))
+    }
+
+    /// This time moved backward, saturating.
+    pub fn saturating_sub(self, by: Duration) -> Self {
+        let by = i64::try_from(by.as_nanos()).unwrap_or(i64::MAX);
+        Self::from_nanos(self.nanos().saturating_sub(by))
+    }
+
+    /// How long after `earlier` this time is; zero when it is not.
+    pub fn saturating_since(self, earlier: Timestamp) -> Duration {
+        let nanos = i128::from(self.nanos()) - i128::from(earlier.nanos());
+        Duration::from_nanos(u64::try_from(nanos.max(0)).unwrap_or(u64::MAX))
+    }
+
+    /// Converts to a [`DateTime`] in UTC.
+    pub fn to_date_time(self) -> DateTime {
+        if self.is_zero() {
+            return DateTime::ZERO;
+        }
+        DateTime {
+            seconds: self.nanos().div_euclid(NANOS_PER_SECOND),
+            nanos: u32::try_from(self.nanos().rem_euclid(NANOS_PER_SECOND)).unwrap_or(0),
+            offset_minutes: 0,
+        }
+    }
+}
+
+impl Default for Timestamp {
+    fn default() -> Self {
+        Timestamp::ZERO
+    }
+}
+
+impl fmt::Display for Timestamp {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.to_date_time().fmt(f)
+    }
+}
+
+impl fmt::Debug for Timestamp {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Timestamp({})", self.nanos())
+    }
+}
+
+impl Serialize for Timestamp {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+impl<'de> Deserialize<'de> for Timestamp {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Ok(DateTime::deserialize(deserializer)?.to_timestamp())
+    }
+}
+
+/// A moment with its zone offset, as RFC 3339 writes it; years 0 to 9999.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct DateTime {
+    seconds: i64,
+    nanos: u32,
+    offset_minutes: i16,
+}
+
+/// A text that is not a date and time of RFC 3339.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("not a date and time of RFC 3339")]
+pub struct InvalidDateTime;
+
+impl DateTime {
+    /// The zero time, `0001-01-01T00:00:00Z`.
+    pub const ZERO: DateTime = DateTime { seconds: ZERO_TIME_SECONDS, nanos: 0, offset_minutes: 0 };
+
+    /// `0000-01-01T00:00:00Z` and `9999-12-31T23:59:59Z`: the ends of what RFC 3339 can write in
+    /// UTC.
+    const MIN: DateTime = DateTime { seconds: -62_167_219_200, ..DateTime::ZERO };
+    const MAX: DateTime = DateTime { seconds: 253_402_300_799, ..DateTime::ZERO };
+
+    /// Whether this is the zero time.
+    pub fn is_zero(self) -> bool {
+        self.seconds == ZERO_TIME_SECONDS && self.nanos == 0
+    }
+
+    /// Converts to UTC, clamped to the years 0 to 9999.
+    pub fn to_utc(self) -> DateTime {
+        let seconds = self.seconds.clamp(DateTime::MIN.seconds, DateTime::MAX.seconds);
+        DateTime { seconds, offset_minutes: 0, ..self }
+    }
+
+    /// Seconds since the Unix epoch.
+    pub fn seconds(self) -> i64 {
+        self.seconds
+    }
+
+    /// Converts to a [`Timestamp`], saturating at the ends of its range.
+    pub fn to_timestamp(self) -> Timestamp {
+        if self.is_zero() {
+            return Timestamp::ZERO;
+        }
+        let nanos =
+            i128::from(self.seconds) * i128::from(NANOS_PER_SECOND) + i128::from(self.nanos);
+        let clamped = nanos.clamp(i128::from(i64::MIN), i128::from(i64::MAX));
+        Timestamp::from_nanos(i64::try_from(clamped).unwrap_or(i64::MAX))
+    }
+
+    /// Reads `YYYY-MM-DDTHH:MM:SS[.fraction](Z|+hh:mm|-hh:mm)`; digits of the fraction past the
+    /// ninth are dropped.
+    pub fn parse(text: &str) -> Result<DateTime, InvalidDateTime> {
+        // Stores and meta logs exist in which a zone offset has carried a date into these two days.
+        for (day, nearest) in [("10000-01-01T", DateTime::MAX), ("-001-12-31T", DateTime::MIN)] {
+            if let Some(time) = text.strip_prefix(day) {
+                return DateTime::parse(&format!("2000-01-01T{time}")).map(|_| nearest);
+            }
+        }
+        DateTime::parse_strictly(text).ok_or(InvalidDateTime)
+    }
+
+    /// `jiff` alone would also take the other forms of ISO 8601, and leap seconds.
+    fn parse_strictly(text: &str) -> Option<DateTime> {
+        let (local, mut rest) = text.split_at_checked(19)?;
+        if !has_shape(local, "9999-99-99T99:99:59") {
+            return None;
+        }
+        let local = local.parse::<civil::DateTime>().ok()?.duration_since(EPOCH).as_secs();
+
+        let mut nanos = 0;
+        if let Some(fraction) = rest.strip_prefix('.') {
+            rest = fraction.trim_start_matches(|c: char| c.is_ascii_digit());
+            let digits = fraction.strip_suffix(rest).filter(|digits| !digits.is_empty())?;
+            nanos = format!("{digits:0<9.9}").parse().ok()?;
+        }
+
+        let offset_minutes = match rest.split_at_checked(1)? {
+            ("Z", "") => 0,
+            (sign @ ("+" | "-"), offset) if has_shape(offset, "99:59") => {
+                let time: civil::Time = offset.parse().ok()?;
+                let minutes = i16::from(time.hour()) * 60 + i16::from(time.minute());
+                if sign == "-" { -minutes } else { minutes }
+            }
+            _ => return None,
+        };
+        Some(DateTime { seconds: local - i64::from(offset_minutes) * 60, nanos, offset_minutes })
+    }
+}
+
+/// Whether `text` is like `shape`, in which a digit stands for any digit up to itself.
+fn has_shape(text: &str, shape: &str) -> bool {
+    let fits = |(byte, most): (u8, u8)| match most {
+        b'0'..=b'9' => (b'0'..=most).contains(&byte),
+        _ => byte == most,
+    };
+    text.len() == shape.len() && text.bytes().zip(shape.bytes()).all(fits)
+}
+
+impl fmt::Display for DateTime {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let local = SignedDuration::from_secs(self.seconds + i64::from(self.offset_minutes) * 60);
+        write!(f, "{}", EPOCH.saturating_add(local))?;
+        if self.nanos != 0 {
+            let digits = format!("{:09}", self.nanos);
+            write!(f, ".{}", digits.trim_end_matches('0'))?;
+        }
+        if self.offset_minutes == 0 {
+            return f.write_str("Z");
+        }
+        let sign = if self.offset_minutes < 0 { '-' } else { '+' };
+        let minutes = self.offset_minutes.unsigned_abs();
+        write!(f, "{sign}{:02}:{:02}", minutes / 60, minutes % 60)
+    }
+}
+
+impl Serialize for DateTime {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+impl<'de> Deserialize<'de> for DateTime {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = std::borrow::Cow::<str>::deserialize(deserializer)?;
+        DateTime::parse(&text).map_err(de::Error::custom)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn known_moments_read_and_write_alike() {
+        for (text, seconds) in [
+            ("1970-01-01T00:00:00Z", 0),
+            ("2022-03-07T23:59:11.834611Z", 1_646_697_551),
+            ("2000-02-29T12:00:00Z", 951_825_600),
+            ("0001-01-01T00:00:00Z", ZERO_TIME_SECONDS),
+            ("9999-12-31T23:59:59.999999999Z", 253_402_300_799),
+            ("9999-12-31T23:59:59-23:59", 253_402_300_799 + 86_340),
+            ("0000-01-01T00:00:00+23:59", -62_167_219_200 - 86_340),
+            ("1969-12-31T23:59:59.000000001Z", -1),
+            ("2024-05-01T10:00:00+02:00", 1_714_550_400),
+            ("2024-05-01T10:00:00.5-08:30", 1_714_588_200),
+        ] {
+            let parsed = DateTime::parse(text).expect(text);
+            assert_eq!(parsed.seconds(), seconds, "{text}");
+            assert_eq!(parsed.to_string(), text);
+        }
+    }
+
+    #[test]
+    fn malformed_dates_are_refused() {
+        for text in [
+            "",
+            "2024",
+            "2024-13-01T00:00:00Z",
+            "2024-02-30T00:00:00Z",
+            "2023-02-29T00:00:00Z",
+            "2024-01-01t00:00:00Z",
+            "2024-01-01T24:00:00Z",
+            "2024-01-01T00:00:60Z",
+            "2024-01-01T00:00:00",
+            "2024-01-01T00:00:00.Z",
+            "2024-01-01T00:00:00z",
+            "2024-01-01T00:00:00Z ",
+            "2024-01-01T00:00:00+0200",
+            "2024-01-01T00:00:00+24:00",
+            "2024-01-01T00:00:00+02:60",
+            "2024-01-01 00:00:00Z",
+            "2024-01-01T00:00:00,5Z",
+            "2024-01-01T00:00:0\u{e9}Z",
+            "2024-01-01T00:00:00Z[UTC]",
+        ] {
+            assert_eq!(DateTime::parse(text), Err(InvalidDateTime), "{text}");
+        }
+    }
+
+    #[test]
+    fn utc_stays_within_the_years_that_can_be_read() {
+        for (text, utc) in [
+            ("9999-12-31T23:59:59-05:00", "9999-12-31T23:59:59Z"),
+            ("2024-01-01T00:00:00.1234567899Z", "2024-01-01T00:00:00.123456789Z"),
+            ("10000-01-01T04:59:59Z", "9999-12-31T23:59:59Z"),
+            ("0000-01-01T00:00:00+05:00", "0000-01-01T00:00:00Z"),
+            ("-001-12-31T19:00:00Z", "0000-01-01T00:00:00Z"),
+        ] {
+            assert_eq!(DateTime::parse(text).expect(text).to_utc().to_string(), utc);
+        }
+    }
+
+    #[test]
+    fn zero_time_survives_both_forms() {
+        assert_eq!(Timestamp::ZERO.to_string(), "0001-01-01T00:00:00Z");
+        assert_eq!(DateTime::ZERO.to_timestamp(), Timestamp::ZERO);
+        assert!(Timestamp::default().is_zero());
+    }
+
+    #[test]
+    fn timestamps_keep_their_order_and_their_nanoseconds() {
+        let nanos = [i64::MIN + 1, -1, 0, 1, i64::MAX];
+        let timestamps = nanos.map(Timestamp::from_nanos);
+        assert!(timestamps.is_sorted());
+        assert_eq!(timestamps.map(Timestamp::nanos), nanos);
+        assert_eq!(Timestamp::from_nanos(i64::MIN), timestamps[0]);
+    }
+
+    proptest! {
+        #[test]
+        fn every_timestamp_survives_its_text(nanos in any::<i64>()) {
+            let timestamp = Timestamp::from_nanos(nanos);
+            let parsed = DateTime::parse(&timestamp.to_string()).expect("own output");
+            prop_assert_eq!(parsed.to_timestamp(), timestamp);
+        }
+
+        #[test]
+        fn every_second_of_every_year_survives_its_text(
+            seconds in DateTime::MIN.seconds..=DateTime::MAX.seconds,
+        ) {
+            let moment = DateTime { seconds, ..DateTime::ZERO };
+            prop_assert_eq!(DateTime::parse(&moment.to_string()), Ok(moment));
+        }
+    }
+}

@@ -1,0 +1,27 @@
+//! The parts of the server that have threads of their own: JetStream, the system account,
+//! monitoring.
+//!
+//! Messaging and the JetStream engines meet only in this crate. Start with [`server`], which owns
+//! the running services, and then read [`jetstream`](mod@crate::jetstream), which drives the shards.
+
+#![warn(unreachable_pub)]
+
+#[macro_use]
+extern crate nats_base;
+
+pub(crate) mod callout;
+#[allow(unreachable_pub)]
+pub mod jetstream;
+pub mod monitor;
+pub mod operator;
+pub mod profile;
+pub mod server;
+pub mod system;
+
+use nats_base::identity::node_hash;
+use nats_core::server::ServerCore;
+
+/// A new reply subject for a request of this server, below `$SYS._INBOX.<its hash>`.
+fn reply_subject(server: &ServerCore) -> String {
+    format!("$SYS._INBOX.{}.{}", node_hash(&server.info().server_name), server.random_text(8))
+}
