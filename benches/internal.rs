@@ -5,8 +5,8 @@
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use eventloop::Stager;
+use jetstream_util::base62::short_hash;
 use nats_base::config::options::Options;
-use nats_base::identity::node_hash;
 use nats_base::logging::Logger;
 use nats_base::process::allocator::Allocator;
 use nats_core::delivery::{Fanout, Kind, Message, Origin, RoutedSubject};
@@ -75,7 +75,7 @@ fn node_hashes(c: &mut Criterion) {
     c.bench_function("node_hash", |b| {
         b.iter(|| {
             at = (at + 1) % names.len();
-            black_box(node_hash(&names[at]))
+            black_box(short_hash(&names[at]))
         });
     });
 }

@@ -8,6 +8,7 @@ pub use migration::{check_migration, recover};
 
 use crate::server::reload;
 use crate::server::{Launch, Server};
+use jetstream_util::base62::short_hash;
 use nats_base::config::cli::Exit;
 use nats_base::config::environment::ProcessEnvironment;
 use nats_base::config::no_effect::{GO_MEMORY_LIMIT, NoEffect};
@@ -15,7 +16,6 @@ use nats_base::config::options::auth::ConnectionType;
 use nats_base::config::options::{LogFormat, Options};
 use nats_base::config::secret::Secret;
 use nats_base::config::validate::validate;
-use nats_base::identity::node_hash;
 use nats_base::jwt::{VerifiedClaims, decode_operator};
 use nats_base::logging::{LogOptions, Logger};
 use nats_base::process::signals::{ServerSignal, SignalThread};
@@ -226,7 +226,7 @@ pub(super) fn log_banner(server: &ServerCore, options: &Options, log: &Logger) {
     let info = server.info();
     let flags: Vec<(String, bool)> =
         options.feature_flags.iter().map(|(name, on)| (name.clone(), *on)).collect();
-    let node = options.jetstream.enabled.then(|| node_hash(&info.server_name));
+    let node = options.jetstream.enabled.then(|| short_hash(&info.server_name));
     log.lines(banner::head(&banner::HeadFacts {
         git: info.git_commit,
         build: info.go,

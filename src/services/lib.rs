@@ -18,10 +18,10 @@ pub mod profile;
 pub mod server;
 pub mod system;
 
-use nats_base::identity::node_hash;
+use jetstream_util::base62::short_hash;
 use nats_core::server::ServerCore;
 
 /// A new reply subject for a request of this server, below `$SYS._INBOX.<its hash>`.
 fn reply_subject(server: &ServerCore) -> String {
-    format!("$SYS._INBOX.{}.{}", node_hash(&server.info().server_name), server.random_text(8))
+    format!("$SYS._INBOX.{}.{}", short_hash(&server.info().server_name), server.random_text(8))
 }

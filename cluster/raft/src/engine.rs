@@ -1,6 +1,7 @@
 //! One member of one group: its state, entry points, deadlines and terms. Elections, following,
 //! leading and recovery from damage have their own files.
 
+use jetstream_util::base62;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -719,14 +720,9 @@ impl Raft {
 
 /// A new inbox with eight random base-62 digits, least significant first.
 pub(super) fn inbox(prefix: &str, random: &mut Random) -> Inbox {
-    const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
     let mut subject = Vec::with_capacity(prefix.len() + 8);
     subject.extend_from_slice(prefix.as_bytes());
-    let mut rest = random.next();
-    for _ in 0..8 {
-        subject.push(DIGITS[(rest % 62) as usize]);
-        rest /= 62;
-    }
+    subject.extend(base62::digits(random.next()).take(8));
     Inbox(subject.into())
 }
 

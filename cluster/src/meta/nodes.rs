@@ -9,10 +9,10 @@ use super::group::Group;
 use super::status::{self, Status};
 use cluster_raft::types::PeerId;
 use jetstream_api::config::StorageType;
+use jetstream_util::base62;
 use jetstream_util::time::Time;
 use jetstream_util::time::{DateTime, Timestamp};
 use serde::Deserialize;
-use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -32,13 +32,7 @@ const OLDEST_PROTOCOL: u32 = 1;
 
 /// The id that a server of that name has in every group.
 pub fn peer_id(server_name: &str) -> PeerId {
-    const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
-    let hash = Sha256::digest(server_name.as_bytes());
-    let mut id = [0; 8];
-    for (digit, byte) in id.iter_mut().zip(hash) {
-        *digit = DIGITS[usize::from(byte % 62)];
-    }
-    PeerId(id)
+    PeerId(base62::hash_digits(server_name.as_bytes()))
 }
 
 /// The subject on which a process takes requests for its statistics. Without a reply subject, the

@@ -3,5 +3,4 @@
 pub mod duration;
 pub mod json_read;
 pub mod json_write;
-pub(crate) mod printable;
 pub mod quote;

@@ -94,11 +94,14 @@ pub fn write_escaped_char(out: &mut impl Write, character: char, delimiter: char
     }
 }
 
+/// Whether the character is a letter, mark, number, punctuation or symbol. The Go server may know an
+/// older version of Unicode, and then escapes the newest characters.
 fn is_printable(character: char) -> bool {
     if character.is_ascii() {
         return matches!(character, ' '..='~');
     }
-    crate::compat::printable::is_printable(u32::from(character))
+    // The standard library escapes a combining mark only at the start of a string.
+    String::from_iter(['a', character]).escape_debug().nth(1) == Some(character)
 }
 
 #[cfg(test)]
@@ -147,5 +150,27 @@ mod tests {
             assert_eq!(String::from_utf8_lossy(&out), quoted);
         }
         assert_eq!(quote("foo.>"), r#""foo.>""#);
+    }
+
+    #[test]
+    fn only_graphic_characters_are_printable() {
+        for (code, printable) in [
+            (0x80, false),
+            (0xa0, false),
+            (0xa1, true),
+            (0xac, true),
+            (0xad, false),
+            (0xae, true),
+            (0x378, false),
+            (0x2028, false),
+            (0xe000, false),
+            (0xfffd, true),
+            (0x1f600, true),
+            (0xe01ef, true),
+            (0xe01f0, false),
+            (0x10ffff, false),
+        ] {
+            assert_eq!(is_printable(char::from_u32(code).unwrap()), printable, "U+{code:04X}");
+        }
     }
 }

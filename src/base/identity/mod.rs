@@ -10,8 +10,8 @@ pub mod nuid;
 pub use nuid::Nuid;
 
 use data_encoding::BASE64URL_NOPAD;
+use jetstream_util::base62::short_hash;
 use nkeys::{KeyPair, KeyPairType, XKey};
-use sha2::{Digest, Sha256};
 
 /// Bytes of randomness each of the two key pairs is made from.
 pub const SEED_BYTES: usize = 32;
@@ -70,29 +70,11 @@ pub fn nonce(seed: [u8; NONCE_SEED_BYTES]) -> String {
     BASE64URL_NOPAD.encode(&seed)
 }
 
-/// The alphabet of the hashes and identifiers below.
-const BASE62: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
-
-/// Characters of [`node_hash`].
-pub const NODE_HASH_BYTES: usize = 8;
-
-/// The eight-character hash of a server or cluster name.
-pub fn node_hash(name: &str) -> String {
-    name_hash(name, NODE_HASH_BYTES)
-}
-
-/// The hash of a name at another length, at most that of a SHA-256 digest (32).
-///
-/// Each of the first bytes of the digest picks a character, so the distribution is slightly
-/// uneven; peers of other versions compute the same.
+/// Returns the first `length` characters, at most eight, of the [`short_hash`] of a name.
 pub fn name_hash(name: &str, length: usize) -> String {
-    let digest = Sha256::digest(name.as_bytes());
-    digest.iter().take(length).map(|byte| base62(u64::from(*byte))).collect()
-}
-
-fn base62(value: u64) -> char {
-    let digit = usize::try_from(value % 62).unwrap_or_default();
-    BASE62.get(digit).copied().map_or('0', char::from)
+    let mut hash = short_hash(name);
+    hash.truncate(length);
+    hash
 }
 
 #[cfg(test)]
@@ -148,8 +130,8 @@ mod tests {
     #[test]
     fn name_hashes_match_those_of_other_servers() {
         // SHA-256 of "abc" begins ba 78 16 bf 8f 01 cf ea.
-        assert_eq!(node_hash("abc"), "0wM5J1Lm");
+        assert_eq!(short_hash("abc"), "0wM5J1Lm");
         assert_eq!(name_hash("abc", 6), "0wM5J1");
-        assert_eq!(node_hash("").len(), NODE_HASH_BYTES);
+        assert_eq!(short_hash("").len(), 8);
     }
 }

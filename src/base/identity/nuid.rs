@@ -5,7 +5,7 @@
 //! identifier unique across processes, so it must come from a strong generator; the caller
 //! passes random bytes in.
 
-use super::{BASE62, base62};
+use jetstream_util::base62;
 
 /// Characters of an identifier.
 pub(crate) const NUID_BYTES: usize = 22;
@@ -49,7 +49,7 @@ impl Nuid {
         id.extend(self.prefix.iter().map(|byte| char::from(*byte)));
         let mut place = MAX_SEQUENCE / 62;
         while place > 0 {
-            id.push(base62(self.sequence / place));
+            id.push(base62::digit(self.sequence / place).into());
             place /= 62;
         }
         id
@@ -80,7 +80,7 @@ fn draw_digit(random: &mut RandomSource) -> u8 {
             break;
         }
     }
-    BASE62[usize::from(byte[0] % 62)]
+    base62::digit(byte[0].into())
 }
 
 #[cfg(test)]

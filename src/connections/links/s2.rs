@@ -8,7 +8,10 @@
 use bytes::Bytes;
 use cluster_links::compression::Mode;
 use eventloop::{Chunk, CloseReason, Decoded, Framer, Layer, Staged};
-use minlz::s2::{Encoder, decode_into, decode_len};
+use jetstream_util::s2::{
+    COMPRESSED, FrameDecoder, FrameError, PLAIN, STREAM_IDENTIFIER, chunk_header,
+};
+use minlz::s2::Encoder;
 use nats_core::peers::compression::CompressionLevel;
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -16,18 +19,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The largest uncompressed size of a sent block.
 const BLOCK_BYTES: usize = 256 * 1024;
-/// The largest uncompressed size of a received block.
-const MAX_BLOCK_BYTES: usize = 4 * 1024 * 1024;
-/// A block that does not shrink can become a little longer.
-const MAX_CHUNK_BYTES: usize = MAX_BLOCK_BYTES + MAX_BLOCK_BYTES / 6 + 64;
 /// Shorter blocks are not worth compressing.
 const PLAIN_BYTES: usize = 32;
-
-const IDENTIFIER: &[u8] = b"\xff\x06\x00\x00S2sTwO";
-const COMPRESSED: u8 = 0x00;
-const PLAIN: u8 = 0x01;
-/// Type and length of a chunk, and the checksum of its content.
-const HEADER_BYTES: usize = 8;
 
 thread_local! {
     static ENCODER: RefCell<Encoder> = RefCell::new(Encoder::new());
@@ -48,12 +41,6 @@ impl InputBudget {
     pub fn set(&self, bytes: u64) {
         self.0.store(bytes, Ordering::Relaxed);
     }
-
-    /// What would be left after `bytes` more.
-    fn after(&self, bytes: usize) -> Result<u64, String> {
-        let left = self.0.load(Ordering::Relaxed).checked_sub(bytes as u64);
-        left.ok_or_else(|| "s2: too much input before login".to_owned())
-    }
 }
 
 /// The S2 compression layer of one connection.
@@ -68,7 +55,7 @@ pub struct Compression {
     /// Received bytes; those from `at` on are not yet decompressed.
     input: Vec<u8>,
     at: usize,
-    identified: bool,
+    decoder: FrameDecoder,
     /// Decompressed bytes; those from `given` on are not yet consumed.
     output: Vec<u8>,
     given: usize,
@@ -85,7 +72,7 @@ impl Compression {
             begun: false,
             input: Vec::new(),
             at: 0,
-            identified: false,
+            decoder: FrameDecoder::default(),
             output: Vec::new(),
             given: 0,
         }
@@ -106,62 +93,17 @@ impl Compression {
     /// Unpacks the next chunk; `false` if it is not complete.
     fn unpack(&mut self) -> Result<bool, String> {
         let rest = self.input.get(self.at..).unwrap_or_default();
-        let Some(&[kind, a, b, c]) = rest.first_chunk::<4>() else { return Ok(false) };
-        let len = u32::from_le_bytes([a, b, c, 0]) as usize;
-        if len > MAX_CHUNK_BYTES {
-            return Err("s2: chunk is too long".to_owned());
+        let mut budget = self.budget.0.load(Ordering::Relaxed);
+        match self.decoder.decode(rest, &mut self.output, &mut budget) {
+            Ok(Some(consumed)) => self.at += consumed,
+            Ok(None) => return Ok(false),
+            Err(FrameError::OverBudget) => return Err("s2: too much input before login".to_owned()),
+            Err(error) => return Err(error.to_string()),
         }
-        self.budget.after(len)?;
-        let Some(body) = rest.get(4..4 + len) else { return Ok(false) };
-
-        let corrupt = || "s2: corrupt input".to_owned();
-        self.output.clear();
+        self.budget.set(budget);
         self.given = 0;
-        match kind {
-            0xff => self.identified = matches!(body, b"S2sTwO" | b"sNaPpY"),
-            _ if !self.identified => {}
-            COMPRESSED | PLAIN => {
-                let (checksum, content) = body.split_first_chunk::<4>().ok_or_else(corrupt)?;
-                if kind == PLAIN {
-                    if content.len() > MAX_BLOCK_BYTES {
-                        return Err(corrupt());
-                    }
-                    self.output.extend_from_slice(content);
-                } else {
-                    let (len, _) = decode_len(content).map_err(|_| corrupt())?;
-                    if len > MAX_BLOCK_BYTES {
-                        return Err("s2: block is too long".to_owned());
-                    }
-                    self.budget.set(self.budget.after(len)?);
-                    self.output.resize(len, 0);
-                    decode_into(&mut self.output, content).map_err(|_| corrupt())?;
-                }
-                if masked_checksum(&self.output) != u32::from_le_bytes(*checksum) {
-                    return Err("s2: crc mismatch".to_owned());
-                }
-            }
-            0x80.. => {}
-            _ => return Err("s2: unsupported chunk".to_owned()),
-        }
-
-        if !self.identified {
-            return Err(corrupt());
-        }
-        self.at += 4 + len;
         Ok(true)
     }
-}
-
-fn masked_checksum(bytes: &[u8]) -> u32 {
-    crc32c::crc32c(bytes).rotate_right(15).wrapping_add(0xa282_ead8)
-}
-
-/// The header of a chunk of `len` bytes, with the checksum of what it holds.
-fn header(kind: u8, len: usize, plain: &[u8]) -> [u8; HEADER_BYTES] {
-    // A block's length always fits in three bytes.
-    let [a, b, c, _] = ((len + 4) as u32).to_le_bytes();
-    let [d, e, f, g] = masked_checksum(plain).to_le_bytes();
-    [kind, a, b, c, d, e, f, g]
 }
 
 impl Layer for Compression {
@@ -211,7 +153,7 @@ impl Layer for Compression {
 
         if !self.begun {
             self.begun = true;
-            chunks.push(Chunk::copied(IDENTIFIER));
+            chunks.push(Chunk::copied(STREAM_IDENTIFIER));
         }
         let mode = self.level.get();
         if mode == Mode::Uncompressed {
@@ -233,7 +175,7 @@ impl Layer for Compression {
                 Some(packed) => (COMPRESSED, &packed[..]),
                 None => (PLAIN, block),
             };
-            out.extend_from_slice(&header(kind, body.len(), block));
+            out.extend_from_slice(&chunk_header(kind, body.len(), block));
             out.extend_from_slice(body);
         }
         chunks.push(Chunk::Owned(out));
@@ -268,7 +210,7 @@ fn pack(block: &[u8], mode: Mode) -> Option<Vec<u8>> {
 fn send_plain(chunk: Chunk, out: &mut Staged) {
     if chunk.len() <= BLOCK_BYTES {
         if !chunk.is_empty() {
-            out.push(Chunk::copied(&header(PLAIN, chunk.len(), chunk.bytes())));
+            out.push(Chunk::copied(&chunk_header(PLAIN, chunk.len(), chunk.bytes())));
             out.push(chunk);
         }
         return;
@@ -281,7 +223,7 @@ fn send_plain(chunk: Chunk, out: &mut Staged) {
     };
     for start in (0..whole.len()).step_by(BLOCK_BYTES) {
         let block = whole.slice(start..whole.len().min(start + BLOCK_BYTES));
-        out.push(Chunk::copied(&header(PLAIN, block.len(), &block)));
+        out.push(Chunk::copied(&chunk_header(PLAIN, block.len(), &block)));
         out.push(Chunk::Shared(block));
     }
 }

@@ -24,9 +24,9 @@ use crate::reactors::Reactors;
 use crate::worker::ReactorMessage;
 use ::sublist::{Matches, Subscription as _};
 use jetstream_api::admission::Cause;
+use jetstream_util::base62::short_hash;
 use nats_base::closed::ClosedState;
 use nats_base::config::options::Options;
-use nats_base::identity::node_hash;
 use nats_base::logging;
 use nats_base::progress::Progress;
 use nats_base::tls::ServerTls;
@@ -138,7 +138,7 @@ impl MqttService {
         let timeout = u64::try_from(m.js_api_timeout.as_nanos() / 1_000_000).unwrap_or(0);
         Some(Arc::new(MqttService {
             reactors,
-            server_hash: node_hash(name),
+            server_hash: short_hash(name),
             releases: Releases::default(),
             api_timeout_ms: if timeout == 0 { API_TIMEOUT.as_millis() as u64 } else { timeout },
             reject_qos2_publish: m.reject_qos2_publish,

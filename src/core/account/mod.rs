@@ -236,9 +236,6 @@ pub struct Account {
     own_cid: OnceLock<u64>,
 }
 
-/// Characters of generated names.
-const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
-
 static NEXT_ID: AtomicU32 = AtomicU32::new(1);
 
 impl Account {

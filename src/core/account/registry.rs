@@ -7,9 +7,10 @@ use super::expiry::Expiry;
 use super::interventions::Interventions;
 use super::mappings::{DomainMappings, Pairs};
 use super::resolve_imports::{Activations, Linked, NoActivations, Paths, Unlinked, link};
-use super::{Account, AccountLimits, DIGITS, Definition, GLOBAL_ACCOUNT, Mappings, SYSTEM_ACCOUNT};
+use super::{Account, AccountLimits, Definition, GLOBAL_ACCOUNT, Mappings, SYSTEM_ACCOUNT};
 use crate::latency::Results;
 use crate::message_trace::AccountDestination;
+use jetstream_util::base62;
 use nats_base::config::options::Options;
 use nats_base::config::options::account as configured;
 use parking_lot::{Mutex, RwLock};
@@ -100,7 +101,7 @@ impl Accounts {
                 let alone = by_name.len() == 2;
                 if alone && o.no_auth_user.is_empty() && !o.authorization_defined {
                     let letters = std::iter::repeat_with(|| {
-                        let digit = DIGITS[(random % 62) as usize];
+                        let digit = base62::digit(random);
                         random /= 62;
                         char::from(digit)
                     });

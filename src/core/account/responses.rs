@@ -6,11 +6,12 @@
 //! is also indexed in the requesting account ([`super::reply_index`]), so that it can be dropped
 //! when its reply subject loses interest.
 
+use super::Account;
 use super::expiry::Expiry;
 use super::import_export::ServiceExport;
-use super::{Account, DIGITS};
 use crate::latency::sampling::header_bytes;
 use crate::latency::{MissingReply, Tracked};
+use jetstream_util::base62;
 use nats_base::config::options::account::ResponseType;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
@@ -143,11 +144,8 @@ pub fn reply_subject(own: u64, random: u64) -> Vec<u8> {
     subject
 }
 
-fn push_digits(out: &mut Vec<u8>, mut random: u64) {
-    for _ in 0..PART_LEN {
-        out.push(DIGITS[(random % 62) as usize]);
-        random /= 62;
-    }
+fn push_digits(out: &mut Vec<u8>, random: u64) {
+    out.extend(base62::digits(random).take(PART_LEN));
 }
 
 impl Responses {

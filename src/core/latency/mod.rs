@@ -206,7 +206,7 @@ impl Results {
     /// Starts publishing results through `system`, under this server's name.
     pub fn connect(&self, system: Weak<dyn Events>, server_name: &str) {
         // A server starts once.
-        let hash = nats_base::identity::node_hash(server_name);
+        let hash = jetstream_util::base62::short_hash(server_name);
         let _ = self.suffix.set(format!(".{hash}.T").into_bytes());
         let _ = self.system.set(system);
     }

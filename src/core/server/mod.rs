@@ -29,6 +29,7 @@ use crate::events::Events;
 use crate::peers::{ClientShared, ClosedClients, Links};
 use ahash::RandomState;
 use eventloop::Token;
+use jetstream_util::base62;
 use jetstream_util::random::Random;
 use nats_base::advertise::{HostPortError, parse_host_port};
 use nats_base::config::options::Options;
@@ -300,11 +301,7 @@ impl ServerCore {
 
     /// Random letters and digits, not fit for secrets.
     pub fn random_text(&self, length: usize) -> String {
-        let digits = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
-        let digit = || {
-            let at = usize::try_from(self.random_below(digits.len() as u64)).unwrap_or(0);
-            digits.get(at).copied().map_or('0', char::from)
-        };
+        let digit = || char::from(base62::digit(self.random_below(62)));
         std::iter::repeat_with(digit).take(length).collect()
     }
 

@@ -331,7 +331,7 @@ impl Thread {
         }
         let server = self.server();
         let client = Client::new(&server, Kind::Account, account, self.context.inbox());
-        let hash = nats_base::identity::node_hash(&server.info().server_name);
+        let hash = jetstream_util::base62::short_hash(&server.info().server_name);
         let subject = format!("$SYS._INBOX.{hash}.*");
         let interest = client.subscribe(subject.as_bytes(), None, 0).ok()?;
         let subscribed = CalloutClient { client: client.clone(), _interest: interest };

@@ -22,9 +22,9 @@ use crate::server::ServerServices;
 use ::sublist::subject::tokens;
 use data_encoding::BASE64;
 use jetstream_api::admission::{Cause, Receiver};
+use jetstream_util::base62::short_hash;
 use nats_base::closed::ClosedState;
 use nats_base::encoding::Encoding;
-use nats_base::identity::node_hash;
 use nats_base::process::errno::error_text;
 use nats_connections::worker::ReactorMessage;
 use nats_core::account::Account;
@@ -143,7 +143,7 @@ pub(super) enum Requester {
 fn subscriptions(server: &ServerCore) -> Vec<(String, Service)> {
     let info = server.info();
     let id = &info.server_id;
-    let hash = node_hash(&info.server_name);
+    let hash = short_hash(&info.server_name);
     let mut all = vec![
         (format!("$SYS._INBOX.{hash}.*"), Service::Answer),
         ("$SYS.SERVER.ACCOUNT.*.CONNS".to_owned(), Service::RemoteConnections),

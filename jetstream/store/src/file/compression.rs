@@ -7,19 +7,11 @@
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use jetstream_util::s2;
+use jetstream_util::s2::{self, FrameDecoder, STREAM_IDENTIFIER};
 use jetstream_util::varint::{put_uvarint, take_uvarint};
 
-const STREAM_IDENTIFIER: &[u8; 10] = b"\xff\x06\x00\x00S2sTwO";
-const SNAPPY_IDENTIFIER: &[u8; 6] = b"sNaPpY";
-const S2_IDENTIFIER: &[u8; 6] = b"S2sTwO";
 /// Uncompressed bytes per chunk when writing.
 const CHUNK: usize = 1 << 20;
-/// Uncompressed bytes per chunk that are accepted when reading.
-const MAX_CHUNK: usize = 4 << 20;
-const MAX_SNAPPY_CHUNK: usize = 64 << 10;
-/// A compressed chunk may be a little longer than what it holds.
-const MAX_CHUNK_BODY: usize = MAX_CHUNK + MAX_CHUNK / 6 + 32 + 4;
 
 const BLOCK_MAGIC: &[u8; 3] = b"cmp";
 const ALGORITHM_NONE: u8 = 0;
@@ -49,10 +41,6 @@ pub enum CompressionError {
     /// The length of the content differs from the declared length.
     #[error("s2: unexpected length")]
     LengthMismatch,
-}
-
-fn masked_crc(data: &[u8]) -> u32 {
-    crc32c::crc32c(data).rotate_right(15).wrapping_add(0xa282_ead8)
 }
 
 /// Writes an S2 stream piece by piece.
@@ -90,16 +78,13 @@ impl StreamEncoder {
             return;
         }
 
-        let crc = masked_crc(&self.pending);
         let compressed = s2::encode_block(&self.pending);
         // A chunk that shrinks by less than an eighth is kept raw: reading it is then free.
         let worth = compressed.len() + self.pending.len() / 8 < self.pending.len();
-        let (kind, body) = if worth { (0u8, &compressed) } else { (1u8, &self.pending) };
+        let (kind, body) =
+            if worth { (s2::COMPRESSED, &compressed) } else { (s2::PLAIN, &self.pending) };
 
-        let len = (body.len() + 4) as u32;
-        let [a, b, c, _] = len.to_le_bytes();
-        out.extend_from_slice(&[kind, a, b, c]);
-        out.extend_from_slice(&crc.to_le_bytes());
+        out.extend_from_slice(&s2::chunk_header(kind, body.len(), &self.pending));
         out.extend_from_slice(body);
         self.pending.clear();
     }
@@ -109,8 +94,7 @@ impl StreamEncoder {
 #[derive(Debug, Default)]
 pub struct StreamDecoder {
     input: BytesMut,
-    identified: bool,
-    snappy: bool,
+    frames: FrameDecoder,
 }
 
 impl StreamDecoder {
@@ -125,67 +109,15 @@ impl StreamDecoder {
     /// # Errors
     /// [`CompressionError::Corrupt`]; the decoder is of no further use then.
     pub fn next_chunk(&mut self) -> Result<Option<Bytes>, CompressionError> {
-        loop {
-            let Some(&[kind, a, b, c]) = self.input.first_chunk::<4>() else { return Ok(None) };
-            let len = u32::from_le_bytes([a, b, c, 0]) as usize;
-            if !self.identified && kind != 0xff {
-                return Err(CompressionError::Corrupt);
-            }
-            match kind {
-                0xff if len != 6 => return Err(CompressionError::Corrupt),
-                0x00 | 0x01 if !(4..=MAX_CHUNK_BODY).contains(&len) => {
-                    return Err(CompressionError::Corrupt);
-                }
-                0x02..=0x7f => return Err(CompressionError::Corrupt),
-                _ => {}
-            }
-
-            let Some(body) = self.input.get(4..4 + len) else { return Ok(None) };
-            let chunk = match kind {
-                0xff => {
-                    self.snappy = body == SNAPPY_IDENTIFIER;
-                    if !self.snappy && body != S2_IDENTIFIER {
-                        return Err(CompressionError::Corrupt);
-                    }
-                    self.identified = true;
-                    None
-                }
-                0x00 | 0x01 => Some(self.decode_chunk(kind == 0, body)?),
-                _ => None,
-            };
-
-            self.input.advance(4 + len);
-            if let Some(chunk) = chunk.filter(|chunk| !chunk.is_empty()) {
-                return Ok(Some(chunk));
+        let (mut content, mut budget) = (Vec::new(), u64::MAX);
+        while content.is_empty() {
+            match self.frames.decode(&self.input, &mut content, &mut budget) {
+                Ok(Some(consumed)) => self.input.advance(consumed),
+                Ok(None) => return Ok(None),
+                Err(_) => return Err(CompressionError::Corrupt),
             }
         }
-    }
-
-    fn decode_chunk(&self, compressed: bool, body: &[u8]) -> Result<Bytes, CompressionError> {
-        let limit = if self.snappy { MAX_SNAPPY_CHUNK } else { MAX_CHUNK };
-        let (crc, body) = body.split_first_chunk::<4>().ok_or(CompressionError::Corrupt)?;
-        let content = if compressed {
-            let (len, _) = minlz::decode_len(body).map_err(|_| CompressionError::Corrupt)?;
-            if len > limit {
-                return Err(CompressionError::Corrupt);
-            }
-            let mut content = vec![0; len];
-            let got =
-                minlz::decode_into(&mut content, body).map_err(|_| CompressionError::Corrupt)?;
-            if got != len {
-                return Err(CompressionError::Corrupt);
-            }
-            content
-        } else if body.len() > limit {
-            return Err(CompressionError::Corrupt);
-        } else {
-            body.to_vec()
-        };
-
-        if masked_crc(&content) != u32::from_le_bytes(*crc) {
-            return Err(CompressionError::Corrupt);
-        }
-        Ok(Bytes::from(content))
+        Ok(Some(Bytes::from(content)))
     }
 
     /// Bytes of input that wait to be decompressed.
@@ -387,7 +319,7 @@ mod tests {
         let mut stream = STREAM_IDENTIFIER.to_vec();
         stream.extend_from_slice(&[0xfe, 2, 0, 0, 9, 9]);
         let mut raw = vec![1, 7, 0, 0];
-        raw.extend_from_slice(&masked_crc(b"abc").to_le_bytes());
+        raw.extend_from_slice(&s2::masked_crc(b"abc").to_le_bytes());
         raw.extend_from_slice(b"abc");
         stream.extend_from_slice(&raw);
         let mut decoder = StreamDecoder::default();
