@@ -4,7 +4,7 @@
 //!
 //! The input is lines; the first two are related to each other. Each line is
 //! then a step by its first byte: `-` removes what is subscribed to the rest of
-//! the line, `?` publishes on it, `<` asks for what overlaps it, anything else
+//! the line, `?` publishes on it, anything else
 //! subscribes to the whole line, in a queue group when it holds a tab.
 
 #![no_main]
@@ -66,9 +66,6 @@ fn check_subject(subject: &[u8]) {
     assert_eq!(is_valid_subject(subject), valid);
     assert_eq!(is_valid_publish_subject(subject), valid && !wildcard);
     assert_eq!(is_valid_literal_subject(subject), is_subscribable(subject) && !wildcard);
-    let text = String::from_utf8_lossy(subject);
-    let clean = !text.contains('\u{fffd}') && !text.contains('\0');
-    assert_eq!(is_valid_subject_with_rune_check(subject), valid && clean);
 }
 
 /// Every token of the subject stands for itself.
@@ -97,7 +94,6 @@ fn meet(a: &[&[u8]], b: &[&[u8]]) -> bool {
 fn check_relations(a: &[u8], b: &[u8]) {
     assert_eq!(match_literal(a, b), fits(&split(a), &split(b)));
     assert_eq!(subjects_collide(a, b), subjects_collide(b, a));
-    assert_eq!(subject_matches_filter(a, b), is_subset_match(a, b));
     if !is_subscribable(a) || !is_subscribable(b) {
         return;
     }
@@ -146,13 +142,6 @@ fn check_steps(list: &Sublist<Arc<Sub>>, steps: &[&[u8]]) {
                 assert_eq!(addresses(&buffer), expected);
                 assert_eq!(addresses(&list.match_subject(subject)), expected);
                 assert_eq!(list.has_interest(subject), !expected.is_empty());
-            }
-            [b'<', subject @ ..] if is_subscribable(subject) => {
-                let expected = expect(&held, |stored| match subject_is_literal(subject) {
-                    true => fits(&split(subject), &split(stored)),
-                    false => meet(&split(subject), &split(stored)),
-                });
-                assert_eq!(addresses(&list.reverse_match(subject)), expected);
             }
             line => {
                 let queue = line.iter().position(|byte| *byte == b'\t');

@@ -9,7 +9,7 @@
 use std::hint::black_box;
 
 use criterion::{BatchSize, Criterion, criterion_group, criterion_main};
-use sublist::stree::{SubjectTree, lazy_intersect};
+use sublist::stree::SubjectTree;
 
 /// Unoptimised builds only show that the bench runs, so they store less.
 const SUBJECTS: u64 = if cfg!(debug_assertions) { 50_000 } else { 1_000_000 };
@@ -101,15 +101,6 @@ fn benches(c: &mut Criterion) {
                 found += 1;
                 true
             });
-            found
-        });
-    });
-    let some: Vec<Vec<u8>> = subjects.iter().step_by(100).cloned().collect();
-    let small = build(&some);
-    group.bench_function("lazy_intersect/10k_with_1m", |b| {
-        b.iter(|| {
-            let mut found = 0;
-            lazy_intersect(&tree, &small, |_, _, _| found += 1);
             found
         });
     });

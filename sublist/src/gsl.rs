@@ -299,35 +299,6 @@ impl<T: Ord> GenericSublist<T> {
         found
     }
 
-    /// Whether there is interest in `>`.
-    pub fn matches_full_wildcard(&self) -> bool {
-        self.nodes[self.root].full.is_some()
-    }
-
-    /// The subject all values are under, when there is exactly one.
-    pub fn matches_single_filter(&self) -> Option<Vec<u8>> {
-        let mut tokens = Vec::new();
-        let mut node = &self.nodes[self.root];
-        while node.values.is_empty() {
-            if node.fanout() != 1 {
-                return None;
-            }
-            let literal = node.literals.iter().next().map(|(token, child)| (&**token, *child));
-            let partial = node.partial().map(|child| (PARTIAL, child));
-            let (token, child) = literal.or(partial).or(node.full().map(|child| (FULL, child)))?;
-            tokens.push(token);
-            node = &self.nodes[child];
-        }
-        (node.fanout() == 0).then(|| tokens.join(&b'.'))
-    }
-
-    /// Whether there may be interest in `prefix` itself or in a subject that starts with its
-    /// tokens.
-    pub fn has_interest_starting_in(&self, prefix: &[u8]) -> bool {
-        let mut interest = Interest::start(self);
-        subject::tokens(prefix).all(|token| interest.read_token(self, token))
-    }
-
     /// Calls `visit` for every node with values whose subject matches. Stops and returns false as
     /// soon as `visit` returns false. Adds the nodes on its way to `steps`.
     fn match_until(

@@ -23,10 +23,7 @@ use crate::literals::Literals;
 use crate::notify::{InterestListener, Watches};
 use crate::stats::SublistStats;
 use crate::steps;
-use crate::subject::{
-    SubjectShape, has_empty_token, match_literal, subject_has_wildcard, subjects_overlap,
-    subscription_shape,
-};
+use crate::subject::{SubjectShape, has_empty_token, subject_has_wildcard, subscription_shape};
 use crate::subscription::{Matches, Subscriber};
 use crate::trie::{Trie, TrieFull};
 
@@ -337,31 +334,6 @@ impl<S: Subscriber> Sublist<S> {
             true
         });
         counts
-    }
-
-    /// The subscriptions whose subject overlaps `subject`, which may have wildcards: some literal
-    /// subject matches both.
-    ///
-    /// Scans every subscription if `subject` has wildcards, so use it only on small sublists, such
-    /// as those of permissions.
-    pub fn reverse_match(&self, subject: &[u8]) -> Matches<S> {
-        let mut matches = Matches::new();
-        let index = self.index.read();
-        if subject_has_wildcard(subject) {
-            for interest in index.literals.iter() {
-                if match_literal(interest.subject(), subject) {
-                    interest.collect(&mut matches);
-                }
-            }
-            for interest in index.trie.iter() {
-                if subjects_overlap(interest.subject(), subject) {
-                    interest.collect(&mut matches);
-                }
-            }
-        } else {
-            index.collect(&self.hasher, self.hash(subject), subject, &mut matches);
-        }
-        matches
     }
 
     /// A number that grows with every change, after the change is visible. Read it before a

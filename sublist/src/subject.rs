@@ -153,18 +153,6 @@ pub fn is_valid_subject(subject: &[u8]) -> bool {
     subscription_shape(subject).is_some() && !subject.iter().any(|&b| is_subject_whitespace(b))
 }
 
-/// [`is_valid_subject`], and moreover valid UTF-8 with neither NUL nor U+FFFD, which marks
-/// text that was damaged before it reached us.
-pub fn is_valid_subject_with_rune_check(subject: &[u8]) -> bool {
-    if subject.contains(&0) {
-        return false;
-    }
-    match std::str::from_utf8(subject) {
-        Ok(text) => !text.contains('\u{FFFD}') && is_valid_subject(subject),
-        Err(_) => false,
-    }
-}
-
 /// Whether the subject has no empty and no wildcard token. White space passes.
 pub fn is_valid_literal_subject(subject: &[u8]) -> bool {
     subscription_shape(subject) == Some(SubjectShape::Literal)
@@ -251,11 +239,6 @@ fn tokens_are_subset<'a, 'b>(
         }
     }
     subject_tokens.next().is_none()
-}
-
-/// Whether a subject is selected by a filter: [`is_subset_match`] under its usual name.
-pub fn subject_matches_filter(subject: &[u8], filter: &[u8]) -> bool {
-    is_subset_match(subject, filter)
 }
 
 /// Whether some literal subject could match both subjects.
@@ -448,19 +431,6 @@ mod tests {
     }
 
     #[test]
-    fn rune_check_refuses_nul_replacement_character_and_invalid_utf8() {
-        assert!(is_valid_subject(b"foo.bar.\0"));
-        assert!(!is_valid_subject_with_rune_check(b"foo.bar.\0"));
-        assert!(is_valid_subject("foo.\u{fffd}".as_bytes()));
-        assert!(!is_valid_subject_with_rune_check("foo.\u{fffd}".as_bytes()));
-        assert!(is_valid_subject(b"foo.\xff\xfe"));
-        assert!(!is_valid_subject_with_rune_check(b"foo.\xff\xfe"));
-        assert!(is_valid_subject_with_rune_check("größe.*.日本.>".as_bytes()));
-        assert!(!is_valid_subject_with_rune_check(b"foo..bar"));
-        assert!(!is_valid_subject_with_rune_check(b""));
-    }
-
-    #[test]
     fn literal_matching_table() {
         let table = [
             ("hall", "hall", true),
@@ -537,7 +507,7 @@ mod tests {
                 "{subject} of {filter}"
             );
             assert_eq!(
-                subject_matches_filter(subject.as_bytes(), filter.as_bytes()),
+                is_subset_match(subject.as_bytes(), filter.as_bytes()),
                 expected,
                 "{subject} of {filter}"
             );

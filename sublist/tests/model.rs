@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
-use sublist::subject::{is_valid_literal_subject, match_literal, subject_has_wildcard};
+use sublist::subject::{is_valid_literal_subject, match_literal};
 use sublist::{Matches, Sublist, SublistError, Subscription};
 
 #[derive(Debug)]
@@ -49,35 +49,6 @@ fn fits(subject: &[&str], filter: &[&str]) -> bool {
         ([s, subject @ ..], [f, filter @ ..]) => s == f && fits(subject, filter),
         _ => false,
     }
-}
-
-/// Whether some literal subject fits both. Asks for every literal that could tell the two
-/// apart: over the model's tokens, one token of neither, and one token more than either has.
-fn overlap(a: &str, b: &str) -> bool {
-    let (a, b): (Vec<_>, Vec<_>) = (a.split('.').collect(), b.split('.').collect());
-    let longest = a.len().max(b.len());
-    fn extend<'a>(
-        subject: &mut Vec<&'a str>,
-        a: &[&'a str],
-        b: &[&'a str],
-        longest: usize,
-    ) -> bool {
-        if fits(subject, a) && fits(subject, b) {
-            return true;
-        }
-        if subject.len() > longest {
-            return false;
-        }
-        let candidates: Vec<_> =
-            [a, b].iter().filter_map(|s| s.get(subject.len()).copied()).chain(["?"]).collect();
-        candidates.into_iter().filter(|t| *t != "*" && *t != ">").any(|token| {
-            subject.push(token);
-            let found = extend(subject, a, b, longest);
-            subject.pop();
-            found
-        })
-    }
-    extend(&mut Vec::new(), &a, &b, longest)
 }
 
 #[derive(Default)]
@@ -133,7 +104,6 @@ enum Step {
     RemoveBatch(Vec<prop::sample::Index>),
     Weigh(prop::sample::Index, u32),
     Match(String),
-    ReverseMatch(String),
 }
 
 fn token() -> impl Strategy<Value = &'static str> {
@@ -168,7 +138,6 @@ fn step() -> impl Strategy<Value = Step> {
         1 => prop::collection::vec(any::<Index>(), 0..6).prop_map(Step::RemoveBatch),
         1 => (any::<Index>(), 0_u32..4).prop_map(|(index, weight)| Step::Weigh(index, weight)),
         8 => subject().prop_map(Step::Match),
-        2 => valid_subject().prop_map(Step::ReverseMatch),
     ]
 }
 
@@ -282,18 +251,6 @@ fn run(list: &Sublist<Arc<Sub>>, steps: Vec<Step>) {
             Step::Match(subject) => {
                 changed = false;
                 check_match(list, &model, &subject);
-            }
-            Step::ReverseMatch(subject) => {
-                changed = false;
-                let expected =
-                    model.expected(|stored| match subject_has_wildcard(subject.as_bytes()) {
-                        true => overlap(stored, &subject),
-                        false => {
-                            let tokens: Vec<_> = subject.split('.').collect();
-                            fits(&tokens, &stored.split('.').collect::<Vec<_>>())
-                        }
-                    });
-                assert_eq!(found(&list.reverse_match(subject.as_bytes())), expected, "{subject}");
             }
         }
         assert_eq!(list.generation() > generation, changed);

@@ -2,7 +2,7 @@
 //!
 //! A server is known by its Ed25519 public key (`N…`), made anew at every start, which is also
 //! the `server_id` of INFO; a second key pair on Curve25519 (`X…`) seals what is sent to it.
-//! [`nuid`] makes the identifiers of events and inboxes, [`node_hash`] the short names that
+//! [`nuid`] makes the identifiers of events and inboxes, [`name_hash`] the short names that
 //! RAFT, routes and gateways use for a server or a cluster.
 
 pub mod nuid;

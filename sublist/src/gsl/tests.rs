@@ -43,7 +43,6 @@ fn new_list_is_empty() {
     let list = SimpleSublist::new();
     assert_eq!(list.count(), 0);
     assert!(!list.has_interest(b"foo"));
-    assert!(!list.matches_full_wildcard());
 }
 
 #[test]
@@ -126,7 +125,6 @@ fn invalid_subjects_are_refused_without_a_trace() {
         assert_eq!(list.remove(subject.as_bytes(), &()), refused, "{subject}");
     }
     assert_eq!((list.count(), levels(&list)), (0, 0));
-    assert!(!list.matches_full_wildcard());
     assert_eq!(GenericSublistError::InvalidSubject.to_string(), "gsl: invalid subject");
     assert_eq!(GenericSublistError::NotFound.to_string(), "gsl: no matches found");
 }
@@ -198,50 +196,6 @@ fn shorter_wildcard_does_not_hide_longer_literal() {
 }
 
 #[test]
-fn full_wildcard_is_seen_at_the_top_only() {
-    let mut list = list_of(["hall.fan.rpm", "hall.*", "hall.>"]);
-    assert!(!list.matches_full_wildcard());
-    list.insert(b">", 11).unwrap();
-    assert!(list.matches_full_wildcard());
-    list.remove(b">", &11).unwrap();
-    assert!(!list.matches_full_wildcard());
-}
-
-#[test]
-fn single_filter_is_the_only_subject() {
-    let mut list = GenericSublist::new();
-    assert_eq!(list.matches_single_filter().as_deref(), None);
-    list.insert(b"hall.fan.rpm", 11).unwrap();
-    assert_eq!(list.matches_single_filter().as_deref(), Some(&b"hall.fan.rpm"[..]));
-    list.insert(b"hall.fan.rpm", 22).unwrap();
-    assert_eq!(list.matches_single_filter().as_deref(), Some(&b"hall.fan.rpm"[..]));
-    list.insert(b"hall.fan.amps", 22).unwrap();
-    assert_eq!(list.matches_single_filter().as_deref(), None);
-    list.insert(b"hall.*", 33).unwrap();
-    assert_eq!(list.matches_single_filter().as_deref(), None);
-    list.remove(b"hall.fan.rpm", &11).unwrap();
-    list.remove(b"hall.fan.rpm", &22).unwrap();
-    list.remove(b"hall.fan.amps", &22).unwrap();
-    assert_eq!(list.matches_single_filter().as_deref(), Some(&b"hall.*"[..]));
-
-    assert_eq!(list_of(["foo", "foo.bar", "foo.baz"]).matches_single_filter().as_deref(), None);
-    assert_eq!(list_of(["foo", "foo.bar"]).matches_single_filter().as_deref(), None);
-    assert_eq!(list_of(["foo.bar", "foo.baz"]).matches_single_filter().as_deref(), None);
-    assert_eq!(list_of([">"]).matches_single_filter().as_deref(), Some(&b">"[..]));
-}
-
-#[test]
-fn interest_starting_in_a_prefix() {
-    let list = list_of(["foo.bar.baz", "one.*.three", "two.>"]);
-    for prefix in ["foo", "foo.bar", "foo.bar.baz", "one.x", "one.x.three", "two", "two.a.b"] {
-        assert!(list.has_interest_starting_in(prefix.as_bytes()), "{prefix}");
-    }
-    for prefix in ["", "fo", "foo.baz", "foo.bar.baz.qux", "one.x.four", "bar"] {
-        assert!(!list.has_interest_starting_in(prefix.as_bytes()), "{prefix}");
-    }
-}
-
-#[test]
 fn list_behind_a_lock_serves_readers_during_changes() {
     let list = RwLock::new(list_of(["hall.lamp.7", "hall.*.7", "hall.>"]));
     std::thread::scope(|scope| {
@@ -257,8 +211,7 @@ fn list_behind_a_lock_serves_readers_during_changes() {
             scope.spawn(|| {
                 for _ in 0..1000 {
                     let list = list.read();
-                    assert!(list.has_interest_starting_in(b"hall.lamp"));
-                    assert!(!list.has_interest_starting_in(b"roof.fan"));
+                    assert!(!list.has_interest(b"roof.fan"));
                     assert!(list.has_interest(b"hall.lamp.7"));
                 }
             });
@@ -328,10 +281,6 @@ proptest! {
             list.check_invariants();
         }
         prop_assert_eq!(list.count(), count);
-        let filters: BTreeSet<&str> = model.iter().map(|(filter, _)| &**filter).collect();
-        let single = (filters.len() == 1).then(|| filters.first().unwrap().as_bytes());
-        prop_assert_eq!(list.matches_single_filter(), single.map(<[u8]>::to_vec));
-        prop_assert_eq!(list.matches_full_wildcard(), filters.contains(">"));
         for subject in subjects {
             let mut expected: Vec<u8> = model
                 .iter()

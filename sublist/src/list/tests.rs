@@ -1,5 +1,6 @@
 //! Behaviour of the sublist, with and without its result cache.
 
+use crate::subject::match_literal;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{Receiver, sync_channel};
 use std::sync::{Arc, Barrier};
@@ -332,7 +333,6 @@ fn thousands_of_tokens_are_matched_without_deep_recursion() {
         list.insert(Arc::clone(&sub)).unwrap();
         let published = vec!["x"; 200_000].join(".");
         assert_eq!(list.match_subject(published.as_bytes()).plain().len(), 1);
-        assert_eq!(list.reverse_match(deep.as_bytes()).plain().len(), 1);
         list.remove(&sub).unwrap();
         assert!(is_bare(list));
     });
@@ -860,45 +860,6 @@ fn all_and_filtered_list_subscriptions_wherever_they_are() {
     assert!(subs.iter().all(|s| holds(&list.all(), s)));
     let queued = list.filtered(|s| s.queue.is_some());
     assert_eq!(subjects_of(&queued), ["a.*", "foo"]);
-}
-
-#[test]
-fn reverse_match_finds_what_a_subject_covers() {
-    with_and_without_cache(|list| {
-        insert_all(list, &["hall", "hall.fan", "hall.fan.7", "yard.fan", "yard.gate"]);
-        let table: [(&str, &[&str]); 9] = [
-            ("hall", &["hall"]),
-            ("yard", &[]),
-            ("*", &["hall"]),
-            ("yard.*", &["yard.fan", "yard.gate"]),
-            ("*.fan", &["hall.fan", "yard.fan"]),
-            ("*.*", &["hall.fan", "yard.fan", "yard.gate"]),
-            ("hall.>", &["hall.fan", "hall.fan.7"]),
-            ("*.lamp", &[]),
-            ("yard.*.*", &[]),
-        ];
-        for (subject, expected) in table {
-            let found = subjects_of(list.reverse_match(subject.as_bytes()).plain());
-            assert_eq!(found, expected, "{subject}");
-        }
-        assert_eq!(list.reverse_match(b">").plain().len(), 5);
-    });
-}
-
-#[test]
-fn reverse_match_finds_wildcards_that_reach_into_a_subject() {
-    with_and_without_cache(|list| {
-        insert_all(list, &["meter.*.*.>"]);
-        for subject in ["meter.1.*.*.>", "meter.1.2.3.>", "meter.1.2.3", ">", "*.>"] {
-            let found = subjects_of(list.reverse_match(subject.as_bytes()).plain());
-            assert_eq!(found, ["meter.*.*.>"], "{subject}");
-        }
-        for subject in ["meter.1.2", "meter.*.*", "valve.>", "meter"] {
-            assert!(list.reverse_match(subject.as_bytes()).is_empty(), "{subject}");
-        }
-        list.insert(member("meter.*.x.y", "q")).unwrap();
-        assert_eq!(list.reverse_match(b"meter.>").queues().len(), 1);
-    });
 }
 
 #[test]

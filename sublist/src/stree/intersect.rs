@@ -1,34 +1,9 @@
-//! Subjects of a tree that are in another tree, or that a subject list has interest in.
+//! Subjects of a tree in which a subject list has interest.
 
 use super::SubjectTree;
 use super::walk::{Filter, NextByte};
 use crate::gsl::{GenericSublist, Interest};
 use crate::subject::TOKEN_SEPARATOR;
-
-/// Calls `visit` for every subject that is in both trees, once each, in bytewise order, with its
-/// values in the first and in the second tree.
-pub fn lazy_intersect<A, B>(
-    left: &SubjectTree<A>,
-    right: &SubjectTree<B>,
-    mut visit: impl FnMut(&[u8], &A, &B),
-) {
-    // Each subject of the smaller tree is looked up in the larger one.
-    if left.len() <= right.len() {
-        left.iter_ordered(|subject, a| {
-            if let Some(b) = right.find(subject) {
-                visit(subject, a, b);
-            }
-            true
-        });
-    } else {
-        right.iter_ordered(|subject, b| {
-            if let Some(a) = left.find(subject) {
-                visit(subject, a, b);
-            }
-            true
-        });
-    }
-}
 
 /// Calls `visit` once for every subject of the tree that the list has interest in, in bytewise
 /// order. Stops and returns false as soon as `visit` returns false.
@@ -96,59 +71,6 @@ mod tests {
             assert!(tree.insert(subject.as_bytes(), value.clone()).is_none());
         }
         tree
-    }
-
-    fn shared<A: Clone, B: Clone>(
-        left: &SubjectTree<A>,
-        right: &SubjectTree<B>,
-    ) -> Vec<(String, A, B)> {
-        let mut found = Vec::new();
-        lazy_intersect(left, right, |subject, a, b| {
-            found.push((String::from_utf8_lossy(subject).into_owned(), a.clone(), b.clone()));
-        });
-        found
-    }
-
-    #[test]
-    fn trees_share_exactly_equal_subjects() {
-        let left = tree_of(&[
-            ("hall.lamp", 1),
-            ("hall.lamp.7.dim", 2),
-            ("roof", 3),
-            ("yard.1", 4),
-            ("yard.gates", 5),
-            ("shed.fan", 6),
-        ]);
-        let right = tree_of(&[
-            ("hall.lamp", "one"),
-            ("hall.lamp.7.dim", "two"),
-            ("room", "x"),
-            ("yard.2", "x"),
-            ("yard.gate", "x"),
-            ("sed.fan", "x"),
-            ("hall.lamp.7.dim.up", "x"),
-            ("hall.lamp.7.dim.down", "x"),
-        ]);
-        let expected = [("hall.lamp".into(), 1, "one"), ("hall.lamp.7.dim".into(), 2, "two")];
-        assert_eq!(shared(&left, &right), expected);
-        let swapped = expected.map(|(subject, a, b)| (subject, b, a));
-        assert_eq!(shared(&right, &left), swapped);
-        assert_eq!(shared(&left, &SubjectTree::<()>::new()), []);
-        assert_eq!(shared(&SubjectTree::<()>::new(), &left), []);
-    }
-
-    #[test]
-    fn values_keep_their_side_whichever_tree_is_smaller() {
-        let mut large = SubjectTree::new();
-        for n in 0..80 {
-            large.insert(format!("seat.{n}").as_bytes(), n);
-        }
-        let small = tree_of(&[("seat.7", 107), ("seat.23", 123), ("seat.71", 171), ("aisle", 9)]);
-        let expected =
-            [("seat.23".into(), 23, 123), ("seat.7".into(), 7, 107), ("seat.71".into(), 71, 171)];
-        assert_eq!(shared(&large, &small), expected);
-        let swapped = expected.map(|(subject, a, b)| (subject, b, a));
-        assert_eq!(shared(&small, &large), swapped);
     }
 
     const SUBJECTS: [&str; 7] = ["a.a.b", "a.b", "a.b.a", "a.b.a.b", "a.b.b", "b", "b.a"];

@@ -23,7 +23,7 @@ mod walk;
 
 use smallvec::SmallVec;
 
-pub use intersect::{intersect_gsl, lazy_intersect};
+pub use intersect::intersect_gsl;
 
 use arena::{Arena, BlockRef};
 use leaves::{LeafId, Leaves};
