@@ -26,11 +26,10 @@ use std::fmt::Write as _;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Barrier};
 use std::thread;
 use std::time::{Duration, Instant};
-use support::{Fallible, cpu_seconds, free_address};
+use support::Fallible;
 
 /// How a server is configured.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -127,8 +126,7 @@ fn write_configurations(dir: &Path) -> Fallible<()> {
 }
 
 struct Server {
-    child: Child,
-    address: SocketAddr,
+    process: support::Server,
     /// How clients encrypt, if they do.
     tls: Option<Arc<ClientConfig>>,
     /// The files of its configuration.
@@ -146,48 +144,20 @@ struct Target {
 
 impl Server {
     fn start(setup: Setup) -> Fallible<Server> {
-        let binary = std::env::var("NATS_SERVER_BIN")
-            .unwrap_or_else(|_| env!("CARGO_BIN_EXE_nats-server").to_owned());
-        let address = free_address()?;
-        let port = address.port().to_string();
         let dir = tempfile::tempdir()?;
         let certificates = Certificates::new()?;
         certificates.write(dir.path())?;
-        let config = dir.path().join("server.conf");
-        std::fs::write(&config, setup.text(dir.path()))?;
         let tls = if setup == Setup::Tls { Some(certificates.client()?) } else { None };
-        let child = Command::new(binary)
-            .args(["-a", "127.0.0.1", "-p", &port, "-c"])
-            .arg(&config)
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()?;
-        let server = Server { child, address, tls, _dir: dir };
-        let until = Instant::now() + Duration::from_secs(10);
-        while TcpStream::connect(address).is_err() {
-            if Instant::now() > until {
-                return Err("the server does not listen".into());
-            }
-            thread::sleep(Duration::from_millis(5));
-        }
-        Ok(server)
+        let process = support::Server::without_jetstream(&setup.text(dir.path()))?;
+        Ok(Server { process, tls, _dir: dir })
     }
 
     fn target(&self) -> Target {
-        Target { address: self.address, tls: self.tls.clone(), user: None }
+        Target { address: self.process.address, tls: self.tls.clone(), user: None }
     }
 
     fn target_of(&self, user: &'static str) -> Target {
         Target { user: Some(user), ..self.target() }
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        // The process may have ended by itself; then there is nothing to stop.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 
@@ -406,11 +376,11 @@ fn main() -> Fallible<()> {
             continue;
         }
         let server = Server::start(setup)?;
-        let cpu = cpu_seconds(&server.child);
+        let cpu = server.process.cpu();
         let begin = Instant::now();
         let messages = run(&server, if brief { 1 } else { 20 })? as f64;
         let seconds = begin.elapsed().as_secs_f64();
-        let used = cpu_seconds(&server.child) - cpu;
+        let used = server.process.cpu() - cpu;
         println!("{name:<44} {:>14.0} {:>16.3}", messages / seconds, used * 1e6 / messages);
     }
     Ok(())

@@ -13,60 +13,10 @@
 mod support;
 
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpStream};
-use std::process::{Child, Command, Stdio};
+use std::net::TcpStream;
 use std::thread;
 use std::time::{Duration, Instant};
-use support::{Fallible, cpu_seconds, free_address, resident_kib};
-
-struct Server {
-    child: Child,
-    address: SocketAddr,
-    _dir: tempfile::TempDir,
-}
-
-fn wait_for_listener(address: SocketAddr) -> Fallible<()> {
-    let until = Instant::now() + Duration::from_secs(10);
-    while TcpStream::connect(address).is_err() {
-        if Instant::now() > until {
-            return Err("the server does not listen".into());
-        }
-        thread::sleep(Duration::from_millis(5));
-    }
-    Ok(())
-}
-
-impl Server {
-    fn start(config: &str) -> Fallible<Server> {
-        let binary = std::env::var("NATS_SERVER_BIN")
-            .unwrap_or_else(|_| env!("CARGO_BIN_EXE_nats-server").to_owned());
-        let (address, dir) = (free_address()?, tempfile::tempdir()?);
-        let path = dir.path().join("server.conf");
-        std::fs::write(&path, format!("listen: \"{address}\"\n{config}"))?;
-        let mut command = Command::new(binary);
-        command.arg("-c").arg(path).stdin(Stdio::null()).stdout(Stdio::null());
-        let child = command.stderr(Stdio::null()).spawn()?;
-        let server = Server { child, address, _dir: dir };
-        wait_for_listener(address)?;
-        Ok(server)
-    }
-
-    fn cpu(&self) -> f64 {
-        cpu_seconds(&self.child)
-    }
-
-    fn resident_kib(&self) -> f64 {
-        resident_kib(&self.child) as f64
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        // The process may have ended by itself; then there is nothing to stop.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-}
+use support::{Fallible, Server, free_address};
 
 /// Two servers that are connected in that way. Behind a `+` stands the mode of compression.
 fn pair(way: &str) -> Fallible<[Server; 2]> {
@@ -85,7 +35,7 @@ fn pair(way: &str) -> Fallible<[Server; 2]> {
             ),
         ],
     };
-    Ok([Server::start(&configs[0])?, Server::start(&configs[1])?])
+    Ok([Server::without_jetstream(&configs[0])?, Server::without_jetstream(&configs[1])?])
 }
 
 fn contains(bytes: &[u8], part: &[u8]) -> bool {
@@ -240,7 +190,9 @@ fn longest_wait(server: &Server, work: impl FnOnce() -> Fallible<()> + Send) -> 
 /// How long a new server takes to hear of all subscriptions.
 fn interest(count: usize) -> Fallible<String> {
     let at = free_address()?;
-    let first = Server::start(&format!("cluster {{ name: C, listen: \"{at}\", pool_size: 1 }}"))?;
+    let first = Server::without_jetstream(&format!(
+        "cluster {{ name: C, listen: \"{at}\", pool_size: 1 }}"
+    ))?;
     let mut client = Client::open(&first)?;
     let mut lines = String::new();
     for n in 0..count {
@@ -256,7 +208,7 @@ fn interest(count: usize) -> Fallible<String> {
     let begun = Instant::now();
     let mut second = None;
     let arrival = || -> Fallible<()> {
-        let second = second.insert(Server::start(&config)?);
+        let second = second.insert(Server::without_jetstream(&config)?);
         // Subscriptions arrive in no particular order: the last of these comes within the last
         // percent.
         for n in (0..count).step_by(count / 200) {
@@ -282,9 +234,9 @@ fn interest(count: usize) -> Fallible<String> {
 /// The memory of leafnodes that do nothing, and their CPU time.
 fn leafnodes(count: usize) -> Fallible<String> {
     let at = free_address()?;
-    let hub = Server::start(&format!("leafnodes {{ listen: \"{at}\" }}"))?;
+    let mut hub = Server::without_jetstream(&format!("leafnodes {{ listen: \"{at}\" }}"))?;
     // The port for clients is opened first.
-    wait_for_listener(at)?;
+    hub.wait_for_listener(at)?;
     let connect = |n: usize| -> Fallible<TcpStream> {
         let mut socket = TcpStream::connect(at)?;
         socket.write_all(format!("CONNECT {{\"name\":\"edge{n}\"}}\r\nPING\r\n").as_bytes())?;
@@ -298,9 +250,9 @@ fn leafnodes(count: usize) -> Fallible<String> {
         Ok(socket)
     };
     let _first: Vec<TcpStream> = (0..10).map(connect).collect::<Fallible<_>>()?;
-    let before = hub.resident_kib();
+    let before = hub.resident() as f64;
     let _sockets: Vec<TcpStream> = (10..10 + count).map(connect).collect::<Fallible<_>>()?;
-    let each = (hub.resident_kib() - before) / count as f64;
+    let each = (hub.resident() as f64 - before) / count as f64;
     let cpu = hub.cpu();
     thread::sleep(Duration::from_secs(3));
     Ok(format!("{each:.1} KiB each, {:.2} s CPU in 3 s", hub.cpu() - cpu))

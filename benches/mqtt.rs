@@ -15,11 +15,10 @@ use socket2::{Domain, Socket, Type};
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::ops::Range;
-use std::process::{Child, Command, Stdio};
-use std::sync::Arc;
+use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
-use support::{Fallible, cpu_seconds, free_address, resident_kib};
+use support::{Fallible, Server, free_address};
 
 /// Devices that connect at the same time.
 const MAX_CONNECTING: usize = 100;
@@ -29,66 +28,14 @@ const RESERVED_FILES: usize = 500;
 /// cache of session records, and the allocator has returned the free pages.
 const IDLE_FOR: Duration = Duration::from_secs(25);
 
-struct Server {
-    child: Child,
-    address: SocketAddr,
-    dir: Arc<tempfile::TempDir>,
-}
-
-impl Server {
-    fn start() -> Fallible<Server> {
-        Server::start_in(Arc::new(tempfile::tempdir()?))
-    }
-
-    /// Ends it as an operator does, and starts it again with what it has stored.
-    fn restart(mut self) -> Fallible<Server> {
-        Command::new("kill").arg(self.child.id().to_string()).status()?;
-        self.child.wait()?;
-        Server::start_in(self.dir.clone())
-    }
-
-    fn start_in(dir: Arc<tempfile::TempDir>) -> Fallible<Server> {
-        let binary = std::env::var("NATS_SERVER_BIN")
-            .unwrap_or_else(|_| env!("CARGO_BIN_EXE_nats-server").to_owned());
-        let address = free_address()?;
-        let config = dir.path().join("server.conf");
-        let store = dir.path().join("store");
-        std::fs::write(
-            &config,
-            format!(
-                "server_name: bench\nlisten: \"127.0.0.1:-1\"\nmqtt {{ listen: \"{address}\" }}\n\
-                 jetstream {{ store_dir: {store:?} }}\n"
-            ),
-        )?;
-        let child = Command::new(binary)
-            .arg("-c")
-            .arg(&config)
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()?;
-        let server = Server { child, address, dir };
-        let until = Instant::now() + Duration::from_secs(60);
-        while TcpStream::connect(address).is_err() {
-            if Instant::now() > until {
-                return Err("the server does not listen".into());
-            }
-            thread::sleep(Duration::from_millis(5));
-        }
-        Ok(server)
-    }
-
-    /// CPU seconds used, and resident KiB.
-    fn usage(&self) -> (f64, f64) {
-        (cpu_seconds(&self.child), resident_kib(&self.child) as f64)
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
+/// Starts a server whose `address` is its MQTT port.
+fn start(dir: &Path) -> Fallible<Server> {
+    let address = free_address()?;
+    let config = format!(
+        "server_name: bench\nlisten: \"127.0.0.1:-1\"\nmqtt {{ listen: \"{address}\" }}\n\
+         jetstream {{ store_dir: {dir:?} }}\n"
+    );
+    Server::launch(dir, address, &config)
 }
 
 fn packet(first: u8, parts: &[&[u8]]) -> Vec<u8> {
@@ -190,26 +137,28 @@ impl Fleet {
 fn idle(server: &Server, fleet: Fleet, rest: Duration) -> Fallible<f64> {
     // The first client makes the server create its streams.
     drop(connect(server.address, fleet.count)?);
-    let (_, before) = server.usage();
+    let before = server.resident() as f64;
     let streams = fleet.connect(server.address, false)?;
     thread::sleep(rest);
-    Ok((server.usage().1 - before) / streams.len() as f64)
+    Ok((server.resident() as f64 - before) / streams.len() as f64)
 }
 
 /// Sessions with a subscription of QoS 1 each: how long they take to begin, and to be back after a
 /// restart.
 fn sessions(count: usize) -> Fallible<()> {
-    let (server, fleet) = (Server::start()?, Fleet::new(count, 1)?);
+    let dir = tempfile::tempdir()?;
+    let (server, fleet) = (start(dir.path())?, Fleet::new(count, 1)?);
     let began = Instant::now();
     let streams = fleet.connect(server.address, false)?;
-    let (took, cpu) = (began.elapsed().as_secs_f64(), server.usage().0);
+    let (took, cpu) = (began.elapsed().as_secs_f64(), server.cpu());
     println!("{count} sessions: connected in {took:.1} s, {cpu:.1} s of CPU; {} stay", fleet.kept);
     let stopped = Instant::now();
-    let server = server.restart()?;
+    server.stop()?;
+    let server = start(dir.path())?;
     drop(streams);
     let ready = stopped.elapsed().as_secs_f64();
     let _streams = fleet.connect(server.address, true)?;
-    let (back, cpu) = (stopped.elapsed().as_secs_f64(), server.usage().0);
+    let (back, cpu) = (stopped.elapsed().as_secs_f64(), server.cpu());
     println!(
         "{count} sessions: ready {ready:.1} s and all back {back:.1} s after SIGTERM, {cpu:.1} s of CPU"
     );
@@ -226,7 +175,8 @@ fn main() -> Fallible<()> {
         let name = format!("idle/qos{qos}");
         if is_wanted(&name) {
             let (count, rest) = if brief { (10, Duration::ZERO) } else { (10_000, IDLE_FOR) };
-            let kib = idle(&Server::start()?, Fleet::new(count, qos)?, rest)?;
+            let dir = tempfile::tempdir()?;
+            let kib = idle(&start(dir.path())?, Fleet::new(count, qos)?, rest)?;
             println!("{name:<28} {kib:>10.2} KiB each");
         }
     }

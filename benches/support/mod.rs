@@ -48,6 +48,7 @@ pub struct Server {
     pub address: SocketAddr,
     /// How long it took to be ready.
     pub start: Duration,
+    own_dir: Option<tempfile::TempDir>,
 }
 
 impl Server {
@@ -58,12 +59,30 @@ impl Server {
 
     /// A server with JetStream and more configuration. Returns when it listens.
     pub fn start_with(dir: &Path, address: SocketAddr, config: &str) -> Fallible<Server> {
-        let binary = std::env::var("NATS_SERVER_BIN")
-            .unwrap_or_else(|_| env!("CARGO_BIN_EXE_nats-server").to_owned());
         let sync = std::env::var("BENCH_SYNC").map(|sync| format!("sync_interval: {sync:?}"));
         let store = format!("store_dir: {dir:?}, {}", sync.unwrap_or_default());
+        Server::launch(
+            dir,
+            address,
+            &format!("listen: \"{address}\"\njetstream {{ {store} }}\n{config}"),
+        )
+    }
+
+    /// A server without JetStream, in a directory of its own.
+    pub fn without_jetstream(config: &str) -> Fallible<Server> {
+        let (address, dir) = (free_address()?, tempfile::tempdir()?);
+        let mut server =
+            Server::launch(dir.path(), address, &format!("listen: \"{address}\"\n{config}"))?;
+        server.own_dir = Some(dir);
+        Ok(server)
+    }
+
+    /// A server with exactly this configuration. Returns when it listens on `address`.
+    pub fn launch(dir: &Path, address: SocketAddr, config: &str) -> Fallible<Server> {
+        let binary = std::env::var("NATS_SERVER_BIN")
+            .unwrap_or_else(|_| env!("CARGO_BIN_EXE_nats-server").to_owned());
         let file = dir.join("server.conf");
-        std::fs::write(&file, format!("listen: \"{address}\"\njetstream {{ {store} }}\n{config}"))?;
+        std::fs::write(&file, config)?;
         let began = Instant::now();
         let child = Command::new(binary)
             .arg("-c")
@@ -72,16 +91,23 @@ impl Server {
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()?;
-        let mut server = Server { child, address, start: Duration::ZERO };
+        let mut server = Server { child, address, start: Duration::ZERO, own_dir: None };
+        server.wait_for_listener(address)?;
+        server.start = began.elapsed();
+        Ok(server)
+    }
+
+    /// Returns when the server accepts connections on `address`.
+    pub fn wait_for_listener(&mut self, address: SocketAddr) -> Fallible<()> {
+        let began = Instant::now();
         while TcpStream::connect(address).is_err() {
-            server.check_running()?;
+            self.check_running()?;
             if began.elapsed() > Duration::from_secs(600) {
                 return Err("the server does not listen".into());
             }
             thread::sleep(Duration::from_millis(1));
         }
-        server.start = began.elapsed();
-        Ok(server)
+        Ok(())
     }
 
     /// Fails if the process has ended.

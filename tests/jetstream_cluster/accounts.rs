@@ -1,8 +1,8 @@
 //! Accounts in a cluster: claims that are loaded on demand, limits by tier, imports, reloads.
 
-use crate::harness::{ACCOUNTS, Client, Cluster, Layout, TIMEOUT, error_code, eventually};
 use nats_base::jwt::account::JetStreamLimits;
 use serde_json::{Value, json};
+use support::harness::{ACCOUNTS, Client, Cluster, Layout, TIMEOUT, error_code, eventually};
 use support::realm::{Realm, Tenant};
 
 fn tier(disk_storage: i64, streams: i64) -> JetStreamLimits {

@@ -1,10 +1,10 @@
 //! Requests, deliveries and acknowledgements that cross gateways, accounts, leafnodes and domains.
 
 use crate::domains::{BOTH_ACCOUNTS, hub, leaves, remotes};
-use crate::harness::{ACCOUNTS, Client, Cluster, Layout, Message, Port, error_code, eventually};
 use serde_json::{Value, json};
 use std::time::Duration;
 use support::Server;
+use support::harness::{ACCOUNTS, Client, Cluster, Layout, Message, Port, error_code, eventually};
 
 /// One attempt of a request, which may be lost while interest is on its way.
 fn attempt(client: &mut Client, subject: &str, body: &str) -> Result<Message, &'static str> {

@@ -1,8 +1,8 @@
 //! The API in a cluster: who answers, and with what.
 
-use crate::harness::{ACCOUNTS, Cluster, Layout, error_code, eventually};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
+use support::harness::{ACCOUNTS, Cluster, Layout, error_code, eventually};
 
 fn stream(name: &str, replicas: usize) -> Value {
     json!({ "name": name, "num_replicas": replicas })

@@ -1,7 +1,7 @@
 //! A cluster grows: replicas move to the new servers on request.
 
-use crate::harness::{Client, Cluster, Workload, assert_contains, eventually};
 use serde_json::{Value, json};
+use support::harness::{Client, Cluster, Workload, assert_contains, eventually};
 
 /// Waits until at most `moves` remain. Each move has the whole timeout.
 fn wait_for_remaining(system: &mut Client, moves: u64) -> Value {

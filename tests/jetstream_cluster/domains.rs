@@ -1,9 +1,9 @@
 //! One JetStream over gateways and leafnodes, and several side by side.
 
-use crate::harness::{Client, Cluster, Layout, Port, error_code, eventually};
 use serde_json::{Value, json};
 use std::time::Duration;
 use support::DEADLINE;
+use support::harness::{Client, Cluster, Layout, Port, error_code, eventually};
 
 fn in_cluster(name: &str, replicas: usize, cluster: &str) -> Value {
     json!({ "name": name, "num_replicas": replicas, "placement": { "cluster": cluster } })
@@ -272,7 +272,7 @@ fn a_default_domain_sends_requests_from_a_leaf_cluster_with_its_own_jetstream_to
 #[test]
 fn leaders_leave_a_leafnode_whose_connection_is_down() {
     let (_hub, port) = hub("domain: hub");
-    let link = crate::harness::Proxy::to(port.address);
+    let link = support::harness::Proxy::to(port.address);
     let migrating = remotes(
         &port,
         &[("a", "A")],

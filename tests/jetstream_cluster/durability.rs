@@ -1,12 +1,12 @@
 //! Nothing acknowledged is lost or doubled when real processes are killed, restarted and damaged
 //! under load.
 
-use crate::harness::{Client, Cluster, eventually};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
+use support::harness::{Client, Cluster, eventually};
 
 const STREAM: &str = "S";
 /// Between two publishes of a producer. It bounds what has to be read back after a slow restart.

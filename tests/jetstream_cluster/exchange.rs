@@ -3,7 +3,7 @@
 //! The exchange replaces this server by itself. With `NATS_PEER_BIN` it begins on a cluster of that
 //! program, and goes back to it.
 
-use crate::harness::{Cluster, Layout, Workload, peer_programs};
+use support::harness::{Cluster, Layout, Workload, peer_programs};
 
 /// Replaces each server by this one, then by the other program again; `end` stops a server.
 fn exchange_and_go_back(start: fn(&Cluster) -> Workload, end: fn(&mut Cluster, usize)) {

@@ -1,7 +1,7 @@
 //! Dead letters and rate limits of streams that are on other servers (docs/extensions.md).
 
-use crate::harness::{Cluster, eventually};
 use serde_json::json;
+use support::harness::{Cluster, eventually};
 
 #[test]
 fn dead_letters_and_rate_limits_cross_servers() {

@@ -5,11 +5,11 @@
 
 mod seeded;
 
-use crate::harness::{Cluster, Disk, Layout, Workload, eventually, is_wanted};
 use serde_json::{Value, json};
 use std::os::unix::fs::PermissionsExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
+use support::harness::{Cluster, Disk, Layout, Workload, eventually, is_wanted};
 
 #[test]
 #[ignore = "long"]

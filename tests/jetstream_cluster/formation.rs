@@ -1,7 +1,7 @@
 //! Servers form a cluster, and keep it over faults.
 
-use crate::harness::Cluster;
 use serde_json::json;
+use support::harness::Cluster;
 
 #[test]
 fn three_servers_replicate_a_stream_and_survive_a_kill_of_its_leader() {

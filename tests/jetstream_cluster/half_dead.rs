@@ -1,7 +1,7 @@
 //! Faults that close no connection, or only one: work goes on without an operator.
 
-use crate::harness::Cluster;
 use serde_json::json;
+use support::harness::Cluster;
 
 #[test]
 fn a_server_without_a_route_to_the_leader_reaches_its_successor() {

@@ -1,8 +1,8 @@
 //! What a worker sees while its consumer changes leaders.
 
-use crate::harness::{Client, Cluster};
 use serde_json::json;
 use std::sync::atomic::{AtomicBool, Ordering};
+use support::harness::{Client, Cluster};
 
 const NEXT: &str = "$JS.API.CONSUMER.MSG.NEXT.S.c";
 

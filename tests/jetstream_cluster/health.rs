@@ -1,7 +1,7 @@
 //! `/healthz` and `HEALTHZ` in a cluster.
 
-use crate::harness::{Cluster, eventually};
 use serde_json::{Value, json};
+use support::harness::{Cluster, eventually};
 
 /// Waits until a server is healthy.
 #[track_caller]

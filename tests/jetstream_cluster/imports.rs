@@ -2,9 +2,9 @@
 
 use crate::across_links::single_leaf;
 use crate::domains::remotes;
-use crate::harness::{Client, Cluster, Layout, Port, eventually};
 use serde_json::{Value, json};
 use std::time::Duration;
+use support::harness::{Client, Cluster, Layout, Port, eventually};
 
 /// The accounts `A` and `V` with these exports and imports.
 fn accounts(mut a: Value, mut v: Value) -> String {

@@ -1,9 +1,9 @@
 //! What a tenant sends must not reach other accounts, the links or the meta group (SECURITY.md).
 
 use crate::domains::{leaves, remotes};
-use crate::harness::{Client, Cluster, Layout, Port, TIMEOUT, error_code, eventually};
 use serde_json::{Value, json};
 use support::Wire;
+use support::harness::{Client, Cluster, Layout, Port, TIMEOUT, error_code, eventually};
 use support::mqtt_wire::Hello;
 
 /// `A` is the tenant and `V` the victim. Each has a service that the other imports.

@@ -1,9 +1,9 @@
 //! Larger layouts: several leaf clusters, a super-cluster with an operator, encrypted logs.
 
 use crate::domains::{BOTH_ACCOUNTS, hub, leaves, remotes};
-use crate::harness::{Client, Cluster, Layout, Port, error_code, eventually};
 use nats_base::jwt::account::JetStreamLimits;
 use serde_json::{Value, json};
+use support::harness::{Client, Cluster, Layout, Port, error_code, eventually};
 use support::realm::{Realm, Tenant};
 
 /// Repeats the creation of a stream until its cluster is known and has taken it.

@@ -2,13 +2,13 @@
 
 use crate::across_links::single_leaf;
 use crate::domains::{BOTH_ACCOUNTS, hub, leaves, remotes};
-use crate::harness::{
-    ACCOUNTS, Client, Cluster, Layout, Port, Proxy, assert_error, eventually, run_cases,
-};
 use crate::super_cluster::{plan, try_create};
 use serde_json::{Value, json};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+use support::harness::{
+    ACCOUNTS, Client, Cluster, Layout, Port, Proxy, assert_error, eventually, run_cases,
+};
 
 fn listening(port: &Port) -> String {
     format!("leafnodes {{ listen: \"{}\", no_advertise: true }}\n", port.address)

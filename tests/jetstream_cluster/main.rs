@@ -1,6 +1,4 @@
-//! Clustered JetStream with real processes. See [`harness`] for how a test gets a cluster.
-
-mod harness;
+//! Clustered JetStream with real processes. See [`support::harness`] for how a test gets a cluster.
 
 mod exchange;
 

@@ -1,8 +1,8 @@
 //! Servers join and leave the meta group, lose their disks, and restart.
 
-use crate::harness::{Cluster, Layout, error_code, eventually};
 use serde_json::{Value, json};
 use std::path::PathBuf;
+use support::harness::{Cluster, Layout, error_code, eventually};
 
 fn stream(name: &str, replicas: usize) -> Value {
     json!({ "name": name, "num_replicas": replicas })

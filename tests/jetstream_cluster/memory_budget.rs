@@ -1,8 +1,8 @@
 //! The memory of real servers follows the formula of docs/sizing.md.
 
-use crate::harness::{Cluster, Layout};
 use serde_json::json;
 use support::Server;
+use support::harness::{Cluster, Layout};
 
 const MIB: u64 = 1 << 20;
 const BUDGET: u64 = 16 * MIB;

@@ -9,13 +9,13 @@
 //! cluster, this server becomes the meta leader when such changes have waited for [`STALL`], and
 //! must then finish them without a loss. All other operations must succeed under any meta leader.
 
-use crate::harness::{Client, Cluster, Layout, eventually, is_wanted, payloads, peer_programs};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::io::Read;
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
+use support::harness::{Client, Cluster, Layout, eventually, is_wanted, payloads, peer_programs};
 
 /// Between two messages of the publisher.
 const PACE: Duration = Duration::from_millis(500);

@@ -1,9 +1,9 @@
 //! What `/jsz`, `/raftz`, `/varz`, `STATSZ` and the metrics show of a cluster.
 
-use crate::harness::{Client, Cluster, eventually};
 use crate::health::wait_until_healthy;
 use serde_json::{Value, json};
 use std::time::Duration;
+use support::harness::{Client, Cluster, eventually};
 
 /// A cluster with the stream `S` and its consumer `c` on all three servers. Of 10 messages, 4 were
 /// delivered and the first 2 acknowledged.

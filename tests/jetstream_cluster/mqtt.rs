@@ -1,8 +1,8 @@
 //! MQTT sessions and retained messages in a cluster.
 
 use crate::domains::{BOTH_ACCOUNTS, hub, leaves, remotes};
-use crate::harness::{Cluster, Layout, eventually};
 use serde_json::{Value, json};
+use support::harness::{Cluster, Layout, eventually};
 use support::mqtt_wire::{Device, Hello, Message};
 
 fn start(size: usize, options: &str) -> Cluster {

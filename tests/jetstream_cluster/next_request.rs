@@ -1,9 +1,9 @@
 //! When a server says "done" or "healthy", the next request works: at once, at the first attempt,
 //! and through another server.
 
-use crate::harness::{Client, Cluster, Message, error_code};
 use serde_json::{Value, json};
 use std::time::Duration;
+use support::harness::{Client, Cluster, Message, error_code};
 
 /// A client of each server. Every request goes through the next one, and none is repeated.
 struct Clients {

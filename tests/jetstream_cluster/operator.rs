@@ -1,13 +1,13 @@
 //! Clusters in operator mode: tiers, new claims, expiry, and servers without JetStream.
 
-use crate::harness::{
-    Client, Cluster, Layout, assert_contains, assert_error, error_code, eventually, merged,
-};
 use crate::super_cluster::outages::assert_interest_only_after_reconnects;
 use crate::super_cluster::{durable, in_region, plan, try_create, wait_until_in};
 use nats_base::jwt::account::JetStreamLimits;
 use serde_json::{Value, json};
 use std::sync::atomic::Ordering;
+use support::harness::{
+    Client, Cluster, Layout, assert_contains, assert_error, error_code, eventually, merged,
+};
 use support::realm::{Realm, Tenant, now};
 
 /// A directory whose periodic synchronisation no test lives to see.

@@ -1,8 +1,8 @@
 //! Streams and consumers change their peers: scaling, moving, removal and evacuation.
 
-use crate::harness::{Client, Cluster, Layout, error_code, eventually};
 use serde_json::{Value, json};
 use std::sync::mpsc::{TryRecvError, channel};
+use support::harness::{Client, Cluster, Layout, error_code, eventually};
 
 fn config(replicas: usize) -> Value {
     json!({ "name": "S", "subjects": ["s"], "num_replicas": replicas })

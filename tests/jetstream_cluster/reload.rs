@@ -1,8 +1,8 @@
 //! After a reload, a member of a cluster serves its clients as it would after a restart.
 
-use crate::harness::{Cluster, Layout, eventually};
 use nats_base::jwt::account::JetStreamLimits;
 use serde_json::json;
+use support::harness::{Cluster, Layout, eventually};
 use support::realm::{Realm, Tenant};
 
 /// Whether requests were passed on was decided once, at the start.

@@ -1,7 +1,7 @@
 //! `/statusz`, the figures of the status page, in a cluster.
 
-use crate::harness::{Cluster, Layout, assert_contains};
 use serde_json::{Value, json};
+use support::harness::{Cluster, Layout, assert_contains};
 
 /// Waits until a selection of a server's figures has these members.
 #[track_caller]

@@ -3,10 +3,6 @@
 //! With `NATS_PEER_BIN`, exports are restored into that program too, and with `NATS_PEERS=0,1,2` it
 //! writes the directories.
 
-use crate::harness::{
-    Client, Cluster, Layout, TIMEOUT, assert_contains, contains, error_code, eventually, payloads,
-    peer_programs,
-};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,6 +10,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::SystemTime;
 use support::Server;
+use support::harness::{
+    Client, Cluster, Layout, TIMEOUT, assert_contains, contains, error_code, eventually, payloads,
+    peer_programs,
+};
 
 /// A server's store directory, and a working directory with its configuration.
 struct Store {

@@ -1,8 +1,8 @@
 //! `cluster_traffic`, replication in the statistics of accounts, and flow control.
 
-use crate::harness::{ACCOUNTS, Client, Cluster, Layout, eventually};
 use nats_base::jwt::account::JetStreamLimits;
 use serde_json::{Value, json};
+use support::harness::{ACCOUNTS, Client, Cluster, Layout, eventually};
 use support::realm::{Realm, Tenant};
 
 /// Waits until the groups of `owner` replicate in `account` on all servers.

@@ -1,11 +1,11 @@
 //! Starting on the store directories of earlier releases. `data/README.md` says what is in them.
 
-use crate::harness::{Client, Cluster, Layout, error_code, eventually};
 use crate::mqtt::connect;
 use data_encoding::BASE64;
 use serde_json::{Value, json};
 use std::path::Path;
 use std::process::Command;
+use support::harness::{Client, Cluster, Layout, error_code, eventually};
 use support::mqtt_wire::Hello;
 
 /// Where version 0.1 keeps its journal.

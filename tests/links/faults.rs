@@ -3,16 +3,15 @@
 
 use crate::script::{Actor, listening, play};
 use crate::servers::{Member, cluster, config};
-use crate::tcp_proxy::{HOLDS, Line, PASSES};
-use std::sync::atomic::Ordering;
+use support::harness::Proxy;
 use support::{Server, Wire, wait_until};
 
 /// Two servers with a route over a line.
-fn over_a_line(options: &str) -> (Member, Member, Line) {
+fn over_a_line(options: &str) -> (Member, Member, Proxy) {
     // Without an address of its own in what it tells, the other one would be connected to directly.
     let first = Member::start(&config(&[], options, ""));
-    let line = Line::to(first.routes);
-    let second = Member::start(&config(&[line.at], options, ""));
+    let line = Proxy::to(first.routes);
+    let second = Member::start(&config(&[line.address], options, ""));
     first.wait_for_peers(1);
     (first, second, line)
 }
@@ -27,13 +26,13 @@ fn a_line_cut_in_the_middle_of_a_message_loses_that_one_and_comes_back() {
     let mut publisher = second.client("");
     let body = "x".repeat(100_000);
     for cut_after in [10, 5_000, 60_000] {
-        line.cut_after.store(cut_after, Ordering::Relaxed);
+        line.cut_after(Some(cut_after));
         publisher.send(format!("PUB foo 100000\r\n{body}\r\n"));
         publisher.sync();
         first.wait_for_peers(0);
         // Until it notices the cut, this one still shows the interest of the former connection.
         second.wait_for_peers(0);
-        line.cut_after.store(usize::MAX, Ordering::Relaxed);
+        line.cut_after(None);
         second.wait_for_interest("foo", 1);
         publisher.send("PUB foo 2\r\nok\r\n");
         assert_eq!(subscriber.message(), ("MSG foo 1 2".to_owned(), b"ok".to_vec()), "{cut_after}");
@@ -46,12 +45,10 @@ fn a_line_that_is_dead_in_one_direction_is_noticed_and_made_anew() {
     for way in [0, 1] {
         let (first, second, line) =
             over_a_line("pool_size: -1, ping_interval: \"100ms\", ping_max: 2");
-        let before = line.connections.load(Ordering::Relaxed);
-        line.ways[way].store(HOLDS, Ordering::Relaxed);
-        wait_until("another connection", || {
-            (line.connections.load(Ordering::Relaxed) > before).then_some(())
-        });
-        line.ways[way].store(PASSES, Ordering::Relaxed);
+        let before = line.connections();
+        line.stall_direction(way);
+        wait_until("another connection", || (line.connections() > before).then_some(()));
+        line.heal();
         first.wait_for_peers(1);
         second.wait_for_peers(1);
     }
@@ -65,7 +62,7 @@ fn interest_is_the_same_after_a_line_was_cut_while_it_changed() {
         for sid in 0..500 {
             client.send(format!("SUB s.{} {sid}\r\n", sid % 100 + round));
         }
-        line.cut();
+        line.close_oldest(usize::MAX);
         for sid in 0..500 {
             client.send(format!("UNSUB {sid}\r\n"));
         }

@@ -48,5 +48,4 @@ mod servers;
 mod stalls;
 mod super_cluster;
 mod system;
-mod tcp_proxy;
 mod topology;

@@ -2,10 +2,6 @@
 //! `docs/internals/swarm.md` explains the variables: `SEEDS`, `WITH`, `PROGRAM`, `SHRINK`, `JOBS`
 //! and `SIMULATION_LOG`.
 
-#[path = "../jetstream_cluster/harness/mod.rs"]
-#[allow(unused_imports, unused_macros)]
-mod harness;
-
 mod clients;
 mod file_size;
 mod mqtt;

@@ -70,7 +70,7 @@ impl Processes {
             notes: Vec::new(),
             contents: BTreeMap::new(),
         };
-        crate::harness::eventually("the links", || processes.reach(0));
+        support::harness::eventually("the links", || processes.reach(0));
         processes
     }
 

@@ -4,11 +4,11 @@
 //! sessions. Every link between two servers passes through a proxy.
 
 use crate::file_size;
-use crate::harness::{Cluster, Layout, Port, Proxy};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
+use support::harness::{Cluster, Layout, Port, Proxy};
 use swarm::{Edge, Fault, Setup};
 
 /// The prefix under which `GUEST` imports `$JS.API.`.

@@ -3,13 +3,13 @@
 //! A seed decides the faults, their targets and their lengths. It does not decide how the processes
 //! are scheduled or where streams are placed, so a failure may need several runs to show again.
 
-use crate::harness::{Client, Cluster, Layout, Workload, error_code, eventually, is_wanted};
 use jetstream_util::random::Random;
 use jetstream_util::seeds;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::panic::catch_unwind;
 use std::time::{Duration, Instant};
+use support::harness::{Client, Cluster, Layout, Workload, error_code, eventually, is_wanted};
 
 /// One more than the replicas of a stream, so that they can move.
 const SERVERS: usize = 4;

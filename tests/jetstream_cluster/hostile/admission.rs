@@ -13,9 +13,9 @@ mod system;
 use super::connection::Connection;
 use crate::across_links::single_leaf;
 use crate::domains::remotes;
-use crate::harness::{Client, Cluster, Layout, Port, error_code, eventually};
 use jetstream_api::admission::{Cause, Receiver};
 use serde_json::{Value, json};
+use support::harness::{Client, Cluster, Layout, Port, error_code, eventually};
 
 /// How the attacker's account reaches the victim's account `V`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,12 +1,12 @@
 //! Connections of the tenant. The server may refuse, ignore or close them at any time.
 
 use super::values::bytes;
-use crate::harness::{Message, TIMEOUT};
 use serde_json::{Value, json};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use support::harness::{Message, TIMEOUT};
 
 /// How long the tenant waits for something that may never come. No verdict depends on it.
 const SILENCE: Duration = Duration::from_millis(1_500);

@@ -7,13 +7,13 @@
 
 use super::connection::Connection;
 use crate::domains::{leaves, remotes};
-use crate::harness::{Client, Cluster, Layout, Message, Port, error_code, eventually};
 use nats_base::identity::name_hash;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use support::Server;
+use support::harness::{Client, Cluster, Layout, Message, Port, error_code, eventually};
 use support::mqtt_wire::{self, Device, Hello};
 
 pub const SERVERS: usize = 5;

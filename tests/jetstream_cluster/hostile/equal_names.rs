@@ -6,9 +6,9 @@
 
 use crate::across_links::single_leaf;
 use crate::domains::remotes;
-use crate::harness::{Client, Cluster, Layout, Port, eventually};
 use serde_json::{Value, json};
 use std::time::Duration;
+use support::harness::{Client, Cluster, Layout, Port, eventually};
 
 /// A get is lost if its receiver on another server has just unsubscribed.
 const RETRY_AFTER: Duration = Duration::from_secs(1);

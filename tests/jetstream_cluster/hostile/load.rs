@@ -3,10 +3,10 @@
 //! The oracle is an order, not a time: the victim, on the same shard, must finish a series of round
 //! trips before the tenant has half of its messages.
 
-use crate::harness::{Client, is_wanted};
 use serde_json::{Value, json};
 use std::time::Duration;
 use support::Server;
+use support::harness::{Client, is_wanted};
 
 const ACCOUNTS: &str = "accounts {
   SYS {}

@@ -4,9 +4,9 @@
 //! grown by about what the meter shows, so that no large part of the memory escapes the meter.
 
 use crate::across_links::single_leaf;
-use crate::harness::{Client, Cluster, Layout, Port, error_code, eventually};
 use serde_json::{Value, json};
 use support::Server;
+use support::harness::{Client, Cluster, Layout, Port, error_code, eventually};
 
 const MIB: u64 = 1 << 20;
 const LIMIT: u64 = 32 * MIB;

@@ -26,12 +26,12 @@ mod surfaces;
 mod tenant;
 mod values;
 
-use crate::harness::is_wanted;
 use deployment::Deployment;
 use jetstream_util::random::Random;
 use jetstream_util::seeds;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
+use support::harness::is_wanted;
 use surfaces::Surface;
 use tenant::{Target, Tenant};
 use values::Mutation;

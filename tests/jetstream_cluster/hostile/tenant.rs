@@ -6,10 +6,10 @@ use super::archives;
 use super::connection::{Connection, Socket};
 use super::deployment::{Addresses, EDGE, SERVERS, SMALL_LIMIT};
 use super::values::{bytes, number, text};
-use crate::harness::{Client, Message};
 use jetstream_util::random::Random;
 use nats_base::identity::name_hash;
 use serde_json::{Value, json};
+use support::harness::{Client, Message};
 use support::mqtt_wire::{self, Device, packet, variable};
 
 const MAX_PAYLOAD: usize = 1 << 20;

@@ -2,9 +2,9 @@
 
 use super::deployment::Side::{Far, Near};
 use super::{Case, Session};
-use crate::harness::{Message, assert_error, cases, eventually, merged};
 use serde_json::{Value, json};
 use std::time::Duration;
+use support::harness::{Message, assert_error, cases, eventually, merged};
 
 pub const CASES: &[Case] = &cases![
     keys_are_created_updated_and_read,

@@ -2,8 +2,8 @@
 
 use super::deployment::Side::{Far, Near};
 use super::{Case, Session};
-use crate::harness::{assert_contains, assert_error, cases};
 use serde_json::{Value, json};
+use support::harness::{assert_contains, assert_error, cases};
 
 pub const CASES: &[Case] = &cases![
     pulls_get_messages_under_their_own_subjects,

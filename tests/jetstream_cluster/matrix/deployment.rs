@@ -1,12 +1,12 @@
 //! The servers of each topology.
 
 use crate::domains::{leaves, remotes};
-use crate::harness::{Client, Cluster, Layout, Port, eventually, peer_program_of};
 use nats_base::jwt::account::JetStreamLimits;
 use serde_json::{Value, json};
 use std::sync::Once;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use support::harness::{Client, Cluster, Layout, Port, eventually, peer_program_of};
 use support::mqtt_wire::{Device, Hello};
 use support::realm::{Realm, Tenant};
 

@@ -2,8 +2,8 @@
 
 use super::deployment::Side::{Far, Near};
 use super::{Case, Session};
-use crate::harness::{cases, eventually};
 use std::time::Duration;
+use support::harness::{cases, eventually};
 
 pub const CASES: &[Case] = &cases![
     messages_arrive_once_and_in_order,

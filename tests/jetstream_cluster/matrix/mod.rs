@@ -12,9 +12,9 @@ mod mqtt;
 mod session;
 mod streams;
 
-use crate::harness::run_cases;
 use deployment::{Deployment, Topology};
 use session::Session;
+use support::harness::run_cases;
 
 type Case = (&'static str, fn(&mut Session<'_>));
 

@@ -2,7 +2,7 @@
 
 use super::deployment::Side::{self, Far, Near};
 use super::{Case, Session};
-use crate::harness::{cases, eventually};
+use support::harness::{cases, eventually};
 use support::mqtt_wire::{Device, Hello};
 
 pub const CASES: &[Case] = &cases![

@@ -1,8 +1,8 @@
 //! What a case works with: a client on the near side, and a name of its own.
 
 use super::deployment::{Deployment, Side};
-use crate::harness::{Client, Message, assert_contains, merged};
 use serde_json::{Value, json};
+use support::harness::{Client, Message, assert_contains, merged};
 
 /// Cases share their servers. In the subjects and JSON bodies that are given to a session, `%`
 /// stands for its name, which is also that of its stream.
@@ -117,7 +117,7 @@ impl<'a> Session<'a> {
         self.create_consumer(name, options);
         // The reply to the creation may overtake the interest in pulls, also on Go servers.
         let subject = self.client.api_subject(&format!("CONSUMER.MSG.NEXT.{}.{name}", self.name));
-        let reply = crate::harness::eventually("the consumer", || {
+        let reply = support::harness::eventually("the consumer", || {
             let wait = std::time::Duration::from_millis(500);
             let reply = self.client.try_request(&subject, &[], br#"{"no_wait":true}"#, wait);
             reply.filter(|reply| reply.status() != Some(503)).ok_or(String::new())

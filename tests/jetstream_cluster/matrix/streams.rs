@@ -2,8 +2,8 @@
 
 use super::deployment::Side::Near;
 use super::{Case, Session};
-use crate::harness::{assert_contains, assert_error, cases, eventually, merged};
 use serde_json::{Value, json};
+use support::harness::{assert_contains, assert_error, cases, eventually, merged};
 
 pub const CASES: &[Case] = &cases![
     a_stream_is_created_updated_listed_and_deleted,

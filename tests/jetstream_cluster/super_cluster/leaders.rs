@@ -1,8 +1,8 @@
 //! Step-downs with a placement.
 
 use super::{durable, in_region, start};
-use crate::harness::{Client, assert_error, eventually};
 use serde_json::{Value, json};
+use support::harness::{Client, assert_error, eventually};
 
 #[test]
 fn leaders_step_down_to_a_server_that_fits_the_placement() {

@@ -6,9 +6,9 @@ pub mod outages;
 mod placement;
 mod reading;
 
-use crate::harness::{Client, Cluster, Layout, merged, run_cases};
 use serde_json::{Value, json};
 use std::time::Duration;
+use support::harness::{Client, Cluster, Layout, merged, run_cases};
 
 /// Clusters of these sizes with 10 ms between them, which do not run yet. The second server of `C1`
 /// has the tags `region:C1`, `rack:1` and its name.

@@ -1,8 +1,8 @@
 //! Streams that move between servers and clusters.
 
 use super::{durable, ephemeral, in_region, run, start, wait_until_in};
-use crate::harness::{Cluster, assert_contains, assert_error, cases, merged};
 use serde_json::{Value, json};
+use support::harness::{Cluster, assert_contains, assert_error, cases, merged};
 
 #[test]
 fn streams_move_to_another_cluster() {

@@ -1,10 +1,10 @@
 //! Gateways, disks and whole clusters that are lost.
 
 use super::{durable, in_region, plan, start};
-use crate::harness::{
+use serde_json::{Value, json};
+use support::harness::{
     ACCOUNTS, Cluster, Layout, assert_contains, assert_error, eventually, merged,
 };
-use serde_json::{Value, json};
 
 #[test]
 fn clusters_of_one_server_keep_their_streams_and_resume_their_sources() {

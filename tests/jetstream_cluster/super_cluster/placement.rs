@@ -1,8 +1,8 @@
 //! Which cluster and which servers get a stream.
 
 use super::{durable, ephemeral, in_region, plan, start, try_create, wait_until_in};
-use crate::harness::{ACCOUNTS, Client, Layout, assert_error, eventually, merged};
 use serde_json::{Value, json};
+use support::harness::{ACCOUNTS, Client, Layout, assert_error, eventually, merged};
 
 fn tagged(name: &str, replicas: usize, tags: &[&str]) -> Value {
     json!({ "name": name, "num_replicas": replicas, "placement": { "tags": tags } })

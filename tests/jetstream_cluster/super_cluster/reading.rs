@@ -3,11 +3,11 @@
 use super::{durable, in_region, plan, run, start};
 use crate::across_links::single_leaf;
 use crate::domains::remotes;
-use crate::harness::{
-    ACCOUNTS, Client, Cluster, Layout, Port, assert_contains, cases, eventually, merged,
-};
 use serde_json::{Value, json};
 use std::time::Duration;
+use support::harness::{
+    ACCOUNTS, Client, Cluster, Layout, Port, assert_contains, cases, eventually, merged,
+};
 
 #[test]
 #[ignore = "long"]

@@ -41,14 +41,13 @@ mod ports;
 mod traffic;
 
 use crate::script::{Actor, play};
-use crate::tcp_proxy::{HOLDS, Line, PASSES};
 use config::Certificates;
 use ports::Ports;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{TcpListener, TcpStream};
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
+use support::harness::Proxy;
 use support::{DEADLINE, Server, Wire};
 
 /// Commands that run once for each name of a list.
@@ -95,7 +94,7 @@ pub struct Topology {
     variables: BTreeMap<String, String>,
     certificates: Option<Certificates>,
     ports: Ports,
-    lines: BTreeMap<String, Line>,
+    lines: BTreeMap<String, Proxy>,
     listeners: BTreeMap<String, TcpListener>,
     actors: BTreeMap<char, Actor>,
     remembered: BTreeMap<String, BTreeSet<u64>>,
@@ -174,9 +173,7 @@ impl Topology {
                 let lines = name.split(',').flat_map(|name| self.server(name).log_lines());
                 within(lines.filter(|line| line.contains(text)).count(), wanted)
             }),
-            "carried" => {
-                within(self.lines[name].carried.swap(0, Ordering::Relaxed), more).expect("bytes")
-            }
+            "carried" => within(self.lines[name].take_carried_bytes(), more).expect("bytes"),
             "size" => self.clients.set_size(name.parse().expect("bytes")),
             "let" => drop(self.set(name, more)),
             "start" | "reload" => {
@@ -244,20 +241,18 @@ impl Topology {
                 is_new.then_some(()).ok_or(format!("links {now:?}"))
             }),
             "line" => {
-                let line = Line::to(self.ports.address(more));
-                self.ports.stand_in(name, line.at);
+                let line = Proxy::to(self.ports.address(more));
+                self.ports.stand_in(name, line.address);
                 self.lines.insert(name.to_owned(), line);
             }
-            "cut" if more.is_empty() => self.lines[name].cut(),
-            "cut" => self.lines[name].cut_oldest(more.parse().expect("a count")),
+            "cut" if more.is_empty() => self.lines[name].close_oldest(usize::MAX),
+            "cut" => self.lines[name].close_oldest(more.parse().expect("a count")),
             "sockets" => eventually(|| differs(&connections(self.server(name)).to_string(), more)),
-            "hold" | "pass" => {
-                let state = if word == "hold" { HOLDS } else { PASSES };
-                self.lines[name].ways.iter().for_each(|way| way.store(state, Ordering::Relaxed));
-            }
+            "hold" => self.lines[name].stall(),
+            "pass" => self.lines[name].heal(),
             "delay" => {
                 let delay = more.parse().expect("milliseconds");
-                self.lines[name].delay_ms.store(delay, Ordering::Relaxed);
+                self.lines[name].throttle(std::time::Duration::from_millis(delay));
             }
             "listen" => {
                 let listener = TcpListener::bind("127.0.0.1:0").expect("a port");

@@ -3,6 +3,7 @@
 //! Everything waits for a condition with a deadline; nothing sleeps for a fixed time.
 
 pub mod certificates;
+pub mod harness;
 pub mod mqtt_wire;
 pub mod realm;
 pub mod responder;

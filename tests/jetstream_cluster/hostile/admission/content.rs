@@ -6,8 +6,8 @@
 use super::super::connection::Connection;
 use super::{Import, control, memory_stream, on_every_path};
 use crate::across_links::single_leaf;
-use crate::harness::{Client, Cluster, Port, error_code};
 use serde_json::{Value, json};
+use support::harness::{Client, Cluster, Port, error_code};
 
 /// The victim's key and schedule, which no import covers.
 const KEY: &str = "kv.cfg.b.key";

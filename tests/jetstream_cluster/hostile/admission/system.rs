@@ -1,7 +1,7 @@
 //! A system user who may only ping names the subjects of the cluster as reply subjects.
 
-use crate::harness::{Cluster, Layout};
 use serde_json::json;
+use support::harness::{Cluster, Layout};
 
 /// The reply subjects, with the number of refusals that each server counts for a ping of both
 /// servers. A server does not send its own answer below `$SYS.`, and elsewhere refuses both answers.

@@ -6,10 +6,10 @@ mod replies;
 mod servers;
 mod ways;
 
-use crate::harness::{Client, error_code, eventually};
 use nats_base::identity::name_hash;
 use serde_json::{Value, json};
 use servers::{ENTRIES, Servers, on_server, received, stored_as};
+use support::harness::{Client, error_code, eventually};
 use ways::{Attempt, Way};
 
 /// The payload of the message that restricted users must never get.

@@ -4,10 +4,10 @@
 use super::SECRET;
 use super::servers::{Servers, received};
 use super::ways::{Attempt, Way};
-use crate::harness::Client;
 use data_encoding::BASE64;
 use nats_base::identity::name_hash;
 use serde_json::{Value, json};
+use support::harness::Client;
 use support::mqtt_wire::{Device, Hello};
 
 /// The header of a staged message, which a device publishes on `private.forged` at its PUBREL.

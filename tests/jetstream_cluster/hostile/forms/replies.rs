@@ -1,9 +1,9 @@
 //! A tenant chooses reply subjects that a server remembers.
 
 use super::servers::{ENTRIES, Servers, on_server, received};
-use crate::harness::eventually;
 use nats_base::identity::name_hash;
 use serde_json::{Value, json};
+use support::harness::eventually;
 
 #[test]
 #[ignore = "long"]

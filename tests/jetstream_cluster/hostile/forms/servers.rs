@@ -3,11 +3,11 @@
 //! Servers 0 and 1 are a cluster, and server 2 is behind a gateway. The attacked streams are led by
 //! server 0, so what enters at server 1 crosses a route. `B` is a second account of the tenant `A`.
 
-use crate::harness::{Client, Cluster, Layout, Message, eventually};
 use crate::hostile::connection::Connection;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::time::Duration;
+use support::harness::{Client, Cluster, Layout, Message, eventually};
 use support::mqtt_wire::{Device, Hello};
 
 /// The servers that the tenant connects to.

@@ -1,10 +1,10 @@
 //! Every way in which a tenant can have a payload published on a subject of its choice.
 
 use super::servers::{Servers, on_server};
-use crate::harness::error_code;
 use crate::hostile::connection::Socket;
 use serde_json::{Value, json};
 use std::io::{Read, Write};
+use support::harness::error_code;
 use support::mqtt_wire::{Hello, packet};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

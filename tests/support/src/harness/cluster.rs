@@ -1,12 +1,12 @@
 //! The servers of a test: their configurations, and what can be done to them.
 
 use super::{Client, Port, Proxy, contains, eventually};
+use crate::Server;
+use crate::realm::{Realm, Tenant};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
-use support::Server;
-use support::realm::{Realm, Tenant};
 
 /// The accounts of a [`Layout`] that names no others. Every password is `p`.
 pub const ACCOUNTS: &str = "accounts {

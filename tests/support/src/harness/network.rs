@@ -30,14 +30,26 @@ impl Port {
 enum Mode {
     #[default]
     Forward,
-    Stall,
     Cut,
     Dropped,
 }
 
 #[derive(Default)]
+struct State {
+    mode: Mode,
+    /// The direction from the side that has connected, and the direction towards that side.
+    is_stalled: [bool; 2],
+    /// Both ends of each connection, oldest first.
+    sockets: Vec<[TcpStream; 2]>,
+    connections: usize,
+    carried_bytes: usize,
+    bytes_until_cut: Option<usize>,
+    pause: Duration,
+}
+
+#[derive(Default)]
 struct Shared {
-    state: Mutex<(Mode, Vec<TcpStream>)>,
+    state: Mutex<State>,
     changed: Condvar,
 }
 
@@ -61,19 +73,20 @@ impl Proxy {
         std::thread::spawn(move || {
             for near in listener.incoming().flatten() {
                 let mut state = shared.state.lock();
-                match state.0 {
+                match state.mode {
                     Mode::Dropped => return,
                     Mode::Cut => continue,
-                    Mode::Forward | Mode::Stall => {}
+                    Mode::Forward => {}
                 }
                 let Ok(far) = TcpStream::connect(target) else { continue };
-                for (from, to) in [(&near, &far), (&far, &near)] {
+                for (direction, from, to) in [(0, &near, &far), (1, &far, &near)] {
                     let _ = to.set_nodelay(true);
                     let (from, to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
                     let shared = shared.clone();
-                    std::thread::spawn(move || forward(from, to, delay, &shared));
+                    std::thread::spawn(move || forward(from, to, direction, delay, &shared));
                 }
-                state.1.extend([near, far]);
+                state.sockets.push([near, far]);
+                state.connections += 1;
             }
         });
         proxy
@@ -81,47 +94,98 @@ impl Proxy {
 
     /// Closes all connections, and every new one.
     pub fn cut(&self) {
-        self.set(Mode::Cut);
+        self.set(Mode::Cut, [false; 2]);
     }
 
     /// Keeps the connections open and forwards nothing.
     pub fn stall(&self) {
-        self.set(Mode::Stall);
+        self.set(Mode::Forward, [true; 2]);
     }
 
     /// Forwards again.
     pub fn heal(&self) {
-        self.set(Mode::Forward);
+        self.set(Mode::Forward, [false; 2]);
     }
 
-    fn set(&self, mode: Mode) {
+    /// Stalls only the bytes from the side that has connected (0), or towards that side (1).
+    pub fn stall_direction(&self, direction: usize) {
+        self.set(Mode::Forward, [direction == 0, direction == 1]);
+    }
+
+    /// Closes up to `count` connections, oldest first. New connections are accepted.
+    pub fn close_oldest(&self, count: usize) {
+        self.shared.state.lock().close_oldest(count);
+    }
+
+    /// Forwards only `bytes` more, and then closes each connection that sends. `None` ends the limit.
+    pub fn cut_after(&self, bytes: Option<usize>) {
+        self.shared.state.lock().bytes_until_cut = bytes;
+    }
+
+    /// Pauses before each piece of at most 16 KiB, which limits the rate too.
+    pub fn throttle(&self, pause: Duration) {
+        self.shared.state.lock().pause = pause;
+    }
+
+    /// The number of connections so far.
+    pub fn connections(&self) -> usize {
+        self.shared.state.lock().connections
+    }
+
+    /// The bytes in both directions since the last call.
+    pub fn take_carried_bytes(&self) -> usize {
+        std::mem::take(&mut self.shared.state.lock().carried_bytes)
+    }
+
+    fn set(&self, mode: Mode, is_stalled: [bool; 2]) {
         let mut state = self.shared.state.lock();
-        state.0 = mode;
-        if matches!(mode, Mode::Cut | Mode::Dropped) {
-            for socket in state.1.drain(..) {
-                let _ = socket.shutdown(Shutdown::Both);
-            }
+        (state.mode, state.is_stalled) = (mode, is_stalled);
+        if mode != Mode::Forward {
+            state.close_oldest(usize::MAX);
         }
         self.shared.changed.notify_all();
     }
 }
 
+impl State {
+    fn close_oldest(&mut self, count: usize) {
+        for socket in self.sockets.drain(..count.min(self.sockets.len())).flatten() {
+            let _ = socket.shutdown(Shutdown::Both);
+        }
+    }
+}
+
+impl Shared {
+    /// Waits until a piece of `len` bytes may pass, and returns how many of its bytes do.
+    fn admit(&self, direction: usize, len: usize) -> usize {
+        let pause = self.state.lock().pause;
+        std::thread::sleep(pause);
+        let mut state = self.state.lock();
+        self.changed.wait_while(&mut state, |state| state.is_stalled[direction]);
+        state.carried_bytes += len;
+        let Some(left) = &mut state.bytes_until_cut else { return len };
+        let admitted = len.min(*left);
+        *left -= admitted;
+        admitted
+    }
+}
+
 impl Drop for Proxy {
     fn drop(&mut self) {
-        self.set(Mode::Dropped);
+        self.set(Mode::Dropped, [false; 2]);
         // Wakes the thread that accepts.
         let _ = TcpStream::connect(self.address);
     }
 }
 
 /// Reads on while earlier bytes wait for their time, so that the delay does not limit the rate.
-fn forward(from: TcpStream, mut to: TcpStream, delay: Duration, shared: &Shared) {
+fn forward(from: TcpStream, mut to: TcpStream, direction: usize, delay: Duration, shared: &Shared) {
     let (sender, in_flight) = mpsc::sync_channel(if delay.is_zero() { 0 } else { 256 });
     std::thread::scope(|scope| {
         let mut reader = &from;
         scope.spawn(move || {
             let mut bytes = vec![0; 64 * 1024];
-            while let Ok(n @ 1..) = support::uninterrupted(|| reader.read(&mut bytes)) {
+            while let Ok(n @ 1..) = crate::uninterrupted(|| reader.read(&mut bytes)) {
                 if sender.send((Instant::now() + delay, bytes[..n].to_vec())).is_err() {
                     break;
                 }
@@ -129,8 +193,11 @@ fn forward(from: TcpStream, mut to: TcpStream, delay: Duration, shared: &Shared)
         });
         for (due, bytes) in in_flight {
             std::thread::sleep(due.saturating_duration_since(Instant::now()));
-            shared.changed.wait_while(&mut shared.state.lock(), |state| state.0 == Mode::Stall);
-            if to.write_all(&bytes).is_err() {
+            let is_open = bytes.chunks(16 * 1024).all(|piece| {
+                let admitted = shared.admit(direction, piece.len());
+                to.write_all(&piece[..admitted]).is_ok() && admitted == piece.len()
+            });
+            if !is_open {
                 break;
             }
         }

@@ -18,7 +18,6 @@
 //! several binaries (`/a/server:/b/server`). `NATS_TEST_CONFIG` is added to every configuration
 //! (`debug: true`). A failure prints the last 200 lines of each log, or all with
 //! `NATS_WHOLE_LOGS=1`.
-#![allow(dead_code)] // Several test binaries use their part of it.
 
 mod cases;
 mod client;
@@ -28,17 +27,13 @@ mod json;
 mod network;
 mod workload;
 
-pub(crate) use cases::{cases, run_cases};
-#[allow(unused_imports)]
+pub use crate::cases;
+pub use cases::run_cases;
 pub use client::{Client, Message, error_code};
-#[allow(unused_imports)]
 pub use cluster::{ACCOUNTS, Cluster, Layout, Node, is_wanted, peer_program_of, peer_programs};
-#[allow(unused_imports)]
 pub use disk::Disk;
 pub use json::{assert_contains, assert_error, contains, merged};
-#[allow(unused_imports)]
 pub use network::{Port, Proxy};
-#[allow(unused_imports)]
 pub use workload::{Workload, payloads};
 
 use std::time::{Duration, Instant};

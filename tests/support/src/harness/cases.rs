@@ -4,10 +4,10 @@ use super::is_wanted;
 use parking_lot::Mutex;
 
 /// An array of functions with their names.
+#[macro_export]
 macro_rules! cases {
     ($($case:path),* $(,)?) => { [$((stringify!($case), $case as _)),*] };
 }
-pub(crate) use cases;
 
 /// Calls `run` with each case that `NATS_CASES` allows, `parallel` at a time, on a thread with the
 /// case's name. Fails at the end, with the names of all cases that have failed.
