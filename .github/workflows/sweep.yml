@@ -16,7 +16,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [simulations, processes, fuzz]
+        part: [simulations, processes, fuzz, benches]
     steps:
       - uses: actions/checkout@v4
       - run: .ci/sweep ${{ matrix.part }}

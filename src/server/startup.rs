@@ -236,6 +236,9 @@ pub(super) fn log_banner(server: &ServerCore, options: &Options, log: &Logger) {
         id: &info.server_id,
         feature_flags: &flags,
     }));
+    if cfg!(debug_assertions) {
+        log_notice!(log, "This build is not optimised; for full speed, use: cargo run --release");
+    }
 }
 
 /// Logs the notices and warnings about the configuration.

@@ -97,7 +97,6 @@ use entry::StreamEntries;
 use exchange::Exchange;
 use ids::{GlobalStreamId, IdSource};
 use jetstream_disk::SharedDisk;
-use jetstream_store::RandomSource;
 use jetstream_store::keys::Secrets;
 use jetstream_stream::Stream;
 use jetstream_util::random::Random;

@@ -1,9 +1,12 @@
 //! Which seeds a simulation runs.
 //!
 //! Every simulation reads the environment variable `SEEDS`. The name of the test selects the
-//! simulation.
+//! simulation. Without the variable, a plain `cargo test` runs only the first seeds, and a run that
+//! includes the long tests has all usual seeds.
 
 const VARIABLE: &str = "SEEDS";
+/// The seeds of each simulation in a plain `cargo test`.
+const QUICK_SEEDS: usize = 2;
 
 /// The seeds that `SEEDS` names, or else `usual`. The value is a list of half-open ranges and
 /// single seeds: `200..300,2274`.
@@ -12,7 +15,10 @@ const VARIABLE: &str = "SEEDS";
 ///
 /// If the value is malformed or names no seed, so that a typing error does not pass for a sweep.
 pub fn chosen(usual: impl IntoIterator<Item = u64>) -> Vec<u64> {
-    let Some(value) = std::env::var_os(VARIABLE) else { return usual.into_iter().collect() };
+    let Some(value) = std::env::var_os(VARIABLE) else {
+        let count = if includes_long_tests() { usize::MAX } else { QUICK_SEEDS };
+        return usual.into_iter().take(count).collect();
+    };
     let seeds = value.to_str().and_then(parse);
     seeds.unwrap_or_else(|| panic!("{VARIABLE} must be like 200..300,2274"))
 }
@@ -20,6 +26,11 @@ pub fn chosen(usual: impl IntoIterator<Item = u64>) -> Vec<u64> {
 /// Whether `SEEDS` replaces the usual seeds.
 pub fn are_chosen() -> bool {
     std::env::var_os(VARIABLE).is_some()
+}
+
+/// Whether the test program runs its long tests, and therefore all usual seeds.
+pub fn includes_long_tests() -> bool {
+    std::env::args_os().any(|argument| argument == "--include-ignored" || argument == "--ignored")
 }
 
 fn parse(list: &str) -> Option<Vec<u64>> {

@@ -20,7 +20,6 @@ fn attempt(options: &Options) -> Result<Report, String> {
 }
 
 #[test]
-#[ignore = "long"]
 fn nothing_confirmed_is_lost_and_groups_recover() {
     let (mut coverage, mut steps, mut failures) = (Coverage::default(), 0, Vec::new());
     let log = std::env::var("RAFT_LOG").is_ok();
@@ -40,14 +39,13 @@ fn nothing_confirmed_is_lost_and_groups_recover() {
     println!("{steps} steps: {coverage:?}");
     failures.iter().for_each(|failure| println!("{failure}"));
     assert!(failures.is_empty(), "{} seeds failed", failures.len());
-    if !are_chosen() {
+    if !are_chosen() && seeds::includes_long_tests() {
         assert_eq!(coverage.missing(), []);
     }
 }
 
 /// Ours lead members of the Go server's kind and follow them.
 #[test]
-#[ignore = "long"]
 fn mixed_groups_lose_nothing_and_recover() {
     let mut failures = Vec::new();
     let log = std::env::var("RAFT_LOG").is_ok();
@@ -77,6 +75,7 @@ fn groups_on_the_real_log_lose_nothing_either() {
 /// --nocapture`: it tells which seed notices which. `RAFT_WITHOUT=OnlyOwnTermCommits` tries that
 /// one only.
 #[test]
+#[ignore = "long"]
 fn safeguards_are_missed_when_they_are_taken_out() {
     use Safeguard::{BetterLogsWin, EntriesAreSaved, MatchingEntriesStay, VotesAreSaved};
     let thorough = are_chosen();

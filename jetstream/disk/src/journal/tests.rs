@@ -199,7 +199,6 @@ fn is_between(found: &Files, before: &Files, after: &Files) -> bool {
 
 /// `SEEDS=0..10000` runs more.
 #[test]
-#[ignore = "long"]
 fn every_durable_change_survives_a_crash_at_any_call_also_of_checkpoint_and_replay() {
     let seeds = jetstream_util::seeds::chosen((0..150).chain([6_201_801]));
     let mut restored = 0;

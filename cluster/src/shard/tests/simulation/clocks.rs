@@ -57,7 +57,6 @@ fn run(seed: u64, coverage: &mut Coverage) {
 }
 
 #[test]
-#[ignore = "long"]
 fn replicas_end_the_same_times_to_live_whatever_their_clocks_say() {
     super::run_seeds(0..4, run);
 }

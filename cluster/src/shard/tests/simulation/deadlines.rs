@@ -197,7 +197,6 @@ fn run(seed: u64, coverage: &mut Coverage) {
 }
 
 #[test]
-#[ignore = "long"]
 fn no_timer_removes_a_newer_write_and_no_expired_value_returns() {
     // In the last two, two leaders acknowledge the same schedule.
     let usual = (0..4).chain([5_200_123, 5_200_155]);

@@ -125,7 +125,6 @@ fn run(seed: u64, coverage: &mut Coverage) {
 }
 
 #[test]
-#[ignore = "long"]
 fn reads_are_never_stale_and_idle_groups_heal_whatever_fails() {
     let (count, coverage) = super::run_seeds(0..12, run);
     assert!(count < 12 || (coverage[READS] > 100 && coverage[QUIESCENT] > 100));

@@ -216,7 +216,6 @@ fn run_seeds(
 }
 
 #[test]
-#[ignore = "long"]
 fn nothing_acknowledged_is_lost_or_doubled_whatever_fails() {
     let (count, coverage) = run_seeds(0..100, |seed, seen| _ = run(seed, seen));
     if count >= 100 {

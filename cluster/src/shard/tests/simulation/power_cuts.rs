@@ -168,7 +168,6 @@ fn run(seed: u64, coverage: &mut Coverage) {
 }
 
 #[test]
-#[ignore = "long"]
 fn a_power_cut_loses_the_interval_and_nothing_else() {
     let (count, coverage) = super::run_seeds((0..4).chain([6_100_013]), run);
     assert!(count < 4 || coverage[LOST] > 0);

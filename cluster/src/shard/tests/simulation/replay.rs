@@ -305,7 +305,6 @@ fn seeds_with_a_failed_reset_and_with_two_lowered_limits_end_equal() {
 }
 
 #[test]
-#[ignore = "long"]
 fn replay_is_never_seen_and_gives_the_same_state() {
     let seeds = jetstream_util::seeds::chosen(0..60);
     let mut coverage = Coverage::new();

@@ -135,7 +135,6 @@ impl Disk for FailingDisk {
 
 /// `SEEDS=0..10000` runs more.
 #[test]
-#[ignore = "long"]
 fn errors_of_one_directory_fail_no_other_and_lose_nothing() {
     let seeds = jetstream_util::seeds::chosen(0..300);
     let (mut held, mut unrestored) = (0, 0);

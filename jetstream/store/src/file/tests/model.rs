@@ -543,7 +543,6 @@ fn store_of_a_go_server_behaves_like_its_model() {
 }
 
 #[test]
-#[ignore = "long"]
 fn store_survives_a_crash_at_any_call() {
     crash_often(&seeds(SEEDS, &FOUND), false, false);
 }
@@ -554,7 +553,6 @@ fn store_survives_a_crash_with_a_sync_under_way() {
 }
 
 #[test]
-#[ignore = "long"]
 fn store_survives_a_crash_with_a_journal() {
     for splits in [false, true] {
         crash_often(&seeds(SEEDS / 2, &FOUND_WITH_JOURNAL), splits, true);

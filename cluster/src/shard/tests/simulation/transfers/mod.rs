@@ -85,7 +85,6 @@ fn run_seeds<W: Workload>(usual: impl IntoIterator<Item = u64>) {
 }
 
 #[test]
-#[ignore = "long"]
 fn mirrors_and_sources_store_every_message_once() {
     // 2274: replay truncated a replica, and its next start forgot its position in a source.
     run_seeds::<sources::Sources>((0..4).chain([2274]));
