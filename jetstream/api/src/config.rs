@@ -307,12 +307,11 @@ pub struct StreamSource {
 }
 
 impl StreamSource {
-    /// The API prefix of an origin in another account or domain. `domain` is this server's domain.
-    pub fn foreign_api_prefix(&self, domain: Option<&str>) -> Option<&str> {
+    /// The API prefix of an origin that may be in another account or domain. Even the prefix of this
+    /// server's own domain counts, because an import can lead that prefix to another account.
+    pub fn foreign_api_prefix(&self) -> Option<&str> {
         let prefix = self.external.as_ref()?.api_prefix.trim_end_matches('.');
-        let named = prefix.strip_prefix("$JS.").and_then(|rest| rest.strip_suffix(".API"));
-        let is_own = prefix == "$JS.API" || (domain.is_some() && named == domain);
-        (!is_own).then_some(prefix)
+        (prefix != "$JS.API").then_some(prefix)
     }
 }
 

@@ -146,13 +146,10 @@ impl Guarantees {
 /// Names a mirror among an account's `streams` that answers direct gets for `origin`.
 pub fn answering_mirror<'a>(
     origin: &str,
-    domain: Option<&str>,
     mut streams: impl Iterator<Item = &'a StreamConfig>,
 ) -> Option<String> {
     let is_of_origin = |it: &StreamConfig| {
-        it.mirror
-            .as_ref()
-            .is_some_and(|of| of.name == origin && of.foreign_api_prefix(domain).is_none())
+        it.mirror.as_ref().is_some_and(|of| of.name == origin && of.foreign_api_prefix().is_none())
     };
     let mirror = streams.find(|it| it.mirror_direct && is_of_origin(it))?;
     Some(format!("the mirror {} answers direct gets", mirror.name))

@@ -3,7 +3,7 @@
 //! A [`Definition`] lists everything that one account exports and imports. [`ExportAuth`] decides
 //! who may import.
 
-use ::sublist::subject::{is_subset_match, is_valid_publish_subject, subjects_overlap};
+use ::sublist::subject::{is_subset_match, is_valid_publish_subject};
 use nats_base::config::options::account::subject_index::SubjectIndex;
 use nats_base::config::options::account::{
     AccountOptions, ResponseType, ServiceExport as ConfiguredService, ServiceImport,
@@ -135,7 +135,6 @@ pub struct Definition {
 pub struct Exported {
     streams: OnceLock<SubjectIndex>,
     services: OnceLock<SubjectIndex>,
-    has_consumer_creation: OnceLock<bool>,
 }
 
 /// A definition is cloned in order to be changed, so the clone starts without indexes.
@@ -296,32 +295,11 @@ impl Definition {
         choose(&self.service_exports, subject, index)
     }
 
-    /// Whether an export lets other accounts create consumers, and so choose deliver subjects.
-    pub(crate) fn exports_consumer_creation(&self) -> bool {
-        let find = || self.service_exports.iter().any(|export| creates_consumers(&export.subject));
-        *self.exported.has_consumer_creation.get_or_init(find)
-    }
-
     /// The accounts that it imports from.
     pub fn exporters(&self) -> impl Iterator<Item = &str> {
         let streams = self.stream_imports.iter().map(|w| w.import.account.as_str());
         streams.chain(self.service_imports.iter().map(|w| w.import.account.as_str()))
     }
-}
-
-/// Whether an exported subject includes the creation of a consumer, with or without a domain.
-fn creates_consumers(exported: &str) -> bool {
-    let domain = exported.strip_prefix("$JS.").and_then(|rest| rest.split('.').next());
-    let prefixes = match domain {
-        None | Some("API" | "ACK" | "FC" | "SNAPSHOT") => &["$JS.API"][..],
-        Some(_) => &["$JS.API", "$JS.*.API"],
-    };
-    prefixes.iter().any(|prefix| {
-        ["CREATE", "DURABLE.CREATE"].iter().any(|call| {
-            let creation = format!("{prefix}.CONSUMER.{call}.>");
-            subjects_overlap(exported.as_bytes(), creation.as_bytes())
-        })
-    })
 }
 
 /// A service that the server exports from the system account.

@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 /// See the module.
 #[derive(Default)]
 pub struct StreamFacts {
-    /// The streams for which [`StreamFacts::has_other_subjects`] holds.
-    with_other_subjects: StreamTable<()>,
+    /// All streams, each with the result of [`StreamFacts::has_other_subjects`].
+    streams: StreamTable<bool>,
     mqtt_has_no_sources: AtomicBool,
 }
 
@@ -24,18 +24,25 @@ impl StreamFacts {
             self.mqtt_has_no_sources.store(has_no_sources, Ordering::Relaxed);
         }
 
-        match config {
-            Some(config) if !config.sources.is_empty() || transforms_partly(config) => {
-                self.with_other_subjects.insert(name, &config.subjects, Arc::new(()));
-            }
-            _ => self.with_other_subjects.remove(name),
+        let Some(config) = config else { return self.streams.remove(name) };
+        let has_others = !config.sources.is_empty() || transforms_partly(config);
+        let is_recorded = self.streams.get(name).is_some_and(|(had_others, subjects)| {
+            *had_others == has_others && subjects == config.subjects
+        });
+        if !is_recorded {
+            self.streams.insert(name, &config.subjects, Arc::new(has_others));
         }
+    }
+
+    /// Whether a stream of the account listens on the literal `subject`, on any server of the domain.
+    pub(crate) fn is_stored(&self, subject: &[u8]) -> bool {
+        self.streams.of_subject(subject).is_some()
     }
 
     /// Whether the stream that listens on `subject` also stores messages under subjects that it does
     /// not listen on: those of its sources, or the results of a transform that other subjects bypass.
     pub(crate) fn has_other_subjects(&self, subject: &[u8]) -> bool {
-        self.with_other_subjects.of_subject(subject).is_some()
+        self.streams.of_subject(subject).is_some_and(|has_others| *has_others)
     }
 
     /// Whether the stream of MQTT's QoS 1 and 2 messages is known to have no sources. A server that

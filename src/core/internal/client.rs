@@ -251,23 +251,23 @@ impl Endpoint {
         ShownSubject(shown): ShownSubject<'_>,
         routed: &[u8],
     ) -> bool {
-        let account = &self.client.account;
         // Rollups, delete markers and counters read a stored subject as a filter.
         if subject_has_wildcard(shown) {
             return true;
         }
-        // The sender could have the stored message delivered to any other stream of the account.
-        if account.definition().exports_consumer_creation() {
-            return true;
-        }
 
+        // Other streams count too, because a consumer could deliver the stored message to them. The
+        // facts lack the streams that were assigned before this server had loaded the account.
+        let account = &self.client.account;
         let mut matches = Matches::new();
         account.sublist().match_into(shown, &mut matches);
-        let is_own = |found: &Arc<Subscription>| match &found.to {
-            Destination::Internal(endpoint) => endpoint.client.id == self.client.id,
+        let is_stream = |found: &Arc<Subscription>| match &found.to {
+            Destination::Internal(endpoint) => endpoint.stores(),
             _ => false,
         };
-        matches.plain().iter().any(is_own) || account.stream_facts.has_other_subjects(routed)
+        matches.plain().iter().any(is_stream)
+            || account.stream_facts.is_stored(shown)
+            || account.stream_facts.has_other_subjects(routed)
     }
 
     /// Stages a message for the inbox.

@@ -214,7 +214,7 @@ pub(crate) fn show_asset(
         let streams = cx.meta.assignments().streams(&asset.account);
         go_peer.map(|peer| format!("{} is a Go server", cx.nodes.name(peer))).or_else(|| {
             let configs = streams.map(|found| &found.assignment.stream.config);
-            answering_mirror(&asset.stream, cx.engine.settings().domain.as_deref(), configs)
+            answering_mirror(&asset.stream, configs)
         })
     };
 

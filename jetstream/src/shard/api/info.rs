@@ -75,8 +75,7 @@ impl InfoOptions {
             Some(view) => view.stale_reads.clone(),
             None => {
                 let assignments = cx.catalog.assignments();
-                let domain = cx.settings.domain.as_deref();
-                answering_mirror(&config.name, domain, assignments.configs(stream.account()))
+                answering_mirror(&config.name, assignments.configs(stream.account()))
             }
         };
         StreamInfo {

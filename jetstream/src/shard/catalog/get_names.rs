@@ -15,8 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// See the module.
+#[derive(Default)]
 pub(crate) struct GetNames {
-    domain: Option<String>,
     table: Mutex<Table>,
     generation: AtomicU64,
 }
@@ -38,10 +38,6 @@ struct Origin {
 }
 
 impl GetNames {
-    pub(super) fn new(domain: Option<String>) -> GetNames {
-        GetNames { domain, table: Mutex::default(), generation: AtomicU64::new(0) }
-    }
-
     /// A number that changes when any name becomes or ceases to be ambiguous. Takes no lock.
     pub(crate) fn generation(&self) -> u64 {
         self.generation.load(Ordering::Acquire)
@@ -49,7 +45,7 @@ impl GetNames {
 
     /// Whether a mirror must not answer under its origin's name.
     pub(crate) fn excludes(&self, account: &str, config: &StreamConfig) -> bool {
-        self.origin_of(account, config).is_some_and(|origin| {
+        Self::origin_of(account, config).is_some_and(|origin| {
             origin.api_prefix.is_some()
                 && origin.name.name != config.name
                 && self.table.lock().is_ambiguous(&origin.name)
@@ -59,7 +55,7 @@ impl GetNames {
     /// Records a stream's configuration, or its removal. Returns the account's mirrors for which
     /// [`GetNames::excludes`] may have changed.
     pub(crate) fn set(&self, stream: &StreamKey, config: Option<&StreamConfig>) -> Vec<String> {
-        let new = config.and_then(|config| self.origin_of(&stream.account, config));
+        let new = config.and_then(|config| Self::origin_of(&stream.account, config));
         let mut table = self.table.lock();
         let old = table.origins.get(stream).cloned();
         let names = old.iter().chain(&new).map(|origin| &origin.name).chain([stream]);
@@ -82,11 +78,11 @@ impl GetNames {
     }
 
     /// The origin under whose name a mirror is configured to answer.
-    fn origin_of(&self, account: &str, config: &StreamConfig) -> Option<Origin> {
+    fn origin_of(account: &str, config: &StreamConfig) -> Option<Origin> {
         let mirror = config.mirror.as_ref()?;
         (config.mirror_direct || mirror.name == config.name).then(|| Origin {
             name: StreamKey::new(account, &mirror.name),
-            api_prefix: mirror.foreign_api_prefix(self.domain.as_deref()).map(str::to_owned),
+            api_prefix: mirror.foreign_api_prefix().map(str::to_owned),
         })
     }
 }
@@ -154,9 +150,9 @@ mod tests {
             ("a", "V", stream("N", Some("a.")), false),
             ("a", "A", stream("S", None), false),
             ("$JS.hub.API", "V", stream("S", None), true),
-            ("$JS.own.API", "V", stream("S", None), false),
+            ("$JS.API", "V", stream("S", None), false),
         ] {
-            let names = GetNames::new(Some("own".to_owned()));
+            let names = GetNames::default();
             let (mirror, key) = (stream("M", Some(api)), StreamKey::new(account, &other.name));
             names.set(&StreamKey::new("V", "M"), Some(&mirror));
             assert_eq!(names.set(&key, Some(&other)).contains(&"M".to_owned()), is_excluded);

@@ -127,7 +127,7 @@ impl Catalog {
             max_duplicate_window: settings.max_duplicate_window,
             accounts: Mutex::default(),
             batch_count: Arc::default(),
-            get_names: get_names::GetNames::new(settings.domain.clone()),
+            get_names: get_names::GetNames::default(),
             counters: Mutex::default(),
             directories: Mutex::default(),
             opening: Mutex::default(),

@@ -204,7 +204,7 @@ fn a_delivery_into_another_account_still_rolls_up_its_own_subject() {
 
 /// Permissions read wildcards as ordinary tokens, so the denial does not match the shown subject.
 #[test]
-fn a_restricted_leafnode_stores_no_delivery_under_a_wildcard() {
+fn a_restricted_leafnode_stores_no_delivery_under_a_wildcard_or_the_subject_of_another_stream() {
     let accounts = r#"system_account: SYS, accounts {
         SYS { users: [{ user: sys, password: p }] }
         V { jetstream: true, users: [{ user: v, password: p }
@@ -225,4 +225,9 @@ fn a_restricted_leafnode_stores_no_delivery_under_a_wildcard() {
 
     victim.wait_for("STREAM.INFO.BUCKET", json!({ "state": { "last_seq": 2 } }));
     assert_eq!(stored(&mut victim, "BUCKET"), json!({ KEY: 1, "kv.cfg.a": 1 }));
+
+    victim.create_stream(bucket("SHARED", "shared", &[]));
+    leaf.publish("shared", &format!("$JS.ACK.OWN.c.1.2.2.1.0@{KEY}"), header, b"");
+    victim.wait_for_messages("SHARED", 1);
+    assert_eq!(stored(&mut victim, "SHARED"), json!({ "shared": 1 }));
 }
