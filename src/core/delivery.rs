@@ -853,7 +853,7 @@ impl Fanout {
             }
         };
 
-        let concealed = message.concealed_from(Listener::Internal(endpoint), account, origin);
+        let concealed = message.concealed_from_endpoint(endpoint, account, origin);
         let message = concealed.as_ref().unwrap_or(message);
 
         let result = match &mut self.tracer {

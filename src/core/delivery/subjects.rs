@@ -76,6 +76,22 @@ impl<'a> Message<'a> {
         if origin.shows_forbidden { self.conceal(listener, account) } else { None }
     }
 
+    /// Like [`Message::concealed_from`], for a part of this server. A stream stores no delivery under
+    /// a wildcard, whoever has sent the delivery, because its delete marker would remove other subjects.
+    #[inline]
+    pub(super) fn concealed_from_endpoint(
+        &self,
+        endpoint: &Endpoint,
+        account: &Account,
+        origin: &Origin<'_>,
+    ) -> Option<Message<'a>> {
+        if origin.shows_forbidden || self.other_subject().is_some_and(subject_has_wildcard) {
+            self.conceal(Listener::Internal(endpoint), account)
+        } else {
+            None
+        }
+    }
+
     #[cold]
     fn conceal(&self, listener: Listener<'_>, account: &Account) -> Option<Message<'a>> {
         let shown = self.shown?;

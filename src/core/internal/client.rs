@@ -257,7 +257,7 @@ impl Endpoint {
         }
 
         // Other streams count too, because a consumer could deliver the stored message to them. The
-        // facts lack the streams that were assigned before this server had loaded the account.
+        // facts may lack streams that were assigned before this server had loaded the account.
         let account = &self.client.account;
         let mut matches = Matches::new();
         account.sublist().match_into(shown, &mut matches);

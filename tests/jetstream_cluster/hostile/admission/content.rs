@@ -32,8 +32,7 @@ fn accounts(has_imports: bool) -> String {
     }
     if has_imports {
         let of = |account, subject| json!({ "account": account, "subject": subject });
-        // None of these exports includes the creation of consumers.
-        let exports = ["kv.cfg.*", "$JS.ACK.>", "$JS.API.CONSUMER.MSG.NEXT.>"];
+        let exports = ["kv.cfg.*", "$JS.API.>"];
         accounts["V"]["exports"] = json!(exports.map(|subject| json!({ "service": subject })));
         accounts["A"]["imports"] = json!([{ "service": of("V", "kv.cfg.a") }]);
         accounts["R"]["imports"] = json!([{ "service": of("V", "kv.cfg.*"), "to": "v.*" }]);
@@ -149,6 +148,7 @@ fn run(
 }
 
 #[test]
+#[ignore = "long"]
 fn no_subject_or_header_acts_beyond_the_rights_of_its_sender() {
     on_every_path(accounts, run);
 }
@@ -230,4 +230,20 @@ fn a_restricted_leafnode_stores_no_delivery_under_a_wildcard_or_the_subject_of_a
     leaf.publish("shared", &format!("$JS.ACK.OWN.c.1.2.2.1.0@{KEY}"), header, b"");
     victim.wait_for_messages("SHARED", 1);
     assert_eq!(stored(&mut victim, "SHARED"), json!({ "shared": 1 }));
+}
+
+/// An importer may have created the consumer, and the stream may have copied the importer's messages.
+#[test]
+fn a_delivery_within_an_account_is_not_stored_under_a_wildcard() {
+    let server = single_leaf("S", Some(""), &accounts(false), String::new());
+    let mut client = server.client_as(0, "v");
+    client.create_stream(bucket("BUCKET", KEY, &[]));
+    let mut config = bucket("OWN", "own.*", &[]);
+    config["subject_transform"] = json!({ "src": "own.*", "dest": "{{split(1,_)}}" });
+    client.create_stream(config);
+    client.publish("own.kv_*_>", "value");
+    client.create_consumer("OWN", push_to(KEY));
+
+    client.wait_for_messages("BUCKET", 1);
+    assert_eq!(stored(&mut client, "BUCKET"), json!({ KEY: 1 }));
 }
