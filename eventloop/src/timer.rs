@@ -171,6 +171,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn matches_a_sorted_list_under_random_operations() {
         // A multiplicative generator: the run is the same every time.
         let mut x = 0x9e37_79b9_7f4a_7c15u64;

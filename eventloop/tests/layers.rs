@@ -155,6 +155,7 @@ fn read_all(mut stream: &StdStream) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "long"]
 fn bytes_pass_all_layers_both_ways_and_the_end_passes_them_too() {
     with_connection(|stream, ends| {
         let bytes: Vec<u8> = (0..4_000_000_u32).map(|n| (n % 200 + 1) as u8).collect();

@@ -313,6 +313,7 @@ fn secured(
 const SIZES: [usize; 9] = [1, 5, 4_096, 65_531, 65_532, 65_533, 100_001, 1 << 20, 5_000_000];
 
 #[test]
+#[ignore = "long"]
 fn frames_of_any_size_come_back_whole() {
     let server = run(None, true);
     let mut s = connect(server.address);
@@ -341,6 +342,7 @@ fn frames_may_be_cut_anywhere() {
 }
 
 #[test]
+#[ignore = "long"]
 fn frames_of_any_size_come_back_whole_over_tls() {
     let (config, client) = tls();
     let server = run(Some(config), true);

@@ -169,6 +169,7 @@ fn check_directories(samples: &Path) -> usize {
 }
 
 #[test]
+#[ignore = "long"]
 fn directories_of_the_go_server_open_with_their_content() {
     let samples = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/store");
     assert_eq!(check_directories(&samples), 19);
@@ -228,6 +229,7 @@ fn filled(dir: &Path, kind: &str) -> FileStore {
 /// Writes directories of every kind, and reads them again. With `FILESTORE_SAMPLES` set they are
 /// left there, for another server to read.
 #[test]
+#[ignore = "long"]
 fn directories_written_here_hold_what_they_should() {
     let scratch = tempfile::tempdir().unwrap();
     let target = std::env::var_os("FILESTORE_SAMPLES")
@@ -344,6 +346,7 @@ fn snapshots_taken_here_are_restored() {
 }
 
 #[test]
+#[ignore = "long"]
 fn cut_and_damaged_archives_are_refused_or_bring_proper_messages_only() {
     let stores = tempfile::tempdir().unwrap();
     let mut store = filled(&stores.path().join("S"), "plain");

@@ -270,6 +270,7 @@ fn again(op: &Op<'_>, rules: &Rules, out: &mut Vec<u8>) {
 }
 
 #[test]
+#[ignore = "long"]
 fn what_go_servers_said_is_read_and_written_alike() {
     let recorded: [(&str, LinkKind, &[u8]); 8] = [
         ("route.dialer", LinkKind::Route, include_bytes!("recorded/route.dialer")),
@@ -376,6 +377,7 @@ proptest! {
     #![proptest_config(ProptestConfig { max_global_rejects: 10_000, ..ProptestConfig::with_cases(1000) })]
 
     #[test]
+    #[ignore = "long"]
     fn an_encoded_message_is_one_command_with_the_same_fields(
         [origin, account, reply] in prop::array::uniform3(prop_oneof![Just(Vec::new()), field()]),
         subject in field(),

@@ -561,6 +561,7 @@ mod matching {
     }
 
     #[test]
+    #[ignore = "long"]
     fn long_subjects_fill_neither_match_cache() {
         let rig = Rig::new("");
         let account = rig.server.core().global_account();

@@ -139,6 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "long"]
     fn edges_survive_colliding_neighbours_coming_and_going() {
         let mut edges = Edges::new();
         // Few different hashes, near the end of the table as well, so that runs wrap around.

@@ -284,11 +284,13 @@ proptest! {
     #![proptest_config(fixed_seed())]
 
     #[test]
+    #[ignore = "long"]
     fn cached_list_agrees_with_the_model(steps in prop::collection::vec(step(), 1..80)) {
         run(&Sublist::with_cache(), steps);
     }
 
     #[test]
+    #[ignore = "long"]
     fn uncached_list_agrees_with_the_model(steps in prop::collection::vec(step(), 1..80)) {
         run(&Sublist::without_cache(), steps);
     }

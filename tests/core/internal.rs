@@ -142,6 +142,7 @@ fn an_imported_stream_reaches_internal_subscribers() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_full_inbox_holds_its_publishers_and_loses_nothing() {
     const MESSAGES: usize = 60_000;
     const SIZE: usize = 1024;

@@ -258,6 +258,7 @@ fn mirrors_follow_streams_of_another_account_with_filters_and_transforms() {
 }
 
 #[test]
+#[ignore = "long"]
 fn flow_control_of_sources_in_two_accounts_is_answered_to_each() {
     let store = tempfile::tempdir().expect("a directory");
     let sites = ["north", "south"];

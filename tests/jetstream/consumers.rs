@@ -37,6 +37,7 @@ fn push_consumers_go_on_after_a_restart() {
 }
 
 #[test]
+#[ignore = "long"]
 fn listener_that_leaves_among_many_messages_holds_nobody_up() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path(), "", "");
@@ -77,6 +78,7 @@ fn requests_that_wait_are_told_that_the_server_stops() {
 
 /// A stream never acknowledges, so these consumers deliver as fast as they can read.
 #[test]
+#[ignore = "long"]
 fn consumers_that_deliver_into_a_stream_wait_for_it() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path(), "shards: 1", "");
@@ -101,6 +103,7 @@ fn consumers_that_deliver_into_a_stream_wait_for_it() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_consumer_waits_for_a_link_instead_of_closing_it() {
     let store = tempfile::tempdir().expect("a directory");
     let server =

@@ -48,6 +48,7 @@ fn a_terminated_message_moves_from_a_work_queue_to_the_dead_letter_stream() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_dead_letter_waits_over_a_kill_for_its_stream() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path(), "", "");

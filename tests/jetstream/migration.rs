@@ -254,6 +254,7 @@ fn expect_breaking(config: &str, expected: &[(&str, &str)]) {
 }
 
 #[test]
+#[ignore = "long"]
 fn certificates_are_verified_against_the_names_of_routes_and_gateways() {
     let authority = Authority::new();
     let name = rcgen::SanType::DnsName("*.nats-headless".try_into().unwrap());

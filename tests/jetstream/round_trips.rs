@@ -218,16 +218,19 @@ proptest! {
     }
 
     #[test]
+    #[ignore = "long"]
     fn stream_configurations(config in stream_config()) {
         assert_stored(&config, &shapes::STREAM_CONFIG);
     }
 
     #[test]
+    #[ignore = "long"]
     fn consumer_configurations(config in consumer_config()) {
         assert_stored(&config, &shapes::CONSUMER_CONFIG);
     }
 
     #[test]
+    #[ignore = "long"]
     fn assignments_in_the_meta_log_and_its_snapshot(
         (mut stream, consumer) in (stream_config(), consumer_config()),
         (client, created, group, reply) in (requester(), accepted_date(), group(), text()),

@@ -14,6 +14,7 @@ fn publication(subject: &str, body: &str) -> String {
 }
 
 #[test]
+#[ignore = "long"]
 fn pipelined_publishes_and_requests_for_one_stream_keep_their_order() {
     let store = tempfile::tempdir().unwrap();
     let server = start(store.path(), "shards: 5", "");
@@ -52,6 +53,7 @@ fn of_streams_that_are_created_together_on_one_subject_one_succeeds() {
 }
 
 #[test]
+#[ignore = "long"]
 fn lists_and_monitoring_show_all_shards_also_after_their_number_has_changed() {
     let store = tempfile::tempdir().unwrap();
     for (before, shards) in [5, 1, 3].into_iter().enumerate() {

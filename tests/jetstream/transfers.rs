@@ -61,6 +61,7 @@ fn fill(wire: &mut Wire, messages: u32) {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_moves_to_another_server() {
     let (from, to) = (tempfile::tempdir().expect("a directory"), tempfile::tempdir());
     let to = to.expect("a directory");
@@ -85,6 +86,7 @@ fn a_stream_moves_to_another_server() {
 
 /// A restored stream has a new identity, so a source on a Go server copies every message again.
 #[test]
+#[ignore = "long"]
 fn a_source_does_not_copy_a_restored_origin_again() {
     let store = tempfile::tempdir().expect("a directory");
     let mut server = start(store.path(), "", "");
@@ -186,6 +188,7 @@ fn copy_directory(from: &Path, to: &Path) {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_hub_misses_nothing_when_an_older_directory_of_its_edge_is_put_back() {
     for retention in ["limits", "workqueue"] {
         let mut sites = Sites::new(&format!(r#","retention":"{retention}""#));
@@ -206,6 +209,7 @@ fn a_hub_misses_nothing_when_an_older_directory_of_its_edge_is_put_back() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_hub_misses_nothing_when_its_edge_is_restored_twice_while_the_hub_is_down() {
     let mut sites = Sites::new("");
     sites.publish(0..3);

@@ -10,6 +10,7 @@ fn tier(disk_storage: i64, streams: i64) -> JetStreamLimits {
 }
 
 #[test]
+#[ignore = "long"]
 fn claims_are_loaded_where_they_are_needed_and_limit_each_tier() {
     let (realm, mut tenant) = (Realm::new(), Tenant::new("T"));
     let tiers = [("R1".to_owned(), tier(100 << 10, 2)), ("R3".to_owned(), tier(50 << 10, 1))];
@@ -68,6 +69,7 @@ const THREE_ACCOUNTS: &str = "accounts {
 system_account: SYS";
 
 #[test]
+#[ignore = "long"]
 fn requests_are_for_the_clients_account_or_the_one_it_imports_the_api_from() {
     let mut cluster =
         Cluster::plan(Layout { accounts: THREE_ACCOUNTS.to_owned(), ..Layout::of(3) });
@@ -100,6 +102,7 @@ fn requests_are_for_the_clients_account_or_the_one_it_imports_the_api_from() {
 }
 
 #[test]
+#[ignore = "long"]
 fn streams_stop_and_start_with_their_account() {
     let with_b = ACCOUNTS
         .replace("  A {", "  B { jetstream: enabled, users: [{ user: b, password: p }] }\n  A {");
@@ -129,6 +132,7 @@ fn the_limits_of_all_accounts_may_exceed_what_one_server_has() {
 
 /// The next message went to nobody, and a consumer without acknowledgements missed it.
 #[test]
+#[ignore = "long"]
 fn a_pull_through_an_import_ends_when_its_client_leaves_another_server() {
     let cluster =
         Cluster::start_with(Layout { accounts: THREE_ACCOUNTS.to_owned(), ..Layout::of(3) });

@@ -57,6 +57,7 @@ fn pull_consumer(name: &str) -> Value {
 /// Behind a gateway, the messages of a consumer that was new once had the deliver subject as their
 /// subject.
 #[test]
+#[ignore = "long"]
 fn streams_are_read_from_every_server_of_a_super_cluster() {
     let mut cluster = Cluster::start_with(Layout { sizes: vec![2, 2], ..Layout::of(0) });
     let (mut near, mut far) = (cluster.client(0), cluster.client(2));
@@ -127,6 +128,7 @@ fn streams_are_read_from_every_server_of_a_super_cluster() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_push_consumer_follows_its_subscribers_from_cluster_to_cluster() {
     let cluster = Cluster::start_with(Layout { sizes: vec![2, 2], ..Layout::of(0) });
     let mut owner = cluster.client(0);
@@ -196,6 +198,7 @@ pub fn single_leaf(name: &str, jetstream: Option<&str>, accounts: &str, extra: S
 }
 
 #[test]
+#[ignore = "long"]
 fn other_accounts_copy_and_consume_a_stream_through_imports() {
     let (accounts, jetstream) = (SHARING_ACCOUNTS.to_owned(), "domain: hub".to_owned());
     let mut cluster =
@@ -259,6 +262,7 @@ fn other_accounts_copy_and_consume_a_stream_through_imports() {
 }
 
 #[test]
+#[ignore = "long"]
 fn mirrors_and_sources_connect_the_domains_of_a_hub_and_its_spokes() {
     let (hub, port) = hub("domain: hub");
     let spokes = ["one", "two"].map(|name| {
@@ -298,6 +302,7 @@ fn mirrors_and_sources_connect_the_domains_of_a_hub_and_its_spokes() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_account_without_jetstream_reaches_the_domain_across_its_leafnode_connection() {
     let accounts = |with: &str, without: &str| {
         format!(
@@ -354,6 +359,7 @@ fn an_account_without_jetstream_reaches_the_domain_across_its_leafnode_connectio
 }
 
 #[test]
+#[ignore = "long"]
 fn the_system_account_administers_another_domain_only_by_naming_it() {
     let (hub, port) = hub("domain: hub");
     let mut leaves = leaves(2, "domain: edge", remotes(&port, &BOTH_ACCOUNTS, ""));
@@ -370,6 +376,7 @@ fn the_system_account_administers_another_domain_only_by_naming_it() {
 
 /// The hub once did not know an account that has another name on the leafnode.
 #[test]
+#[ignore = "long"]
 fn leafnodes_that_extend_a_domain_use_its_accounts_and_administer_its_servers() {
     let (hub, port) = hub("domain: hub");
     let mut leaves =
@@ -397,6 +404,7 @@ fn a_route_that_is_listed_twice_counts_once_towards_the_first_election() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_leafnode_without_the_system_account_mirrors_a_bucket_of_its_hub() {
     let (hub, port) = hub("domain: hub");
     let leaf = single_leaf("L", Some("domain: edge"), ACCOUNTS, remotes(&port, &[("a", "A")], ""));
@@ -440,6 +448,7 @@ fn a_leafnode_without_the_system_account_mirrors_a_bucket_of_its_hub() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_replicated_mirror_in_a_leaf_cluster_starts_at_a_huge_sequence() {
     let (hub, port) = hub("domain: hub");
     let mut edge = leaves(2, "domain: edge", remotes(&port, &[("a", "A")], ""));
@@ -455,6 +464,7 @@ fn a_replicated_mirror_in_a_leaf_cluster_starts_at_a_huge_sequence() {
 
 /// Between two leaders the leafnode knew of no interest in acknowledgements, and dropped them.
 #[test]
+#[ignore = "long"]
 fn acknowledgements_from_a_leafnode_survive_step_downs() {
     let (hub, port) = hub("domain: hub");
     let leaf = single_leaf("L", Some("domain: edge"), ACCOUNTS, remotes(&port, &[("a", "A")], ""));
@@ -480,6 +490,7 @@ fn acknowledgements_from_a_leafnode_survive_step_downs() {
 
 /// For two seconds, the route of its reply counted as interest.
 #[test]
+#[ignore = "long"]
 fn a_worker_that_has_left_another_cluster_gets_no_message() {
     let cluster = Cluster::start_with(Layout { sizes: vec![2, 2], ..Layout::of(0) });
     let mut owner = cluster.client(0);

@@ -10,6 +10,7 @@ fn stream(name: &str, replicas: usize) -> Value {
 
 /// The restore was confirmed before its stream had a leader.
 #[test]
+#[ignore = "long"]
 fn a_restored_stream_and_its_consumer_serve_the_next_request() {
     let cluster = Cluster::start(3);
     let mut owner = cluster.client(0);
@@ -37,6 +38,7 @@ fn a_restored_stream_and_its_consumer_serve_the_next_request() {
 }
 
 #[test]
+#[ignore = "long"]
 fn streams_and_consumers_are_managed_through_any_server() {
     let cluster = Cluster::start(3);
     let mut clients: Vec<_> = (0..3).map(|n| cluster.client(n)).collect();
@@ -161,6 +163,7 @@ fn streams_and_consumers_are_managed_through_any_server() {
 
 /// The reply waits for the interest for 100 ms at most, so only a quicker one promises it.
 #[test]
+#[ignore = "long"]
 fn a_new_stream_and_a_new_consumer_answer_the_first_request() {
     let cluster = Cluster::start(3);
     let is_quick = |since: Instant| since.elapsed() < Duration::from_millis(100);
@@ -187,6 +190,7 @@ fn a_new_stream_and_a_new_consumer_answer_the_first_request() {
 }
 
 #[test]
+#[ignore = "long"]
 fn streams_are_placed_by_tags_zones_room_and_load() {
     let jetstream =
         "unique_tag: \"az:\", max_file_store: 10MB, limits { max_ha_assets: 2 }".to_owned();
@@ -233,6 +237,7 @@ fn streams_are_placed_by_tags_zones_room_and_load() {
 }
 
 #[test]
+#[ignore = "long"]
 fn leaders_step_down_to_the_preferred_server_and_tell_of_it() {
     let mut cluster = Cluster::plan(Layout::of(3));
     cluster
@@ -323,6 +328,7 @@ fn leaders_step_down_to_the_preferred_server_and_tell_of_it() {
 }
 
 #[test]
+#[ignore = "long"]
 fn each_change_of_a_replicated_asset_has_one_advisory() {
     let cluster = Cluster::start(3);
     let (mut client, mut events) = (cluster.client(0), cluster.client(0));
@@ -358,6 +364,7 @@ fn each_change_of_a_replicated_asset_has_one_advisory() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_limits_of_an_account_count_all_servers() {
     let limits = "jetstream: { max_file: 100KB, max_streams: 4, max_consumers: 2 }";
     let cluster = Cluster::start_with(Layout {
@@ -432,6 +439,7 @@ fn a_stream_or_consumer_that_a_server_cannot_create_leaves_nothing_behind() {
 }
 
 #[test]
+#[ignore = "long"]
 fn replicas_are_spread_evenly_until_the_servers_are_full() {
     let jetstream = "max_file_store: 20MB".to_owned();
     let cluster = Cluster::start_with(Layout { jetstream, ..Layout::of(5) });

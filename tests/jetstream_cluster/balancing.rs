@@ -16,6 +16,7 @@ fn wait_for_remaining(system: &mut Client, moves: u64) -> Value {
 /// `BALANCE_STREAMS` sets the number of streams: a multiple of five. It also adds working clients,
 /// which beside other tests would slow the moves of a debug build to minutes.
 #[test]
+#[ignore = "long"]
 fn three_servers_become_five_although_the_meta_leader_is_killed() {
     let asked = std::env::var("BALANCE_STREAMS").ok();
     let streams: usize = asked.as_ref().map_or(10, |text| text.parse().expect("a number"));

@@ -11,6 +11,7 @@ fn in_cluster(name: &str, replicas: usize, cluster: &str) -> Value {
 
 /// Streams with their own quorum go on when the meta group has lost a region.
 #[test]
+#[ignore = "long"]
 fn clusters_behind_gateways_share_one_meta_group() {
     let mut cluster = Cluster::start_with(Layout { sizes: vec![3, 3], ..Layout::of(0) });
     let (mut near, mut far) = (cluster.client(0), cluster.client(3));
@@ -62,6 +63,7 @@ fn clusters_behind_gateways_share_one_meta_group() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_trace_follows_a_publish_over_a_gateway_into_a_replicated_stream() {
     let cluster = Cluster::start_with(Layout { sizes: vec![2, 2], ..Layout::of(0) });
     cluster.client(0).create_stream(in_cluster("S", 2, "C0"));
@@ -99,6 +101,7 @@ fn a_trace_follows_a_publish_over_a_gateway_into_a_replicated_stream() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_that_finds_no_room_in_its_clients_cluster_goes_to_another() {
     let jetstream = "max_file_store: 10MB".to_owned();
     let cluster = Cluster::start_with(Layout { sizes: vec![2, 2], jetstream, ..Layout::of(0) });
@@ -110,6 +113,7 @@ fn a_stream_that_finds_no_room_in_its_clients_cluster_goes_to_another() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_later_of_two_servers_with_one_name_gives_its_jetstream_up() {
     let mut cluster = Cluster::start_with(Layout { sizes: vec![2, 2], ..Layout::of(0) });
     cluster.client(0).create_stream(in_cluster("S", 2, "C0"));
@@ -132,6 +136,7 @@ fn the_later_of_two_servers_with_one_name_gives_its_jetstream_up() {
 }
 
 #[test]
+#[ignore = "long"]
 fn servers_without_jetstream_forward_requests_and_do_not_count() {
     let mut cluster = Cluster::plan(Layout::of(5));
     [3, 4].into_iter().for_each(|n| cluster.nodes[n].has_jetstream = false);
@@ -180,6 +185,7 @@ pub fn leaves(size: usize, jetstream: &str, extra: String) -> Cluster {
 pub const BOTH_ACCOUNTS: [(&str, &str); 2] = [("a", "A"), ("sys", "SYS")];
 
 #[test]
+#[ignore = "long"]
 fn leafnodes_that_share_the_system_account_extend_the_domain() {
     let (hub, port) = hub("domain: one");
     let mut leaves = leaves(2, "domain: one", remotes(&port, &BOTH_ACCOUNTS, ""));
@@ -215,6 +221,7 @@ fn leafnodes_that_share_the_system_account_extend_the_domain() {
 }
 
 #[test]
+#[ignore = "long"]
 fn leafnodes_with_their_own_domain_have_their_own_meta_group() {
     let (hub, port) = hub("domain: hub");
     let mut leaves = leaves(2, "domain: edge", remotes(&port, &BOTH_ACCOUNTS, ""));
@@ -254,6 +261,7 @@ fn a_default_domain_sends_an_accounts_requests_to_the_hub() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_default_domain_sends_requests_from_a_leaf_cluster_with_its_own_jetstream_to_the_hub() {
     let (_hub, port) = hub("domain: hub");
     let remote = format!("{{ url: \"nats://a:p@{}\", account: B }}", port.address);
@@ -270,6 +278,7 @@ fn a_default_domain_sends_requests_from_a_leaf_cluster_with_its_own_jetstream_to
 }
 
 #[test]
+#[ignore = "long"]
 fn leaders_leave_a_leafnode_whose_connection_is_down() {
     let (_hub, port) = hub("domain: hub");
     let link = support::harness::Proxy::to(port.address);

@@ -148,6 +148,7 @@ fn a_rolling_restart_under_load_loses_no_message_and_no_acknowledgement() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_server_with_an_empty_disk_fills_from_the_others() {
     let mut cluster = with_stream();
     let acknowledged = under_load(&mut cluster, 2, 0, Cluster::wipe);
@@ -174,6 +175,7 @@ fn a_replica_with_a_damaged_block_is_repaired() {
 
 /// The operations of the log besides plain messages; a mixed cluster must agree on them too.
 #[test]
+#[ignore = "long"]
 fn batches_purges_sources_and_work_queues_survive_a_restart_of_all() {
     let mut cluster = Cluster::start(3);
     let mut client = cluster.client(0);

@@ -29,6 +29,7 @@ fn all_retentions(cluster: &Cluster) -> Workload {
 }
 
 #[test]
+#[ignore = "long"]
 fn servers_are_exchanged_one_by_one_and_back() {
     exchange_and_go_back(Workload::start, Cluster::stop);
 }

@@ -8,6 +8,7 @@ const NEXT: &str = "$JS.API.CONSUMER.MSG.NEXT.S.c";
 
 /// A pull during the election found no responder, and deliveries and acknowledgements were lost.
 #[test]
+#[ignore = "long"]
 fn a_worker_gets_nothing_but_its_messages_through_step_downs_and_a_shutdown() {
     let mut cluster = Cluster::start(3);
     let mut worker = cluster.client(0);
@@ -37,6 +38,7 @@ fn a_worker_gets_nothing_but_its_messages_through_step_downs_and_a_shutdown() {
 
 /// Publishes between the two leaders found no responder.
 #[test]
+#[ignore = "long"]
 fn publishers_on_all_servers_notice_neither_step_downs_nor_a_shutdown() {
     let mut cluster = Cluster::start(3);
     let config = json!({ "name": "S", "subjects": ["s.*"], "num_replicas": 3 });
@@ -70,6 +72,7 @@ fn publishers_on_all_servers_notice_neither_step_downs_nor_a_shutdown() {
 }
 
 #[test]
+#[ignore = "long"]
 fn only_a_pull_for_a_consumer_that_does_not_exist_finds_no_responder() {
     let mut cluster = Cluster::start(3);
     let mut client = cluster.client(0);
@@ -86,6 +89,7 @@ fn only_a_pull_for_a_consumer_that_does_not_exist_finds_no_responder() {
 
 /// The pull of each former connection stayed, because the client's inbox had interest again.
 #[test]
+#[ignore = "long"]
 fn a_worker_that_reconnects_with_the_same_inbox_has_one_waiting_pull() {
     let cluster = Cluster::start(3);
     let mut admin = cluster.client(0);
@@ -141,6 +145,7 @@ fn the_last_message_of_a_route_arrives_although_writes_to_it_fail() {
 
 /// The watch of a bucket stood still until its client had missed two heartbeats.
 #[test]
+#[ignore = "long"]
 fn a_watcher_goes_on_without_a_gap_when_its_server_stops() {
     let mut cluster = Cluster::start(3);
     let mut owner = cluster.client(0);

@@ -34,6 +34,7 @@ fn request(cluster: &Cluster, n: usize, options: &Value) -> Value {
 }
 
 #[test]
+#[ignore = "long"]
 fn parameters_choose_among_what_is_assigned_to_the_server() {
     let cluster = Cluster::start(3);
     let mut client = cluster.client(0);

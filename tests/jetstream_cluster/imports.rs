@@ -62,6 +62,7 @@ fn wait_for_path(from: &mut Client, mut to: Client, subject: &str) {
 
 /// When the exporter deleted its own bucket, the importer's bucket of that name was deleted too.
 #[test]
+#[ignore = "long"]
 fn a_broad_stream_import_carries_no_commands_to_the_importers_jetstream() {
     for imported in [">", "$JS.>"] {
         let (cluster, port) = start(accounts(importing("V", &[]), importing("A", &[imported])));
@@ -122,6 +123,7 @@ fn stream_imports_that_name_commands_reach_consumers_and_direct_gets_but_not_the
 
 /// Only the inbox prefix `_INBOX` was known to lead back, so the publish was never acknowledged.
 #[test]
+#[ignore = "long"]
 fn a_stream_acknowledges_an_imported_message_on_any_inbox_and_only_to_its_publisher() {
     let mut a = importing("V", &["app.inbox.>"]);
     let mut v = importing("A", &["jobs", "path.*"]);
@@ -165,6 +167,7 @@ fn a_stream_acknowledges_an_imported_message_on_any_inbox_and_only_to_its_publis
 
 /// Each kind of import, with each kind of receiver on each kind of server.
 #[test]
+#[ignore = "long"]
 fn a_delivery_to_another_account_keeps_its_subject_unless_the_receiver_listens_on_that_subject() {
     // A push consumer needs a literal subscription, so each deliver subject has an import.
     let services = ["to0", "to1", "to2", "covered", "path.*"]

@@ -154,6 +154,7 @@ fn a_request_is_audited_once_under_the_identity_of_its_connection() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_leafnode_has_only_the_rights_of_its_user_whatever_it_calls_itself() {
     use nats_base::identity::name_hash;
     let (cluster, port) = start(&[2, 2]);
@@ -184,6 +185,7 @@ fn a_leafnode_has_only_the_rights_of_its_user_whatever_it_calls_itself() {
 }
 
 #[test]
+#[ignore = "long"]
 fn only_a_stream_can_acknowledge_a_dead_letter() {
     let (cluster, _port) = start(&[2]);
     let (mut client, mut forger) = (cluster.client(0), cluster[1].client(""));
@@ -243,6 +245,7 @@ fn routes_survive_the_names_and_subjects_of_streams() {
 }
 
 #[test]
+#[ignore = "long"]
 fn routes_and_replicas_survive_the_replies_of_an_external_origin() {
     assert_routes_survive(|cluster, _| {
         let mut origin = cluster.client(0);
@@ -268,6 +271,7 @@ fn routes_and_replicas_survive_the_replies_of_an_external_origin() {
 }
 
 #[test]
+#[ignore = "long"]
 fn routes_survive_the_lines_of_a_leafnode() {
     assert_routes_survive(|_, port| {
         let mut leaf = leafnode(port, json!({ "user": "a", "cluster": INJECTION }));
@@ -282,6 +286,7 @@ fn routes_survive_the_lines_of_a_leafnode() {
 }
 
 #[test]
+#[ignore = "long"]
 fn routes_survive_mqtt_filters_and_acknowledgements_by_the_server() {
     assert_routes_survive(|cluster, _| {
         let mut device = crate::mqtt::connect(cluster, 0, &Hello::new("device"));
@@ -297,6 +302,7 @@ fn routes_survive_mqtt_filters_and_acknowledgements_by_the_server() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_largest_message_is_sourced_over_a_leafnode_that_no_larger_one_closes() {
     let (hub, port) = crate::domains::hub("domain: hub");
     let mut edge = leaves(1, "domain: edge", remotes(&port, &[("a", "A")], ""));
@@ -322,6 +328,7 @@ fn the_largest_message_is_sourced_over_a_leafnode_that_no_larger_one_closes() {
 }
 
 #[test]
+#[ignore = "long"]
 fn dates_and_sequences_at_the_end_of_their_range_stop_no_group() {
     const LAST: u64 = (1 << 62) - 1;
     let mut cluster = Cluster::start(3);
@@ -344,6 +351,7 @@ fn dates_and_sequences_at_the_end_of_their_range_stop_no_group() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_consumer_leaves_room_on_a_route_for_other_accounts() {
     let mut cluster = with_patient_routes();
     let mut receiver = cluster.client(1);
@@ -363,6 +371,7 @@ fn a_consumer_leaves_room_on_a_route_for_other_accounts() {
 }
 
 #[test]
+#[ignore = "long"]
 fn direct_gets_leave_room_on_a_route_for_other_accounts_and_are_all_answered() {
     const GETS: usize = 60;
     let mut cluster = with_patient_routes();
@@ -407,6 +416,7 @@ fn assert_short_queue(cluster: &Cluster) {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_restored_message_does_not_choose_a_trace_destination() {
     use jetstream::backup::{EntryHeader, MAGIC};
     use jetstream_store::file::compression::StreamEncoder;

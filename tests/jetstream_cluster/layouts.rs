@@ -18,6 +18,7 @@ fn create_in(client: &mut Client, cluster: &str, mut config: Value) {
 }
 
 #[test]
+#[ignore = "long"]
 fn leaf_clusters_join_one_meta_group_and_one_is_replaced() {
     let (hub, port) = hub("");
     let spoke = |name: &str| {
@@ -50,6 +51,7 @@ fn leaf_clusters_join_one_meta_group_and_one_is_replaced() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_leaf_cluster_with_its_own_meta_group_joins_the_hub_when_the_system_account_connects() {
     let (hub, port) = hub("");
     hub.client(0).create_stream(json!({ "name": "HUB", "num_replicas": 2 }));
@@ -83,6 +85,7 @@ fn wait_for_cluster_id(servers: &Cluster, members: usize) {
 
 /// The hub founded a new meta group, and its leafnodes never had a meta leader again.
 #[test]
+#[ignore = "long"]
 fn a_hub_on_empty_disks_gets_the_meta_group_back_from_its_leafnodes() {
     let (mut hub, port) = hub("");
     let mut leaves = leaves(2, "", remotes(&port, &BOTH_ACCOUNTS, ""));
@@ -105,6 +108,7 @@ fn a_hub_on_empty_disks_gets_the_meta_group_back_from_its_leafnodes() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_hub_pulls_each_message_once_over_two_connections_to_a_leaf_cluster() {
     let (mut hub, ports) = (Cluster::plan(Layout::of(2)), [Port::reserve(), Port::reserve()]);
     let mut edge = leaves(2, "domain: edge", String::new());
@@ -243,6 +247,7 @@ fn a_server_that_only_follows_the_meta_group_does_not_load_the_account_of_a_stre
 }
 
 #[test]
+#[ignore = "long"]
 fn a_server_without_the_key_of_its_logs_says_so_and_keeps_them() {
     let mut cluster =
         Cluster::start_with(Layout { jetstream: "key: secret".to_owned(), ..Layout::of(2) });

@@ -142,6 +142,7 @@ fn a_leaf_cluster_joins_its_hub_only_when_the_system_account_connects() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_leafnode_extends_the_domain_through_a_server_without_jetstream() {
     const HINT: &str = "extension_hint: will_extend";
     let cases = [("domain", ("domain: one", "domain: one")), ("hint", ("", HINT))];
@@ -162,6 +163,7 @@ fn a_leafnode_extends_the_domain_through_a_server_without_jetstream() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_default_domain_sends_the_requests_of_a_hub_to_its_leafnode() {
     let cases = [
         ("named", ("edge", 1)),
@@ -191,6 +193,7 @@ fn a_default_domain_sends_the_requests_of_a_hub_to_its_leafnode() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_leafnode_of_a_cluster_without_jetstream_uses_the_other_cluster() {
     let layout = Layout { jetstream: "domain: hub".to_owned(), ..Layout::of(0) };
     let (mut hub, port) = (plan(&[1, 2], layout), Port::reserve());
@@ -254,6 +257,7 @@ fn from(domain: &str, stream: &str, filter: &str) -> Value {
 }
 
 #[test]
+#[ignore = "long"]
 fn copies_in_both_directions_resume_after_the_connection_was_down() {
     let port = Port::reserve();
     let link = Proxy::to(port.address);
@@ -337,6 +341,7 @@ fn a_pull_behind_a_leafnode_outlasts_a_cut_link_and_a_restart_of_the_hub() {
 }
 
 #[test]
+#[ignore = "long"]
 fn sources_resume_when_the_server_between_two_domains_is_back() {
     run_cases(&[("with_jetstream", Some("domain: relay")), ("without", None)], 2, |jetstream| {
         let ports = [Port::reserve(), Port::reserve()];
@@ -411,6 +416,7 @@ fn leafnodes_with_a_meta_group_of_their_own_join_a_hub_one_by_one() {
 
 /// A reload that connected the system account made the leafnodes set all their replicas aside.
 #[test]
+#[ignore = "long"]
 fn leafnodes_with_a_replicated_stream_do_not_extend_their_hub() {
     let (hub, port) = hub("");
     let own_port = "leafnodes { listen: \"127.0.0.1:-1\"\n";

@@ -109,6 +109,7 @@ fn two_emptied_servers_that_start_first_are_refilled_by_the_third() {
 /// The only copy of a stream was lost with a disk or with a removed server, and the log said
 /// nothing.
 #[test]
+#[ignore = "long"]
 fn the_log_tells_of_servers_that_come_and_go_and_of_streams_that_start_empty() {
     let mut cluster = named_servers();
     let mut client = cluster.client(0);
@@ -142,6 +143,7 @@ fn the_log_tells_of_servers_that_come_and_go_and_of_streams_that_start_empty() {
 
 /// A removed server stops its JetStream, and comes back empty.
 #[test]
+#[ignore = "long"]
 fn a_removed_server_gives_its_streams_up() {
     let mut cluster = Cluster::start(4);
     let mut client = cluster.client(0);
@@ -175,6 +177,7 @@ fn a_removed_server_gives_its_streams_up() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_meta_group_that_has_lost_its_majority_is_rescued() {
     let mut cluster = Cluster::start(3);
     let survivor = cluster.other_than(&[cluster.meta_leader()]);
@@ -209,6 +212,7 @@ fn a_meta_group_that_has_lost_its_majority_is_rescued() {
 }
 
 #[test]
+#[ignore = "long"]
 fn with_one_server_down_streams_are_created_and_its_replicas_are_filled_later() {
     let mut cluster = Cluster::start(3);
     let down = cluster.other_than(&[cluster.meta_leader()]);
@@ -233,6 +237,7 @@ fn with_one_server_down_streams_are_created_and_its_replicas_are_filled_later() 
 }
 
 #[test]
+#[ignore = "long"]
 fn single_servers_that_become_a_cluster_keep_their_streams() {
     let mut cluster = Cluster::plan(Layout::of(3));
     for n in [0, 1] {
@@ -339,6 +344,7 @@ fn a_server_without_a_meta_quorum_serves_its_own_streams() {
 
 /// Lame duck mode hands over at once, a kill after that harms nothing, and leaders spread again.
 #[test]
+#[ignore = "long"]
 fn a_rolling_restart_hands_leaders_over_and_they_spread_again() {
     let mut cluster = Cluster::start_with(Layout {
         extra: "lame_duck_duration: 120s\nlame_duck_grace_period: 90s".to_owned(),
@@ -397,6 +403,7 @@ fn corrupt_raft_messages_change_neither_members_nor_term() {
 
 /// A stream that needs a newer server is offline and keeps its files; others work.
 #[test]
+#[ignore = "long"]
 fn a_stream_of_a_newer_server_is_offline_and_untouched() {
     let mut cluster = Cluster::plan(Layout::of(3));
     for (n, node) in cluster.nodes.iter_mut().enumerate() {

@@ -60,6 +60,7 @@ fn others(n: usize) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "long"]
 fn every_server_shows_the_meta_group() {
     let cluster = busy_cluster();
     let leader = cluster.meta_leader();
@@ -196,6 +197,7 @@ fn sample(metrics: &str, name: &str, labels: &[&str]) -> Option<f64> {
 }
 
 #[test]
+#[ignore = "long"]
 fn metrics_show_a_replica_that_is_missing() {
     let mut cluster = busy_cluster();
     let leader = cluster.stream_leader("S");

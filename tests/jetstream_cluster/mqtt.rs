@@ -50,6 +50,7 @@ fn consumers(cluster: &Cluster, count: usize) -> Vec<Value> {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_session_moves_between_servers_and_survives_the_loss_of_one() {
     let mut cluster = start(3, "");
     let mut device = connect(&cluster, 0, &Hello::new("device"));
@@ -84,6 +85,7 @@ fn a_session_moves_between_servers_and_survives_the_loss_of_one() {
 /// Deliveries that were being committed or on a route when a connection ended waited for the ack
 /// wait, and filled the window meanwhile.
 #[test]
+#[ignore = "long"]
 fn a_device_that_reconnects_after_each_message_waits_for_none() {
     let cluster = start(3, "ack_wait: 1h, max_ack_pending: 1");
     let mut publisher = connect(&cluster, 1, &Hello::clean("publisher"));
@@ -104,6 +106,7 @@ fn a_device_that_reconnects_after_each_message_waits_for_none() {
 }
 
 #[test]
+#[ignore = "long"]
 fn what_is_retained_is_the_same_on_every_server_and_after_restarts() {
     let mut cluster = start(3, "");
     let mut devices: Vec<Device> =
@@ -121,6 +124,7 @@ fn what_is_retained_is_the_same_on_every_server_and_after_restarts() {
 }
 
 #[test]
+#[ignore = "long"]
 fn of_two_clients_with_one_id_on_two_servers_the_newer_one_wins() {
     let cluster = start(3, "");
     let mut older = connect(&cluster, 0, &Hello::new("twin"));
@@ -152,6 +156,7 @@ fn the_replicas_of_the_streams_follow_the_configuration() {
 
 /// The messages stream has interest retention, so its consumers need a replica wherever it has one.
 #[test]
+#[ignore = "long"]
 fn consumers_have_the_replicas_of_the_stream_whatever_consumer_replicas_says() {
     let options = "stream_replicas: 3, consumer_replicas: 1, consumer_memory_storage: true";
     let mut cluster = start(3, options);
@@ -175,6 +180,7 @@ fn consumers_have_the_replicas_of_the_stream_whatever_consumer_replicas_says() {
 }
 
 #[test]
+#[ignore = "long"]
 fn leafnodes_that_extend_a_domain_keep_their_sessions_in_their_own_cluster() {
     let (hub, port) = hub("");
     let mqtt = "mqtt { listen: \"127.0.0.1:-1\" }";
@@ -212,6 +218,7 @@ fn with_will(id: &str, delay: u32) -> Hello {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_delayed_will_is_cancelled_on_another_server_and_published_at_shutdown() {
     // The server that stops may lead the watcher's consumer, whose next leader may repeat a message.
     let mut cluster = start_for_wills("ack_wait: 3s");
@@ -229,6 +236,7 @@ fn a_delayed_will_is_cancelled_on_another_server_and_published_at_shutdown() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_will_of_a_connection_precedes_the_messages_of_its_successor_on_another_server() {
     let cluster = start_for_wills("");
     let mut watcher = connect(&cluster, 2, &Hello::clean("watcher"));

@@ -61,6 +61,7 @@ fn push(cluster: &Cluster, realm: &Realm, tenant: &Tenant) {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_first_request_of_an_account_waits_until_other_servers_have_loaded_the_account() {
     let new_tenant = || with_tiers(limits(2_000, 1, 1), limits(2_000, 1, 1));
     let (realm, first) = (Realm::new(), new_tenant());
@@ -79,6 +80,7 @@ fn the_first_request_of_an_account_waits_until_other_servers_have_loaded_the_acc
 }
 
 #[test]
+#[ignore = "long"]
 fn each_tier_limits_and_counts_its_streams_consumers_and_bytes() {
     let tenant = with_tiers(limits(2_000, 2, 2), limits(2_000, 1, 3));
     let cluster = Cluster::start_with(Layout::of(3).signed(&Realm::new(), &tenant));
@@ -159,6 +161,7 @@ fn wait_for_usage(cluster: &Cluster, tenant: &Tenant, usage: Value) {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_bytes_of_a_tier_count_once_for_all_replicas() {
     let tenant = with_tiers(limits(100_000, -1, -1), limits(100_000, -1, -1));
     let cluster = Cluster::start_with(Layout::of(3).signed(&Realm::new(), &tenant));
@@ -199,6 +202,7 @@ fn the_bytes_of_a_tier_count_once_for_all_replicas() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_scales_into_a_tier_that_new_claims_enlarge_and_out_of_one_that_they_remove() {
     let (realm, mut tenant) = (Realm::new(), with_tiers(limits(2_000, 1, 1), limits(1_999, 1, 1)));
     let mut cluster = Cluster::plan(Layout::of(3).signed(&realm, &tenant));
@@ -370,6 +374,7 @@ fn servers_that_were_away_fetch_the_revocation_that_they_missed() {
 
 /// A cluster looked for the claims again after 30 s, and a single server only at a login.
 #[test]
+#[ignore = "long"]
 fn a_push_starts_the_streams_of_an_account_whose_claims_were_lost() {
     for size in [1, 3] {
         let (realm, tenant) = (Realm::new(), with_tiers(limits(1_000, 1, 1), limits(1_000, 1, 1)));

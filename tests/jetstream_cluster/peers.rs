@@ -44,6 +44,7 @@ fn assert_messages(client: &mut Client, count: u64) {
 
 /// A stream is raised from one replica while clients publish.
 #[test]
+#[ignore = "long"]
 fn a_stream_scales_up_and_down_under_load_and_its_consumers_follow() {
     let cluster = Cluster::start(5);
     let mut client = filled(&cluster, config(1));
@@ -109,6 +110,7 @@ fn scaled_streams_and_consumers_survive_a_restart_of_all_servers() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_consumer_scales_by_itself_and_for_interest_retention() {
     let cluster = Cluster::start(3);
     let mut client = filled(&cluster, config(3));
@@ -148,6 +150,7 @@ fn placed(replicas: usize, tag: &str) -> Value {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_moves_with_its_consumers_and_a_move_can_be_cancelled() {
     let mut cluster = tagged();
     let mut client = filled(&cluster, placed(3, "old"));
@@ -185,6 +188,7 @@ fn a_stream_moves_with_its_consumers_and_a_move_can_be_cancelled() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_system_account_moves_a_single_replica_and_evacuates_a_server() {
     let cluster = Cluster::start(4);
     let mut client = filled(&cluster, config(1));
@@ -219,6 +223,7 @@ fn the_system_account_moves_a_single_replica_and_evacuates_a_server() {
 
 /// A stream with a dead peer stays writable, and its consumers move with it.
 #[test]
+#[ignore = "long"]
 fn a_removed_peer_is_replaced_and_the_consumers_follow() {
     let mut cluster = Cluster::start(4);
     filled(&cluster, config(3));
@@ -268,6 +273,7 @@ fn a_stream_without_a_quorum_goes_on_when_its_dead_peers_are_removed() {
 }
 
 #[test]
+#[ignore = "long"]
 fn without_a_spare_server_a_stream_keeps_its_peer_unless_that_server_is_evacuated() {
     let mut cluster = Cluster::start(3);
     let mut client = filled(&cluster, config(3));

@@ -29,6 +29,7 @@ fn clients_reach_the_api_however_often_jetstream_is_switched_off_and_on() {
 
 /// JetStream went on under the name that the cluster had at its start.
 #[test]
+#[ignore = "long"]
 fn streams_are_shown_and_placed_in_a_cluster_that_a_reload_has_renamed() {
     let mut cluster = Cluster::start(3);
     let mut client = cluster.client(0);

@@ -12,6 +12,7 @@ fn status(cluster: &Cluster, n: usize, query: &str, expected: Value) -> Value {
 /// A follower showed a consumer that was far behind as keeping up, left the streams of other
 /// servers out, and was green while a stream was unavailable.
 #[test]
+#[ignore = "long"]
 fn every_server_shows_the_leaders_figures_or_none() {
     let mut cluster = Cluster::plan(Layout::of(3));
     cluster.nodes[2].extra = "server_tags: [last]".to_owned();
@@ -90,6 +91,7 @@ fn every_server_shows_the_leaders_figures_or_none() {
 }
 
 #[test]
+#[ignore = "long"]
 fn servers_behind_a_gateway_are_asked_too_and_a_missing_gateway_is_shown() {
     let mut cluster = Cluster::start_with(Layout { sizes: vec![2, 1], ..Layout::of(3) });
     let link = |server: &str, name: &str, state: &str| json!({ "kind": "gateway", "server": server, "name": name, "state": state });

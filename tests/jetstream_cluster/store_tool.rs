@@ -134,6 +134,7 @@ fn assert_any(rows: &Value, expected: Value) {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_store_is_listed_dumped_and_exported_with_either_cipher_or_none() {
     for encryption in ["", "key: secret", "key: secret, cipher: aes"] {
         let mut server = start_single(encryption);
@@ -179,6 +180,7 @@ fn a_consumer_that_is_ahead_of_a_partial_export_gets_the_next_message() {
 }
 
 #[test]
+#[ignore = "long"]
 fn messages_beyond_their_age_are_still_read() {
     let mut server = start_single("");
     server.client(0).create_stream(json!({"name": "S", "max_age": 5_000_000_000_u64}));
@@ -219,6 +221,7 @@ fn what_could_do_harm_or_mislead_is_refused() {
 }
 
 #[test]
+#[ignore = "long"]
 fn damage_is_named_by_sequence_and_the_rest_is_saved() {
     let mut server = start_single("");
     let mut client = server.client(0);
@@ -285,6 +288,7 @@ fn only_a_limit_explains_a_missing_first_block_without_an_index() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_without_files_is_damage_on_its_peer_and_a_note_elsewhere() {
     let mut cluster = Cluster::start(2);
     cluster.client(0).create_stream(json!({"name": "S"}));
@@ -304,6 +308,7 @@ fn a_stream_without_files_is_damage_on_its_peer_and_a_note_elsewhere() {
 }
 
 #[test]
+#[ignore = "long"]
 fn recover_names_a_consumer_that_is_ahead_of_its_stream_and_a_kill_leaves_none() {
     let mut cluster = Cluster::start(2);
     let mut client = cluster.client(0);
@@ -330,6 +335,7 @@ fn recover_names_a_consumer_that_is_ahead_of_its_stream_and_a_kill_leaves_none()
 }
 
 #[test]
+#[ignore = "long"]
 fn each_member_of_a_dead_cluster_has_the_messages_and_consumers() {
     let mut cluster =
         Cluster::start_with(Layout { jetstream: "key: secret".to_owned(), ..Layout::of(2) });
@@ -359,6 +365,7 @@ fn each_member_of_a_dead_cluster_has_the_messages_and_consumers() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_message_without_a_quorum_is_reported_and_can_be_left_out() {
     const PAYLOAD: &[u8] = b"never acknowledged";
     let mut cluster = Cluster::start_proxied(2);

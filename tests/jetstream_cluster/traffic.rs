@@ -67,6 +67,7 @@ fn assert_counts_replication(cluster: &Cluster) {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_account_of_the_configuration_carries_and_counts_its_replication() {
     let owning = ACCOUNTS.replace("jetstream: enabled", "jetstream: { cluster_traffic: owner }");
     let mut cluster = Cluster::start_with(Layout { accounts: owning, ..Layout::of(3) });

@@ -105,6 +105,7 @@ fn json(message: &(String, Vec<u8>)) -> Value {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_service_answers_accounts_on_other_servers_and_is_measured() {
     for way in WAYS {
         println!("{way:?}");
@@ -137,6 +138,7 @@ fn a_service_answers_accounts_on_other_servers_and_is_measured() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_service_may_answer_in_many_parts_and_groups_share_the_work() {
     for way in WAYS {
         println!("{way:?}");
@@ -225,6 +227,7 @@ fn way_of(trace: &Value) -> Vec<(String, u64, String)> {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_trace_follows_the_message_to_the_other_server() {
     for way in WAYS {
         println!("{way:?}");

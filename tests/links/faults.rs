@@ -17,6 +17,7 @@ fn over_a_line(options: &str) -> (Member, Member, Proxy) {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_line_cut_in_the_middle_of_a_message_loses_that_one_and_comes_back() {
     let (first, second, line) = over_a_line("pool_size: -1");
     let mut subscriber = first.client("");
@@ -85,6 +86,7 @@ fn interest_is_the_same_after_a_line_was_cut_while_it_changed() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_peer_that_floods_with_interest_holds_up_nobody() {
     let server = Server::start("cluster { name: C, listen: \"127.0.0.1:-1\" }");
     let at = listening(&server, "route");

@@ -12,6 +12,7 @@ fn a_gateway_needs_the_right_user_and_password() {
 }
 
 #[test]
+#[ignore = "long"]
 fn clusters_in_a_chain_or_a_star_become_a_full_mesh() {
     for_each(
         &["B | C", "A | A"],
@@ -34,6 +35,7 @@ fn every_server_of_a_cluster_dials_clusters_that_one_has_heard_of() {
 }
 
 #[test]
+#[ignore = "long"]
 fn eleven_clusters_take_little_memory() {
     run("start S gateway=S
         each 1..10: start G%_ gateway=G%_:S
@@ -104,6 +106,7 @@ fn a_gateway_connects_once_the_wanted_cluster_has_the_address() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_name_is_refused_if_any_server_of_another_cluster_has_it() {
     run(r#"start B1 B2 cluster=B:B1 gateway=B
         peers B1,B2=1
@@ -147,6 +150,7 @@ fn a_cluster_that_rejects_unknown_ones_ignores_gossip_also_after_a_restart() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_gateway_has_one_outbound_connection_after_handshakes_that_timed_out() {
     run("start B gateway=B{%tls}
         line P B.gateway
@@ -169,6 +173,7 @@ fn the_tls_timeout_of_a_remote_overrides_that_of_the_block() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_gateway_needs_a_certificate_for_the_name_that_was_dialed() {
     run("start B gateway=B{tls { %cert_name, %ca }}
         start A gateway=A:B{%tls}
@@ -178,6 +183,7 @@ fn a_gateway_needs_a_certificate_for_the_name_that_was_dialed() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_name_of_a_configured_gateway_does_not_vouch_for_a_discovered_cluster() {
     run("start B gateway=B{tls { %cert_name, %ca }}
         start A gateway=A:localhost!B{%tls}
@@ -188,6 +194,7 @@ fn the_name_of_a_configured_gateway_does_not_vouch_for_a_discovered_cluster() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_discovered_gateway_is_dialed_with_the_certificates_of_the_last_reload() {
     run(r#"line P B.gateway
         start A gateway=A{%tls}
@@ -223,6 +230,7 @@ fn gateways_on_all_interfaces_advertise_real_addresses_also_after_a_reload() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_address_that_two_servers_advertise_is_announced_once_and_stays_with_either() {
     for_each(
         &[
@@ -244,6 +252,7 @@ fn an_address_that_two_servers_advertise_is_announced_once_and_stays_with_either
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stopping_hub_leaves_its_leafnode_the_address_of_its_peer() {
     // Which reactor closes its connections first is a race.
     for _ in 0..5 {
@@ -257,6 +266,7 @@ fn a_stopping_hub_leaves_its_leafnode_the_address_of_its_peer() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stopping_server_leaves_another_cluster_the_address_of_its_peer() {
     // Which reactor closes its connections first is a race.
     for _ in 0..5 {

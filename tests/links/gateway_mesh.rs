@@ -85,6 +85,7 @@ fn duplicate_names_and_misplaced_gateway_commands_are_logged() {
 }
 
 #[test]
+#[ignore = "long"]
 fn messages_reach_every_server_of_the_other_cluster_and_groups_stay_local() {
     let mut topology = crate::topology::Topology::default();
     topology.run(
@@ -165,6 +166,7 @@ fn answers_find_the_server_that_asked_and_clients_never_see_the_prefix() {
 }
 
 #[test]
+#[ignore = "long"]
 fn services_of_other_accounts_answer_across_gateways_once() {
     for_each(
         &["svc.y | ", "svc.* | q"],

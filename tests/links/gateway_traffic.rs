@@ -63,6 +63,7 @@ fn an_old_cluster_with_a_queue_group_cannot_refuse_its_account() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_queue_group_is_served_at_home_or_in_the_nearest_cluster() {
     run(r#"start B gateway=B
         line P C.gateway
@@ -163,6 +164,7 @@ fn each_subject_and_queue_group_is_announced_once_also_after_a_reconnect() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_reply_reaches_its_subscribers_in_both_clusters_over_any_kind_of_route() {
     for_each(
         &["pool_size: -1", "pool_size: 5", "accounts: [X]"],

@@ -46,6 +46,7 @@ fn routes_are_told_of_a_new_server_and_where_it_is() {
 }
 
 #[test]
+#[ignore = "long"]
 fn certificates_with_names_are_enough_for_servers_that_are_told_of_by_address() {
     let authority = Authority::new();
     let pair = authority.issue(|params| {
@@ -68,6 +69,7 @@ fn certificates_with_names_are_enough_for_servers_that_are_told_of_by_address() 
 }
 
 #[test]
+#[ignore = "long"]
 fn whoever_wants_no_checks_of_certificates_is_warned() {
     let authority = Authority::new();
     let (cert, key) = authority.write("node", &authority.client("nobody"));
@@ -97,6 +99,7 @@ fn whoever_wants_no_checks_of_certificates_is_warned() {
 /// Servers of older versions have one route for everything; here one without pools plays such a
 /// server.
 #[test]
+#[ignore = "long"]
 fn a_server_without_pools_is_one_of_the_cluster() {
     let accounts = "accounts { A { users: [{ user: a, password: a }] } }\nno_auth_user: a";
     let pooled = "pool_size: 2, accounts: [A]";

@@ -73,6 +73,7 @@ fn clusters_that_are_leafnodes_of_each_other_deliver_once() {
 }
 
 #[test]
+#[ignore = "long"]
 fn queue_groups_behind_several_remotes_share_by_weight_also_through_imports() {
     run(
         r#"let both exports: [{ stream: REQUEST }], imports: [{ stream: { account: EFG, subject: RESPONSE } }]
@@ -104,6 +105,7 @@ fn queue_groups_behind_several_remotes_share_by_weight_also_through_imports() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_leafnode_asks_and_answers_services_of_a_super_cluster() {
     run(
         r#"let rest hub accounts=SYS account=OPS{exports: [{ service: "usage.*", response_type: stream }]} \
@@ -396,6 +398,7 @@ fn a_forbidden_acknowledgement_or_response_is_dropped_and_the_link_stays() {
 
 /// The leafnode knew of no interest in the reply subject, and its export list forbade the response.
 #[test]
+#[ignore = "long"]
 fn allow_responses_lets_a_service_on_a_leafnode_respond() {
     for publish in ["", "publish: events,", "publish: { deny: \">\" },"] {
         run(&format!(

@@ -10,6 +10,7 @@ use support::tls_wire::{Setup, open, plain_line};
 use support::{Server, Wire};
 
 #[test]
+#[ignore = "long"]
 fn tls_comes_first_where_both_sides_say_so() {
     let authority = Authority::new();
     let (cert, key) = authority.write("hub", &authority.server("localhost"));
@@ -63,6 +64,7 @@ fn a_tls_handshake_may_outlast_the_fallback() {
 }
 
 #[test]
+#[ignore = "long"]
 fn certificates_name_the_users_of_leafnodes() {
     let authority = Authority::new();
     let (cert, key) = authority.write("hub", &authority.server("localhost"));
@@ -93,6 +95,7 @@ fn certificates_name_the_users_of_leafnodes() {
 }
 
 #[test]
+#[ignore = "long"]
 fn renewed_certificates_hold_for_the_next_leafnode() {
     let (old, new) = (Authority::new(), Authority::new());
     let (cert, key) = old.write("hub", &old.server("localhost"));

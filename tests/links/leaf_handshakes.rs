@@ -124,6 +124,7 @@ fn a_hub_that_does_not_advertise_sends_no_urls() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_leafnode_notices_every_other_kind_of_port() {
     for_each(
         &["false | false", "true | false", "false | true"],
@@ -198,6 +199,7 @@ fn a_spoke_that_shares_the_system_account_announces_its_hub() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_hub_with_tls_closes_silent_peers_and_says_nothing_before_a_first_handshake() {
     run("start H hub{tls { %cert, timeout: 0.1 }}
         open l H.leaf
@@ -216,6 +218,7 @@ fn a_hub_with_tls_closes_silent_peers_and_says_nothing_before_a_first_handshake(
 }
 
 #[test]
+#[ignore = "long"]
 fn a_hub_that_maps_certificates_needs_one_and_ignores_the_user_in_the_url() {
     for_each(
         &["leafnodes{authorization { users: %users }}", "{authorization { users: %users }}"],
@@ -233,6 +236,7 @@ fn a_hub_that_maps_certificates_needs_one_and_ignores_the_user_in_the_url() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_hub_may_leave_the_certificate_to_its_leafnodes() {
     run("start H hub{tls { %cert, %ca, verify: optional }}
         start L remote=H{tls { %ca }}

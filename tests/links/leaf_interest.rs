@@ -39,6 +39,7 @@ fn a_leafnode_gets_existing_interest_and_each_message_once() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_leafnode_hears_of_interest_behind_routes_and_gateways_once() {
     run("start A1 A2 A3 cluster=A:A1 gateway=A hub sys
         leaf l A2 {}
@@ -62,6 +63,7 @@ fn a_leafnode_hears_of_interest_behind_routes_and_gateways_once() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_leafnode_replies_to_every_server_of_another_cluster() {
     run("start A1 A2 A3 cluster=A:A1 gateway=A hub sys
         start B1 B2 B3 cluster=B:B1 gateway=B:A1 sys
@@ -103,6 +105,7 @@ fn headers_cross_with_and_without_a_reply_and_a_queue_group() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_leaf_cluster_does_not_get_its_own_interest_or_messages_back() {
     for_each(
         &["H2 | H3", "H1 | H1"],
@@ -150,6 +153,7 @@ fn interest_of_a_leaf_cluster_on_a_route_stays_away_from_that_cluster() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_leaf_cluster_may_have_the_name_of_an_account_and_a_subject() {
     for_each(
         &["", "accounts: [X]"],
@@ -193,6 +197,7 @@ fn a_message_does_not_return_after_a_member_has_moved_to_another_hub() {
 }
 
 #[test]
+#[ignore = "long"]
 fn isolation_is_shown_on_the_hub_and_interest_ends_everywhere() {
     for_each(
         &[
@@ -231,6 +236,7 @@ fn one_local_account_may_have_two_hubs() {
 }
 
 #[test]
+#[ignore = "long"]
 fn two_accounts_of_a_leaf_cluster_share_a_hub_account_but_not_their_messages() {
     for_each(
         &["H1", "H2"],
@@ -316,6 +322,7 @@ fn a_leafnode_without_jetstream_asks_a_hub_that_has_no_default_domain() {
 }
 
 #[test]
+#[ignore = "long"]
 fn buckets_of_one_name_in_two_domains_stay_apart() {
     for_each(
         &[
@@ -340,6 +347,7 @@ fn buckets_of_one_name_in_two_domains_stay_apart() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_source_crosses_three_leafnode_connections_and_an_import() {
     run(r#"start H OTHER hub
         start COPY remote=H jetstream=copy

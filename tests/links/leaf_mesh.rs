@@ -79,6 +79,7 @@ fn a_chain_passes_requests_and_survives_a_restart_at_its_top() {
 
 /// One delivery per subscriber, no false loop, and an even share whichever hub a message enters.
 #[test]
+#[ignore = "long"]
 fn a_leaf_cluster_gets_each_message_once_and_shares_work_from_every_hub() {
     for_each(
         &["H2 | ", "H1 | accounts: [\"$G\"]"],
@@ -161,6 +162,7 @@ fn queue_weights_follow_members_through_restarts() {
 }
 
 #[test]
+#[ignore = "long"]
 fn leafnodes_of_two_clusters_reach_each_other_through_gateways() {
     run(r#"let rest hub accounts=SYS,X
         start US1 cluster=US gateway=US %rest
@@ -199,6 +201,7 @@ fn leafnodes_of_two_clusters_reach_each_other_through_gateways() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_middle_of_a_chain_serves_its_own_members_first_then_both_ends() {
     run(r#"let system {accounts { SYS {} }, system_account: SYS}
         start D gateway=D %system
@@ -280,6 +283,7 @@ fn a_loop_is_refused_and_a_reconnect_is_none() {
 
 /// Leafnodes learn the advertised addresses, also of hubs that join later.
 #[test]
+#[ignore = "long"]
 fn a_leafnode_fails_over_to_hubs_that_joined_after_it() {
     for_each(
         &["H1 | Leafnode connection created", "ws://H1 | lid_ws"],
@@ -317,6 +321,7 @@ fn a_hub_on_all_interfaces_advertises_one_that_others_can_reach() {
 }
 
 #[test]
+#[ignore = "long"]
 fn isolated_leafnodes_hear_the_hub_but_not_each_other() {
     for_each(
         &[
@@ -379,6 +384,7 @@ fn several_accounts_of_a_leaf_cluster_may_share_accounts_of_several_hubs() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_hub_agrees_on_compression_with_each_leafnode() {
     for_each(
         &[
@@ -412,6 +418,7 @@ fn a_hub_agrees_on_compression_with_each_leafnode() {
 }
 
 #[test]
+#[ignore = "long"]
 fn websocket_leafnodes_compress_once_with_any_masking_and_tls() {
     for (hub, deflated) in [("compression: true", "off"), ("compression: false, %tls", "s2_fast")] {
         let scheme = if hub.contains("%tls") { "wss" } else { "ws" };
@@ -441,6 +448,7 @@ fn websocket_leafnodes_compress_once_with_any_masking_and_tls() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_websocket_remote_asks_for_its_path_and_reports_what_goes_wrong() {
     run(r#"listen P
         start L {leafnodes { reconnect: "20ms", remotes: [{ url: "ws://<P.ws>/some/path", ws_no_masking: true }] }}

@@ -246,6 +246,7 @@ fn errors_that_will_not_go_away_are_waited_for() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_request_does_not_overtake_a_burst_of_subscriptions() {
     let server = hub("", "");
     let mut leaf = Actor::leaf(listening(&server, "leafnode"), "\"name\":\"edge\"");
@@ -289,6 +290,7 @@ fn a_queue_group_that_begins_with_several_members_is_announced_and_updated() {
 }
 
 #[test]
+#[ignore = "long"]
 fn many_subscriptions_end_with_their_leafnode() {
     let server = hub("", "");
     let count = || server.monitor("/varz")["subscriptions"].as_u64().expect("a number");

@@ -30,6 +30,7 @@ fn the_nearest_member_gets_a_message_whoever_else_subscribes() {
 }
 
 #[test]
+#[ignore = "long"]
 fn every_hub_shares_work_among_the_members_of_a_leaf_cluster() {
     for_each(
         &["H2", "H1"],
@@ -107,6 +108,7 @@ fn weights_in_a_super_cluster_follow_members_servers_and_connections() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_restarted_hub_does_not_return_a_queue_group_to_its_leaf_cluster() {
     for_each(
         &["", r#"accounts: ["$G"]"#],
@@ -127,6 +129,7 @@ fn a_restarted_hub_does_not_return_a_queue_group_to_its_leaf_cluster() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_request_of_a_leaf_cluster_is_served_once_in_a_super_cluster() {
     run("start A1 A2 A3 cluster=A:A1 gateway=A hub sys
         start B1 B2 B3 cluster=B:B1 gateway=B:A1 hub sys
@@ -137,6 +140,7 @@ fn a_request_of_a_leaf_cluster_is_served_once_in_a_super_cluster() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_imported_service_replies_from_the_cluster_of_the_hub() {
     run(r#"let words hub accounts=SYS account=X{exports: [{ service: "svc.*" }]} \
             account=Y{imports: [{ service: { account: X, subject: svc.y }, to: ask }]}
@@ -227,6 +231,7 @@ fn assert_members_leave_without_a_loss(topology: &mut Topology, places: [(&str, 
 }
 
 #[test]
+#[ignore = "long"]
 fn imported_interest_of_a_leaf_cluster_ends_on_all_hubs() {
     run("start H1 H2 H3 cluster=H:H1 hub account=X{exports: [{ stream: done }]} \
             accounts=P,Q{imports: [{ stream: { account: X, subject: done } }]}

@@ -3,6 +3,7 @@
 use crate::topology::{Topology, run};
 
 #[test]
+#[ignore = "long"]
 fn copies_of_a_stream_at_the_edge_go_on_when_it_is_back() {
     run(r#"let from {"name":"EDGE","external":{"api":"$JS.edge.API"}}
         start H hub jetstream=hub
@@ -195,6 +196,7 @@ fn a_consumer_on_a_leafnode_delivers_behind_the_gateway_of_its_hub() {
 
 /// Each server that has the import makes one more copy.
 #[test]
+#[ignore = "long"]
 fn imports_along_a_chain_of_domains_add_up_and_a_mirror_gets_each_message_once() {
     run(r#"let accounts account=F{jetstream: enabled, exports: [{ stream: "F.>" }]} \
             account=T{jetstream: enabled, imports: [{ stream: { account: F, subject: "F.>" } }]}

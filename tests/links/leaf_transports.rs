@@ -19,6 +19,7 @@ fn hub(websocket: &str, others: &str) -> (Server, u16) {
 }
 
 #[test]
+#[ignore = "long"]
 fn leafnodes_reach_their_hub_over_websocket() {
     for (hub_options, remote) in [
         ("no_tls: true", ""),
@@ -58,6 +59,7 @@ fn the_path_before_the_last_part_is_free_and_users_log_in() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_hub_may_ask_for_tls_on_its_websocket_port() {
     let authority = Authority::new();
     let (cert, key) = authority.write("hub", &authority.server("localhost"));

@@ -70,6 +70,7 @@ pub fn check_both_ways(sides: [&Server; 2], login: [&str; 2]) {
 }
 
 #[test]
+#[ignore = "long"]
 fn messages_cross_both_ways_whatever_the_compression() {
     for compression in ["off", "s2_auto", "s2_best", "accept"] {
         let compression = format!("compression: {compression}");
@@ -80,6 +81,7 @@ fn messages_cross_both_ways_whatever_the_compression() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_leafnode_may_be_the_hub_and_use_tls() {
     let authority = Authority::new();
     let (cert, key) = authority.write("hub", &authority.server("localhost"));

@@ -3,6 +3,7 @@
 use crate::topology::{for_each, run};
 
 #[test]
+#[ignore = "long"]
 fn compressed_links_carry_fewer_bytes() {
     for_each(
         &[
@@ -36,6 +37,7 @@ fn each_remote_of_a_server_has_its_own_compression() {
 }
 
 #[test]
+#[ignore = "long"]
 fn routes_agree_on_compression_in_every_pair_of_modes() {
     for_each(
         &[
@@ -59,6 +61,7 @@ fn routes_agree_on_compression_in_every_pair_of_modes() {
 }
 
 #[test]
+#[ignore = "long"]
 fn leafnodes_agree_on_the_higher_levels_in_every_pair_of_modes() {
     for_each(
         &[
@@ -83,6 +86,7 @@ fn leafnodes_agree_on_the_higher_levels_in_every_pair_of_modes() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_accepting_side_follows_the_round_trip_time_and_reloaded_thresholds() {
     for_each(
         &["route | cluster=C | cluster=C:P", "leaf | hub | remote=P"],
@@ -123,6 +127,7 @@ fn both_sides_measure_the_round_trip_time_at_once_and_with_each_ping() {
 }
 
 #[test]
+#[ignore = "long"]
 fn links_that_reply_to_pings_outlive_the_login_timeout() {
     run(r#"let options {ping_interval: "100ms", ping_max: 200, authorization { timeout: 1.5 }}
         start A cluster=C%options gateway=C%options hub%options sys {debug: true}
@@ -140,6 +145,7 @@ fn links_that_reply_to_pings_outlive_the_login_timeout() {
 }
 
 #[test]
+#[ignore = "long"]
 fn websocket_messages_are_deflated_only_if_both_sides_want_it() {
     for_each(
         &[

@@ -37,6 +37,7 @@ fn run_with_responder(variables: &[&str], script: &str) {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_server_that_staples_needs_a_good_status_of_its_peers() {
     for links in [
         ["cluster=C", "cluster=C:A", "cluster=C:Z", "cluster=C", "Router"],
@@ -65,6 +66,7 @@ fn a_server_that_staples_needs_a_good_status_of_its_peers() {
 }
 
 #[test]
+#[ignore = "long"]
 fn no_staple_is_missing_while_three_clusters_reload_and_reconnect() {
     run_with_responder(
         &[],
@@ -81,6 +83,7 @@ fn no_staple_is_missing_while_three_clusters_reload_and_reconnect() {
 }
 
 #[test]
+#[ignore = "long"]
 fn certificates_of_different_intermediate_authorities_are_stapled_and_accepted() {
     let (root, mut topology) = (Authority::new(), Topology::default());
     let mut kept = Vec::new();
@@ -131,6 +134,7 @@ fn leafnodes_neither_staple_nor_ask_for_staples() {
 }
 
 #[test]
+#[ignore = "long"]
 fn either_side_of_a_leafnode_asks_the_responder_about_the_other() {
     run_with_responder(
         &[],

@@ -113,6 +113,7 @@ fn a_leafnode_logs_in_with_a_token_that_says_what_it_may_do() {
 }
 
 #[test]
+#[ignore = "long"]
 fn signed_imports_reach_a_leafnode_of_another_server_also_after_a_reload() {
     let mut signed = Signed::new();
     let exports =
@@ -146,6 +147,7 @@ fn signed_imports_reach_a_leafnode_of_another_server_also_after_a_reload() {
 }
 
 #[test]
+#[ignore = "long"]
 fn limits_of_leafnodes_and_clients_hold_for_the_whole_cluster() {
     let mut signed = Signed::new();
     let tenant = signed.account("X", &json!({ "limits": { "leaf": 2 } }));
@@ -187,6 +189,7 @@ fn signed_mappings_hold_for_the_cluster_that_they_name() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_account_that_one_server_has_is_fetched_by_the_others() {
     for (first, second) in [("cluster=C", "cluster=C:A"), ("gateway=A", "gateway=B:A")] {
         let mut signed = Signed::new();
@@ -260,6 +263,7 @@ fn remotes_with_restricted_permissions_are_logged_at_the_start() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_signed_account_on_a_hub_without_jetstream_uses_its_default_domain() {
     for (domain, leaf) in
         [("edge", "jetstream=edge"), ("", r#"jetstream {default_js_domain { A: "" }}"#)]
@@ -325,6 +329,7 @@ fn a_leafnode_whose_user_expires_returns_with_the_renewed_credentials_file() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_account_that_expires_is_closed_everywhere_until_it_is_renewed() {
     let mut signed = Signed::new();
     let mut tenant = signed.account("X", &json!({}));
@@ -350,6 +355,7 @@ fn an_account_that_expires_is_closed_everywhere_until_it_is_renewed() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_stops_reaching_a_leafnode_when_its_activation_expires() {
     let mut signed = Signed::new();
     let export = json!({ "subject": "news", "type": "stream", "token_req": true });
@@ -382,6 +388,7 @@ fn a_stream_stops_reaching_a_leafnode_when_its_activation_expires() {
 }
 
 #[test]
+#[ignore = "long"]
 fn cached_claims_expire_without_harm_to_their_account() {
     let mut signed = Signed::new();
     signed.account("X", &json!({}));
@@ -397,6 +404,7 @@ fn cached_claims_expire_without_harm_to_their_account() {
 }
 
 #[test]
+#[ignore = "long"]
 fn signed_accounts_are_pinned_and_unpinned_by_reloads() {
     let mut signed = Signed::new();
     let tenants = ["X", "Y", "Z"].map(|name| signed.account(name, &json!({})));

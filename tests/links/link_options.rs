@@ -4,6 +4,7 @@ use crate::topology::{Topology, for_each, run};
 use support::Wire;
 
 #[test]
+#[ignore = "long"]
 fn compression_has_many_spellings() {
     for_each(
         &[

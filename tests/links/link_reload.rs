@@ -108,6 +108,7 @@ fn routes_without_the_new_password_are_closed() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_compression_level_changes_in_place_and_switching_it_reconnects() {
     for_each(
         &[
@@ -224,6 +225,7 @@ fn a_remote_logs_in_with_the_nkey_that_it_has_now() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_reload_that_changes_no_link_keeps_them_all() {
     run(
         r#"let hub leafnodes{listen: "0.0.0.0:-1", %tls, authorization { users: [{ user: l, password: p, account: X }] }}

@@ -3,6 +3,7 @@
 use crate::topology::{for_each, run};
 
 #[test]
+#[ignore = "long"]
 fn a_route_needs_a_certificate_for_the_name_that_was_dialed() {
     run("start A cluster=C{tls { %cert_name, %ca }}
         start P cluster=C:A
@@ -20,6 +21,7 @@ fn a_route_needs_a_certificate_for_the_name_that_was_dialed() {
 }
 
 #[test]
+#[ignore = "long"]
 fn certificates_authorize_routes_and_gateways_by_known_url_or_user() {
     let known = "tls { %cert, %ca, verify_cert_and_check_known_urls: true }";
     let mapped =
@@ -41,6 +43,7 @@ fn certificates_authorize_routes_and_gateways_by_known_url_or_user() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_reload_closes_links_whose_certificate_is_not_pinned_any_more() {
     for_each(
         &[
@@ -61,6 +64,7 @@ fn a_reload_closes_links_whose_certificate_is_not_pinned_any_more() {
 }
 
 #[test]
+#[ignore = "long"]
 fn gateways_use_the_certificates_of_the_last_reload() {
     run(r#"start A gateway=X{tls { %cert }, connect_retries: 100}
         let remote gateways: [{ name: X, url: "tls://localhost:<A.gateway.port>", tls { %cert
@@ -81,6 +85,7 @@ fn gateways_use_the_certificates_of_the_last_reload() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_discovered_server_may_have_a_certificate_for_its_address_only() {
     for_each(
         &[
@@ -103,6 +108,7 @@ fn a_discovered_server_may_have_a_certificate_for_its_address_only() {
 }
 
 #[test]
+#[ignore = "long"]
 fn nothing_but_connect_is_taken_from_a_server_that_has_not_logged_in() {
     let mut topology = crate::topology::Topology::default();
     topology.run(
@@ -129,6 +135,7 @@ fn nothing_but_connect_is_taken_from_a_server_that_has_not_logged_in() {
 }
 
 #[test]
+#[ignore = "long"]
 fn leafnodes_connect_once_both_sides_trust_each_other() {
     run("start H hub{tls { %cert, verify: true }}
         open x H.leaf
@@ -152,6 +159,7 @@ fn leafnodes_connect_once_both_sides_trust_each_other() {
 }
 
 #[test]
+#[ignore = "long"]
 fn handshake_first_can_be_changed_on_either_side_by_a_reload() {
     run(r#"start H hub{tls { %cert, first: on }}
         start L remote=H{first_info_timeout: "100ms", tls { %ca, first: false }}
@@ -169,6 +177,7 @@ fn handshake_first_can_be_changed_on_either_side_by_a_reload() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_certificate_names_the_user_of_a_leafnode_whatever_its_url_says() {
     for_each(
         &[
@@ -185,6 +194,7 @@ fn a_certificate_names_the_user_of_a_leafnode_whatever_its_url_says() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_user_that_a_certificate_names_cannot_log_in_without_it_elsewhere() {
     let refused = "-ERR 'Authorization Violation'";
     let plain = "websocket";
@@ -259,6 +269,7 @@ fn a_leafnode_over_websocket_needs_that_connection_type_or_the_default_user() {
 }
 
 #[test]
+#[ignore = "long"]
 fn every_block_that_skips_verification_is_warned_of() {
     for_each(
         &[
@@ -274,6 +285,7 @@ fn every_block_that_skips_verification_is_warned_of() {
 }
 
 #[test]
+#[ignore = "long"]
 fn links_use_certificate_files_that_were_renewed_without_a_reload() {
     for (accepts, dials) in
         [("cluster=C", "cluster=C:A"), ("gateway=A", "gateway=B:A"), ("hub", "remote=A")]

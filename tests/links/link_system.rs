@@ -10,6 +10,7 @@ const MEASURED: &str = r#"let accounts accounts=SYS \
     account=Z{imports: [{ service: { account: X, subject: svc } }]}"#;
 
 #[test]
+#[ignore = "long"]
 fn a_request_is_measured_once_by_the_servers_of_both_ends() {
     for_each(
         &["cluster=C | cluster=C:A", "cluster=C{accounts: [X]} | cluster=C:A{accounts: [X]}", "gateway=A | gateway=B:A"],

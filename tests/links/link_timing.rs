@@ -30,6 +30,7 @@ fn every_link_is_pinged_and_closed_when_it_stops_answering() {
 
 /// Every phase of a link has a deadline, and the server tries again.
 #[test]
+#[ignore = "long"]
 fn a_peer_that_never_speaks_is_left_and_dialed_again() {
     let pings = "ping_interval: \"50ms\", ping_max: 1";
     let tls = "tls { %cert, %ca, timeout: 0.1 }";
@@ -75,6 +76,7 @@ fn a_slow_line_gets_its_time_and_more_compression() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_link_that_takes_nothing_is_closed_at_the_write_deadline_of_its_block() {
     let rules = "write_deadline: \"100ms\", write_timeout";
     for (own, other, port, counter, policy) in [

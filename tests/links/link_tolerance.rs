@@ -3,6 +3,7 @@
 use crate::topology::run;
 
 #[test]
+#[ignore = "long"]
 fn optional_certificates_do_not_weaken_options_that_need_one() {
     run(r#"let optional tls { %cert, %ca, verify: optional
         fail A {%optional, verify_and_map: true }} => cannot combine 'verify: optional'

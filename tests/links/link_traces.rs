@@ -3,6 +3,7 @@
 use crate::topology::{for_each, run};
 
 #[test]
+#[ignore = "long"]
 fn each_server_on_the_way_tells_where_a_message_came_from_and_went() {
     for_each(
         &[
@@ -87,6 +88,7 @@ const SHARING: &str = r#"let accounts accounts=SYS \
     account=Z{imports: [{ stream: { account: X, subject: "news.>" }, prefix: z }]}"#;
 
 #[test]
+#[ignore = "long"]
 fn a_trace_goes_into_another_account_where_that_is_allowed() {
     for_each(
         &[

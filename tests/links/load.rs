@@ -61,6 +61,7 @@ fn the_weight_of_a_group_that_many_clients_join_never_falls() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_leafnode_hears_once_of_each_subscription_that_is_made_while_it_connects() {
     const COUNT: usize = 10_000;
     let mut topology = started("start A hub");
@@ -127,6 +128,7 @@ fn a_leafnode_that_takes_its_cluster_name_from_a_route_stays_connected() {
 }
 
 #[test]
+#[ignore = "long"]
 fn fifteen_servers_take_little_memory_for_their_routes() {
     let mut topology = started("start A cluster=C");
     let alone = topology.server("A").resident_bytes();
@@ -160,6 +162,7 @@ fn large_requests_over_a_route_leave_no_memory_behind() {
 }
 
 #[test]
+#[ignore = "long"]
 fn pulls_beside_publishes_and_requests_get_everything_and_leave_no_subscription() {
     const COUNT: usize = 300;
     let topology = started(

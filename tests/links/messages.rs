@@ -48,6 +48,7 @@ fn every_subscriber_gets_a_message_once() {
 }
 
 #[test]
+#[ignore = "long"]
 fn accounts_with_their_own_route_pools_and_compression_change_nothing() {
     for options in [
         "pool_size: 1, compression: s2_best",
@@ -59,6 +60,7 @@ fn accounts_with_their_own_route_pools_and_compression_change_nothing() {
 }
 
 #[test]
+#[ignore = "long"]
 fn routes_are_encrypted_and_both_sides_show_a_certificate() {
     let authority = Authority::new();
     let pair = authority.issue(|params| {

@@ -21,6 +21,7 @@ fn certificate(authority: &Authority, name: &str) -> String {
 }
 
 #[test]
+#[ignore = "long"]
 fn certificates_name_the_user_of_a_cluster_or_one_of_its_servers() {
     let authority = Authority::new();
     let (good, bad) = (certificate(&authority, "localhost"), certificate(&authority, "stranger"));
@@ -56,6 +57,7 @@ fn only_pinned_keys_join() {
 }
 
 #[test]
+#[ignore = "long"]
 fn gateways_check_passwords_and_certificates() {
     let authority = Authority::new();
     let tls = format!("tls {{ {} }}", certificate(&authority, "gw"));

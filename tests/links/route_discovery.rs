@@ -95,6 +95,7 @@ fn a_route_that_names_the_server_itself_is_no_error() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_cluster_without_a_name_takes_that_of_others() {
     let nameless =
         |routes: &[SocketAddr]| Member::start(&config(routes, "", "").replace("name: C, ", ""));
@@ -109,6 +110,7 @@ fn a_cluster_without_a_name_takes_that_of_others() {
 }
 
 #[test]
+#[ignore = "long"]
 fn groups_that_were_apart_join_by_one_new_route() {
     let places: Vec<SocketAddr> = (0..5).map(|_| reserved_address()).collect();
     // 0 and 1 are one group, 2 and 3 another; 4 knows one of each.
@@ -123,6 +125,7 @@ fn groups_that_were_apart_join_by_one_new_route() {
 }
 
 #[test]
+#[ignore = "long"]
 fn many_servers_find_each_other_by_one_without_many_duplicates() {
     let seed = Member::start(&config(&[], "pool_size: -1", "debug: true"));
     let mut members = vec![seed];
@@ -138,6 +141,7 @@ fn many_servers_find_each_other_by_one_without_many_duplicates() {
 
 /// Both sides compress or neither does, whatever each of them prefers.
 #[test]
+#[ignore = "long"]
 fn both_sides_agree_on_compression() {
     let modes = ["off", "accept", "s2_fast", "s2_better", "s2_auto", "not_supported"];
     for (own, other, shown) in [

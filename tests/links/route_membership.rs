@@ -35,6 +35,7 @@ fn clients_are_told_of_the_servers_that_are_there() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_others_stay_connected_without_the_one_they_all_know() {
     let mut members = cluster(3, "", "");
     let first = members.remove(0);

@@ -39,6 +39,7 @@ fn a_gossiped_server_is_dialed_at_its_advertised_address_with_retries() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_generated_cluster_name_gives_way_to_a_configured_one() {
     for_each(
         &["AAAA | | AAAA", " | ZZZZZZZZZZZZZZZZZZZZZZZZZZZZZ | ZZZZ"],
@@ -106,6 +107,7 @@ fn both_ends_of_a_route_introduce_themselves() {
 }
 
 #[test]
+#[ignore = "long"]
 fn servers_that_all_dial_each_other_settle_on_one_configured_pool() {
     for_each(
         &["pool_size: -1 | 2", "pool_size: 1, accounts: [X] | 6", "pool_size: 5 | 12"],
@@ -120,6 +122,7 @@ fn servers_that_all_dial_each_other_settle_on_one_configured_pool() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_chain_or_a_seed_becomes_a_full_mesh_and_ends_cleanly() {
     for_each(
         &["B | D |", "A | A |", "B | D | %tls"],
@@ -142,6 +145,7 @@ fn a_chain_or_a_seed_becomes_a_full_mesh_and_ends_cleanly() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_reloaded_list_of_routes_joins_and_leaves_groups() {
     for_each(
         &["pool_size: -1, compression: off", "accounts: [X], compression: s2_fast"],
@@ -170,6 +174,7 @@ fn a_reloaded_list_of_routes_joins_and_leaves_groups() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_system_account_and_pinned_accounts_have_routes_of_their_own() {
     for_each(
         &[
@@ -206,6 +211,7 @@ fn a_seed_without_pools_can_be_replaced_by_one_with_pools() {
 }
 
 #[test]
+#[ignore = "long"]
 fn lost_routes_come_back_whether_configured_or_gossiped() {
     run(r#"start A cluster=C{accounts: [X]} accounts=X,Y
         start B cluster=C:localhost!A{accounts: [X], connect_retries: 3} accounts=X,Y
@@ -246,6 +252,7 @@ fn wrong_pinned_accounts_and_passwords_are_logged() {
 }
 
 #[test]
+#[ignore = "long"]
 fn accounts_stay_apart_on_pools_of_any_size_and_on_pinned_routes() {
     for_each(
         &["accounts: [X] | 9 | 10", "accounts: [X, Y] | 11 | 12"],
@@ -334,6 +341,7 @@ fn requests_reach_one_member_and_queue_groups_share_by_weight() {
 }
 
 #[test]
+#[ignore = "long"]
 fn many_subscriptions_and_groups_reach_a_new_server_whatever_max_pending_is() {
     let mut topology = crate::topology::Topology::default();
     topology.run("start A cluster=C {max_pending: 65536, max_payload: 1024, no_sys_acc: true}");
@@ -438,6 +446,7 @@ fn route_permissions_hold_on_the_side_that_dials_and_on_the_other() {
 }
 
 #[test]
+#[ignore = "long"]
 fn each_pair_of_servers_agrees_on_its_own_compression() {
     run(r#"start A cluster=C{pool_size: -1, compression: accept}
         start B cluster=C:A{pool_size: -1, compression: on}

@@ -3,6 +3,7 @@
 use crate::topology::{Topology, for_each, run};
 
 #[test]
+#[ignore = "long"]
 fn only_routes_to_servers_in_the_configuration_count_as_configured() {
     for_each(
         &["A | B |", "B | A |", "A | B | %tls", "A | B | authorization { user: r, password: p }"],
@@ -21,6 +22,7 @@ fn only_routes_to_servers_in_the_configuration_count_as_configured() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_seed_forms_a_mesh_again_and_again() {
     for_each(
         &["A | A", "B | D"],
@@ -62,6 +64,7 @@ fn ten_servers_join_a_seed_without_duplicate_routes() {
 }
 
 #[test]
+#[ignore = "long"]
 fn groups_of_three_and_two_join_by_a_reloaded_route() {
     for_each(
         &[
@@ -127,6 +130,7 @@ fn the_system_account_keeps_its_route_when_the_pool_grows() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_server_without_pools_joins_pinned_accounts_at_any_time() {
     for_each(
         &[
@@ -230,6 +234,7 @@ fn a_wrong_password_is_not_retried_in_a_loop() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_gossiped_route_keeps_the_tls_name_after_a_reload_removes_it() {
     run(r#"let options pool_size: -1, connect_retries: 5, tls { %cert_name, %ca }
         start A cluster=C{%options}

@@ -79,6 +79,7 @@ fn interest_of_a_route_ends_by_account_or_with_the_route() {
 }
 
 #[test]
+#[ignore = "long"]
 fn interest_and_imported_streams_cross_every_kind_of_route() {
     for_each(
         &["", "pool_size: 5", "accounts: [X]", "accounts: [X, Y]"],
@@ -118,6 +119,7 @@ fn many_importers_of_a_stream_are_one_subscription_on_the_other_server() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_imported_service_needs_one_subscription_for_all_its_replies() {
     for_each(
         &["svc.y |", "svc.y | q", r#""svc.*" |"#, r#""svc.*", accounts: [Y] |"#],

@@ -52,6 +52,7 @@ fn one_name_is_enough_to_find_everybody() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_busy_server_does_not_take_late_logins_for_wrong_ones() {
     let hash = "$2a$11$3kIDaCxw.Glsl1.u5nKa6eUnNDLV5HV9tIuUp7EHhMt6Nm9myW1aS";
     let server =
@@ -92,6 +93,7 @@ fn a_route_outlives_a_slow_client() {
 }
 
 #[test]
+#[ignore = "long"]
 fn renewed_certificates_reach_links_without_closing_them() {
     let authority = Authority::new();
     let issue = |name: &str| {

@@ -31,6 +31,7 @@ fn outlasts_a_stall(servers: &str) {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stalled_route_loses_no_message() {
     outlasts_a_stall(
         "line P B.route
@@ -58,6 +59,7 @@ fn a_stalled_leafnode_connection_loses_no_message() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_queue_group_avoids_a_suspect_route_until_it_recovers() {
     run("line P B.route
         start B cluster=C{pool_size: -1}

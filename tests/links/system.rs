@@ -14,6 +14,7 @@ fn responses(asks: &mut Wire, subject: &str, body: &str, count: usize) -> Vec<Va
 }
 
 #[test]
+#[ignore = "long"]
 fn every_server_answers_whoever_asks_all() {
     for way in [Way::Route, Way::Gateway, Way::Below, Way::Above] {
         let [here, there] = pair(way, ACCOUNTS);

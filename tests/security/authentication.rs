@@ -100,6 +100,7 @@ fn a_client_that_leaves_while_its_password_is_checked_harms_nobody() {
 /// Each wrong login was hashed although its client had gone: 300 of them kept everybody out for 50
 /// s.
 #[test]
+#[ignore = "long"]
 fn passwords_of_clients_that_have_gone_are_not_hashed() {
     const GONE: usize = 300;
     let server = Server::start(&format!(

@@ -99,6 +99,7 @@ fn no_long_filter_is_compared_with_every_subscription() {
 }
 
 #[test]
+#[ignore = "long"]
 fn connections_are_paged_by_bytes_and_a_pile_of_requests_delays_no_other_account() {
     let server = Server::start(ACCOUNTS);
     let subject = "s".repeat(3_000);

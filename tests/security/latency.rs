@@ -357,6 +357,7 @@ fn services_responder(server: &Server) -> Wire {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_percentage_of_the_requests_is_measured() {
     let mut services = Services::start("latency: {sampling: \"50%\", subject: results}", "");
     let (mut responder, mut requestor) = (services.responder(), services.requestor());

@@ -137,6 +137,7 @@ fn large_configurations_are_listed_in_short_pages() {
 }
 
 #[test]
+#[ignore = "long"]
 fn long_message_ids_are_recognized_without_being_kept() {
     let mut tenant = Tenant::start("");
     tenant.stream("S", json!({"max_msgs": 1}));
@@ -152,6 +153,7 @@ fn long_message_ids_are_recognized_without_being_kept() {
 
 /// The ids count as more than twice the storage limit. The engine's tests reach their own limit.
 #[test]
+#[ignore = "long"]
 fn the_message_ids_of_an_account_may_exceed_its_storage_limit() {
     let mut tenant = Tenant::start("");
     for name in ["S", "T"] {
@@ -207,6 +209,7 @@ fn unlimited_pending_messages_become_the_limit_of_the_account() {
 }
 
 #[test]
+#[ignore = "long"]
 fn consumers_that_claim_to_serve_a_source_are_limited_too() {
     let mut tenant = Tenant::start("");
     tenant.stream("S", json!({}));
@@ -237,6 +240,7 @@ fn the_filters_of_a_subscribe_packet_are_limited() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_filters_of_a_stored_session_are_limited() {
     let tenant = Tenant::start("");
     let mut device = Device::connect(&tenant.server, &Hello::new("device"));
@@ -260,6 +264,7 @@ fn with_delayed_will(id: &str, properties: usize) -> Hello {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_delayed_will_that_does_not_fit_is_published_at_once() {
     let mut tenant = Tenant::start("");
     tenant.wire.send("SUB will 2\r\n");

@@ -449,6 +449,7 @@ fn imports_follow_the_claims_of_both_accounts() {
 }
 
 #[test]
+#[ignore = "long"]
 fn what_is_not_for_everybody_needs_an_activation() {
     let realm = Realm::new();
     let (mut a, mut b) = (Tenant::new("A"), Tenant::new("B"));

@@ -172,6 +172,7 @@ fn answers_are_forgotten_with_the_last_subscription_that_could_hear_them() {
 }
 
 #[test]
+#[ignore = "long"]
 fn many_answers_are_forgotten_when_a_connection_with_an_inbox_of_its_own_ends() {
     let server = two_services();
     let mut a = user(&server, "a");

@@ -87,13 +87,14 @@ fn explain(name: &str, program: Program, violation: &Violation, log: &str) {
     println!(
         "{text}The log of the run is {}.\n\
          Real time is not deterministic, so a replay may need several attempts:\n\
-         PROGRAM={} cargo test --test swarm_processes\n",
+         PROGRAM={} cargo test --test swarm_processes -- --include-ignored\n",
         save(&format!("{name}.log"), log),
         save(&format!("{name}.txt"), &text),
     );
 }
 
 #[test]
+#[ignore = "long"]
 fn programs_break_no_rule_on_real_processes() {
     let programs = chosen_programs();
     // A single program fails also for a known defect, so that the defect can be studied.

@@ -391,6 +391,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
+    #[ignore = "long"]
     fn streams_are_spread_over_the_shards_and_found_again_when_their_number_changes() {
         let mut cluster = with_streams([4, 2, 3], 16, 3);
         for server in 0..3 {

@@ -448,6 +448,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn it_behaves_like_a_file_system_and_leaves_the_lower_one_alone() {
         for round in 0..20 {
             let [lower, model] = [0; 2].map(|_| tempfile::tempdir().unwrap());

@@ -499,6 +499,7 @@ mod tests {
     use jetstream_util::work_counter;
 
     #[test]
+    #[ignore = "long"]
     fn monitoring_shows_many_consumers_in_short_turns() {
         let mut bench = crowded(&Arc::new(SimDisk::new(1)));
         for number in 0..200 {

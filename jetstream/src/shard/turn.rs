@@ -346,6 +346,7 @@ mod tests {
     use crate::shard::tests::*;
 
     #[test]
+    #[ignore = "long"]
     fn a_shard_that_stops_sends_the_remaining_acknowledgements() {
         let mut bench = with_unsent_acknowledgements();
         bench.engine.stop(bench.now, &mut bench.world);

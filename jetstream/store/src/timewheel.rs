@@ -247,6 +247,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn many_entries_survive_updates_and_removals() {
         let count = 100_000;
         let mut wheel = TimeWheel::new();

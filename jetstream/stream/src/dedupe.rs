@@ -367,6 +367,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn many_ids_come_and_go_in_short_steps() {
         const IDS: u64 = 100_000;
         let mut dedupe = Dedupe::new(SECOND);

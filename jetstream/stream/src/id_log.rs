@@ -276,6 +276,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn the_tables_do_not_grow_at_the_same_time() {
         let mut log = IdLog::default();
         let entry = Entry { sequence: StreamSequence::new(1), stored: Timestamp::ZERO };

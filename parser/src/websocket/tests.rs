@@ -56,6 +56,7 @@ fn frames(frames: &[(u8, &[u8])]) -> Vec<u8> {
 }
 
 #[test]
+#[ignore = "long"]
 fn frames_of_all_lengths_are_read_however_they_are_cut() {
     let long: Vec<u8> = (0..70_000_u32).map(|n| n as u8).collect();
     for len in [0, 1, 125, 126, 300, 65_535, 65_536, 70_000] {

@@ -110,6 +110,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn identifiers_do_not_repeat() {
         let mut nuid = Nuid::new(counting(3));
         let seen: HashSet<String> = (0..100_000).map(|_| nuid.next_id()).collect();

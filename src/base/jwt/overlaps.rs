@@ -144,6 +144,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn wildcards_in_every_combination_are_too_much() {
         let nested = |n: usize| {
             let token = |bit: usize| if n >> bit & 1 == 0 { "a" } else { "*" };

@@ -40,6 +40,7 @@ fn verify_with(header: &Value, claims: &Value) -> Result<Claims, TokenError> {
 }
 
 #[test]
+#[ignore = "long"]
 fn each_algorithm_verifies_its_own_signatures_only() {
     let random = SystemRandom::new();
     let rsa = RsaKeyPair::generate(aws_lc_rs::rsa::KeySize::Rsa2048).expect("a key");

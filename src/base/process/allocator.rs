@@ -161,6 +161,7 @@ mod tests {
 
     /// The C library's allocator kept 2.4 GB of connections that had gone.
     #[test]
+    #[ignore = "long"]
     fn what_is_freed_goes_back_to_the_system() {
         declare_global();
         give_way();

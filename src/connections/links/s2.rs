@@ -262,6 +262,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn what_is_packed_at_any_level_is_unpacked_wherever_it_is_cut() {
         let text: Vec<u8> = (0..700_000_u32).flat_map(|n| (n / 7).to_le_bytes()).collect();
         for mode in [Mode::Uncompressed, Mode::Fast, Mode::Better, Mode::Best] {

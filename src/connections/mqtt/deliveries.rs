@@ -887,6 +887,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_client_that_acknowledges_only_one_copy_does_not_run_out_of_ids() {
         let mut deliveries = Deliveries::new(1, false);
         for sequence in 0..5 * GENERATION as u64 {

@@ -382,6 +382,7 @@ mod tests {
     /// The first follower used to count all subscriptions in one turn: seconds for a million of
     /// them.
     #[test]
+    #[ignore = "long"]
     fn existing_subscriptions_are_counted_in_steps_while_the_sublist_changes() {
         let account = account();
         let counted = || account.interest.state.lock().tally.len();

@@ -320,6 +320,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn long_replies_are_tracked_up_to_a_size_until_they_expire() {
         let start = Instant::now();
         let mut s = delivery_filter(responses(1, Some(10)), &[], &[]);

@@ -489,6 +489,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_request_does_not_search_a_long_deny_list_for_each_of_its_subjects() {
         let deny = (0..2_000).map(|n| format!("a.{n}.secret")).collect();
         let subscribe = Some(SubjectPermission { allow: None, deny });

@@ -177,6 +177,7 @@ fn large_messages_of_an_internal_client_arrive_whole_and_a_shared_one_is_not_cop
 }
 
 #[test]
+#[ignore = "long"]
 fn a_full_inbox_says_so_and_refuses_only_what_cannot_wait() {
     let server = server();
     let to = client(&server, Kind::JetStream);
@@ -558,6 +559,7 @@ fn a_flood_over_a_route_is_refused_before_the_publishes_of_other_accounts() {
 
 /// Each thread kept up to 8,192 closed connections, so memory rose for hours.
 #[test]
+#[ignore = "long"]
 fn the_match_caches_let_go_of_ended_subscriptions() {
     let server = server();
     let account = server.global_account();

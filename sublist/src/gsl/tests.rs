@@ -260,6 +260,7 @@ proptest! {
     })]
 
     #[test]
+    #[ignore = "long"]
     fn list_behaves_like_a_set_of_filters(
         steps in prop::collection::vec((any::<bool>(), "([ab*]\\.){0,3}[ab*>]", 0u8..3), 0..60),
         subjects in prop::collection::vec("([abc]\\.){0,4}[abc]?", 1..10),

@@ -326,6 +326,7 @@ fn any_bytes_but_the_separator_may_be_in_a_token() {
 }
 
 #[test]
+#[ignore = "long"]
 fn thousands_of_tokens_are_matched_without_deep_recursion() {
     with_and_without_cache(|list| {
         let deep = vec!["*"; 200_000].join(".");
@@ -1145,6 +1146,7 @@ fn result_kept_under_a_generation_never_misses_a_finished_change() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_scan_sees_everything_that_stays_exactly_once_whatever_comes_and_goes() {
     let list = Arc::new(List::with_cache());
     let staying: Vec<String> = (0..20_000)

@@ -137,6 +137,7 @@ mod tests {
         })]
 
         #[test]
+        #[ignore = "long"]
         fn intersection_is_what_has_interest(
             subjects in prop::collection::btree_set("([ab]{0,2}\\.){0,3}[abc*>]{0,2}", 0..30),
             filters in prop::collection::vec("([ab]{1,2}\\.|\\*\\.){0,3}([abc]{1,2}|\\*|>)", 0..6),

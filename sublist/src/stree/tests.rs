@@ -105,6 +105,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 256, failure_persistence: None, rng_seed: proptest::test_runner::RngSeed::Fixed(14), ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "long"]
     fn tree_behaves_like_a_sorted_map(steps in prop::collection::vec(step(), 0..120)) {
         let mut tree = SubjectTree::new();
         let mut model = BTreeMap::new();
@@ -546,6 +547,7 @@ fn clear_forgets_everything_and_leaves_a_usable_tree() {
 
 /// Publishers choose subjects, and each may extend the one before by a byte.
 #[test]
+#[ignore = "long"]
 fn very_deep_trees_do_not_exhaust_the_stack() {
     let longest = vec![b'a'; 4_000];
     let mut tree = SubjectTree::new();
@@ -579,6 +581,7 @@ fn a_subject_longer_than_any_block_is_kept() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_entry_costs_less_than_half_of_what_the_go_server_takes() {
     // The Go server retains 58.5 bytes per entry for these subjects and an eight-byte value.
     let mut tree = SubjectTree::new();

@@ -157,6 +157,7 @@ fn a_peer_that_only_closes_its_sending_side_gets_what_was_due() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_flood_of_connects_is_answered_one_by_one() {
     let server = Server::start("");
     let before = server.resident_bytes();

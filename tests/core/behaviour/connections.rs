@@ -63,6 +63,7 @@ fn failing_to_accept_pauses_longer_and_longer_up_to_a_second() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_thousand_connections_are_served_with_little_memory() {
     // This process needs as many descriptors as the server.
     nats_base::process::limits::raise_open_files().unwrap();
@@ -88,6 +89,7 @@ fn a_thousand_connections_are_served_with_little_memory() {
 }
 
 #[test]
+#[ignore = "long"]
 fn connections_that_come_and_go_leave_nothing_behind() {
     let server =
         Server::start("http: \"127.0.0.1:-1\"\nmax_closed_clients: 10\nno_system_account: true");

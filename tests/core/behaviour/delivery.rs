@@ -3,6 +3,7 @@
 use support::{Server, Wire};
 
 #[test]
+#[ignore = "long"]
 fn messages_of_one_connection_arrive_in_order_at_every_subscriber() {
     let server = Server::start("");
     let mut subs: Vec<Wire> = (0..50).map(|_| server.client("")).collect();

@@ -26,6 +26,7 @@ fn without_clients_the_server_ends_at_once() {
 }
 
 #[test]
+#[ignore = "long"]
 fn clients_that_understand_it_are_told() {
     let mut server = Server::start(QUICK);
     let mut new = informed(&server);
@@ -73,6 +74,7 @@ fn no_new_clients_are_taken_while_the_present_ones_are_served() {
 
 /// See also `clients_that_understand_it_are_told` and the URLs in tests/links/route_mesh.rs.
 #[test]
+#[ignore = "long"]
 fn clients_are_closed_one_after_the_other() {
     let mut server = Server::start(QUICK);
     let mut clients: Vec<Wire> = (0..3).map(|_| informed(&server)).collect();

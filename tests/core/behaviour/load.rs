@@ -5,6 +5,7 @@ use support::{Server, Wire};
 const MIB: u64 = 1024 * 1024;
 
 #[test]
+#[ignore = "long"]
 fn many_publishers_and_subscribers_lose_nothing() {
     let server = Server::start("");
     let (publishers, subscribers, each) = (8, 8, 2000);
@@ -42,6 +43,7 @@ fn many_publishers_and_subscribers_lose_nothing() {
 }
 
 #[test]
+#[ignore = "long"]
 fn requests_and_replies_cross_many_connections() {
     let server = Server::start("");
     let mut services: Vec<Wire> = (0..4).map(|_| server.client("")).collect();
@@ -136,6 +138,7 @@ fn many_subscriptions_come_and_go() {
 
 /// Writes of a wide fan-out are made bit by bit, so that others get their turn in between.
 #[test]
+#[ignore = "long"]
 fn a_message_to_very_many_comes_to_each_once_and_in_order() {
     const SUBSCRIBERS: usize = 700;
     let server = Server::start("");

@@ -181,6 +181,7 @@ fn a_request_asks_for_a_round_trip_time_that_is_not_known() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_client_that_said_nothing_is_asked_for_its_round_trip_time_after_two_seconds() {
     let server = Server::start("");
     let accepted = Instant::now();

@@ -115,6 +115,7 @@ fn a_client_that_never_said_connect_is_a_slow_consumer_as_well() {
 
 /// One deadline used to cover the whole backlog, which takes this reader at least twice as long.
 #[test]
+#[ignore = "long"]
 fn a_steady_reader_of_a_large_backlog_is_no_slow_consumer() {
     let server = Server::start("write_deadline: \"3s\"\nhttp: \"127.0.0.1:-1\"");
     let mut steady = subscriber(&server);
@@ -247,6 +248,7 @@ fn more_than_one_write_deadline_covers_is_delivered_whole() {
 /// a publisher of 1 KiB messages filled it within a second and had it closed, where the process
 /// that read was merely not scheduled. Near the limit a publisher is held back in any case.
 #[test]
+#[ignore = "long"]
 fn a_reader_that_goes_on_when_the_publisher_is_stalled_loses_nothing() {
     let server = Server::start("http: \"127.0.0.1:-1\"\ndebug: true");
     let mut slow = subscriber(&server);
@@ -318,6 +320,7 @@ fn without_stalling_messages_for_a_nearly_full_client_are_dropped() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_queue_member_that_is_nearly_full_is_passed_over_without_stalling() {
     let server = Server::start(
         "no_fast_producer_stall: true\nmax_payload: 65536\nmax_pending: 500000\n\

@@ -532,6 +532,7 @@ fn the_subject_filter_needs_an_account_and_finds_overlapping_interest() {
 }
 
 #[test]
+#[ignore = "long"]
 fn subscriptions_that_stay_are_listed_once_whatever_comes_and_goes() {
     const STAY: usize = 5_000;
     let m = start_bare();

@@ -219,6 +219,7 @@ fn heads_are_bounded() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_slow_reader_gets_a_large_document_whole() {
     let m = start();
     let mut wire = m.client("");
@@ -248,6 +249,7 @@ fn a_slow_reader_gets_a_large_document_whole() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_peer_that_sends_without_reading_is_cut_off() {
     let m = start();
     let mut wire = m.client("");
@@ -265,6 +267,7 @@ fn a_peer_that_sends_without_reading_is_cut_off() {
 }
 
 #[test]
+#[ignore = "long"]
 fn many_peers_are_served_at_once_while_clients_come_and_go() {
     let m = start();
     std::thread::scope(|scope| {

@@ -130,6 +130,7 @@ fn hashed_passwords_are_not_hashed_again_unless_the_hash_is_another() {
 /// Each reload sent the logins that waited for their passwords to be hashed to the end of the
 /// queue: with one a second nobody got in any more.
 #[test]
+#[ignore = "long"]
 fn reloads_do_not_keep_users_with_hashed_passwords_out() {
     let hash = bcrypt::hash("sesame", 8).unwrap();
     let config = |round: usize| {

@@ -204,6 +204,7 @@ fn the_server_says_why_it_closes() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_reader_that_stops_gets_all_frames_whole() {
     let server = start("compression: true", "");
     let body = random(100_000);

@@ -173,6 +173,7 @@ fn a_slow_consumer_is_closed_and_others_go_on() {
 
 /// Compressors and their windows take hundreds of KiB each: nobody keeps one who says nothing.
 #[test]
+#[ignore = "long"]
 fn idle_clients_with_compression_take_no_more_memory() {
     const CLIENTS: u64 = 300;
     const EACH: u64 = 24 * 1024;

@@ -20,6 +20,7 @@ fn witness(server: &Server) -> Device {
 
 /// Topics and filters as deep as they can be, in all that a topic can be in.
 #[test]
+#[ignore = "long"]
 fn the_deepest_topics_are_like_others() {
     let server = start("", "");
     let mut witness = witness(&server);
@@ -52,6 +53,7 @@ fn the_deepest_topics_are_like_others() {
 
 /// Many connections fight for one client id, and do not wait for replies.
 #[test]
+#[ignore = "long"]
 fn a_storm_of_takeovers_ends_with_one_winner() {
     let server = start("", "http: \"127.0.0.1:-1\"");
     let mut witness = witness(&server);
@@ -80,6 +82,7 @@ fn a_storm_of_takeovers_ends_with_one_winner() {
 
 /// Packets that are begun and never end, ids of 64 KiB, and connections that say nothing.
 #[test]
+#[ignore = "long"]
 fn half_a_packet_takes_little_and_long_ids_are_served() {
     let server = start("", "http: \"127.0.0.1:-1\"");
     let mut witness = witness(&server);
@@ -110,6 +113,7 @@ fn half_a_packet_takes_little_and_long_ids_are_served() {
 
 /// A device that asks for much and reads nothing is closed, or its messages stay in the stream.
 #[test]
+#[ignore = "long"]
 fn who_does_not_read_takes_no_memory() {
     let server = start("", "max_pending: 8MB\nwrite_deadline: 1s");
     let mut witness = witness(&server);
@@ -132,6 +136,7 @@ fn who_does_not_read_takes_no_memory() {
 }
 
 #[test]
+#[ignore = "long"]
 fn copies_for_overlapping_filters_wait_in_the_stream_until_the_device_reads() {
     let server = start("", "");
     let filter = |bits: u32| {

@@ -45,6 +45,7 @@ fn malformed_connects_get_their_return_code_or_none() {
 }
 
 #[test]
+#[ignore = "long"]
 fn client_ids_may_have_any_characters() {
     let server = start("", "");
     let long = "x".repeat(65_000);

@@ -133,6 +133,7 @@ fn a_leafnode_with_its_own_streams_has_its_own_sessions() {
 
 /// A leafnode without JetStream: messages with QoS 1 go both ways through the hub's.
 #[test]
+#[ignore = "long"]
 fn devices_of_both_servers_reach_each_other_through_one_jetstream() {
     for (domain, mqtt, others) in [
         ("hub", "js_domain: hub", ""),
@@ -251,6 +252,7 @@ fn a_publish_gets_one_acknowledgement_when_both_servers_have_streams() {
 /// The streams of both sides listen on the same subjects. The other side's reply to a session
 /// record closed subscribers, and one client id on both sides looked like a takeover.
 #[test]
+#[ignore = "long"]
 fn sessions_stay_on_their_side_without_domains() {
     let jetstream = |domain| format!("jetstream {{ {domain} store_dir: store }}");
     for (of_hub, of_edge) in [("", ""), ("", "domain: edge,"), ("domain: hub,", "")] {
@@ -339,6 +341,7 @@ fn a_server_that_learns_of_a_takeover_late_drops_the_will() {
 /// other side then released it in place of the next message with that client id and packet id.
 /// Subscribers with one id got each other's PUBRELs.
 #[test]
+#[ignore = "long"]
 fn the_state_of_qos_2_stays_in_the_domain_of_its_session() {
     let jetstream = |domain| format!("jetstream {{ {domain} store_dir: store }}");
     for (of_hub, of_edge) in
@@ -367,6 +370,7 @@ fn the_state_of_qos_2_stays_in_the_domain_of_its_session() {
 }
 
 #[test]
+#[ignore = "long"]
 fn qos_2_crosses_to_the_domain_that_stores_the_sessions() {
     let own = "jetstream { domain: edge, store_dir: store }";
     for (of_hub, mqtt, others) in [

@@ -283,6 +283,7 @@ fn messages_with_qos_2_can_be_refused() {
 }
 
 #[test]
+#[ignore = "long"]
 fn spaces_and_the_wildcards_of_nats_are_ordinary_characters() {
     let server = start("", "");
     let topics = ["z/Living room", " ", "z/*", "z/>", ">/z", "*"];

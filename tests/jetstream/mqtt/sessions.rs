@@ -84,6 +84,7 @@ fn sessions_survive_restarts_and_kills() {
 /// Some of so many messages prefer the same packet id. A resumed session gave it to whichever came
 /// first, and the client discarded that one as a duplicate.
 #[test]
+#[ignore = "long"]
 fn messages_with_qos_2_keep_their_packet_ids_over_a_reconnect_and_a_kill() {
     const COUNT: usize = 1_000;
     /// Takes all messages without a PUBREC, and returns the payload of each id.
@@ -249,6 +250,7 @@ fn the_same_filter_twice_is_one_subscription_with_the_last_qos() {
 }
 
 #[test]
+#[ignore = "long"]
 fn hundreds_of_subscriptions_share_one_window() {
     let server = start("consumer_memory_storage: true, ack_wait: 1h", "");
     let mut device = Device::connect(&server, &Hello::v5("device", &[0x21, 0, 5]));

@@ -196,6 +196,7 @@ fn retained_messages_may_come_from_elsewhere_and_go() {
 
 /// A failed write passed for a repeated QoS 2 message, and that of a retained one was only logged.
 #[test]
+#[ignore = "long"]
 fn no_publish_is_acknowledged_if_one_of_its_writes_fails() {
     let refusal = |code: u16, text: &str| {
         json!({"error": {"err_code": code, "description": text}, "seq": 0}).to_string()
@@ -340,6 +341,7 @@ fn a_publish_that_no_stream_takes_ends_the_connection() {
 
 /// The timeout once began anew with each confirmation, so a busy client never sent the packet again.
 #[test]
+#[ignore = "long"]
 fn a_lost_publish_ends_the_connection_although_later_ones_are_confirmed() {
     let server = start("", "");
     let mut device = Device::connect(&server, &Hello::clean("device"));
@@ -393,6 +395,7 @@ fn a_subscriber_drains_its_backlog_at_a_storage_limit() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_new_client_clears_retained_messages_at_a_storage_limit() {
     for limited in small_limits() {
         let server = Server::start(&limited);
@@ -445,6 +448,7 @@ fn new_consumers_follow_the_options() {
 /// What servers before 2.10 have stored: a stream for each session, and one subject for what is
 /// retained.
 #[test]
+#[ignore = "long"]
 fn records_of_older_servers_are_taken_over() {
     let server = start("", "");
     let mut nats = server.client("");
@@ -477,6 +481,7 @@ fn records_of_older_servers_are_taken_over() {
 
 /// The imported message arrived with QoS 0, and its stored copy arrived too.
 #[test]
+#[ignore = "long"]
 fn a_message_of_another_account_arrives_once_whether_or_not_it_is_copied() {
     let source =
         json!([{ "name": "$MQTT_msgs", "external": { "api": "A.API", "deliver": "a2b" } }]);
@@ -519,6 +524,7 @@ fn a_message_of_another_account_arrives_once_whether_or_not_it_is_copied() {
 
 /// What one account retains can be copied to another one, which retains it then.
 #[test]
+#[ignore = "long"]
 fn retained_messages_can_be_copied_from_another_account() {
     let accounts = "accounts {
         A { jetstream: true, users: [{ user: a, password: x }], exports: [

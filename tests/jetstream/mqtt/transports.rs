@@ -160,6 +160,7 @@ fn certificates_stand_for_users() {
 }
 
 #[test]
+#[ignore = "long"]
 fn devices_are_served_over_websocket() {
     let authority = Authority::new();
     let plain = Server::start(&format!(

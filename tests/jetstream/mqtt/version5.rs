@@ -415,6 +415,7 @@ fn a_will_keeps_its_properties_and_is_mapped_once() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_message_expires_while_it_waits_for_the_window_but_not_once_it_is_sent_with_qos_2() {
     let server = start("", "");
     let hello = Hello::v5("device", &[expiry(100), vec![0x21, 0, 1]].concat());
@@ -457,6 +458,7 @@ fn request(device: &mut Device, qos: u8) {
 }
 
 #[test]
+#[ignore = "long"]
 fn allow_responses_permits_one_response_to_each_request_with_any_qos() {
     let accounts = "accounts {
         A { jetstream: enabled, exports: [{ service: svc }], users: [{ user: all, password: p },

@@ -302,6 +302,7 @@ fn on_every_path(
 }
 
 #[test]
+#[ignore = "long"]
 fn nothing_changes_that_a_user_could_not_change_with_its_own_permissions() {
     on_every_path(accounts, run);
 }

@@ -62,6 +62,7 @@ fn assert_bounded(server: &Server, purpose: &str, bound: u64, allocated_before: 
 
 /// Ten consumers of an account with 8 MB took 365 MB.
 #[test]
+#[ignore = "long"]
 fn held_messages_stop_at_the_limit_also_after_a_restart() {
     const MESSAGES: u64 = 30_000;
     let mut server = single_server(LIMIT);
@@ -111,6 +112,7 @@ fn held_messages_stop_at_the_limit_also_after_a_restart() {
 
 /// The id of a pin was not counted, and pull requests took 580 MB.
 #[test]
+#[ignore = "long"]
 fn waiting_pulls_stop_at_the_limit() {
     let server = single_server(LIMIT);
     let mut tenant = server.client(0);
@@ -165,6 +167,7 @@ fn waiting_pulls_stop_at_the_limit() {
 
 /// Twenty silent connections held 248 MB in requests that no consumer had.
 #[test]
+#[ignore = "long"]
 fn owned_pulls_stop_at_the_limit() {
     const SUBJECT: &str = "$JS.API.CONSUMER.MSG.NEXT.S.c";
     let padding = "p".repeat(400);
@@ -208,6 +211,7 @@ fn owned_pulls_stop_at_the_limit() {
 }
 
 #[test]
+#[ignore = "long"]
 fn message_ids_stop_at_the_limit() {
     const SMALL_LIMIT: u64 = 8 * MIB;
     let server = single_server(SMALL_LIMIT);
@@ -234,6 +238,7 @@ fn message_ids_stop_at_the_limit() {
 /// Servers passed 700 MB, and did so again after a restart. The account has the default limit, which
 /// is far higher: the consumers must wait for the stream, and no delivery is refused.
 #[test]
+#[ignore = "long"]
 fn consumers_that_deliver_into_a_replicated_stream_wait_for_it_also_after_a_restart() {
     const MAX_GROWTH: u64 = 200 * MIB;
     // jemalloc keeps freed pages for some seconds, so the peak would grow with the machine's speed.

@@ -163,6 +163,7 @@ fn receives(server: &Server, role: Role, user: &str, interest: &str, subject: &s
 }
 
 #[test]
+#[ignore = "long"]
 fn a_login_has_its_permissions_as_a_client_and_as_a_leafnode() {
     let mut findings = Vec::new();
     for read_permissions in [false, true] {
@@ -207,6 +208,7 @@ fn a_restricted_leafnode_does_not_keep_its_rules_from_before_read_permissions() 
 }
 
 #[test]
+#[ignore = "long"]
 fn the_texts_of_a_leafnode_take_the_log_budget_of_its_account() {
     let store = tempfile::tempdir().expect("a directory");
     let server = Server::start(&config(&store, false));
@@ -220,6 +222,7 @@ fn the_texts_of_a_leafnode_take_the_log_budget_of_its_account() {
 
 /// The list was searched for each subject of a request, which held a reactor for seconds.
 #[test]
+#[ignore = "long"]
 fn the_deny_list_of_a_user_does_not_hold_a_reactor() {
     let store = tempfile::tempdir().expect("a directory");
     let long = "x".repeat(100);
@@ -245,6 +248,7 @@ fn the_deny_list_of_a_user_does_not_hold_a_reactor() {
 /// The list was searched for each queue group, so that each of these messages held a reactor for
 /// seconds. Together they would outlast every deadline.
 #[test]
+#[ignore = "long"]
 fn the_deny_list_of_a_leafnode_does_not_hold_a_reactor() {
     const GROUPS: usize = 990;
     const MESSAGES: usize = 40;

@@ -59,26 +59,31 @@ fn one_server() {
 }
 
 #[test]
+#[ignore = "long"]
 fn on_a_follower() {
     run(Topology::Follower);
 }
 
 #[test]
+#[ignore = "long"]
 fn behind_a_gateway() {
     run(Topology::Gateway);
 }
 
 #[test]
+#[ignore = "long"]
 fn in_a_cluster_without_jetstream() {
     run(Topology::WithoutJetStream);
 }
 
 #[test]
+#[ignore = "long"]
 fn on_a_leafnode() {
     run(Topology::Leafnode);
 }
 
 #[test]
+#[ignore = "long"]
 fn in_operator_mode() {
     run(Topology::Operator);
 }

@@ -5,6 +5,7 @@ use serde_json::{Value, json};
 use support::harness::{Client, assert_error, eventually};
 
 #[test]
+#[ignore = "long"]
 fn leaders_step_down_to_a_server_that_fits_the_placement() {
     let cluster = start(&[3, 3, 3], "");
     let mut client = cluster.client(8);

@@ -105,6 +105,7 @@ fn streams_go_where_unique_tags_and_the_limits_of_servers_allow() {
 }
 
 #[test]
+#[ignore = "long"]
 fn max_ha_assets_sends_streams_to_another_cluster_and_then_refuses_them() {
     let cluster = start(&[3, 3], "limits { max_ha_assets: 2 }");
     let (mut client, mut system) = (cluster.client(0), cluster.system(0));

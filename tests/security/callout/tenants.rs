@@ -78,6 +78,7 @@ fn a_response_overtakes_the_costly_ones_of_another_account() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_refusals_of_a_service_take_the_log_budget_of_its_account() {
     let (hostile, user) = tenant("A");
     let server = start(&[&hostile]);

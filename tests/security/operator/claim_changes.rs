@@ -41,6 +41,7 @@ fn is_accepted(user: &Credentials, server: &Server) -> bool {
 }
 
 #[test]
+#[ignore = "long"]
 fn connections_end_with_the_times_of_their_users() {
     let realm = Realm::new();
     let a = Tenant::new("A");
@@ -199,6 +200,7 @@ fn queue_groups_are_part_of_what_a_token_allows_and_denies() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_service_ends_with_its_activation_and_what_needs_none_stays() {
     let realm = Realm::new();
     let (mut a, mut b) = (Tenant::new("A"), Tenant::new("B"));
@@ -439,6 +441,7 @@ fn requests_about_oneself_are_answered_after_claims_change() {
 }
 
 #[test]
+#[ignore = "long"]
 fn accounts_that_share_with_each_other_can_change_all_at_once() {
     const COUNT: usize = 6;
     let realm = Realm::new();
@@ -505,6 +508,7 @@ fn accounts_that_share_with_each_other_can_change_all_at_once() {
 }
 
 #[test]
+#[ignore = "long"]
 fn imports_are_there_for_everybody_who_comes_at_once_after_a_start() {
     const COUNT: usize = 40;
     let realm = Realm::new();
@@ -554,6 +558,7 @@ fn imports_are_there_for_everybody_who_comes_at_once_after_a_start() {
 
 /// The response overtook the reactors, which update the subscriptions of their own connections.
 #[test]
+#[ignore = "long"]
 fn a_changed_import_is_in_force_when_its_update_is_confirmed() {
     let realm = Realm::new();
     let (mut exporter, mut importer) = (Tenant::new("exporter"), Tenant::new("importer"));

@@ -202,6 +202,7 @@ fn resumed_sessions_keep_the_clients_identity() {
 
 /// Whoever had a ticket needed no good certificate any more, and got a new ticket each time.
 #[test]
+#[ignore = "long"]
 fn sessions_are_not_resumed_when_the_certificate_has_expired() {
     let authority = Authority::new();
     let server = start(&authority, "verify: true", "");

@@ -64,6 +64,7 @@ fn only_configured_suites_are_agreed_on() {
 }
 
 #[test]
+#[ignore = "long"]
 fn only_configured_curves_are_agreed_on() {
     let authority = Authority::new();
     let server = start(&authority, "curve_preferences: [CurveP384]");

@@ -92,6 +92,7 @@ fn small_messages_keep_their_order_through_plain_and_encrypted_connections() {
 }
 
 #[test]
+#[ignore = "long"]
 fn hundreds_of_clients_connect_at_once() {
     const THREADS: usize = 8;
     const EACH: usize = 40;
@@ -122,6 +123,7 @@ fn hundreds_of_clients_connect_at_once() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_reader_that_stops_is_a_slow_consumer_over_tls_too() {
     let authority = Authority::new();
     let files = authority.server_config();

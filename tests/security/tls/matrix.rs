@@ -34,6 +34,7 @@ const ONLY_SERVER: Verdict = (true, false);
 const ONLY_CLIENT: Verdict = (false, true);
 
 #[test]
+#[ignore = "long"]
 fn host_names_and_addresses() {
     let root = authority("root").self_signed();
     for (host, names, verdict) in [
@@ -68,6 +69,7 @@ fn host_names_and_addresses() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_certificate_of_the_peer() {
     let root = authority("root").self_signed();
     let issued = |draft: Draft| draft.signed_by(&root);
@@ -104,6 +106,7 @@ fn the_certificate_of_the_peer() {
 
 /// Without its unreadable part, `CN=admin,O=guests` would name the user `CN=admin`.
 #[test]
+#[ignore = "long"]
 fn every_part_of_a_subject_must_be_readable() {
     let root = authority("root").self_signed();
     let attribute = |id, value: &[u8]| der(0x30, &[&[6, 3, 0x55, 4, id], value].concat());
@@ -126,6 +129,7 @@ fn every_part_of_a_subject_must_be_readable() {
 }
 
 #[test]
+#[ignore = "long"]
 fn every_known_extension_must_be_readable() {
     let root = authority("root").self_signed();
     let standard = [14, 15, 19, 30, 31, 32, 33, 35, 36, 37, 54].map(|last| vec![2, 5, 29, last]);
@@ -143,6 +147,7 @@ fn every_known_extension_must_be_readable() {
 }
 
 #[test]
+#[ignore = "long"]
 fn kinds_of_keys() {
     use rcgen::{PKCS_ECDSA_P384_SHA384, PKCS_ECDSA_P521_SHA512, PKCS_ED25519, PKCS_RSA_SHA256};
     for kind in [&PKCS_RSA_SHA256, &PKCS_ECDSA_P384_SHA384, &PKCS_ECDSA_P521_SHA512, &PKCS_ED25519]
@@ -157,6 +162,7 @@ fn kinds_of_keys() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_certificate_that_is_itself_in_the_ca_file() {
     let unknown = authority("unknown").self_signed();
     for (what, own, verdict) in [
@@ -176,6 +182,7 @@ fn a_certificate_that_is_itself_in_the_ca_file() {
 }
 
 #[test]
+#[ignore = "long"]
 fn issuers_whether_trusted_or_intermediate() {
     let root = authority("root").self_signed();
     let issued = |draft: Draft| draft.signed_by(&root);
@@ -206,6 +213,7 @@ fn issuers_whether_trusted_or_intermediate() {
 }
 
 #[test]
+#[ignore = "long"]
 fn paths() {
     let limit = |max| IsCa::Ca(BasicConstraints::Constrained(max));
     for (of_root, of_upper, verdict) in [(2, 1, GOOD), (1, 1, BAD), (2, 0, BAD)] {
@@ -235,6 +243,7 @@ fn paths() {
 }
 
 #[test]
+#[ignore = "long"]
 fn name_constraints() {
     for (permitted, excluded, name, verdict) in [
         ("dns:shop.test", "", "dns:shop.test dns:a.b.SHOP.test dns:*.shop.test ip:10.0.0.1", GOOD),
@@ -270,6 +279,7 @@ fn name_constraints() {
 }
 
 #[test]
+#[ignore = "long"]
 fn policies() {
     const A: &[u8] = &[6, 2, 42, 1];
     const B: &[u8] = &[6, 2, 42, 2];

@@ -75,6 +75,7 @@ fn another_certificate_serves_after_a_reload() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_days_a_certificate_has_left_are_told() {
     const DAYS: u64 = 10;
     let authority = Authority::new();

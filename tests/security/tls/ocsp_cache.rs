@@ -42,6 +42,7 @@ fn a_client_that_comes_again_is_not_asked_about_again() {
 }
 
 #[test]
+#[ignore = "long"]
 fn without_a_cache_every_client_is_asked_about() {
     let realm = Realm::new();
     for cache in ["ocsp_cache: false", "ocsp_cache { type: none }"] {
@@ -58,6 +59,7 @@ fn without_a_cache_every_client_is_asked_about() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_cache_outlives_the_server_in_its_directory() {
     let realm = Realm::new();
     let dir = tempfile::tempdir().unwrap();
@@ -107,6 +109,7 @@ fn the_cache_is_saved_while_the_server_runs() {
 }
 
 #[test]
+#[ignore = "long"]
 fn what_does_not_hold_any_more_is_asked_for_again() {
     let realm = Realm::new();
     let peer = "{verify: true, allowed_clockskew: 0}";

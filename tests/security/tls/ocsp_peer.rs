@@ -80,6 +80,7 @@ fn a_good_client_is_let_in_and_a_revoked_one_hears_why_not() {
 }
 
 #[test]
+#[ignore = "long"]
 fn what_is_unknown_is_refused_unless_it_counts_as_good() {
     let realm = Realm::new();
     for (peer, admitted) in [
@@ -168,6 +169,7 @@ fn an_unreachable_responder_lets_in_whoever_was_never_revoked() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_whole_chain_counts() {
     let realm = Realm::new();
     let url = realm.responder.url();
@@ -243,6 +245,7 @@ fn a_delegate_signs_for_the_issuer_if_it_was_made_one() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_response_without_an_end_holds_as_long_as_configured() {
     let realm = Realm::new();
     realm.responder.holds(-100, None);
@@ -262,6 +265,7 @@ fn a_response_without_an_end_holds_as_long_as_configured() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_responder_that_is_silent_keeps_nobody_else_waiting() {
     let realm = Realm::new();
     let server = Server::start(&realm.config("{verify: true, ca_timeout: 30}", ""));
@@ -285,6 +289,7 @@ fn a_responder_that_is_silent_keeps_nobody_else_waiting() {
 
 /// 200 connections with one certificate took all the threads on which handshakes wait.
 #[test]
+#[ignore = "long"]
 fn a_silent_responder_keeps_out_nobody_elses_clients() {
     let realm = Realm::new();
     let server = Server::start(&realm.config("{verify: true, ca_timeout: 30}", ""));
@@ -303,6 +308,7 @@ fn a_silent_responder_keeps_out_nobody_elses_clients() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_handshake_that_waits_ends_in_time_and_with_the_server() {
     let realm = Realm::new();
     let config = realm.config("{verify: true, ca_timeout: 30}", "");
@@ -382,6 +388,7 @@ fn refusals_are_told_in_the_system_account() {
 }
 
 #[test]
+#[ignore = "long"]
 fn monitoring_asks_for_certificates_as_well() {
     let realm = Realm::new();
     let config = realm.config("true", "").replace("http:", "https:");

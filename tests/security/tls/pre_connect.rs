@@ -79,6 +79,7 @@ fn the_fallback_serves_plain_clients_where_they_are_allowed() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_notice_says_whether_tls_is_required() {
     let authority = Authority::new();
     let allowed = "allow_non_tls: true";

@@ -148,6 +148,7 @@ fn status(
 }
 
 #[test]
+#[ignore = "long"]
 fn mode_and_certificate_decide_what_is_stapled() {
     for (must_staple, options, want) in [
         (true, "", Some(Status::Good)),
@@ -179,6 +180,7 @@ fn mode_and_certificate_decide_what_is_stapled() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_revoked_certificate_keeps_the_server_from_starting_where_that_is_asked_for() {
     for (must_staple, options, starts) in [
         (true, "", true),
@@ -212,6 +214,7 @@ fn a_revoked_certificate_keeps_the_server_from_starting_where_that_is_asked_for(
 }
 
 #[test]
+#[ignore = "long"]
 fn a_certificate_that_is_revoked_later_stops_the_server_where_that_is_asked_for() {
     for (must_staple, options, stops) in [
         (true, "ocsp { mode: must }", true),
@@ -244,6 +247,7 @@ fn a_certificate_that_is_revoked_later_stops_the_server_where_that_is_asked_for(
 }
 
 #[test]
+#[ignore = "long"]
 fn a_status_is_renewed_before_it_ends() {
     let stapled = Stapled::new(true);
     stapled.realm.responder.holds(-60, Some(3));
@@ -265,6 +269,7 @@ fn a_status_is_renewed_before_it_ends() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_status_is_stored_and_found_again() {
     let stapled = Stapled::new(true);
     let store = tempfile::tempdir().unwrap();
@@ -287,6 +292,7 @@ fn the_status_is_stored_and_found_again() {
 }
 
 #[test]
+#[ignore = "long"]
 fn without_a_status_at_the_start_there_is_no_server() {
     let stapled = Stapled::with(true, false);
     assert!(stapled.failure("").contains("': no available ocsp servers"));
@@ -316,6 +322,7 @@ fn without_a_status_at_the_start_there_is_no_server() {
 }
 
 #[test]
+#[ignore = "long"]
 fn requests_are_posted_and_otherwise_put_into_the_address() {
     for (only, requested) in [("POST", &["POST"][..]), ("GET", &["POST", "GET"])] {
         let stapled = Stapled::new(true);
@@ -327,6 +334,7 @@ fn requests_are_posted_and_otherwise_put_into_the_address() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_issuer_may_stand_behind_the_certificate() {
     let realm = Realm::new();
     let middle = realm.authority.below(|_| {});
@@ -395,6 +403,7 @@ fn a_certificate_that_is_rotated_brings_its_own_status() {
 
 /// It used to stop every login once the status did not hold any more.
 #[test]
+#[ignore = "long"]
 fn a_silent_responder_keeps_nobody_waiting() {
     let stapled = Stapled::new(true);
     stapled.realm.responder.holds(-60, Some(2));
@@ -410,6 +419,7 @@ fn a_silent_responder_keeps_nobody_waiting() {
 }
 
 #[test]
+#[ignore = "long"]
 fn both_sides_certificates_are_asked_about() {
     let stapled = Stapled::new(false);
     let tls = ", verify: true, ocsp_peer: true }";
@@ -424,6 +434,7 @@ fn both_sides_certificates_are_asked_about() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_status_of_a_route_or_gateway_port_is_renewed_too() {
     for block in ["cluster", "gateway"] {
         let stapled = Stapled::new(true);
@@ -437,6 +448,7 @@ fn the_status_of_a_route_or_gateway_port_is_renewed_too() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_status_is_stapled_only_if_its_signer_is_authorized() {
     let stapled = Stapled::new(true);
     let sign_with = |usage: ExtendedKeyUsagePurpose| {

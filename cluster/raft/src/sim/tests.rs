@@ -72,7 +72,7 @@ fn groups_on_the_real_log_lose_nothing_either() {
 
 /// Takes out each safeguard in turn. Some are missed within a few seeds. For the others, which take
 /// up to hundreds, run `SEEDS=0..1000 cargo test -p cluster-raft safeguard --
-/// --nocapture`: it tells which seed notices which. `RAFT_WITHOUT=OnlyOwnTermCommits` tries that
+/// --include-ignored --nocapture`: it tells which seed notices which. `RAFT_WITHOUT=OnlyOwnTermCommits` tries that
 /// one only.
 #[test]
 #[ignore = "long"]

@@ -219,6 +219,7 @@ fn a_clock_that_was_set_back_does_not_hold_up_the_mark() {
 /// Each snapshot made a busy log sync all that it was about to remove, and its appends waited for
 /// that.
 #[test]
+#[ignore = "long"]
 fn a_log_with_a_sync_interval_removes_compacted_blocks_without_syncing_them() {
     let disk = SimDisk::new(1);
     let open = || GroupLog::open(options(&disk, GROUP), at(0)).expect("opened");

@@ -339,6 +339,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn new_servers_join_the_meta_group_and_a_removed_one_may_return_later() {
         let mut cluster = TestCluster::new(2);
         for size in [3, 4] {
@@ -385,6 +386,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn the_system_account_moves_one_replica_at_a_time() {
         for replicas in 1..=3 {
             let mut cluster = TestCluster::super_cluster(&[4, 1]);

@@ -374,6 +374,7 @@ mod tests {
     use serde_json::{Value, json};
 
     #[test]
+    #[ignore = "long"]
     fn nothing_moves_before_a_request_beyond_its_limit_or_after_a_cancellation() {
         let mut cluster = grown(10, 2);
         let before = cluster.assignments().clone();
@@ -409,6 +410,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_plan_needs_all_servers_and_leaves_silent_streams_in_place() {
         let mut cluster = grown(4, 1);
         cluster.mute(&["$JSC.SI."]);

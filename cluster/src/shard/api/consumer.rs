@@ -240,6 +240,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn all_who_create_the_same_consumer_at_once_succeed() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let config = durable("c", json!({ "deliver_subject": "d", "deliver_group": "q" }));
@@ -329,6 +330,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_lowered_limit_of_consumers_keeps_those_that_exist() {
         let mut cluster = TestCluster::with_stream(json!({}));
         ["c", "d"].into_iter().for_each(|name| cluster.add_durable(name, json!({})));

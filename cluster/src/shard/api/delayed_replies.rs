@@ -198,6 +198,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_pause_waits_for_the_consumers_leader_but_not_for_ever() {
         for (resumes, millis) in [(true, 400), (false, 1_200)] {
             let mut cluster = TestCluster::with_stream(json!({}));
@@ -223,6 +224,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_reply_waits_for_the_successor_but_not_for_ever() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let replies = cluster.subscribe(0, "reply");

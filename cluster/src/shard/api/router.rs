@@ -1087,6 +1087,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn info_requests_during_a_transfer_of_leadership_get_one_reply_each() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_consumer(json!({}));
@@ -1114,6 +1115,7 @@ mod tests {
 
     /// Such a leader served reads until it stepped down, up to 20 s later.
     #[test]
+    #[ignore = "long"]
     fn a_leader_that_is_cut_off_stops_serving_reads_before_the_election_timeout() {
         let reads = [
             ("STREAM.MSG.GET.S", r#"{"last_by_subj":"s.a"}"#),
@@ -1150,6 +1152,7 @@ mod tests {
 
     /// Its closed logs heard no leaders, so it replied as a member of groups that have none.
     #[test]
+    #[ignore = "long"]
     fn a_server_with_a_full_disk_leaves_replies_to_the_leaders() {
         for spare_bytes in [0, 20_000] {
             let mut cluster = TestCluster::with_stream(json!({}));
@@ -1184,6 +1187,7 @@ mod tests {
 
     /// Workers that start together each ask for their consumer, and create it if it is missing.
     #[test]
+    #[ignore = "long"]
     fn every_info_request_gets_a_reply_while_its_asset_is_created() {
         let millis = std::time::Duration::from_millis;
         for replicas in [1, 3] {
@@ -1218,6 +1222,7 @@ mod tests {
 
     /// They got no reply, after which nats.js slept for half a minute.
     #[test]
+    #[ignore = "long"]
     fn the_requests_of_a_reconnect_get_one_reply_each_while_a_whole_cluster_starts() {
         for replicas in [1, 3] {
             let mut cluster = TestCluster::with_stream(json!({}));

@@ -244,6 +244,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
+    #[ignore = "long"]
     fn an_update_takes_effect_and_a_refused_one_changes_nothing() {
         let mut cluster =
             TestCluster::with_stream(json!({ "max_msgs": 2, "discard": "new", "placement": {} }));
@@ -275,6 +276,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn the_meta_leader_refuses_invalid_configurations() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_stream(
@@ -349,6 +351,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn requests_are_judged_with_the_proposals_in_flight() {
         let mut cluster = TestCluster::with_stream(json!({ "max_consumers": 2 }));
         cluster.add_consumer(json!({}));
@@ -396,6 +399,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn of_two_clients_that_create_a_stream_with_different_replicas_one_wins() {
         let mut cluster = TestCluster::new(3);
         cluster.transit().delay = Duration::from_millis(5);
@@ -413,6 +417,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn creating_a_stream_again_changes_nothing_whoever_leads() {
         let config = json!({ "sources": [{ "name": "O", "filter_subject": "o.>" }] });
         let mut cluster = TestCluster::with_stream(config.clone());

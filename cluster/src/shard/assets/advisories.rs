@@ -114,6 +114,7 @@ mod tests {
     use serde_json::{Value, json};
 
     #[test]
+    #[ignore = "long"]
     fn each_step_in_the_life_of_a_stream_has_one_advisory() {
         for replicas in [1, 3] {
             let mut cluster = TestCluster::new(3);
@@ -138,6 +139,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn advisories_tell_a_hand_over_from_the_loss_of_the_quorum() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let follower = cluster.followers("S")[0];

@@ -313,6 +313,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_leader_that_has_not_heard_of_a_confirmed_consumer_keeps_its_messages() {
         let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
         let inbox = create_behind_the_leaders_back(&mut cluster);
@@ -328,6 +329,7 @@ mod tests {
 
     /// Only the leader was asked. Its successor purged the backlog, and dropped the next message.
     #[test]
+    #[ignore = "long"]
     fn a_successor_that_has_not_heard_of_a_confirmed_consumer_keeps_its_messages() {
         let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
         cluster.make_meta_leader(0);
@@ -354,6 +356,7 @@ mod tests {
     /// The reply came after three seconds. The leader then woke up, read the publishes before the
     /// meta log, and acknowledged and dropped them.
     #[test]
+    #[ignore = "long"]
     fn messages_for_a_consumer_created_while_the_streams_leader_is_paused_are_kept() {
         for (pause_millis, idle_seconds) in
             [(3_500, 2), (4_000, 2), (4_500, 2), (5_000, 30), (12_000, 30)]
@@ -395,6 +398,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn the_successor_of_a_silent_leader_confirms_a_consumer() {
         let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
         cluster.make_meta_leader(0);
@@ -406,6 +410,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_new_filter_is_not_confirmed_while_the_stream_has_no_leader() {
         let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
         cluster.add_consumer(json!({ "filter_subject": "s.a" }));

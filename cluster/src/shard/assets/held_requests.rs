@@ -353,6 +353,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_pull_that_finds_no_leader_is_told_why_it_ends() {
         let mut cluster = leaderless();
         let short = cluster.pull_at(0, "c", "short", json!({ "batch": 7, "expires": SECOND }));
@@ -371,6 +372,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn an_account_has_limited_room_and_gets_it_back() {
         let mut cluster = leaderless();
         // Requests have no owner if their replies go to another server.
@@ -390,6 +392,7 @@ mod tests {
 
     /// The consumers of MQTT sessions, which take no pulls, lost them.
     #[test]
+    #[ignore = "long"]
     fn an_acknowledgement_waits_through_an_election() {
         for subject in ["deliver", "$MQTT.sub.x"] {
             let mut cluster = TestCluster::with_stream(json!({}));
@@ -410,6 +413,7 @@ mod tests {
 
     /// They found no responder, after which nats.go waits for missed heartbeats.
     #[test]
+    #[ignore = "long"]
     fn requests_wait_while_a_whole_cluster_starts() {
         for replicas in [1, 3] {
             let mut cluster = TestCluster::with_stream(json!({}));

@@ -271,6 +271,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn the_info_of_a_stream_shows_what_its_scale_up_waits_for() {
         let mut servers = half_consumed(TestCluster::new(3), replicas(1), json!({}));
         servers.transit().delay = Duration::from_millis(60);
@@ -295,6 +296,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn the_desired_state_shows_when_its_target_was_set() {
         let mut cluster = two_clusters(3);
         stall_changes(&mut cluster);

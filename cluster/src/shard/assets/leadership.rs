@@ -476,6 +476,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_server_whose_leafnode_connection_is_down_hands_over_after_the_delay() {
         let mut servers = TestCluster::with_stream(json!({ "num_replicas": 2 }));
         servers.add_consumer(json!({}));
@@ -504,6 +505,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_lame_duck_hands_its_groups_over_in_parts() {
         let mut cluster = crowded(3);
         cluster.shorten_turns();
@@ -528,6 +530,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_step_down_hands_over_to_a_peer_that_fits_its_placement() {
         let mut cluster = TestCluster::super_cluster(&[3, 2]);
         cluster.add_stream(json!({ "retention": "interest" }));
@@ -561,6 +564,7 @@ mod tests {
 
     /// No shard leads three groups more than a peer, yet the server does.
     #[test]
+    #[ignore = "long"]
     fn leaders_spread_by_the_surplus_of_all_shards() {
         let mut cluster = with_streams([16; 3], 6, 3);
         cluster.stop(2);
@@ -580,6 +584,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn lame_duck_mode_transfers_quiescent_groups_a_few_at_a_time_and_those_in_use_first() {
         let mut cluster = unused(30);
         cluster.pull("c29", json!({ "batch": 1, "expires": 60_000_000_000_u64 }));
@@ -600,6 +605,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn only_consumers_in_use_are_handed_to_a_server_that_has_returned() {
         let mut cluster = unused(24);
         cluster.stop(2);

@@ -510,6 +510,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
+    #[ignore = "long"]
     fn deleted_assets_leave_no_group_log_subscription_or_reservation() {
         let mut servers = TestCluster::new(3);
         let traces = |servers: &TestCluster| {

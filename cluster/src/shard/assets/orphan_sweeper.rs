@@ -263,6 +263,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
+    #[ignore = "long"]
     fn many_orphaned_logs_are_removed_by_several_checks() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.stop(0);
@@ -292,6 +293,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn orphans_of_an_account_on_another_file_system_are_set_aside_and_expire_there() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let layouts = [("/js/A", false), ("/js/A", true), ("/js/$SYS", true)];

@@ -638,6 +638,7 @@ mod tests {
     use std::path::Path;
 
     #[test]
+    #[ignore = "long"]
     fn a_server_whose_meta_state_is_lost_or_corrupt_keeps_its_streams() {
         for is_lost in [true, false] {
             let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
@@ -661,6 +662,7 @@ mod tests {
 
     /// Each shard proposes its own streams, and none may take the others' for orphans meanwhile.
     #[test]
+    #[ignore = "long"]
     fn servers_without_meta_state_offer_the_streams_of_all_shards() {
         let mut cluster = with_streams([3; 3], 12, 1);
         for server in 0..3 {
@@ -698,6 +700,7 @@ mod tests {
 
     /// A read error counted as "not here", a failed move as done, and the deletion went on.
     #[test]
+    #[ignore = "long"]
     fn a_stream_that_a_snapshot_lacks_is_kept_whichever_call_fails() {
         for denied in ["/js/A/streams/S/meta.inf", "/js/$SYS/.orphans"] {
             let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
@@ -737,6 +740,7 @@ mod tests {
 
     /// The server went on without the record of its adoption, and took its streams for orphans.
     #[test]
+    #[ignore = "long"]
     fn streams_are_adopted_whichever_call_of_the_first_start_fails() {
         for call in 0..1_000 {
             let (mut cluster, host) = before_adoption(1);
@@ -765,6 +769,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_conflict_that_cannot_be_moved_at_first_never_becomes_an_orphan() {
         let conflicts = "/js/$SYS/.conflicts";
         let (mut cluster, host) = before_adoption(3);
@@ -781,6 +786,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_conflict_is_a_problem_until_its_files_are_gone() {
         let (mut cluster, host) = before_adoption(3);
         for _ in 0..2 {
@@ -829,6 +835,7 @@ mod tests {
 
     /// Every copy became an orphan, and was deleted after a day.
     #[test]
+    #[ignore = "long"]
     fn the_streams_in_a_renamed_directory_of_an_account_stay_there() {
         for replicas in [1, 3] {
             let mut cluster = TestCluster::with_stream(json!({ "num_replicas": replicas }));

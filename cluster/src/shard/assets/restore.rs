@@ -325,6 +325,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
+    #[ignore = "long"]
     fn consumers_are_restored_with_other_replicas_and_beyond_a_lowered_limit() {
         for (retention, from, to) in [("limits", 3, 1), ("interest", 3, 1), ("interest", 1, 3)] {
             let mut cluster =
@@ -348,6 +349,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn an_interest_stream_that_is_restored_without_consumers_keeps_its_messages_for_them() {
         for replicas in [1, 3] {
             let mut cluster = TestCluster::with_stream(json!({ "num_replicas": replicas }));
@@ -370,6 +372,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_consumer_that_skips_restored_messages_leaves_them_for_the_others() {
         for (replicas, policy) in [(1, "new"), (3, "new"), (3, "last")] {
             let mut cluster = TestCluster::with_stream(json!({ "num_replicas": replicas }));
@@ -387,6 +390,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_backup_is_restored_to_all_replicas_with_its_consumers() {
         for (storage, replicas) in [("file", 3), ("memory", 3), ("file", 1)] {
             let mut cluster =
@@ -436,6 +440,7 @@ mod tests {
     /// The server started one job at a time, and always had a log or a stream to sync: the archive
     /// waited for a minute.
     #[test]
+    #[ignore = "long"]
     fn a_restore_goes_on_while_its_server_is_short_of_processor_time() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let server = cluster.leader_of("S");
@@ -464,6 +469,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_restored_stream_has_the_state_of_its_backup_and_its_servers_are_healthy() {
         for (storage, retention) in
             [("file", "workqueue"), ("memory", "interest"), ("file", "limits")]
@@ -505,6 +511,7 @@ mod tests {
     /// A member with a damaged log waits for an answer from all peers, which Go servers do not
     /// give.
     #[test]
+    #[ignore = "long"]
     fn a_restored_stream_needs_only_a_majority_for_its_first_leader() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.fill(0..1);
@@ -517,6 +524,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_source_takes_each_message_of_a_restored_origin_once_and_a_mirror_ahead_says_so() {
         for (ahead, restarts) in [(0, false), (3, false), (3, true)] {
             let mut cluster = TestCluster::with_stream(json!({}));

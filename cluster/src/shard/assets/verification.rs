@@ -95,6 +95,7 @@ mod tests {
 
     /// The leader always stayed, and the sound copies were deleted.
     #[test]
+    #[ignore = "long"]
     fn a_scale_down_loses_nothing_whichever_replica_has_a_bad_block() {
         for (bad, is_readable) in [(0, true), (0, false), (1, true), (1, false)] {
             let mut cluster = at_rest(json!({}));

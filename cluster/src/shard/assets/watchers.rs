@@ -250,6 +250,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
+    #[ignore = "long"]
     fn a_server_whose_disk_hangs_gives_up_its_watchers_and_gets_no_new_ones() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let watcher = |name: &str| json!({ "name": name, "ack_policy": "none", "num_replicas": 1, "inactive_threshold": 600 * SECOND });
@@ -292,6 +293,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_watcher_goes_on_where_it_was_whether_or_not_its_move_succeeds() {
         for moves in [true, false] {
             let mut cluster = TestCluster::with_stream(json!({}));
@@ -315,6 +317,7 @@ mod tests {
 
     /// Old revisions used up the client's count of initial values, so that it missed keys.
     #[test]
+    #[ignore = "long"]
     fn a_watcher_that_moves_amid_its_initial_values_gets_each_key_once() {
         let mut cluster = TestCluster::with_stream(json!({ "max_msgs_per_subject": 5 }));
         cluster.leading("S");

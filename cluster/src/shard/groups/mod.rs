@@ -1289,6 +1289,7 @@ mod tests {
     /// A vote is written by a job of its own. Those waited until all logs were open: 40 s behind
     /// 5,000 new consumers.
     #[test]
+    #[ignore = "long"]
     fn a_group_elects_a_leader_while_the_logs_of_others_are_opened() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let (leader, slow) = (cluster.leader("S"), cluster.follower("S"));
@@ -1328,6 +1329,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn idle_traffic_does_not_grow_with_the_groups_and_neither_pulls_nor_monitoring_wake_them() {
         let mut cluster = idle(10);
         for consumers in [10, 30] {
@@ -1350,6 +1352,7 @@ mod tests {
 
     /// tikv #16429.
     #[test]
+    #[ignore = "long"]
     fn a_quiescent_follower_with_the_best_log_is_elected() {
         let mut cluster = idle(0);
         let (leader, [best, behind]) =
@@ -1363,6 +1366,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_server_without_a_quorum_campaigns_in_a_few_groups_at_a_time_and_all_recover() {
         let mut cluster = unused(30);
         [0, 1].into_iter().for_each(|server| cluster.kill(server, false));

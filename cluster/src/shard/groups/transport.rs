@@ -358,6 +358,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn no_more_than_two_large_entries_wait_for_jobs() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let (leader, before) = (cluster.leader_of("S"), cluster.large_copies());

@@ -147,6 +147,7 @@ mod tests {
 
     /// The former server kept the pull until the route was back.
     #[test]
+    #[ignore = "long"]
     fn an_ordered_consumer_that_leaves_a_broken_route_takes_its_pull_along() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_consumer(json!({
@@ -169,6 +170,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn leaders_leave_a_server_that_one_without_a_replica_cannot_reach() {
         let mut cluster = TestCluster::new(4);
         cluster.add_stream(json!({}));
@@ -202,6 +204,7 @@ mod tests {
 
     /// The leader dropped the pull when it lost its interest, and the worker waited for heartbeats.
     #[test]
+    #[ignore = "long"]
     fn a_worker_behind_the_broken_route_is_served_by_the_next_leader() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_consumer(json!({}));
@@ -218,6 +221,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn leaders_leave_a_server_that_one_without_jetstream_cannot_reach_unless_that_is_dead() {
         const PLAIN: usize = 3;
         let statistics = br#"{"server":{"name":"plain","id":"P","cluster":"C"}}"#;

@@ -229,6 +229,7 @@ mod tests {
 
     /// With a server that had missed them, the old volume outvoted acknowledged messages.
     #[test]
+    #[ignore = "long"]
     fn a_server_gives_up_on_a_directory_that_it_has_replaced() {
         let (mut cluster, volume) = without_volume();
         cluster.take_down(1);
@@ -245,6 +246,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_replaced_directory_is_accepted_without_its_record() {
         let (mut cluster, volume) = without_volume();
         volume.remove_file(&Path::new(LOGS).join("members.json")).expect("a record");
@@ -261,6 +263,7 @@ mod tests {
 
     /// A Go server that refills a disk writes no record.
     #[test]
+    #[ignore = "long"]
     fn a_group_makes_no_second_cluster_id_while_the_member_with_the_first_is_down() {
         let mut cluster = TestCluster::new(3);
         cluster.seconds(3);

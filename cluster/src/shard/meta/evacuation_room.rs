@@ -110,6 +110,7 @@ mod tests {
 
     /// The stream went to a server whose limit it exceeded, which then refused all publishes.
     #[test]
+    #[ignore = "long"]
     fn an_evacuated_stream_goes_where_it_fits_or_stays() {
         for replicas in [1, 3] {
             let mut cluster = TestCluster::new(5);

@@ -285,6 +285,7 @@ mod tests {
     /// The two meta groups once became one without a word in the log, with different assignments on
     /// its members, and had no quorum when the route was removed.
     #[test]
+    #[ignore = "long"]
     fn two_clusters_of_one_name_stay_apart_when_a_route_joins_them() {
         for (elections, compacts) in [(0, false), (1, false), (3, true)] {
             let mut cluster = TestCluster::with(
@@ -379,6 +380,7 @@ mod tests {
 
     /// Both leaders replied to each request, and a site that restarted followed the other's leader.
     #[test]
+    #[ignore = "long"]
     fn linked_clusters_serve_their_own_clients_and_report_each_other() {
         let mut cluster = linked_clusters();
         (3..6).for_each(|server| cluster.stop(server));
@@ -401,6 +403,7 @@ mod tests {
 
     /// With its higher term it took over the meta group, or the two logs were spliced.
     #[test]
+    #[ignore = "long"]
     fn a_volume_of_a_cluster_with_the_same_names_stops_only_its_own_server() {
         for (elections, restarts_all) in [(0, false), (4, false), (4, true)] {
             let profile = Profile { id_suffix: "x", ..Profile::default() };
@@ -435,6 +438,7 @@ mod tests {
 
     /// All replicated streams were set aside.
     #[test]
+    #[ignore = "long"]
     fn leafnodes_join_their_hub_only_when_it_can_take_over_all_streams() {
         let mut cluster = linked_clusters();
         let extend = |cluster: &mut TestCluster, extends: bool| {

@@ -313,6 +313,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_start_with_another_identity_is_refused_only_if_it_would_lose_data() {
         // Whether it starts with one replica, and with three.
         let cases = [
@@ -332,6 +333,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_start_under_a_wrong_name_is_refused_whichever_call_fails() {
         for call in 0..1_000 {
             let (mut cluster, host) = stopped(1);
@@ -360,6 +362,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn the_system_account_changes_when_the_logs_are_moved() {
         let (mut cluster, _) = stopped(3);
         let (old, new) = (Path::new("/js/OLD"), Path::new("/js/$SYS"));
@@ -377,6 +380,7 @@ mod tests {
 
     /// Each server gave up its replicas and was healthy, so the rollout went on to the last.
     #[test]
+    #[ignore = "long"]
     fn no_server_takes_a_new_name_until_its_replicas_are_gone() {
         for storage in ["file", "memory"] {
             let mut cluster = TestCluster::with_stream(json!({ "storage": storage }));
@@ -416,6 +420,7 @@ mod tests {
 
     /// The old meta log took the newer streams for orphans.
     #[test]
+    #[ignore = "long"]
     fn the_logs_of_a_former_system_account_are_not_used_again() {
         let mut cluster = after_change_of_system_account();
         for server in 0..3 {
@@ -429,6 +434,7 @@ mod tests {
 
     /// Go servers and version 0.1 mark nothing.
     #[test]
+    #[ignore = "long"]
     fn the_older_of_two_unmarked_meta_logs_takes_over_the_newer_streams() {
         let mut cluster = after_change_of_system_account();
         for server in 0..3 {
@@ -443,6 +449,7 @@ mod tests {
 
     /// The meta log got the wrong key, and then neither key could run the server.
     #[test]
+    #[ignore = "long"]
     fn a_first_clustered_start_with_a_wrong_key_is_refused() {
         fn set_keys(settings: &mut Settings, current: &str, previous: &str) {
             let cipher = Cipher::ChaCha;

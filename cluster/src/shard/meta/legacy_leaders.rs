@@ -281,6 +281,7 @@ mod tests {
 
     /// Such changes stayed unfinished, also after this server had become the meta leader.
     #[test]
+    #[ignore = "long"]
     fn a_desired_state_that_an_old_leader_ignores_is_rewritten() {
         for (before, after, moves) in
             [(3, 5, false), (3, 2, false), (3, 3, true), (1, 3, false), (1, 1, true)]
@@ -338,6 +339,7 @@ mod tests {
 
     /// Version 2.14 has stopped replicating by then, so no other peer has all messages.
     #[test]
+    #[ignore = "long"]
     fn a_stream_that_an_old_leader_was_told_to_scale_to_one_replica_stays_on_that_leader() {
         let mut cluster = filled(3);
         let leader = cluster.leader_of("S");

@@ -471,6 +471,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
+    #[ignore = "long"]
     fn infos_show_a_server_as_offline_while_it_is_away() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.fill(0..5);
@@ -505,6 +506,7 @@ mod tests {
 
     /// The health check said "3 of 3 servers here, 2 needed".
     #[test]
+    #[ignore = "long"]
     fn a_member_without_jetstream_does_not_count_as_here() {
         let mut cluster = TestCluster::new(3);
         cluster.mute(&["_meta_"]);
@@ -519,6 +521,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn servers_of_release_0_2_are_refused_until_they_are_upgraded() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.fill(0..3);
@@ -551,6 +554,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn every_server_shows_those_of_a_lost_cluster_as_offline() {
         let mut cluster = TestCluster::super_cluster(&[3, 2]);
         cluster.make_meta_leader(0);

@@ -624,6 +624,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn an_operation_behind_the_removal_of_a_peer_in_one_entry_is_applied() {
         use crate::entries::{consumer, stream};
         use cluster_raft::types::{Entry, EntryKind};

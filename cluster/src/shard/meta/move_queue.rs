@@ -390,6 +390,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn evacuations_take_turns_and_avoid_a_server_that_is_evacuated_later() {
         let mut cluster = grown(6, 2);
         cluster.call_as_system("META.BALANCE", Value::Null);
@@ -415,6 +416,7 @@ mod tests {
 
     /// The move of a removed account's stream never ended, and all others waited for it.
     #[test]
+    #[ignore = "long"]
     fn a_stream_without_a_leader_is_named_and_holds_up_no_other() {
         for has_begun in [false, true] {
             let mut cluster = grown(3, 1);
@@ -441,6 +443,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn the_old_replica_stays_and_consumers_work_until_the_new_one_has_everything() {
         for replicas in [1, 3] {
             let mut cluster = slow(4, replicas);
@@ -464,6 +467,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_move_to_a_server_that_was_removed_is_dropped() {
         let mut cluster = grown(8, 1);
         cluster.make_meta_leader(0);

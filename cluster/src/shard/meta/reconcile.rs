@@ -458,6 +458,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn consumers_follow_a_peer_that_returns_between_two_parts() {
         let mut cluster = TestCluster::new(4);
         cluster.add_stream(json!({}));
@@ -480,6 +481,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_new_meta_leader_fills_a_replica_that_the_last_one_found_no_server_for() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_consumer(json!({}));

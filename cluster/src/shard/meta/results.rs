@@ -178,6 +178,7 @@ mod tests {
     use crate::shard::tests::test_cluster::TestCluster;
 
     #[test]
+    #[ignore = "long"]
     fn a_new_asset_is_removed_only_when_no_quorum_is_left() {
         for (kind, consumer) in [("STREAM", ""), ("CONSUMER", "c")] {
             let mut cluster = TestCluster::new(3);

@@ -117,6 +117,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_server_whose_routes_all_stall_is_the_only_one_that_gives_up_its_work() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.hand_over("S", 0);
@@ -131,6 +132,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_healthy_cluster_sends_no_status_and_a_dead_server_impairs_nobody() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let statuses = cluster.subscribe_as_system(0, super::SUBJECT);

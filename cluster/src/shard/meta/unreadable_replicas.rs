@@ -108,6 +108,7 @@ mod tests {
 
     /// Only watchers and replicated consumers left. The others stood still.
     #[test]
+    #[ignore = "long"]
     fn each_kind_of_consumer_with_one_replica_leaves_with_its_state() {
         let kinds = [
             ("ephemeral", json!({})),

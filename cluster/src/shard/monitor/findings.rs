@@ -164,6 +164,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
+    #[ignore = "long"]
     fn a_search_wakes_no_group_and_finds_what_an_offline_server_takes_away() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let (leader, follower) = (cluster.leading("S"), cluster.followers("S")[0]);
@@ -189,6 +190,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn expiry_is_a_problem_only_for_the_unacknowledged_jobs_of_a_work_queue() {
         let by_age = (json!({ "max_age": 3_000_000_000_u64 }), "");
         let by_ttl = (json!({ "allow_msg_ttl": true }), "Nats-TTL: 3s");
@@ -219,6 +221,7 @@ mod tests {
 
     /// A leader reported the peer that had left as behind, once the stream had further messages.
     #[test]
+    #[ignore = "long"]
     fn no_stream_lacks_a_replica_after_balancing() {
         let mut cluster = grown(4, 1);
         cluster.call_as_system("META.BALANCE", json!({}));

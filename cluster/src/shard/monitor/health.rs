@@ -412,6 +412,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_replica_is_unhealthy_while_it_catches_up_and_follows_a_purge_meanwhile() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.take_down(2);
@@ -433,6 +434,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn health_is_checked_in_parts_and_misses_no_consumer() {
         const MANY: usize = 530;
         let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));

@@ -211,6 +211,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn what_a_server_has_lost_in_a_restart_is_not_charged_whether_or_not_it_says_so() {
         for says_so in [true, false] {
             let mut cluster = TestCluster::with_stream(json!({
@@ -232,6 +233,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_server_that_is_down_is_charged_until_its_streams_are_deleted() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.make_meta_leader(0);

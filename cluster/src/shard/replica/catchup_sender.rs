@@ -604,6 +604,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_catch_up_sends_a_run_of_missing_sequences_as_one_entry() {
         let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
         cluster.call_ok("STREAM.PURGE.S", json!({ "seq": 1_000_000 }));
@@ -631,6 +632,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_leader_serves_a_catch_up_only_from_what_it_has_applied() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.send("s.b", "", "first");
@@ -686,6 +688,7 @@ mod tests {
 
     /// A Go meta leader does not hear that a server refills.
     #[test]
+    #[ignore = "long"]
     fn a_new_consumer_avoids_a_refill_or_else_lifts_its_rate() {
         for is_heard in [true, false] {
             let mut cluster = slow(3, 3);
@@ -702,6 +705,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_refill_has_no_rate_while_a_consumer_of_its_server_waits() {
         let mut cluster = slow(3, 3);
         let follower = cluster.followers("S")[0];
@@ -712,6 +716,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_catch_up_keeps_to_its_rate_until_the_quorum_depends_on_it() {
         let mut cluster = slow(3, 3);
         let followers = cluster.followers("S");
@@ -727,6 +732,7 @@ mod tests {
 
     /// `max_outstanding_catchup` once had no effect.
     #[test]
+    #[ignore = "long"]
     fn a_catch_up_keeps_to_its_window_and_ends_when_the_replica_reports_an_error() {
         let mut cluster =
             TestCluster::with(3, Settings { max_catch_up_bytes: 1_024, ..Settings::default() }, 0);

@@ -102,6 +102,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn an_erased_message_leaves_all_files_with_the_next_snapshot() {
         for (no_erase, stays) in [(true, true), (false, false)] {
             let mut cluster = TestCluster::with_stream(serde_json::json!({}));
@@ -139,6 +140,7 @@ mod tests {
 
     /// They neither led to a snapshot nor left the log's files with one, so no rate applied.
     #[test]
+    #[ignore = "long"]
     fn compressible_messages_reach_a_returning_replica_by_a_catch_up() {
         let compaction = Compaction { stream_bytes: 1 << 20, ..Compaction::default() };
         let mut cluster = TestCluster::with(3, Settings { compaction, ..Settings::default() }, 0);

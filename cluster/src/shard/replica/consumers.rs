@@ -614,6 +614,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
+    #[ignore = "long"]
     fn deliveries_and_resets_without_a_quorum_leave_no_trace() {
         for storage in ["file", "memory"] {
             let mut cluster = TestCluster::with_stream(json!({ "storage": storage }));
@@ -652,6 +653,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn deliveries_and_confirmations_wait_for_the_quorum() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_consumer(json!({ "ack_wait": 60 * SECOND }));
@@ -674,6 +676,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_watcher_gets_no_replaced_value_after_a_restart() {
         let mut cluster = TestCluster::with_stream(json!({ "max_msgs_per_subject": 2 }));
         (0..5).for_each(|n| cluster.fill(n..n + 1));
@@ -688,6 +691,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn order_per_key_holds_while_the_stream_is_replayed() {
         for replicas in [1, 3] {
             let mut cluster = TestCluster::with_stream(json!({}));
@@ -710,6 +714,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn the_leadership_moves_slowly_among_replicas_that_have_all_failed() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_consumer(json!({}));

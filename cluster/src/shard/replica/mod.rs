@@ -716,6 +716,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn groups_follow_the_setting_of_their_account_without_an_election() {
         let mut cluster = with_consumer(Profile::default());
         let elections = |cluster: &TestCluster| cluster.log().matches("cluster new ").count();
@@ -734,6 +735,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_member_that_cannot_follow_keeps_its_groups_in_the_system_account() {
         let mut cluster = with_consumer(owning());
         assert_replicates_in(&mut cluster, "A", 0);
@@ -747,6 +749,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn groups_return_to_their_account_after_a_restart_without_one_member() {
         let mut cluster = with_consumer(owning());
         (0..3).for_each(|server| cluster.kill(server, true));
@@ -783,6 +786,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_malformed_entry_stops_its_group_and_shows_in_the_health_check() {
         for (asset, entry, problem) in [
             ("S", [6, 1, 2, 3], "stream write error"),

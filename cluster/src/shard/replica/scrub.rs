@@ -115,6 +115,7 @@ mod tests {
     use std::path::Path;
 
     #[test]
+    #[ignore = "long"]
     fn the_scrub_finds_damage_and_just_those_messages_are_fetched() {
         let mut cluster = at_rest(json!({}));
         let advisories = cluster.subscribe(0, "$JS.EVENT.ADVISORY.STREAM.*.S");

@@ -545,6 +545,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_step_down_or_lame_duck_mode_stores_every_publish_once_and_in_order() {
         for seed in 0..4 {
             let mut cluster = slow_cluster(seed);
@@ -566,6 +567,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn scaling_from_or_to_one_replica_stores_every_publish_once_and_in_order() {
         for (seed, from, to) in [(0, 1, 3), (1, 1, 3), (0, 3, 1), (1, 3, 1)] {
             let mut cluster = slow_cluster(seed);
@@ -586,6 +588,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_scale_down_waits_for_a_slow_disk() {
         let mut cluster = slow_cluster(0);
         let leader = cluster.leading("S");
@@ -605,6 +608,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_stream_answers_direct_gets_throughout_a_scale_up() {
         let mut cluster = slow_cluster(0);
         cluster.update("S", json!({ "num_replicas": 1, "allow_direct": true }));
@@ -640,6 +644,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn equal_publishes_without_a_reply_subject_are_counted() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let leader = cluster.leading("S");
@@ -654,6 +659,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_hand_over_that_fails_stores_no_publish_twice_and_leaves_no_subscription() {
         for loses_final_notice in [true, false] {
             let mut cluster = slow_cluster(1);

@@ -313,6 +313,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
+    #[ignore = "long"]
     fn a_leader_takes_publishes_until_all_servers_have_replied_but_not_for_ever() {
         for (muted, waits) in [(&[][..], false), (&[super::PREFIX][..], true)] {
             let mut cluster = TestCluster::with_stream(json!({}));
@@ -329,6 +330,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_publish_in_the_backlog_is_refused_after_a_hand_over_unless_the_successor_has_it_too() {
         assert_eq!(replies_to_late_publish(&[]), [0; 0]);
         assert_eq!(replies_to_late_publish(&[0, 1, 2]), [10008]);

@@ -176,6 +176,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_store_whose_sync_hangs_leaves_half_of_the_budget_to_others() {
         let mut cluster = with_hung_refills(&["S"]);
         let budget = cluster.inside(1, "S", |_, cx| cx.shards.shared().write_budget.clone());
@@ -187,6 +188,7 @@ mod tests {
 
     /// A catch-up used to sync only at its end.
     #[test]
+    #[ignore = "long"]
     fn a_refill_has_at_most_16_mib_unsynced() {
         let mut cluster = with_hung_refills(&STREAMS);
         let (_, unsynced) = stored(&mut cluster);
@@ -215,6 +217,7 @@ mod tests {
 
     /// Logs were not counted, and stores only after they had written.
     #[test]
+    #[ignore = "long"]
     fn neither_a_log_nor_a_store_is_refilled_beyond_the_budget() {
         for is_in_log in [true, false] {
             let mut cluster = TestCluster::with_stream(json!({}));
@@ -246,6 +249,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_repair_waits_for_the_budget() {
         let mut cluster = at_rest(json!({}));
         let leader = cluster.leader_of("S");

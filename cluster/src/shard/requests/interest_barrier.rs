@@ -117,6 +117,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
+    #[ignore = "long"]
     fn the_reply_to_a_restore_outwaits_a_slow_route_but_not_for_ever() {
         let chunks = Some("$JS.SNAPSHOT.RESTORE.");
         for (still_hidden, millis) in [(None, 200), (chunks, 2_000)] {

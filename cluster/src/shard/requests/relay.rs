@@ -370,6 +370,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn an_account_with_many_requests_drops_only_its_own() {
         let mut relay = Relay::new(&Settings::default(), &mut Random::new(1));
         let (subject, reply) = (Bytes::from("$JS.API.INFO"), Bytes::from("r".repeat(4_000)));

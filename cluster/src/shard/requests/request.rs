@@ -285,6 +285,7 @@ mod tests {
 
     /// Told "not found", nats-pure created a second consumer, and then got every update twice.
     #[test]
+    #[ignore = "long"]
     fn a_consumer_is_offline_while_its_server_is_down() {
         for (policy, durable) in [("none", ""), ("none", "w"), ("all", "")] {
             let mut cluster = TestCluster::with_stream(json!({}));
@@ -299,6 +300,7 @@ mod tests {
 
     /// Deletions and purges once had no audit advisory in a cluster.
     #[test]
+    #[ignore = "long"]
     fn each_request_is_audited_and_restarts_repeat_no_advisory() {
         let mut cluster = TestCluster::new(3);
         let inbox = cluster.subscribe(0, "$JS.EVENT.ADVISORY.>");

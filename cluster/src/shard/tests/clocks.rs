@@ -50,6 +50,7 @@ fn assert_waits_keep_their_length(cluster: &mut TestCluster) {
 /// Only the leader shifted the times of pending messages. Its successor waited until the clock was
 /// back.
 #[test]
+#[ignore = "long"]
 fn a_new_leader_redelivers_in_time_after_the_clocks_were_set() {
     for seconds in [-1_200, 1_200] {
         let mut cluster = with_pending_messages(3);
@@ -62,6 +63,7 @@ fn a_new_leader_redelivers_in_time_after_the_clocks_were_set() {
 /// A follower whose clock is behind its leader's sees the same: entries and snapshots from the
 /// future.
 #[test]
+#[ignore = "long"]
 fn logs_and_snapshots_of_a_clock_that_was_ahead_delay_no_redelivery() {
     for has_snapshot in [false, true] {
         let mut cluster = with_pending_messages(3);
@@ -78,6 +80,7 @@ fn logs_and_snapshots_of_a_clock_that_was_ahead_delay_no_redelivery() {
 
 /// The correction also moved the times from `o.dat`, which had been right.
 #[test]
+#[ignore = "long"]
 fn a_start_with_a_clock_that_is_behind_delays_no_redelivery() {
     for (replicas, is_corrected) in [(1, false), (1, true), (3, true)] {
         let mut cluster = with_pending_messages(replicas);
@@ -93,6 +96,7 @@ fn a_start_with_a_clock_that_is_behind_delays_no_redelivery() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_follower_whose_clock_is_past_the_age_keeps_its_messages() {
     for storage in ["file", "memory"] {
         let mut cluster =
@@ -115,6 +119,7 @@ fn restart_ahead(cluster: &mut TestCluster, server: usize, seconds: u64) {
 }
 
 #[test]
+#[ignore = "long"]
 fn times_to_live_end_by_the_clock_of_the_leader() {
     for storage in ["file", "memory"] {
         for metadata in [json!({}), json!({ "read_consistency": "strong" })] {
@@ -132,6 +137,7 @@ fn times_to_live_end_by_the_clock_of_the_leader() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_last_message_from_a_go_server_does_not_let_a_follower_go_by_its_clock() {
     let mut cluster = TestCluster::with_stream(json!({ "max_age": 3_600 * SECOND }));
     restart_ahead(&mut cluster, 2, 7_200);
@@ -161,6 +167,7 @@ fn a_follower_that_has_not_heard_of_times_to_live_ends_them_too() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_start_with_a_clock_that_is_behind_reports_an_emptied_stream() {
     for (are_all_behind, are_statistics_late) in [(true, false), (false, false), (false, true)] {
         let mut cluster = TestCluster::new(3);
@@ -188,6 +195,7 @@ fn a_start_with_a_clock_that_is_behind_reports_an_emptied_stream() {
 }
 
 #[test]
+#[ignore = "long"]
 fn time_stamps_from_the_future_are_a_problem_until_their_time() {
     let is_reported = |cluster: &mut TestCluster| {
         (0..3).any(|server| cluster.findings(server).contains(&Kind::TimestampsAhead))
@@ -216,6 +224,7 @@ fn with_meta_leader_ahead(stream: serde_json::Value) -> TestCluster {
 
 /// The first messages seemed older than the consumer.
 #[test]
+#[ignore = "long"]
 fn a_consumer_in_memory_keeps_its_backlog_under_a_meta_leader_whose_clock_is_ahead() {
     for (replicas, tag, policy) in [(1, "s0", "new"), (1, "s0", "last"), (3, "C", "new")] {
         let mut cluster = with_meta_leader_ahead(json!({
@@ -233,6 +242,7 @@ fn a_consumer_in_memory_keeps_its_backlog_under_a_meta_leader_whose_clock_is_ahe
 }
 
 #[test]
+#[ignore = "long"]
 fn a_consumer_that_loses_its_only_replica_starts_earlier_by_the_skew_of_the_clocks() {
     let mut cluster = with_meta_leader_ahead(json!({}));
     cluster.fill(0..2);

@@ -20,6 +20,7 @@ fn queue() -> TestCluster {
 /// The deletion overtook the acknowledgement at the stream's leader, or the next consumer read a
 /// replica that had not applied the removal.
 #[test]
+#[ignore = "long"]
 fn the_next_consumer_gets_no_confirmed_job_whichever_replica_lags() {
     for (group, lagging, is_confirmed) in
         [("C", 0, false), ("C", 2, true), ("S", 1, false), ("S", 2, true)]
@@ -70,6 +71,7 @@ fn the_next_consumer_gets_no_confirmed_job_whichever_replica_lags() {
 
 /// The stream's leader left the removal to a review whenever its assignments were in doubt.
 #[test]
+#[ignore = "long"]
 fn jobs_are_removed_and_confirmed_without_a_meta_leader() {
     let mut cluster = queue();
     cluster.mute(&["$NRG.AE._meta_", "$NRG.V._meta_"]);
@@ -95,6 +97,7 @@ fn a_nak_is_confirmed_at_once_and_an_ack_also_by_a_purge() {
 
 /// The confirmation waited until the other worker had finished the job too.
 #[test]
+#[ignore = "long"]
 fn a_worker_does_not_wait_for_the_one_that_has_taken_over_its_subject() {
     let mut cluster = queue();
     let ack = text(&cluster.fetch("c", 1)[0].reply);

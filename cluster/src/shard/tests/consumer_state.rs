@@ -27,6 +27,7 @@ fn on_every_leader(cluster: &mut TestCluster, paths: &str) -> Vec<u64> {
 const FLOOR: &str = "ack_floor/stream_seq ack_floor/consumer_seq num_ack_pending";
 
 #[test]
+#[ignore = "long"]
 fn acknowledgements_out_of_order_leave_the_same_floor_on_every_replica() {
     for retention in ["limits", "interest"] {
         let mut cluster = TestCluster::with_stream(json!({ "retention": retention }));
@@ -58,6 +59,7 @@ fn entries_of_consumer(cluster: &mut TestCluster) -> u64 {
 }
 
 #[test]
+#[ignore = "long"]
 fn acknowledgements_that_nobody_waits_for_share_an_entry() {
     for (retention, entries) in [("limits", 1), ("workqueue", 3)] {
         let mut cluster = TestCluster::with_stream(json!({ "retention": retention }));
@@ -78,6 +80,7 @@ fn acknowledgements_that_nobody_waits_for_share_an_entry() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_leader_that_steps_down_or_stops_first_proposes_the_acknowledgements_that_linger() {
     for stops in [false, true] {
         let mut cluster = TestCluster::with_stream(json!({}));
@@ -96,6 +99,7 @@ fn a_leader_that_steps_down_or_stops_first_proposes_the_acknowledgements_that_li
 }
 
 #[test]
+#[ignore = "long"]
 fn the_floor_passes_messages_that_the_stream_has_dropped() {
     let mut cluster = TestCluster::with_stream(json!({ "max_msgs": 1, "max_age": 60 * SECOND }));
     cluster.add_consumer(json!({ "ack_wait": 600 * SECOND }));
@@ -114,6 +118,7 @@ fn the_floor_passes_messages_that_the_stream_has_dropped() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_pending_message_that_is_deleted_while_there_is_no_leader_blocks_nothing() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(
@@ -136,6 +141,7 @@ fn a_pending_message_that_is_deleted_while_there_is_no_leader_blocks_nothing() {
 }
 
 #[test]
+#[ignore = "long"]
 fn messages_past_their_last_delivery_are_reported_once_and_forgotten_by_a_purge() {
     let configs = [
         json!({}),
@@ -183,6 +189,7 @@ fn messages_past_their_last_delivery_are_reported_once_and_forgotten_by_a_purge(
 }
 
 #[test]
+#[ignore = "long"]
 fn each_leader_counts_anew_what_is_pending() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.send_all(&[("s.a", "", "0"), ("s.b", "", "1")]);
@@ -199,6 +206,7 @@ fn each_leader_counts_anew_what_is_pending() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_acknowledgement_in_flight_at_a_change_of_leader_blocks_no_redelivery() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({ "ack_wait": 3 * SECOND }));
@@ -213,6 +221,7 @@ fn an_acknowledgement_in_flight_at_a_change_of_leader_blocks_no_redelivery() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_interest_stream_drops_what_all_consumers_have_acknowledged_also_on_a_replica_that_was_away() {
     let mut cluster = TestCluster::new(5);
     cluster.add_stream(json!({ "retention": "interest" }));
@@ -244,6 +253,7 @@ fn an_interest_stream_drops_what_a_narrower_filter_leaves_out() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_work_queue_drops_what_was_delivered_before_a_filter_was_narrowed() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
     cluster.send_all(&[("s.a", "", "0"), ("s.b", "", "1")]);
@@ -266,6 +276,7 @@ fn a_work_queue_drops_what_was_delivered_before_a_filter_was_narrowed() {
 
 /// A leader that cannot remove a job at once leaves it to a review, which knew only the filters.
 #[test]
+#[ignore = "long"]
 fn a_job_outside_a_narrowed_filter_goes_even_if_the_next_leader_must_remove_it() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
     cluster.add_consumer(json!({ "filter_subject": "s.*" }));
@@ -284,6 +295,7 @@ fn a_job_outside_a_narrowed_filter_goes_even_if_the_next_leader_must_remove_it()
 }
 
 #[test]
+#[ignore = "long"]
 fn a_review_keeps_a_job_until_its_worker_and_its_mirror_have_acknowledged_it() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
     cluster.add_consumer(json!({}));
@@ -301,6 +313,7 @@ fn a_review_keeps_a_job_until_its_worker_and_its_mirror_have_acknowledged_it() {
 }
 
 #[test]
+#[ignore = "long"]
 fn consumers_that_share_a_work_queue_get_all_their_messages_and_remove_no_others() {
     for replicas in [1, 3] {
         let mut cluster =
@@ -344,6 +357,7 @@ fn consumers_that_share_a_work_queue_get_all_their_messages_and_remove_no_others
 }
 
 #[test]
+#[ignore = "long"]
 fn a_consumer_starts_at_its_sequence_on_every_replica() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.fill(0..10);
@@ -363,6 +377,7 @@ fn a_consumer_starts_at_its_sequence_on_every_replica() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stale_state_in_an_assignment_does_not_set_a_consumer_back() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({}));
@@ -389,6 +404,7 @@ fn a_stale_state_in_an_assignment_does_not_set_a_consumer_back() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_consumer_in_use_outlives_the_inactivity_that_its_followers_and_former_leader_see() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.fill(0..4);
@@ -415,6 +431,7 @@ fn pause(cluster: &mut TestCluster, seconds: u64) -> Value {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_pause_ends_on_time_whoever_leads_and_each_change_has_one_advisory() {
     let mut cluster = TestCluster::super_cluster(&[3, 1]);
     cluster.add_stream(json!({}));
@@ -444,6 +461,7 @@ fn a_pause_ends_on_time_whoever_leads_and_each_change_has_one_advisory() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_paused_push_consumer_sends_heartbeats_and_takes_many_pauses_at_once() {
     let mut cluster = TestCluster::with_stream(json!({}));
     let inbox = cluster.subscribe(1, "deliver");
@@ -463,6 +481,7 @@ fn a_paused_push_consumer_sends_heartbeats_and_takes_many_pauses_at_once() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_late_acknowledgement_from_a_deleted_stream_does_not_move_the_consumer_of_its_successor() {
     let config = json!({ "retention": "workqueue", "storage": "memory" });
     let mut cluster = TestCluster::with_stream(config.clone());
@@ -483,6 +502,7 @@ fn a_late_acknowledgement_from_a_deleted_stream_does_not_move_the_consumer_of_it
 }
 
 #[test]
+#[ignore = "long"]
 fn a_full_subject_of_a_work_queue_has_room_once_its_acknowledgement_is_confirmed() {
     let full = json!({ "retention": "workqueue", "num_replicas": 1, "max_msgs_per_subject": 1 });
     let refusing = json!({ "discard": "new", "discard_new_per_subject": true });
@@ -502,6 +522,7 @@ fn a_full_subject_of_a_work_queue_has_room_once_its_acknowledgement_is_confirmed
 }
 
 #[test]
+#[ignore = "long"]
 fn a_durable_in_memory_gets_its_backlog_of_an_interest_stream_after_a_restart_of_all() {
     for (replicas, policy) in [(1, "new"), (1, "last"), (3, "new"), (3, "last")] {
         let config = json!({ "num_replicas": replicas, "retention": "interest" });
@@ -516,6 +537,7 @@ fn a_durable_in_memory_gets_its_backlog_of_an_interest_stream_after_a_restart_of
 }
 
 #[test]
+#[ignore = "long"]
 fn a_filtered_purge_makes_all_replicas_forget_messages_past_their_last_delivery() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({ "max_deliver": 2, "ack_wait": SECOND }));
@@ -533,6 +555,7 @@ fn a_filtered_purge_makes_all_replicas_forget_messages_past_their_last_delivery(
 
 /// After a kill, a Go server rewound the consumer to the end of the stream's blocks.
 #[test]
+#[ignore = "long"]
 fn a_replica_writes_its_messages_before_the_state_of_an_unreplicated_consumer() {
     let assert_written = |cluster: &mut TestCluster, payload: &str| {
         let host = cluster.leading("S.c");

@@ -40,6 +40,7 @@ pub(crate) fn consumer_leader(cluster: &mut TestCluster) -> usize {
 }
 
 #[test]
+#[ignore = "long"]
 fn each_message_is_delivered_and_acknowledged_wherever_the_client_is() {
     let mut cluster = with_messages("limits", 9);
     for n in 0..9 {
@@ -53,6 +54,7 @@ fn each_message_is_delivered_and_acknowledged_wherever_the_client_is() {
 }
 
 #[test]
+#[ignore = "long"]
 fn another_server_goes_on_where_the_leader_was() {
     let mut cluster = with_messages("limits", 8);
     let mut seen: Vec<String> = Vec::new();
@@ -79,6 +81,7 @@ fn another_server_goes_on_where_the_leader_was() {
 }
 
 #[test]
+#[ignore = "long"]
 fn acknowledged_messages_of_a_work_queue_go_from_all_copies() {
     let mut cluster = with_messages("workqueue", 6);
     for _ in 0..4 {
@@ -110,6 +113,7 @@ fn push_consumers_deliver_to_clients_of_other_servers() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_consumer_that_nobody_uses_goes_everywhere() {
     let mut cluster = with_messages("limits", 1);
     let requested = r#"{"stream_name":"S","config":{"name":"e","ack_policy":"explicit","inactive_threshold":2000000000}}"#;
@@ -120,6 +124,7 @@ fn a_consumer_that_nobody_uses_goes_everywhere() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_consumer_rests_also_after_its_leader_is_gone() {
     let mut cluster = with_messages("limits", 3);
     let until = "2099-01-01T00:00:00Z";

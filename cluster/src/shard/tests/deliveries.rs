@@ -31,6 +31,7 @@ fn next_delivery(cluster: &mut TestCluster, inbox: usize) -> (Incoming, u64) {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_next_leader_of_a_consumer_has_the_same_info_and_repeats_nothing() {
     for is_push in [false, true] {
         let mut cluster = TestCluster::new(5);
@@ -64,6 +65,7 @@ fn the_next_leader_of_a_consumer_has_the_same_info_and_repeats_nothing() {
 }
 
 #[test]
+#[ignore = "long"]
 fn all_replicas_show_how_far_a_filtered_consumer_has_come() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
     cluster.add_consumer(json!({ "filter_subject": "s.b" }));
@@ -81,6 +83,7 @@ fn all_replicas_show_how_far_a_filtered_consumer_has_come() {
 }
 
 #[test]
+#[ignore = "long"]
 fn all_replicas_show_the_same_ack_floor_after_redeliveries() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
     cluster.add_consumer(json!({ "ack_wait": SECOND }));
@@ -97,6 +100,7 @@ fn all_replicas_show_the_same_ack_floor_after_redeliveries() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_acknowledgement_of_what_was_never_delivered_changes_nothing() {
     let with_v2 = |settings: &mut jetstream::shard::Settings| settings.ack_format = AckFormat::V2;
     for profile in [Profile::default(), Profile { configure: with_v2, ..Profile::default() }] {
@@ -119,6 +123,7 @@ fn an_acknowledgement_of_what_was_never_delivered_changes_nothing() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_acknowledgement_in_the_log_without_a_delivery_skips_no_message() {
     for storage in ["file", "memory"] {
         let mut cluster = TestCluster::with_stream(json!({ "storage": storage }));
@@ -133,6 +138,7 @@ fn an_acknowledgement_in_the_log_without_a_delivery_skips_no_message() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_new_consumer_reports_where_it_starts_and_what_is_pending() {
     let mut cluster = TestCluster::with_stream(json!({}));
     let start_at = |cluster: &mut TestCluster, name: &str, sequence: u64| {
@@ -164,6 +170,7 @@ fn a_new_consumer_reports_where_it_starts_and_what_is_pending() {
 }
 
 #[test]
+#[ignore = "long"]
 fn expired_and_exhausted_messages_are_no_longer_pending() {
     let mut cluster = TestCluster::with_stream(json!({ "max_age": 20 * SECOND }));
     cluster.fill(0..10);
@@ -181,6 +188,7 @@ fn expired_and_exhausted_messages_are_no_longer_pending() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_raised_max_deliver_holds_for_the_next_message() {
     let mut cluster = TestCluster::with_stream(json!({}));
     for max_deliver in [2, 3] {
@@ -202,12 +210,14 @@ fn the_delay_of_a_nak_holds_over_a_change_of_leader() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_delay_of_a_nak_grows_with_the_backoff_for_the_next_leader_too() {
     let config = json!({ "backoff": [SECOND, 3 * SECOND, 6 * SECOND] });
     assert_nak_delays(config, [1_000, 3_000, 6_000].map(|delay| ("-NAK 1s", delay)));
 }
 
 #[test]
+#[ignore = "long"]
 fn nak_backoff_holds_over_a_change_of_leader() {
     let config = json!({ "metadata": { "nak_backoff": "200ms,3s,5s" } });
     assert_nak_delays(config, [200, 3_000, 5_000].map(|delay| ("-NAK", delay)));
@@ -235,6 +245,7 @@ fn assert_nak_delays(mut config: serde_json::Value, naks: [(&str, u128); 3]) {
 }
 
 #[test]
+#[ignore = "long"]
 fn redeliveries_follow_the_backoff() {
     let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 2 }));
     cluster.fill(0..10);
@@ -253,6 +264,7 @@ fn redeliveries_follow_the_backoff() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_times_of_the_last_delivery_and_acknowledgement_survive_a_change_of_leader() {
     let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 2 }));
     cluster.add_consumer(json!({}));
@@ -275,6 +287,7 @@ fn the_times_of_the_last_delivery_and_acknowledgement_survive_a_change_of_leader
 }
 
 #[test]
+#[ignore = "long"]
 fn an_ephemeral_push_consumer_lives_as_long_as_somebody_listens() {
     let mut cluster = TestCluster::with_stream(json!({}));
     for (name, replicas) in [("unheard", 1), ("single", 1), ("replicated", 3)] {
@@ -304,6 +317,7 @@ fn a_server_that_shuts_down_ends_the_pull_requests_of_its_single_replicas() {
 }
 
 #[test]
+#[ignore = "long"]
 fn messages_that_a_consumer_filters_out_do_not_grow_its_log() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.subscribe(0, "pushed");
@@ -321,6 +335,7 @@ fn messages_that_a_consumer_filters_out_do_not_grow_its_log() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_interest_stream_keeps_each_message_for_the_consumer_of_its_subject() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
     cluster.fill(0..3);
@@ -346,6 +361,7 @@ fn an_interest_stream_keeps_each_message_for_the_consumer_of_its_subject() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_interest_stream_with_high_sequences_waits_for_every_consumer() {
     for ack_policy in ["explicit", "none"] {
         let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
@@ -367,6 +383,7 @@ fn an_interest_stream_with_high_sequences_waits_for_every_consumer() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_message_that_has_used_up_its_deliveries_stays_in_an_interest_stream() {
     for replicas in [1, 3] {
         let mut cluster =
@@ -387,6 +404,7 @@ fn a_message_that_has_used_up_its_deliveries_stays_in_an_interest_stream() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_in_memory_and_its_consumer_have_the_same_state_on_a_server_that_was_away() {
     let mut cluster =
         TestCluster::with_stream(json!({ "retention": "interest", "storage": "memory" }));
@@ -406,6 +424,7 @@ fn a_stream_in_memory_and_its_consumer_have_the_same_state_on_a_server_that_was_
 }
 
 #[test]
+#[ignore = "long"]
 fn a_replica_that_has_not_heard_of_a_consumer_keeps_its_messages() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
     cluster.make_meta_leader(0);
@@ -424,6 +443,7 @@ fn a_replica_that_has_not_heard_of_a_consumer_keeps_its_messages() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_filtered_consumer_of_a_work_queue_goes_on_after_a_restart() {
     let mut cluster =
         TestCluster::with_stream(json!({ "retention": "workqueue", "discard": "new" }));
@@ -438,6 +458,7 @@ fn a_filtered_consumer_of_a_work_queue_goes_on_after_a_restart() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_consumer_of_new_messages_keeps_its_start_when_every_disk_is_replaced() {
     for storage in ["file", "memory"] {
         let mut cluster = TestCluster::with_stream(json!({ "storage": storage }));

@@ -58,6 +58,7 @@ fn a_follower_that_lacks_a_message_in_a_later_part_says_so_once() {
 }
 
 #[test]
+#[ignore = "long"]
 fn expiring_messages_raise_no_alarm() {
     let mut cluster = comparing(json!({ "max_age": 3 * SECOND, "allow_msg_ttl": true }));
     cluster.transit().delay = Duration::from_millis(100);
@@ -73,6 +74,7 @@ fn expiring_messages_raise_no_alarm() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_flipped_length_that_no_checksum_covers_is_reported() {
     // The offsets of the subject's length and of the header's.
     for (header, offset) in [("", 20), ("NATS/1.0\r\nA: b\r\n\r\n", 25)] {

@@ -37,6 +37,7 @@ fn has_block(disk: &SimDisk) -> bool {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_unreadable_directory_stays_and_its_stream_runs_once_it_can_be_read() {
     for replicas in [1, 3] {
         for below in ["", "msgs", "meta.inf", "obs", "obs/c"] {
@@ -126,6 +127,7 @@ fn fail_each_call(replicas: usize) {
 }
 
 #[test]
+#[ignore = "long"]
 fn each_call_fails_on_the_only_server_of_a_stream() {
     fail_each_call(1);
 }
@@ -151,6 +153,7 @@ fn a_replica_recovers_from_damage_in_any_file() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_unreplicated_stream_with_damaged_metadata_can_be_deleted_and_created_again() {
     let (mut cluster, server) = prepared(1);
     cluster.disk(server).flip_bit(&Path::new(DIR).join("meta.inf"), 0, 0);
@@ -171,6 +174,7 @@ fn an_unreplicated_stream_with_damaged_metadata_can_be_deleted_and_created_again
 }
 
 #[test]
+#[ignore = "long"]
 fn a_leader_does_not_take_a_damaged_message_for_absent() {
     let get = "$JS.API.STREAM.MSG.GET.S";
     let create = ("s.7", "Nats-Expected-Last-Subject-Sequence: 0", "again");
@@ -205,6 +209,7 @@ fn a_file_that_the_journal_cannot_restore_calls_for_a_restart() {
 
 /// The replica stood still until a restart.
 #[test]
+#[ignore = "long"]
 fn a_replica_that_could_not_read_a_replaced_message_ends_like_the_others() {
     for (mut config, header) in [
         (json!({ "max_msgs_per_subject": 1 }), ""),

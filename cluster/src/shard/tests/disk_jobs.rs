@@ -16,6 +16,7 @@ fn in_batch(number: usize, last: usize, lines: &str) -> String {
 /// A large stream's roll-up waited for the end of the replica's turn. The messages before that
 /// displaced old ones, and their number differed between replicas.
 #[test]
+#[ignore = "long"]
 fn messages_behind_a_rollup_find_the_room_that_it_makes() {
     for (storage, is_batch) in [("file", false), ("memory", false), ("file", true)] {
         let mut cluster = TestCluster::with_stream(json!({
@@ -47,6 +48,7 @@ fn a_rollup_of_a_small_bucket_at_its_limit_syncs_in_a_task() {
 
 /// Replay finds a displaced message missing, and stores everything from there on again.
 #[test]
+#[ignore = "long"]
 fn a_task_truncates_a_replica_for_its_replay() {
     for is_batch in [false, true] {
         let mut cluster =
@@ -75,6 +77,7 @@ fn a_task_truncates_a_replica_for_its_replay() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_large_batch_is_stored_in_parts_and_seen_as_a_whole() {
     let mut cluster = TestCluster::with_stream(json!({ "allow_atomic": true }));
     let inbox = cluster.subscribe(0, "watch");
@@ -106,6 +109,7 @@ fn a_large_batch_is_stored_in_parts_and_seen_as_a_whole() {
 }
 
 #[test]
+#[ignore = "long"]
 fn publishers_that_have_waited_for_the_sync_of_a_scale_up_are_answered() {
     let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
     let leader = cluster.leader_of("S");

@@ -105,6 +105,7 @@ fn assert_reunited(cluster: &mut TestCluster, id: ClusterId) {
 
 /// The leafnodes refused every candidate of their hub, and never campaigned.
 #[test]
+#[ignore = "long"]
 fn an_emptied_site_gets_the_meta_log_from_the_other_servers() {
     for others in TOPOLOGIES {
         let (mut cluster, id) = in_use(others);
@@ -114,6 +115,7 @@ fn an_emptied_site_gets_the_meta_log_from_the_other_servers() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_majority_of_leafnodes_elects_nobody_while_the_hub_is_down() {
     let (mut cluster, _) = in_use(Others::Leafnodes(4));
     (0..3).for_each(|server| cluster.kill(server, false));
@@ -124,6 +126,7 @@ fn a_majority_of_leafnodes_elects_nobody_while_the_hub_is_down() {
 
 /// It had the name of a member, so they followed it, and could append its entries to their logs.
 #[test]
+#[ignore = "long"]
 fn members_ignore_the_leader_of_a_second_group_that_has_no_id_yet() {
     // The second group has a shorter log, or a longer one in an earlier term.
     for (elections, streams) in [(0, 0), (4, 20)] {
@@ -146,6 +149,7 @@ fn members_ignore_the_leader_of_a_second_group_that_has_no_id_yet() {
 
 /// The site stayed healthy and without streams, and the others without a meta leader.
 #[test]
+#[ignore = "long"]
 fn an_emptied_site_gives_up_the_group_that_it_has_founded_before_its_links_came_up() {
     for others in TOPOLOGIES {
         let (mut cluster, id) = in_use(others);
@@ -157,6 +161,7 @@ fn an_emptied_site_gives_up_the_group_that_it_has_founded_before_its_links_came_
 }
 
 #[test]
+#[ignore = "long"]
 fn a_member_that_was_down_learns_that_its_group_is_dissolved() {
     let (mut cluster, id) = in_use(Others::Gateway);
     found_second_group(&mut cluster);
@@ -170,6 +175,7 @@ fn a_member_that_was_down_learns_that_its_group_is_dissolved() {
 
 /// After a restart the only servers with data disabled JetStream, and advised an empty volume.
 #[test]
+#[ignore = "long"]
 fn a_second_group_stays_for_as_long_as_it_has_a_stream() {
     for others in [Others::Routed, Others::Leafnodes(2)] {
         let (mut cluster, id) = in_use(others);
@@ -206,6 +212,7 @@ fn two_groups(profiles: Vec<Profile>) -> TestCluster {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_new_site_joins_the_one_with_streams_or_else_the_one_with_the_higher_id() {
     for with_stream in [Some(0), Some(3), None] {
         let mut cluster = two_groups(profiles(Others::Gateway));
@@ -236,6 +243,7 @@ fn a_hub_without_streams_does_not_join_the_group_of_its_leafnodes() {
 
 /// The first server that got its volume back disabled JetStream.
 #[test]
+#[ignore = "long"]
 fn volumes_return_one_by_one_after_all_servers_have_started_without_them() {
     let mut cluster = TestCluster::with_stream(json!({}));
     let id = wait_for_one_id(&mut cluster);

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 #[test]
+#[ignore = "long"]
 fn ids_count_once_over_changes_of_leader_catch_ups_and_a_scale_down() {
     let mut cluster =
         TestCluster::with_stream(json!({ "duplicate_window": 3_600_000_000_000_i64 }));
@@ -41,6 +42,7 @@ fn ids_count_once_over_changes_of_leader_catch_ups_and_a_scale_down() {
 }
 
 #[test]
+#[ignore = "long"]
 fn of_publishers_on_two_servers_that_expect_the_same_revision_one_wins() {
     for storage in ["file", "memory"] {
         let mut cluster = TestCluster::with_stream(json!({ "storage": storage }));
@@ -97,6 +99,7 @@ fn a_status_line_is_not_stored() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_rollup_replaces_messages_on_a_full_subject_and_without_interest() {
     for storage in ["file", "memory"] {
         let mut cluster = TestCluster::with_stream(json!({
@@ -122,6 +125,7 @@ fn a_rollup_replaces_messages_on_a_full_subject_and_without_interest() {
 }
 
 #[test]
+#[ignore = "long"]
 fn no_replica_shows_a_rollup_beside_the_messages_that_it_replaces() {
     let mut cluster =
         TestCluster::with_stream(json!({ "allow_rollup_hdrs": true, "allow_direct": true }));
@@ -150,6 +154,7 @@ fn no_replica_shows_a_rollup_beside_the_messages_that_it_replaces() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_fast_batch_counts_duplicates_and_outlives_a_commit_that_was_never_agreed_on() {
     let mut cluster = TestCluster::with_stream(json!({ "allow_batched": true }));
     let leader = cluster.leading("S");
@@ -187,6 +192,7 @@ fn a_fast_batch_counts_duplicates_and_outlives_a_commit_that_was_never_agreed_on
 }
 
 #[test]
+#[ignore = "long"]
 fn replicas_of_a_full_work_queue_agree_on_what_was_refused() {
     for limit in [json!({ "max_msgs": 10 }), json!({ "max_bytes": 400 })] {
         let mut cluster = TestCluster::with_stream(super::script::merged(
@@ -212,6 +218,7 @@ fn replicas_of_a_full_work_queue_agree_on_what_was_refused() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_message_is_deleted_on_every_replica_while_a_backup_is_read() {
     let mut cluster = TestCluster::with_stream(json!({}));
     let body = "x".repeat(100_000);

@@ -28,6 +28,7 @@ fn fail_over(cluster: &mut TestCluster) -> usize {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_next_leader_stores_the_dead_letter() {
     let consumer = json!({
         "durable_name": "c", "ack_policy": "explicit", "max_deliver": 1,

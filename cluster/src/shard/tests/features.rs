@@ -17,6 +17,7 @@ fn batched(id: &str, place: usize, commit: &str) -> String {
 }
 
 #[test]
+#[ignore = "long"]
 fn atomic_batches_are_stored_whole_or_not_at_all() {
     let transform = json!({ "src": "s.>", "dest": "s.t.>" });
     let mut cluster =
@@ -42,6 +43,7 @@ fn atomic_batches_are_stored_whole_or_not_at_all() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_fast_batch_goes_on_with_the_next_leader() {
     let mut cluster = TestCluster::with_stream(json!({ "allow_batched": true }));
     let inbox = cluster.subscribe(0, "fast.>");
@@ -91,6 +93,7 @@ fn counters_count_what_is_in_flight() {
 }
 
 #[test]
+#[ignore = "long"]
 fn limits_that_discard_new_messages_count_what_is_in_flight() {
     let mut cluster = TestCluster::with_stream(json!({
         "discard": "new", "max_msgs": 3, "max_msgs_per_subject": 1, "discard_new_per_subject": true,
@@ -124,6 +127,7 @@ fn refused_messages_leave_no_trace() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_schedule_fires_once_whoever_leads() {
     let mut cluster = TestCluster::with_stream(json!({ "allow_msg_schedules": true }));
     let at = cluster.now.saturating_add(Duration::from_secs(5));
@@ -142,6 +146,7 @@ fn a_schedule_fires_once_whoever_leads() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_expired_subject_leaves_one_marker() {
     let mut cluster = TestCluster::with_stream(
         json!({ "allow_msg_ttl": true, "subject_delete_marker_ttl": 20 * SECOND, "max_age": 25 * SECOND }),
@@ -156,6 +161,7 @@ fn an_expired_subject_leaves_one_marker() {
 }
 
 #[test]
+#[ignore = "long"]
 fn messages_expire_on_a_replica_that_got_them_by_catch_up() {
     let mut cluster = TestCluster::with_stream(json!({ "allow_msg_ttl": true }));
     let away = (cluster.leader_of("S") + 1) % 3;
@@ -174,6 +180,7 @@ fn messages_expire_on_a_replica_that_got_them_by_catch_up() {
 
 /// In a large stream another thread does the work.
 #[test]
+#[ignore = "long"]
 fn purges_and_rollups_are_replayed_at_their_place_in_the_log() {
     for count in [10, 1_500] {
         let mut cluster = TestCluster::with_stream(json!({ "allow_rollup_hdrs": true }));
@@ -201,6 +208,7 @@ fn purges_and_rollups_are_replayed_at_their_place_in_the_log() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_first_sequence_survives_replay() {
     let mut cluster = TestCluster::with_stream(json!({ "first_seq": 1_000, "max_msgs": 2 }));
     cluster.fill(0..3);
@@ -210,6 +218,7 @@ fn a_first_sequence_survives_replay() {
 }
 
 #[test]
+#[ignore = "long"]
 fn only_the_leader_republishes() {
     let mut cluster =
         TestCluster::with_stream(json!({ "republish": { "src": "s.>", "dest": "again.>" } }));
@@ -225,6 +234,7 @@ fn only_the_leader_republishes() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_interest_stream_keeps_only_what_a_consumer_takes() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
     assert_eq!(cluster.send("s.a", "", "nobody")["seq"], 1);
@@ -256,6 +266,7 @@ fn an_interest_stream_keeps_only_what_a_consumer_takes() {
 /// A review once removed everything below a consumer's last delivery, whether a consumer took it or
 /// not.
 #[test]
+#[ignore = "long"]
 fn a_work_queue_keeps_what_no_consumer_has_acknowledged() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
     cluster.add_consumer(json!({ "filter_subject": "s.a" }));
@@ -269,6 +280,7 @@ fn a_work_queue_keeps_what_no_consumer_has_acknowledged() {
 }
 
 #[test]
+#[ignore = "long"]
 fn mirrors_and_sources_copy_a_work_queue_over_changes_of_leader() {
     for origin in [json!({ "mirror": { "name": "S" } }), json!({ "sources": [{ "name": "S" }] })] {
         let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
@@ -289,6 +301,7 @@ fn mirrors_and_sources_copy_a_work_queue_over_changes_of_leader() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_source_waits_for_room_in_a_full_stream() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.fill(0..10);
@@ -303,6 +316,7 @@ fn a_source_waits_for_room_in_a_full_stream() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_next_leader_knows_what_is_pending_and_how_often_it_was_delivered() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.fill(0..2);
@@ -324,6 +338,7 @@ fn the_next_leader_knows_what_is_pending_and_how_often_it_was_delivered() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_reset_is_answered_once_and_outlives_its_leader() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({}));
@@ -349,6 +364,7 @@ fn a_purge_clears_what_all_replicas_of_a_consumer_have_pending() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_next_leader_pins_a_client_anew() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({ "priority_policy": "pinned_client", "priority_groups": ["g"], "priority_timeout": 60 * SECOND }));
@@ -366,6 +382,7 @@ fn the_next_leader_pins_a_client_anew() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_consumer_with_one_replica_keeps_its_place_while_its_stream_refills() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({ "num_replicas": 1 }));

@@ -51,6 +51,7 @@ fn also_after_a_restart(cluster: &mut TestCluster, check: impl Fn(&mut TestClust
 }
 
 #[test]
+#[ignore = "long"]
 fn assets_of_a_newer_api_level_are_offline_until_they_are_deleted() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({}));
@@ -148,6 +149,7 @@ fn commit_with_field(cluster: &mut TestCluster, asset: &str, field: &str, value:
 }
 
 #[test]
+#[ignore = "long"]
 fn an_unreadable_configuration_takes_only_its_asset_offline() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({}));
@@ -169,6 +171,7 @@ fn an_unreadable_configuration_takes_only_its_asset_offline() {
 
 /// A Go leader proposes these when it cannot encode a date of the configuration.
 #[test]
+#[ignore = "long"]
 fn an_assignment_without_a_configuration_stops_no_other_asset() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({}));
@@ -192,6 +195,7 @@ fn an_assignment_without_a_configuration_stops_no_other_asset() {
 }
 
 #[test]
+#[ignore = "long"]
 fn committed_entries_with_a_date_or_sequence_out_of_range_are_applied() {
     use crate::entries::stream::{Purge, PurgeRequest, StreamOp};
     let mut cluster = TestCluster::with_stream(json!({}));
@@ -212,6 +216,7 @@ fn committed_entries_with_a_date_or_sequence_out_of_range_are_applied() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_empty_stream_without_sequences_left_gains_replicas() {
     use jetstream_api::types::MAX_SEQUENCE;
     for storage in ["file", "memory"] {

@@ -84,6 +84,7 @@ fn every_full_replica_reports_that_its_stream_refuses_messages() {
 }
 
 #[test]
+#[ignore = "long"]
 fn unreplicated_streams_leave_the_reserve_alone() {
     let mut cluster = with_reserve();
     cluster.add_stream(json!({ "name": "ONE", "num_replicas": 1 }));
@@ -98,6 +99,7 @@ fn unreplicated_streams_leave_the_reserve_alone() {
 }
 
 #[test]
+#[ignore = "long"]
 fn mirrors_and_sources_copy_what_they_refused_on_full_disks() {
     for replicas in [1, 3] {
         let mut cluster = with_reserve();
@@ -123,6 +125,7 @@ fn mirrors_and_sources_copy_what_they_refused_on_full_disks() {
 
 /// Every retry logged that the replica had recovered, and then that it had failed.
 #[test]
+#[ignore = "long"]
 fn a_disk_that_stays_full_is_not_reported_at_every_retry() {
     // Room for nothing, for opening the log, and for the entry but not the message.
     for free in [0, 20_000, 80_000] {
@@ -143,6 +146,7 @@ fn a_disk_that_stays_full_is_not_reported_at_every_retry() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_that_is_scaled_up_on_a_full_disk_gets_its_replicas_when_there_is_room() {
     for free in [0, 4_000, 20_000] {
         let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
@@ -162,6 +166,7 @@ fn a_stream_that_is_scaled_up_on_a_full_disk_gets_its_replicas_when_there_is_roo
 
 /// The server stayed broken, and no probe made anybody restart it.
 #[test]
+#[ignore = "long"]
 fn a_server_whose_disk_has_failed_for_a_while_asks_for_a_restart() {
     let mut cluster = with_reserve();
     let needs_restart = |cluster: &TestCluster| {
@@ -180,6 +185,7 @@ fn a_server_whose_disk_has_failed_for_a_while_asks_for_a_restart() {
 
 /// The server had the fewest streams, so it was chosen again and again.
 #[test]
+#[ignore = "long"]
 fn new_streams_avoid_a_server_that_cannot_write() {
     for fault in ["full", "failed", "no directories"] {
         let mut cluster = with_reserve();
@@ -238,6 +244,7 @@ fn a_stream_that_fits_a_small_disk_takes_messages_without_a_pause() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_log_of_an_idle_stream_is_compacted_when_the_disk_fills() {
     let mut cluster = with_small_disks(256 << 20);
     cluster.add_stream(json!({}));

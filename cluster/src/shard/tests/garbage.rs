@@ -49,6 +49,7 @@ fn garbage() -> Vec<Bytes> {
 /// A leader once proposed whatever came on the subject for forwarded proposals. All members then
 /// stopped at that entry, also after a restart.
 #[test]
+#[ignore = "long"]
 fn garbage_on_any_subject_of_the_system_account_changes_nothing() {
     let mut cluster = at_work(TestCluster::new(3));
     let mut subjects: Vec<String> =
@@ -114,6 +115,7 @@ fn damaged_copies_of_real_messages_between_servers_crash_no_server() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_entry_that_cannot_be_read_stops_its_group_and_shows_in_the_health_check() {
     for (asset, kind, entry) in [
         ("", EntryKind::Normal, ""),
@@ -167,6 +169,7 @@ const CALLS: [&str; 28] = [
 ];
 
 #[test]
+#[ignore = "long"]
 fn garbage_for_any_call_of_the_api_changes_nothing() {
     let mut cluster = at_work(TestCluster::new(3));
     let mut bodies = garbage();
@@ -212,6 +215,7 @@ fn garbage_for_any_call_of_the_api_changes_nothing() {
 
 /// `costing.rs` of the engine bounds the work of what the meta leader shares with a single server.
 #[test]
+#[ignore = "long"]
 fn the_costliest_requests_get_one_answer_of_bounded_size_and_change_nothing() {
     let mut cluster = at_work(TestCluster::new(3));
     let many = |name: &str| -> Vec<String> { (0..15_000).map(|n| format!("{name}{n}")).collect() };

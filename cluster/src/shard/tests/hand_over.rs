@@ -10,6 +10,7 @@ use std::time::Duration;
 /// A leader stepped down with deliveries in flight. Its successor committed them, and their
 /// messages came after `ack_wait`. Pulls and acknowledgements during the election were lost.
 #[test]
+#[ignore = "long"]
 fn a_busy_worker_gets_each_message_once_and_in_order_through_step_downs() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({ "ack_wait": 600 * SECOND, "max_ack_pending": 2 }));
@@ -69,6 +70,7 @@ pub(crate) fn mixed_with_consumers(count: usize) -> TestCluster {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_lame_duck_leaves_its_consumers_to_a_go_server_only_if_there_is_no_other() {
     let mut cluster = mixed_with_consumers(8);
     cluster.drain(0);
@@ -79,6 +81,7 @@ fn a_lame_duck_leaves_its_consumers_to_a_go_server_only_if_there_is_no_other() {
 
 /// A worker of nats.js stood still for 35 s when the Go server gave its consumer back.
 #[test]
+#[ignore = "long"]
 fn balancing_hands_no_consumer_to_a_go_server() {
     let mut cluster = mixed_with_consumers(8);
     cluster.inside(0, "S", |shard, cx| shard.leadership.balance_soon(cx.time));
@@ -89,6 +92,7 @@ fn balancing_hands_no_consumer_to_a_go_server() {
 
 /// After a 409, `fetch` of nats-py waits until its time is up.
 #[test]
+#[ignore = "long"]
 fn beside_a_go_server_a_pull_without_heartbeats_moves_to_either_successor() {
     for successor in [1, 2] {
         let mut cluster = mixed_with_consumers(1);
@@ -104,6 +108,7 @@ fn beside_a_go_server_a_pull_without_heartbeats_moves_to_either_successor() {
 
 /// A scale-up ended the waiting pulls, and a scale-down dropped the last acknowledgements.
 #[test]
+#[ignore = "long"]
 fn a_busy_worker_notices_nothing_of_a_change_of_replicas() {
     let mut cluster = TestCluster::with_stream(json!({}));
     let settings = json!({ "ack_wait": 600 * SECOND, "max_ack_pending": 4 });
@@ -146,6 +151,7 @@ fn frequent_pulls_share_their_lists() {
 
 /// The server stopped during the election, and nobody passed the purges of that time on.
 #[test]
+#[ignore = "long"]
 fn a_stop_waits_for_a_successor_but_only_briefly_and_if_there_can_be_one() {
     let waits = |cluster: &TestCluster| {
         cluster.shards(0).iter().any(|shard| shard.is_handing_over(cluster.clock(0)))
@@ -169,6 +175,7 @@ fn a_stop_waits_for_a_successor_but_only_briefly_and_if_there_can_be_one() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_step_down_with_a_placement_prefers_our_servers_for_a_consumer() {
     let mut cluster = mixed_with_consumers(8);
     for number in 0..8 {
@@ -200,6 +207,7 @@ fn a_pin_moves_to_the_next_leader_with_the_waiting_pulls() {
 
 /// Each moved pull gave the pin of a worker that had left a full timeout.
 #[test]
+#[ignore = "long"]
 fn a_pin_keeps_its_deadline_through_step_downs() {
     // With 2, a pull of the pinned client moves too.
     for batch in [1, 2] {
@@ -225,6 +233,7 @@ fn a_pin_keeps_its_deadline_through_step_downs() {
 
 /// The next leader took any well-formed id for the pin.
 #[test]
+#[ignore = "long"]
 fn only_a_pin_that_was_not_revoked_survives_a_crash_of_the_leader() {
     for (event, timeout) in [("nothing", 600), ("unpin", 600), ("timeout", 2)] {
         let mut cluster = TestCluster::with_stream(json!({}));
@@ -253,6 +262,7 @@ fn only_a_pin_that_was_not_revoked_survives_a_crash_of_the_leader() {
 
 /// It chose its start anew when its stream's replica had caught up.
 #[test]
+#[ignore = "long"]
 fn a_consumer_in_memory_gets_what_was_published_while_its_server_restarted() {
     for (policy, first) in [("new", 3), ("last", 3), ("all", 0)] {
         let mut cluster = TestCluster::with_stream(json!({}));

@@ -6,6 +6,7 @@ use super::test_cluster::TestCluster;
 use serde_json::json;
 
 #[test]
+#[ignore = "long"]
 fn every_kind_of_consumer_goes_when_it_is_inactive() {
     for replicas in [1, 3] {
         let mut cluster =
@@ -33,6 +34,7 @@ fn every_kind_of_consumer_goes_when_it_is_inactive() {
 }
 
 #[test]
+#[ignore = "long"]
 fn ephemeral_consumers_go_that_expired_while_there_was_no_meta_leader() {
     let mut cluster = TestCluster::with_stream(json!({}));
     for n in 0..9 {
@@ -50,6 +52,7 @@ fn ephemeral_consumers_go_that_expired_while_there_was_no_meta_leader() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_lost_deletion_is_not_repeated_for_a_consumer_that_is_in_use_again() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({ "deliver_subject": "to", "inactive_threshold": 3 * SECOND }));

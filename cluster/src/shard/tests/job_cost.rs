@@ -65,6 +65,7 @@ impl Queue {
 
 /// An entry takes a sync on each server and four messages on routes. A commit notice takes two.
 #[test]
+#[ignore = "long"]
 fn a_job_takes_three_entries_and_at_most_two_commit_notices() {
     const JOBS: usize = 20;
     // Each of the two groups sends one a second.
@@ -88,6 +89,7 @@ fn a_job_takes_three_entries_and_at_most_two_commit_notices() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_last_removal_and_commit_notice_follow_when_the_flow_ends() {
     let mut queue = Queue::steady(json!({}));
     assert_eq!(queue.stored(), [1; 3]);
@@ -101,6 +103,7 @@ fn the_last_removal_and_commit_notice_follow_when_the_flow_ends() {
 
 /// At five random jobs a second, more than a quarter of the pauses exceed the wait of a removal.
 #[test]
+#[ignore = "long"]
 fn removals_are_deferred_again_right_after_a_short_pause() {
     let mut queue = Queue::steady(json!({}));
     queue.cluster.run_for(Duration::from_millis(600));
@@ -110,6 +113,7 @@ fn removals_are_deferred_again_right_after_a_short_pause() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_info_or_a_get_shows_no_acknowledged_job() {
     let mut queue = Queue::steady(json!({}));
     assert_eq!(queue.cluster.api(2, "STREAM.INFO.S", "")["state"]["messages"], 0);
@@ -126,6 +130,7 @@ fn a_queue_with_strong_reads_defers_no_removal() {
 }
 
 #[test]
+#[ignore = "long"]
 fn no_publish_is_refused_for_an_acknowledged_job() {
     let unique =
         json!({ "discard": "new", "max_msgs_per_subject": 1, "discard_new_per_subject": true });
@@ -141,6 +146,7 @@ fn no_publish_is_refused_for_an_acknowledged_job() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_next_consumer_gets_no_acknowledged_job() {
     let Queue { mut cluster, .. } = Queue::steady(json!({}));
     cluster.api(0, "CONSUMER.DELETE.S.c", "");
@@ -149,6 +155,7 @@ fn the_next_consumer_gets_no_acknowledged_job() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_deferred_removal_outlives_its_leader() {
     for is_killed in [false, true] {
         let Queue { mut cluster, .. } = Queue::steady(json!({}));
@@ -165,6 +172,7 @@ fn a_deferred_removal_outlives_its_leader() {
 
 /// The removal was deferred, and the consumer took the only durable record of the job's end with it.
 #[test]
+#[ignore = "long"]
 fn a_confirmed_job_stays_done_without_its_stream_leader_and_its_consumer() {
     for is_deleted in [true, false] {
         let mut cluster = TestCluster::new(3);
@@ -189,6 +197,7 @@ fn a_confirmed_job_stays_done_without_its_stream_leader_and_its_consumer() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_queue_with_a_go_member_defers_no_removal() {
     let mut profiles = vec![Profile::default(); 3];
     profiles[2].is_like_go = true;

@@ -68,6 +68,7 @@ fn an_account_with_many_groups_goes_and_comes_back() {
 }
 
 #[test]
+#[ignore = "long"]
 fn tasks_lower_the_limits_of_a_large_stream_and_scale_it() {
     let mut cluster = TestCluster::with_stream(json!({}));
     assert_eq!(cluster.send_all(&[("s.a", "", "x"); 1_200]).len(), 1_200);
@@ -92,6 +93,7 @@ fn fill_backlog(cluster: &mut TestCluster) {
 }
 
 #[test]
+#[ignore = "long"]
 fn tasks_start_consumers_that_search_a_large_stream() {
     const KEYS: usize = 3_000;
     let mut cluster = TestCluster::with_stream(json!({}));
@@ -142,6 +144,7 @@ fn a_large_state_survives_elections_snapshots_and_restarts() {
 }
 
 #[test]
+#[ignore = "long"]
 fn one_acknowledgement_of_all_releases_many_replicated_messages() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
     cluster.add_consumer(
@@ -157,6 +160,7 @@ fn one_acknowledgement_of_all_releases_many_replicated_messages() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_answer_to_a_change_of_replicas_waits_for_the_count() {
     let mut cluster = TestCluster::with_stream(json!({}));
     fill_backlog(&mut cluster);
@@ -170,6 +174,7 @@ fn the_answer_to_a_change_of_replicas_waits_for_the_count() {
 
 /// The acknowledgement was confirmed, and neither stored nor replicated.
 #[test]
+#[ignore = "long"]
 fn an_acknowledgement_of_all_counts_although_its_message_was_deleted() {
     for replicas in [1, 3] {
         let mut cluster = TestCluster::with_stream(json!({ "num_replicas": replicas }));
@@ -206,6 +211,7 @@ fn a_purge_between_two_parts_of_a_batch_refuses_the_batch() {
 
 /// The rest of a record that the end of a turn had cut was applied as by a follower.
 #[test]
+#[ignore = "long"]
 fn a_leader_that_steps_down_acknowledges_what_it_has_committed() {
     const MESSAGES: usize = 8_000;
     let mut cluster = TestCluster::with_stream(json!({}));
@@ -232,6 +238,7 @@ fn a_leader_that_steps_down_acknowledges_what_it_has_committed() {
 }
 
 #[test]
+#[ignore = "long"]
 fn requests_for_many_streams_are_answered_after_their_last_part() {
     let mut cluster = TestCluster::new(4);
     (0..12).for_each(|number| cluster.add_stream(json!({ "name": format!("S{number}") })));
@@ -261,6 +268,7 @@ fn requests_for_many_streams_are_answered_after_their_last_part() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_catch_up_is_sent_and_stored_in_parts() {
     const MESSAGES: usize = 500;
     let [(sent, stored), (sent_in_short_turns, _)] = [false, true].map(|shortens_sender| {

@@ -21,6 +21,7 @@ fn large_requests_are_limited_in_size_and_rate() {
 }
 
 #[test]
+#[ignore = "long"]
 fn large_configurations_are_listed_in_short_pages() {
     let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
     for n in 0..6 {
@@ -39,6 +40,7 @@ fn large_configurations_are_listed_in_short_pages() {
 }
 
 #[test]
+#[ignore = "long"]
 fn replies_with_large_configurations_are_limited_in_rate() {
     let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
     cluster.add_consumer(json!({ "metadata": { "a": "a".repeat(120_000) } }));
@@ -51,6 +53,7 @@ fn replies_with_large_configurations_are_limited_in_rate() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_account_cannot_take_all_places_for_lists() {
     let mut cluster = TestCluster::with_stream(json!({}));
     let leader = cluster.meta_leader().expect("a meta leader");

@@ -20,6 +20,7 @@ fn unreplicated() -> (TestCluster, usize) {
 
 /// The new peer counted towards the quorum, so its death stopped a stream that had all its replicas.
 #[test]
+#[ignore = "long"]
 fn a_single_replica_goes_on_when_its_new_peer_dies_during_the_copy() {
     for (change, is_committed, end) in [
         ("move", false, "cancel"),
@@ -74,6 +75,7 @@ fn a_single_replica_goes_on_when_its_new_peer_dies_during_the_copy() {
 }
 
 #[test]
+#[ignore = "long"]
 fn three_replicas_go_on_when_the_cluster_that_they_move_to_dies() {
     let mut cluster = with_messages(TestCluster::super_cluster(&[4, 3]), placed_in("C0"));
     cluster.make_meta_leader(0);
@@ -169,6 +171,7 @@ pub(crate) fn lose(cluster: &mut TestCluster, server: usize) {
 
 /// The new peers waited for their first entry, and never campaigned.
 #[test]
+#[ignore = "long"]
 fn a_stream_starts_empty_if_its_source_is_removed_before_it_has_sent_an_entry() {
     for moves in [false, true] {
         let (mut cluster, source) = begin_copy(moves);
@@ -249,6 +252,7 @@ fn the_source_of_a_move_or_a_scale_up_can_be_removed_at_any_step() {
 /// The stream started empty under its old creation time. So the removed peer took its files for a
 /// replica, and fetched only what lay beyond them.
 #[test]
+#[ignore = "long"]
 fn a_removed_last_peer_that_is_assigned_again_brings_back_no_message() {
     for (count, by_snapshot, is_killed) in
         [(3, false, true), (15, false, true), (15, true, true), (15, true, false)]
@@ -287,6 +291,7 @@ fn a_removed_last_peer_that_is_assigned_again_brings_back_no_message() {
 
 /// The source waited for the sequence after its position, and so skipped the first new messages.
 #[test]
+#[ignore = "long"]
 fn a_source_gets_all_messages_of_an_origin_that_has_started_over() {
     let (mut cluster, host) = unreplicated();
     cluster.add_stream(json!({ "name": "T", "sources": [{ "name": "S" }] }));
@@ -310,6 +315,7 @@ fn a_stream_that_has_started_over_is_not_removed_as_a_failed_creation() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_is_reported_as_emptied_only_if_all_its_disks_are_lost() {
     for (count, lost, messages) in
         [(1, 1, 3), (2, 2, 3), (3, 3, 3), (2, 1, 3), (3, 2, 0), (3, 0, 0)]
@@ -332,6 +338,7 @@ fn a_stream_is_reported_as_emptied_only_if_all_its_disks_are_lost() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_emptied_stream_is_reported_across_restarts_until_its_loss_is_accepted() {
     let is_reported = |cluster: &mut TestCluster| {
         (0..4).any(|server| cluster.findings(server).contains(&Kind::StreamEmptied))

@@ -26,6 +26,7 @@ fn stored(cluster: &TestCluster, server: usize) -> u64 {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_replica_without_a_leader_lets_nothing_expire() {
     for (config, lines) in [
         (json!({ "max_age": 8 * SECOND }), ""),
@@ -59,6 +60,7 @@ fn a_restarted_replica_lets_nothing_expire() {
 }
 
 #[test]
+#[ignore = "long"]
 fn expiry_is_proposed_once_and_leaves_one_marker_however_slow_the_quorum_is() {
     for lifetimes in [["3s", "4s"], ["4s", "3s"]] {
         with_markers(2, &json!({}), |cluster| {
@@ -87,6 +89,7 @@ fn expiry_is_proposed_once_and_leaves_one_marker_however_slow_the_quorum_is() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_next_leader_leaves_no_marker_on_a_subject_that_has_got_a_message() {
     with_markers(1, &json!({ "max_age": 4 * SECOND }), |cluster| {
         cluster.send("s.a", "", "0");
@@ -100,6 +103,7 @@ fn the_next_leader_leaves_no_marker_on_a_subject_that_has_got_a_message() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_subject_gets_its_marker_only_when_its_last_message_expires() {
     with_markers(2, &json!({ "max_msgs_per_subject": 3 }), |cluster| {
         // The second time the limit removes messages before they expire.
@@ -117,6 +121,7 @@ fn a_subject_gets_its_marker_only_when_its_last_message_expires() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_life_of_markers_is_the_least_time_to_live_unless_a_subject_keeps_one_message() {
     for replicas in [1, 3] {
         for (per_subject, lifetime, seconds) in [(0, "Nats-TTL: 6\r", 6), (1, "Nats-TTL: 2s", 2)] {
@@ -140,6 +145,7 @@ fn the_life_of_markers_is_the_least_time_to_live_unless_a_subject_keeps_one_mess
 }
 
 #[test]
+#[ignore = "long"]
 fn a_shorter_age_expires_old_messages_at_once() {
     with_markers(
         3_600,
@@ -154,6 +160,7 @@ fn a_shorter_age_expires_old_messages_at_once() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_refused_time_to_live_uses_up_neither_id_nor_sequence() {
     for (allows, lifetimes, code) in
         [(false, ["10s", "10s"], 10166), (true, ["soon", "-10s"], 10165)]
@@ -187,6 +194,7 @@ fn write_across_the_deadline(cluster: &mut TestCluster, lines: &str) {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_marker_of_an_old_value_spares_a_write_in_flight() {
     for history in [1, 5] {
         with_markers(3, &json!({ "max_msgs_per_subject": history }), |cluster| {
@@ -198,6 +206,7 @@ fn the_marker_of_an_old_value_spares_a_write_in_flight() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_schedule_that_is_replaced_as_it_falls_due_does_not_fire() {
     with_markers(1, &json!({ "allow_msg_schedules": true }), |cluster| {
         let [soon, late] = [3, 3_600].map(|seconds| {
@@ -224,6 +233,7 @@ fn expire_beside_the_swapped_subject(cluster: &mut TestCluster) {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_subject_of_a_marker_is_not_transformed_again() {
     for replicas in [1, 3] {
         with_markers(2, &swapping(replicas), |cluster| {
@@ -234,6 +244,7 @@ fn the_subject_of_a_marker_is_not_transformed_again() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_go_replica_gets_no_marker_that_it_would_transform() {
     let mut profiles = vec![Profile::default(); 3];
     profiles[2].is_like_go = true;

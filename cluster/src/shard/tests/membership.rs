@@ -22,6 +22,7 @@ pub(crate) fn change_meta_leader(cluster: &mut TestCluster) {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_on_three_servers_gives_up_a_peer_and_takes_the_next_server_that_joins() {
     for (call, replicas, peers_left, messages_left) in [
         ("STREAM.PEER.REMOVE", 1, 1, 0),
@@ -75,6 +76,7 @@ fn a_stream_on_three_servers_gives_up_a_peer_and_takes_the_next_server_that_join
 
 /// The planner looked for servers under the old name, and left the stream with a replica less.
 #[test]
+#[ignore = "long"]
 fn a_stream_finds_new_peers_after_its_cluster_was_renamed() {
     for call in ["SERVER.EVACUATE", "SERVER.REMOVE", "STREAM.PEER.EVACUATE", "STREAM.PEER.REMOVE"] {
         let mut cluster = TestCluster::new(4);
@@ -113,6 +115,7 @@ fn the_only_server_of_a_cluster_cannot_be_removed_from_its_stream() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_evacuated_server_stays_excluded_only_while_the_stream_lacks_a_replica() {
     for scales_down in [true, false] {
         let mut cluster = TestCluster::with_stream(json!({}));
@@ -185,6 +188,7 @@ fn consumers_leave_a_departing_peer_and_otherwise_stay_where_they_are() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_removed_peer_that_has_not_heard_of_it_does_not_rejoin_the_group() {
     let mut cluster = TestCluster::new(5);
     cluster.add_stream(json!({}));
@@ -212,6 +216,7 @@ fn a_removed_peer_that_has_not_heard_of_it_does_not_rejoin_the_group() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_replacement_of_a_removed_server_is_in_the_streams_cluster() {
     let mut cluster = TestCluster::super_cluster(&[2, 4]);
     cluster.add_stream(json!({}));
@@ -226,6 +231,7 @@ fn the_replacement_of_a_removed_server_is_in_the_streams_cluster() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_removed_peer_of_a_consumer_is_replaced_by_another_peer_of_its_stream() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({}));
@@ -246,6 +252,7 @@ fn a_removed_peer_of_a_consumer_is_replaced_by_another_peer_of_its_stream() {
 
 /// The next server chose the start anew, at the end of the stream.
 #[test]
+#[ignore = "long"]
 fn a_durable_that_loses_its_only_replica_skips_nothing_since_its_creation() {
     for event in ["STREAM.PEER.REMOVE", "SERVER.REMOVE", "CONSUMER.PEER.REMOVE.S.c", "wipe"] {
         for (policy, first) in [("new", 2), ("last", 2), ("last_per_subject", 1)] {

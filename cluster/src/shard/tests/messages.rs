@@ -37,6 +37,7 @@ fn last_on(cluster: &mut TestCluster, subject: &str) -> Incoming {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_retry_with_an_outdated_expectation_is_a_duplicate_under_every_leader() {
     let mut cluster = TestCluster::with_stream(json!({}));
     assert_has!(cluster.send("s.a", "Nats-Msg-Id: 1", "0"), { "seq": 1 });
@@ -52,6 +53,7 @@ fn a_retry_with_an_outdated_expectation_is_a_duplicate_under_every_leader() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_replicated_stream_enforces_its_limits() {
     let mut cluster = TestCluster::with_stream(
         json!({ "discard": "new", "max_msg_size": 40, "max_msgs": 2, "max_age": 9 * SECOND }),
@@ -71,6 +73,7 @@ fn a_replicated_stream_enforces_its_limits() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_message_too_large_for_a_file_store_never_reaches_the_log() {
     let configure = |settings: &mut jetstream::shard::Settings| settings.max_payload = 64 << 20;
     let mut cluster = TestCluster::three_of(Profile { configure, ..Profile::default() });
@@ -87,6 +90,7 @@ fn a_message_too_large_for_a_file_store_never_reaches_the_log() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_purge_of_a_subject_stops_at_its_sequence() {
     on_each_kind_of_stream(json!({ "max_msgs_per_subject": 5 }), |cluster| {
         cluster.fill(1..21);
@@ -97,6 +101,7 @@ fn a_purge_of_a_subject_stops_at_its_sequence() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_rollup_replaces_earlier_messages_and_watchers_miss_nothing() {
     let mut cluster =
         TestCluster::with_stream(json!({ "allow_rollup_hdrs": true, "num_replicas": 2 }));
@@ -143,6 +148,7 @@ fn republished_messages_and_direct_gets_describe_the_stored_message() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_marker_follows_a_subjects_last_message_and_expires_itself() {
     for (max_age, ttl, expires_after) in [(3, "", 3), (3, "20s", 3), (0, "3s", 3), (60, "3s", 3)] {
         let config = json!({
@@ -182,6 +188,7 @@ fn with_schedules(test: impl Fn(&mut TestCluster)) {
 const DUE: &str = "Nats-Schedule-Target: s.target\r\nNats-Schedule: @at 1970-01-01T00:00:00Z";
 
 #[test]
+#[ignore = "long"]
 fn a_schedule_publishes_the_last_message_of_its_source_or_else_its_own() {
     with_schedules(|cluster| {
         for source in ["s.plan", "s.target", "s.*", "s.>", "elsewhere"] {
@@ -214,6 +221,7 @@ fn a_schedule_publishes_the_last_message_of_its_source_or_else_its_own() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_schedule_repeats_until_it_is_deleted() {
     with_schedules(|cluster| {
         // These headers of the source must not reach the published messages, where they would name
@@ -229,6 +237,7 @@ fn a_schedule_repeats_until_it_is_deleted() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_refused_firing_is_tried_again() {
     let config = json!({ "allow_msg_schedules": true, "max_msg_size": 400 });
     on_each_kind_of_stream(config, |cluster| {
@@ -244,6 +253,7 @@ fn a_refused_firing_is_tried_again() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_schedule_goes_on_after_firings_that_no_consumer_wants() {
     let config = json!({ "allow_msg_schedules": true, "retention": "interest" });
     on_each_kind_of_stream(config, |cluster| {
@@ -255,6 +265,7 @@ fn a_schedule_goes_on_after_firings_that_no_consumer_wants() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_schedule_that_falls_due_after_a_kill_fires_once() {
     for replicas in [1, 3] {
         let config = json!({ "allow_msg_schedules": true, "num_replicas": replicas });
@@ -273,6 +284,7 @@ fn a_schedule_that_falls_due_after_a_kill_fires_once() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_publisher_can_cancel_a_schedule_and_nothing_else() {
     let cancel =
         |scheduler: &str| format!("Nats-Schedule-Next: purge\r\nNats-Scheduler: {scheduler}");
@@ -331,6 +343,7 @@ fn assert_copied(cluster: &mut TestCluster, expected: &[String]) {
 }
 
 #[test]
+#[ignore = "long"]
 fn mirrors_and_sources_resume_with_their_filters_after_a_restart_of_all_servers() {
     for (filter, step) in [("", 1), ("s.a", 2)] {
         let mut cluster = TestCluster::new(5);
@@ -358,6 +371,7 @@ fn mirrors_and_sources_resume_with_their_filters_after_a_restart_of_all_servers(
 }
 
 #[test]
+#[ignore = "long"]
 fn a_source_follows_its_filters_and_copies_nothing_twice() {
     let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 2 }));
     let sources = |filters: &[&str]| -> Value {
@@ -394,6 +408,7 @@ fn a_source_follows_its_filters_and_copies_nothing_twice() {
 }
 
 #[test]
+#[ignore = "long"]
 fn mirrors_and_sources_whose_messages_have_expired_do_not_start_over() {
     let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
     add_mirror_and_source(
@@ -414,6 +429,7 @@ fn mirrors_and_sources_whose_messages_have_expired_do_not_start_over() {
 }
 
 #[test]
+#[ignore = "long"]
 fn mirrors_and_sources_consume_work_queues_and_interest_streams() {
     for retention in ["workqueue", "interest"] {
         let mut cluster = TestCluster::with_stream(json!({ "retention": retention }));
@@ -432,6 +448,7 @@ fn mirrors_and_sources_consume_work_queues_and_interest_streams() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_mirror_inherits_direct_gets_and_copies_messages_with_the_same_id() {
     let mut cluster =
         TestCluster::with_stream(json!({ "duplicate_window": SECOND / 2, "allow_direct": true }));
@@ -444,6 +461,7 @@ fn a_mirror_inherits_direct_gets_and_copies_messages_with_the_same_id() {
 }
 
 #[test]
+#[ignore = "long"]
 fn consumers_of_mirrors_and_sources_take_any_valid_filter_and_outlive_the_origin() {
     let mut cluster = TestCluster::with_stream(json!({}));
     add_mirror_and_source(&mut cluster, json!({ "name": "S" }), json!({}));
@@ -467,6 +485,7 @@ fn consumers_of_mirrors_and_sources_take_any_valid_filter_and_outlive_the_origin
 }
 
 #[test]
+#[ignore = "long"]
 fn mirrors_sources_and_pull_requests_leave_no_consumers_or_subscriptions_behind() {
     let mut cluster = TestCluster::super_cluster(&[3, 2]);
     let at_start = cluster.server_subscriptions();
@@ -498,6 +517,7 @@ fn mirrors_sources_and_pull_requests_leave_no_consumers_or_subscriptions_behind(
 }
 
 #[test]
+#[ignore = "long"]
 fn a_source_in_another_cluster_fetches_what_a_broken_link_has_lost() {
     let mut cluster = TestCluster::super_cluster(&[1, 1]);
     cluster.add_stream(json!({ "num_replicas": 1 }));

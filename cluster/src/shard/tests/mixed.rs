@@ -54,6 +54,7 @@ pub(crate) fn assert_nothing_is_lost(cluster: &mut TestCluster) {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_old_peer_leaves_first_when_a_stream_scales_to_one_replica() {
     for place in 0..2 {
         let mut cluster = filled(3);
@@ -66,6 +67,7 @@ fn an_old_peer_leaves_first_when_a_stream_scales_to_one_replica() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_with_a_quorum_of_old_peers_scales_to_one_replica_by_way_of_two() {
     let mut cluster = filled(3);
     let new = (cluster.leader_of("S") + 1) % 3;
@@ -83,6 +85,7 @@ fn a_stream_with_a_quorum_of_old_peers_scales_to_one_replica_by_way_of_two() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_does_not_scale_to_one_replica_while_only_an_old_peer_has_a_consumer() {
     let mut cluster = filled(3);
     let single = json!({ "name": "one", "durable_name": "one", "num_replicas": 1 });
@@ -95,6 +98,7 @@ fn a_stream_does_not_scale_to_one_replica_while_only_an_old_peer_has_a_consumer(
 }
 
 #[test]
+#[ignore = "long"]
 fn a_single_replica_moves_between_old_servers() {
     let mut cluster = filled(1);
     let before = hosts(&cluster);
@@ -108,6 +112,7 @@ fn a_single_replica_moves_between_old_servers() {
 /// The consumer arrived first, took the empty replica for a stream that had lost its messages, and
 /// started again.
 #[test]
+#[ignore = "long"]
 fn a_consumer_that_moves_ahead_of_its_single_replica_keeps_its_position() {
     let mut cluster = filled(1);
     let before = hosts(&cluster);
@@ -126,6 +131,7 @@ fn a_consumer_that_moves_ahead_of_its_single_replica_keeps_its_position() {
 /// first request for votes was lost, that peer was elected, and the stream and its consumer went on
 /// without their data.
 #[test]
+#[ignore = "long"]
 fn the_empty_peer_of_a_move_by_an_old_meta_leader_is_not_elected() {
     let mut cluster = filled(1);
     let from = hosts(&cluster)[0];
@@ -151,6 +157,7 @@ fn the_empty_peer_of_a_move_by_an_old_meta_leader_is_not_elected() {
 /// consumer's leader then waited for a desired state of its own, which it never gets beside an old
 /// peer.
 #[test]
+#[ignore = "long"]
 fn a_consumer_follows_a_stream_whose_leader_has_asked_for_a_desired_state() {
     let mut cluster = filled(3);
     let old = (cluster.leader_of("S") + 1) % 3;
@@ -171,6 +178,7 @@ fn a_consumer_follows_a_stream_whose_leader_has_asked_for_a_desired_state() {
 
 /// Such a move needs further assignments, and each makes version 2.14 stop replicating.
 #[test]
+#[ignore = "long"]
 fn a_single_replica_does_not_move_between_go_servers_of_both_versions() {
     let mut cluster = filled(1);
     let host = hosts(&cluster)[0];
@@ -189,6 +197,7 @@ fn a_single_replica_does_not_move_between_go_servers_of_both_versions() {
 /// The request reached a new Go leader before its subscription, and the next one came after it had
 /// handed over.
 #[test]
+#[ignore = "long"]
 fn a_catch_up_starts_as_soon_as_the_leader_listens() {
     for seconds in [4, 5] {
         let mut cluster = filled(3);
@@ -225,6 +234,7 @@ fn assigned_with_state(replicas: usize, state: impl Fn(&TestCluster) -> Value) -
 /// The state was ignored, so a consumer that a Go server had restored started again when this
 /// server came to lead it.
 #[test]
+#[ignore = "long"]
 fn a_consumer_that_a_go_server_has_restored_starts_with_the_state_in_its_assignment() {
     for (replicas, restarts) in [(1, false), (1, true), (3, false), (3, true)] {
         let mut cluster = assigned_with_state(replicas, |cluster| {
@@ -254,6 +264,7 @@ fn a_consumer_that_a_go_server_has_restored_starts_with_the_state_in_its_assignm
 /// Version 2.14 hands a consumer to another server without its pending messages when a stream
 /// scales down.
 #[test]
+#[ignore = "long"]
 fn messages_above_the_ack_floor_come_again_if_the_assigned_state_lacks_the_pending_ones() {
     let mut cluster = assigned_with_state(1, |_| {
         json!({
@@ -267,6 +278,7 @@ fn messages_above_the_ack_floor_come_again_if_the_assigned_state_lacks_the_pendi
 /// A restore on a server of version 2.14 failed for the newer format, and tar backups lacked
 /// replicated consumers.
 #[test]
+#[ignore = "long"]
 fn a_backup_beside_old_servers_is_a_tar_file_with_its_consumers_and_is_restored_on_a_new_one() {
     let mut cluster = filled(3);
     claim_old_version(&mut cluster, &[0, 1]);
@@ -288,6 +300,7 @@ fn a_backup_beside_old_servers_is_a_tar_file_with_its_consumers_and_is_restored_
 /// The final assignment came while the old peers were still members. They deleted their logs, and
 /// the three that were left of six never had a quorum again.
 #[test]
+#[ignore = "long"]
 fn a_stream_that_moves_off_all_its_peers_keeps_its_quorum() {
     let mut cluster = TestCluster::new(6);
     cluster.add_stream(json!({}));
@@ -331,6 +344,7 @@ pub(crate) fn begin_stream_change(cluster: &mut TestCluster, servers: &[usize], 
 /// A Go meta leader keeps the `scale_up` of an earlier move. The only replica took itself for a new
 /// peer, and waited for its own data.
 #[test]
+#[ignore = "long"]
 fn a_single_replica_leads_a_change_that_begins_with_an_outdated_scale_up() {
     for (replicas, is_preferred) in [(1, true), (1, false), (3, true), (3, false)] {
         let mut cluster = filled(1);
@@ -354,6 +368,7 @@ fn a_single_replica_leads_a_change_that_begins_with_an_outdated_scale_up() {
 /// A leader of version 2.14 had handed over a moving stream and dropped the old peers from its RAFT
 /// group. Its successor had them unassigned while the consumer still needed them.
 #[test]
+#[ignore = "long"]
 fn a_peer_beside_an_old_one_is_not_unassigned_while_it_hosts_a_consumer() {
     let mut cluster = filled(3);
     let leader = cluster.leader_of("S");

@@ -34,6 +34,7 @@ fn a_removed_peer_that_comes_back_stores_each_message_once() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_dead_server_is_removed_by_its_id_and_all_groups_agree_on_its_successor() {
     let mut cluster = with_messages(TestCluster::new(4), json!({}));
     let dead = cluster.followers("S")[0];
@@ -68,6 +69,7 @@ fn a_dead_server_is_removed_by_its_id_and_all_groups_agree_on_its_successor() {
 
 /// Server `n` is in zone `n % 3`.
 #[test]
+#[ignore = "long"]
 fn a_removed_peer_is_replaced_only_within_its_zone() {
     for (servers, code) in [(6, 0), (4, 10075)] {
         let rules = Rules { unique_tag: "az:".to_owned(), ..Rules::default() };
@@ -90,6 +92,7 @@ fn a_removed_peer_is_replaced_only_within_its_zone() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_avoids_and_leaves_servers_with_an_excluded_tag() {
     let mut cluster = with_messages(TestCluster::new(3), json!({}));
     let without = |tags: &[&str]| json!({ "tags": tags });
@@ -111,6 +114,7 @@ fn a_stream_avoids_and_leaves_servers_with_an_excluded_tag() {
 
 /// Old versions recorded no cluster in an assignment; a cluster may also have been renamed since.
 #[test]
+#[ignore = "long"]
 fn a_stream_scales_up_whose_assignment_names_no_cluster_and_moves_from_an_unknown_one() {
     for (cluster, moves) in [("", false), ("OLD", false), ("OLD", true)] {
         let mut servers = with_messages(TestCluster::new(3), json!({ "num_replicas": 1 }));
@@ -129,6 +133,7 @@ fn a_stream_scales_up_whose_assignment_names_no_cluster_and_moves_from_an_unknow
 }
 
 #[test]
+#[ignore = "long"]
 fn a_move_keeps_the_old_peer_while_the_catch_up_of_the_new_one_stalls() {
     let mut cluster = with_messages(TestCluster::new(3), json!({ "num_replicas": 1 }));
     let (old, new) = (cluster.leading("S"), (cluster.leading("S") + 1) % 3);

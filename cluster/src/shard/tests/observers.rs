@@ -32,6 +32,7 @@ fn age_rule(cluster: &mut TestCluster, server: usize) -> AgeRule {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_dead_leader_is_replaced_at_once_whether_its_group_is_awake_or_quiescent() {
     for is_quiescent in [false, true] {
         let mut cluster = observed(vec![Profile::default(); 3], json!({}));
@@ -59,6 +60,7 @@ fn a_dead_meta_leader_behind_a_gateway_is_replaced_at_once() {
 
 /// The leader asked the Go server on a subject of ours, and waited for ever.
 #[test]
+#[ignore = "long"]
 fn a_move_asks_a_go_server_by_the_request_that_it_answers() {
     let stream = json!({ "num_replicas": 1, "placement": { "tags": ["s1"] } });
     let mut cluster = observed(with_go_server(), stream);
@@ -76,6 +78,7 @@ fn a_move_asks_a_go_server_by_the_request_that_it_answers() {
 }
 
 #[test]
+#[ignore = "long"]
 fn followers_expire_messages_by_their_own_clocks_only_while_a_go_server_leads() {
     let mut cluster = observed(with_go_server(), json!({ "max_age": 600 * SECOND }));
     // The leader is replaced under its name: Go by ours, and ours by Go.
@@ -92,6 +95,7 @@ fn followers_expire_messages_by_their_own_clocks_only_while_a_go_server_leads() 
 }
 
 #[test]
+#[ignore = "long"]
 fn followers_answer_direct_gets_during_an_election_but_not_for_ever() {
     let mut cluster = TestCluster::with_stream(json!({ "allow_direct": true }));
     cluster.hand_over("S", 0);
@@ -114,6 +118,7 @@ fn followers_answer_direct_gets_during_an_election_but_not_for_ever() {
 
 /// When it stepped down, it counted as current for another 750 ms.
 #[test]
+#[ignore = "long"]
 fn an_isolated_leader_answers_no_direct_get_until_it_is_current_again() {
     let mut cluster = TestCluster::with_stream(json!({ "allow_direct": true }));
     cluster.fill(0..1);
@@ -133,6 +138,7 @@ fn an_isolated_leader_answers_no_direct_get_until_it_is_current_again() {
 
 /// The leader forgot the heartbeats of the peer's shard, and counted from before the quiescence.
 #[test]
+#[ignore = "long"]
 fn the_silence_of_a_quiescent_peer_counts_from_its_death() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.hand_over("S", 0);

@@ -6,6 +6,7 @@ use serde_json::json;
 use std::time::Duration;
 
 #[test]
+#[ignore = "long"]
 fn a_pull_is_served_once_by_the_next_leader() {
     for (replicas, call) in [
         (3, "CONSUMER.LEADER.STEPDOWN.S.c"),
@@ -66,6 +67,7 @@ fn updates_during_a_transfer_of_leadership_get_one_reply_each() {
 
 /// Each reply of a server has an audit advisory, also one that the client's server drops.
 #[test]
+#[ignore = "long"]
 fn purges_deletions_and_resets_during_a_transfer_of_leadership_are_served_once_each() {
     for (step_down, call) in [
         ("STREAM.LEADER.STEPDOWN.S", "STREAM.MSG.DELETE.S"),
@@ -97,6 +99,7 @@ fn purges_deletions_and_resets_during_a_transfer_of_leadership_are_served_once_e
 
 /// Nobody replied between the successor's election and its first commit.
 #[test]
+#[ignore = "long"]
 fn every_request_during_a_transfer_of_the_meta_leadership_gets_a_reply() {
     for uptime in [1, 10] {
         let mut cluster = TestCluster::new(3);
@@ -117,6 +120,7 @@ fn every_request_during_a_transfer_of_the_meta_leadership_gets_a_reply() {
 
 /// The leader that inherits the reply has not proposed the limits yet.
 #[test]
+#[ignore = "long"]
 fn the_reply_to_an_update_during_a_transfer_of_leadership_waits_for_the_new_limits() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.fill(0..20);

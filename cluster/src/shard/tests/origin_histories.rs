@@ -118,6 +118,7 @@ fn no_message_of_a_replaced_origin_is_lost_in_a_cluster() {
 }
 
 #[test]
+#[ignore = "long"]
 fn no_new_message_of_an_origin_in_memory_is_lost_after_its_restart() {
     check_all(3, 1, &[Event::Restart]);
     check_all(3, 3, &[Event::Restart]);
@@ -133,6 +134,7 @@ fn with_copies(origin: Value) -> TestCluster {
 }
 
 #[test]
+#[ignore = "long"]
 fn elections_and_restarts_repeat_nothing_and_stop_no_mirror() {
     for origin in [
         json!({}),
@@ -160,6 +162,7 @@ fn elections_and_restarts_repeat_nothing_and_stop_no_mirror() {
 
 /// A stream that has moved to a Go server has no record when our server takes that directory over.
 #[test]
+#[ignore = "long"]
 fn an_origin_without_its_record_repeats_nothing_and_stops_no_mirror() {
     let mut cluster = with_copies(json!({ "num_replicas": 1 }));
     cluster.fill(0..3);
@@ -179,6 +182,7 @@ fn an_origin_without_its_record_repeats_nothing_and_stops_no_mirror() {
 
 /// The log that had the epochs is gone, so they must come with the catch-up.
 #[test]
+#[ignore = "long"]
 fn a_rebuilt_replica_knows_the_epochs_of_its_stream_and_of_its_source() {
     for rebuilt in ["S", "T", "M"] {
         let mut cluster = with_copies(json!({}));
@@ -218,6 +222,7 @@ fn a_rebuilt_replica_knows_the_epochs_of_its_stream_and_of_its_source() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_source_misses_nothing_of_an_origin_that_is_restored_twice_while_it_is_cut_off() {
     let mut cluster = with_copies(json!({}));
     cluster.fill(0..3);
@@ -239,6 +244,7 @@ fn a_source_misses_nothing_of_an_origin_that_is_restored_twice_while_it_is_cut_o
 
 /// The identity stays, and the origin has restarted since it lost its messages.
 #[test]
+#[ignore = "long"]
 fn a_source_starts_over_with_an_origin_that_has_lost_all_its_replicas() {
     for replicas in [1, 2] {
         let mut cluster = TestCluster::new(5);
@@ -264,6 +270,7 @@ fn a_source_starts_over_with_an_origin_that_has_lost_all_its_replicas() {
 
 /// As after a failover: the new origin has another identity, and the same messages.
 #[test]
+#[ignore = "long"]
 fn a_mirror_follows_a_recreated_origin_that_has_the_same_history() {
     let mut cluster = TestCluster::with_stream(json!({}));
     for name in ["T", "SPARE"] {
@@ -285,6 +292,7 @@ fn a_mirror_follows_a_recreated_origin_that_has_the_same_history() {
 
 /// A mirror did not say where its messages begin, so its own copies skipped the new ones.
 #[test]
+#[ignore = "long"]
 fn a_mirror_in_memory_passes_on_the_history_of_its_origin() {
     for (storage, replicas) in [("memory", 1), ("memory", 3), ("file", 1), ("file", 3)] {
         let mut cluster = TestCluster::with_stream(json!({ "storage": storage }));
@@ -307,6 +315,7 @@ fn a_mirror_in_memory_passes_on_the_history_of_its_origin() {
 
 /// If `T` kept its position in `M`, it would skip 3 and 4.
 #[test]
+#[ignore = "long"]
 fn a_stream_that_refills_from_its_sources_begins_another_history() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_stream(json!({ "name": "M", "sources": [{ "name": "S" }], "storage": "memory" }));
@@ -322,6 +331,7 @@ fn a_stream_that_refills_from_its_sources_begins_another_history() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_mirror_answers_no_gets_of_its_origin_until_it_is_past_a_message_that_it_refuses() {
     let mut cluster = TestCluster::with_stream(json!({ "allow_direct": true }));
     cluster.add_stream(json!({ "name": "T", "mirror": { "name": "S" }, "max_msg_size": 100 }));
@@ -345,6 +355,7 @@ fn a_mirror_answers_no_gets_of_its_origin_until_it_is_past_a_message_that_it_ref
 
 /// It answered at random that the origin's other keys had no value.
 #[test]
+#[ignore = "long"]
 fn a_partial_mirror_answers_gets_only_for_the_subjects_that_it_has_in_full() {
     for (part, expected) in [
         (json!({ "filter_subject": ">" }), &["", ".>"][..]),
@@ -369,6 +380,7 @@ fn a_partial_mirror_answers_gets_only_for_the_subjects_that_it_has_in_full() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_followers_of_a_new_mirror_answer_no_gets_while_it_is_far_behind() {
     let mut cluster = TestCluster::with_stream(json!({ "allow_direct": true }));
     cluster.send_all(&vec![("s.a", "", ""); 1_100]);
@@ -383,6 +395,7 @@ fn the_followers_of_a_new_mirror_answer_no_gets_while_it_is_far_behind() {
 
 /// A mirror has no duplicate window, so its replica needed no catch-up, and forgot its epochs.
 #[test]
+#[ignore = "long"]
 fn a_replica_that_returns_to_an_empty_mirror_knows_the_epochs() {
     let mut cluster = with_copies(json!({}));
     cluster.fill(0..3);

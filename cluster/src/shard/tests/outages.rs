@@ -22,6 +22,7 @@ fn leads_nowhere(cluster: &TestCluster) -> bool {
 }
 
 #[test]
+#[ignore = "long"]
 fn groups_without_a_quorum_have_no_leader_and_the_api_says_so() {
     let mut cluster = TestCluster::new(3);
     let elections = cluster.subscribe(0, "$JS.EVENT.ADVISORY.*.LEADER_ELECTED.>");
@@ -59,6 +60,7 @@ fn groups_without_a_quorum_have_no_leader_and_the_api_says_so() {
 }
 
 #[test]
+#[ignore = "long"]
 fn assets_whose_servers_are_all_offline_are_listed_as_missing_and_can_only_be_deleted() {
     let mut cluster = TestCluster::super_cluster(&[3, 2]);
     cluster.add_stream(json!({}));
@@ -100,6 +102,7 @@ fn a_server_that_is_behind_with_the_assignments_does_not_deny_a_new_consumer() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_single_replica_returns_with_its_latest_stream_and_consumer() {
     let mut cluster =
         TestCluster::with_stream(json!({ "num_replicas": 1, "placement": { "tags": ["s1"] } }));
@@ -128,6 +131,7 @@ fn a_single_replica_returns_with_its_latest_stream_and_consumer() {
 
 /// `meta_compact` and `meta_compact_size` once had no effect.
 #[test]
+#[ignore = "long"]
 fn the_meta_log_is_compacted_when_it_passes_a_configured_threshold() {
     for thresholds in
         [MetaCompaction { entries: 8, bytes: 0 }, MetaCompaction { entries: 0, bytes: 7_000 }]
@@ -152,6 +156,7 @@ fn the_meta_log_is_compacted_when_it_passes_a_configured_threshold() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_replica_that_catches_up_gets_deletions_and_message_ids() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.fill(0..2);
@@ -182,6 +187,7 @@ fn a_replica_that_catches_up_gets_deletions_and_message_ids() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_replica_whose_messages_expired_while_it_was_away_keeps_the_sequence() {
     let mut cluster = TestCluster::with_stream(json!({ "max_age": 3 * SECOND }));
     cluster.fill(0..10);
@@ -196,6 +202,7 @@ fn a_replica_whose_messages_expired_while_it_was_away_keeps_the_sequence() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_replica_that_missed_messages_does_not_lead_without_them() {
     for is_wiped in [false, true] {
         let mut cluster = TestCluster::with_stream(json!({}));
@@ -226,6 +233,7 @@ fn a_replica_that_missed_messages_does_not_lead_without_them() {
 }
 
 #[test]
+#[ignore = "long"]
 fn five_servers_keep_a_message_while_one_disk_has_it() {
     let mut cluster = TestCluster::new(5);
     cluster.add_stream(json!({ "num_replicas": 5 }));
@@ -253,6 +261,7 @@ fn five_servers_keep_a_message_while_one_disk_has_it() {
 /// The group once stayed without a leader: the new replicas had the longer logs, and did not
 /// campaign while they waited for a catch-up.
 #[test]
+#[ignore = "long"]
 fn new_replicas_that_have_lost_their_files_wait_for_the_original_one() {
     for loses_logs in [true, false] {
         let mut cluster =
@@ -287,6 +296,7 @@ fn new_replicas_that_have_lost_their_files_wait_for_the_original_one() {
 }
 
 #[test]
+#[ignore = "long"]
 fn replicas_that_have_both_lost_their_logs_go_on_from_their_messages() {
     let mut cluster = TestCluster::new(2);
     cluster.add_stream(json!({ "num_replicas": 2 }));
@@ -324,6 +334,7 @@ fn a_shutdown_leaves_one_snapshot_and_nothing_to_replay() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_server_that_starts_alone_answers_no_direct_get() {
     let mut cluster = TestCluster::with_stream(json!({ "allow_direct": true }));
     cluster.fill(0..1);
@@ -341,6 +352,7 @@ fn a_server_that_starts_alone_answers_no_direct_get() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_encrypted_replica_is_refilled_when_the_keys_of_its_log_are_damaged() {
     use jetstream_store::file::encryption::Cipher;
     use jetstream_store::keys::Keys;
@@ -377,6 +389,7 @@ fn an_encrypted_replica_is_refilled_when_the_keys_of_its_log_are_damaged() {
 }
 
 #[test]
+#[ignore = "long"]
 fn messages_whose_log_a_snapshot_has_replaced_survive_a_power_loss() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.fill(0..3);
@@ -386,6 +399,7 @@ fn messages_whose_log_a_snapshot_has_replaced_survive_a_power_loss() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_has_no_leader_while_all_leafnode_connections_are_down_and_gets_one_afterwards() {
     for delay in [0, 5] {
         let mut servers = TestCluster::with_stream(json!({}));

@@ -56,6 +56,7 @@ fn consumers_are_where_their_stream_is() {
 
 /// The server that has the only copy was away.
 #[test]
+#[ignore = "long"]
 fn streams_are_there_again_after_a_crash_of_everything() {
     let mut cluster = TestCluster::new(3);
     for n in 0..6 {

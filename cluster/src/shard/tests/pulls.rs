@@ -28,6 +28,7 @@ fn restart(cluster: &mut TestCluster, server: usize) {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_worker_gets_exactly_the_rest_of_its_request_after_any_loss_of_the_leader() {
     for replicas in [1, 3] {
         for event in ["stop", "kill", "kill all", "cut", "pause"] {
@@ -87,6 +88,7 @@ fn a_request_survives_although_its_leader_is_killed_before_any_follower_knows_of
 
 /// A request got both 409 and 408. The Java client pulled again for each, until it had all slots.
 #[test]
+#[ignore = "long"]
 fn a_worker_that_pulls_after_every_status_has_one_request_after_a_long_outage() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({}));
@@ -115,6 +117,7 @@ fn a_worker_that_pulls_after_every_status_has_one_request_after_a_long_outage() 
 
 /// A paused leader ends its expired requests when it continues.
 #[test]
+#[ignore = "long"]
 fn a_request_ends_once_although_two_leaders_have_held_it() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({}));
@@ -133,6 +136,7 @@ fn a_request_ends_once_although_two_leaders_have_held_it() {
 
 /// The Java client does not pull after a reconnect, and waited 73 s for missed heartbeats.
 #[test]
+#[ignore = "long"]
 fn a_client_whose_own_server_has_led_is_told_after_its_reconnect_unless_it_pulls_again() {
     for pulls_again in [false, true] {
         let mut cluster = TestCluster::with_stream(json!({}));
@@ -157,6 +161,7 @@ fn a_client_whose_own_server_has_led_is_told_after_its_reconnect_unless_it_pulls
 
 /// The heartbeats waited behind the deliveries, so the owner sent the request again.
 #[test]
+#[ignore = "long"]
 fn a_request_whose_deliveries_are_slow_to_commit_is_served_once() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({}));
@@ -175,6 +180,7 @@ fn a_request_whose_deliveries_are_slow_to_commit_is_served_once() {
 
 /// A Go server would answer the client's next request with "no responders".
 #[test]
+#[ignore = "long"]
 fn the_client_of_a_go_server_is_told_once_and_only_when_the_next_leader_listens() {
     for is_killed in [false, true] {
         let mut cluster = mixed();
@@ -201,6 +207,7 @@ fn the_client_of_a_go_server_is_told_once_and_only_when_the_next_leader_listens(
 
 /// A consumer with the settings of nats.js's ordered consumer started over on another server.
 #[test]
+#[ignore = "long"]
 fn a_consumer_whose_only_server_is_killed_delivers_nothing_again() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({

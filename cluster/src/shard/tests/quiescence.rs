@@ -45,6 +45,7 @@ fn term(cluster: &TestCluster, server: usize, name: &str) -> u64 {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_group_with_a_go_member_keeps_its_heartbeats() {
     let mut profiles = vec![Profile::default(); 3];
     profiles[2].is_like_go = true;
@@ -56,6 +57,7 @@ fn a_group_with_a_go_member_keeps_its_heartbeats() {
 }
 
 #[test]
+#[ignore = "long"]
 fn groups_wake_when_a_go_server_takes_the_place_of_a_member() {
     let mut cluster = idle(2);
     cluster.stop(2);
@@ -68,6 +70,7 @@ fn groups_wake_when_a_go_server_takes_the_place_of_a_member() {
 
 /// cockroach #9446, tikv #6596.
 #[test]
+#[ignore = "long"]
 fn a_dead_member_keeps_nobody_awake_and_finds_its_leaders_when_it_restarts() {
     let mut cluster = idle(6);
     let killed = cluster.leading("S");
@@ -99,6 +102,7 @@ fn a_leader_that_is_killed_right_after_it_has_woken_is_replaced_as_soon() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_pull_does_not_wait_for_the_elections_of_other_unused_consumers() {
     const CONSUMERS: usize = 32;
     let mut cluster = idle(CONSUMERS);
@@ -127,6 +131,7 @@ fn a_pull_does_not_wait_for_the_elections_of_other_unused_consumers() {
 
 /// cockroach #51894.
 #[test]
+#[ignore = "long"]
 fn a_short_silence_wakes_nothing_and_a_long_one_elects() {
     let mut cluster = idle(3);
     let leader = cluster.leading("S");
@@ -146,6 +151,7 @@ fn a_short_silence_wakes_nothing_and_a_long_one_elects() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_member_that_has_missed_the_waking_of_its_group_catches_up() {
     // The consumers keep the shards' heartbeats going.
     let mut cluster = idle(12);
@@ -163,6 +169,7 @@ fn a_member_that_has_missed_the_waking_of_its_group_catches_up() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_server_that_returns_from_a_partition_deposes_no_leader() {
     for (is_like_go, deposes) in [(false, false), (true, true)] {
         let mut profiles = vec![Profile::default(); 3];
@@ -198,6 +205,7 @@ pub(crate) fn led_by(cluster: &TestCluster, server: usize, consumers: usize) -> 
 
 /// Its followers' last replies are then newer than the silence of their shards.
 #[test]
+#[ignore = "long"]
 fn a_leader_that_is_cut_off_as_it_becomes_quiescent_does_not_lead_for_ever() {
     let mut cluster = TestCluster::with_stream(json!({}));
     let leader = cluster.leading("S");

@@ -8,6 +8,7 @@ use std::time::Duration;
 /// The new replicas had synced their logs, but not the messages that they had fetched from the old
 /// ones.
 #[test]
+#[ignore = "long"]
 fn a_stream_survives_a_power_loss_right_after_its_move() {
     let mut cluster = TestCluster::super_cluster(&[3, 3]);
     cluster.add_stream(json!({ "placement": { "cluster": "C0" } }));
@@ -22,6 +23,7 @@ fn a_stream_survives_a_power_loss_right_after_its_move() {
 /// The first stream of an account creates the account's directory, and its followers sync nothing
 /// for minutes.
 #[test]
+#[ignore = "long"]
 fn a_synced_replica_survives_a_power_loss_although_the_first_of_its_account_never_synced() {
     for seed in 0..4 {
         let mut servers = TestCluster::with(3, Default::default(), seed << 16);
@@ -54,6 +56,7 @@ const CREATIONS: [(&str, &str, &str); 2] = [
 
 /// Followers dropped the reply when they first heard of a leader, which had not answered yet.
 #[test]
+#[ignore = "long"]
 fn a_creation_is_answered_whenever_its_first_leader_falls() {
     for (asset, call, request) in CREATIONS {
         for rounds in 0.. {
@@ -82,6 +85,7 @@ fn a_creation_is_answered_whenever_its_first_leader_falls() {
 }
 
 #[test]
+#[ignore = "long"]
 fn later_leaders_do_not_answer_a_creation_again() {
     let mut cluster = TestCluster::new(3);
     let inbox = cluster.subscribe(0, "created");

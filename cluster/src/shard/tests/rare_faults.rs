@@ -7,6 +7,7 @@ use serde_json::json;
 use std::time::Duration;
 
 #[test]
+#[ignore = "long"]
 fn with_a_majority_of_full_disks_nothing_is_acknowledged_that_could_be_lost() {
     for spared in 0..2 {
         let mut cluster = TestCluster::with_stream(json!({}));
@@ -37,6 +38,7 @@ fn with_a_majority_of_full_disks_nothing_is_acknowledged_that_could_be_lost() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_member_that_returns_after_a_week_takes_over_what_has_happened() {
     const DAY: i64 = 24 * 3_600;
     let mut cluster = TestCluster::with_stream(json!({ "max_age": (2 * DAY + 3_600) * SECOND }));

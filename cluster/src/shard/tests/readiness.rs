@@ -18,6 +18,7 @@ fn a_new_cluster_does_not_wait_for_a_leader_that_it_never_had() {
 
 /// Servers whose `routes` name only the other two expect a meta group of two.
 #[test]
+#[ignore = "long"]
 fn a_server_is_healthy_only_when_streams_can_be_placed_on_it() {
     let settings = Settings { expected_servers: 2, ..Settings::default() };
     for seed in 0..5 {
@@ -43,6 +44,7 @@ fn error_codes(cluster: &mut TestCluster, inbox: usize) -> Vec<u64> {
 
 /// The leader refused the stream while it lacked a server's statistics, or the third member.
 #[test]
+#[ignore = "long"]
 fn a_stream_is_created_as_soon_as_a_new_cluster_has_a_meta_leader() {
     for (expected_servers, seed) in [2, 3].into_iter().flat_map(|n| (0..5).map(move |s| (n, s))) {
         let settings = Settings { expected_servers, ..Settings::default() };

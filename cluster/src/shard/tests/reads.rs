@@ -32,6 +32,7 @@ fn put(cluster: &mut TestCluster, server: usize, value: &str) {
 const GET: [&str; 3] = ["$JS.API.DIRECT.GET.S.s.key", "", ""];
 
 #[test]
+#[ignore = "long"]
 fn a_follower_that_is_behind_waits_for_what_it_lacks() {
     for (consistency, is_stale) in [("eventual", true), ("strong", false)] {
         let mut cluster = TestCluster::with_stream(config(consistency));
@@ -50,6 +51,7 @@ fn a_follower_that_is_behind_waits_for_what_it_lacks() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_new_consumer_on_a_follower_that_is_behind_counts_all_that_was_acknowledged() {
     for (consistency, replicas, is_stale) in
         [("eventual", 1, true), ("strong", 1, false), ("strong", 3, false)]
@@ -82,6 +84,7 @@ fn a_new_consumer_on_a_follower_that_is_behind_counts_all_that_was_acknowledged(
 }
 
 #[test]
+#[ignore = "long"]
 fn a_leader_without_a_quorum_sends_errors_instead_of_what_it_has() {
     let message_get = ["$JS.API.STREAM.MSG.GET.S", "", r#"{"last_by_subj":"s.key"}"#];
     let update = ["s.key", "Nats-Expected-Last-Subject-Sequence: 7", ""];
@@ -129,6 +132,7 @@ fn a_deposed_leader_does_not_refuse_a_publish_that_expects_the_true_state() {
 
 /// etcd #9566.
 #[test]
+#[ignore = "long"]
 fn reads_share_a_round_wake_nothing_and_outlive_their_leader() {
     let mut cluster = TestCluster::with_stream(config("strong"));
     let leader = cluster.leading("S");
@@ -147,6 +151,7 @@ fn reads_share_a_round_wake_nothing_and_outlive_their_leader() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_info_says_whether_reads_are_strong_and_why_not() {
     let of = |cluster: &mut TestCluster| cluster.api(0, "STREAM.INFO.S", "")["guarantees"].clone();
     assert_eq!(of(&mut TestCluster::with_stream(json!({}))), Value::Null);
@@ -188,6 +193,7 @@ fn the_info_says_whether_reads_are_strong_and_why_not() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_lock_expires_by_the_clock_of_the_leader_alone() {
     for storage in ["file", "memory"] {
         let lock = json!({ "storage": storage, "max_age": 3 * SECOND });
@@ -244,6 +250,7 @@ fn a_single_replica_shows_a_value_only_after_its_sync() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_reply_to_switching_strong_reads_on_waits_until_the_followers_know() {
     let mut cluster = TestCluster::with_stream(config("eventual"));
     let leader = cluster.leading("");

@@ -56,6 +56,7 @@ pub(crate) fn cancel_move(cluster: &mut TestCluster) -> Value {
 }
 
 #[test]
+#[ignore = "long"]
 fn scaling_keeps_the_leader_and_the_messages() {
     let mut cluster = TestCluster::new(6);
     cluster.add_stream(json!({ "num_replicas": 1 }));
@@ -85,6 +86,7 @@ fn scaling_keeps_the_leader_and_the_messages() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_goes_on_sourcing_while_it_is_scaled_from_and_to_one_replica() {
     let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
     cluster.add_stream(json!({ "name": "T", "num_replicas": 1, "sources": [{ "name": "S" }] }));
@@ -100,6 +102,7 @@ fn a_stream_goes_on_sourcing_while_it_is_scaled_from_and_to_one_replica() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_consumer_keeps_its_leader_and_its_state_while_it_is_scaled() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({ "num_replicas": 1 }));
@@ -116,6 +119,7 @@ fn a_consumer_keeps_its_leader_and_its_state_while_it_is_scaled() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_single_replica_that_restarts_during_a_scale_up_keeps_its_messages() {
     for milliseconds in [0, 6, 12, 50, 120, 300] {
         let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
@@ -132,6 +136,7 @@ fn a_single_replica_that_restarts_during_a_scale_up_keeps_its_messages() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_scale_up_takes_messages_while_one_new_peer_has_not_heard_of_it() {
     let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
     cluster.fill(0..1);
@@ -147,6 +152,7 @@ fn a_scale_up_takes_messages_while_one_new_peer_has_not_heard_of_it() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_scale_up_adds_no_offline_peer_that_would_cost_the_quorum() {
     for offline_newcomer in 0..2 {
         let mut cluster = TestCluster::new(5);
@@ -198,6 +204,7 @@ fn consumer_peers(cluster: &TestCluster, name: &str) -> usize {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_ephemeral_consumer_is_on_every_peer_just_while_retention_needs_it() {
     let mut cluster = TestCluster::new(5);
     cluster.add_stream(json!({}));
@@ -227,6 +234,7 @@ fn an_ephemeral_consumer_is_on_every_peer_just_while_retention_needs_it() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_scale_builds_on_a_change_under_way_but_a_move_does_not() {
     let mut cluster = TestCluster::new(5);
     cluster.add_stream(json!({}));
@@ -255,6 +263,7 @@ fn a_scale_builds_on_a_change_under_way_but_a_move_does_not() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_moves_to_another_cluster_and_back_with_all_its_consumers() {
     for replicas in [1, 3] {
         let mut servers = two_clusters(replicas);
@@ -282,6 +291,7 @@ fn a_stream_moves_to_another_cluster_and_back_with_all_its_consumers() {
 }
 
 #[test]
+#[ignore = "long"]
 fn publishers_and_a_mirror_go_on_while_a_stream_moves() {
     let mut cluster = two_clusters(3);
     cluster.add_stream(json!({ "name": "M", "num_replicas": 1, "mirror": { "name": "S" }, "placement": { "tags": ["C1"] } }));
@@ -301,6 +311,7 @@ fn publishers_and_a_mirror_go_on_while_a_stream_moves() {
 }
 
 #[test]
+#[ignore = "long"]
 fn no_old_peer_leaves_before_the_new_ones_have_the_messages() {
     let mut cluster = two_clusters(3);
     cluster.discard_log(Some("S"));
@@ -317,6 +328,7 @@ fn no_old_peer_leaves_before_the_new_ones_have_the_messages() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_old_peer_that_cannot_catch_up_does_not_hold_up_a_move() {
     let mut cluster = two_clusters(3);
     cluster.take_down(2);
@@ -360,6 +372,7 @@ fn a_target_that_keeps_changing_never_gives_a_group_the_peers_of_three_clusters(
 }
 
 #[test]
+#[ignore = "long"]
 fn a_move_under_way_can_be_cancelled_but_not_changed() {
     for milliseconds in [0, 20, 150] {
         let mut cluster = two_clusters(3);
@@ -387,6 +400,7 @@ pub(crate) fn move_stream(cluster: &mut TestCluster, from: Option<usize>, tags: 
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_that_was_moved_to_another_cluster_is_scaled_there() {
     let mut cluster = two_clusters(3);
     cluster.update("S", json!({ "placement": null }));
@@ -408,6 +422,7 @@ fn begin_legacy_move(cluster: &mut TestCluster) {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_move_that_an_older_meta_leader_began_is_completed_or_cancelled() {
     for cancels in [false, true] {
         let mut cluster = two_clusters(3);
@@ -429,6 +444,7 @@ fn a_move_that_an_older_meta_leader_began_is_completed_or_cancelled() {
 
 /// A cancellation must return to the peers from before the move, not to those of both clusters.
 #[test]
+#[ignore = "long"]
 fn a_new_retention_during_an_older_move_records_the_peers_that_it_began_with() {
     let mut cluster = two_clusters(1);
     let host = cluster.leader("S");
@@ -449,6 +465,7 @@ fn a_new_retention_during_an_older_move_records_the_peers_that_it_began_with() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_older_move_whose_only_replica_is_down_can_be_cancelled_but_not_changed() {
     let mut cluster = two_clusters(1);
     let host = cluster.leader("S");

@@ -15,6 +15,7 @@ pub(crate) fn remove(cluster: &TestCluster, server: usize, dir: &str) {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_survives_a_power_loss_right_after_its_creation() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.restart_all(true);
@@ -23,6 +24,7 @@ fn a_stream_survives_a_power_loss_right_after_its_creation() {
 }
 
 #[test]
+#[ignore = "long"]
 fn creating_a_stream_again_while_its_only_server_is_away_keeps_its_messages() {
     let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
     cluster.fill(0..10);
@@ -38,6 +40,7 @@ fn creating_a_stream_again_while_its_only_server_is_away_keeps_its_messages() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_server_that_cannot_write_keeps_its_term_vote_and_logs() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.fill(0..3);
@@ -57,6 +60,7 @@ fn a_server_that_cannot_write_keeps_its_term_vote_and_logs() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_replica_that_cannot_follow_an_update_keeps_its_log_and_messages() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.fill(0..10);
@@ -93,6 +97,7 @@ fn a_replica_that_cannot_follow_an_update_keeps_its_log_and_messages() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_emptied_interest_stream_keeps_its_sequences_when_disks_and_stores_are_lost() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
     cluster.api(0, "STREAM.PURGE.S", r#"{"seq":100000000}"#);
@@ -129,6 +134,7 @@ pub(crate) fn catching_up() -> (TestCluster, usize) {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_replica_that_lacks_messages_does_not_serve_as_leader() {
     let (mut cluster, away) = catching_up();
     let request = json!({ "placement": { "preferred": format!("s{away}") } }).to_string();
@@ -143,6 +149,7 @@ fn a_replica_that_lacks_messages_does_not_serve_as_leader() {
 /// Of two servers that are left, one is out of date, and the other has lost its store and keeps its
 /// logs.
 #[test]
+#[ignore = "long"]
 fn an_outdated_replica_never_wins_against_one_that_has_the_log() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({}));
@@ -162,6 +169,7 @@ fn an_outdated_replica_never_wins_against_one_that_has_the_log() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_clean_stop_under_load_snapshots_only_what_is_applied() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
     cluster.add_consumer(json!({ "ack_wait": 5 * SECOND }));
@@ -198,6 +206,7 @@ fn the_meta_log_is_replaced_by_a_snapshot_soon_after_each_change() {
 }
 
 #[test]
+#[ignore = "long"]
 fn watchers_start_while_a_server_is_down() {
     let mut cluster = TestCluster::with_stream(json!({ "max_msgs_per_subject": 1 }));
     cluster.fill(0..2);

@@ -33,6 +33,7 @@ fn check_update(before: &Value, after: &Value, expected: &[String]) {
 }
 
 #[test]
+#[ignore = "long"]
 fn raised_limits_bring_no_message_back() {
     for limit in ["max_msgs", "max_msgs_per_subject"] {
         check_update(&json!({ limit: 3 }), &json!({ limit: 100 }), &numbers(7..15));
@@ -40,12 +41,14 @@ fn raised_limits_bring_no_message_back() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_raised_age_brings_no_message_back() {
     let age = |seconds: i64| json!({ "max_age": seconds * SECOND });
     check_update(&age(2), &age(3_600), &numbers(10..15));
 }
 
 #[test]
+#[ignore = "long"]
 fn a_replica_that_was_down_while_the_age_was_raised_keeps_its_messages() {
     let mut cluster = TestCluster::with_stream(json!({ "max_age": 30 * SECOND }));
     cluster.fill(0..10);
@@ -58,6 +61,7 @@ fn a_replica_that_was_down_while_the_age_was_raised_keeps_its_messages() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_replica_that_has_not_heard_of_a_raised_age_keeps_its_messages() {
     for (storage, fault) in [
         ("file", "cut off"),
@@ -92,6 +96,7 @@ fn a_replica_that_has_not_heard_of_a_raised_age_keeps_its_messages() {
 }
 
 #[test]
+#[ignore = "long"]
 fn messages_expire_by_the_clock_of_the_leader_and_without_a_meta_leader() {
     for storage in ["file", "memory"] {
         let config = json!({ "storage": storage, "max_age": 30 * SECOND, "allow_msg_ttl": true });
@@ -126,6 +131,7 @@ fn a_replica_that_has_not_heard_of_new_limits_and_a_new_transform_stores_the_sam
 }
 
 #[test]
+#[ignore = "long"]
 fn a_changed_transform_leaves_earlier_subjects_alone() {
     let to = |dest: &str| json!({ "max_msgs_per_subject": 5, "subject_transform": { "src": "s.>", "dest": dest } });
     check_update(&to("old.>"), &to("new.>"), &numbers(5..15));
@@ -140,6 +146,7 @@ fn a_random_transform_gives_all_replicas_the_same_subject() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_rollup_is_replayed_after_rollups_were_forbidden() {
     let mut cluster = TestCluster::with_stream(json!({ "allow_rollup_hdrs": true }));
     cluster.fill(0..3);

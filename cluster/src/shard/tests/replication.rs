@@ -31,6 +31,7 @@ fn stream_replicas(cluster: &mut TestCluster) -> Vec<(u64, u64)> {
 }
 
 #[test]
+#[ignore = "long"]
 fn all_copies_get_what_is_published() {
     let mut cluster = with_stream();
     for n in 0..30 {
@@ -50,6 +51,7 @@ fn all_copies_get_what_is_published() {
 }
 
 #[test]
+#[ignore = "long"]
 fn nothing_acknowledged_is_lost_with_the_leader() {
     let mut cluster = with_stream();
     let mut acknowledged = 0;
@@ -99,6 +101,7 @@ fn publishers_may_expect_what_is_not_stored_yet() {
 }
 
 #[test]
+#[ignore = "long"]
 fn mirrors_and_sources_have_copies_too() {
     let mut cluster = with_stream();
     for n in 0..10 {
@@ -143,6 +146,7 @@ fn leaders_step_down_when_they_are_asked_to() {
 
 /// What was published meanwhile is in no log any more.
 #[test]
+#[ignore = "long"]
 fn a_server_that_was_away_for_long_gets_what_it_lacks() {
     for (storage, is_cut_off) in [("file", false), ("memory", false), ("file", true)] {
         let mut cluster = TestCluster::new(3);
@@ -184,6 +188,7 @@ fn a_server_that_was_away_for_long_gets_what_it_lacks() {
 }
 
 #[test]
+#[ignore = "long"]
 fn copies_that_all_lost_their_power_have_everything_that_was_confirmed() {
     let mut cluster = with_stream();
     for n in 0..40 {

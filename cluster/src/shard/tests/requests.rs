@@ -68,6 +68,7 @@ fn a_negative_offset_is_the_first_page() {
 }
 
 #[test]
+#[ignore = "long"]
 fn many_clients_that_create_the_same_asset_at_once_get_one_group() {
     let mut cluster = TestCluster::new(3);
     cluster.transit().delay = Duration::from_millis(5);
@@ -111,6 +112,7 @@ fn the_limit_of_replicated_assets_holds_for_requests_at_once() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_new_stream_is_ready_without_an_election_timeout_and_answers_for_its_info_meanwhile() {
     let mut cluster = TestCluster::new(3);
     cluster.transit().delay = Duration::from_millis(4);

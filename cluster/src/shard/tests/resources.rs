@@ -28,6 +28,7 @@ fn create(config: Value) -> (String, Value) {
 }
 
 #[test]
+#[ignore = "long"]
 fn requests_in_flight_count_towards_the_numbers_of_streams_and_consumers() {
     let mut cluster =
         limited(AccountLimits { max_streams: 3, max_consumers: 2, ..AccountLimits::UNLIMITED });
@@ -52,6 +53,7 @@ fn requests_in_flight_count_towards_the_numbers_of_streams_and_consumers() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_reserves_its_max_bytes_for_each_replica() {
     let mut cluster = limited(storage_of(3 * GB));
     assert_refused(&cluster.try_stream(reserving("S", 3, 3 * GB)), 10047, "");
@@ -77,6 +79,7 @@ fn a_stream_reserves_its_max_bytes_for_each_replica() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_over_a_lowered_limit_is_refilled_and_can_shrink() {
     let mut cluster = limited(storage_of(3 * GB));
     cluster.add_stream(reserving("S", 3, GB));
@@ -91,6 +94,7 @@ fn a_stream_over_a_lowered_limit_is_refilled_and_can_shrink() {
 }
 
 #[test]
+#[ignore = "long"]
 fn full_servers_refuse_messages() {
     let mut cluster = TestCluster::three_of(Profile {
         max_memory: 100_000,
@@ -111,6 +115,7 @@ fn full_servers_refuse_messages() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_needs_room_on_the_servers_that_it_goes_to_not_on_the_meta_leader() {
     let mut profiles = Profile::clusters(&[2, 2]);
     for (profile, max) in profiles.iter_mut().zip([1_024, 1_024, 512, 512]) {
@@ -132,6 +137,7 @@ fn a_stream_needs_room_on_the_servers_that_it_goes_to_not_on_the_meta_leader() {
 }
 
 #[test]
+#[ignore = "long"]
 fn streams_that_are_created_at_once_overflow_into_another_cluster() {
     let mut profiles = Profile::clusters(&[3, 3]);
     profiles.iter_mut().for_each(|profile| profile.max_store = 2 * GB);
@@ -146,6 +152,7 @@ fn streams_that_are_created_at_once_overflow_into_another_cluster() {
 /// The meta leader once passed the servers' refusal on to the client, although other clusters had
 /// room.
 #[test]
+#[ignore = "long"]
 fn a_stream_that_its_servers_have_no_room_for_is_placed_in_the_next_cluster() {
     for (placement, full, outcome) in [
         (Value::Null, &["C0", "C1"][..], 0),
@@ -217,6 +224,7 @@ fn a_stream_that_most_of_its_servers_refuse_is_not_created() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_goes_to_its_clients_cluster_or_to_the_one_that_its_placement_names() {
     let mut profiles = Profile::clusters(&[2, 2, 2]);
     let tags = [["disk:hdd", "site:lima"], ["disk:ssd", "site:oslo"], ["disk:tape", "site:pune"]];
@@ -251,6 +259,7 @@ fn a_stream_goes_to_its_clients_cluster_or_to_the_one_that_its_placement_names()
 }
 
 #[test]
+#[ignore = "long"]
 fn a_server_with_the_exclusion_tag_gets_no_stream_until_the_tag_is_gone() {
     let mut profiles = vec![Profile::default(); 3];
     profiles[2].tags = vec!["!jetstream".to_owned()];
@@ -274,6 +283,7 @@ fn a_server_with_the_exclusion_tag_gets_no_stream_until_the_tag_is_gone() {
 }
 
 #[test]
+#[ignore = "long"]
 fn replicas_differ_in_the_unique_tag_unless_the_placement_names_it() {
     let mut profiles = Profile::clusters(&[2, 4]);
     for (profile, zone) in
@@ -309,6 +319,7 @@ fn replicas_differ_in_the_unique_tag_unless_the_placement_names_it() {
 }
 
 #[test]
+#[ignore = "long"]
 fn max_ha_assets_bounds_the_replicated_streams_and_consumers_of_a_server() {
     let rules = Rules { max_ha_assets: 2, ..Rules::default() };
     let mut cluster =
@@ -340,6 +351,7 @@ fn max_ha_assets_bounds_the_replicated_streams_and_consumers_of_a_server() {
 }
 
 #[test]
+#[ignore = "long"]
 fn new_streams_are_spread_evenly_and_led_by_a_server_that_is_online() {
     let mut cluster = TestCluster::new(3);
     let mut counts = [0; 3];

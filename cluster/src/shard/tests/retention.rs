@@ -38,6 +38,7 @@ fn exhaust(cluster: &mut TestCluster, config: Value) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_late_acknowledgement_of_all_removes_the_exhausted_messages_up_to_it() {
     for restarts in [false, true] {
         check("interest", &["2"], |cluster| {
@@ -51,6 +52,7 @@ fn a_late_acknowledgement_of_all_removes_the_exhausted_messages_up_to_it() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_deletion_of_a_message_acknowledges_no_exhausted_one_before_it() {
     check("interest", &["0", "1"], |cluster| {
         exhaust(cluster, json!({ "ack_policy": "all" }));
@@ -63,6 +65,7 @@ fn the_deletion_of_a_message_acknowledges_no_exhausted_one_before_it() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_new_filter_releases_exhausted_messages_below_the_ack_floor() {
     check("interest", &[], |cluster| {
         exhaust(cluster, json!({ "filter_subject": "s.a" }));
@@ -73,6 +76,7 @@ fn a_new_filter_releases_exhausted_messages_below_the_ack_floor() {
 }
 
 #[test]
+#[ignore = "long"]
 fn last_per_subject_releases_the_messages_that_it_leaves_out() {
     for policy in ["explicit", "all"] {
         check("interest", &["b", "2"], |cluster| {
@@ -90,6 +94,7 @@ fn last_per_subject_releases_the_messages_that_it_leaves_out() {
 }
 
 #[test]
+#[ignore = "long"]
 fn jobs_stay_that_were_passed_under_a_narrower_filter() {
     for goes_on in [false, true] {
         check("workqueue", &["skipped"], |cluster| {
@@ -111,6 +116,7 @@ fn jobs_stay_that_were_passed_under_a_narrower_filter() {
 }
 
 #[test]
+#[ignore = "long"]
 fn jobs_stay_that_a_reset_skips_and_their_workers_do_not_wait() {
     check("workqueue", &["0", "1"], |cluster| {
         cluster.add_consumer(json!({}));
@@ -133,6 +139,7 @@ fn exhausted_jobs_stay_after_a_reset_to_the_ack_floor() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_purge_of_the_new_filter_leaves_the_pending_jobs_of_the_former() {
     check("workqueue", &["b"], |cluster| {
         cluster.add_consumer(json!({}));
@@ -146,6 +153,7 @@ fn a_purge_of_the_new_filter_leaves_the_pending_jobs_of_the_former() {
 
 /// The replicas still had the run of the first filter, and took the forgotten jobs for acknowledged.
 #[test]
+#[ignore = "long"]
 fn jobs_that_a_purge_made_a_consumer_forget_stay_when_their_filter_returns() {
     for (max_deliver, seconds) in [(-1, 0), (1, 6)] {
         check("workqueue", &["0", "1", "2"], |cluster| {

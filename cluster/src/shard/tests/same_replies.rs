@@ -120,6 +120,7 @@ fn remove_times_and_peers(value: &mut Value) {
 }
 
 #[test]
+#[ignore = "long"]
 fn valid_and_malformed_requests_get_the_same_replies_alone_and_clustered() {
     let mut servers = [TestCluster::standalone(), TestCluster::new(3)];
     let mut wrong = Vec::new();

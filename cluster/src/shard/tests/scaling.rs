@@ -24,6 +24,7 @@ pub(crate) fn half_consumed(
 }
 
 #[test]
+#[ignore = "long"]
 fn a_group_gets_a_new_name_only_when_it_scales_to_or_from_one_replica() {
     for (asset, kind) in [("S", 'S'), ("S.c", 'C')] {
         let stream = replicas(if asset == "S" { 1 } else { 5 });
@@ -53,6 +54,7 @@ fn a_group_gets_a_new_name_only_when_it_scales_to_or_from_one_replica() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_server_that_has_missed_a_scale_down_drops_its_replica_or_joins_the_new_group() {
     for (asset, ends_with, is_killed, by_snapshot) in [
         ("S", 1, true, false),
@@ -99,6 +101,7 @@ fn a_server_that_has_missed_a_scale_down_drops_its_replica_or_joins_the_new_grou
 }
 
 #[test]
+#[ignore = "long"]
 fn consumers_follow_their_stream_with_their_state() {
     let mut cluster = half_consumed(TestCluster::new(5), replicas(5), replicas(1));
     cluster.add_durable("all", json!({}));
@@ -130,6 +133,7 @@ fn consumers_follow_their_stream_with_their_state() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_consumers_of_a_work_queue_scale_up_with_it() {
     let mut cluster =
         TestCluster::with_stream(json!({ "num_replicas": 1, "retention": "workqueue" }));
@@ -144,6 +148,7 @@ fn the_consumers_of_a_work_queue_scale_up_with_it() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_scale_down_keeps_the_leader_and_the_peers_that_are_online() {
     for (asset, down) in [("S", 2), ("S", 3), ("S.c", 2)] {
         let mut cluster = half_consumed(TestCluster::new(7), replicas(5), json!({}));
@@ -173,6 +178,7 @@ fn a_scale_down_keeps_the_leader_and_the_peers_that_are_online() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_scale_down_without_a_quorum_ends_when_the_quorum_is_back() {
     let mut cluster = half_consumed(TestCluster::new(5), replicas(2), json!({}));
     let leader = cluster.leading("S");
@@ -186,6 +192,7 @@ fn a_scale_down_without_a_quorum_ends_when_the_quorum_is_back() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_scale_down_without_a_quorum_ends_when_the_dead_peers_are_removed() {
     for (removes_servers, was_being_removed) in [(false, false), (true, false), (false, true)] {
         let mut cluster = half_consumed(TestCluster::new(5), json!({}), json!({}));
@@ -224,6 +231,7 @@ fn a_scale_down_without_a_quorum_ends_when_the_dead_peers_are_removed() {
 /// The only server with the data is gone before the change reaches it, and learns of it from a
 /// snapshot.
 #[test]
+#[ignore = "long"]
 fn a_scale_up_waits_for_the_server_that_has_the_data() {
     for asset in ["S", "S.c"] {
         let stream = replicas(if asset == "S" { 1 } else { 3 });
@@ -252,6 +260,7 @@ fn a_scale_up_waits_for_the_server_that_has_the_data() {
 }
 
 #[test]
+#[ignore = "long"]
 fn one_update_scales_a_stream_and_changes_its_subjects_and_sources() {
     for (from, to) in [(3, 1), (1, 3)] {
         let mut cluster =
@@ -268,6 +277,7 @@ fn one_update_scales_a_stream_and_changes_its_subjects_and_sources() {
 }
 
 #[test]
+#[ignore = "long"]
 fn messages_expire_on_time_on_replicas_that_came_later() {
     for (storage, purged) in [("file", 0), ("memory", 0), ("file", 10), ("memory", 10)] {
         let mut cluster = TestCluster::with_stream(
@@ -285,6 +295,7 @@ fn messages_expire_on_time_on_replicas_that_came_later() {
 }
 
 #[test]
+#[ignore = "long"]
 fn new_replicas_learn_from_a_snapshot_where_sources_go_on() {
     let configure = |settings: &mut jetstream::shard::Settings| settings.snapshot_sources = true;
     let mut cluster = TestCluster::three_of(Profile { configure, ..Profile::default() });
@@ -326,6 +337,7 @@ fn a_source_that_is_added_goes_on_where_a_snapshot_has_said() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_new_retention_takes_effect_when_every_peer_has_every_consumer() {
     let running = |cluster: &TestCluster| {
         let config = |server| {
@@ -375,6 +387,7 @@ fn a_new_retention_takes_effect_when_every_peer_has_every_consumer() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_becomes_an_interest_stream_while_its_consumers_work() {
     for (count, storage) in [(1, "file"), (3, "file"), (3, "memory")] {
         let stream = json!({ "num_replicas": count, "storage": storage });

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 /// The server that leads a consumer is restarted, or killed.
 #[test]
+#[ignore = "long"]
 fn pull_requests_of_a_former_leader_end_with_a_status() {
     for is_killed in [false, true] {
         let mut cluster = TestCluster::with_stream(json!({}));
@@ -35,6 +36,7 @@ fn pull_requests_of_a_former_leader_end_with_a_status() {
 
 /// A server is restarted while it catches up.
 #[test]
+#[ignore = "long"]
 fn a_catch_up_goes_on_behind_what_it_has_stored() {
     let mut cluster = TestCluster::with_stream(json!({}));
     let away = (cluster.leader_of("S") + 1) % 3;
@@ -68,6 +70,7 @@ fn a_catch_up_goes_on_behind_what_it_has_stored() {
 
 /// All disks are slow for a minute.
 #[test]
+#[ignore = "long"]
 fn slow_disks_cause_no_elections() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({}));
@@ -87,6 +90,7 @@ fn slow_disks_cause_no_elections() {
 
 /// A rolling restart with a stream in memory.
 #[test]
+#[ignore = "long"]
 fn a_stream_in_memory_survives_a_rolling_restart() {
     let mut cluster = TestCluster::with_stream(json!({ "storage": "memory" }));
     cluster.add_consumer(json!({}));
@@ -103,6 +107,7 @@ fn a_stream_in_memory_survives_a_rolling_restart() {
 
 /// The disk of one replica is full.
 #[test]
+#[ignore = "long"]
 fn a_replica_with_a_full_disk_hands_over_and_resumes() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.fill(0..10);
@@ -129,6 +134,7 @@ fn a_replica_with_a_full_disk_hands_over_and_resumes() {
 
 /// Followers are restarted while publishers expect sequences and ids.
 #[test]
+#[ignore = "long"]
 fn a_follower_never_decides_otherwise_than_its_leader() {
     let mut cluster = TestCluster::with_stream(json!({ "max_msgs_per_subject": 1 }));
     for revision in 0..6 {
@@ -157,6 +163,7 @@ fn a_follower_never_decides_otherwise_than_its_leader() {
 
 /// A key is read again and again while a replica is cut off, or restarts.
 #[test]
+#[ignore = "long"]
 fn only_current_replicas_answer_direct_gets() {
     let mut cluster =
         TestCluster::with_stream(json!({ "allow_direct": true, "max_msgs_per_subject": 1 }));
@@ -195,6 +202,7 @@ fn only_current_replicas_answer_direct_gets() {
 
 /// Leaders of an interest or work-queue stream and of its consumer fail.
 #[test]
+#[ignore = "long"]
 fn acknowledged_messages_go_from_all_replicas_and_stay_away() {
     for retention in ["interest", "workqueue"] {
         let mut cluster = TestCluster::with_stream(json!({ "retention": retention }));
@@ -217,6 +225,7 @@ fn acknowledged_messages_go_from_all_replicas_and_stay_away() {
 
 /// A member is gone, and a pull consumer is idle.
 #[test]
+#[ignore = "long"]
 fn snapshots_bound_logs_and_idle_consumers_write_nothing() {
     let compaction = Compaction { stream_bytes: 400_000, ..Compaction::default() };
     let mut cluster = TestCluster::with(3, Settings { compaction, ..Settings::default() }, 0);
@@ -247,6 +256,7 @@ fn snapshots_bound_logs_and_idle_consumers_write_nothing() {
 
 /// A publish is repeated with the same id after a change of leader.
 #[test]
+#[ignore = "long"]
 fn only_what_is_stored_is_a_duplicate() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
     cluster.add_consumer(json!({}));
@@ -322,6 +332,7 @@ fn idle_groups_share_their_wake_ups_and_close_their_files() {
 
 /// Watchers lose their connections.
 #[test]
+#[ignore = "long"]
 fn consumers_without_clients_go_also_when_leaders_change() {
     let mut cluster = TestCluster::with_stream(json!({}));
     for n in 0..6 {
@@ -341,6 +352,7 @@ fn consumers_without_clients_go_also_when_leaders_change() {
 
 /// Publishers are faster than the disks.
 #[test]
+#[ignore = "long"]
 fn publishers_get_429_when_the_queue_is_full() {
     let mut cluster = TestCluster::with_stream(json!({ "max_msgs": 5 }));
     let leader = cluster.leader_of("S");

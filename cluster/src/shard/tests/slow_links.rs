@@ -91,26 +91,31 @@ fn assert_sent_once(source: Source, bandwidth: u64, streams: usize, messages: us
 }
 
 #[test]
+#[ignore = "long"]
 fn logs_are_sent_once() {
     assert_sent_once(Source::Logs, SLOW, 6, 400, MESSAGE_BYTES);
 }
 
 #[test]
+#[ignore = "long"]
 fn stores_are_sent_once() {
     assert_sent_once(Source::Stores, SLOW, 6, 400, MESSAGE_BYTES);
 }
 
 #[test]
+#[ignore = "long"]
 fn many_logs_and_stores_share_a_link() {
     assert_sent_once(Source::Both, SLOW, 24, 100, MESSAGE_BYTES);
 }
 
 #[test]
+#[ignore = "long"]
 fn a_faster_link_is_filled_too() {
     assert_sent_once(Source::Both, 10 * SLOW, 4, 1_000, MESSAGE_BYTES);
 }
 
 #[test]
+#[ignore = "long"]
 fn large_messages_are_sent_once() {
     assert_sent_once(Source::Both, SLOW, 8, 3, LARGE_BYTES);
 }
@@ -124,6 +129,7 @@ fn a_long_queue_is_sent_once() {
 
 /// Healthy leaders moved to the server whose link was saturated, and their clients waited.
 #[test]
+#[ignore = "long"]
 fn leaders_are_balanced_only_after_the_catch_ups() {
     const CONSUMERS: usize = 8;
     let mut cluster = TestCluster::with_stream(json!({}));

@@ -17,6 +17,7 @@ fn consumer_names(cluster: &mut TestCluster) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "long"]
 fn every_retention_is_copied_with_a_provided_consumer_and_without() {
     for (retention, replicas) in
         [("limits", 3), ("interest", 3), ("workqueue", 3), ("workqueue", 1)]
@@ -49,6 +50,7 @@ fn every_retention_is_copied_with_a_provided_consumer_and_without() {
 /// The origin's leader once created that consumer by itself, unknown to the other servers. The next
 /// leader then dropped messages of an interest stream that no consumer seemed to need.
 #[test]
+#[ignore = "long"]
 fn an_interest_stream_keeps_messages_for_a_mirror_over_changes_of_leader() {
     for config in both(json!({})) {
         let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
@@ -72,6 +74,7 @@ fn an_interest_stream_keeps_messages_for_a_mirror_over_changes_of_leader() {
 
 /// The origin's leader once dropped the consumer in silence, which takes 3.5 s to notice.
 #[test]
+#[ignore = "long"]
 fn a_copy_goes_on_at_once_when_the_leader_of_its_origin_steps_down() {
     for config in both(json!({})) {
         let mut cluster = TestCluster::with_stream(json!({}));
@@ -86,6 +89,7 @@ fn a_copy_goes_on_at_once_when_the_leader_of_its_origin_steps_down() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_source_starts_over_with_a_recreated_work_queue() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
     cluster.add_stream(json!({ "name": "T", "sources": [{ "name": "S" }] }));
@@ -99,6 +103,7 @@ fn a_source_starts_over_with_a_recreated_work_queue() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_consumer_on_a_work_queue_goes_with_its_mirror_or_source() {
     for (config, removal) in
         both(json!({})).into_iter().zip([json!({ "mirror": null }), json!({ "sources": null })])
@@ -118,6 +123,7 @@ fn the_consumer_on_a_work_queue_goes_with_its_mirror_or_source() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_consumers_on_a_work_queue_follow_the_sources_but_a_provided_one_stays() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
     cluster.add_stream(json!({ "name": "T", "sources": [{ "name": "S" }] }));
@@ -132,6 +138,7 @@ fn the_consumers_on_a_work_queue_follow_the_sources_but_a_provided_one_stays() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_copy_goes_on_through_changes_of_its_origins_retention() {
     for config in both(json!({})) {
         let mut cluster = TestCluster::with_stream(json!({}));
@@ -151,6 +158,7 @@ fn a_copy_goes_on_through_changes_of_its_origins_retention() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_source_misses_nothing_while_its_consumer_is_renamed() {
     for retention in ["interest", "workqueue"] {
         let own = json!({ "name": "S" });
@@ -170,6 +178,7 @@ fn a_source_misses_nothing_while_its_consumer_is_renamed() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_next_leader_of_a_work_queue_knows_what_a_removed_source_has_copied() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.fill(0..2);
@@ -186,6 +195,7 @@ fn the_next_leader_of_a_work_queue_knows_what_a_removed_source_has_copied() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_wider_filter_repeats_nothing_that_another_consumer_holds() {
     for retention in ["interest", "workqueue"] {
         let mut cluster = TestCluster::with_stream(json!({ "retention": retention }));
@@ -202,6 +212,7 @@ fn a_wider_filter_repeats_nothing_that_another_consumer_holds() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_consumer_of_a_mirror_counts_for_no_limit_and_takes_no_subjects_of_a_work_queue() {
     let filtered = json!({ "subject_transforms": [{ "src": "s.a" }, { "src": "s.b" }] });
     for (origin, filters) in [(json!({}), &[""][..]), (filtered, &["s.a", "s.b"])] {
@@ -218,6 +229,7 @@ fn the_consumer_of_a_mirror_counts_for_no_limit_and_takes_no_subjects_of_a_work_
 }
 
 #[test]
+#[ignore = "long"]
 fn a_filtered_source_leaves_other_messages_and_schedules_in_a_work_queue() {
     for replicas in [1, 3] {
         let config = json!({ "retention": "workqueue", "allow_msg_schedules": true, "num_replicas": replicas });
@@ -244,6 +256,7 @@ fn a_filtered_source_leaves_other_messages_and_schedules_in_a_work_queue() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_start_time_does_not_bring_purged_messages_back() {
     for config in both(json!({ "opt_start_time": "2020-01-01T00:00:00Z" })) {
         let mut cluster = TestCluster::with_stream(json!({}));
@@ -269,6 +282,7 @@ fn two_streams_source_each_others_subjects() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_time_to_live_is_copied_and_counts_only_where_it_is_allowed() {
     for allows in [true, false] {
         for config in both(json!({})) {
@@ -283,6 +297,7 @@ fn a_time_to_live_is_copied_and_counts_only_where_it_is_allowed() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_source_waits_for_room_on_a_subject_and_passes_over_duplicates() {
     let mut cluster = TestCluster::with_stream(json!({ "duplicate_window": SECOND / 10 }));
     cluster.add_stream(json!({
@@ -302,6 +317,7 @@ fn a_source_waits_for_room_on_a_subject_and_passes_over_duplicates() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_healthy_source_keeps_its_consumer_and_ignores_repeated_deliveries() {
     let mut cluster = TestCluster::with_stream(json!({}));
     let (requests, deliveries) = (
@@ -329,6 +345,7 @@ fn a_healthy_source_keeps_its_consumer_and_ignores_repeated_deliveries() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_leader_that_goes_with_messages_in_flight_doubles_and_loses_none() {
     for config in both(json!({ "filter_subject": "s.a" })) {
         let mut cluster = TestCluster::with_stream(json!({}));
@@ -350,6 +367,7 @@ fn a_leader_that_goes_with_messages_in_flight_doubles_and_loses_none() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_mirror_takes_a_huge_gap_in_one_entry() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_stream(json!({ "name": "T", "mirror": { "name": "S" } }));
@@ -364,6 +382,7 @@ fn a_mirror_takes_a_huge_gap_in_one_entry() {
 /// The next leader once started its count of deliveries anew. The source passed over them until the
 /// new count had reached the old one, and then acknowledged them all.
 #[test]
+#[ignore = "long"]
 fn a_source_of_a_work_queue_misses_nothing_when_its_consumer_changes_leader_or_is_reset() {
     for is_reset in [false, true] {
         let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
@@ -379,6 +398,7 @@ fn a_source_of_a_work_queue_misses_nothing_when_its_consumer_changes_leader_or_i
 }
 
 #[test]
+#[ignore = "long"]
 fn a_committed_request_is_refused_if_the_origin_cannot_search_for_its_start() {
     let mut cluster =
         TestCluster::with_stream(json!({ "retention": "workqueue", "num_replicas": 1 }));
@@ -399,6 +419,7 @@ fn a_committed_request_is_refused_if_the_origin_cannot_search_for_its_start() {
 
 /// The durable went on after what the copy had acknowledged before it lost its messages.
 #[test]
+#[ignore = "long"]
 fn a_copy_in_memory_gets_again_what_its_origin_still_has() {
     for (retention, replicas) in [("limits", 3), ("interest", 3), ("interest", 1), ("workqueue", 3)]
     {

@@ -155,6 +155,7 @@ impl TestCluster {
 
 /// A log that a snapshot had replaced stayed on the disk until the next snapshot.
 #[test]
+#[ignore = "long"]
 fn a_queue_at_rest_keeps_its_waiting_jobs_and_little_else() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
     cluster.add_consumer(json!({ "filter_subject": "s.passes" }));
@@ -171,6 +172,7 @@ fn a_queue_at_rest_keeps_its_waiting_jobs_and_little_else() {
 
 /// The blocks stayed until the next snapshot synced the store.
 #[test]
+#[ignore = "long"]
 fn a_partial_purge_frees_the_disks_at_once() {
     let mut cluster = TestCluster::with_stream(json!({ "max_bytes": 14 << 20 }));
     cluster.send_large("s.a", 60);

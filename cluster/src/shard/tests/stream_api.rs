@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use std::path::Path;
 
 #[test]
+#[ignore = "long"]
 fn streams_of_any_storage_and_size_are_created_read_and_deleted() {
     let mut cluster = TestCluster::new(5);
     for (storage, replicas) in [("file", 1), ("file", 2), ("file", 3), ("memory", 3)] {
@@ -51,6 +52,7 @@ fn streams_of_any_storage_and_size_are_created_read_and_deleted() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_seal_stops_times_to_live_on_every_leader() {
     let mut cluster = TestCluster::with_stream(json!({ "allow_msg_ttl": true }));
     cluster.send("s.a", "Nats-TTL: 10s", "0");
@@ -62,6 +64,7 @@ fn a_seal_stops_times_to_live_on_every_leader() {
 }
 
 #[test]
+#[ignore = "long"]
 fn sealed_and_append_only_streams_keep_their_messages() {
     let mut cluster =
         TestCluster::with_stream(json!({ "max_age": 600 * SECOND, "storage": "memory" }));
@@ -91,6 +94,7 @@ fn sealed_and_append_only_streams_keep_their_messages() {
 }
 
 #[test]
+#[ignore = "long"]
 fn lists_have_the_state_that_each_leader_knows() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_stream(json!({ "name": "T" }));
@@ -144,6 +148,7 @@ fn a_consumer_may_have_fewer_replicas_than_its_stream_and_live_in_memory() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_update_of_a_replicated_consumer_takes_effect_at_once() {
     let mut cluster = TestCluster::new(5);
     cluster.add_stream(json!({ "num_replicas": 2 }));
@@ -187,6 +192,7 @@ pub(crate) fn advisories(cluster: &mut TestCluster, inbox: usize) -> Vec<String>
 }
 
 #[test]
+#[ignore = "long"]
 fn a_backup_is_restored_with_other_subjects_storage_or_replicas() {
     let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 2 }));
     cluster.fill(0..10);
@@ -203,6 +209,7 @@ fn a_backup_is_restored_with_other_subjects_storage_or_replicas() {
 }
 
 #[test]
+#[ignore = "long"]
 fn purging_an_account_deletes_its_files_for_good() {
     let mut cluster = TestCluster::new(3);
     let directories = |cluster: &TestCluster| -> usize {

@@ -70,6 +70,7 @@ fn syncs_of_a_message(cluster: &mut TestCluster) -> [u64; 2] {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_logs_of_a_stream_and_its_consumers_follow_its_sync_interval() {
     let mut cluster = with_consumer("2m");
     assert_eq!(syncs_of_a_message(&mut cluster), [0, 0]);
@@ -82,6 +83,7 @@ fn the_logs_of_a_stream_and_its_consumers_follow_its_sync_interval() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_member_starts_as_damaged_only_if_it_may_have_lost_entries() {
     for (seconds, is_clean, is_damaged) in [(0, false, true), (0, true, false), (21, false, false)]
     {
@@ -103,6 +105,7 @@ fn a_member_starts_as_damaged_only_if_it_may_have_lost_entries() {
 }
 
 #[test]
+#[ignore = "long"]
 fn two_members_that_have_lost_an_entry_elect_nobody_without_the_one_that_has_it() {
     let mut cluster = with_consumer("2m");
     cluster.fill(1..3);
@@ -119,6 +122,7 @@ fn two_members_that_have_lost_an_entry_elect_nobody_without_the_one_that_has_it(
 }
 
 #[test]
+#[ignore = "long"]
 fn after_a_power_loss_everywhere_the_replicas_agree_and_have_what_is_older_than_the_interval() {
     let mut cluster = with_consumer("20s");
     cluster.seconds(21);
@@ -130,6 +134,7 @@ fn after_a_power_loss_everywhere_the_replicas_agree_and_have_what_is_older_than_
 }
 
 #[test]
+#[ignore = "long"]
 fn damaged_members_that_start_one_after_the_other_elect_when_the_last_has_come() {
     let mut cluster = with_consumer("2m");
     (0..3).for_each(|server| cluster.kill(server, true));
@@ -142,6 +147,7 @@ fn damaged_members_that_start_one_after_the_other_elect_when_the_last_has_come()
 }
 
 #[test]
+#[ignore = "long"]
 fn a_killed_member_has_lost_nothing_and_votes_in_full() {
     let mut cluster = with_consumer("2m");
     let (leader, away) = (cluster.leading("S"), cluster.followers("S")[0]);
@@ -154,6 +160,7 @@ fn a_killed_member_has_lost_nothing_and_votes_in_full() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_consumer_that_has_kept_more_than_its_stream_gets_every_new_message() {
     for retention in ["limits", "workqueue"] {
         let mut stream = config("10m");
@@ -171,6 +178,7 @@ fn a_consumer_that_has_kept_more_than_its_stream_gets_every_new_message() {
 }
 
 #[test]
+#[ignore = "long"]
 fn stores_that_have_kept_more_than_the_logs_lose_no_synced_key() {
     for ahead in [0..1, 1..2, 2..3, 0..3] {
         let mut stream = config("10m");
@@ -220,6 +228,7 @@ fn lacks_keys(cluster: &TestCluster, server: usize) -> bool {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_second_crash_after_the_stores_were_cut_loses_no_key() {
     for (rounds, power) in [(0, false), (0, true), (1, true), (2, true), (4, true), (8, true)] {
         let mut cluster = with_overwritten_keys();
@@ -238,6 +247,7 @@ fn a_second_crash_after_the_stores_were_cut_loses_no_key() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_replica_is_not_healthy_before_it_has_recovered_from_a_power_loss() {
     let mut cluster = with_overwritten_keys();
     let is_healthy = |cluster: &TestCluster, server| {

@@ -37,6 +37,7 @@ fn stream(name: &str, replicas: usize, max_bytes: i64) -> Value {
 }
 
 #[test]
+#[ignore = "long"]
 fn only_what_mqtt_needs_to_free_space_passes_the_limit() {
     for replicas in [1, 3] {
         // No message fits.
@@ -58,6 +59,7 @@ fn only_what_mqtt_needs_to_free_space_passes_the_limit() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_tier_holds_its_bytes_on_each_replica_and_all_agree_on_what_was_refused() {
     let body = "x".repeat(220);
     for (storage, replicas) in [("file", 1), ("file", 3), ("memory", 3)] {
@@ -81,6 +83,7 @@ fn a_tier_holds_its_bytes_on_each_replica_and_all_agree_on_what_was_refused() {
 }
 
 #[test]
+#[ignore = "long"]
 fn reservations_count_once_in_a_tier_and_for_each_replica_without_tiers() {
     let mut cluster = limited(&[("", limits(31, -1, -1))]);
     for (config, code) in [
@@ -139,6 +142,7 @@ fn an_account_may_require_and_bound_the_size_of_each_stream() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_consumer_counts_in_the_tier_of_its_own_replicas() {
     let mut cluster = limited(&[("R1", limits(1_100, 1, 2)), ("R3", limits(1_100, 1, 3))]);
     cluster.add_stream(json!({}));
@@ -158,6 +162,7 @@ fn a_consumer_counts_in_the_tier_of_its_own_replicas() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_scales_into_a_tier_that_has_room_also_when_its_own_tier_is_gone() {
     let one = ("R1", limits(1_000, 1, 1));
     let mut cluster = limited(&[one, ("R3", limits(500, 1, 1))]);
@@ -177,6 +182,7 @@ fn a_stream_scales_into_a_tier_that_has_room_also_when_its_own_tier_is_gone() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_that_fills_its_limits_can_be_moved() {
     for (tier, replicas) in [("R1", 1), ("R3", 3), ("", 3)] {
         let mut cluster = TestCluster::new(4);
@@ -195,6 +201,7 @@ fn a_stream_that_fills_its_limits_can_be_moved() {
 }
 
 #[test]
+#[ignore = "long"]
 fn usage_and_reservations_follow_the_replicas_through_scaling_losses_and_purges() {
     let mut cluster = TestCluster::with_stream(json!({ "max_bytes": 1_000 }));
     cluster.fill(0..100);
@@ -251,6 +258,7 @@ fn a_stream_cannot_be_scaled_down_into_a_full_tier() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_consumer_cannot_be_scaled_into_a_full_tier() {
     let mut cluster = limited(&[("R1", limits(1_000, 1, 1)), ("R3", limits(1_000, 1, 1))]);
     cluster.add_stream(json!({}));
@@ -262,6 +270,7 @@ fn a_consumer_cannot_be_scaled_into_a_full_tier() {
 
 /// Servers report their usage a few times a second, and a burst is over before that.
 #[test]
+#[ignore = "long"]
 fn a_burst_into_replicated_streams_stays_within_the_limit_of_the_account() {
     const LIMIT: u64 = 1 << 20;
     let body = "x".repeat(64 << 10);

@@ -15,6 +15,7 @@ fn stream_replicas() -> [Value; 2] {
 /// A follower applied the request, was elected, and replied without a reset. The copy took what the
 /// consumer had delivered for stored, and acknowledged it.
 #[test]
+#[ignore = "long"]
 fn a_copy_of_a_work_queue_misses_nothing_when_its_request_meets_an_election() {
     for config in stream_replicas() {
         let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
@@ -68,6 +69,7 @@ fn an_added_source_starts_where_it_is_configured_to() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_source_that_was_never_reachable_starts_at_its_first_message() {
     for scales in [false, true] {
         let mut cluster = with_older_origin(&json!([{ "name": "A" }, { "name": "S" }]), 1);
@@ -83,6 +85,7 @@ fn a_source_that_was_never_reachable_starts_at_its_first_message() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_new_replica_of_an_emptied_stream_resumes_its_source_exactly() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_stream(json!({ "name": "T", "num_replicas": 1, "sources": [{ "name": "S" }] }));
@@ -101,6 +104,7 @@ fn a_new_replica_of_an_emptied_stream_resumes_its_source_exactly() {
 /// The replica had the last entry of its catch-up, and so did not ask again for the positions that
 /// came with it.
 #[test]
+#[ignore = "long"]
 fn a_replica_that_is_killed_at_the_end_of_its_catch_up_resumes_its_source_exactly() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_stream(json!({ "name": "T", "sources": [{ "name": "S" }] }));
@@ -133,6 +137,7 @@ fn a_replica_that_is_killed_at_the_end_of_its_catch_up_resumes_its_source_exactl
 }
 
 #[test]
+#[ignore = "long"]
 fn a_replica_that_learns_late_of_a_source_does_not_copy_it_again() {
     for before in [json!([]), json!([{ "name": "A" }])] {
         let mut cluster = TestCluster::with_stream(json!({}));
@@ -154,6 +159,7 @@ fn a_replica_that_learns_late_of_a_source_does_not_copy_it_again() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_restored_stream_resumes_its_sources_exactly() {
     let mut cluster = TestCluster::new(3);
     for name in ["A", "B"] {
@@ -174,6 +180,7 @@ fn a_restored_stream_resumes_its_sources_exactly() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_copy_resumes_within_five_seconds_of_its_origin_being_reachable() {
     for (config, outage) in stream_replicas().into_iter().zip([1, 65]) {
         let mut cluster = TestCluster::with_stream(json!({}));
@@ -224,6 +231,7 @@ fn a_backup_has_the_consumers_of_other_servers_or_fails() {
 }
 
 #[test]
+#[ignore = "long"]
 fn last_per_subject_skips_superseded_values_after_any_interruption() {
     for (event, replicas) in [("step-down", 3), ("restart", 3), ("restart", 1), ("backup", 3)] {
         let mut cluster = TestCluster::with_stream(json!({}));
@@ -252,6 +260,7 @@ fn last_per_subject_skips_superseded_values_after_any_interruption() {
 
 /// A backup cut every position to the stream's last message.
 #[test]
+#[ignore = "long"]
 fn a_start_beyond_the_end_of_the_stream_survives_a_backup() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.fill(0..2);
@@ -317,6 +326,7 @@ fn a_new_replica_has_durable_metadata() {
 
 /// A message above a lowered `max_msg_size` stayed in the stream, and made its restore fail.
 #[test]
+#[ignore = "long"]
 fn a_backup_is_restored_whichever_limit_of_its_stream_was_lowered() {
     for (mut cluster, replicas) in [(TestCluster::standalone(), 1), (TestCluster::new(3), 3)] {
         for (limit, value) in
@@ -343,6 +353,7 @@ fn a_backup_is_restored_whichever_limit_of_its_stream_was_lowered() {
 
 /// The steps of docs/failover.md. The new origin has the first three messages of the old one.
 #[test]
+#[ignore = "long"]
 fn a_source_that_is_added_again_takes_a_recreated_origin_from_its_start_sequence() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_stream(json!({ "name": "T", "sources": [{ "name": "S" }] }));

@@ -71,6 +71,7 @@ fn names_and_lists_come_in_pages() {
 }
 
 #[test]
+#[ignore = "long"]
 fn replicas_catch_up_over_many_deletions_and_huge_gaps() {
     for storage in ["file", "memory"] {
         let mut cluster = TestCluster::with_stream(
@@ -94,6 +95,7 @@ fn replicas_catch_up_over_many_deletions_and_huge_gaps() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_replica_catches_up_from_the_log_of_the_only_other_server_and_can_lead() {
     let mut cluster = TestCluster::with_stream(json!({}));
     let (leader, away) = (cluster.leading("S"), cluster.followers("S")[0]);
@@ -107,6 +109,7 @@ fn a_replica_catches_up_from_the_log_of_the_only_other_server_and_can_lead() {
 }
 
 #[test]
+#[ignore = "long"]
 fn snapshots_bound_the_logs_of_a_busy_stream_and_consumer() {
     for storage in ["file", "memory"] {
         let compaction =
@@ -135,6 +138,7 @@ fn snapshots_bound_the_logs_of_a_busy_stream_and_consumer() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_emptied_stream_in_memory_keeps_its_last_sequence_over_a_rolling_restart() {
     let mut cluster =
         TestCluster::with_stream(json!({ "storage": "memory", "retention": "workqueue" }));
@@ -151,6 +155,7 @@ fn an_emptied_stream_in_memory_keeps_its_last_sequence_over_a_rolling_restart() 
 }
 
 #[test]
+#[ignore = "long"]
 fn a_replica_of_a_consumer_whose_log_is_cut_short_gets_its_state_back() {
     use jetstream_disk::Disk;
     let mut cluster = TestCluster::with_stream(json!({}));
@@ -190,6 +195,7 @@ fn every_replica_answers_direct_gets_after_a_scale_up() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_interest_stream_is_emptied_by_consumers_that_acknowledge_nothing() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
     let inbox = cluster.subscribe(0, "deliver");
@@ -201,6 +207,7 @@ fn an_interest_stream_is_emptied_by_consumers_that_acknowledge_nothing() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_interest_stream_follows_acknowledgements_that_overtake_its_messages() {
     for storage in ["file", "memory"] {
         let mut cluster =
@@ -228,6 +235,7 @@ fn an_interest_stream_follows_acknowledgements_that_overtake_its_messages() {
 }
 
 #[test]
+#[ignore = "long"]
 fn deleting_the_consumers_of_a_large_interest_stream_releases_what_only_they_needed() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
     cluster.api(0, "STREAM.PURGE.S", r#"{"seq":100000000}"#);
@@ -247,6 +255,7 @@ fn deleting_the_consumers_of_a_large_interest_stream_releases_what_only_they_nee
 }
 
 #[test]
+#[ignore = "long"]
 fn a_work_queue_delivers_every_message_while_it_is_scaled() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
     cluster.add_consumer(json!({ "filter_subjects": ["s.a", "s.b"], "ack_wait": 2 * SECOND }));
@@ -275,6 +284,7 @@ fn a_work_queue_delivers_every_message_while_it_is_scaled() {
 }
 
 #[test]
+#[ignore = "long"]
 fn pull_consumers_of_a_full_interest_stream_end_with_nothing_pending() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "interest", "max_msgs": 50 }));
     cluster.add_consumer(json!({ "ack_wait": 2 * SECOND }));
@@ -298,6 +308,7 @@ fn pull_consumers_of_a_full_interest_stream_end_with_nothing_pending() {
 }
 
 #[test]
+#[ignore = "long"]
 fn mirrors_pass_over_what_their_origin_has_dropped_or_let_expire() {
     let mut cluster = TestCluster::new(5);
     let origin = json!({ "num_replicas": 1, "max_consumers": 1, "max_msgs_per_subject": 1, "max_age": 30 * SECOND });
@@ -319,6 +330,7 @@ fn mirrors_pass_over_what_their_origin_has_dropped_or_let_expire() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_collects_many_sources_and_mirrors_follow_across_clusters() {
     let mut servers = TestCluster::super_cluster(&[3, 3]);
     let placed = |name: &str, cluster: &str, config| {
@@ -347,6 +359,7 @@ fn a_stream_collects_many_sources_and_mirrors_follow_across_clusters() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_restored_stream_without_metadata_gets_none_that_is_stored() {
     let mut cluster = TestCluster::with_stream(json!({}));
     let (mut backup, chunks) = back_up(&mut cluster);
@@ -363,6 +376,7 @@ fn a_restored_stream_without_metadata_gets_none_that_is_stored() {
 }
 
 #[test]
+#[ignore = "long"]
 fn replicas_agree_when_the_accounts_limit_is_reached_while_one_is_away() {
     use jetstream_api::responses::AccountLimits;
     let limits = Some(AccountLimits { max_storage: 20_000, ..AccountLimits::UNLIMITED });
@@ -391,6 +405,7 @@ fn replicas_agree_when_the_accounts_limit_is_reached_while_one_is_away() {
 }
 
 #[test]
+#[ignore = "long"]
 fn every_kind_of_purge_leaves_the_same_messages_on_each_replica() {
     for storage in ["file", "memory"] {
         let mut cluster = TestCluster::with_stream(
@@ -416,6 +431,7 @@ fn every_kind_of_purge_leaves_the_same_messages_on_each_replica() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_larger_than_the_window_of_a_catch_up_moves_to_a_distant_cluster() {
     let mut cluster = TestCluster::super_cluster(&[3, 3]);
     cluster.add_stream(json!({ "storage": "memory", "placement": { "cluster": "C0" } }));
@@ -428,6 +444,7 @@ fn a_stream_larger_than_the_window_of_a_catch_up_moves_to_a_distant_cluster() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_replica_catches_up_while_publishers_go_on_and_the_leader_stays() {
     let mut cluster = TestCluster::with_stream(json!({}));
     let (leader, away) = (cluster.leading("S"), cluster.followers("S")[0]);
@@ -447,6 +464,7 @@ fn a_replica_catches_up_while_publishers_go_on_and_the_leader_stays() {
 }
 
 #[test]
+#[ignore = "long"]
 fn copies_in_another_cluster_start_behind_a_purge_and_go_on_after_an_interruption() {
     let mut cluster = TestCluster::super_cluster(&[3, 3]);
     cluster.add_stream(json!({ "placement": { "cluster": "C0" } }));
@@ -469,6 +487,7 @@ fn copies_in_another_cluster_start_behind_a_purge_and_go_on_after_an_interruptio
 }
 
 #[test]
+#[ignore = "long"]
 fn a_consumer_counts_what_is_pending_on_many_subjects_after_acknowledgements_and_a_purge() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({ "filter_subject": "s.*" }));

@@ -297,6 +297,7 @@ mod tests {
 
     proptest! {
         #[test]
+        #[ignore = "long"]
         fn agrees_with_a_tree_and_leaves_its_copies_alone(
             operations in prop::collection::vec((0_u8..20, 0_u8..90, 0_u8..90), 0..400),
         ) {

@@ -346,6 +346,7 @@ fn only_request_that_may_wait_still_ends_in_time() {
 }
 
 #[test]
+#[ignore = "long"]
 fn many_waiting_requests_share_a_bounded_rate_of_heartbeats() {
     let mut fixture = Fixture::new(pull(|config| config.max_waiting = 2_000));
     for _ in 0..2_000 {

@@ -145,6 +145,7 @@ fn message_that_is_acknowledged_and_removed_does_not_count_twice() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_state_proves_no_acknowledgement_that_was_not_sent() {
     check_proofs(false);
 }

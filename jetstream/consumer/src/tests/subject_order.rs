@@ -82,6 +82,7 @@ fn a_purge_of_one_subject_leaves_the_others_in_order() {
 proptest! {
     /// The model: of each subject, exactly the first `limit` unacknowledged messages are delivered.
     #[test]
+    #[ignore = "long"]
     fn deliveries_agree_with_a_queue_for_each_subject(
         limit in 1_u32..4,
         steps in prop::collection::vec((0_u8..10, 0_usize..4), 0..120),

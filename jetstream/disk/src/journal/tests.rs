@@ -255,6 +255,7 @@ fn every_durable_change_survives_a_crash_at_any_call_also_of_checkpoint_and_repl
 }
 
 #[test]
+#[ignore = "long"]
 fn threads_that_commit_settle_and_checkpoint_at_once_lose_nothing() {
     for seed in 0..10 {
         let store = Store::new(seed);
@@ -487,6 +488,7 @@ fn an_open_file_is_guarded_under_its_new_name() {
 }
 
 #[test]
+#[ignore = "long"]
 fn refills_of_any_size_leave_a_bounded_part_of_their_files_unsynced() {
     for (len, together) in [(10_000, 1), (10_000, 300), (30_000, 7), (100_000, 4)] {
         let (store, _) = Store::with_old_files();

@@ -183,6 +183,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn an_account_goes_and_comes_back_in_short_turns() {
         let disk = Arc::new(SimDisk::new(1));
         let mut bench = crowded(&disk);

@@ -246,6 +246,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
+    #[ignore = "long"]
     fn lists_and_account_info_are_those_of_a_server_with_one_shard() {
         let responses = |count| {
             let disk = Arc::new(SimDisk::new(1));

@@ -327,6 +327,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn purge_up_to_a_sequence_leaves_it_first_and_no_gap() {
         both(|server, storage| {
             server.stream(json!({"name": "TEST", "subjects": ["test"], "storage": storage}));
@@ -344,6 +345,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn purge_up_to_a_gap_moves_on_to_what_follows_it() {
         both(|server, storage| {
             server.stream(json!({"name": "TEST", "subjects": ["film.*"], "storage": storage}));

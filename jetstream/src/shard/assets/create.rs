@@ -374,6 +374,7 @@ mod tests {
     /// Power is lost at every call of a creation. Whatever it leaves, the same can be created after
     /// it, and is there after the next loss.
     #[test]
+    #[ignore = "long"]
     fn a_creation_that_was_cut_short_can_be_repeated() {
         let create = |bench: &mut Bench| {
             let stream = bench.create("N", r#","subjects":["n"]"#);

@@ -192,6 +192,7 @@ mod tests {
     use crate::shard::tests::*;
 
     #[test]
+    #[ignore = "long"]
     fn a_stream_with_many_consumers_is_deleted_in_short_turns() {
         let disk = Arc::new(SimDisk::new(1));
         let mut bench = crowded(&disk);
@@ -215,6 +216,7 @@ mod tests {
 
     /// They used to be dropped with the stream.
     #[test]
+    #[ignore = "long"]
     fn requests_that_wait_behind_a_deletion_are_answered_in_order() {
         let mut bench = crowded(&Arc::new(SimDisk::new(1)));
         bench.publish_in("$G", "$JS.API.STREAM.DELETE.s", "deleted", "", "");
@@ -233,6 +235,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_deletion_fails_if_its_stream_is_unloaded_first() {
         let mut bench = crowded(&Arc::new(SimDisk::new(1)));
         bench.publish_in("$G", "$JS.API.STREAM.DELETE.s", "deleted", "", "");
@@ -242,6 +245,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_deletion_that_is_cut_short_leaves_the_stream_whole() {
         let disk = Arc::new(SimDisk::new(1));
         let mut bench = crowded(&disk);

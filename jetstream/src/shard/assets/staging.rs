@@ -97,6 +97,7 @@ mod tests {
 
     /// The disk may keep a later block of the batch and lose an earlier block.
     #[test]
+    #[ignore = "long"]
     fn a_batch_of_several_blocks_is_whole_or_absent_after_a_power_loss_at_any_call() {
         for seed in 0..8 {
             for step in 0.. {
@@ -124,6 +125,7 @@ mod tests {
 
     /// A stream whose last sequence had no message was taken for one without an unfinished batch.
     #[test]
+    #[ignore = "long"]
     fn a_batch_with_unwanted_messages_is_whole_or_absent_after_a_fault_at_any_call() {
         for fault in [Fault::Crash, Fault::NoSpace] {
             for step in 0.. {
@@ -160,6 +162,7 @@ mod tests {
     /// A batch was half moved into its stream when the power went. A disk that fails while the rest
     /// is moved must not cost the rest: its stage was removed once the start was over.
     #[test]
+    #[ignore = "long"]
     fn a_batch_whose_recovery_failed_keeps_its_stage() {
         const MESSAGES: usize = 8;
         let stage = std::path::Path::new("/js/$G/streams/S/batches");

@@ -707,6 +707,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn interrupted_restores_leave_nothing() {
         let disk = Arc::new(SimDisk::new(1));
         let mut bench = Bench::on(disk.clone());

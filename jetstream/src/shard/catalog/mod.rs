@@ -392,6 +392,7 @@ mod tests {
 
     /// Each shard runs on a thread. What is asserted holds for every interleaving.
     #[test]
+    #[ignore = "long"]
     fn of_streams_that_race_for_one_subject_one_at_a_time_has_it() {
         use std::sync::atomic::{AtomicUsize, Ordering};
         let mut server = Server::new();

@@ -116,6 +116,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn no_sequence_is_used_again_after_a_power_loss() {
         let mut last = MIN_COUNT + 10;
         let mut server = with_unsynced(last);

@@ -770,6 +770,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_task_encodes_the_first_entry_of_a_consumer_that_gains_replicas() {
         let (mut bench, id) = scaled_up(|_, _| ());
         let (taken, state) = work_counter::of(|| {

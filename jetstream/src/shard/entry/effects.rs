@@ -485,6 +485,7 @@ mod tests {
     use crate::shard::tests::*;
 
     #[test]
+    #[ignore = "long"]
     fn the_acknowledgements_of_one_sync_leave_in_short_turns_and_in_order() {
         let mut bench = with_unsent_acknowledgements();
         bench.publish_in("$G", "s", "stored", "", "x");

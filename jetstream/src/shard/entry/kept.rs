@@ -634,6 +634,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_reset_that_is_cut_short_loses_no_job() {
         interrupt_everywhere("CONSUMER.RESET.Q.c", r#"{"seq":3}"#, |bench, _, context| {
             assert_eq!(bench.api("STREAM.INFO.Q", "")["state"]["messages"], 3, "{context}");

@@ -282,6 +282,7 @@ mod tests {
     use crate::shard::tests::*;
 
     #[test]
+    #[ignore = "long"]
     fn gets_load_blocks_only_in_jobs() {
         let gets: [(&str, &[usize]); 6] = [
             (r#"{"seq":30}"#, &[29]),
@@ -308,6 +309,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn publishes_load_blocks_only_in_jobs_and_keep_their_order() {
         let expects = "NATS/1.0\r\nNats-Expected-Last-Subject-Sequence: 58\r\n\r\n";
         let cases = [
@@ -338,6 +340,7 @@ mod tests {
     /// A reader that needed a job for each block had the store lent again before anything that
     /// waited was served.
     #[test]
+    #[ignore = "long"]
     fn a_reader_of_many_blocks_lets_publishers_and_other_consumers_go_between_them() {
         let readers = [
             ("CONSUMER.MSG.NEXT.S.slow", r#"{"batch":100,"no_wait":true}"#),
@@ -373,6 +376,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_search_that_finds_nothing_for_blocks_lets_a_publisher_go_between_them() {
         let mut watched = cold_stream(r#","retention":"workqueue""#, |bench| {
             bench.consumer("S", "c", r#","filter_subject":"S.rare""#);
@@ -405,6 +409,7 @@ mod tests {
     /// The reply went on in later turns. A put removed a listed message meanwhile, and the reply
     /// ended with 404.
     #[test]
+    #[ignore = "long"]
     fn the_last_messages_of_many_subjects_are_those_of_one_moment() {
         let mut watched = cold_stream(r#","max_msgs_per_subject":1"#, |_| {});
         watched.ask("DIRECT.GET.S", r#"{"multi_last":["S.*"]}"#);

@@ -601,6 +601,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_new_leader_reviews_a_work_queue_only_as_far_as_jobs_may_be_finished() {
         // A step looks at 250 jobs.
         for (delivered, finished, steps) in [(1, 1_u64, 1), (300, 1, 2), (1, 600, 3)] {

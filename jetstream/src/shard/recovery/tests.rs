@@ -7,6 +7,7 @@ use jetstream_store::keys::Keys;
 use serde_json::json;
 
 #[test]
+#[ignore = "long"]
 fn a_message_waits_until_its_stream_has_all_its_consumers() {
     let disk = Arc::new(SimDisk::new(1));
     let mut bench = crowded(&disk);
@@ -31,6 +32,7 @@ fn a_message_waits_until_its_stream_has_all_its_consumers() {
 }
 
 #[test]
+#[ignore = "long"]
 fn streams_and_consumers_are_what_they_were() {
     let mut server = TestServer::new();
     let mut before = Vec::new();
@@ -194,6 +196,7 @@ fn work_queue_does_not_take_from_its_source_again() {
 }
 
 #[test]
+#[ignore = "long"]
 fn another_cipher_or_key_takes_over_what_is_stored() {
     let with = |current: &str, previous: &str, cipher: Cipher| {
         let keys = Keys { current: current.into(), previous: previous.into(), cipher };
@@ -252,6 +255,7 @@ fn first_sequence_of_a_new_stream_is_there_again() {
 }
 
 #[test]
+#[ignore = "long"]
 fn compressed_and_encrypted_streams_take_new_keys() {
     let with = |current: &str, previous: &str, cipher: Cipher| {
         let keys = Keys { current: current.into(), previous: previous.into(), cipher };

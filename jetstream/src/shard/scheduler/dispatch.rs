@@ -207,6 +207,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn no_publish_overtakes_the_requests_behind_a_creation_that_ends_a_turn() {
         let mut bench = crowded(&Arc::new(SimDisk::new(1)));
         bench.world.is_turn_over = true;

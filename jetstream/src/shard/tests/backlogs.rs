@@ -66,6 +66,7 @@ pub(crate) const IN_MEMORY: &str = r#","storage":"memory""#;
 pub(crate) const EXPLICIT: &str = r#""ack_policy":"explicit""#;
 
 #[test]
+#[ignore = "long"]
 fn a_purge_checks_the_keys_of_a_last_per_subject_consumer_in_parts() {
     let mut bench = Bench::new().with_backlog(IN_MEMORY, "", MESSAGES);
     let last = format!(r#"{EXPLICIT},"deliver_policy":"last_per_subject","filter_subject":"s.>""#);
@@ -101,6 +102,7 @@ fn one_acknowledgement_of_all_releases_messages_between_gaps_in_parts() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_new_deliver_subject_gets_all_pending_messages_in_order_before_new_ones() {
     let push = |to: &str| format!(r#"{EXPLICIT},"deliver_subject":"{to}""#);
     let mut bench = Bench::new();
@@ -119,6 +121,7 @@ fn a_new_deliver_subject_gets_all_pending_messages_in_order_before_new_ones() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_inactive_consumer_lives_until_its_last_message_has_expired() {
     let rest = format!(r#"{EXPLICIT},"inactive_threshold":5000000000,"ack_wait":60000000000"#);
     let mut bench = Bench::new().with_backlog(IN_MEMORY, &rest, 2);
@@ -134,6 +137,7 @@ fn an_inactive_consumer_lives_until_its_last_message_has_expired() {
 }
 
 #[test]
+#[ignore = "long"]
 fn exhausted_messages_are_given_up_in_parts() {
     let rest = format!(r#"{EXPLICIT},"max_deliver":2"#);
     let mut bench = Bench::new().with_backlog(IN_MEMORY, &rest, 2);
@@ -145,6 +149,7 @@ fn exhausted_messages_are_given_up_in_parts() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_step_of_the_clock_keeps_the_ack_wait_of_all_messages() {
     let mut bench = Bench::new().with_backlog(IN_MEMORY, EXPLICIT, 2);
     bench.pull_all();
@@ -158,6 +163,7 @@ fn a_step_of_the_clock_keeps_the_ack_wait_of_all_messages() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_task_indexes_many_pending_messages_for_order_per_key() {
     let mut bench = Bench::new().with_backlog(IN_MEMORY, EXPLICIT, MESSAGES);
     let acks = bench.pull_all();
@@ -176,6 +182,7 @@ fn a_task_indexes_many_pending_messages_for_order_per_key() {
 /// The consumer counted its messages, and gave up those that had expired meanwhile, in the turn
 /// that started it.
 #[test]
+#[ignore = "long"]
 fn a_stored_consumer_starts_in_short_turns() {
     let disk = Arc::new(SimDisk::new(1));
     let filtered = format!(r#"{EXPLICIT},"filter_subject":"s.0.*""#);

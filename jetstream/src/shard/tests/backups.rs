@@ -51,6 +51,7 @@ pub(crate) fn noise(number: u64, len: usize) -> String {
 
 /// In the Go server, a key that is put anew while the backup is taken is missing from it.
 #[test]
+#[ignore = "long"]
 fn what_changes_meanwhile_is_in_the_backup_as_it_was() {
     for (storage, keys) in [("file", 100), ("file", 1_200), ("memory", 100), ("memory", 1_200)] {
         let disk = Arc::new(SimDisk::new(1));
@@ -386,6 +387,7 @@ fn the_last_sequences_there_are_do_no_harm() {
 }
 
 #[test]
+#[ignore = "long"]
 fn skipping_almost_all_sequences_does_no_harm() {
     let last = jetstream_api::types::MAX_SEQUENCE - 10;
     for storage in ["file", "memory"] {

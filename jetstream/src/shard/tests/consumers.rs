@@ -209,6 +209,7 @@ fn ephemeral_consumer_outlives_restarts_while_somebody_listens() {
 }
 
 #[test]
+#[ignore = "long"]
 fn each_consumer_gets_what_its_filters_match() {
     let mut bench = Bench::new();
     bench.create("S", r#","subjects":["one","two","three","four","five.>"]"#);

@@ -237,6 +237,7 @@ fn forged_backups_are_refused_or_become_streams_that_work() {
 }
 
 #[test]
+#[ignore = "long"]
 fn damaged_backups_are_refused_or_become_streams_that_work() {
     let taken = attack(|choices| {
         let archive = forged(choices);

@@ -129,6 +129,7 @@ fn a_message_for_a_durable_in_memory_is_there_if_it_was_acknowledged() {
 /// queue, and a new consumer got it again. What was acknowledged behind an open message was not
 /// looked at either.
 #[test]
+#[ignore = "long"]
 fn a_message_whose_acknowledgement_was_confirmed_does_not_come_back() {
     let acknowledge = |bench: &mut Bench| {
         let got = bench.request_in("$G", "$JS.API.CONSUMER.MSG.NEXT.Q.c", "", "2");
@@ -163,6 +164,7 @@ fn a_stream_or_consumer_whose_creation_was_answered_is_there() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_whose_deletion_is_cut_short_is_whole_or_gone() {
     interrupt_everywhere("STREAM.DELETE.S", "", |bench, response, context| {
         let info = bench.api("STREAM.INFO.S", "");

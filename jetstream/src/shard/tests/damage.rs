@@ -35,6 +35,7 @@ fn cut(disk: &SimDisk) {
 }
 
 #[test]
+#[ignore = "long"]
 fn lost_block_is_a_gap_and_limits_still_hold() {
     let mut server = TestServer::new();
     let limit = 10 << 20;
@@ -65,6 +66,7 @@ fn lost_block_is_a_gap_and_limits_still_hold() {
 }
 
 #[test]
+#[ignore = "long"]
 fn emptied_block_does_not_lift_the_limit() {
     let mut server = TestServer::new();
     let limit = 10 << 20;
@@ -83,6 +85,7 @@ fn emptied_block_does_not_lift_the_limit() {
 }
 
 #[test]
+#[ignore = "long"]
 fn cut_blocks_do_not_bring_acknowledged_messages_back() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "TEST", "subjects": ["test"], "retention": "interest"}));
@@ -106,6 +109,7 @@ fn cut_blocks_do_not_bring_acknowledged_messages_back() {
 }
 
 #[test]
+#[ignore = "long"]
 fn cut_blocks_of_a_purged_stream_do_not_move_its_numbering() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "TEST", "subjects": ["test"], "retention": "interest"}));

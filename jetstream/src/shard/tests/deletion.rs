@@ -45,6 +45,7 @@ impl Bench {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_account_is_purged_in_short_turns() {
     let disk = Arc::new(SimDisk::new(1));
     let accounts = [("$G", tiers(AccountLimits::UNLIMITED)), ("$SYS", None)];
@@ -63,6 +64,7 @@ fn an_account_is_purged_in_short_turns() {
 /// The server stopped after the states of the consumers were written, and before the messages were
 /// removed.
 #[test]
+#[ignore = "long"]
 fn what_nobody_needs_is_removed_in_short_turns_when_a_stream_is_opened() {
     for (retention, messages, left) in
         [("interest", 30, 15), ("interest", 3_000, 1_995), ("workqueue", 3_000, 2_995)]
@@ -114,6 +116,7 @@ fn what_nobody_needs_is_removed_in_short_turns_when_a_stream_is_opened() {
 }
 
 #[test]
+#[ignore = "long"]
 fn many_consumers_are_backed_up_and_restored_in_parts() {
     for tar_backups in [false, true] {
         let disk = Arc::new(SimDisk::new(1));

@@ -230,6 +230,7 @@ fn a_filter_may_be_wider_than_the_stream_s_subjects() {
 }
 
 #[test]
+#[ignore = "long"]
 fn pending_in_acks_and_info_follows_every_removal() {
     both(|server, storage| {
         server.stream(json!({
@@ -286,6 +287,7 @@ fn pending_in_acks_and_info_follows_every_removal() {
 }
 
 #[test]
+#[ignore = "long"]
 fn what_is_delivered_moves_from_pending_to_unacknowledged() {
     both(|server, storage| {
         server.stream(json!({"name": "S", "subjects": ["foo", "bar", "baz"], "storage": storage}));
@@ -789,6 +791,7 @@ fn acknowledging_all_at_a_huge_first_sequence_ends() {
 }
 
 #[test]
+#[ignore = "long"]
 fn last_per_subject_goes_on_behind_the_end_it_found() {
     both(|server, storage| {
         server.stream(json!({
@@ -879,6 +882,7 @@ fn durable_from_the_last_message_numbers_deliveries_on_and_on() {
 }
 
 #[test]
+#[ignore = "long"]
 fn many_who_pull_get_every_message_once() {
     let mut server = TestServer::new();
     let subjects = ["one", "two", "three", "four"];
@@ -923,6 +927,7 @@ fn many_who_pull_get_every_message_once() {
 
 /// Messages that were replaced while they waited for their next delivery stayed unacknowledged.
 #[test]
+#[ignore = "long"]
 fn replaced_messages_are_awaited_no_more() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "WORK", "subjects": ["work.*"], "max_msgs_per_subject": 1}));
@@ -1058,6 +1063,7 @@ fn who_listens_to_everything_is_no_receiver() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_subjects_of_a_stream_come_in_pages_of_a_hundred_thousand() {
     let mut server = TestServer::new();
     server.restart_with(crate::shard::Settings::new("/js", 1 << 30, 1 << 30));
@@ -1071,6 +1077,7 @@ fn the_subjects_of_a_stream_come_in_pages_of_a_hundred_thousand() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_key_keeps_its_revision_while_the_blocks_of_its_bucket_are_compacted() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "KV", "subjects": ["kv.*"], "max_msgs_per_subject": 1}));

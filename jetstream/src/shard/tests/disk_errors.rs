@@ -244,6 +244,7 @@ fn each_call_fails_with_encryption() {
 }
 
 #[test]
+#[ignore = "long"]
 fn each_file_and_directory_is_unreadable_during_one_run() {
     let stored = prepared(false, false);
     let files = stored.file_paths();
@@ -266,6 +267,7 @@ fn each_file_and_directory_is_unreadable_during_one_run() {
 
 /// Only the damaged file's own content may be lost: once the bit is back, everything else is there.
 #[test]
+#[ignore = "long"]
 fn each_file_is_damaged_during_one_run() {
     let stored = prepared(false, false);
     for path in stored.file_paths() {

@@ -276,6 +276,7 @@ fn removals_from_a_bucket_at_its_limit_sync_only_in_jobs() {
 /// A subject's first and last block say nothing about the blocks between them, and one turn read
 /// them all.
 #[test]
+#[ignore = "long"]
 fn a_consumer_searches_a_few_blocks_in_each_turn() {
     let mut watched = Watched::new();
     watched.bench.create("S", r#","subjects":["S.*"],"max_bytes":16000000,"max_msg_size":600000"#);
@@ -430,6 +431,7 @@ impl Watched {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_consumer_and_its_acknowledgements_load_blocks_only_in_jobs() {
     let consumer = |bench: &mut Bench| drop(bench.consumer("S", "c", r#","filter_subject":"*.7""#));
     let mut watched = cold_stream(r#","retention":"workqueue""#, consumer);
@@ -450,6 +452,7 @@ fn a_consumer_and_its_acknowledgements_load_blocks_only_in_jobs() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_atomic_batch_loads_blocks_only_in_jobs() {
     let mut watched = cold_stream(r#","allow_atomic":true,"max_msgs_per_subject":2"#, |_| {});
     let members = [
@@ -472,6 +475,7 @@ fn an_atomic_batch_loads_blocks_only_in_jobs() {
 
 /// The permission to load a block was left over from the first one, and used for the second.
 #[test]
+#[ignore = "long"]
 fn an_atomic_batch_loads_one_block_after_the_other_in_jobs() {
     let mut watched = cold_stream(r#","allow_atomic":true,"max_msgs_per_subject":9"#, |_| {});
     watched.check_loads_in_jobs("batch", |watched| {
@@ -488,6 +492,7 @@ fn an_atomic_batch_loads_one_block_after_the_other_in_jobs() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_dead_letter_loads_its_block_in_a_job() {
     let consumer = |bench: &mut Bench| {
         bench.create("D", r#","storage":"memory""#);
@@ -507,6 +512,7 @@ fn a_dead_letter_loads_its_block_in_a_job() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_get_of_one_block_does_not_wait_for_long_tasks() {
     let mut watched = cold_stream(r#","max_msgs_per_subject":2"#, |_| {});
     (0..4).for_each(|_| watched.bench.engine.jobs.spawn_free("$G", ()));
@@ -518,6 +524,7 @@ fn a_get_of_one_block_does_not_wait_for_long_tasks() {
 
 /// A cluster applies entries right after each turn of the engine, and so took the store every time.
 #[test]
+#[ignore = "long"]
 fn a_replica_and_its_consumer_take_turns_at_loading_blocks() {
     const BLOCKS: u64 = 10;
     let mut watched = cold_stream(r#","retention":"workqueue""#, |bench| {
@@ -561,6 +568,7 @@ fn a_replica_and_its_consumer_take_turns_at_loading_blocks() {
 
 /// Each get had the store lent before the maintenance was started, which then gave up.
 #[test]
+#[ignore = "long"]
 fn messages_expire_while_one_get_after_the_other_needs_a_task() {
     const BLOCKS: u64 = 6;
     let config = r#","retention":"workqueue","max_age":10100000000000"#;
@@ -584,6 +592,7 @@ fn messages_expire_while_one_get_after_the_other_needs_a_task() {
 }
 
 #[test]
+#[ignore = "long"]
 fn unfinished_answers_to_gets_are_bounded_and_end_without_a_receiver() {
     let mut bench = Bench::new();
     bench.create("S", r#","allow_direct":true,"storage":"memory""#);
@@ -611,6 +620,7 @@ fn unfinished_answers_to_gets_are_bounded_and_end_without_a_receiver() {
 /// A turn that ended among the readers left the stream before some of them in the queue, and one
 /// took the store again.
 #[test]
+#[ignore = "long"]
 fn a_refused_replica_has_the_store_before_the_next_reader() {
     let mut watched = cold_stream(r#","retention":"workqueue""#, |bench| {
         bench.consumer("S", "a", r#","filter_subject":"*.7""#);
@@ -675,6 +685,7 @@ fn error_of(trace: &mpsc::Receiver<(String, String)>) -> String {
 
 /// The second trace had no outcome, because the store was lent.
 #[test]
+#[ignore = "long"]
 fn traced_messages_wait_for_blocks_in_order_and_keep_their_outcomes() {
     let mut watched = cold_stream(r#","max_msgs_per_subject":2"#, |_| {});
     let mut traces = Vec::new();

@@ -133,6 +133,7 @@ fn deletions_of_consumers_share_a_sync() {
 
 /// The directory of the account was listed for each stream that was deleted.
 #[test]
+#[ignore = "long"]
 fn deleting_a_stream_takes_as_long_beside_many_as_beside_few() {
     let steps_beside = |others: usize| {
         let mut bench = Bench::new();

@@ -75,6 +75,7 @@ fn with_copies(origin: Value) -> TestServer {
 }
 
 #[test]
+#[ignore = "long"]
 fn restarts_and_crashes_of_an_origin_repeat_nothing_and_stop_no_mirror() {
     for retention in ["limits", "interest"] {
         let mut server = with_copies(json!({"retention": retention}));
@@ -92,6 +93,7 @@ fn restarts_and_crashes_of_an_origin_repeat_nothing_and_stop_no_mirror() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_crash_loop_that_outlasts_the_list_repeats_nothing_and_stops_no_mirror() {
     let mut server = with_copies(json!({}));
     let last = MAX_EPOCHS as u64 + 10;
@@ -110,6 +112,7 @@ fn a_crash_loop_that_outlasts_the_list_repeats_nothing_and_stops_no_mirror() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_source_resumes_where_an_older_directory_ends_and_a_mirror_stops() {
     for (retention, restarts) in [("limits", 0), ("limits", 3), ("interest", 0), ("interest", 3)] {
         let mut server = with_copies(json!({"retention": retention}));
@@ -194,6 +197,7 @@ fn a_source_that_has_gone_back_from_a_dropped_message_knows_that_after_a_crash()
 }
 
 #[test]
+#[ignore = "long"]
 fn the_copies_of_a_mirror_notice_that_it_went_back_together_with_its_origin() {
     let mut server = with_copies(json!({}));
     publish(&mut server, 0..3);
@@ -252,6 +256,7 @@ fn an_edited_source_takes_the_jobs_that_reuse_the_sequences_of_its_predecessor()
 }
 
 #[test]
+#[ignore = "long"]
 fn a_damaged_list_repeats_nothing_and_stops_no_mirror() {
     for damaged in ["O", "S", "M"] {
         let mut server = with_copies(json!({}));

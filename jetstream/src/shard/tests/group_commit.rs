@@ -155,6 +155,7 @@ fn a_failed_sync_is_told_to_publishers() {
 }
 
 #[test]
+#[ignore = "long"]
 fn streams_that_several_threads_open_come_back() {
     let disk = Arc::new(SimDisk::new(1));
     let mut bench = Bench::on(disk.clone());
@@ -194,6 +195,7 @@ fn streams_that_several_threads_open_come_back() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_disk_that_does_not_keep_up_ends_the_intake() {
     let mut bench = Bench::new();
     bench.create("S", "");

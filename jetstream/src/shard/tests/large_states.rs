@@ -5,6 +5,7 @@ use serde_json::json;
 
 /// The purge's long token was once scanned twice for each filter: billions of bytes here.
 #[test]
+#[ignore = "long"]
 fn a_purge_with_a_long_token_reaches_consumers_with_many_filters_in_turns() {
     let mut bench = Bench::new();
     turn_budget::sized(&mut bench, "s", "", 1, 1);
@@ -77,6 +78,7 @@ fn every_filter_of_a_request_has_the_same_limits() {
 
 /// Forty consumers with long filters once took 750 MB of an account that may store 64.
 #[test]
+#[ignore = "long"]
 fn the_consumers_of_a_limited_account_have_a_total_weight() {
     let limits = AccountLimits { max_consumers: 100, ..AccountLimits::UNLIMITED };
     let deep: Vec<String> = (0..9).map(|n| format!("s.{n}{}", ".a".repeat(30_000))).collect();
@@ -100,6 +102,7 @@ fn the_consumers_of_a_limited_account_have_a_total_weight() {
 
 /// The allowance of a turn once counted subjects, whatever it cost to match one.
 #[test]
+#[ignore = "long"]
 fn searches_with_costly_filters_or_among_long_subjects_leave_the_turn() {
     let long = "s.".repeat(1_000) + "z";
     let cases = [

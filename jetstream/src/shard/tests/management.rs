@@ -343,6 +343,7 @@ fn account_with_limits_counts_streams_and_consumers() {
 }
 
 #[test]
+#[ignore = "long"]
 fn usage_of_an_account_is_what_its_streams_hold() {
     for (storage, field) in [("memory", "memory"), ("file", "storage")] {
         let limits =
@@ -599,6 +600,7 @@ fn lowered_limits_give_usage_back() {
 }
 
 #[test]
+#[ignore = "long"]
 fn fewer_messages_per_subject_give_usage_back_and_keep_every_subject() {
     both(|server, storage| {
         server.stream(json!({

@@ -32,6 +32,7 @@ fn origin(server: &mut TestServer, stream: &str, sequence: u64) -> (String, u64)
 }
 
 #[test]
+#[ignore = "long"]
 fn mirrors_start_where_they_are_told_to() {
     both(|server, storage| {
         let refused = server.create(json!({
@@ -152,6 +153,7 @@ fn consumers_of_mirrors_and_sources_filter_the_origin_s_subjects() {
 }
 
 #[test]
+#[ignore = "long"]
 fn sources_are_collected_from_where_they_are_told_to_start() {
     both(|server, storage| {
         let refused = server.create(json!({"name": "test", "sources": [{"name": ""}]}));
@@ -225,6 +227,7 @@ fn old_source_headers_tell_where_to_go_on() {
 }
 
 #[test]
+#[ignore = "long"]
 fn full_work_queue_takes_from_its_source_as_room_comes() {
     both(|server, storage| {
         server.stream(json!({"name": "test", "storage": storage}));
@@ -722,6 +725,7 @@ fn origin_used_twice_has_a_consumer_for_each_source() {
 }
 
 #[test]
+#[ignore = "long"]
 fn start_time_is_found_in_a_mirror_with_gaps() {
     both(|server, storage| {
         server.stream(json!({"name": "S", "subjects": ["frame.>"], "storage": storage}));

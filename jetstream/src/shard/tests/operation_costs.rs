@@ -587,11 +587,13 @@ fn check_costs(fields: &Value, consumers: &[Value], tables: &[&[Operation]]) {
 }
 
 #[test]
+#[ignore = "long"]
 fn reads_and_sources_cost_what_they_return() {
     check_costs(&json!({"allow_direct": true}), &[], &[READS, SOURCES]);
 }
 
 #[test]
+#[ignore = "long"]
 fn changes_cost_what_they_change() {
     let bucket =
         json!({"max_msgs_per_subject": 4, "allow_rollup_hdrs": true, "allow_atomic": true});
@@ -600,6 +602,7 @@ fn changes_cost_what_they_change() {
 
 /// Each purge made every consumer count its messages again.
 #[test]
+#[ignore = "long"]
 fn a_purge_beside_a_lagging_consumer_costs_what_it_removes() {
     fn purge(large: &mut Large, request: Value, purged: u64, undelivered: u64) {
         let pending = |it: &mut Large| {
@@ -652,11 +655,13 @@ fn two_rollups_of_a_batch_leave_every_pending_count_right() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_work_queue_costs_what_its_workers_take() {
     check_costs(&json!({"retention": "workqueue"}), &[], &[WORK_QUEUE]);
 }
 
 #[test]
+#[ignore = "long"]
 fn an_interest_stream_costs_what_its_consumers_take() {
     let all = json!({"durable_name": "all", "ack_policy": "explicit"});
     check_costs(&json!({"retention": "interest"}), &[all], &[INTEREST]);

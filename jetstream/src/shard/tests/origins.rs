@@ -58,6 +58,7 @@ fn origins(server: &mut TestServer, stream: &str) -> Vec<u64> {
 /// A stream that sourced another one ignored all messages after that one was made anew, until it
 /// had got as far as the one before.
 #[test]
+#[ignore = "long"]
 fn an_origin_that_is_made_anew_is_taken_from_its_start() {
     for retention in ["limits", "interest", "workqueue"] {
         for is_provided in [false, true] {

@@ -205,6 +205,7 @@ fn a_message_get_returns_the_following_messages_of_its_subject_within_bounds() {
 }
 
 #[test]
+#[ignore = "long"]
 fn batches_are_got_directly_with_what_is_left() {
     both(|server, storage| {
         server.stream(json!({"name": "TEST", "subjects": ["foo.*"], "storage": storage}));
@@ -303,6 +304,7 @@ fn last_messages_of_several_subjects_are_got_directly() {
 }
 
 #[test]
+#[ignore = "long"]
 fn many_last_messages_are_got_in_pages() {
     let settings = Settings { max_pending: 8 << 20, max_memory: 1 << 30, ..settings() };
     let mut server = TestServer::with(settings, &[("$G", tiers(AccountLimits::UNLIMITED))]);

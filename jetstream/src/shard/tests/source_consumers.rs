@@ -33,6 +33,7 @@ fn ask_and_leave(server: &mut TestServer) {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_origin_is_copied_whatever_its_consumer_limits() {
     for retention in ["limits", "interest", "workqueue"] {
         for pending in [-1, 5] {
@@ -106,6 +107,7 @@ fn a_filtered_source_resumes_beside_a_worker() {
 /// After a change to `interest` the copy had no durable. After the change back, its next request
 /// was taken for an update of the durable, and refused.
 #[test]
+#[ignore = "long"]
 fn the_consumer_of_a_copy_follows_the_retention_of_its_origin() {
     for copy in copies() {
         let mut server = with_origin("limits");
@@ -150,6 +152,7 @@ fn a_change_to_interest_keeps_what_a_full_copy_has_refused() {
 
 /// The copy asked again before flow control came, so it acknowledged only every 1,000 messages.
 #[test]
+#[ignore = "long"]
 fn an_origin_releases_what_a_full_copy_has_stored() {
     for (retention, pending) in [("interest", -1), ("workqueue", -1), ("workqueue", 5)] {
         for mut copy in copies() {
@@ -213,6 +216,7 @@ fn a_copy_misses_nothing_if_its_origin_restarts_right_after_a_change_to_interest
 
 /// An origin's name that occurs twice renames the consumer, which was deleted with its backlog.
 #[test]
+#[ignore = "long"]
 fn a_source_keeps_its_backlog_when_others_come_and_go() {
     let own = json!({"name": "O", "filter_subject": "o.a"});
     let far = json!({"name": "O", "external": {"api": "$JS.far.API"}});
@@ -320,6 +324,7 @@ fn with_finished_jobs() -> (TestServer, Value) {
 
 /// Its position went with its filters, so it started over.
 #[test]
+#[ignore = "long"]
 fn an_edited_source_repeats_no_finished_job() {
     let renaming = json!([{"src": "o.a", "dest": "z"}]);
     for (edited, expected) in [

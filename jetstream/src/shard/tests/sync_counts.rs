@@ -29,6 +29,7 @@ fn after_power_loss(bench: Bench, disk: &SimDisk) -> Bench {
 }
 
 #[test]
+#[ignore = "long"]
 fn one_publish_to_each_of_100_streams_takes_one_sync() {
     let (mut bench, disk) = with_queue();
     (0..100).for_each(|n| _ = bench.create(&format!("S{n}"), ""));
@@ -46,6 +47,7 @@ fn one_publish_to_each_of_100_streams_takes_one_sync() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_new_epochs_of_100_restarted_streams_share_the_sync_of_their_messages() {
     let (mut bench, disk) = with_queue();
     (0..100).for_each(|n| _ = bench.create(&format!("S{n}"), ""));

@@ -93,6 +93,7 @@ impl Bench {
 /// could be removed from it but whole streams: the half of a message was in the way, and was taken
 /// for damage.
 #[test]
+#[ignore = "long"]
 fn a_full_volume_takes_small_messages_and_removals_over_restarts() {
     const CAPACITY: u64 = 1 << 20;
     for (reports_room, limit) in [(true, ""), (false, ""), (true, r#","max_msgs_per_subject":50"#)]
@@ -295,6 +296,7 @@ fn streams_go_on_when_a_full_disk_has_room_again() {
 
 /// Nobody may see a part of a batch, also not when the disk had room for a part only.
 #[test]
+#[ignore = "long"]
 fn batches_that_met_a_full_disk_are_stored_whole_or_not_at_all() {
     const MESSAGES: u64 = 40;
     let mut whole = 0;

@@ -99,6 +99,7 @@ fn tars_of_the_go_server_become_the_same_streams_with_or_without_their_index() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_tar_has_the_state_of_its_stream_whatever_was_removed() {
     let limits = [
         "",
@@ -212,6 +213,7 @@ fn a_damaged_record_is_left_out_with_a_warning() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_upload_takes_no_more_than_its_account_has() {
     let (name, large) = block(1..=12, &[0; 100_000]);
     let squeezed = (name.clone(), compress_block(&large).expect("a block"));

@@ -197,6 +197,7 @@ fn configurations_of_consumers_take_short_turns() {
 }
 
 #[test]
+#[ignore = "long"]
 fn requests_take_short_turns() {
     let mut bench = Bench::new();
     sized(&mut bench, "s", "", 3_000, 1_500);
@@ -338,6 +339,7 @@ fn headers_take_short_turns() {
 /// A chunk of some hundred bytes can hold thousands of files, or be followed by gigabytes of
 /// nothing.
 #[test]
+#[ignore = "long"]
 fn archives_are_unpacked_in_short_parts() {
     let packed = |tar: &[u8]| {
         let (mut encoder, mut packed) = (StreamEncoder::default(), Vec::new());
@@ -378,6 +380,7 @@ fn archives_are_unpacked_in_short_parts() {
 
 /// What everyday calls cost a turn does not grow with the stream.
 #[test]
+#[ignore = "long"]
 fn large_streams_take_short_turns() {
     const MAX_STEPS: u64 = 60_000;
     for storage in ["file", "memory"] {
@@ -425,6 +428,7 @@ fn large_streams_take_short_turns() {
 /// What falls due in a store is no work of a turn: blocks that are rewritten, the index file,
 /// messages whose time is over.
 #[test]
+#[ignore = "long"]
 fn upkeep_takes_short_turns() {
     const MAX_STEPS: u64 = 9_000;
     let mut bench = Bench::new();
@@ -442,6 +446,7 @@ fn upkeep_takes_short_turns() {
 
 /// Who leaves a large stream that keeps what is needed, or acknowledges all of it at once.
 #[test]
+#[ignore = "long"]
 fn what_nobody_needs_is_removed_in_short_turns() {
     const MAX_STEPS: u64 = 30_000;
     let mut bench = Bench::new();
@@ -468,6 +473,7 @@ fn what_nobody_needs_is_removed_in_short_turns() {
 
 /// The messages of a batch are checked and stored in steps, and nobody sees a part of them.
 #[test]
+#[ignore = "long"]
 fn batches_take_short_turns() {
     // A batch has files of its own, which are made with its first message.
     for (storage, max_steps) in [("file", 70_000), ("memory", 8_000)] {
@@ -499,6 +505,7 @@ fn batches_take_short_turns() {
 
 /// A publisher may expect something of the last message of many subjects.
 #[test]
+#[ignore = "long"]
 fn the_last_message_of_many_subjects_is_looked_for_beside_the_engine() {
     const MAX_STEPS: u64 = 9_000;
     let mut bench = Bench::new();
@@ -524,6 +531,7 @@ fn the_last_message_of_many_subjects_is_looked_for_beside_the_engine() {
 
 /// What consumers have to deliver is counted anew where they cannot follow.
 #[test]
+#[ignore = "long"]
 fn consumers_are_counted_beside_the_engine() {
     const MAX_STEPS: u64 = 20_000;
     let mut bench = Bench::new();
@@ -561,6 +569,7 @@ fn consumers_are_counted_beside_the_engine() {
 
 /// A stream that keeps only what is needed from now on looks at all its messages.
 #[test]
+#[ignore = "long"]
 fn a_changed_retention_takes_short_turns() {
     const MAX_STEPS: u64 = 30_000;
     let mut bench = Bench::new();
@@ -573,6 +582,7 @@ fn a_changed_retention_takes_short_turns() {
 }
 
 #[test]
+#[ignore = "long"]
 fn searches_among_many_subjects_take_short_turns() {
     const SUBJECTS: usize = 2 * jetstream_store::read_budget::MAX_VISITED;
     for storage in ["memory", "file"] {

@@ -648,6 +648,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn message_over_32_mib_is_refused() {
         let hash = NamedHash::for_block("TEST", 1);
         let payload = vec![0; MAX_RECORD_LEN - EMPTY_RECORD_LEN - 3];

@@ -314,6 +314,7 @@ mod tests {
 
     proptest! {
         #[test]
+        #[ignore = "long"]
         fn behaves_like_an_ordered_map(
             ops in prop::collection::vec(
                 prop_oneof![

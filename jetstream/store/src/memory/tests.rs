@@ -308,6 +308,7 @@ impl Model {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
     #[test]
+    #[ignore = "long"]
     fn behaves_like_a_map_of_subjects(
         limit in 0_i64..4,
         ops in prop::collection::vec(op(), 0..150),

@@ -218,6 +218,7 @@ proptest! {
 }
 
 #[test]
+#[ignore = "long"]
 fn stored_schedules_with_long_patterns_fire_in_parts() {
     let (mut schedules, mut messages) = Default::default();
     let seconds = "*,".repeat(30_000);

@@ -49,6 +49,7 @@ fn insert_and_remove_tell_whether_they_changed_the_set() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_dense_run_is_one_node_per_2048_and_shrinks_to_nothing() {
     let mut set = SequenceSet::new();
     let count = 100 * 2048;
@@ -292,6 +293,7 @@ fn node_count_beyond_the_bytes_is_refused_in_both_versions() {
 }
 
 #[test]
+#[ignore = "long"]
 fn millions_of_random_sequences_take_a_fraction_of_a_hash_set() {
     let mut set = SequenceSet::new();
     let mut mix = 42_u64;
@@ -327,6 +329,7 @@ fn op() -> impl Strategy<Value = Op> {
 
 proptest! {
     #[test]
+    #[ignore = "long"]
     fn behaves_like_an_ordered_set(ops in prop::collection::vec(op(), 0..80)) {
         let mut set = SequenceSet::new();
         let mut model = BTreeSet::new();

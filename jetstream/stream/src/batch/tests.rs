@@ -796,6 +796,7 @@ fn batched_message_for_nobody_is_counted() {
 proptest! {
     /// Whatever is sent in whatever order, a stream holds whole batches, one after the other.
     #[test]
+    #[ignore = "long"]
     fn atomic_batches_are_whole_or_not_there(
         steps in prop::collection::vec((0_usize..3, 1_u64..5, 0_u8..4), 1..60),
     ) {
@@ -844,6 +845,7 @@ proptest! {
 
     /// Whatever is sent, the stream counts what it stores, and acknowledgements never go back.
     #[test]
+    #[ignore = "long"]
     fn fast_batches_acknowledge_no_more_than_was_sent(
         steps in prop::collection::vec((1_u64..12, 0_u8..5, any::<bool>()), 1..60),
     ) {

@@ -126,6 +126,7 @@ fn lose_power_everywhere(
 }
 
 #[test]
+#[ignore = "long"]
 fn acknowledged_messages_survive_power_loss_at_any_call() {
     lose_power_everywhere(
         |stream, told| {
@@ -149,6 +150,7 @@ fn acknowledged_messages_survive_power_loss_at_any_call() {
 }
 
 #[test]
+#[ignore = "long"]
 fn atomic_batch_is_whole_or_absent_after_power_loss_at_any_call() {
     for end in ["1", "eob"] {
         lose_power_everywhere(
@@ -238,6 +240,7 @@ fn counters_of_a_completed_batch_are_counted() {
 }
 
 #[test]
+#[ignore = "long"]
 fn batches_with_one_id_are_each_whole_or_absent_after_power_loss_at_any_call() {
     lose_power_everywhere(
         |stream, _| {

@@ -113,6 +113,7 @@ fn repeated_id_is_answered_with_the_first_sequence_until_the_window_closes() {
 
 /// An account with 20 MB of storage got error 10002 after 164,000 ids.
 #[test]
+#[ignore = "long"]
 fn message_ids_may_exceed_a_small_storage_limit_but_are_bounded() {
     let context = StreamContext::default();
     let memory = context.memory.clone();

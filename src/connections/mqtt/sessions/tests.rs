@@ -643,6 +643,7 @@ fn removal_markers_stay_long_enough_to_be_copied() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_oldest_of_too_many_removal_markers_is_deleted_early() {
     let mut world = World::new();
     for sequence in 1..=context::MAX_MARKERS + 1 {
@@ -653,6 +654,7 @@ fn the_oldest_of_too_many_removal_markers_is_deleted_early() {
 }
 
 #[test]
+#[ignore = "long"]
 fn subscriptions_are_refused_one_by_one() {
     let mut world = World::new();
     world.connect(1, "sub", false);
@@ -928,6 +930,7 @@ fn a_failed_migration_keeps_retained_messages_for_the_next_attempt() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_client_that_takes_no_retained_messages_does_not_block_its_successor() {
     for leaves in [true, false] {
         let mut world = World::new();

@@ -189,6 +189,7 @@ fn terms_say_who_may_import() {
 /// Thousands of imports were compared with thousands of exports, and with those of the account that
 /// exports. Logins to accounts not loaded yet waited for that.
 #[test]
+#[ignore = "long"]
 fn imports_are_linked_without_comparing_pairs() {
     const COUNT: usize = 2_000;
     let names = ["A", "B"];

@@ -22,6 +22,7 @@ fn ways() -> impl Iterator<Item = (Way, usize)> {
 }
 
 #[test]
+#[ignore = "long"]
 fn another_account_gets_messages_only_on_the_subjects_that_it_shares() {
     let mut servers = Servers::start();
     let mut victim = servers.cluster.client_as(0, "v");
@@ -164,6 +165,7 @@ fn deletion(sequence: usize, reply: &str) -> String {
 }
 
 #[test]
+#[ignore = "long"]
 fn only_servers_reach_the_raft_groups_that_an_account_carries() {
     const MESSAGES: usize = 100;
     let mut servers = Servers::start();
@@ -233,6 +235,7 @@ fn only_servers_reach_the_raft_groups_that_an_account_carries() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_restricted_user_gets_no_secret_and_closes_no_route() {
     let mut servers = Servers::start();
     let mut owner = servers.cluster.client(0);

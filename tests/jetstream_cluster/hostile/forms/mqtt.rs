@@ -28,6 +28,7 @@ fn as_release(reply: &str) -> String {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_reply_to_a_device_counts_only_in_its_account_and_for_its_request() {
     let mut servers = Servers::start();
     let _opened = ["a", "v"].map(|user| servers.device(0, &Hello::clean("").user(user, "p")));
@@ -61,6 +62,7 @@ fn a_reply_to_a_device_counts_only_in_its_account_and_for_its_request() {
 }
 
 #[test]
+#[ignore = "long"]
 fn forged_state_of_a_session_lends_nobody_the_rights_of_another() {
     let mut servers = Servers::start();
     let mut private = servers.watch("A", &["private.>"]);

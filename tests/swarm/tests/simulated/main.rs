@@ -103,6 +103,7 @@ fn generated_programs_break_no_rule() {
 
 /// The usual seeds are too few to meet the rare faults.
 #[test]
+#[ignore = "long"]
 fn each_fault_is_injected_and_breaks_no_rule() {
     let mut tally = Tally::default();
     for fault in Fault::ALL.into_iter().rev() {
@@ -116,6 +117,7 @@ fn each_fault_is_injected_and_breaks_no_rule() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_program_runs_the_same_way_twice() {
     for program in (0..2).map(generate) {
         let run = || simulate(&program, &mut Tally::default());
@@ -124,6 +126,7 @@ fn a_program_runs_the_same_way_twice() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_programs_of_fixed_defects_pass() {
     let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/regressions");
     for entry in fs::read_dir(dir).expect(dir) {

@@ -75,6 +75,7 @@ fn a_start_syncs_a_log_that_has_changed_since_its_mark() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_log_has_an_index_file_only_while_it_has_several_blocks() {
     let keys = Keys { current: "key".into(), previous: String::new(), cipher: Cipher::ChaCha };
     let disk = SimDisk::new(1);

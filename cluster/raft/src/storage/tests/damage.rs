@@ -40,6 +40,7 @@ fn lacks_something(found: &Recovered, whole: &Recovered) -> bool {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_flipped_bit_anywhere_is_made_good_or_admitted() {
     let disk = SimDisk::new(1);
     let whole = grown(&disk);

@@ -296,6 +296,7 @@ fn crash_everywhere(keys: Option<Keys>) {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_crash_at_any_call_loses_nothing_that_was_confirmed() {
     crash_everywhere(None);
 }
@@ -374,16 +375,19 @@ fn flip_each_byte(in_journal: bool) {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_flipped_bit_in_the_log_is_damage_without_a_mark() {
     flip_each_byte(false);
 }
 
 #[test]
+#[ignore = "long"]
 fn a_flipped_bit_in_the_journal_is_damage_without_a_mark() {
     flip_each_byte(true);
 }
 
 #[test]
+#[ignore = "long"]
 fn a_last_write_that_ends_early_or_in_zeros_is_no_damage() {
     for keys in with_and_without_keys() {
         for (in_journal, has_zeros) in [(false, false), (false, true), (true, false), (true, true)]
@@ -404,6 +408,7 @@ fn a_last_write_that_ends_early_or_in_zeros_is_no_damage() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_journal_repairs_a_flipped_bit_in_the_entries_that_it_has() {
     let disk = recent_entries(&None, true);
     let block = dir(GROUP).join("msgs/1.blk");

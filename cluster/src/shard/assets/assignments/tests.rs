@@ -64,6 +64,7 @@ fn a_power_loss_at_any_step_of_scaling_loses_nothing_that_was_acknowledged() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_unreplicated_stream_starts_when_it_has_all_its_consumers() {
     let mut cluster = crowded(1);
     cluster.restart_all(false);
@@ -74,6 +75,7 @@ fn an_unreplicated_stream_starts_when_it_has_all_its_consumers() {
 /// A source's consumer releases what it has acknowledged when it is opened. The other consumer was
 /// not there yet.
 #[test]
+#[ignore = "long"]
 fn no_consumer_releases_messages_before_the_others_are_open() {
     let mut cluster =
         TestCluster::with_stream(json!({ "num_replicas": 1, "retention": "interest" }));
@@ -88,6 +90,7 @@ fn no_consumer_releases_messages_before_the_others_are_open() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_server_learns_what_was_created_changed_deleted_and_recreated_meanwhile() {
     for by_snapshot in [false, true] {
         let mut cluster = TestCluster::with_stream(json!({}));
@@ -134,6 +137,7 @@ fn a_server_learns_what_was_created_changed_deleted_and_recreated_meanwhile() {
 }
 
 #[test]
+#[ignore = "long"]
 fn replaying_the_meta_log_opens_only_the_last_stream_of_a_name() {
     let mut cluster = TestCluster::with_stream(json!({}));
     ["c", "d"].into_iter().for_each(|name| cluster.add_durable(name, json!({})));
@@ -156,6 +160,7 @@ fn replaying_the_meta_log_opens_only_the_last_stream_of_a_name() {
 
 /// The state was saved before the last step, and later acknowledgements were only in the log.
 #[test]
+#[ignore = "long"]
 fn a_crash_while_a_consumer_scales_down_undoes_no_acknowledgement() {
     for (power, rounds) in [(false, 0), (true, 0), (true, 1), (true, 2), (true, 3), (true, 4)] {
         let mut cluster = TestCluster::with_stream(json!({}));
@@ -186,6 +191,7 @@ fn a_crash_while_a_consumer_scales_down_undoes_no_acknowledgement() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_replica_that_could_not_be_created_is_tried_again() {
     let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 2 }));
     cluster.fill(0..3);

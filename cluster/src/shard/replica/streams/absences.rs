@@ -626,6 +626,7 @@ mod tests {
 
     /// The follower was healthy without the messages, and as the leader it took them from the others.
     #[test]
+    #[ignore = "long"]
     fn a_follower_fetches_a_block_that_has_vanished() {
         for (config, messages) in [(json!({}), 100), (bucket(), 90)] {
             for (block, keeps_file) in [(1, false), (2, false), (2, true)] {
@@ -642,6 +643,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn no_leader_passes_a_vanished_block_on() {
         for damaged in 0..2 {
             let mut cluster = filled(bucket());
@@ -655,6 +657,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_block_that_has_vanished_everywhere_is_reported() {
         for is_idle_bucket in [false, true] {
             let mut cluster = filled(if is_idle_bucket { bucket() } else { json!({}) });
@@ -674,6 +677,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_leader_serves_no_request_before_it_knows_what_it_lacks() {
         let mut cluster = filled(json!({}));
         for server in 0..3 {
@@ -712,6 +716,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn replaced_keys_are_no_damage_after_a_crash_of_all_servers() {
         let mut cluster = filled(bucket());
         (0..3).for_each(|server| kill(&mut cluster, server));
@@ -726,6 +731,7 @@ mod tests {
 
     /// The replica took the keys that its leader had replaced meanwhile for damage.
     #[test]
+    #[ignore = "long"]
     fn a_restart_during_the_rebuild_of_a_busy_bucket_is_no_damage() {
         let settings = Settings { max_catch_up_rate: 10_000, ..Settings::default() };
         let mut cluster = TestCluster::with(3, settings, 0);

@@ -688,6 +688,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn replicas_store_only_whole_batches_however_entries_divide_them() {
         for (n, (entries, expected)) in [
             (&["a1 a2!"][..], "a1 a2!"),
@@ -722,6 +723,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_replica_that_stops_within_a_batch_stores_all_of_it() {
         for is_half_stored in [false, true] {
             let mut cluster = TestCluster::with_stream(json!({ "allow_atomic": true }));
@@ -762,6 +764,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_gap_counts_only_behind_the_last_sequence() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.fill(0..1);

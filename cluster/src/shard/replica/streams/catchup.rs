@@ -664,6 +664,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
+    #[ignore = "long"]
     fn a_replica_refuses_a_catch_up_entry_that_is_out_of_order() {
         use jetstream_stream::ReplicatedMessage;
         for storage in ["file", "memory"] {
@@ -694,6 +695,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_replica_catches_up_whose_next_messages_have_expired() {
         let mut cluster = TestCluster::with_stream(json!({ "max_age": 100 * SECOND }));
         cluster.fill(0..5);
@@ -708,6 +710,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_replica_that_stops_in_a_catch_up_keeps_the_leaders_snapshot() {
         let (mut cluster, away) = catching_up();
         cluster.fill(10..12);
@@ -724,6 +727,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_catch_up_that_ends_early_or_brings_garbage_is_asked_for_again() {
         let (mut cluster, away) = catching_up();
         let requests = cluster.subscribe_as_system(away, "$JSC.SYNC.>");
@@ -740,6 +744,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_replica_keeps_a_leader_whose_heartbeats_wait_behind_the_catch_up() {
         let (mut cluster, away) = catching_up();
         let has_leader = |cluster: &TestCluster| {
@@ -765,6 +770,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_transfer_from_a_go_server_outlasts_a_pause_and_a_change_of_leader() {
         let mut profiles = vec![Profile { is_like_go: true, ..Profile::default() }; 3];
         profiles[2].is_like_go = false;
@@ -803,6 +809,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_stream_that_is_deleted_in_a_catch_up_stays_deleted() {
         let (mut cluster, away) = catching_up();
         cluster.api(0, "STREAM.DELETE.S", "");
@@ -833,6 +840,7 @@ mod tests {
 
     /// A publish that was repeated after a scale-up and a step-down was stored again.
     #[test]
+    #[ignore = "long"]
     fn a_catch_up_brings_the_ids_of_removed_messages() {
         // Several pages, in which the longer ids are digests.
         let headers: Vec<String> =

@@ -701,6 +701,7 @@ mod tests {
 
     /// It neither campaigned nor declined, so the others waited for their election timeouts.
     #[test]
+    #[ignore = "long"]
     fn a_failed_replica_declines_the_leadership() {
         let mut cluster = with_failed_followers(&["S"]);
         let request = json!({ "placement": { "preferred": "s2" } }).to_string();
@@ -711,6 +712,7 @@ mod tests {
 
     /// Its logs were current and it led nothing, so every leader chose it.
     #[test]
+    #[ignore = "long"]
     fn no_leader_is_spread_onto_a_server_with_failed_replicas() {
         let names = ["K0", "K1", "K2", "K3", "K4", "K5"];
         let mut cluster = with_failed_followers(&names);

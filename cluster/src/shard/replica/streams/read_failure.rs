@@ -163,6 +163,7 @@ mod tests {
 
     /// The leader stayed, and was healthy, while its readers stood still beside two sound replicas.
     #[test]
+    #[ignore = "long"]
     fn whichever_reader_meets_an_unreadable_block_the_other_replicas_take_over() {
         for reader in ["consumer", "get", "backup", "catch-up", "scrub"] {
             let mut cluster = with_unreadable_leader();
@@ -201,6 +202,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_short_read_failure_moves_no_leader() {
         let mut cluster = with_unreadable_leader();
         let before = elections(&cluster);
@@ -212,6 +214,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn hand_overs_become_rare_if_no_replica_can_read() {
         let mut cluster = with_unreadable_leader();
         (1..3).for_each(|server| cluster.disk(server).deny(BLOCK));

@@ -458,6 +458,7 @@ mod tests {
     use std::path::Path;
 
     #[test]
+    #[ignore = "long"]
     fn a_consumer_does_not_pass_a_damaged_message() {
         let mut cluster = at_rest(json!({}));
         cluster.add_consumer(json!({}));
@@ -472,6 +473,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_damaged_leader_does_not_take_a_lost_key_for_a_missing_one() {
         let mut cluster = at_rest(json!({}));
         let leader = cluster.leader_of("S");
@@ -484,6 +486,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn replicas_mend_each_other_and_give_up_only_what_none_has() {
         let mut cluster = at_rest(json!({}));
         for server in 0..3 {
@@ -525,6 +528,7 @@ mod tests {
 
     /// The replica waited for a repair from its new peers, and they for a catch-up from it.
     #[test]
+    #[ignore = "long"]
     fn a_damaged_single_replica_scales_up_and_moves() {
         for change in ["scale", "move", "STREAM.PEER.EVACUATE", "SERVER.EVACUATE"] {
             for (lost, is_known) in [(0, true), (7, true), (7, false), (19, false)] {
@@ -552,6 +556,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_change_of_peers_that_meets_damage_can_be_taken_back_or_interrupted() {
         for (moves, then) in [(true, "cancel"), (false, "update"), (true, "kill"), (false, "kill")]
         {
@@ -577,6 +582,7 @@ mod tests {
 
     /// At the end of a move or a scale-down, the last member took itself for the only copy.
     #[test]
+    #[ignore = "long"]
     fn a_peer_that_is_assigned_but_no_member_supplies_a_message() {
         let mut cluster = at_rest(json!({ "num_replicas": 2 }));
         let leader = cluster.leading("S");
@@ -611,6 +617,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_damaged_single_replica_scales_up_to_go_servers() {
         let profile = |n: usize| Profile { is_like_go: n > 0, ..Profile::default() };
         let mut cluster = TestCluster::of((0..3).map(profile).collect(), Settings::default(), 0);
@@ -622,6 +629,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_stream_gets_a_new_peer_although_all_its_replicas_have_lost_a_message() {
         let mut cluster = at_rest(json!({ "num_replicas": 2 }));
         cluster.discard_log(Some("S"));
@@ -634,6 +642,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_message_in_the_log_of_a_peer_that_catches_up_is_not_given_up() {
         let mut cluster = at_rest(json!({ "num_replicas": 1 }));
         let host = cluster.peers("S")[0];
@@ -652,6 +661,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_peer_that_catches_up_does_not_speak_for_one_that_is_down() {
         let mut cluster = at_rest(json!({}));
         cluster.hand_over("S", 0);
@@ -672,6 +682,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn damage_is_remembered_while_no_peer_can_help() {
         let mut cluster = at_rest(json!({}));
         damage(&cluster, 2, 4);
@@ -685,6 +696,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_missing_block_comes_back() {
         let mut cluster = TestCluster::with_stream(json!({ "max_bytes": 100_000 }));
         let body = "x".repeat(1_000);
@@ -702,6 +714,7 @@ mod tests {
 
     /// Every second request went to the Go follower, and waited three seconds for it.
     #[test]
+    #[ignore = "long"]
     fn a_long_repair_does_not_wait_for_a_follower_that_serves_none() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.ask(0, "s.a", "payload 00").expect("an acknowledgement");

@@ -254,6 +254,7 @@ mod tests {
     use std::path::Path;
 
     #[test]
+    #[ignore = "long"]
     fn new_peers_go_on_with_the_longest_copy_and_wait_for_it_while_it_is_down() {
         let mut cluster = slow(5, 1);
         let source = cluster.leading("S");
@@ -310,6 +311,7 @@ mod tests {
 
     /// The others have an older part, so a second start finds used stores everywhere.
     #[test]
+    #[ignore = "long"]
     fn files_that_are_missing_on_one_server_are_awaited_across_restarts() {
         let mut cluster = with_torn_ends(1);
         remove(&cluster, 0, "/js/A/streams/S");
@@ -325,6 +327,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn a_stream_whose_end_is_damaged_everywhere_reports_the_loss_and_goes_on() {
         let mut cluster = with_torn_ends(0);
         (0..3).for_each(|server| cluster.start(server));

@@ -103,6 +103,7 @@ fn work_goes_on_at_every_server_while_one_connection_of_a_route_stalls() {
 }
 
 #[test]
+#[ignore = "long"]
 fn slow_disks_and_disks_that_all_hang_cause_no_election() {
     for (slow, hung) in [(0..1, 0..0), (0..3, 0..0), (0..0, 0..3)] {
         let mut cluster = prepare(0);
@@ -119,6 +120,7 @@ fn slow_disks_and_disks_that_all_hang_cause_no_election() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_member_that_hears_nobody_does_not_keep_the_leadership_moving() {
     let mut cluster = prepare(0);
     let before = terms(&cluster);

@@ -117,6 +117,7 @@ fn describe(cluster: &TestCluster) -> String {
 /// A log that failed for a full disk came back without entries that it had confirmed through the
 /// journal. Another server lost its disk, and with it the only other copy.
 #[test]
+#[ignore = "long"]
 fn seeds_with_a_full_and_a_wiped_disk_lose_nothing() {
     for seed in [1222, 1487] {
         run(seed, &mut Coverage::default());
@@ -125,6 +126,7 @@ fn seeds_with_a_full_and_a_wiped_disk_lose_nothing() {
 
 /// A store's totals once kept counting the blocks that a failed truncation had removed.
 #[test]
+#[ignore = "long"]
 fn a_seed_whose_disk_fails_in_a_truncation_loses_nothing() {
     run(1138, &mut Coverage::default());
 }

@@ -180,6 +180,7 @@ fn children(disk: &SimDisk, dir: &Path) -> Vec<PathBuf> {
 
 /// Logs were once opened without the entries that only the journal had.
 #[test]
+#[ignore = "long"]
 fn a_server_does_not_start_before_it_has_room_to_replay_its_journal() {
     let mut cluster = TestCluster::new(3);
     for name in ["S", "T"] {

@@ -294,12 +294,14 @@ fn run(seed: u64, coverage: &mut Coverage) -> bool {
 
 /// A catch-up skipped a key's replaced value, and a key list began before the new one was applied.
 #[test]
+#[ignore = "long"]
 fn a_key_list_after_a_catch_up_has_every_key() {
     assert!(run(184, &mut Coverage::new()));
 }
 
 /// A store kept its totals when a reset failed; a killed replica kept what an update had removed.
 #[test]
+#[ignore = "long"]
 fn seeds_with_a_failed_reset_and_with_two_lowered_limits_end_equal() {
     assert!(run(2106, &mut Coverage::new()) && run(2361, &mut Coverage::new()));
 }

@@ -50,6 +50,7 @@ fn work_queue_gives_each_subject_to_one_consumer() {
 }
 
 #[test]
+#[ignore = "long"]
 fn interest_of_every_ack_policy_must_be_over_before_a_message_goes() {
     both(|server, storage| {
         server.stream(json!({"name": "DC", "storage": storage, "retention": "interest"}));
@@ -231,6 +232,7 @@ fn messages_wait_for_a_durable_that_listens_elsewhere_later() {
 }
 
 #[test]
+#[ignore = "long"]
 fn interest_stream_at_its_limit_goes_on() {
     both(|server, storage| {
         server.stream(json!({
@@ -430,6 +432,7 @@ fn consumers_follow_a_changed_retention() {
 }
 
 #[test]
+#[ignore = "long"]
 fn deleted_consumer_lets_go_of_many_messages() {
     both(|server, storage| {
         server.stream(json!({

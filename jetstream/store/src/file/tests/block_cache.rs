@@ -20,6 +20,7 @@ fn last_message_of_a_wildcard_loads_its_block_only() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_put_reads_no_block_between_the_earlier_values_of_its_key() {
     for reopens in [false, true] {
         let mut rig = Rig::small(4 << 10, |config| {
@@ -248,6 +249,7 @@ fn last_values_are_found_after_blocks_left_memory() {
 }
 
 #[test]
+#[ignore = "long"]
 fn single_records_are_read_without_their_blocks() {
     Rig::each(
         64 << 10,
@@ -408,6 +410,7 @@ fn blocks_are_found_however_unevenly_they_span_sequences() {
 }
 
 #[test]
+#[ignore = "long"]
 fn pending_over_many_blocks_is_exact_and_leaves_none_in_memory_for_good() {
     let mut rig = Rig::small(1024, |config| config.max_msgs_per_subject = 1);
     for number in 1..=500 {
@@ -513,6 +516,7 @@ fn a_flush_does_not_visit_all_earlier_flushes_of_its_block() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_busy_stream_at_its_limit_stops_reading_its_blocks_back_if_it_fits_the_cache() {
     let mut rig = Rig::small(256 << 10, |config| config.max_bytes = 1 << 20);
     rig.cache_bytes = 2 << 20;
@@ -544,6 +548,7 @@ fn the_buffer_of_a_dropped_block_is_kept_until_the_stream_is_idle() {
 
 /// Client libraries give buckets the discard policy `new`.
 #[test]
+#[ignore = "long"]
 fn a_put_does_not_load_the_block_of_its_former_value() {
     for discard in
         [jetstream_api::config::DiscardPolicy::Old, jetstream_api::config::DiscardPolicy::New]

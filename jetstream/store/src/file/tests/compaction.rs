@@ -217,6 +217,7 @@ fn removing_the_first_message_after_compaction_keeps_the_accounts() {
 }
 
 #[test]
+#[ignore = "long"]
 fn compaction_changes_nothing_but_the_space_taken() {
     Rig::each(
         1 << 20,
@@ -543,6 +544,7 @@ fn block_of_tombstones_that_are_needed_is_compacted_once() {
 }
 
 #[test]
+#[ignore = "long"]
 fn removals_in_a_large_block_are_compacted_with_the_next_tick() {
     let mut rig = Rig::new();
     for _ in 0..190 {
@@ -558,6 +560,7 @@ fn removals_in_a_large_block_are_compacted_with_the_next_tick() {
 }
 
 #[test]
+#[ignore = "long"]
 fn blocks_of_tombstones_keep_to_the_block_size_and_go_when_nobody_needs_them() {
     Rig::each(
         256,

@@ -36,6 +36,7 @@ pub(super) fn crash_everywhere(
 }
 
 #[test]
+#[ignore = "long"]
 fn truncate_to_a_skipped_sequence_never_falls_below_it() {
     // The sequence a log is cut at was skipped: no message tells it. The cut takes the skip away,
     // so a tombstone for the sequence has to be durable before.
@@ -59,6 +60,7 @@ fn truncate_to_a_skipped_sequence_never_falls_below_it() {
 }
 
 #[test]
+#[ignore = "long"]
 fn truncate_cut_short_brings_no_removed_message_back() {
     // The tombstones of 4 and 5 stand in blocks that a truncate removes before it cuts the block
     // with their messages.

@@ -127,6 +127,7 @@ fn plain_store_becomes_encrypted() {
 }
 
 #[test]
+#[ignore = "long"]
 fn conversion_survives_a_crash_at_every_call() {
     for (old, new) in [(None, Cipher::ChaCha), (Some(Cipher::ChaCha), Cipher::Aes)] {
         let mut base = match old {

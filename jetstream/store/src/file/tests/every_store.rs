@@ -151,6 +151,7 @@ fn compact_past_the_end_sets_the_next_sequence() {
 }
 
 #[test]
+#[ignore = "long"]
 fn compact_forgets_subjects() {
     on_every_form(conformance::compact_forgets_subjects);
 }
@@ -161,6 +162,7 @@ fn truncate_removes_everything_above() {
 }
 
 #[test]
+#[ignore = "long"]
 fn truncate_to_zero_resets() {
     on_every_form(conformance::truncate_to_zero_resets);
 }
@@ -186,6 +188,7 @@ fn skip_without_interest_dates_the_last_sequence() {
 }
 
 #[test]
+#[ignore = "long"]
 fn next_message_of_a_union_of_filters() {
     on_every_form(conformance::next_message_of_a_union_of_filters);
 }
@@ -272,6 +275,7 @@ fn schedule_is_published_and_rearmed() {
 }
 
 #[test]
+#[ignore = "long"]
 fn replicated_state_tells_all_deletes() {
     on_every_form(conformance::replicated_state_tells_all_deletes);
 }
@@ -287,6 +291,7 @@ fn closed_store_refuses() {
 }
 
 #[test]
+#[ignore = "long"]
 fn read_that_gives_up_changes_no_later_answer() {
     on_every_form(conformance::read_that_gives_up_changes_no_later_answer);
 }

@@ -74,6 +74,7 @@ fn full_disk_is_told_as_such_and_costs_nothing_durable() {
 }
 
 #[test]
+#[ignore = "long"]
 fn what_a_full_disk_refused_is_written_when_there_is_room() {
     let mut stops = 0;
     for room in (0..3000).step_by(70) {
@@ -120,6 +121,7 @@ fn read_errors_are_passed_on_and_not_remembered() {
 }
 
 #[test]
+#[ignore = "long"]
 fn every_single_failing_call_leaves_a_store_that_opens() {
     let mut call = 0;
     loop {

@@ -57,6 +57,7 @@ fn removed(effect: &StoreEffect) -> u64 {
 }
 
 #[test]
+#[ignore = "long"]
 fn purge_of_a_full_disk_cut_short_never_goes_back_behind_the_last_sequence() {
     for messages in [5, 14] {
         crash_everywhere(
@@ -104,6 +105,7 @@ fn emptied_store_frees_its_last_block_on_a_full_disk() {
 }
 
 #[test]
+#[ignore = "long"]
 fn freeing_the_last_block_cut_short_keeps_the_last_sequence_and_revives_nothing() {
     for messages in [1, 3] {
         crash_everywhere(
@@ -120,6 +122,7 @@ fn freeing_the_last_block_cut_short_keeps_the_last_sequence_and_revives_nothing(
 }
 
 #[test]
+#[ignore = "long"]
 fn full_disk_can_be_compacted() {
     crash_everywhere(
         |rig| {
@@ -243,6 +246,7 @@ fn messages_can_be_removed_from_a_full_disk() {
 }
 
 #[test]
+#[ignore = "long"]
 fn removal_from_a_full_disk_cut_short_costs_no_other_message() {
     crash_everywhere(
         |rig| {

@@ -89,6 +89,7 @@ fn check_searches(rig: &mut Rig, subjects: &Subjects, which: &SubjectFilter, sta
 }
 
 #[test]
+#[ignore = "long"]
 fn searches_agree_with_a_scan_while_the_stream_changes() {
     for seed in 0..4 {
         let mut random = TestRandom(seed);
@@ -138,6 +139,7 @@ fn searches_agree_with_a_scan_while_the_stream_changes() {
 }
 
 #[test]
+#[ignore = "long"]
 fn searches_agree_with_a_scan_while_the_last_block_outgrows_its_index() {
     for seed in 0..3 {
         let mut random = TestRandom(seed);
@@ -171,6 +173,7 @@ fn searches_agree_with_a_scan_while_the_last_block_outgrows_its_index() {
 }
 
 #[test]
+#[ignore = "long"]
 fn searches_by_a_wide_filter_agree_with_a_scan() {
     let mut random = TestRandom(5);
     let (mut rig, mut subjects) = mixed(&mut random, None);
@@ -212,6 +215,7 @@ fn a_consumer_does_not_list_the_subjects_of_a_wide_filter_at_the_end_of_each_blo
 }
 
 #[test]
+#[ignore = "long"]
 fn a_search_reads_at_most_the_tail_of_the_last_block() {
     const BLOCK_BYTES: u64 = 2 << 20;
     fn publish(rig: &mut Rig, messages: u64) {
@@ -327,6 +331,7 @@ fn len_without_index(file: &[u8]) -> usize {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_search_has_missing_older_and_corrupt_indexes_written_again() {
     type Edit = fn(&mut Vec<u8>);
     // The name of each case, and whether it is logged.
@@ -377,6 +382,7 @@ fn a_search_has_missing_older_and_corrupt_indexes_written_again() {
 /// If a block took longer than the pause, the next block was due at once, and a replay of twenty
 /// messages ended only when the whole stream was indexed.
 #[test]
+#[ignore = "long"]
 fn clients_get_the_store_between_two_indexes_however_slow_the_disk_is() {
     let mut rig = spread().fork(1);
     for file in rig.files(SUMMARY_SUFFIX) {
@@ -396,6 +402,7 @@ fn clients_get_the_store_between_two_indexes_however_slow_the_disk_is() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_index_does_not_hide_the_loss_of_a_shortened_block() {
     let mut rig = spread();
     let block = rig.read_file("2.blk");
@@ -422,6 +429,7 @@ fn directories_outlast_idle_time_and_go_with_their_blocks() {
 
 /// A read of 16 KiB for each of its messages would cost several times the whole stream.
 #[test]
+#[ignore = "long"]
 fn a_consumer_with_many_matches_reads_the_stream_about_once() {
     let mut rig = Rig::small(512 << 10, |_| {});
     (rig.cache_bytes, rig.summaries_from) = (512 << 10, 0);
@@ -444,6 +452,7 @@ fn a_consumer_with_many_matches_reads_the_stream_about_once() {
 }
 
 #[test]
+#[ignore = "long"]
 fn consumers_with_many_matches_share_the_blocks_of_a_stream_that_fits_the_cache() {
     let mut rig = Rig::small(512 << 10, |_| {});
     rig.summaries_from = 0;
@@ -489,6 +498,7 @@ fn a_reader_that_follows_the_writer_needs_only_the_new_records() {
 }
 
 #[test]
+#[ignore = "long"]
 fn blocks_of_small_messages_with_random_subjects_get_an_index() {
     let mut rig = Rig::small(256 << 10, |_| {});
     (rig.cache_bytes, rig.summaries_from) = (256 << 10, 0);

@@ -42,6 +42,7 @@ fn put(rig: &mut Rig, key: &str) -> u64 {
 
 /// With history or at `max_bytes`, each put loaded the block of that value.
 #[test]
+#[ignore = "long"]
 fn a_put_reads_only_around_the_value_that_it_displaces() {
     for (history, is_full, discard, restarts) in [
         (1_u64, true, DiscardPolicy::New, false),

@@ -50,6 +50,7 @@ fn remove_second_values(rig: &mut Rig) {
 /// A direct get with `multi_last` and `up_to_seq` asks this, and so does a `last_per_subject`
 /// consumer that is restored amid its initial values. Each key once had its own pass.
 #[test]
+#[ignore = "long"]
 fn the_last_values_up_to_a_sequence() {
     for max in [100, KEYS, KEYS + 100] {
         let query = |rig: &mut Rig| {
@@ -61,6 +62,7 @@ fn the_last_values_up_to_a_sequence() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_earlier_value_is_not_remembered_as_the_last() {
     let mut rig = bucket();
     for max in [100, KEYS, KEYS + 10, KEYS + 200] {
@@ -86,6 +88,7 @@ fn a_search_ends_with_its_last_subject_or_at_too_many_results() {
 }
 
 #[test]
+#[ignore = "long"]
 fn keys_whose_last_values_were_removed() {
     check_reads(remove_second_values, |rig| assert_eq!(lasts(rig, 0), Vec::from_iter(1..=KEYS)));
     check_reads(remove_second_values, |rig| {

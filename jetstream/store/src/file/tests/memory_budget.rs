@@ -112,6 +112,7 @@ fn a_store_that_is_opened_under_pressure_keeps_no_block() {
 }
 
 #[test]
+#[ignore = "long"]
 fn directories_are_freed_only_beyond_half_of_the_budget() {
     let mut rig = Rig::small(64 << 10, |_| {});
     (rig.cache_bytes, rig.summaries_from) = (64 << 10, 0);

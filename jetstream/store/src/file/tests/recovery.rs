@@ -43,6 +43,7 @@ fn index_file_is_written_at_stop_and_used() {
 }
 
 #[test]
+#[ignore = "long"]
 fn any_damaged_byte_of_the_index_changes_nothing() {
     let (rig, all) = sample(|_| {});
     let len = rig.read_file("index.db").len();
@@ -208,6 +209,7 @@ fn snapshot_check_counts_damage() {
 }
 
 #[test]
+#[ignore = "long"]
 fn cut_last_block_keeps_whole_records_and_the_last_sequence() {
     let (rig, all) = sample(|_| {});
     let name = rig
@@ -460,6 +462,7 @@ fn compressed_blocks_are_read_and_damage_costs_no_other_block() {
 }
 
 #[test]
+#[ignore = "long"]
 fn random_bytes_in_every_file_do_no_harm() {
     for seed in 0..200 {
         let mut random = TestRandom(seed);
@@ -670,6 +673,7 @@ fn a_byte_limit_explains_a_missing_block_only_if_no_further_message_fits() {
 
 /// Each missing block began another count of the subjects within the one that had found it.
 #[test]
+#[ignore = "long"]
 fn many_missing_blocks_are_found_without_a_stack_frame_for_each() {
     const BLOCKS: u64 = 1_000;
     let mut rig = Rig::small(256, |_| {});

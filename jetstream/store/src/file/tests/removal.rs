@@ -238,6 +238,7 @@ fn compact_to_a_deleted_tail_empties_the_stream() {
 }
 
 #[test]
+#[ignore = "long"]
 fn compact_of_a_large_head_gives_the_space_back() {
     let mut rig = Rig::small(8 << 20, |_| {});
     let payload = "x".repeat(1000);
@@ -368,6 +369,7 @@ fn max_messages_per_subject_keeps_the_newest_of_each() {
 }
 
 #[test]
+#[ignore = "long"]
 fn compaction_gives_space_back_and_changes_nothing() {
     let mut rig = Rig::small(4 << 20, |_| {});
     let payload = "x".repeat(2000);

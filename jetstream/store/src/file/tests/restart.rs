@@ -65,6 +65,7 @@ fn stopping_waits_for_the_disk_in_the_job_alone() {
 }
 
 #[test]
+#[ignore = "long"]
 fn everything_expires_again_and_again_also_around_deletes() {
     Rig::each(256, age(1), |rig| {
         for round in 0..2 {
@@ -107,6 +108,7 @@ fn first_message_behind_an_expired_block_is_dated_when_its_neighbour_was_removed
 }
 
 #[test]
+#[ignore = "long"]
 fn messages_that_expired_while_the_store_was_closed_are_gone() {
     // How many, then after a while how many more; which are removed; what is left at the end.
     type Case = (u64, u64, &'static [u64], (u64, u64, u64));
@@ -226,6 +228,7 @@ fn skipping_many_needs_the_next_sequence_and_is_counted() {
 }
 
 #[test]
+#[ignore = "long"]
 fn skip_behind_a_large_message_is_appended_not_written_over_it() {
     Rig::each(
         0,
@@ -245,6 +248,7 @@ fn skip_behind_a_large_message_is_appended_not_written_over_it() {
 }
 
 #[test]
+#[ignore = "long"]
 fn missing_blocks_at_the_start_the_end_and_between_are_named() {
     Rig::each(
         4096,
@@ -316,6 +320,7 @@ fn block_that_comes_back_beside_its_tombstone_is_removed_again() {
 }
 
 #[test]
+#[ignore = "long"]
 fn index_from_before_a_purge_is_not_believed_after_it() {
     for keeps_first in [true, false] {
         Rig::each(
@@ -521,6 +526,7 @@ fn encrypted_stream_emptied_by_age_goes_on() {
 }
 
 #[test]
+#[ignore = "long"]
 fn purge_of_an_encrypted_stream_cut_short_between_key_and_block_is_undone() {
     Rig::each(
         4 << 10,
@@ -580,6 +586,7 @@ fn files_of_older_servers_and_strangers_leave_the_index_alone() {
 }
 
 #[test]
+#[ignore = "long"]
 fn index_of_very_many_subjects_is_read_back() {
     let mut rig = Rig::new();
     let mut random = TestRandom(11);

@@ -39,6 +39,7 @@ fn a_skip_that_starts_a_block_waits_for_a_sync() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_added_source_has_its_position_before_the_configuration_names_it() {
     for before in [&[][..], &["A"]] {
         crash_everywhere(
@@ -67,6 +68,7 @@ fn freeing_the_last_block_on_a_full_disk_keeps_the_positions() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_purge_keeps_the_positions() {
     crash_everywhere(
         |rig| {
@@ -84,6 +86,7 @@ fn a_purge_keeps_the_positions() {
 /// Replay truncated a work queue's replica behind the stamp of the file, and the next start forgot
 /// all positions.
 #[test]
+#[ignore = "long"]
 fn a_truncation_keeps_the_positions() {
     crash_everywhere(
         |rig| {
@@ -101,6 +104,7 @@ fn a_truncation_keeps_the_positions() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_source_resumes_before_an_unwritten_gap_but_keeps_what_follows_corruption() {
     for (filler, is_indexed, expected) in [(0, false, 1), (0, true, 3), (0xff, false, 3)] {
         for start in [0, 3, 40] {

@@ -68,6 +68,7 @@ impl Rig {
 
 /// Each emptied block stayed whole for its tombstones, and so kept the next one.
 #[test]
+#[ignore = "long"]
 fn jobs_that_pass_behind_waiting_ones_leave_nothing() {
     Rig::each(
         2_000,
@@ -87,6 +88,7 @@ fn jobs_that_pass_behind_waiting_ones_leave_nothing() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_directory_that_has_grown_shrinks_after_a_start() {
     for restart in [Rig::reopen, Rig::lose_index] {
         let mut rig = Rig::small(2_000, |_| {});
@@ -104,6 +106,7 @@ fn a_directory_that_has_grown_shrinks_after_a_start() {
 
 /// The index file does not say which blocks have tombstones, so all of them were kept.
 #[test]
+#[ignore = "long"]
 fn an_object_that_is_deleted_after_a_restart_frees_its_blocks() {
     Rig::each(
         2_000,
@@ -128,6 +131,7 @@ fn an_object_that_is_deleted_after_a_restart_frees_its_blocks() {
 
 /// Only a snapshot syncs a replica's store, and only a sync unlinks files.
 #[test]
+#[ignore = "long"]
 fn a_purge_frees_a_full_disk_without_a_sync_by_the_driver() {
     for (count, len) in [(80, 50_000), (3_500, 1_000)] {
         let mut rig = Rig::small(2 << 20, |_| {});
@@ -165,6 +169,7 @@ fn a_compaction_that_finds_no_room_is_repeated() {
 }
 
 #[test]
+#[ignore = "long"]
 fn compaction_writes_less_than_twice_what_was_appended() {
     type Choice = fn(&mut TestRandom, usize) -> usize;
     let orders: [Choice; 3] =

@@ -58,6 +58,7 @@ fn restart(rig: &mut Rig) {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_bucket_with_scattered_overwrites() {
     // With a byte limit, the replaced values have tombstones.
     for (history, max_bytes) in [(1_u64, -1), (3, -1), (1, 1 << 30)] {
@@ -74,6 +75,7 @@ fn a_bucket_with_scattered_overwrites() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_with_ttls() {
     let check = |rig: &mut Rig| {
         fill(rig, 2, |number| format!("Nats-TTL: {}h", 1 + number / 4 % 2));
@@ -85,6 +87,7 @@ fn a_stream_with_ttls() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_with_schedules() {
     let mut rig = Rig::small(BLOCK_BYTES, |config| config.allow_msg_schedules = true);
     fill(&mut rig, MESSAGES, |number| match number % 8 {
@@ -105,6 +108,7 @@ fn sourced() -> Rig {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_stream_with_sources() {
     let mut rig = sourced();
     assert!(rig.remove(100));
@@ -134,6 +138,7 @@ fn a_stream_that_has_aged_meanwhile() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_queue_with_scattered_acknowledgements_and_what_follows_its_start() {
     let check = |rig: &mut Rig| {
         rig.cache_bytes = 100_000;
@@ -172,6 +177,7 @@ fn a_queue_with_scattered_acknowledgements_and_what_follows_its_start() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_metadata_of_all_messages() {
     let check = |rig: &mut Rig| {
         fill(rig, 2, plain);
@@ -204,6 +210,7 @@ fn size_of_files(rig: &Rig, suffix: &str) -> u64 {
 
 /// The keys are a large part of such a bucket, and each pass of recovery once read them again.
 #[test]
+#[ignore = "long"]
 fn a_bucket_of_small_values_reads_each_summary_once() {
     let mut rig = Rig::small(BLOCK_BYTES, |config| config.max_msgs_per_subject = 1);
     let mut random = TestRandom(1);
@@ -230,6 +237,7 @@ fn a_bucket_of_small_values_reads_each_summary_once() {
 
 /// Tombstones, TTLs, sources and the limit per subject each had all blocks read again.
 #[test]
+#[ignore = "long"]
 fn a_stream_without_summaries_reads_each_block_once() {
     let edit = |config: &mut StreamConfig| {
         add_sources(config);

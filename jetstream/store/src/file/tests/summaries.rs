@@ -134,6 +134,7 @@ fn filled() -> Rig {
 }
 
 #[test]
+#[ignore = "long"]
 fn neither_a_start_nor_a_truncation_reads_the_closed_blocks() {
     for max_bytes in [-1, 3_200_000] {
         let check = |rig: &mut Rig| {
@@ -211,6 +212,7 @@ fn blocks_of_another_server_are_summed_up_slowly_once_the_stream_changes() {
 }
 
 #[test]
+#[ignore = "long"]
 fn no_crash_in_a_change_of_blocks_leaves_a_false_summary() {
     type Change = fn(&mut FileStore, Timestamp) -> StoreResult<()>;
     let changes: [(&str, Change); 6] = [
@@ -266,6 +268,7 @@ fn a_summary_that_is_damaged_or_of_other_content_is_not_used() {
 }
 
 #[test]
+#[ignore = "long"]
 fn no_forged_summary_breaks_the_invariants_of_a_store() {
     let origin = filled();
     let head = origin.summary_part(2, Part::Head).unwrap();
@@ -282,6 +285,7 @@ fn no_forged_summary_breaks_the_invariants_of_a_store() {
 }
 
 #[test]
+#[ignore = "long"]
 fn no_damaged_or_forged_table_changes_what_a_tombstone_removes() {
     let mut origin = with_tombstone();
     let expected = (origin.state(), origin.all());
@@ -308,6 +312,7 @@ fn no_damaged_or_forged_table_changes_what_a_tombstone_removes() {
 /// Mutates a summary that has a tombstone, and gives it a correct checksum. `SUMMARY_MUTATIONS` sets
 /// how often.
 #[test]
+#[ignore = "long"]
 fn no_mutated_summary_makes_a_store_fail_or_serve_what_was_not_stored() {
     let rounds = std::env::var("SUMMARY_MUTATIONS").map_or(2_000, |text| text.parse().unwrap());
     let stored = filled().all();
@@ -441,6 +446,7 @@ fn with_tombstone() -> Rig {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_replica_knows_what_a_shortened_or_missing_block_had_after_any_crash_in_its_recovery() {
     let mut origin = with_tombstone();
     origin.config.num_replicas = 3;
@@ -524,6 +530,7 @@ fn bucket_with_distant_versions(history: i64) -> Rig {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_start_reads_no_blocks_between_the_values_of_a_key() {
     for hundreds in [1, 11] {
         let mut rig = bucket_with_distant_versions(1);
@@ -541,6 +548,7 @@ fn a_start_reads_no_blocks_between_the_values_of_a_key() {
 }
 
 #[test]
+#[ignore = "long"]
 fn puts_do_not_read_the_blocks_between_the_versions_of_their_keys() {
     for has_summaries in [true, false] {
         let mut rig = bucket_with_distant_versions(2);
@@ -561,6 +569,7 @@ fn puts_do_not_read_the_blocks_between_the_versions_of_their_keys() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_start_reads_no_whole_block_for_a_removed_message() {
     // Eight blocks of 260 messages, and a last one.
     let mut rig = Rig::small(1 << 20, |_| {});
@@ -602,6 +611,7 @@ fn a_summary_that_could_not_be_written_is_tried_again() {
 }
 
 #[test]
+#[ignore = "long"]
 fn summaries_leave_a_nearly_full_disk_to_messages() {
     let mut rig = Rig::small(1_200_000, |_| {});
     rig.summaries_from = 0;
