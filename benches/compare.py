@@ -281,8 +281,8 @@ def main():
     target = pathlib.Path(os.environ.get("CARGO_TARGET_DIR", HERE.parent / "target")).resolve()
     for option, package in (("ours", "nats-server"), ("loadgen", "loadgen")):
         if not getattr(options, option):
-            output(["cargo", "build", "--profile", "dist", "--package", package, "--target-dir", target])
-            setattr(options, option, target / "dist" / package)
+            output(["cargo", "build", "--release", "--package", package, "--target-dir", target])
+            setattr(options, option, target / "release" / package)
     options.dynamic = options.dynamic or options.ours
 
     sync, groups = [sync_milliseconds()], []

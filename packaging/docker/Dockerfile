@@ -13,7 +13,7 @@ RUN apt-get update \
 WORKDIR /src
 COPY . .
 ARG GIT_COMMIT=
-RUN NATS_SERVER_GIT_COMMIT=$GIT_COMMIT cargo build --locked --profile dist --features console --bin nats-server
+RUN NATS_SERVER_GIT_COMMIT=$GIT_COMMIT cargo build --locked --release --features console --bin nats-server
 
 FROM debian:bookworm-slim@sha256:abd67ffcfa541b485a3dff59865ab629aa048a6c613e639d36e7456b0b229241
 # Debian withdraws superseded versions of these packages, so they cannot be pinned.
@@ -21,7 +21,7 @@ FROM debian:bookworm-slim@sha256:abd67ffcfa541b485a3dff59865ab629aa048a6c613e639
 RUN apt-get update \
  && apt-get install --no-install-recommends -y ca-certificates tzdata \
  && rm -rf /var/lib/apt/lists/*
-COPY --from=build /src/target/dist/nats-server /usr/local/bin/nats-server
+COPY --from=build /src/target/release/nats-server /usr/local/bin/nats-server
 COPY LICENSE NOTICE /usr/share/doc/nats-server-rs/
 COPY packaging/docker/nats-server.conf /etc/nats/nats-server.conf
 COPY packaging/docker/docker-entrypoint.sh /usr/local/bin/docker-entrypoint.sh
