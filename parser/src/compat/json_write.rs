@@ -16,12 +16,7 @@ use serde_json::ser::{CompactFormatter, Formatter, PrettyFormatter};
 /// # Errors
 /// When the value's own serialisation fails.
 pub fn to_vec<T: Serialize + ?Sized>(value: &T) -> serde_json::Result<Vec<u8>> {
-    let mut out = Vec::with_capacity(256);
-    value.serialize(&mut serde_json::Serializer::with_formatter(
-        &mut out,
-        Escaping(CompactFormatter),
-    ))?;
-    Ok(out)
+    to_vec_within(value, usize::MAX)
 }
 
 /// Like [`to_vec`], but stops as soon as the text exceeds `max_bytes`.
@@ -32,12 +27,7 @@ pub fn to_vec_within<T: Serialize + ?Sized>(
     value: &T,
     max_bytes: usize,
 ) -> serde_json::Result<Vec<u8>> {
-    let mut out = BoundedBuffer { bytes: Vec::with_capacity(256), max_bytes };
-    value.serialize(&mut serde_json::Serializer::with_formatter(
-        &mut out,
-        Escaping(CompactFormatter),
-    ))?;
-    Ok(out.bytes)
+    serialize(value, BoundedBuffer { bytes: Vec::with_capacity(256), max_bytes }, None)
 }
 
 /// Serialises with `indent` (blanks) per level and no newline at the end.
@@ -48,10 +38,19 @@ pub fn to_vec_indented<T: Serialize + ?Sized>(
     value: &T,
     indent: &str,
 ) -> serde_json::Result<Vec<u8>> {
-    let mut out = Vec::with_capacity(1024);
-    let formatter = Escaping(PrettyFormatter::with_indent(indent.as_bytes()));
-    value.serialize(&mut serde_json::Serializer::with_formatter(&mut out, formatter))?;
-    Ok(out)
+    let out = BoundedBuffer { bytes: Vec::with_capacity(1024), max_bytes: usize::MAX };
+    serialize(value, out, Some(PrettyFormatter::with_indent(indent.as_bytes())))
+}
+
+/// All layouts use one type of serializer, so that each document is compiled once.
+fn serialize<T: Serialize + ?Sized>(
+    value: &T,
+    out: BoundedBuffer,
+    indentation: Option<PrettyFormatter>,
+) -> serde_json::Result<Vec<u8>> {
+    let mut serializer = serde_json::Serializer::with_formatter(out, GoFormatter { indentation });
+    value.serialize(&mut serializer)?;
+    Ok(serializer.into_inner().bytes)
 }
 
 struct BoundedBuffer {
@@ -74,10 +73,12 @@ impl io::Write for BoundedBuffer {
     }
 }
 
-/// Adds the Go server's choices for strings and numbers to a layout.
-struct Escaping<F>(F);
+/// Writes strings and numbers as the Go server does, with or without indentation.
+struct GoFormatter<'a> {
+    indentation: Option<PrettyFormatter<'a>>,
+}
 
-/// Hands the layout's events to the inner formatter.
+/// Hands the layout's events to serde_json's formatters.
 macro_rules! delegate {
     ($($name:ident($($argument:ident: $kind:ty),*)),* $(,)?) => {
         $(
@@ -86,13 +87,16 @@ macro_rules! delegate {
                 out: &mut W
                 $(, $argument: $kind)*
             ) -> io::Result<()> {
-                self.0.$name(out $(, $argument)*)
+                match &mut self.indentation {
+                    Some(pretty) => pretty.$name(out $(, $argument)*),
+                    None => CompactFormatter.$name(out $(, $argument)*),
+                }
             }
         )*
     };
 }
 
-impl<F: Formatter> Formatter for Escaping<F> {
+impl Formatter for GoFormatter<'_> {
     delegate!(
         begin_array(),
         end_array(),
