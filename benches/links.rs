@@ -12,15 +12,16 @@
 
 mod support;
 
+use rig::reserved_address;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::thread;
 use std::time::{Duration, Instant};
-use support::{Fallible, Server, free_address};
+use support::{Fallible, Server};
 
 /// Two servers that are connected in that way. Behind a `+` stands the mode of compression.
 fn pair(way: &str) -> Fallible<[Server; 2]> {
-    let (first, second) = (free_address()?, free_address()?);
+    let (first, second) = (reserved_address(), reserved_address());
     let (way, mode) = way.split_once('+').unwrap_or((way, "off"));
     let cluster = |at| format!("name: C, listen: \"{at}\", compression: {mode}");
     let configs = match way {
@@ -189,7 +190,7 @@ fn longest_wait(server: &Server, work: impl FnOnce() -> Fallible<()> + Send) -> 
 
 /// How long a new server takes to hear of all subscriptions.
 fn interest(count: usize) -> Fallible<String> {
-    let at = free_address()?;
+    let at = reserved_address();
     let first = Server::without_jetstream(&format!(
         "cluster {{ name: C, listen: \"{at}\", pool_size: 1 }}"
     ))?;
@@ -203,7 +204,7 @@ fn interest(count: usize) -> Fallible<String> {
     let before = first.cpu();
     let config = format!(
         "cluster {{ name: C, listen: \"{}\", pool_size: 1, routes: [\"nats://{at}\"] }}",
-        free_address()?
+        reserved_address()
     );
     let begun = Instant::now();
     let mut second = None;
@@ -233,7 +234,7 @@ fn interest(count: usize) -> Fallible<String> {
 
 /// The memory of leafnodes that do nothing, and their CPU time.
 fn leafnodes(count: usize) -> Fallible<String> {
-    let at = free_address()?;
+    let at = reserved_address();
     let mut hub = Server::without_jetstream(&format!("leafnodes {{ listen: \"{at}\" }}"))?;
     // The port for clients is opened first.
     hub.wait_for_listener(at)?;

@@ -11,6 +11,7 @@
 mod support;
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use rig::reserved_address;
 use socket2::{Domain, Socket, Type};
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
@@ -18,7 +19,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
-use support::{Fallible, Server, free_address};
+use support::{Fallible, Server};
 
 /// Devices that connect at the same time.
 const MAX_CONNECTING: usize = 100;
@@ -30,7 +31,7 @@ const IDLE_FOR: Duration = Duration::from_secs(25);
 
 /// Starts a server whose `address` is its MQTT port.
 fn start(dir: &Path) -> Fallible<Server> {
-    let address = free_address()?;
+    let address = reserved_address();
     let config = format!(
         "server_name: bench\nlisten: \"127.0.0.1:-1\"\nmqtt {{ listen: \"{address}\" }}\n\
          jetstream {{ store_dir: {dir:?} }}\n"

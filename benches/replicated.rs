@@ -12,8 +12,9 @@ use std::net::{SocketAddr, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use rig::reserved_address;
 use serde_json::Value;
-use support::{Client, Fallible, Server, free_address, stream};
+use support::{Client, Fallible, Server, stream};
 use tempfile::TempDir;
 
 const PAYLOAD_BYTES: usize = 128;
@@ -36,7 +37,8 @@ struct Place {
 impl Cluster {
     fn start() -> Fallible<Cluster> {
         let place = |_| {
-            let (clients, routes, monitoring) = (free_address()?, free_address()?, free_address()?);
+            let (clients, routes, monitoring) =
+                (reserved_address(), reserved_address(), reserved_address());
             Ok(Place { dir: tempfile::tempdir()?, clients, routes, monitoring })
         };
         let places = (0..3).map(place).collect::<Fallible<_>>()?;

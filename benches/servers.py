@@ -10,11 +10,14 @@ import pathlib
 import re
 import shutil
 import signal
-import socket
 import subprocess
+import sys
 import tempfile
 import time
 import urllib.request
+
+sys.path.append(str(pathlib.Path(__file__).resolve().parents[1] / "tests/rig"))
+from launcher import ServerProcess, reserve_port
 
 HEALTHY_WITHIN_SECONDS = 60
 WITHOUT_PROXY = urllib.request.build_opener(urllib.request.ProxyHandler({}))
@@ -36,9 +39,8 @@ class Servers:
 
     def launch(self, number, binary):
         """Starts a server, for the first time or again on the same store."""
-        with (self.directory / f"{number}.log").open("a") as log:
-            command = [binary, "-c", self.directory / f"{number}.conf"]
-            self.processes[number] = subprocess.Popen(command, stderr=log, env=self.environment)
+        config, log = (self.directory / f"{number}.{extension}" for extension in ("conf", "log"))
+        self.processes[number] = ServerProcess(["-c", config], log, binary, env=self.environment)
 
     def stop(self, number, how=signal.SIGTERM, within=HEALTHY_WITHIN_SECONDS):
         """Returns the seconds until the server had ended."""
@@ -152,11 +154,7 @@ def remove_assets(directory):
 
 
 def reserve_address(stack):
-    """A bound socket that does not listen keeps its port from others. A server can use it, as both set SO_REUSEADDR."""
-    reserved = stack.enter_context(socket.socket())
-    reserved.bind(("127.0.0.1", 0))
-    reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    return "%s:%d" % reserved.getsockname()
+    return f"127.0.0.1:{reserve_port(stack)}"
 
 
 def configurations(layout, ports, mqtt_ports):

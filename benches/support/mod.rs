@@ -2,49 +2,19 @@
 
 #![allow(dead_code, reason = "each bench uses a part")]
 
-use parking_lot::Mutex;
-use socket2::{Domain, Socket, Type};
+use rig::ServerProcess;
 use std::fmt::Write as _;
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
 pub type Fallible<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
-/// A port that stays reserved as long as this process runs.
-///
-/// Its socket is bound and does not listen: the kernel gives the port to nobody else, and a server
-/// can listen on it, because both set `SO_REUSEADDR`. A port that is only found free is handed out
-/// twice to one in 200 clusters.
-pub fn free_address() -> Fallible<SocketAddr> {
-    static RESERVED: Mutex<Vec<Socket>> = Mutex::new(Vec::new());
-    let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
-    socket.bind(&SocketAddr::from((Ipv4Addr::LOCALHOST, 0)).into())?;
-    socket.set_reuse_address(true)?;
-    let address = socket.local_addr()?.as_socket().ok_or("no address")?;
-    RESERVED.lock().push(socket);
-    Ok(address)
-}
-
-/// The user and system time of a process.
-pub fn cpu_seconds(process: &Child) -> f64 {
-    let stat = std::fs::read_to_string(format!("/proc/{}/stat", process.id())).unwrap_or_default();
-    let fields = stat.rsplit(')').next().unwrap_or_default().split_ascii_whitespace();
-    fields.skip(11).take(2).filter_map(|ticks| ticks.parse::<f64>().ok()).sum::<f64>() / 100.0
-}
-
-pub fn resident_kib(process: &Child) -> u64 {
-    let path = format!("/proc/{}/status", process.id());
-    let status = std::fs::read_to_string(path).unwrap_or_default();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-    line.and_then(|kib| kib.split_ascii_whitespace().next()?.parse().ok()).unwrap_or(0)
-}
-
 pub struct Server {
-    child: Child,
+    process: ServerProcess,
     pub address: SocketAddr,
     /// How long it took to be ready.
     pub start: Duration,
@@ -54,7 +24,7 @@ pub struct Server {
 impl Server {
     /// A single server with JetStream.
     pub fn start(dir: &Path) -> Fallible<Server> {
-        Server::start_with(dir, free_address()?, "")
+        Server::start_with(dir, rig::reserved_address(), "")
     }
 
     /// A server with JetStream and more configuration. Returns when it listens.
@@ -70,7 +40,7 @@ impl Server {
 
     /// A server without JetStream, in a directory of its own.
     pub fn without_jetstream(config: &str) -> Fallible<Server> {
-        let (address, dir) = (free_address()?, tempfile::tempdir()?);
+        let (address, dir) = (rig::reserved_address(), tempfile::tempdir()?);
         let mut server =
             Server::launch(dir.path(), address, &format!("listen: \"{address}\"\n{config}"))?;
         server.own_dir = Some(dir);
@@ -84,14 +54,8 @@ impl Server {
         let file = dir.join("server.conf");
         std::fs::write(&file, config)?;
         let began = Instant::now();
-        let child = Command::new(binary)
-            .arg("-c")
-            .arg(file)
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()?;
-        let mut server = Server { child, address, start: Duration::ZERO, own_dir: None };
+        let process = ServerProcess::spawn(Command::new(binary).arg("-c").arg(file))?;
+        let mut server = Server { process, address, start: Duration::ZERO, own_dir: None };
         server.wait_for_listener(address)?;
         server.start = began.elapsed();
         Ok(server)
@@ -112,38 +76,33 @@ impl Server {
 
     /// Fails if the process has ended.
     pub fn check_running(&mut self) -> Fallible<()> {
-        self.child
+        self.process
             .try_wait()?
             .map_or(Ok(()), |status| Err(format!("the server has ended: {status}").into()))
     }
 
+    /// The user and system time in seconds.
     pub fn cpu(&self) -> f64 {
-        cpu_seconds(&self.child)
+        let path = format!("/proc/{}/stat", self.process.pid());
+        let stat = std::fs::read_to_string(path).unwrap_or_default();
+        let fields = stat.rsplit(')').next().unwrap_or_default().split_ascii_whitespace();
+        fields.skip(11).take(2).filter_map(|ticks| ticks.parse::<f64>().ok()).sum::<f64>() / 100.0
     }
 
-    /// Resident KiB.
+    /// Resident KiB, or 0 if the process has ended.
     pub fn resident(&self) -> u64 {
-        resident_kib(&self.child)
+        self.process.status_bytes("VmRSS").unwrap_or(0) / 1024
     }
 
-    /// Sends a signal, named as `kill` names it.
+    /// Sends a signal that is named without its prefix, such as `TERM`.
     pub fn signal(&self, name: &str) -> Fallible<()> {
-        Command::new("kill").args([format!("-{name}"), self.child.id().to_string()]).status()?;
-        Ok(())
+        Ok(self.process.signal(name)?)
     }
 
     pub fn stop(mut self) -> Fallible<()> {
         self.signal("TERM")?;
-        self.child.wait()?;
+        self.process.wait()?;
         Ok(())
-    }
-}
-
-impl Drop for Server {
-    fn drop(&mut self) {
-        // The process may have ended by itself; then there is nothing to stop.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 

@@ -1,12 +1,12 @@
 // What needs a real browser: clients over WebSocket, and the status page. That one shows live
 // figures, fits a phone, and asks nobody but the server it comes from.
-import { spawn } from "node:child_process";
 import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import net from "node:net";
 import os from "node:os";
 import path from "node:path";
 import puppeteer from "puppeteer-core";
 import { checkCluster } from "./cluster.mjs";
+import { ServerProcess } from "./launcher.mjs";
 import { DEADLINE_MS, eventually } from "./support.mjs";
 import { checkWebSocket } from "./websocket.mjs";
 
@@ -31,30 +31,19 @@ function ensure(holds, what) {
 }
 
 // The server, and the ports that its log names.
-function start(config) {
+async function start(config) {
   const file = path.join(dir, `server-${started++}.conf`);
   writeFileSync(file, `listen: "127.0.0.1:-1"\nhttp: "127.0.0.1:-1"\n${config}\n`);
-  const server = spawn(process.env.NATS_SERVER_BIN, ["-c", file], { stdio: ["ignore", "ignore", "pipe"] });
-  return new Promise((resolve, reject) => {
-    let log = "";
-    const timer = setTimeout(() => reject(new Error(`no start:\n${log}`)), DEADLINE_MS);
-    server.stderr.on("data", (chunk) => {
-      log += chunk;
-      // As in the Go server, the line of the leafnode port comes after that of readiness.
-      const last = /leafnodes \{ listen/.test(config) ? "Listening for leafnode connections" : "Server is ready";
-      if (!new RegExp(`${last}.*\\n`).test(log)) return;
-      clearTimeout(timer);
-      const port = (what) =>
-        Number(log.match(new RegExp(`${what} on (?:wss?://)?127\\.0\\.0\\.1:(\\d+)`))?.[1]);
-      resolve({
-        server,
-        clients: port("Listening for client connections"),
-        monitor: port("Starting http monitor"),
-        leafnodes: port("Listening for leafnode connections"),
-        websocket: port("Listening for websocket clients"),
-      });
-    });
-  });
+  const server = new ServerProcess(["-c", file]);
+  // As in the Go server, the line of the leafnode port comes after that of readiness.
+  await server.waitForLog(/leafnodes \{ listen/.test(config) ? "Listening for leafnode connections" : "Server is ready");
+  return {
+    server,
+    clients: server.port("Listening for client connections"),
+    monitor: server.port("Starting http monitor"),
+    leafnodes: server.port("Listening for leafnode connections"),
+    websocket: server.port("Listening for websocket clients"),
+  };
 }
 
 // A client that publishes much, and a stream with a consumer that nobody reads from.
@@ -173,7 +162,7 @@ await check("nothing failed, and nobody else was asked", async () => {
 
 await check("a server that stops is told of", async () => {
   stop();
-  server.kill();
+  server.signal("SIGTERM");
   await page.waitForFunction(() => document.querySelector("#state.bad") && document.querySelector("#view.stale"));
 });
 
@@ -181,7 +170,7 @@ await checkCluster({ check, ensure, start, browser, dir });
 await checkWebSocket({ check, ensure, start, browser, dir });
 
 await browser.close();
-server.kill();
+server.signal("SIGTERM");
 rmSync(dir, { recursive: true });
 console.log(`${passed} passed, ${failed} failed`);
 process.exit(failed === 0 ? 0 : 1);

@@ -122,7 +122,7 @@ export async function checkCluster({ check, ensure, start, browser, dir }) {
 
   await check("with one server down the page says what is lost, and has no figures for it", async () => {
     await page.goto(`${origin}/#/`);
-    servers[lost].server.kill("SIGKILL");
+    servers[lost].server.signal("SIGKILL");
     await shows("#problems li", /^Server is offlines\d.*Affected: <i&a=.* \(unavailable\), ORDERS.*$/);
     await shows("#state", /^Critical$/);
     await shows("#servers tbody tr", new RegExp(`^${NAMES[lost]}\\|Unavailablecannot be reached(\\|unknown){8}$`, "m"));
@@ -133,5 +133,5 @@ export async function checkCluster({ check, ensure, start, browser, dir }) {
   });
 
   await page.close();
-  await Promise.all([leaf, ...servers].map(({ server }) => server.signalCode ?? new Promise((resolve) => server.on("exit", resolve).kill("SIGKILL"))));
+  await Promise.all([leaf, ...servers].map(({ server }) => server.stop("SIGKILL")));
 }

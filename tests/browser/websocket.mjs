@@ -31,7 +31,7 @@ export async function checkWebSocket({ check, ensure, start, browser, dir }) {
       const count = await page.evaluate((url) => exchange(url), `${scheme}://127.0.0.1:${websocket}`);
       ensure(count === 10_000, `${count} messages`);
     } finally {
-      server.kill();
+      server.signal("SIGTERM");
     }
   };
   await check("a page exchanges messages over ws", () => exchange("ws", "no_tls: true"));
@@ -42,7 +42,7 @@ export async function checkWebSocket({ check, ensure, start, browser, dir }) {
       const block = `port: -1, host: 127.0.0.1, no_tls: true, allowed_origins: ["${allowed}"]`;
       const { server, websocket } = await start(`websocket { ${block} }`);
       const connected = await page.evaluate((url) => mayConnect(url), `ws://127.0.0.1:${websocket}`);
-      server.kill();
+      server.signal("SIGTERM");
       ensure(connected === may, `${allowed}: ${connected}`);
     }
   });
@@ -53,7 +53,7 @@ export async function checkWebSocket({ check, ensure, start, browser, dir }) {
         `websocket { ${block} }\nauthorization { token: ${secret} }`,
       );
       const connected = await page.evaluate((url) => mayConnect(url), `ws://127.0.0.1:${websocket}`);
-      server.kill();
+      server.signal("SIGTERM");
       ensure(connected === may, `${secret}: ${connected}`);
     }
   });

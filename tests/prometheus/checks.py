@@ -15,6 +15,8 @@ import urllib.request
 from contextlib import ExitStack
 from pathlib import Path
 
+from launcher import ServerProcess, reserve_port
+
 PACKAGING = Path(__file__).resolve().parents[2] / "packaging"
 RULES = PACKAGING / "prometheus/alerts.yml"
 DEADLINE_SECONDS = 120
@@ -63,15 +65,6 @@ def get(port, path):
         return response.read().decode()
 
 
-def reserve_port(stack):
-    """A port that stays bound, so that only a listener with SO_REUSEADDR gets it."""
-    holder = stack.enter_context(socket.socket())
-    holder.bind(("127.0.0.1", 0))
-    # Only now: some kernels give the same port to two sockets that have the option.
-    holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    return holder.getsockname()[1]
-
-
 def promtool(*arguments, text=None, codes=(0,)):
     done = subprocess.run(["promtool", *arguments], input=text, text=True, capture_output=True)
     assert done.returncode in codes, done.stdout + done.stderr
@@ -92,7 +85,8 @@ class Deployment:
         )
         for n, server in enumerate(self.servers):
             (directory / f"s{n}.conf").write_text(self.config(n))
-            server["process"] = self.start(f"s{n}", os.environ["NATS_SERVER_BIN"], "-c", f"s{n}.conf")
+            process = ServerProcess(["-c", f"s{n}.conf"], directory / f"s{n}.log", cwd=directory)
+            server["process"] = stack.enter_context(process)
         self.start_prometheus()
         for server in self.servers:
             eventually("a healthy server", lambda: get(server["http"], "/healthz"))

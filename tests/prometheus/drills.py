@@ -22,7 +22,8 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from pathlib import Path
 
-from checks import PACKAGING, RULES, eventually, get, reserve_port
+from checks import PACKAGING, RULES, eventually, get
+from launcher import ServerProcess, reserve_port
 
 INTRODUCTION, *PARTS = re.split(r"(?m)^## (\w+)$", (PACKAGING.parent / "docs/runbook.md").read_text())
 SECTIONS = dict(zip(PARTS[::2], PARTS[1::2]))
@@ -65,8 +66,7 @@ class Server:
 
     def start(self):
         if not self.process or self.process.poll() is not None:
-            command = [*self.wrapper, os.environ["NATS_SERVER_BIN"], "-c", self.config, "-l", self.log]
-            self.process = subprocess.Popen(command, cwd=self.directory)
+            self.process = ServerProcess(["-c", self.config], self.log, wrapper=self.wrapper, cwd=self.directory)
         eventually(f"{self.name} to start", lambda: get(self.http, "/healthz?js-server-only=true"))
 
     def stop(self):

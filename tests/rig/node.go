@@ -37,6 +37,8 @@ type Node struct {
 	Settings, JetStream string
 	// A complete configuration file, which replaces the generated one. It must use the addresses above.
 	Configuration string
+	// Command-line arguments, which replace the configuration file. Store then only names the log.
+	Arguments []string
 	// Without a Machine, the server's system calls go straight to the kernel.
 	Machine *Machine
 
@@ -47,19 +49,19 @@ type Node struct {
 
 // Start starts the server, for the first time or again on the same store.
 func (n *Node) Start() error {
-	text := fmt.Appendf(nil, configuration, n.Name, n.ClientAddress, n.MonitorAddress, n.Store, n.JetStream, n.Settings)
-	if n.Configuration != "" {
-		text = []byte(n.Configuration)
-	}
-	if err := os.WriteFile(n.Store+".conf", text, 0o644); err != nil {
-		return err
+	arguments := n.Arguments
+	if arguments == nil {
+		if err := n.writeConfiguration(); err != nil {
+			return err
+		}
+		arguments = []string{"-c", n.Store + ".conf"}
 	}
 	log, err := os.OpenFile(n.Store+".log", os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o644)
 	if err != nil {
 		return err
 	}
 	defer log.Close()
-	command := exec.Command(n.Binary, "-c", n.Store+".conf")
+	command := exec.Command(n.Binary, arguments...)
 	command.Stderr = log
 	// No server stays behind if this program is killed, not even a paused one.
 	command.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL, Setpgid: true}
@@ -82,6 +84,14 @@ func (n *Node) Start() error {
 	n.process.Store(command.Process)
 	n.ended = ended
 	return err
+}
+
+func (n *Node) writeConfiguration() error {
+	text := fmt.Appendf(nil, configuration, n.Name, n.ClientAddress, n.MonitorAddress, n.Store, n.JetStream, n.Settings)
+	if n.Configuration != "" {
+		text = []byte(n.Configuration)
+	}
+	return os.WriteFile(n.Store+".conf", text, 0o644)
 }
 
 // Pid returns the id of the server's process, and whether it has one. Any goroutine may call it.

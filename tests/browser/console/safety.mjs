@@ -218,8 +218,8 @@ export default {
     assert.equal(await upgrade(server, at("localhost"), "http://localhost:1"), 403);
     assert.equal(await upgrade(server, at("rebound.example"), `http://${at("rebound.example")}`), 403);
     assert.equal(await upgrade(server, at("localhost"), "", "/leafnode"), 404);
-    server.child.kill("SIGHUP");
-    await eventually(() => assert.match(server.log, /Reloaded server configuration/));
+    server.process.signal("SIGHUP");
+    await server.process.waitForLog("Reloaded server configuration");
     const policy = (await fetch(server.url)).headers.get("Content-Security-Policy");
     assert.match(policy, /^default-src 'none'.*frame-ancestors 'none'/);
     assert.doesNotMatch(policy, /unsafe|\*/);

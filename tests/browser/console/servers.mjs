@@ -1,24 +1,19 @@
 // Real servers for the checks of the console, and clients that see what it has done.
 import { wsconnect } from "@nats-io/nats-core";
-import { execFile, spawn } from "node:child_process";
-import { once } from "node:events";
+import { execFile } from "node:child_process";
 import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import os from "node:os";
 import path from "node:path";
 import { promisify } from "node:util";
+import { ServerProcess } from "../launcher.mjs";
 import { DEADLINE_MS, eventually } from "../support.mjs";
 
 export { eventually };
 
-const children = [];
-
 export const dir = mkdtempSync(path.join(os.tmpdir(), "console-"));
 
-process.on("SIGTERM", () => process.exit(1));
-process.on("exit", () => {
-  for (const child of children) child.kill("SIGKILL");
-  rmSync(dir, { recursive: true, maxRetries: 5 });
-});
+// The launcher has registered its handler earlier, so the servers are killed first.
+process.on("exit", () => rmSync(dir, { recursive: true, maxRetries: 5 }));
 
 export function file(name, contents) {
   writeFileSync(path.join(dir, name), contents);
@@ -32,24 +27,18 @@ export class Server {
   }
 
   async start() {
-    this.log = "";
-    this.child = spawn(process.env.NATS_SERVER_BIN, this.flags, { stdio: ["ignore", "ignore", "pipe"] });
-    children.push(this.child);
-    this.child.stderr.on("data", (chunk) => (this.log += chunk));
-    await eventually(() => {
-      if (!this.log.includes("Server is ready")) throw new Error(this.log);
-    });
-    this.port = this.log.match(/client connections on \S+:(\d+)/)[1];
-    this.websocket = this.log.match(/websocket clients on \S+:(\d+)/)[1];
+    this.process = new ServerProcess(this.flags);
+    await this.process.waitForLog("Server is ready");
+    this.port = this.process.port("client connections");
+    this.websocket = this.process.port("websocket clients");
     if (process.env.CONSOLE_DEV)
       this.url ??= await (await import(process.env.CONSOLE_DEV)).serve(this.websocket);
-    this.url ??= this.log.match(/The console is at (\S+)/)?.[1];
+    this.url ??= this.process.log.match(/The console is at (\S+)/)?.[1];
     return this;
   }
 
   async kill() {
-    this.child.kill("SIGKILL");
-    await once(this.child, "exit");
+    await this.process.stop("SIGKILL");
   }
 
   /** A client, with `api` for JetStream calls. Every user's password is "secret". */

@@ -7,6 +7,7 @@ require (
 	github.com/nats-io/nats.go v1.55.0
 	github.com/nats-io/nkeys v0.4.16
 	golang.org/x/crypto v0.57.0
+	rig v0.0.0
 )
 
 require (
@@ -14,3 +15,5 @@ require (
 	github.com/nats-io/nuid v1.0.1 // indirect
 	golang.org/x/sys v0.48.0 // indirect
 )
+
+replace rig => ../../rig

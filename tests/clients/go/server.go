@@ -1,18 +1,19 @@
 package main
 
 import (
-	"bufio"
+	"bytes"
 	"errors"
 	"fmt"
 	"io"
 	"net"
 	"os"
-	"os/exec"
+	"path/filepath"
 	"regexp"
 	"strconv"
-	"strings"
 	"syscall"
 	"time"
+
+	"rig"
 )
 
 // How long one thing that must happen may take.
@@ -30,7 +31,7 @@ type server struct {
 	port          int
 	monitorPort   int
 	websocketPort int
-	process       *exec.Cmd
+	node          rig.Node
 }
 
 // startServer starts a server with these arguments.
@@ -41,78 +42,54 @@ func startServer(args ...string) (*server, error) {
 
 // start runs the process and waits until it says that it is ready.
 func (s *server) start() error {
-	args := append([]string{"-a", "127.0.0.1"}, s.args...)
-	s.process = exec.Command(os.Getenv("NATS_SERVER_BIN"), append(args, "-p", strconv.Itoa(s.port))...)
-	output, err := s.process.StderrPipe()
+	// The server keeps writing to its log after the directory is removed.
+	directory, err := os.MkdirTemp("", "client-checks-")
 	if err != nil {
 		return err
 	}
-	if err := s.process.Start(); err != nil {
+	defer os.RemoveAll(directory)
+	s.node.Name, s.node.Binary, s.node.Store = "the server", os.Getenv("NATS_SERVER_BIN"), filepath.Join(directory, "server")
+	s.node.Arguments = append(append([]string{"-a", "127.0.0.1"}, s.args...), "-p", strconv.Itoa(s.port))
+	if err := s.node.Start(); err != nil {
 		return err
 	}
-	ready := make(chan error, 1)
-	go func() {
-		ready <- s.readUntilReady(output)
-		// The pipe is emptied, or else the server would wait for us when it logs much.
-		io.Copy(io.Discard, output)
-	}()
-	select {
-	case err = <-ready:
-	case <-time.After(stepTime):
-		err = errors.New("the server did not become ready")
+	if err := rig.Eventually(stepTime, s.readPorts); err != nil {
+		return errors.Join(err, s.node.Kill())
 	}
+	return nil
+}
+
+// readPorts takes the ports from the log of a server that is ready.
+func (s *server) readPorts() error {
+	log, err := os.ReadFile(s.node.Store + ".log")
 	if err != nil {
-		s.kill()
+		return err
 	}
-	return err
-}
-
-func (s *server) readUntilReady(output io.Reader) error {
-	lines := bufio.NewScanner(output)
-	var seen []string
-	for lines.Scan() {
-		line := lines.Text()
-		seen = append(seen, line)
-		if found := clientPort.FindStringSubmatch(line); found != nil {
-			s.port, _ = strconv.Atoi(found[1])
-		}
-		if found := monitorPort.FindStringSubmatch(line); found != nil {
-			s.monitorPort, _ = strconv.Atoi(found[1])
-		}
-		if found := websocketPort.FindStringSubmatch(line); found != nil {
-			s.websocketPort, _ = strconv.Atoi(found[1])
-		}
-		if strings.Contains(line, "Server is ready") {
-			return nil
+	if !bytes.Contains(log, []byte("Server is ready")) {
+		return fmt.Errorf("the server is not ready: %s", log)
+	}
+	ports := map[*regexp.Regexp]*int{clientPort: &s.port, monitorPort: &s.monitorPort, websocketPort: &s.websocketPort}
+	for pattern, port := range ports {
+		if found := pattern.FindSubmatch(log); found != nil {
+			*port, _ = strconv.Atoi(string(found[1]))
 		}
 	}
-	return fmt.Errorf("the server ended: %s", strings.Join(seen, "\n"))
+	return nil
 }
 
-// kill ends the server at once, as a crash would.
+// kill ends the server at once, as a crash would. A server in lame duck mode may have ended already.
 func (s *server) kill() {
-	if s.process != nil && s.process.Process != nil {
-		s.process.Process.Kill()
-		s.process.Wait()
-		s.process = nil
-	}
+	s.node.Kill()
 }
 
 // stop ends the server as an operator does.
 func (s *server) stop() error {
-	if err := s.process.Process.Signal(syscall.SIGTERM); err != nil {
-		return err
-	}
-	killed := time.AfterFunc(stepTime, func() { s.process.Process.Kill() })
-	defer killed.Stop()
-	// The code of the exit says nothing here.
-	s.process.Wait()
-	return nil
+	return s.node.Stop(syscall.SIGTERM)
 }
 
 // lameDuck asks the server to leave gracefully.
 func (s *server) lameDuck() error {
-	return s.process.Process.Signal(syscall.SIGUSR2)
+	return s.node.Signal(syscall.SIGUSR2)
 }
 
 func (s *server) url() string {

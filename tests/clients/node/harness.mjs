@@ -1,12 +1,10 @@
 // A server process for the checks, a raw connection to it, and the runner of the scenarios.
 
-import { spawn } from "node:child_process";
-import { once } from "node:events";
 import { mkdtemp, rm } from "node:fs/promises";
 import { connect as connectSocket } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { createInterface } from "node:readline";
+import { ServerProcess } from "./launcher.mjs";
 
 const SCENARIO_MS = 40_000;
 export const STEP_MS = 15_000;
@@ -31,7 +29,7 @@ export class Server {
   websocketScheme = undefined;
   websocketPort = undefined;
   #args;
-  #child;
+  #process;
 
   constructor(...args) {
     this.#args = args;
@@ -51,56 +49,27 @@ export class Server {
   /** Starts the server and waits until it says that it is ready. */
   async start() {
     const args = ["-a", "127.0.0.1", ...this.#args, "-p", String(this.port)];
-    const child = spawn(process.env.NATS_SERVER_BIN, args, {
-      stdio: ["ignore", "ignore", "pipe"],
-    });
-    this.#child = child;
-    const ready = new Promise((resolve, reject) => {
-      const seen = [];
-      let isReady = false;
-      child.once("error", reject);
-      child.once("exit", () => reject(new Error(`the server ended: ${seen.join("\n")}`)));
-      // Reading goes on after that, or else the server would wait for us when it logs much.
-      createInterface({ input: child.stderr }).on("line", (line) => {
-        if (isReady) return;
-        seen.push(line);
-        const client = /Listening for client connections on \S*:(\d+)/.exec(line);
-        if (client) this.port = Number(client[1]);
-        const monitor = /Starting http monitor on \S*:(\d+)/.exec(line);
-        if (monitor) this.monitorPort = Number(monitor[1]);
-        const websocket = /Listening for websocket clients on (\w+):\S*:(\d+)/.exec(line);
-        if (websocket) {
-          this.websocketScheme = websocket[1];
-          this.websocketPort = Number(websocket[2]);
-        }
-        if (line.includes("Server is ready")) {
-          isReady = true;
-          resolve();
-        }
-      });
-    });
-    await within(STEP_MS, "start of the server", ready);
+    this.#process = new ServerProcess(args);
+    await this.#process.waitForLog("Server is ready");
+    this.port = this.#process.port("Listening for client connections");
+    this.monitorPort = this.#process.port("Starting http monitor");
+    this.websocketPort = this.#process.port("Listening for websocket clients");
+    this.websocketScheme = this.#process.log.match(/Listening for websocket clients on (\w+):/)?.[1];
   }
 
   /** Ends the server at once, as a crash would. */
   async kill() {
-    const child = this.#child;
-    if (!child || child.exitCode !== null || child.signalCode !== null) return;
-    const exit = once(child, "exit");
-    child.kill("SIGKILL");
-    await within(STEP_MS, "end of the server", exit);
+    await within(STEP_MS, "end of the server", this.#process?.stop("SIGKILL"));
   }
 
   /** Ends the server as an operator does. */
   async stop() {
-    const exit = once(this.#child, "exit");
-    this.#child.kill("SIGTERM");
-    await within(STEP_MS, "end of the server", exit);
+    await within(STEP_MS, "end of the server", this.#process.stop("SIGTERM"));
   }
 
   /** Asks the server to leave gracefully. */
   lameDuck() {
-    this.#child.kill("SIGUSR2");
+    this.#process.signal("SIGUSR2");
   }
 
   /** Sends bytes over a plain socket and returns what comes back until the server closes. */

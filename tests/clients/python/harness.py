@@ -12,6 +12,8 @@ import time
 import traceback
 import urllib.request
 
+from launcher import ServerProcess
+
 SCENARIO_SECONDS = 40
 # Scenarios named `cluster_…` start three servers and wait for several elections.
 CLUSTER_SECONDS = 100
@@ -27,7 +29,7 @@ class Server:
         self.monitor_port = None
         self.gateway_port = None
         self.process = None
-        self.drain = None
+        self.log = tempfile.NamedTemporaryFile(prefix="client-checks-")
 
     async def __aenter__(self):
         await self.start()
@@ -38,54 +40,27 @@ class Server:
 
     async def start(self):
         """Starts the server and waits until it says that it is ready."""
-        self.process = await asyncio.create_subprocess_exec(
-            os.environ["NATS_SERVER_BIN"], "-a", "127.0.0.1", *self.args, "-p", str(self.port),
-            stdin=asyncio.subprocess.DEVNULL,
-            stdout=asyncio.subprocess.DEVNULL,
-            stderr=asyncio.subprocess.PIPE,
-        )
+        arguments = ["-a", "127.0.0.1", *self.args, "-p", str(self.port)]
+        self.process = ServerProcess(arguments, self.log.name)
         try:
-            await asyncio.wait_for(self._read_until_ready(), STEP_SECONDS)
+            await asyncio.to_thread(self.process.wait_for_log, "Server is ready")
         except BaseException:
             await self.kill()
             raise
-        # The pipe is emptied, or else the server would wait for us when it logs much.
-        self.drain = asyncio.create_task(self._read_to_end())
-
-    async def _read_until_ready(self):
-        lines = []
-        while True:
-            line = (await self.process.stderr.readline()).decode(errors="replace")
-            if not line:
-                raise RuntimeError("the server ended: " + "".join(lines))
-            lines.append(line)
-            if found := re.search(r"Listening for client connections on \S*:(\d+)", line):
-                self.port = int(found[1])
-            if found := re.search(r"Starting http monitor on \S*:(\d+)", line):
-                self.monitor_port = int(found[1])
-            if found := re.search(r"Listening for HTTP clients on \S*:(\d+)", line):
-                self.gateway_port = int(found[1])
-            if "Server is ready" in line:
-                return
-
-    async def _read_to_end(self):
-        while await self.process.stderr.read(65536):
-            pass
+        self.port = self.process.port("Listening for client connections")
+        self.monitor_port = self.process.port("Starting http monitor")
+        self.gateway_port = self.process.port("Listening for HTTP clients")
 
     async def kill(self):
         """Ends the server at once, as a crash would."""
-        if self.process is not None and self.process.returncode is None:
-            self.process.kill()
         if self.process is not None:
-            await asyncio.wait_for(self.process.wait(), STEP_SECONDS)
-        if self.drain is not None:
-            self.drain.cancel()
+            self.process.kill()
+            await asyncio.to_thread(self.process.wait, STEP_SECONDS)
 
     async def stop(self):
         """Ends the server as an operator does."""
         self.process.terminate()
-        await asyncio.wait_for(self.process.wait(), STEP_SECONDS)
-        self.drain.cancel()
+        await asyncio.to_thread(self.process.wait, STEP_SECONDS)
 
     def lame_duck(self):
         """Asks the server to leave gracefully."""

@@ -9,8 +9,11 @@ import tempfile
 import time
 from pathlib import Path
 
+sys.path.append(str(Path(__file__).resolve().parents[2] / "rig"))
+from launcher import ServerProcess
+
 HOUR = 3600 * 10**9
-# Names and accounts are those of ../harness/cluster.rs.
+# Names and accounts are those of tests/support/src/harness/cluster.rs.
 CONFIG = """
 server_name: S{n}
 listen: "127.0.0.1:{client}"
@@ -68,8 +71,8 @@ class Servers:
             (root / f"{n}.conf").write_text(text)
 
     def start(self):
-        commands = [[self.binary, "-c", f"{n}.conf", "-l", f"{n}.log"] for n in range(self.size)]
-        self.processes = [subprocess.Popen(command, cwd=self.root, env=self.environment) for command in commands]
+        options = {"binary": self.binary, "cwd": self.root, "env": self.environment}
+        self.processes = [ServerProcess(["-c", f"{n}.conf"], self.root / f"{n}.log", **options) for n in range(self.size)]
         return eventually(lambda: Client(self.client))
 
     def end(self, cleanly=False):

@@ -9,21 +9,15 @@ pub mod realm;
 pub mod responder;
 pub mod tls_wire;
 
-use parking_lot::{Condvar, Mutex, MutexGuard};
-use std::fs::File;
+pub use rig::{DEADLINE, reserved_address};
+
+use parking_lot::Mutex;
+use rig::ServerProcess;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::sync::Arc;
+use std::process::Command;
 use std::time::{Duration, Instant};
-
-use nix::fcntl::{FcntlArg, OFlag, fcntl};
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-
-/// How long anything that must happen may take; generous, because nothing waits for it in vain.
-pub const DEADLINE: Duration = Duration::from_secs(20);
 
 /// The server under test; another one, to see whether it passes the same tests, if
 /// `NATS_SERVER_BIN` names its binary.
@@ -33,95 +27,6 @@ pub fn binary() -> std::ffi::OsString {
         let test = std::env::current_exe().expect("the test's path");
         test.ancestors().nth(2).expect("a target directory").join("nats-server").into()
     })
-}
-
-/// An address that nobody listens on yet, and that no other socket gets while this process runs. A
-/// server can listen on it, because both set `SO_REUSEADDR`.
-pub fn reserved_address() -> SocketAddr {
-    use socket2::{Domain, Socket, Type};
-    static RESERVED: Mutex<Vec<Socket>> = Mutex::new(Vec::new());
-    let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
-    socket.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).expect("a free port");
-    socket.set_reuse_address(true).expect("SO_REUSEADDR");
-    let address = socket.local_addr().ok().and_then(|at| at.as_socket()).expect("an address");
-    RESERVED.lock().push(socket);
-    address
-}
-
-/// What the server prints. Whoever asks for it reads what is in the pipes first, so that everything
-/// is there that was printed before; a thread reads when nobody asks, so that they never fill up.
-struct Log {
-    printed: Mutex<Printed>,
-    changed: Condvar,
-}
-
-struct Printed {
-    lines: Vec<String>,
-    /// The pipes that are open, each with the beginning of a line.
-    pipes: Vec<(Arc<File>, Vec<u8>)>,
-}
-
-impl Log {
-    fn of(child: &mut Child) -> Arc<Log> {
-        let fds: [OwnedFd; 2] = [
-            child.stderr.take().expect("piped").into(),
-            child.stdout.take().expect("piped").into(),
-        ];
-        let pipes = fds.map(|fd| {
-            let nonblocking = FcntlArg::F_SETFL(OFlag::O_NONBLOCK);
-            fcntl(&fd, nonblocking).expect("a pipe can be read without waiting");
-            (Arc::new(File::from(fd)), Vec::new())
-        });
-        let printed = Printed { lines: Vec::new(), pipes: pipes.into() };
-        let log = Arc::new(Log { printed: Mutex::new(printed), changed: Condvar::new() });
-        let reader = log.clone();
-        std::thread::spawn(move || {
-            loop {
-                let pipes: Vec<Arc<File>> =
-                    reader.read().pipes.iter().map(|(pipe, _)| pipe.clone()).collect();
-                if pipes.is_empty() {
-                    return;
-                }
-                let mut fds: Vec<PollFd> =
-                    pipes.iter().map(|pipe| PollFd::new(pipe.as_fd(), PollFlags::POLLIN)).collect();
-                let _ = poll(&mut fds, PollTimeout::NONE);
-            }
-        });
-        log
-    }
-
-    fn read(&self) -> MutexGuard<'_, Printed> {
-        let mut printed = self.printed.lock();
-        let Printed { lines, pipes } = &mut *printed;
-        pipes.retain_mut(|(pipe, begun)| {
-            let ended = match (&**pipe).read_to_end(begun) {
-                Ok(_) => true,
-                Err(error) => error.kind() != ErrorKind::WouldBlock,
-            };
-            let whole = begun.iter().rposition(|byte| *byte == b'\n').map_or(0, |end| end + 1);
-            let text: Vec<u8> = begun.drain(..if ended { begun.len() } else { whole }).collect();
-            lines.extend(String::from_utf8_lossy(&text).lines().map(str::to_owned));
-            !ended
-        });
-        self.changed.notify_all();
-        printed
-    }
-
-    /// Waits until `find` finds something in what is printed, or no more can come.
-    fn wait_for<T>(&self, find: impl Fn(&Printed) -> Option<T>) -> Result<T, String> {
-        let until = Instant::now() + DEADLINE;
-        let mut printed = self.read();
-        loop {
-            if let Some(found) = find(&printed) {
-                return Ok(found);
-            }
-            let now = Instant::now();
-            if now >= until || printed.pipes.is_empty() {
-                return Err(printed.lines.join("\n"));
-            }
-            self.changed.wait_until(&mut printed, until);
-        }
-    }
 }
 
 /// Whether a log line reports a crash, or input that a route, gateway or leafnode could not parse.
@@ -149,8 +54,7 @@ pub fn is_fault(line: &str) -> bool {
 /// A running server. Dropping it kills it, and fails the test if it has logged a fault (see
 /// [`is_fault`]) that [`Server::allow_fault`] has not announced.
 pub struct Server {
-    child: Child,
-    log: Arc<Log>,
+    process: ServerProcess,
     pub dir: tempfile::TempDir,
     address: Option<SocketAddr>,
     allowed_faults: Mutex<Vec<String>>,
@@ -238,10 +142,8 @@ impl Server {
             command.arg("-c").arg(path);
         }
         command.args(args).current_dir(dir.path());
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let mut child = command.spawn().expect("server starts");
-        let log = Log::of(&mut child);
-        Server { child, log, dir, address: None, allowed_faults: Mutex::default() }
+        let process = ServerProcess::spawn(&mut command).expect("server starts");
+        Server { process, dir, address: None, allowed_faults: Mutex::default() }
     }
 
     /// Where clients connect.
@@ -295,25 +197,17 @@ impl Server {
 
     /// The process id.
     pub fn pid(&self) -> u32 {
-        self.child.id()
+        self.process.pid()
     }
 
     /// Resident memory in bytes.
     pub fn resident_bytes(&self) -> u64 {
-        self.status_bytes("VmRSS:")
+        self.process.status_bytes("VmRSS").expect("resident memory")
     }
 
     /// The most resident memory since the start, in bytes.
     pub fn peak_resident_bytes(&self) -> u64 {
-        self.status_bytes("VmHWM:")
-    }
-
-    fn status_bytes(&self, key: &str) -> u64 {
-        let path = format!("/proc/{}/status", self.pid());
-        let status = std::fs::read_to_string(path).expect("status of the process");
-        let line = status.lines().find(|l| l.starts_with(key)).expect("resident memory");
-        let kib = line.split_whitespace().nth(1).and_then(|n| n.parse::<u64>().ok());
-        kib.expect("a number") * 1024
+        self.process.status_bytes("VmHWM").expect("resident memory")
     }
 
     /// What the monitoring port, which must be configured, answers.
@@ -346,25 +240,22 @@ impl Server {
 
     /// Sends a signal.
     pub fn signal(&self, signal: &str) {
-        let status =
-            Command::new("kill").arg(format!("-{signal}")).arg(self.pid().to_string()).status();
-        assert!(status.expect("kill runs").success());
+        self.process.signal(signal).expect("the server gets the signal");
     }
 
     /// Waits until a line of the log contains `text`; returns the line.
     pub fn wait_for_log(&self, text: &str) -> String {
-        let line = |printed: &Printed| printed.lines.iter().find(|l| l.contains(text)).cloned();
-        self.log.wait_for(line).unwrap_or_else(|all| panic!("no log line with {text:?} in:\n{all}"))
+        self.process.wait_for_log(text).unwrap_or_else(|error| panic!("{error}"))
     }
 
     /// Everything printed so far.
     pub fn log_lines(&self) -> Vec<String> {
-        self.log.read().lines.clone()
+        self.log_lines_after(0)
     }
 
     /// What was printed after the first `count` lines.
     pub fn log_lines_after(&self, count: usize) -> Vec<String> {
-        self.log.read().lines[count..].to_vec()
+        self.process.log_lines_after(count)
     }
 
     /// Announces that the test provokes faults whose log lines contain `text`.
@@ -385,9 +276,8 @@ impl Server {
 
     /// Waits for the process to end; returns its exit code and everything it printed.
     pub fn wait_for_exit(&mut self) -> (Option<i32>, String) {
-        let status = wait_until("the server exits", || self.child.try_wait().expect("waits"));
-        let all = |printed: &Printed| printed.pipes.is_empty().then(|| printed.lines.join("\n"));
-        (status.code(), self.log.wait_for(all).expect("the server's output ends"))
+        let status = wait_until("the server exits", || self.process.try_wait().expect("waits"));
+        (status.code(), self.process.wait_for_whole_log().expect("the server's output ends"))
     }
 
     /// A connection that has read INFO and sent nothing.
@@ -411,8 +301,8 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        // Dropping the process reports a failure to kill it.
+        let _ = self.process.kill();
         if !std::thread::panicking() {
             self.assert_no_fault_in(&self.log_lines());
         }

@@ -343,7 +343,7 @@ async fn reconnect(_: &Server) -> Outcome {
     for sub in [&mut plain, &mut wild, &mut member, &mut limited] {
         check!(received(sub) == ["before"]);
     }
-    server.kill().await?;
+    server.kill();
     wait_for(&mut events, &Event::Disconnected).await?;
     server.start_again().await?;
     wait_for(&mut events, &Event::Connected).await?;
@@ -482,7 +482,7 @@ async fn lame_duck(_: &Server) -> Outcome {
     let server = Server::start(&[]).await?;
     let (options, mut events) = watched();
     let client = connect_with(&server, options).await?;
-    server.lame_duck().await?;
+    server.lame_duck()?;
     wait_for(&mut events, &Event::LameDuckMode).await?;
     // The connection serves until the server ends it.
     round_trip(client).await

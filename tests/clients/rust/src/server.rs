@@ -1,12 +1,13 @@
 //! A server process for the checks, and raw connections to it.
 
+use rig::ServerProcess;
 use std::io;
-use std::process::Stdio;
+use std::process::Command;
 use std::time::Duration;
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, Lines};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
-use tokio::process::{Child, ChildStderr, Command};
-use tokio::time::timeout;
+use tokio::task::block_in_place;
+use tokio::time::{sleep, timeout};
 
 /// How long one thing that must happen may take.
 pub const STEP: Duration = Duration::from_secs(15);
@@ -19,7 +20,7 @@ pub struct Server {
     args: Vec<String>,
     pub port: i32,
     pub monitor_port: u16,
-    process: Option<Child>,
+    process: Option<ServerProcess>,
 }
 
 impl Server {
@@ -35,63 +36,41 @@ impl Server {
     pub async fn start_again(&mut self) -> Result<(), Failure> {
         let mut command = Command::new(std::env::var("NATS_SERVER_BIN")?);
         command.args(["-a", "127.0.0.1"]).args(&self.args).args(["-p", &self.port.to_string()]);
-        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
-        let mut process = command.kill_on_drop(true).spawn()?;
-        let output = process.stderr.take().ok_or("no pipe")?;
-        self.process = Some(process);
-        let mut lines = BufReader::new(output).lines();
-        timeout(STEP, self.read_until_ready(&mut lines)).await??;
-        // The pipe is emptied, or else the server would wait for us when it logs much.
-        tokio::spawn(async move { while let Ok(Some(_)) = lines.next_line().await {} });
-        Ok(())
-    }
-
-    async fn read_until_ready(
-        &mut self,
-        lines: &mut Lines<BufReader<ChildStderr>>,
-    ) -> Result<(), Failure> {
-        let mut seen = String::new();
-        while let Some(line) = lines.next_line().await? {
-            seen.push_str(&line);
-            seen.push('\n');
+        let process = ServerProcess::spawn(&mut command)?;
+        block_in_place(|| process.wait_for_log("Server is ready"))?;
+        for line in process.log_lines_after(0) {
             let port = line.rsplit(':').next();
             if line.contains("Listening for client connections on ") {
                 self.port = port.ok_or("no port")?.parse()?;
             } else if line.contains("Starting http monitor on ") {
                 self.monitor_port = port.ok_or("no port")?.parse()?;
-            } else if line.contains("Server is ready") {
-                return Ok(());
             }
         }
-        Err(format!("the server ended: {seen}").into())
+        self.process = Some(process);
+        Ok(())
     }
 
     /// Ends the server at once, as a crash would.
-    pub async fn kill(&mut self) -> Result<(), Failure> {
-        if let Some(mut process) = self.process.take() {
-            timeout(STEP, process.kill()).await??;
-        }
-        Ok(())
+    pub fn kill(&mut self) {
+        self.process = None;
     }
 
     /// Ends the server as an operator does.
     pub async fn stop(&mut self) -> Result<(), Failure> {
-        self.signal("-TERM").await?;
-        if let Some(mut process) = self.process.take() {
-            timeout(STEP, process.wait()).await??;
-        }
-        Ok(())
+        let mut process = self.process.take().ok_or("no process")?;
+        process.signal("TERM")?;
+        let end = async {
+            while process.try_wait()?.is_none() {
+                sleep(Duration::from_millis(10)).await;
+            }
+            Ok(())
+        };
+        timeout(STEP, end).await?
     }
 
     /// Asks the server to leave gracefully.
-    pub async fn lame_duck(&self) -> Result<(), Failure> {
-        self.signal("-USR2").await
-    }
-
-    async fn signal(&self, signal: &str) -> Result<(), Failure> {
-        let id = self.process.as_ref().and_then(Child::id).ok_or("no process")?;
-        let sent = Command::new("kill").args([signal, &id.to_string()]).status();
-        if timeout(STEP, sent).await??.success() { Ok(()) } else { Err("kill failed".into()) }
+    pub fn lame_duck(&self) -> Result<(), Failure> {
+        Ok(self.process.as_ref().ok_or("no process")?.signal("USR2")?)
     }
 
     /// Where clients connect.

@@ -3,16 +3,14 @@
 use super::poll;
 use super::wire::Wire;
 use crate::mode::Side;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use rig::{ServerProcess, reserved_address};
 use serde_json::json;
-use std::fs::{self, File};
+use std::fs;
 use std::io;
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::ops::Range;
 use std::path::PathBuf;
-use std::process::{self, Child, Command};
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::process::Command;
 use std::time::Duration;
 use tempfile::TempDir;
 
@@ -22,15 +20,16 @@ pub const TENANTS: Range<usize> = 10..42;
 /// One server or a cluster. Dropping it kills the processes and removes their files.
 pub struct Servers {
     side: Side,
+    /// Dropped before the directory.
+    processes: Vec<ServerProcess>,
     directory: TempDir,
     addresses: Vec<SocketAddr>,
-    processes: Vec<Child>,
 }
 
 impl Servers {
     /// Starts servers with empty stores, and waits until they take streams.
     pub fn start(side: &Side) -> io::Result<Servers> {
-        let mut addresses = free_addresses(2 * side.servers)?;
+        let mut addresses: Vec<_> = (0..2 * side.servers).map(|_| reserved_address()).collect();
         let routes = addresses.split_off(side.servers);
         let directory = tempfile::tempdir()?;
         let mut servers =
@@ -58,7 +57,7 @@ impl Servers {
     /// Stops all servers in order, and starts them on the same stores.
     pub fn restart(&mut self) -> io::Result<()> {
         for process in &self.processes {
-            kill(Pid::from_raw(process.id().cast_signed()), Signal::SIGTERM)?;
+            process.signal("TERM")?;
         }
         for process in &mut self.processes {
             poll("a server to stop", || process.try_wait())?;
@@ -70,23 +69,21 @@ impl Servers {
     /// Returns the end of each server's log, or the start of its panic.
     pub fn last_logs(&self) -> String {
         const LINES: usize = 8;
-        let excerpt = |number| {
-            let log = fs::read_to_string(self.file(number, "log"));
-            let log = log.unwrap_or_else(|error| error.to_string());
-            let panic = log.lines().position(|line| line.contains("panic"));
-            let first = panic.unwrap_or(log.lines().count().saturating_sub(LINES));
-            let lines = log.lines().skip(first).take(LINES);
+        let excerpt = |(number, process): (usize, &ServerProcess)| {
+            let log = process.log_lines_after(0);
+            let panic = log.iter().position(|line| line.contains("panic"));
+            let first = panic.unwrap_or(log.len().saturating_sub(LINES));
+            let lines = log.iter().skip(first).take(LINES);
             lines.map(|line| format!("  n{number}: {line}\n")).collect::<Vec<_>>()
         };
-        (0..self.side.servers).flat_map(excerpt).collect()
+        self.processes.iter().enumerate().flat_map(excerpt).collect()
     }
 
     fn launch(&mut self) -> io::Result<()> {
         for number in 0..self.side.servers {
-            let log = File::create(self.file(number, "log"))?;
             let mut command = Command::new(&self.side.binary);
             command.arg("-c").arg(self.file(number, "conf")).env("TZ", "UTC");
-            self.processes.push(command.stdout(log.try_clone()?).stderr(log).spawn()?);
+            self.processes.push(ServerProcess::spawn(&mut command)?);
         }
 
         let timeout = Duration::from_secs(2);
@@ -138,24 +135,4 @@ impl Servers {
     fn file(&self, number: usize, extension: &str) -> PathBuf {
         self.directory.path().join(format!("n{number}.{extension}"))
     }
-}
-
-impl Drop for Servers {
-    fn drop(&mut self) {
-        for process in &mut self.processes {
-            if let Err(error) = process.kill().and_then(|()| process.wait()) {
-                eprintln!("server {} is left running: {error}", process.id());
-            }
-        }
-    }
-}
-
-/// Returns ephemeral ports on a loopback address of their own, where other tests do not take them
-/// while a server is down.
-fn free_addresses(count: usize) -> io::Result<Vec<SocketAddr>> {
-    static NEXT: AtomicU8 = AtomicU8::new(0);
-    let [.., high, low] = process::id().to_be_bytes();
-    let host = Ipv4Addr::new(127, 1 + NEXT.fetch_add(1, Ordering::Relaxed) % 254, high, low);
-    let listeners: io::Result<Vec<_>> = (0..count).map(|_| TcpListener::bind((host, 0))).collect();
-    listeners?.iter().map(TcpListener::local_addr).collect()
 }
