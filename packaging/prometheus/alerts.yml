@@ -232,6 +232,15 @@ groups:
           description: "Close leaked connections, or have the account's limit raised."
           runbook: docs/runbook.md#account_connection_limit
 
+      - alert: NatsCalloutUnanswered
+        expr: min without (instance, server_name) (gnatsd_problem_start_time_seconds{kind="callout_unanswered"})
+        for: 1m
+        labels: { severity: critical, owner: account }
+        annotations:
+          summary: "Auth callout does not answer: {{ $labels.account }}"
+          description: "Start the authorization service, or give it more capacity."
+          runbook: docs/runbook.md#callout_unanswered
+
       - alert: NatsReloadFailed
         expr: gnatsd_problem_start_time_seconds{kind="reload_failed"}
         for: 5m
@@ -294,6 +303,50 @@ groups:
           description: "Set the clocks right. Then wait until that time, or create the stream again."
           runbook: docs/runbook.md#timestamps_ahead
 
+      - alert: NatsClientErrors
+        expr: gnatsd_problem_start_time_seconds{kind="client_errors"}
+        for: 15m
+        labels: { severity: warning, owner: operator }
+        annotations:
+          summary: "Clients keep failing: {{ $labels.item }} on {{ $labels.server_name }}"
+          description: "Find the clients in the server's log, and fix them or their permissions."
+          runbook: docs/runbook.md#client_errors
+
+      - alert: NatsMessagesDropped
+        expr: gnatsd_problem_start_time_seconds{kind="messages_dropped"}
+        for: 5m
+        labels: { severity: warning, owner: operator }
+        annotations:
+          summary: "Server drops messages: {{ $labels.item }} on {{ $labels.server_name }}"
+          description: "Follow the remedy that the server's log names for the rule."
+          runbook: docs/runbook.md#messages_dropped
+
+      - alert: NatsPublishesRefused
+        expr: min without (instance, server_name) (gnatsd_problem_start_time_seconds{kind="publishes_refused"})
+        for: 5m
+        labels: { severity: warning, owner: account }
+        annotations:
+          summary: "Stream refuses messages: {{ $labels.account }} > {{ $labels.stream_name }}"
+          description: "Fix the publishers, or change the setting that refuses their messages."
+          runbook: docs/runbook.md#publishes_refused
+
+      - alert: NatsRequestsRefused
+        expr: min without (instance, server_name) (gnatsd_problem_start_time_seconds{kind="requests_refused"})
+        for: 5m
+        labels: { severity: warning, owner: account }
+        annotations:
+          summary: "JetStream refuses requests: {{ $labels.account }}"
+          description: "Fix the clients, or have the limit raised that refuses their requests."
+          runbook: docs/runbook.md#requests_refused
+
+      - alert: NatsMessagesNotCopied
+        expr: min without (instance, server_name) (gnatsd_problem_start_time_seconds{kind="messages_not_copied"})
+        labels: { severity: warning, owner: account }
+        annotations:
+          summary: "Messages were not copied: {{ $labels.account }} > {{ $labels.stream_name }} from {{ $labels.item }}"
+          description: "Raise the limits of the origin, and accept the loss."
+          runbook: docs/runbook.md#messages_not_copied
+
       - alert: NatsOriginUnreachable
         expr: min without (instance, server_name) (gnatsd_problem_start_time_seconds{kind="origin_unreachable"})
         for: 2m
@@ -328,6 +381,15 @@ groups:
           summary: "Consumer gives up messages: {{ $labels.account }} > {{ $labels.stream_name }} > {{ $labels.consumer_name }}"
           description: "Fix its clients. Then publish the failed messages again."
           runbook: docs/runbook.md#messages_exhausted
+
+      - alert: NatsDeliveriesFailing
+        expr: min without (instance, server_name) (gnatsd_problem_start_time_seconds{kind="deliveries_failing"})
+        for: 5m
+        labels: { severity: warning, owner: account }
+        annotations:
+          summary: "Deliveries keep failing: {{ $labels.account }} > {{ $labels.stream_name }} > {{ $labels.consumer_name }}"
+          description: "Fix its clients, or raise ack_wait if they are only slow."
+          runbook: docs/runbook.md#deliveries_failing
 
       - alert: NatsAckPendingFull
         expr: min without (instance, server_name) (gnatsd_problem_start_time_seconds{kind="ack_pending_full"})

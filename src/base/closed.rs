@@ -10,6 +10,9 @@ macro_rules! closed_states {
         }
 
         impl ClosedState {
+            /// All states, in the order of their numbers.
+            pub const ALL: &[ClosedState] = &[$(ClosedState::$name,)*];
+
             /// The text shown in logs, `/connz` and events.
             pub fn text(self) -> &'static str {
                 match self { $(ClosedState::$name => $text,)* }

@@ -595,6 +595,14 @@ def jobs_discarded(site, server):
     site.follow("jobs_discarded")
 
 
+def log_in(server, user, password, then=""):
+    """Sends a login and some commands, and waits for the first answer."""
+    login = json.dumps({"verbose": False, "user": user, "pass": password})
+    with socket.create_connection(("127.0.0.1", server.client), timeout=20) as connection:
+        connection.sendall(f"CONNECT {login}\r\n{then}PING\r\n".encode())
+        any(line.startswith(("PONG", "-ERR")) for line in connection.makefile())
+
+
 def refuse_a_client(server):
     """Opens connections until one is refused, and closes them."""
     with ExitStack() as stack:
@@ -648,8 +656,79 @@ def messages_exhausted(site, server):
         server.request("$JS.API.CONSUMER.MSG.NEXT.S.C")
     site.expect("messages_exhausted", consumer="C")
     site.follow("messages_exhausted")
+    server.publish(10)
+    server.create_consumer(max_deliver=1, ack_wait=60 * 10**9)
+    site.run("nats consumer next S C --ack --count 10")
+
+
+@drill()
+def deliveries_failing(site, server):
+    site.start()
+    server.create()
+    server.create_consumer(ack_wait=10**8)
     server.publish(1)
+    site.expect("deliveries_failing", provoke=lambda: server.request("$JS.API.CONSUMER.MSG.NEXT.S.C"), consumer="C")
+    site.follow("deliveries_failing")
     site.run("nats consumer next S C --ack")
+
+
+@drill("publishes_refused", "requests_refused", "client_errors", "messages_dropped")
+def a_client_keeps_making_mistakes(site, server):
+    site.start()
+    server.create(max_msg_size=1)
+
+    def provoke():
+        server.request("S", "too long")
+        server.request("$JS.API.STREAM.CREATE.T", {"name": "OTHER"})
+        log_in(server, "a", "wrong")
+        log_in(server, "a", "secret", then="PUB $NRG.reserved 0\r\n\r\n")
+
+    assert "10054" in site.expect("publishes_refused", provoke=provoke, stream="S")["cause"]
+    assert "10056" in site.expect("requests_refused", provoke=provoke, account="A")["cause"]
+    site.expect("client_errors", provoke=provoke, item="Authentication Failure")
+    site.expect("messages_dropped", provoke=provoke, item="reserved_subject")
+    for kind in site.seen:
+        site.follow(kind)
+
+
+@drill()
+def callout_unanswered(site, server):
+    issuer = site.run("nats auth nkey gen account --output issuer.nk >/dev/null; nats auth nkey show issuer.nk").strip()
+    server.edit("timeout: 60", f"timeout: 3, auth_callout {{ issuer: {issuer}, account: A, auth_users: [admin, a, b] }}")
+    site.start()
+    for _ in range(3):
+        log_in(server, "guest", "secret")
+    site.expect("callout_unanswered", account="A")
+    site.follow("callout_unanswered")
+
+    # A service that refuses every login has answered.
+    with socket.create_connection(("127.0.0.1", server.client), timeout=20) as service:
+        service.sendall(b'CONNECT {"verbose":false,"user":"a","pass":"secret"}\r\nSUB $SYS.REQ.USER.AUTH 1\r\nPING\r\n')
+        lines = service.makefile()
+        assert any(line.startswith("PONG") for line in lines)
+        with ThreadPoolExecutor(1) as guests:
+            for _ in range(10):
+                guests.submit(log_in, server, "guest", "secret")
+                reply = next(line for line in lines if line.startswith("MSG")).split()[3]
+                service.sendall(f"PUB {reply} 0\r\n\r\n".encode())
+
+
+@drill(servers=2)
+def messages_not_copied(site, hub, edge):
+    hub.edit("jetstream { store_dir", "jetstream { domain: hub, store_dir")
+    hub.add(f'leafnodes {{ listen: "127.0.0.1:{hub.link}" }}')
+    edge.edit("jetstream { store_dir", "jetstream { domain: edge, store_dir")
+    edge.add(f'leafnodes {{ remotes: [{{ url: "nats://a:secret@127.0.0.1:{hub.link}", account: A }}] }}')
+    site.start()
+    edge.create(max_msgs=100)
+    hub.create("COPY", sources=[{"name": "S", "external": {"api": "$JS.edge.API"}}])
+    edge.publish(10)
+    hub.wait_for_messages("COPY", 10)
+    hub.stop()
+    edge.publish(990)
+    hub.start()
+    assert site.expect("messages_not_copied", stream="COPY", item="S")["cause"].endswith(": 890.")
+    site.follow("messages_not_copied")
 
 
 @drill("link_down", servers=2, clustered=True)

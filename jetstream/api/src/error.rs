@@ -38,7 +38,8 @@ impl ApiError {
 
     /// The entry of the table it was made from, if there is one.
     pub fn kind(&self) -> Option<ErrorKind> {
-        ErrorKind::ALL.iter().copied().find(|kind| self.is(*kind))
+        let index = ErrorKind::ALL.binary_search_by_key(&self.err_code, |kind| kind.err_code());
+        ErrorKind::ALL.get(index.ok()?).copied()
     }
 }
 

@@ -30,6 +30,7 @@ pub mod consumer;
 pub mod decode;
 pub mod destination;
 pub mod error;
+pub mod failure;
 pub mod gojson;
 pub mod guarantees;
 pub mod headers;

@@ -2,16 +2,12 @@
 //!
 //! Each kind has a section of its name in docs/runbook.md.
 
-use jetstream_util::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::fmt::{self, Display};
 use std::time::Duration;
 
 /// The characters of a text that are kept. Clients and other servers choose parts of them.
 const MAX_TEXT_CHARS: usize = 400;
-
-/// How long a refusal or a drop counts, unless its cause is fixed.
-pub const REFUSAL_KEPT: Duration = Duration::from_secs(10 * 60);
 
 /// How bad a problem is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -139,6 +135,9 @@ kinds! {
     AccountConnectionLimit = "account_connection_limit", Critical, Account, 0,
         "Account refuses connections",
         "Close leaked connections, or have the account's limit raised.";
+    /// An authorization service does not answer, so logins fail.
+    CalloutUnanswered = "callout_unanswered", Critical, Account, 0, "Auth callout does not answer",
+        "Start the authorization service, or give it more capacity.";
     /// The last reload of the configuration has failed.
     ReloadFailed = "reload_failed", Warning, Operator, 0, "Reload has failed",
         "Correct the configuration, and reload it again.";
@@ -160,6 +159,21 @@ kinds! {
     /// A replicated stream stamps its messages with a time that its leader's clock has not reached.
     TimestampsAhead = "timestamps_ahead", Warning, Operator, 0, "Time stamps are ahead",
         "Set the clocks right. Then wait until that time, or create the stream again.";
+    /// The server keeps closing connections, or refusing commands, for one reason.
+    ClientErrors = "client_errors", Warning, Operator, 0, "Clients keep failing",
+        "Find the clients in the server's log, and fix them or their permissions.";
+    /// A rule of this server keeps dropping or refusing messages.
+    MessagesDropped = "messages_dropped", Warning, Operator, 0, "Server drops messages",
+        "Follow the remedy that the server's log names for the rule.";
+    /// A stream keeps refusing messages, for another reason than a storage limit.
+    PublishesRefused = "publishes_refused", Warning, Account, 0, "Stream refuses messages",
+        "Fix the publishers, or change the setting that refuses their messages.";
+    /// The JetStream API keeps refusing an account's requests.
+    RequestsRefused = "requests_refused", Warning, Account, 0, "JetStream refuses requests",
+        "Fix the clients, or have the limit raised that refuses their requests.";
+    /// An origin has removed messages before a mirror or source had copied them.
+    MessagesNotCopied = "messages_not_copied", Warning, Account, 0, "Messages were not copied",
+        "Raise the limits of the origin, and accept the loss.";
     /// A mirror or source receives nothing from its origin.
     OriginUnreachable = "origin_unreachable", Warning, Account, 4, "Origin is unreachable",
         "Bring the origin back, or mend the link or import that leads to it.";
@@ -169,9 +183,12 @@ kinds! {
     /// No stream stores a consumer's dead letters.
     DeadLettersStuck = "dead_letters_stuck", Warning, Account, 0, "Dead letters are stuck",
         "Create a stream for the dead-letter subject, or make room in it.";
-    /// Several messages in a row have reached a consumer's `max_deliver`.
+    /// Most messages of a consumer reach its `max_deliver`, or are terminated.
     MessagesExhausted = "messages_exhausted", Warning, Account, 0, "Consumer gives up messages",
         "Fix its clients. Then publish the failed messages again.";
+    /// Most deliveries of a consumer end in a NAK or a timeout.
+    DeliveriesFailing = "deliveries_failing", Warning, Account, 0, "Deliveries keep failing",
+        "Fix its clients, or raise ack_wait if they are only slow.";
     /// A consumer is at its `max_ack_pending`, and acknowledgements are overdue.
     AckPendingFull = "ack_pending_full", Warning, Account, 4, "Consumer waits for acknowledgements",
         "Have its clients acknowledge or terminate the messages, or raise max_ack_pending.";
@@ -256,26 +273,6 @@ impl Finding {
     }
 }
 
-/// Counts the refusals or drops of one reason, and starts again after [`REFUSAL_KEPT`] without any.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct RecentCount {
-    count: u64,
-    last: Timestamp,
-}
-
-impl RecentCount {
-    /// Counts events that have just happened.
-    pub fn add(&mut self, events: u64, now: Timestamp) {
-        self.count = self.get(now).saturating_add(events);
-        self.last = now;
-    }
-
-    /// Returns the count; 0 if the last event is too long ago.
-    pub fn get(&self, now: Timestamp) -> u64 {
-        if now.saturating_since(self.last) < REFUSAL_KEPT { self.count } else { 0 }
-    }
-}
-
 fn one_line(text: impl Display) -> String {
     let printable = |letter: char| if letter.is_control() { ' ' } else { letter };
     text.to_string().chars().take(MAX_TEXT_CHARS).map(printable).collect()
@@ -284,17 +281,6 @@ fn one_line(text: impl Display) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_recent_count_starts_again_after_a_long_pause() {
-        let (mut count, mut now) = (RecentCount::default(), Timestamp::from_seconds(1));
-        for (pause, expected) in [(Duration::ZERO, 2), (REFUSAL_KEPT / 2, 4), (REFUSAL_KEPT, 2)] {
-            now = now.saturating_add(pause);
-            count.add(2, now);
-            assert_eq!(count.get(now), expected);
-        }
-        assert_eq!(count.get(now.saturating_add(REFUSAL_KEPT)), 0);
-    }
 
     #[test]
     fn a_foreign_text_is_cut_and_cannot_forge_a_log_line() {

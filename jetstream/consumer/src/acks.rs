@@ -4,6 +4,7 @@ use super::advisory::{DeliveryInfo, Event};
 use super::{Consumer, Turn};
 use jetstream_api::config::AckPolicy;
 use jetstream_api::consumer::subjects::ack_numbers;
+use jetstream_api::failure::Failure;
 use jetstream_api::types::{ConsumerSequence, SequencePair, StreamSequence};
 use jetstream_util::time::Timestamp;
 use parser::compat::duration;
@@ -65,17 +66,14 @@ impl Consumer {
 
         let target = AckTarget::parse(subject).unwrap_or_default();
         let is_ack = matches!(payload, b"" | b"+ACK" | b"+OK");
-        if is_ack || payload.starts_with(NEXT) {
-            self.exhausted_in_a_row = None;
-        }
         let is_confirmed = match payload {
-            _ if is_ack => self.acknowledge(turn, target, true),
+            _ if is_ack => self.acknowledge_processed(turn, target),
             PROGRESS => {
                 self.progress_update(target.stream, turn.now);
                 true
             }
             _ if payload.starts_with(NEXT) => {
-                self.acknowledge(turn, target, true);
+                self.acknowledge_processed(turn, target);
                 self.pull(turn, reply, b"", &payload[NEXT.len()..]);
                 // The reply subject belongs to the pull request.
                 false
@@ -86,6 +84,11 @@ impl Consumer {
             }
             _ if payload.starts_with(TERM) => {
                 let reason = String::from_utf8_lossy(payload[TERM.len()..].trim_ascii());
+                if self.progress.pending.contains_key(&target.stream)
+                    && !self.is_parked(target.stream)
+                {
+                    self.count_failure(Failure::MessageGivenUp);
+                }
                 !self.dead_letter_terminated(target, &reason, reply, turn.now)
                     && self.terminate(turn, target, reason.into_owned())
             }
@@ -101,6 +104,19 @@ impl Consumer {
         }
         self.publish_dead_letters(turn);
         self.check_invariants();
+    }
+
+    /// Takes a client's ACK, and counts each message that it covers as a success. Returns whether
+    /// the ACK may be confirmed.
+    fn acknowledge_processed(&mut self, turn: &mut Turn<'_>, target: AckTarget) -> bool {
+        let before = self.progress.pending.len();
+        let is_confirmed = self.acknowledge(turn, target, true);
+        if let Some(failures) = &mut self.failures {
+            let processed = before.saturating_sub(self.progress.pending.len()) as u64;
+            failures.add_successes(Failure::Redelivery, processed);
+            failures.add_successes(Failure::MessageGivenUp, processed);
+        }
+        is_confirmed
     }
 
     /// Takes an acknowledgement; returns whether it may be confirmed.

@@ -11,6 +11,7 @@ use crate::store::pending_map::NEVER_DELIVERED;
 use bytes::{Bytes, BytesMut};
 use jetstream_api::config::{AckPolicy, RetentionPolicy};
 use jetstream_api::consumer::pull_status::PIN_ID;
+use jetstream_api::failure::Failure;
 use jetstream_api::headers;
 use jetstream_api::types::{ConsumerSequence, StreamSequence};
 use jetstream_store::error::{StoreError, StoreResult};
@@ -309,6 +310,7 @@ impl Consumer {
             Origin::Redelivery => {
                 self.redelivery.pop();
                 self.progress.record_redelivery(sequence);
+                self.count_failure(Failure::Redelivery);
             }
             Origin::SkipList => {
                 self.num_pending.decrement();

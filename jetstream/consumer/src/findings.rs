@@ -1,6 +1,8 @@
 //! Why a consumer's messages are not processed.
 
 use super::Consumer;
+use jetstream_api::config::AckPolicy;
+use jetstream_api::failure::Failure;
 use jetstream_api::problem::{Finding, Kind};
 use jetstream_util::time::Timestamp;
 use std::time::Duration;
@@ -8,8 +10,6 @@ use std::time::Duration;
 /// A consumer with so many pending messages should deliver one within [`MAX_IDLE`].
 const LARGE_BACKLOG: u64 = 10_000;
 const MAX_IDLE: Duration = Duration::from_secs(60);
-/// So many exhausted messages in a row show a failing client rather than a bad message.
-const MIN_EXHAUSTED: u64 = 3;
 
 impl Consumer {
     /// Returns the numbers of pending, unacknowledged and redelivered messages; `None` on a
@@ -20,8 +20,38 @@ impl Consumer {
         is_shown.then(|| [self.num_pending(), self.num_ack_pending() as u64, redelivered])
     }
 
-    /// Returns the first reason why the consumer makes no progress, without its names.
-    pub fn finding(&self, now: Timestamp) -> Option<Finding> {
+    /// Returns what is wrong with the consumer, without its names.
+    pub fn findings(&mut self, now: Timestamp) -> Vec<Finding> {
+        let mut findings = self.check_failures(now);
+        findings.extend(self.obstacle(now));
+        findings
+    }
+
+    /// Counts a failed delivery or message. The consumer of a mirror or source has no workers that
+    /// could fail; the copy reports its own problems.
+    pub(super) fn count_failure(&mut self, failure: Failure) {
+        if !self.config().direct && self.config().ack_policy != AckPolicy::FlowControl {
+            self.failures.get_or_insert_default().add(failure, 1);
+        }
+    }
+
+    fn check_failures(&mut self, now: Timestamp) -> Vec<Finding> {
+        let Some(mut failures) = self.failures.take() else { return Vec::new() };
+        // A former leader drops its counts.
+        let Some([_, unacknowledged, redelivered]) = self.backlog() else { return Vec::new() };
+        if unacknowledged == 0 || redelivered == 0 {
+            failures.relieve(Failure::Redelivery);
+        }
+
+        let findings = failures.check(now);
+        if !failures.is_empty() {
+            self.failures = Some(failures);
+        }
+        findings
+    }
+
+    /// Returns the first reason why the consumer makes no progress.
+    fn obstacle(&self, now: Timestamp) -> Option<Finding> {
         let [pending, unacknowledged, redelivered] = self.backlog()?;
         if let Some(letters) = self.dead_letters.as_ref().filter(|it| it.are_stuck(now)) {
             let info = letters.info();
@@ -31,14 +61,6 @@ impl Consumer {
                 info.last_error, info.waiting
             );
             return Some(Finding::new(Kind::DeadLettersStuck, cause));
-        }
-        if let Some(count @ MIN_EXHAUSTED..) =
-            self.exhausted_in_a_row.as_ref().map(|it| it.get(now))
-        {
-            let cause = format!(
-                "{count} messages have reached max_deliver since the last acknowledgement."
-            );
-            return Some(Finding::new(Kind::MessagesExhausted, cause));
         }
         if pending == 0 || self.pause_remaining(now).is_some() {
             return None;

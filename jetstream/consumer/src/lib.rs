@@ -80,7 +80,7 @@ use flow_control::FlowControl;
 use jetstream_api::config::{
     ConsumerConfig, PriorityPolicy, ReplayPolicy, RetentionPolicy, StreamConfig,
 };
-use jetstream_api::problem::RecentCount;
+use jetstream_api::failure::Counters;
 use jetstream_api::types::{ConsumerSequence, StreamSequence};
 use jetstream_disk::DiskJob;
 use jetstream_store::error::{StoreError, StoreResult};
@@ -219,8 +219,8 @@ pub struct Consumer {
     is_count_stale: bool,
     last_delivery: Option<Timestamp>,
     last_ack: Option<Timestamp>,
-    /// The messages that have reached `max_deliver` since a client last acknowledged a message.
-    exhausted_in_a_row: Option<Box<RecentCount>>,
+    /// Absent unless deliveries have failed recently.
+    failures: Option<Box<Counters>>,
 
     mode: Mode,
     pacing: Option<Box<Pacing>>,
@@ -331,7 +331,7 @@ impl Consumer {
             is_count_stale: false,
             last_delivery: None,
             last_ack: None,
-            exhausted_in_a_row: None,
+            failures: None,
             mode,
             pacing: None,
             ready: true,

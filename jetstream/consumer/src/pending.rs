@@ -5,6 +5,7 @@ use super::advisory::Event;
 use super::pending_scan::{MAX_CHECKED_PER_TURN, Pass};
 use super::{Consumer, Turn};
 use crate::store::pending_map::{NEVER_DELIVERED, moved};
+use jetstream_api::failure::Failure;
 use jetstream_api::types::{SequencePair, StreamSequence};
 use jetstream_store::limits::limit;
 use jetstream_util::time::Timestamp;
@@ -190,7 +191,7 @@ impl Consumer {
         if self.progress.pending.contains_key(&stream) {
             let deliveries = self.progress.next_count(stream).saturating_sub(1);
             self.advise(Event::MaxDeliver { stream_seq: stream.get(), deliveries }, now);
-            self.exhausted_in_a_row.get_or_insert_default().add(1, now);
+            self.count_failure(Failure::MessageGivenUp);
         }
     }
 

@@ -43,6 +43,7 @@ pub struct Inspection {
     streams: Vec<StreamId>,
     consumers: Vec<ConsumerId>,
     visited: usize,
+    has_visited_accounts: bool,
     findings: Vec<Finding>,
     /// The number of findings by kind and account.
     counts: BTreeMap<(Kind, String), usize>,
@@ -59,6 +60,7 @@ impl Inspection {
     pub fn step(&mut self, shard: &mut Shard, now: Timestamp) -> Vec<StreamId> {
         if self.is_between_shards() {
             self.begin(shard);
+            self.visit_accounts(shard, now);
         }
 
         let mut streams = Vec::new();
@@ -118,6 +120,19 @@ impl Inspection {
         }
     }
 
+    /// Checks the counters of the accounts, which all shards share, on the first shard.
+    fn visit_accounts(&mut self, shard: &Shard, now: Timestamp) {
+        if std::mem::replace(&mut self.has_visited_accounts, true) {
+            return;
+        }
+        for (name, account) in shard.accounts.iter() {
+            let findings = account.counters.failures.lock().check(now);
+            for finding in findings {
+                self.add(finding.of([name, "", ""]));
+            }
+        }
+    }
+
     fn visit_stream(&mut self, shard: &mut Shard, id: StreamId, now: Timestamp) {
         let Some(entry) = shard.entry_mut(id) else { return };
         for finding in entry.stream.findings(now) {
@@ -129,11 +144,14 @@ impl Inspection {
         }
     }
 
-    fn visit_consumer(&mut self, shard: &Shard, id: ConsumerId, now: Timestamp) {
+    fn visit_consumer(&mut self, shard: &mut Shard, id: ConsumerId, now: Timestamp) {
+        let Some(entry) = shard.consumer_mut(id) else { return };
+        let findings = entry.consumer.findings(now);
+
         let Some((stream, entry)) = shard.entry(id).zip(shard.consumer(id)) else { return };
         let Some(backlog) = entry.consumer.backlog() else { return };
         let names: [&str; 3] = [&stream.account, &stream.name, entry.name()];
-        if let Some(finding) = entry.consumer.finding(now) {
+        for finding in findings {
             self.add(finding.of(names));
         }
         for (top, value) in self.top.iter_mut().zip(backlog) {
@@ -168,6 +186,7 @@ mod tests {
         }
 
         bench.api("STREAM.PURGE.S", "");
+        bench.after(30);
         assert_eq!(kinds(&mut bench), []);
     }
 

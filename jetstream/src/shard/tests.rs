@@ -21,6 +21,7 @@ mod memory_budget;
 pub(crate) mod mirrors;
 mod operation_costs;
 pub(crate) mod origins;
+mod problems;
 pub(crate) mod publish;
 pub(crate) mod queries;
 pub(crate) mod sharding;

@@ -150,7 +150,7 @@ impl Stream {
         self.last_sequence = sequence;
         self.record_message_id(actions.message_id, sequence, stored.timestamp);
         if let Some(before) = jobs_before {
-            self.count_discarded_jobs(before, now);
+            self.count_discarded_jobs(before);
         }
         self.drain_store();
         self.outbox.stored(sequence, proposal.subject.clone());

@@ -12,6 +12,8 @@
 
 use super::Stream;
 use super::removal::PurgedStore;
+use crate::sourcing::gaps;
+use jetstream_api::config::ConsumerConfig;
 use jetstream_api::headers;
 use jetstream_api::types::StreamSequence;
 use jetstream_store::deletes::ReplicatedState;
@@ -88,6 +90,10 @@ pub(super) struct OriginHistory {
     pub(super) is_mirror: bool,
     /// See [`EpochRecord::restored_through`].
     pub(super) restored_through: Option<u64>,
+    /// After this sequence, the reader is due a message for each sequence, so a gap is a loss. Absent
+    /// if gaps are normal.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) gapless_after: Option<u64>,
 }
 
 impl OriginHistory {
@@ -296,8 +302,8 @@ impl Stream {
         header
     }
 
-    /// [`Stream::identity_header`], and the stream's history.
-    pub fn history_header(&self) -> Vec<u8> {
+    /// [`Stream::identity_header`], and the stream's history for the reader of a consumer.
+    pub fn history_header(&self, reader: Option<&ConsumerConfig>) -> Vec<u8> {
         let mut header = self.identity_header();
         // A Go server could take the consumer over, and would not tell its reader of later epochs.
         if self.replica_status().has_go_member {
@@ -317,6 +323,7 @@ impl Stream {
             is_writer: self.is_writer(),
             is_mirror: self.config.mirror.is_some(),
             restored_through: record.restored_through,
+            gapless_after: reader.and_then(|it| gaps::gapless_after(&self.config, &state, it)),
         };
         let json = serde_json::json!(history).to_string();
         headers::append(&mut header, headers::STREAM_EPOCHS, &json);

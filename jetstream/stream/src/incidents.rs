@@ -6,7 +6,8 @@
 use super::Stream;
 use jetstream_api::config::{RetentionPolicy, StreamConfig};
 use jetstream_api::error::{ApiError, ErrorKind};
-use jetstream_api::problem::{Finding, Kind, REFUSAL_KEPT, RecentCount};
+use jetstream_api::failure::{Counters, Failure, exemptions};
+use jetstream_api::problem::{Finding, Kind};
 use jetstream_api::types::StreamSequence;
 use jetstream_store::Store;
 use jetstream_store::error::{StoreError, StoreResult};
@@ -14,6 +15,7 @@ use jetstream_store::limits::Limits;
 use jetstream_util::base62::short_hash;
 use jetstream_util::time::Timestamp;
 use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// How long a failed read or write counts. Clients that it holds up try again much sooner.
@@ -24,20 +26,28 @@ const DAMAGE_KEPT: Duration = Duration::from_secs(3 * 24 * 3600);
 const MAX_AHEAD: Duration = Duration::from_secs(10);
 /// A new value for this key in a stream's metadata ends the reports of its losses.
 const LOSS_ACCEPTED: &str = "loss_accepted";
+/// The refusals that end when there is room.
+const LIMITS: [Failure; 3] = [Failure::StreamLimit, Failure::AccountLimit, Failure::ServerLimit];
+/// The most origins of one stream that are reported as problems of one kind.
+pub(super) const MAX_REPORTED_ORIGINS: usize = 10;
 
 /// The recent refusals and losses of one stream on this server.
 #[derive(Default)]
 pub(super) struct Incidents {
+    /// Damage, and errors of the disk.
     latest: Vec<Incident>,
-    /// The jobs that the limits of a work queue have removed.
-    discarded_jobs: RecentCount,
+    failures: Counters,
+    /// The stream's last sequence at the last refusal at a limit.
+    limit_reached_at: StreamSequence,
+    /// The messages that were not copied, by the name of their origin.
+    gaps: BTreeMap<String, Counters>,
 }
 
 struct Incident {
     finding: Finding,
     /// How long the incident counts after its first report.
     kept: Duration,
-    /// For a refusal, the stream's last sequence at that time.
+    /// For a failed write, the stream's last sequence at that time.
     refused_after: Option<StreamSequence>,
     /// When it was first reported. Each incident is reported at least once.
     reported: Option<Timestamp>,
@@ -64,11 +74,22 @@ impl Incidents {
         self.latest.push(Incident { finding, kept, refused_after, reported: None });
     }
 
-    /// Records that a message was refused, if a limit was the reason.
+    /// Counts a refused message, unless its error is exempt.
     pub(super) fn refused(&mut self, error: &ApiError, last: StreamSequence) {
-        if let Some(kind) = limit_of(error) {
-            let cause = format!("It refuses messages: {}.", error.description);
-            self.insert(Finding::new(kind, cause), REFUSAL_KEPT, Some(last));
+        if exemptions::of_error(error).is_some() {
+            return;
+        }
+        let limit = limit_of(error);
+        if limit.is_some() {
+            self.limit_reached_at = last;
+        }
+        self.failures.add_error(limit.unwrap_or(Failure::PublishRefused), error);
+    }
+
+    /// Counts messages that `origin` has removed before they were copied.
+    pub(super) fn not_copied(&mut self, origin: &str, count: u64) {
+        if count > 0 && (self.gaps.len() < MAX_REPORTED_ORIGINS || self.gaps.contains_key(origin)) {
+            self.gaps.entry(origin.to_owned()).or_default().add(Failure::MessageNotCopied, count);
         }
     }
 
@@ -89,10 +110,18 @@ impl Incidents {
         for refusal in self.latest.iter_mut().filter(|it| it.refused_after.is_some()) {
             refusal.kept = Duration::ZERO;
         }
+        self.relieve_limits();
+    }
+
+    fn relieve_limits(&mut self) {
+        for limit in LIMITS {
+            self.failures.relieve(limit);
+        }
     }
 
     fn has_refusal(&self) -> bool {
         self.latest.iter().any(|incident| incident.refused_after.is_some())
+            || LIMITS.iter().any(|limit| self.failures.has(*limit))
     }
 
     /// Forgets what an update of the configuration has dealt with.
@@ -101,13 +130,16 @@ impl Incidents {
         let accepted = new.metadata.get(LOSS_ACCEPTED);
         let is_accepted = accepted.is_some() && accepted != old.metadata.get(LOSS_ACCEPTED);
         if limits(old) != limits(new) || old.max_age != new.max_age {
-            self.discarded_jobs = RecentCount::default();
+            self.failures.forget(Failure::JobDiscarded);
         }
-        self.latest.retain(|incident| match incident.finding.kind {
-            Kind::StreamLimit => limits(old) == limits(new),
-            Kind::MessagesLost | Kind::StreamEmptied => !is_accepted,
-            _ => true,
-        });
+        if limits(old) != limits(new) {
+            self.failures.forget(Failure::StreamLimit);
+        }
+        if is_accepted {
+            self.gaps.clear();
+            self.latest
+                .retain(|it| !matches!(it.finding.kind, Kind::MessagesLost | Kind::StreamEmptied));
+        }
     }
 
     /// Returns the incidents that still count, given the stream's `last` sequence.
@@ -121,10 +153,15 @@ impl Incidents {
             !has_stored && now.saturating_since(reported) < incident.kept
         });
         let mut findings: Vec<_> = self.latest.iter().map(|it| it.finding.clone()).collect();
-        if let count @ 1.. = self.discarded_jobs.get(now) {
-            let cause = format!("Unacknowledged jobs that its limits have removed: {count}.");
-            findings.push(Finding::new(Kind::JobsDiscarded, cause));
+
+        if last != self.limit_reached_at {
+            self.relieve_limits();
         }
+        findings.extend(self.failures.check(now));
+        self.gaps.retain(|origin, gaps| {
+            findings.extend(gaps.check(now).into_iter().map(|it| it.with_item(origin)));
+            !gaps.is_empty()
+        });
         findings
     }
 }
@@ -139,15 +176,15 @@ pub fn count_expired(
     Ok(before.saturating_sub(store.fast_state().messages))
 }
 
-/// The limit that an error names. That of a subject is left out: locks are built on its refusals.
-fn limit_of(error: &ApiError) -> Option<Kind> {
+/// The storage limit that an error names.
+fn limit_of(error: &ApiError) -> Option<Failure> {
     let is = |limit: StoreError| *error == ErrorKind::StreamStoreFailed.with(limit);
     if error.is(ErrorKind::InsufficientResources) {
-        Some(Kind::ServerLimit)
+        Some(Failure::ServerLimit)
     } else if error.is(ErrorKind::AccountResourcesExceeded) || error.is(ErrorKind::NoLimits) {
-        Some(Kind::AccountLimit)
+        Some(Failure::AccountLimit)
     } else if error.is(ErrorKind::StreamStoreFailed) {
-        (is(StoreError::MaxMessages) || is(StoreError::MaxBytes)).then_some(Kind::StreamLimit)
+        (is(StoreError::MaxMessages) || is(StoreError::MaxBytes)).then_some(Failure::StreamLimit)
     } else {
         None
     }
@@ -209,16 +246,16 @@ impl Stream {
     }
 
     /// Counts the jobs that a new job has displaced from a queue that had `before` jobs.
-    pub(super) fn count_discarded_jobs(&mut self, before: u64, now: Timestamp) {
+    pub(super) fn count_discarded_jobs(&mut self, before: u64) {
         let discarded = before.saturating_add(1).saturating_sub(self.store.fast_state().messages);
-        self.record_discarded(discarded, now);
+        self.record_discarded(discarded);
     }
 
     /// Records that a limit or a time to live has removed messages. In a work queue, those are lost
     /// jobs.
-    pub fn record_discarded(&mut self, messages: u64, now: Timestamp) {
+    pub fn record_discarded(&mut self, messages: u64) {
         if messages > 0 && self.config.retention == RetentionPolicy::WorkQueue && self.leads() {
-            self.incidents.discarded_jobs.add(messages, now);
+            self.incidents.failures.add(Failure::JobDiscarded, messages);
         }
     }
 
@@ -271,6 +308,9 @@ impl Stream {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::tests::{Bench, config};
+
+    const REFUSAL_KEPT: Duration = Duration::from_secs(10 * 60);
 
     fn kinds(incidents: &mut Incidents, last: u64, after: Duration) -> Vec<Kind> {
         let now = Timestamp::from_seconds(1).saturating_add(after);
@@ -278,11 +318,14 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_counts_until_a_message_is_stored_or_publishers_have_given_up() {
+    fn a_refusal_counts_until_shortly_after_a_message_is_stored_or_publishers_have_given_up() {
         let full = ErrorKind::StreamStoreFailed.with(StoreError::MaxBytes);
-        for (last, after, remaining) in
-            [(7, REFUSAL_KEPT / 2, 1), (8, Duration::ZERO, 0), (7, REFUSAL_KEPT, 0)]
-        {
+        for (last, after, remaining) in [
+            (7, REFUSAL_KEPT / 2, 1),
+            (8, Duration::ZERO, 1),
+            (8, REFUSAL_KEPT / 2, 0),
+            (7, REFUSAL_KEPT, 0),
+        ] {
             let mut incidents = Incidents::default();
             incidents.refused(&full, 7.into());
             incidents.refused(&full, 7.into());
@@ -292,10 +335,21 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_race_for_a_key_is_no_incident() {
+    fn every_error_of_a_publish_is_counted_or_exempt_with_a_reason() {
         let taken = ErrorKind::StreamStoreFailed.with(StoreError::MaxMessagesPerSubject);
-        assert_eq!(limit_of(&taken), None);
-        assert_eq!(limit_of(&ErrorKind::StreamWrongLastSequence.with(5)), None);
+        let lost_race = ErrorKind::StreamWrongLastSequence.with(5);
+        assert!([&taken, &lost_race].iter().all(|error| exemptions::of_error(error).is_some()));
+
+        for error in ErrorKind::ALL.iter().map(|kind| ApiError::from(*kind)).chain([taken]) {
+            let mut stream = Bench::new(config(&["s"])).stream;
+            let mut findings = Vec::new();
+            for second in [0, 5, 10] {
+                stream.refuse(&"reply".into(), error.clone());
+                findings = stream.findings(Timestamp::from_seconds(second));
+            }
+            let reason = exemptions::of_error(&error).filter(|reason| !reason.is_empty());
+            assert_eq!(findings.len(), usize::from(reason.is_none()), "{error}");
+        }
     }
 
     #[test]

@@ -83,6 +83,7 @@ use dedupe::{Dedupe, IdRecovery};
 use epochs::EpochState;
 use incidents::Incidents;
 use jetstream_api::config::StreamConfig;
+use jetstream_api::error::ErrorKind;
 use jetstream_api::guarantees::Guarantees;
 use jetstream_api::headers;
 use jetstream_api::stream::publish_headers::{PublishHeaders, given};
@@ -395,6 +396,7 @@ impl Stream {
     /// Sends status 429 for a message dropped because the stream's queue was full, even with
     /// `no_ack`.
     pub fn dropped(&mut self, reply: &Bytes) {
+        self.incidents.refused(&ErrorKind::StreamTooManyRequests.into(), self.last_sequence);
         if reply.is_empty() {
             return;
         }
@@ -453,7 +455,7 @@ impl Stream {
     pub fn tick(&mut self, now: Timestamp) {
         if self.is_maintenance_due(now) {
             let expired = self.store.with(|store| count_expired(store, |store| store.tick(now)));
-            self.end_maintenance(expired, now);
+            self.end_maintenance(expired);
         }
         self.tick_own(now);
     }
@@ -464,9 +466,9 @@ impl Stream {
     }
 
     /// Records the result of the store's maintenance: the number of messages that have expired.
-    pub fn end_maintenance(&mut self, expired: StoreResult<u64>, now: Timestamp) {
+    pub fn end_maintenance(&mut self, expired: StoreResult<u64>) {
         match expired {
-            Ok(messages) => self.record_discarded(messages, now),
+            Ok(messages) => self.record_discarded(messages),
             Err(error) => _ = self.store_failed(error),
         }
     }

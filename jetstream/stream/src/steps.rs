@@ -241,7 +241,7 @@ impl Stream {
             } else if let Err(error) = self.store.with(|store| store.remove(sequence)) {
                 self.store_failed(error);
             }
-            self.record_discarded(1, now);
+            self.record_discarded(1);
             self.drain_store();
             left -= 1;
         }

@@ -134,7 +134,7 @@ impl Client {
         if let Some(user) = user
             && self.enter_account(user.account.clone()).is_err()
         {
-            self.shared.server.stats.refused_connections.count(Some(&user.account.name));
+            self.shared.server.stats.failures.count_over_limit(Some(&user.account.name));
             // Report it with the credentials that it sent and the account that is full.
             self.login.forget_user();
             self.shared.update_details(|d| d.token = None);

@@ -212,7 +212,7 @@ impl Client {
 
     /// Sends the maximum connections error and closes the connection.
     pub fn refuse_over_limit(&mut self, io: &mut Io<'_>) {
-        self.shared.server.stats.refused_connections.count(None);
+        self.shared.server.stats.failures.count_over_limit(None);
         self.send_error(io, "maximum connections exceeded");
         log_error!(self.shared, "maximum connections exceeded");
         self.close(io, ClosedState::MaxConnectionsExceeded);
@@ -662,6 +662,7 @@ impl Client {
             None => Default::default(),
         };
         self.send_error(io, &format!("Permissions Violation for Subscription to {subject}{using}"));
+        self.shared.server.stats.failures.count_client_error("Subscription Violation");
         let line = format_args!("Subscription Violation - Subject {subject}{of_queue}, SID {sid}");
         self.shared.error_about(raw, line);
     }
@@ -671,6 +672,11 @@ impl Client {
             log_error!(self.shared, "maximum subscriptions exceeded");
         }
         self.send_error(io, "maximum subscriptions exceeded");
+        self.shared
+            .server
+            .stats
+            .failures
+            .count_client_error(ClosedState::MaxSubscriptionsExceeded.text());
     }
 
     fn unsubscribe(&mut self, io: &mut Io<'_>, sid: &[u8], max: Option<i64>) {
@@ -917,6 +923,7 @@ impl Client {
     fn reply_violation(&self, io: &mut Io<'_>, reply: &[u8]) {
         let reply = quote_bytes(reply);
         self.send_error(io, &format!("Permissions Violation for Publish with Reply of {reply}"));
+        self.shared.server.stats.failures.count_client_error("Publish Violation");
         log_error!(self.shared, "Publish Violation - Reply {reply}");
     }
 
@@ -947,6 +954,7 @@ impl Client {
     fn publish_violation(&self, io: &mut Io<'_>, raw: &[u8]) {
         let subject = quote_bytes(raw);
         self.send_error(io, &format!("Permissions Violation for Publish to {subject}"));
+        self.shared.server.stats.failures.count_client_error("Publish Violation");
         self.shared.error_about(raw, format_args!("Publish Violation - Subject {subject}"));
     }
 

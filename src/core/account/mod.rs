@@ -35,7 +35,8 @@ use expiry::Expiry;
 use fallbacks::Fallbacks;
 use gateway_replies::GatewayReplyMap;
 use imports::Shadowed;
-use interventions::{Interventions, LogDeadlines};
+pub(crate) use interventions::Interventions;
+use interventions::LogDeadlines;
 use jetstream_api::rate_limit::RateLimit;
 use jetstream_api::working_memory::{DEFAULT_MIN_BYTES, WorkingMemory};
 use jetstream_util::meter::Meter;
@@ -221,7 +222,7 @@ pub struct Account {
     /// The sink for latency measurements of its services.
     results: Arc<Results>,
     /// See [`Account::intervene`].
-    interventions: Arc<Interventions>,
+    pub(crate) interventions: Arc<Interventions>,
     log_deadlines: LogDeadlines,
     domain: Arc<DomainMappings>,
     /// Subscriptions of internal clients and leafnodes, whose shadows change with its imports.

@@ -38,6 +38,7 @@ impl ServerCore {
         subscriptions: &[Arc<Subscription>],
     ) {
         self.clients.lock().remove(&client.cid);
+        self.stats.failures.count_closed(reason);
         let closed = ClosedClient::new(client, reason, subscriptions);
         self.closed.lock().push(closed);
     }
@@ -49,6 +50,7 @@ impl ServerCore {
         reason: ClosedState,
         subscriptions: usize,
     ) {
+        self.stats.failures.count_closed(reason);
         let mut closed = ClosedClient::new(leafnode, reason, &[]);
         closed.subscription_count = subscriptions;
         self.closed.lock().push(closed);

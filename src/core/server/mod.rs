@@ -8,9 +8,9 @@
 
 mod accounts;
 mod clients;
+pub mod failures;
 mod lifetime;
 mod notice;
-pub mod refusals;
 mod settings;
 mod stats;
 

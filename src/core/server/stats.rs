@@ -1,6 +1,6 @@
 //! The server's counters.
 
-use super::refusals::RefusedConnections;
+use super::failures::Failures;
 use crate::account::Traffic;
 use crate::delivery::Kind;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -41,8 +41,8 @@ pub struct Stats {
     pub link_traffic: Traffic,
     /// Client connections accepted.
     pub total_connections: AtomicU64,
-    /// Clients that were refused at a connection limit.
-    pub refused_connections: RefusedConnections,
+    /// Refused logins, connections and commands.
+    pub failures: Failures,
     /// Connections that were too slow.
     pub slow_consumers: KindCounters,
     /// Connections that did not answer PINGs.

@@ -68,7 +68,7 @@ pub(super) fn reload_from(
     let outcome = load().and_then(|new| switch_to(server, new));
     server.services().monitor.problems.set_reload_failed(outcome.is_err());
     if outcome.is_ok() {
-        server.core().stats.refused_connections.forget_recent();
+        server.core().stats.failures.forget_limits();
     }
     outcome
 }

@@ -350,6 +350,7 @@ impl Thread {
         let is_same_account =
             message.account().is_some_and(|account| account.id == pending.account.id);
         if is_same_account {
+            self.context.server().stats.failures.count_answered_callout(&pending.account.name);
             let response = Input::Response(message.body.to_vec());
             self.queue_input(message.subject, response, message.body.len());
         }
@@ -501,6 +502,9 @@ impl Thread {
 
         let server = self.context.server();
         for (_, pending) in self.pending.extract_if(|_, pending| pending.deadline <= now) {
+            if pending.placing.is_none() {
+                server.stats.failures.count_unanswered_callout(&pending.account.name);
+            }
             log_debug!(
                 server.log,
                 "Authorization callout response not received in time on account {}",

@@ -23,7 +23,7 @@ use nats_core::auth::oidc::OidcStats;
 use nats_core::delivery::Kind;
 use nats_core::events::feature_flags;
 use nats_core::server::KindCounters;
-use nats_core::server::refusals;
+use nats_core::server::failures::RefusedConnections;
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -194,7 +194,7 @@ document! {
         #[serde(skip_serializing_if = "Option::is_none")]
         rate_limits: Option<Value> = (delays > 0).then(|| json!({"delays": delays})),
         #[serde(skip_serializing_if = "Option::is_none")]
-        refused_connections: Option<refusals::Totals> = stats.refused_connections.totals(),
+        refused_connections: Option<RefusedConnections> = stats.failures.refused_connections(),
         #[serde(skip_serializing_if = "Option::is_none")]
         oidc: Option<OidcStats> = server.core().authenticator().oidc().stats(),
         #[serde(skip_serializing_if = "Option::is_none")]

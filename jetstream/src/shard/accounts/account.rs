@@ -8,6 +8,8 @@ use crate::shard::{AccountsInUse, ClientId, Host, Settings, ShardId, StreamId, S
 use jetstream_api::config::{StorageType, StreamConfig};
 use jetstream_api::consumer::config::ConsumerLimits;
 use jetstream_api::consumer::subjects::ConsumerContext;
+use jetstream_api::error::ApiError;
+use jetstream_api::failure::{Failure, exemptions};
 use jetstream_api::level::API_LEVEL;
 use jetstream_api::responses::Tiers;
 use jetstream_api::responses::{AccountInfo, AccountLimits, ApiUsage, TierUsage};
@@ -254,6 +256,20 @@ impl Accounts {
         self.api_counts.set((total + 1, errors + u64::from(is_error)));
         account.counters.api_total.fetch_add(1, Ordering::Relaxed);
         account.counters.api_errors.fetch_add(u64::from(is_error), Ordering::Relaxed);
+    }
+
+    /// Counts the error in an encoded API response towards the account's problems.
+    pub(crate) fn count_refusal(&self, name: &str, response: &[u8]) {
+        #[derive(serde::Deserialize)]
+        struct Refusal {
+            error: ApiError,
+        }
+        if let Some(account) = self.get(name)
+            && let Ok(Refusal { error }) = serde_json::from_slice(response)
+            && exemptions::of_error(&error).is_none()
+        {
+            account.counters.failures.lock().add_error(Failure::RequestRefused, &error);
+        }
     }
 
     /// The number of this shard's API responses, and how many were errors.

@@ -324,6 +324,9 @@ impl ShardContext<'_> {
     /// Counts a reply and publishes its audit advisory.
     pub fn record_response(&mut self, replied: &CompletedRequest<'_>) {
         self.accounts.count_response(replied.account, replied.is_error);
+        if replied.is_error {
+            self.accounts.count_refusal(replied.account, replied.response);
+        }
         self.audit(replied);
     }
 

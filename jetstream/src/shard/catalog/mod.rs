@@ -26,6 +26,7 @@ use super::accounts::usage::{Bytes, ServerUsage};
 use crate::shard::{GlobalStreamId, Settings};
 use jetstream_api::config::{StorageType, StreamConfig};
 use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::failure::Counters;
 use jetstream_api::overlaps::have_collision;
 use jetstream_api::working_memory::WorkingMemory;
 use jetstream_stream::context::{BatchCount, ProposedBytes};
@@ -66,6 +67,8 @@ pub(crate) struct AccountCounters {
     pub api_total: AtomicU64,
     /// API responses that were errors.
     pub api_errors: AtomicU64,
+    /// The recent errors among them that may be a problem.
+    pub failures: Mutex<Counters>,
     /// Snapshots in progress.
     pub snapshots: AtomicUsize,
     /// Bytes of removed messages that these snapshots keep.

@@ -18,7 +18,8 @@ pub(super) fn follow_retention(entry: &mut StreamEntry, cx: &mut ShardContext<'_
 /// Returns the header with the stream's history, for the reply to the reader of the consumer `id`.
 pub(crate) fn tell_history(entry: &mut StreamEntry, id: ConsumerId) -> Vec<u8> {
     tell_epoch(entry, id);
-    entry.stream.history_header()
+    let reader = entry.consumers.get(id).map(|it| it.consumer.config());
+    entry.stream.history_header(reader)
 }
 
 /// Has a consumer mark no deliveries until the stream begins another epoch.

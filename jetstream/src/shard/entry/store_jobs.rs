@@ -397,9 +397,9 @@ impl StreamEntry {
         jobs.begin_maintenance();
         let class = JobClass::Maintenance;
         let tick = move |store: &mut dyn Store| count_expired(store, |store| store.tick(due));
-        Some(store.into_job(class, Moment::BeforeConsumers, backlog, tick, |entry, result, cx| {
+        Some(store.into_job(class, Moment::BeforeConsumers, backlog, tick, |entry, result, _| {
             if let Some((entry, result)) = entry.zip(result) {
-                entry.stream.end_maintenance(result, cx.now);
+                entry.stream.end_maintenance(result);
             }
         }))
     }

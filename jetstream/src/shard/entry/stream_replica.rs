@@ -363,7 +363,7 @@ impl StreamEntry {
         let finish = |stream: &mut Stream, expired: StoreResult<u64>, now| {
             stream.end_applying(now);
             let messages = expired.map_err(|error| stream.removal_failed(error))?;
-            stream.record_discarded(messages, now);
+            stream.record_discarded(messages);
             Ok(Ok(0))
         };
         self.change_store((is_slow, Cost::Waits), expire, finish, ShardEvent::Removed, cx)

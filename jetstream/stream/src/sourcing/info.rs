@@ -3,14 +3,12 @@
 use super::link::{Link, Phase};
 use super::request::Kind;
 use crate::Stream;
+use crate::incidents::MAX_REPORTED_ORIGINS;
 use jetstream_api::config::{ExternalStream, SubjectTransformConfig};
 use jetstream_api::error::ApiError;
 use jetstream_api::problem::{self, Finding};
 use jetstream_util::time::Timestamp;
 use serde::Serialize;
-
-/// The most origins of one stream that are reported as problems.
-const MAX_FINDINGS: usize = 10;
 
 /// The status of a mirror or source.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
@@ -75,7 +73,7 @@ impl Stream {
     /// Returns what is wrong with the mirror or the sources, without the stream's name.
     pub(crate) fn origin_findings(&self) -> impl Iterator<Item = Finding> {
         let links = self.sourcing.mirror().into_iter().chain(self.sourcing.sources());
-        links.filter_map(finding_of).take(MAX_FINDINGS)
+        links.filter_map(finding_of).take(MAX_REPORTED_ORIGINS)
     }
 
     /// How the mirror is doing; `None` when the stream is none.

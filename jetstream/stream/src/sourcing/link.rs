@@ -4,6 +4,7 @@
 //! receives. Whatever goes wrong leads back to waiting for the next attempt.
 
 use super::delivery::Delivery;
+use super::gaps::Gaps;
 use super::request::{Kind, MAX_TEXT_BYTES};
 use crate::message::SubscriptionId;
 use bytes::Bytes;
@@ -152,6 +153,7 @@ pub(super) struct Link {
     pub(super) knows_history: bool,
     /// The origin's sequence after which the consumer has started; 0 if unknown.
     pub(super) consumer_start: u64,
+    pub(super) gaps: Gaps,
     /// The last delivery of the consumer.
     pub(super) delivered: u64,
     /// How many messages the origin has that are not here yet.
@@ -207,6 +209,7 @@ impl Link {
             conflict: None,
             knows_history: false,
             consumer_start: 0,
+            gaps: Gaps::default(),
             delivered: 0,
             lag: 0,
             last_seen: None,
@@ -328,6 +331,7 @@ impl Link {
         self.next_sequence = position.sequence.saturating_add(1);
         self.identity = position.identity;
         self.is_position_lost = false;
+        self.gaps = Gaps::default();
     }
 
     /// Restarts from the beginning, because the origin was recreated.

@@ -55,6 +55,7 @@ impl Stream {
         link.delivered = delivery.consumer_sequence;
         link.origin_sequence = delivery.stream_sequence;
         link.set_pending(delivery.pending);
+        self.incidents.not_copied(&link.source.name, link.gaps.delivered(delivery.stream_sequence));
         if self.config.mirror_direct && !link.has_caught_up && delivery.pending < CAUGHT_UP {
             link.has_caught_up = true;
             self.outbox.push(StreamEffect::OriginGetsChanged);

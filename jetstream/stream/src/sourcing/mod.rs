@@ -6,6 +6,7 @@
 
 mod comparison;
 mod delivery;
+pub(super) mod gaps;
 mod info;
 mod link;
 mod mirror;

@@ -266,6 +266,8 @@ impl Stream {
         };
         if asks_again {
             self.retry(number, now);
+        } else {
+            self.count_gap_at_start(number, origin.as_ref());
         }
         !asks_again
     }

@@ -49,6 +49,7 @@ impl Stream {
         link.taken = delivery.stream_sequence;
         link.taken_time = Some(delivery.timestamp);
         link.set_pending(delivery.pending);
+        self.incidents.not_copied(&link.source.name, link.gaps.delivered(delivery.stream_sequence));
         if link.was_copied_before(&delivery, &message.subject) {
             return;
         }

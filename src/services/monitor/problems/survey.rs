@@ -73,13 +73,9 @@ impl Survey {
     }
 
     fn add_refusals(&mut self, server: &ServerServices) {
-        for (account, count) in server.core().stats.refused_connections.recent() {
-            let cause = format!("Clients refused at max_connections: {count}.");
-            self.findings.push(match account {
-                None => Finding::new(Kind::ConnectionLimit, cause),
-                Some(name) => Finding::new(Kind::AccountConnectionLimit, cause).of([&name, "", ""]),
-            });
-        }
+        let core = server.core();
+        let interventions = core.account_registry().interventions();
+        self.findings.extend(core.stats.failures.check(interventions, super::wall_clock()));
         if server.monitor.problems.has_reload_failed.load(Ordering::Relaxed) {
             // The error may quote a secret of the file, and the status page has no login.
             let cause = "The server still runs with its previous configuration.";

@@ -355,6 +355,11 @@ impl Ledger {
 
     /// Whether the program gives a reason for a problem that remains after all faults have ended.
     fn explains(&self, judge: &Judge<'_>, problem: &Problem) -> bool {
+        // Programs send invalid requests on purpose, and their clients leave messages unanswered.
+        if ["requests_refused", "publishes_refused", "deliveries_failing"].contains(&problem.kind) {
+            return true;
+        }
+
         let name = problem.stream.as_str();
         let Some(stream) = self.streams.get(name) else { return false };
         let lifetime = &stream.lifetime;
@@ -368,10 +373,9 @@ impl Ledger {
             }
             "stream_limit" => stream.configs.ever(|rules| rules.discards_new),
             "jobs_discarded" => lifetime.may_discard_jobs,
-            "messages_exhausted" => {
-                let mut consumers = stream.consumers.values();
-                consumers.any(|it| it.configs.ever(|rules| rules.max_deliver < u64::MAX))
-            }
+            // Clients terminate messages of any consumer.
+            "messages_exhausted" => !stream.consumers.is_empty(),
+            "messages_not_copied" => !lifetime.origins.is_empty(),
             "mirror_diverged" => self.has_rewound(name),
             "origin_unreachable" => {
                 lifetime.origins.iter().any(|origin| judge.obstacle(name, origin).is_some())
