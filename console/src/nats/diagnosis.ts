@@ -1,5 +1,6 @@
-// Says in words how a consumer is doing, and what has become of a message.
-import { count, localTime, many, nanos } from "../text/format";
+// Says in words how a consumer is doing, and what has become of a message. Only the servers decide
+// that a consumer has a problem; otherwise the console describes the consumer's figures, without a warning.
+import { count, localTime, many } from "../text/format";
 import { type ConsumerInfo, filtersOf, reads, startOf } from "./assets";
 import type { Stored } from "./message";
 import type { Unacked } from "./unacked";
@@ -13,110 +14,93 @@ export interface Verdict {
   advice?: string;
 }
 
+/** An entry of the servers' list of problems (docs/runbook.md). */
+export interface Problem {
+  kind: string;
+  title: string;
+  severity: "warning" | "critical";
+  cause: string;
+  action: string;
+  stream?: string;
+  consumer?: string;
+}
+
+export const toneOf = (problem: Problem): Tone => (problem.severity === "critical" ? "bad" : "warn");
+
+/** The servers' diagnosis of a consumer, if they have one. `problems` has the worst first. */
+export function diagnosisOf(info: ConsumerInfo, problems: Problem[] = []): Verdict | undefined {
+  const problem = problems.find(
+    (it) => it.stream === info.stream_name && (it.consumer === info.name || it.kind === "stream_unavailable"),
+  );
+  return (
+    problem && { label: problem.title, tone: toneOf(problem), why: problem.cause, advice: problem.action }
+  );
+}
+
 /** A worker that fetches in batches has no pull waiting between them. After this long, it counts as gone. */
 const IDLE_MS = 10_000;
 
 /** The count of redelivered messages includes the exhausted messages, unless `max_deliver` is 1. */
 export const showsExhausted = (info: ConsumerInfo) => info.num_redelivered > info.num_ack_pending;
 
-/** Says how a consumer is doing. Failed messages outweigh every state in which it otherwise works. */
-export function diagnose(info: ConsumerInfo, hasExhausted = showsExhausted(info)): Verdict {
-  const verdict = diagnoseFlow(info);
-  if (!hasExhausted) return verdict;
+/** Describes a consumer for which the servers list no problem. */
+export function describe(info: ConsumerInfo, hasExhausted: boolean): Verdict {
+  const flow = describeFlow(info);
+  if (!hasExhausted) return flow;
   const failed = "The consumer has given up messages that reached its delivery limit.";
-  if (verdict.tone === "bad" || info.paused) return { ...verdict, why: `${verdict.why} ${failed}` };
+  if (info.paused) return { ...flow, why: `${flow.why} ${failed}` };
   return {
-    label: "Failed messages",
-    tone: "bad",
-    why: `${failed} ${verdict.why}`,
+    ...plain("Failed messages", `${failed} ${flow.why}`),
     advice: "The messages are listed under “Unacknowledged”.",
   };
 }
 
-function diagnoseFlow(info: ConsumerInfo): Verdict {
+const plain = (label: string, why: string): Verdict => ({ label, tone: "plain", why });
+
+function describeFlow(info: ConsumerInfo): Verdict {
   const { config, dead_letters: letters } = info;
-  const backlog = many(info.num_pending, "message");
   const limit = config.max_ack_pending ?? -1;
   // A worker that holds a message may be silent for all of `ack_wait`.
   const patienceMs = Math.max(IDLE_MS, info.num_ack_pending > 0 ? Number(config.ack_wait ?? 0) / 1e6 : 0);
   const isRecent = (time?: string) => Date.parse(info.ts) - Date.parse(time ?? "") < patienceMs;
-  const isInTime =
-    isRecent(info.ack_floor.last_active) ||
-    (info.num_redelivered === 0 && isRecent(info.delivered.last_active));
+  const isPulled =
+    info.num_waiting > 0 || isRecent(info.delivered.last_active) || isRecent(info.ack_floor.last_active);
 
   if (info.cluster?.replicas && !info.cluster.leader)
-    return {
-      label: "No leader",
-      tone: "bad",
-      why: "Too few of the consumer's servers are online to elect a leader.",
-      advice: "Bring the missing servers back.",
-    };
+    return plain("No leader", "The consumer's servers have not elected a leader.");
   if (info.paused)
-    return {
-      label: "Paused",
-      tone: "warn",
-      why: `The consumer is paused until ${localTime(config.pause_until ?? "")}.`,
-      advice: "Resume the consumer to deliver messages again.",
-    };
-  if (letters?.waiting && letters.last_error)
-    return {
-      label: "Stalled",
-      tone: "bad",
-      why: `${many(letters.waiting, "dead letter")} cannot be stored: ${letters.last_error}.`,
-      advice: `Make sure that a stream stores ${config.metadata?.dead_letter_subject} and has room.`,
-    };
+    return plain("Paused", `The consumer is paused until ${localTime(config.pause_until ?? "")}.`);
+  if (letters?.waiting)
+    return plain(
+      "Storing dead letters",
+      `The consumer has ${many(letters.waiting, "dead letter")} to store.`,
+    );
   if (info.num_pending == 0 && info.num_ack_pending === 0)
-    return {
-      label: "Up to date",
-      tone: "good",
-      why: "No message is waiting for this consumer.",
-    };
+    return { label: "Up to date", tone: "good", why: "No message is waiting for this consumer." };
   if (limit > 0 && info.num_ack_pending >= limit && info.num_pending > 0)
-    return {
-      ...(isInTime ? { label: "At its limit", tone: "warn" } : { label: "Stalled", tone: "bad" }),
-      why: `The limit of ${many(limit, "unacknowledged message")} is reached, so the consumer delivers no new messages.`,
-      advice:
-        "Look at the oldest unacknowledged message: the workers may fail on it. If they are only slow, raise the limit.",
-    };
+    return plain(
+      "At its limit",
+      `The limit of ${many(limit, "unacknowledged message")} is reached, so the consumer delivers no new messages.`,
+    );
   if (config.deliver_subject && !info.push_bound)
-    return {
-      label: "No workers",
-      tone: "bad",
-      why: `Nobody subscribes to ${config.deliver_subject}, where it delivers.`,
-      advice: "Start the application that reads from this consumer.",
-    };
-  if (
-    !config.deliver_subject &&
-    info.num_waiting === 0 &&
-    !isRecent(info.delivered.last_active) &&
-    !isRecent(info.ack_floor.last_active)
-  )
-    return {
-      label: "No workers",
-      tone: "bad",
-      why: "No client is asking the consumer for messages.",
-      advice: "Start the application that reads from this consumer, or check whether the application hangs.",
-    };
+    return plain("No workers", `Nobody subscribes to ${config.deliver_subject}, where it delivers.`);
+  if (!config.deliver_subject && !isPulled)
+    return plain("No workers", "No client is asking the consumer for messages.");
   if (info.num_redelivered > 0 && info.num_ack_pending > 0)
-    return {
-      label: "Retrying",
-      tone: "warn",
-      why: `The consumer had to deliver ${many(info.num_redelivered, "message")} more than once.`,
-      advice: `The workers reject messages, or need more than ${nanos(config.ack_wait ?? 0)} for a message. Look at the oldest unacknowledged message.`,
-    };
+    return plain(
+      "Retrying",
+      `The consumer had to deliver ${many(info.num_redelivered, "message")} more than once.`,
+    );
   if (info.num_held)
-    return {
-      label: "Keeping order",
-      tone: "warn",
-      why: `The consumer holds ${many(info.num_held, "message")} back until earlier messages of the same subjects are acknowledged.`,
-    };
+    return plain(
+      "Keeping order",
+      `The consumer holds ${many(info.num_held, "message")} back until earlier messages of the same subjects are acknowledged.`,
+    );
   if (info.num_pending > 0)
-    return {
-      label: "Behind",
-      tone: "warn",
-      why: `The workers are active, with ${backlog} still to come.`,
-      advice: "If the backlog keeps growing, add workers.",
-    };
+    return plain(
+      "Behind",
+      `The workers are active, with ${many(info.num_pending, "message")} still to come.`,
+    );
   return {
     label: "Working",
     tone: "good",
@@ -161,7 +145,7 @@ export function fate(info: ConsumerInfo, message: Stored, unacked?: Unacked | nu
       why: `The consumer reads only ${filtersOf(config).join(", ")}`,
     };
   if (message.sequence > info.delivered.stream_seq)
-    return { label: "Not delivered yet", tone: "warn", why: diagnoseFlow(info).why };
+    return { label: "Not delivered yet", tone: "warn", why: describeFlow(info).why };
 
   const start = startOf(info);
   if (start && (message.sequence < start.sequence || Date.parse(message.time) < Date.parse(start.time ?? "")))

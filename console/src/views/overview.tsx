@@ -1,6 +1,7 @@
 // An account at a glance.
 import { useLayoutEffect, useRef } from "preact/hooks";
 import { type ConsumerInfo, infosOf, listConsumers, listStreams } from "../nats/assets";
+import type { Problem } from "../nats/diagnosis";
 import { Refusal } from "../nats/errors";
 import type { FromServer, Session } from "../nats/session";
 import { count, rate, size, sum } from "../text/format";
@@ -8,9 +9,9 @@ import type { Int } from "../text/json";
 import { problemList, update } from "../text/status";
 import { Chart } from "../ui/chart";
 import { Card, Empty, Link, Tile, Title, Usage } from "../ui/layout";
-import { Loaded, useQuery } from "../ui/query";
+import { Loaded, type Query, useQuery } from "../ui/query";
 import { address } from "../ui/route";
-import { type Problem, loadProblems } from "./problems";
+import { loadProblems } from "./problems";
 import { ConsumerTable } from "./consumers/list";
 import { STATZ, type Statz, ofClients } from "./system/accounts";
 
@@ -23,13 +24,14 @@ const SHOWN_PROBLEMS = 20;
 export function Overview() {
   const traffic = useQuery(loadTraffic, [], 1000);
   const backlog = useQuery(loadBacklog, []);
+  const problems = useQuery(loadProblems, []);
   const sample = backlog.result?.value;
   const part = sample?.isPartial ? `, in a sample of ${count(sample.consumers.length)}` : "";
   return (
     <>
       <Title name="Overview" />
       <Limits />
-      <Problems />
+      <Problems query={problems} />
       <div class="split">
         <div class="view">
           <Loaded query={traffic}>
@@ -64,6 +66,7 @@ export function Overview() {
             {({ consumers }) => (
               <ConsumerTable
                 rows={consumers.slice(0, SHOWN_CONSUMERS).map((info) => ({ name: info.name, info }))}
+                problems={problems.error ? undefined : problems.result?.value}
                 empty={
                   <>
                     No consumers yet. Start with a <Link to="streams">stream</Link>.
@@ -170,8 +173,7 @@ async function loadBacklog(session: Session) {
   };
 }
 
-function Problems() {
-  const query = useQuery(loadProblems, []);
+function Problems({ query }: { query: Query<Problem[]> }) {
   return (
     <Card title="Problems">
       <Loaded query={query}>

@@ -45,9 +45,12 @@ export default {
   async "a consumer says why it is behind, and which message holds it up"({ user }) {
     await user.go("stream", { stream: "ORDERS", tab: "consumers" });
     await user.sees(/analytics\|No workers/);
+    await user.sees(/shipping-eu\|Consumer waits for acknowledgements/);
+    // Only a problem that the servers list has a warning's colour.
+    await user.sees(/^Consumer waits for acknowledgements$/, "tbody .badge:is(.warn, .bad)");
     await user.inspect("consumers");
     await user.click("shipping-eu");
-    await user.sees(/Stalled\. The limit of 2 unacknowledged messages is reached/);
+    await user.sees(/Consumer waits for acknowledgements\. It is at max_ack_pending with 2 unacknowledged/);
     await user.sees(/Oldest unacknowledged message[^]*#1\|.*"order":1001/);
     await user.inspect("consumer");
   },

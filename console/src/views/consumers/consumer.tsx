@@ -10,6 +10,7 @@ import { Loaded, useQuery } from "../../ui/query";
 import { parameter } from "../../ui/route";
 import { Table } from "../../ui/table";
 import { messageColumns } from "../messages/list";
+import { useProblems } from "../problems";
 import { Replicas } from "../streams/replication";
 import { CONSUMER_SETTINGS, DeleteConsumer, EditConsumer, Pause, Reset, Resume } from "./changes";
 import { DeadLetters } from "./dead-letters";
@@ -92,7 +93,7 @@ export function Consumer() {
 }
 
 function Summary({ info }: { info: ConsumerInfo }) {
-  const { label, tone, why, advice = "" } = useDiagnosis(info);
+  const { label, tone, why, advice = "" } = useDiagnosis(info, useProblems());
   return (
     <>
       <Notice tone={tone}>

@@ -1,6 +1,6 @@
 import type { ComponentChildren } from "preact";
 import { type ConsumerInfo, type Row, listConsumers } from "../../nats/assets";
-import { type Verdict, diagnose, showsExhausted } from "../../nats/diagnosis";
+import { type Problem, type Verdict, describe, diagnosisOf, showsExhausted } from "../../nats/diagnosis";
 import type { Session } from "../../nats/session";
 import { listUnacked } from "../../nats/unacked";
 import { count, visible } from "../../text/format";
@@ -10,11 +10,13 @@ import { Badge, Card, Link } from "../../ui/layout";
 import { Loaded, useQuery } from "../../ui/query";
 import { address, offset, parameter } from "../../ui/route";
 import { Pager, Table } from "../../ui/table";
+import { useProblems } from "../problems";
 import { OpenByName } from "../streams/list";
 import { CreateConsumer } from "./changes";
 
 export function Consumers({ stream }: { stream: string }) {
   const search = parameter("q");
+  const problems = useProblems();
   const query = useQuery(
     (session) => listConsumers(session, stream, { search, offset: offset() }),
     [stream, search, offset()],
@@ -34,6 +36,7 @@ export function Consumers({ stream }: { stream: string }) {
             <ConsumerTable
               stream={stream}
               rows={rows}
+              problems={problems}
               empty={
                 search
                   ? "No consumer has such a name."
@@ -60,8 +63,11 @@ export const State = ({ label, tone, why }: Verdict) => (
 /** A consumer usually gives up its oldest messages first, so a look at these finds a failed message. */
 const OLDEST_CHECKED = 100;
 
-/** The state of a consumer. Where its counts cannot tell whether messages have failed, its list does. */
-export function useDiagnosis(info: ConsumerInfo): Verdict {
+/**
+ * The servers' diagnosis of a consumer, or else a description. Where the consumer's counts cannot tell whether
+ * messages have failed, its list does.
+ */
+export function useDiagnosis(info: ConsumerInfo, problems?: Problem[]): Verdict {
   // An ordered consumer has a limit of 1, but no message fails without acknowledgements.
   const limit = info.config.ack_policy === "none" ? -1 : (info.config.max_deliver ?? -1);
   const mayHaveFailed = limit === 1 ? info.delivered.consumer_seq > 0 : limit > 0 && info.num_redelivered > 0;
@@ -72,21 +78,28 @@ export function useDiagnosis(info: ConsumerInfo): Verdict {
     return messages.some((it) => it.state === "exhausted");
   }
   const { result, error } = useQuery(load, [info.stream_name, info.name, mustAsk]);
-  const verdict = diagnose(info, result?.value || showsExhausted(info));
+  const diagnosis = diagnosisOf(info, problems);
+  if (diagnosis) return diagnosis;
+
+  const verdict = describe(info, result?.value || showsExhausted(info));
   if (!mustAsk || (result && !error) || verdict.tone !== "good") return verdict;
   return { label: "Unknown", tone: "plain", why: `Messages may have failed. ${error?.message ?? ""}` };
 }
 
-const Diagnosis = ({ info }: { info: ConsumerInfo }) => <State {...useDiagnosis(info)} />;
+const Diagnosis = ({ info, problems }: { info: ConsumerInfo; problems?: Problem[] }) => (
+  <State {...useDiagnosis(info, problems)} />
+);
 
 /** The consumers of `stream`, or else of several streams. */
 export function ConsumerTable({
   stream,
   rows,
+  problems,
   empty,
 }: {
   stream?: string;
   rows: Row<ConsumerInfo>[];
+  problems?: Problem[];
   empty: ComponentChildren;
 }) {
   const letters = ({ name, info }: Row<ConsumerInfo>) =>
@@ -118,7 +131,11 @@ export function ConsumerTable({
             </>
           ),
         ],
-        ["State", ({ info, trouble }) => (info ? <Diagnosis info={info} /> : trouble), "prose"],
+        [
+          "State",
+          ({ info, trouble }) => (info ? <Diagnosis info={info} problems={problems} /> : trouble),
+          "prose",
+        ],
         ["Waiting", ({ info }) => info && count(info.num_pending), "number"],
         ["Unacknowledged", ({ info }) => info && count(info.num_ack_pending), "number"],
         ["Dead letters", (row) => letters(row) ?? "–", "number"],

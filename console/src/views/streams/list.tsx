@@ -1,6 +1,6 @@
 import { useState } from "preact/hooks";
 import { type Row, type StreamInfo, listStreams } from "../../nats/assets";
-import type { Tone } from "../../nats/diagnosis";
+import { type Problem, type Tone, toneOf } from "../../nats/diagnosis";
 import type { Session } from "../../nats/session";
 import { ago, count, rate, size } from "../../text/format";
 import { Action } from "../../ui/change";
@@ -9,7 +9,7 @@ import { Badge, Card, Link, Title } from "../../ui/layout";
 import { Loaded, useQuery } from "../../ui/query";
 import { address, go, offset, parameter } from "../../ui/route";
 import { Pager, Table, pageOf } from "../../ui/table";
-import { type Problem, loadProblems } from "../problems";
+import { useProblems } from "../problems";
 import { CreateStream } from "./changes";
 import { ReplicaBadges } from "./replication";
 
@@ -52,7 +52,7 @@ function stateOf({ name, info, trouble }: StreamRow, problems?: Problem[]): { la
   if (problem)
     return {
       label: problem.consumer ? "Consumer has a problem" : problem.title,
-      tone: problem.severity === "critical" ? "bad" : "warn",
+      tone: toneOf(problem),
     };
   if (info.cluster?.replicas?.some((it) => it.offline)) return { label: "Replica offline", tone: "warn" };
   return problems ? { label: "OK", tone: "good" } : { label: "Online", tone: "plain" };
@@ -66,8 +66,7 @@ const known =
 
 export function Streams() {
   const search = parameter("q");
-  const problemQuery = useQuery(loadProblems, []);
-  const problems = problemQuery.error ? undefined : problemQuery.result?.value;
+  const problems = useProblems();
   // Each figure sorts the highest first. The default order is by name.
   const figures = new Map<string, (row: StreamRow) => unknown>([
     ["State", (row) => SEVERITY.indexOf(stateOf(row, problems).tone)],
