@@ -20,6 +20,7 @@ impl Client {
         let subject = message.subject;
         checked.inspect_err(|Refusal { text, .. }| {
             self.shared.server.stats.read_violations.fetch_add(1, Ordering::Relaxed);
+            self.shared.server.stats.failures.count_client_error("Publish Violation");
             let quoted = quote_bytes(subject);
             let line = format_args!("Publish Violation - Subject {quoted}: {text}");
             self.shared.error_about(subject, line);

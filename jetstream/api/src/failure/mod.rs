@@ -75,7 +75,7 @@ failures! {
     /// An origin has removed a message before a mirror or source had copied the message.
     MessageNotCopied = MessagesNotCopied, LOSS,
         "Sequences that the origin removed before they were copied";
-    /// The JetStream API has replied with an error.
+    /// The JetStream API has replied with an error, or dropped a request at a queue limit.
     RequestRefused = RequestsRefused, SUSTAINED, "Refused JetStream requests";
     /// An authorization service has not answered in time. Any answer is a success.
     CalloutUnanswered = CalloutUnanswered, SEVERAL,

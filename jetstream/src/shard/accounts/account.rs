@@ -272,6 +272,13 @@ impl Accounts {
         }
     }
 
+    /// Counts a request that was dropped at a queue limit towards the account's problems.
+    pub(crate) fn count_dropped_request(&self, name: &str) {
+        if let Some(account) = self.get(name) {
+            account.counters.failures.lock().add(Failure::RequestRefused, 1);
+        }
+    }
+
     /// The number of this shard's API responses, and how many were errors.
     pub fn api_counts(&self) -> (u64, u64) {
         self.api_counts.get()

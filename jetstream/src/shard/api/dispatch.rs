@@ -96,7 +96,12 @@ impl Shard {
 
     /// Counts a request against the queue limits. Returns whether to serve it.
     pub fn takes_request(&mut self, account: &str, call: &Call<'_>, now: Timestamp) -> bool {
-        self.requests.takes(account, call, !self.exchange.is_full(), self.files.settings(), now)
+        let can_gather = !self.exchange.is_full();
+        let takes = self.requests.takes(account, call, can_gather, self.files.settings(), now);
+        if !takes {
+            self.accounts.count_dropped_request(account);
+        }
+        takes
     }
 
     /// The consumer that a request asks to reset, if it is such a request.

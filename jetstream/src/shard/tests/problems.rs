@@ -111,6 +111,18 @@ fn steady_refusals_are_listed_and_expected_errors_are_not() {
 }
 
 #[test]
+fn requests_that_keep_exceeding_the_queue_limit_are_a_problem() {
+    let settings = Settings { info_queue_limit: 1, ..settings() };
+    let mut server = TestServer::with(settings, &[("$G", tiers(AccountLimits::UNLIMITED))]);
+    let call = jetstream_api::subjects::Call::AccountInfo;
+    let seen = lists(&mut server, 8, |it, _| {
+        assert!(it.engine.takes_request("$G", &call, it.now));
+        assert!(!it.engine.takes_request("$G", &call, it.now));
+    });
+    assert_eq!(seen, ["", "requests_refused"]);
+}
+
+#[test]
 fn every_error_of_the_api_is_counted_or_exempt_with_a_reason() {
     let mut server = TestServer::new();
     for error in ErrorKind::ALL.iter().map(|kind| ApiError::from(*kind)) {
