@@ -75,14 +75,15 @@ impl Consumer {
         if self.config().is_push() {
             return Err("409 Consumer is push based".to_owned());
         }
-        if jetstream_api::level::exceeds_level(header) {
+        let tag = PullTag::of(header);
+        let is_probe = tag.is_some() && has_flag(header, PROBES);
+        if !is_probe && jetstream_api::level::exceeds_level(header) {
             return Err("412 Required Api Level".to_owned());
         }
 
         let request =
             PullRequest::parse(body).map_err(|error| format!("400 Bad Request - {error}"))?;
         let Some(pull) = self.as_pull() else { return Ok(()) };
-        let tag = PullTag::of(header);
         if let Some(tag) = tag
             && has_flag(header, REPLACES)
             && pull.may_check(turn.now)
@@ -99,7 +100,7 @@ impl Consumer {
 
         self.check_request(&request)?;
         self.check_group(&request, header, turn.now)?;
-        if tag.is_some() && has_flag(header, PROBES) {
+        if is_probe {
             let status =
                 status_with_counts(&format!("409 {WITHDRAWN}"), request.batch, request.max_bytes);
             self.send_status(Bytes::copy_from_slice(reply), tagged(status, tag));

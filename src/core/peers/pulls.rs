@@ -7,6 +7,7 @@
 //! open requests repeat. No operation visits the owners that are not due, except at shutdown.
 
 use crate::account::Account;
+use crate::delivery::Kind;
 use crate::subscription::{Destination, Subscription};
 use ::sublist::{Matches, Subscription as _, steps};
 use ahash::{AHashMap, AHashSet};
@@ -16,6 +17,7 @@ use jetstream_api::working_memory::Use;
 use jetstream_util::meter::Charge;
 use smallvec::SmallVec;
 use std::collections::BTreeSet;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -70,6 +72,8 @@ pub struct PullInbox {
     /// The state of the subscription's pull requests.
     pub owner: PullOwner,
     receivers: Receivers,
+    /// The leader that `receivers` has last named.
+    last_leader: Option<Leader>,
     /// When `receivers` is looked up next.
     lookup_due: Duration,
     /// The connection's interval between lookups when the inbox was last due.
@@ -87,10 +91,20 @@ pub struct Receivers {
     leaders: SmallVec<[Weak<Subscription>; 1]>,
     /// The wildcards of other servers, such as that for a hub's domain.
     links: SmallVec<[Weak<Subscription>; 2]>,
+    /// The server of the consumer's leader, if exactly one server of this cluster has subscribed.
+    leader: Option<Leader>,
     /// The subject belongs to this server's JetStream.
     pub is_local: bool,
     /// The [`steps`] that the lookup has taken.
     pub steps: usize,
+}
+
+/// The server process that leads a consumer.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Leader {
+    ThisServer,
+    /// A hash of the server's id.
+    Peer(u64),
 }
 
 impl OwnedPulls {
@@ -143,6 +157,7 @@ impl OwnedPulls {
                     subscription: subscription.clone(),
                     owner: create(),
                     receivers: Receivers::default(),
+                    last_leader: None,
                     lookup_due: Duration::ZERO,
                     lookup_interval: RECEIVERS_INTERVAL,
                     scheduled: None,
@@ -260,13 +275,31 @@ impl PullInbox {
     /// Records the current receivers, and tells the owner if open requests may be lost.
     pub fn set_receivers(&mut self, receivers: Receivers, now: Duration) {
         if let Some(change) = receivers.change_since(&self.receivers) {
+            let has_moved = self.last_leader.zip(receivers.leader).is_some_and(|(a, b)| a != b);
+            let change = if has_moved { ReceiverChange::Moved } else { change };
             self.owner.receivers_changed(change, now);
+        }
+        if !receivers.leaders.is_empty() {
+            self.last_leader = receivers.leader;
         }
         self.receivers = receivers;
 
         // The inboxes of a connection are due at the same ticks, so that one timer serves many.
         let late_nanos = now.as_nanos() % RECEIVERS_INTERVAL.as_nanos();
         self.lookup_due = now + self.lookup_interval - Duration::from_nanos(late_nanos as u64);
+    }
+}
+
+impl Leader {
+    /// Returns `None` if the subscription may be passed on for a server outside this cluster.
+    fn of(subscription: &Subscription) -> Option<Leader> {
+        let Destination::Link(remote) = &subscription.to else { return Some(Leader::ThisServer) };
+        if remote.link.kind != Kind::Router || !subscription.origin().is_empty() {
+            return None;
+        }
+        let mut hasher = DefaultHasher::new();
+        remote.link.shown.server_id.hash(&mut hasher);
+        Some(Leader::Peer(hasher.finish()))
     }
 }
 
@@ -284,6 +317,7 @@ impl Receivers {
         for found in matches.plain() {
             match &found.to {
                 Destination::Internal(_) | Destination::Link(_) if found.subject() == subject => {
+                    self.leader = if self.leaders.is_empty() { Leader::of(found) } else { None };
                     self.leaders.push(Arc::downgrade(found));
                 }
                 Destination::Internal(_) => self.is_local |= found.subject() == b"$JS.API.>",

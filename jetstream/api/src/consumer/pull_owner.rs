@@ -14,12 +14,14 @@
 //! that after its last delivery. Then the owner sends what is left. The reply subject stays that of
 //! the client, because permissions and imports on the way may allow no other subject.
 //!
-//! A Go server takes the first step for a further request, and so may hold a copy until it expires.
+//! A Go server cannot drop requests, and [refuses](PROBE_LEVEL) the first step. The owner then sends
+//! only the requests that are known to be lost. Each repetition asks anew, because the leader may
+//! have changed. A Go server before 2.12 serves the first step, and so may hold a copy of a request.
 //!
 //! Invariant: the client gets at most one final status for a request.
 
 use super::pull_request::PullRequest;
-use super::pull_tag::{PROBES, PULL_OWNER, PullTag, REPLACES, RESENT, WITHDRAWN};
+use super::pull_tag::{PROBE_LEVEL, PROBES, PULL_OWNER, PullTag, REPLACES, RESENT, WITHDRAWN};
 use crate::consumer::pull_status::PIN_ID;
 use crate::consumer::pull_status::status_with_counts;
 use crate::consumer::pull_status::{PIN_TIME_LEFT, pin_time_left};
@@ -101,6 +103,8 @@ pub enum PullOutcome {
 pub enum ReceiverChange {
     /// A new subscription has appeared: a new leader, or a link that has reconnected.
     Appeared,
+    /// Another server process leads the consumer now. A new leader has no earlier request.
+    Moved,
     /// All subscriptions have ended.
     Gone,
 }
@@ -139,6 +143,9 @@ struct Counts {
 struct OpenRequest {
     /// The number in the request's [`PullTag`].
     number: u64,
+    /// The number of the transmission that a consumer may hold; `None` if the request is known to be
+    /// lost, or has not been sent. No consumer holds a probe.
+    held: Option<u64>,
     /// The request as it was last sent.
     request: PullRequest,
     /// The client's own header block.
@@ -167,6 +174,8 @@ enum Repetition {
     Probing,
     /// The consumer has answered the first step, and has got no request since.
     Counted,
+    /// The consumer has refused the first step, and keeps the requests that it holds.
+    Refused,
 }
 
 /// The pinned client that a former leader has named.
@@ -201,9 +210,13 @@ pub struct PullOwner {
     repetition: Repetition,
     /// When the open requests were last resent.
     resent_at: Option<Duration>,
+    /// The first number of the last transmission.
+    last_sent: u64,
+    /// A status 412 answers a probe, not a request of the client.
+    has_probed: bool,
     /// Somebody has taken the last transmission.
     is_taken: bool,
-    /// When the requests expire that a Go server may hold beside their originals.
+    /// When the requests expire that a Go server before 2.12 may hold beside their originals.
     copies: Vec<Duration>,
     pin: Option<Pin>,
     /// The subscription has had a request that the owner cannot follow, so all counts are unknown.
@@ -233,6 +246,8 @@ impl PullOwner {
             resend_at: None,
             repetition: Repetition::NotBegun,
             resent_at: None,
+            last_sent: first,
+            has_probed: false,
             is_taken: true,
             copies: Vec::new(),
             pin: None,
@@ -293,6 +308,7 @@ impl PullOwner {
             request.expires.map(|nanos| Duration::from_nanos(nanos.max(0).unsigned_abs()));
         let open = OpenRequest {
             number: tag.number,
+            held: self.resend_at.is_none().then_some(tag.number),
             request,
             header: Bytes::copy_from_slice(pull.header),
             expires_at: lifetime.map(|lifetime| now.saturating_add(lifetime)),
@@ -307,6 +323,7 @@ impl PullOwner {
             return PullAction::Defer;
         }
         self.repetition = Repetition::NotBegun;
+        self.last_sent = tag.number;
         let mut header = pull.header.to_vec();
         let value = if replaces { format!("{tag} {REPLACES}") } else { tag.to_string() };
         headers::append(&mut header, PULL_OWNER, &value);
@@ -326,6 +343,8 @@ impl PullOwner {
         if self.is_taken {
             return;
         }
+        let last_sent = self.last_sent;
+        self.record_lost(|held| held >= last_sent);
 
         // After "no responders", a client that pulls continuously waits for missed heartbeats.
         let is_continuous = self.heartbeats().any(|interval| !interval.is_zero())
@@ -362,6 +381,10 @@ impl PullOwner {
         let Some(status) = parser::headers::status(header) else { return StatusAction::Deliver };
         let tag = PullTag::of(header);
         let deliver = if tag.is_some() { StatusAction::RemoveTag } else { StatusAction::Deliver };
+        if status.code == 412 && self.has_probed {
+            self.probe_refused(now);
+            return StatusAction::Withhold;
+        }
         if self.is_disabled {
             return deliver;
         }
@@ -371,11 +394,14 @@ impl PullOwner {
         if is_interruption {
             self.record_pin(header, now);
         }
-        if tag.is_some_and(|tag| !self.numbers.contains(&tag.number)) {
+        if tag.is_some_and(|tag| !self.is_current(tag)) {
             return StatusAction::Withhold;
         }
         let position = self.position(reply);
-        if tag.is_some() && status.description == WITHDRAWN.as_bytes() {
+        if let Some(tag) = tag
+            && status.description == WITHDRAWN.as_bytes()
+        {
+            self.record_lost(|held| held < tag.number);
             if self.repetition == Repetition::Probing {
                 self.repetition = Repetition::Counted;
             }
@@ -383,6 +409,9 @@ impl PullOwner {
             return StatusAction::Withhold;
         }
         if is_interruption {
+            if let Some(at) = position {
+                self.replies[at].interrupt(tag);
+            }
             // Without a tag or an open request, the status is for a request that has ended.
             if tag.is_some() || position.is_some() {
                 self.resend_by(now + RESEND_DELAY);
@@ -415,8 +444,14 @@ impl PullOwner {
 
     /// Records that the open requests may be lost, because their receivers have changed.
     pub fn receivers_changed(&mut self, change: ReceiverChange, now: Duration) {
+        if change == ReceiverChange::Moved {
+            self.record_lost(|_| true);
+        }
+        if self.repetition == Repetition::Refused {
+            self.repetition = Repetition::NotBegun;
+        }
         self.resend_by(match change {
-            ReceiverChange::Appeared => now + NEW_RECEIVER_DELAY,
+            ReceiverChange::Appeared | ReceiverChange::Moved => now + NEW_RECEIVER_DELAY,
             // A successor usually appears first.
             ReceiverChange::Gone => now + RECEIVERS_INTERVAL,
         });
@@ -457,12 +492,16 @@ impl PullOwner {
         if self.deadline().is_none_or(|due| now < due) {
             return;
         }
-        self.numbers.start = self.numbers.end;
-        self.must_replace = true;
+        let keeps_held = self.repetition == Repetition::Refused;
+        if !keeps_held {
+            self.numbers.start = self.numbers.end;
+            self.must_replace = true;
+        }
+        self.last_sent = self.numbers.end;
         self.resend_at = None;
         self.resent_at = Some(now);
         self.repetition = match self.repetition {
-            Repetition::Counted => Repetition::NotBegun,
+            Repetition::Counted | Repetition::Refused => Repetition::NotBegun,
             Repetition::NotBegun | Repetition::Probing => Repetition::Probing,
         };
 
@@ -480,7 +519,9 @@ impl PullOwner {
                 self.silent_since = now;
             }
             for open in &mut reply.requests {
-                effects.push(self.resend(&reply.subject, open, now));
+                if !keeps_held || open.held.is_none() {
+                    effects.push(self.resend(&reply.subject, open, now));
+                }
             }
         }
         replies.retain(|reply| !reply.requests.is_empty());
@@ -503,6 +544,11 @@ impl PullOwner {
     fn parse_if_followed(&mut self, pull: PublishedPull<'_>) -> Option<PullRequest> {
         let PublishedPull { subject, reply, header, body } = pull;
         self.replies.iter_mut().for_each(OpenReply::forget_served_requests);
+        if headers::value(header, headers::REQUIRED_API_LEVEL).is_some() {
+            // The refusal of this request would look like the refusal of a probe.
+            self.has_probed = false;
+            return None;
+        }
         if self.is_disabled
             || subject.len() + reply.len() + header.len() + body.len() > MAX_REQUEST_BYTES
             || self.open_requests() >= MAX_REQUESTS
@@ -525,6 +571,33 @@ impl PullOwner {
         self.replies.iter().position(|open| open.subject == reply)
     }
 
+    fn requests(&self) -> impl Iterator<Item = &OpenRequest> {
+        self.replies.iter().flat_map(|reply| &reply.requests)
+    }
+
+    /// Whether no consumer has dropped the transmission with `tag` in favour of a later transmission.
+    fn is_current(&self, tag: PullTag) -> bool {
+        self.numbers.contains(&tag.number)
+            || self.requests().any(|open| open.held == Some(tag.number))
+    }
+
+    /// Records that no consumer holds the transmissions whose numbers `is_lost` accepts.
+    fn record_lost(&mut self, is_lost: impl Fn(u64) -> bool) {
+        for open in self.replies.iter_mut().flat_map(|reply| &mut reply.requests) {
+            open.held.take_if(|held| is_lost(*held));
+        }
+    }
+
+    /// Schedules the lost requests for a consumer that does not understand probes.
+    fn probe_refused(&mut self, now: Duration) {
+        self.copies.clear();
+        // A repetition that is already due asks again, and may meet another leader.
+        if self.resend_at.is_none() && self.requests().any(|open| open.held.is_none()) {
+            self.repetition = Repetition::Refused;
+            self.resend_by(now);
+        }
+    }
+
     fn forget_requests(&mut self) {
         self.replies = Vec::new();
         self.must_replace = true;
@@ -532,7 +605,7 @@ impl PullOwner {
 
     /// The heartbeat intervals of the open requests; zero for a request without heartbeats.
     fn heartbeats(&self) -> impl Iterator<Item = Duration> {
-        self.replies.iter().flat_map(|reply| &reply.requests).map(|open| open.request.heartbeat)
+        self.requests().map(|open| open.request.heartbeat)
     }
 
     /// Whether nearly two heartbeat intervals of each open request have passed in silence.
@@ -576,12 +649,19 @@ impl PullOwner {
         let tag = next_tag(self.inbox, &mut self.numbers);
         open.number = tag.number;
         self.forget_old_copies(now);
-        if self.repetition == Repetition::Probing && self.copies.len() < MAX_REQUESTS {
-            self.copies.extend(open.expires_at);
-        }
 
         let mut header = open.header.to_vec();
-        let step = if self.repetition == Repetition::Probing { PROBES } else { RESENT };
+        let step = if self.repetition == Repetition::Probing {
+            self.has_probed = true;
+            if self.copies.len() < MAX_REQUESTS {
+                self.copies.extend(open.expires_at);
+            }
+            headers::append(&mut header, headers::REQUIRED_API_LEVEL, PROBE_LEVEL);
+            PROBES
+        } else {
+            open.held = Some(tag.number);
+            RESENT
+        };
         let value = if std::mem::take(&mut self.must_replace) {
             format!("{tag} {REPLACES} {step}")
         } else {
@@ -631,6 +711,10 @@ impl Counts {
 impl OpenRequest {
     fn counts(&self) -> Counts {
         Counts { messages: self.request.batch, bytes: self.request.max_bytes }
+    }
+
+    fn has_tag(&self, tag: PullTag) -> bool {
+        self.number == tag.number || self.held == Some(tag.number)
     }
 
     fn has_expired(&self, now: Duration) -> bool {
@@ -698,10 +782,25 @@ impl OpenReply {
         }
     }
 
+    /// Follows a status that reports the end of a leader. One status stands for all requests with a
+    /// reply subject. A server that had no leader for a probe knows nothing about the requests.
+    fn interrupt(&mut self, tag: Option<PullTag>) {
+        let is_probe = |tag: PullTag| {
+            let mut requests = self.requests.iter();
+            requests.any(|open| open.number == tag.number && open.held != Some(tag.number))
+        };
+        if tag.is_some_and(is_probe) {
+            return;
+        }
+        for open in &mut self.requests {
+            open.held = None;
+        }
+    }
+
     /// Follows a final status, which may identify its request by a `tag` and say what was `left`.
     fn end_request(&mut self, tag: Option<PullTag>, left: Option<Counts>, now: Duration) {
         let position = match (tag, left) {
-            (Some(tag), _) => self.requests.iter().position(|open| open.number == tag.number),
+            (Some(tag), _) => self.requests.iter().position(|open| open.has_tag(tag)),
             (None, Some(_)) => self.requests.iter().position(|open| open.has_expired(now)),
             // A consumer refuses a request as soon as the request arrives.
             (None, None) => self.requests.len().checked_sub(1),

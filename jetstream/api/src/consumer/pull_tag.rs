@@ -16,8 +16,11 @@ pub const PULL_OWNER: &str = "Nats-Pull-Owner";
 /// The consumer drops all waiting requests of the same inbox.
 pub const REPLACES: &str = "replaces";
 /// The consumer does not serve the request, but answers with [`WITHDRAWN`]. That status follows all
-/// earlier deliveries, so the owner then knows exactly what is left. A Go server serves the request.
+/// earlier deliveries, so the owner then knows exactly what is left.
 pub const PROBES: &str = "probes";
+/// The API level that a probe requires. A consumer that knows [`PROBES`] ignores the level. Go servers
+/// from 2.12 on, and our version 0.3, refuse the probe with the status 412, and change nothing.
+pub const PROBE_LEVEL: &str = "2147483647";
 /// The description in the status 409 that answers [`PROBES`].
 pub const WITHDRAWN: &str = "Request Withdrawn";
 /// The request is the rest of an earlier request. The consumer sends its first heartbeat at once.

@@ -364,7 +364,7 @@ fn a_resent_request_replaces_only_the_requests_of_its_inbox_and_gets_a_heartbeat
     let owners = [
         ("old", "a.1"),
         ("other", "b.1"),
-        ("probe", "a.2 replaces probes"),
+        ("probe", "a.2 replaces probes\r\nNats-Required-Api-Level: 2147483647"),
         ("new", "a.3 replaces resent"),
     ];
     for (reply, value) in owners {

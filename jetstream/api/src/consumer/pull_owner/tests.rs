@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 const SECOND: i64 = 1_000_000_000;
 const LEADERSHIP_CHANGE: &str = "NATS/1.0 409 Leadership Change\r\n\r\n";
+const REFUSAL: &str = "NATS/1.0 412 Required Api Level\r\n\r\n";
 const HEARTBEAT: &[u8] = b"NATS/1.0 100 Idle Heartbeat\r\n\r\n";
 
 /// An owner with a clock.
@@ -49,6 +50,22 @@ impl Bench {
     fn status(&mut self, status: &str, request: &[u8]) -> StatusAction {
         let header = tagged(status.to_owned(), PullTag::of(request));
         self.owner.status(b"inbox", header.as_bytes(), self.now)
+    }
+
+    /// Has a Go server refuse the probes that are due. Returns the batches that are then resent.
+    fn refuse_probes(&mut self) -> Vec<i64> {
+        for (header, _) in self.run().0 {
+            assert!(has_flag(&header, PROBES) && crate::level::exceeds_level(&header));
+            assert_eq!(self.status(REFUSAL, b""), StatusAction::Withhold);
+        }
+        if self.owner.resend_at.is_none() {
+            return Vec::new();
+        }
+        let (requests, _) = self.run();
+        let is_plain =
+            |header: &[u8]| !has_flag(header, REPLACES) && !crate::level::exceeds_level(header);
+        assert!(requests.iter().all(|(header, _)| is_plain(header)));
+        requests.iter().map(|(_, request)| request.batch).collect()
     }
 
     /// Runs to the next deadline. Returns the resent requests and the statuses for the client.
@@ -253,7 +270,7 @@ fn a_request_waits_for_a_pending_repetition_so_that_it_is_sent_once() {
 
 /// Each reconnect of a leafnode left one more waiting request at a Go hub, permanently.
 #[test]
-fn the_client_gets_one_timeout_although_a_go_server_holds_copies_of_its_request() {
+fn the_client_gets_one_timeout_although_an_old_go_server_holds_copies_of_its_request() {
     let mut bench = Bench::new();
     let request = json!({ "batch": 1, "expires": 30 * SECOND });
     bench.pull(&request);
@@ -322,4 +339,64 @@ fn a_shutdown_ends_only_the_requests_that_no_consumer_holds() {
         let ended = is_interrupted.then(|| OwnerEffect::Status { reply: "inbox".into(), header });
         assert_eq!(effects, Vec::from_iter(ended));
     }
+}
+
+/// A Go hub served the probe as a second request, whose messages then waited for `ack_wait`.
+#[test]
+fn a_consumer_that_refuses_probes_gets_only_the_requests_that_are_known_to_be_lost() {
+    type Event = fn(&mut Bench, &[u8]);
+    let events: [(&str, Event, &[i64]); 7] = [
+        ("reconnect", |_, _| {}, &[]),
+        ("deferred", |bench, _| _ = bench.publish("next", &continuous(4)), &[4]),
+        ("status", |bench, first| _ = bench.status(LEADERSHIP_CHANGE, first), &[7]),
+        ("status of Go", |bench, _| _ = bench.status(LEADERSHIP_CHANGE, b""), &[7]),
+        ("moved", |it, _| it.owner.receivers_changed(ReceiverChange::Moved, it.now), &[7]),
+        (
+            "no leader for the probe",
+            |bench, _| {
+                let (probes, _) = bench.run();
+                bench.status(LEADERSHIP_CHANGE, &probes[0].0);
+            },
+            &[],
+        ),
+        (
+            "link down",
+            |bench, _| {
+                bench.run();
+                bench.sent(PullOutcome::Unreachable);
+                bench.publish("next", &continuous(4));
+                bench.sent(PullOutcome::Unreachable);
+                bench.owner.receivers_changed(ReceiverChange::Appeared, bench.now);
+            },
+            &[4],
+        ),
+    ];
+    for (name, event, resent) in events {
+        let mut bench = Bench::new();
+        let first = bench.pull(&continuous(10));
+        bench.deliver(3, 1);
+        bench.owner.receivers_changed(ReceiverChange::Appeared, bench.now);
+        event(&mut bench, &first);
+        assert_eq!(bench.refuse_probes(), resent, "{name}");
+
+        bench.owner.receivers_changed(ReceiverChange::Appeared, bench.now);
+        assert_eq!(bench.refuse_probes(), [0; 0], "{name}, then a reconnect");
+    }
+}
+
+/// A consumer of version 0.3 refuses probes, and repeats the tag of the original request.
+#[test]
+fn a_request_keeps_its_tag_after_a_refused_probe() {
+    let mut bench = Bench::new();
+    let first = bench.pull(&continuous(10));
+    bench.owner.receivers_changed(ReceiverChange::Appeared, bench.now);
+    bench.refuse_probes();
+    let timeout = status_with_counts("408 Request Timeout", 10, 0);
+    assert_eq!(bench.status(&timeout, &first), StatusAction::RemoveTag);
+    assert_eq!(bench.owner.open_requests(), 0);
+
+    let header = b"NATS/1.0\r\nNats-Required-Api-Level: 99\r\n\r\n";
+    let pull = PublishedPull { subject: b"next", reply: b"inbox", header, body: b"1" };
+    assert_eq!(bench.owner.pull(pull, bench.now), PullAction::Ignore);
+    assert_eq!(bench.status(REFUSAL, b""), StatusAction::Deliver);
 }
