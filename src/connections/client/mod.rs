@@ -23,7 +23,7 @@ use ::sublist::Subscription as _;
 use ::sublist::subject::is_valid_literal_subject;
 use bytes::Bytes;
 use eventloop::{Cause, CloseReason, DeadlineAction, Input, Io, Recovery, Stall, Taken};
-use jetstream_api::consumer::subjects::is_pull_with_any_prefix;
+use jetstream_api::consumer::subjects::{is_pull_by_ack, is_pull_with_any_prefix};
 use jetstream_api::intervention::Intervention;
 use jetstream_api::rate_limit::MIN_CREDITED_BYTES;
 use jetstream_api::reserved::Sender;
@@ -838,7 +838,8 @@ impl Client {
 
         let memo = self.memo.take().filter(|memo| memo.is_for(&self.account, p.subject));
         if !p.reply.is_empty()
-            && memo.as_ref().map_or_else(|| is_pull_with_any_prefix(p.subject), |it| it.is_pull)
+            && (memo.as_ref().map_or_else(|| is_pull_with_any_prefix(p.subject), |it| it.is_pull)
+                || is_pull_by_ack(p.subject, p.body()))
             && self.publish_pull(fanout, io, p)
         {
             return;

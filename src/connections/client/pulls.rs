@@ -55,6 +55,7 @@ impl Client {
             header: p.header(),
             body: p.body(),
         };
+        let mut effects = Vec::new();
         let action = self.shared.with_pulls(|pulls| {
             let has_room = pulls.admit(&self.account, &sub, p.subject, || {
                 let random =
@@ -64,13 +65,14 @@ impl Client {
             let (action, deadline) = pulls.change(&sub, |inbox, now| {
                 match receivers {
                     Some(receivers) if has_room => inbox.set_receivers(receivers, now),
-                    _ => inbox.owner.disable(),
+                    _ => inbox.owner.disable(&mut effects),
                 }
-                (inbox.owner.pull(pull, now), inbox.deadline())
+                (inbox.owner.pull(pull, now, &mut effects), inbox.deadline())
             })?;
             arm_timer(pulls, io, deadline);
             Some(action)
         });
+        effects.iter().for_each(|effect| self.write_status(io, &sub, p.subject, effect));
 
         match action {
             None | Some(PullAction::Ignore) => return false,
@@ -169,7 +171,7 @@ impl Client {
             return self.shared.with_pulls(|pulls| pulls.remove(sub));
         }
         let Some(receivers) = self.look_up_receivers(io, subject) else {
-            return self.tell_client(io, sub, |owner, _, _| owner.disable());
+            return self.tell_client(io, sub, |owner, _, effects| owner.disable(effects));
         };
         let is_local = receivers.is_local;
         let mut effects = Vec::new();
@@ -189,7 +191,7 @@ impl Client {
             // The user's permissions may have changed since the client sent the request.
             let body = body.as_bytes();
             if !self.may_send(Published { subject, reply, header, body }) {
-                return self.tell_client(io, sub, |owner, _, _| owner.disable());
+                return self.tell_client(io, sub, |owner, _, effects| owner.disable(effects));
             }
             is_taken =
                 Some(self.send_pull(fanout, io, PublishedPull { subject, reply, header, body }));

@@ -26,19 +26,22 @@ impl Fanout {
         share: Share<'_>,
     ) -> bool {
         let to = (client, client.traits());
-        match follow(client, sub, message) {
+        let header = match follow(client, sub, message) {
             StatusAction::Deliver => {
-                self.stage_for_client::<COUNTS>(stager, account, sub, to, origin, message, share)
+                return self
+                    .stage_for_client::<COUNTS>(stager, account, sub, to, origin, message, share);
             }
             StatusAction::RemoveTag => {
                 let mut header = message.header().to_vec();
                 jetstream_api::headers::remove(&mut header, PULL_OWNER);
-                let owned = OwnedMessage::new(&header, b"");
-                let (status, share) = (owned.instead_of(message), &mut || owned.payload());
-                self.stage_for_client::<COUNTS>(stager, account, sub, to, origin, &status, share)
+                header
             }
-            StatusAction::Withhold => true,
-        }
+            StatusAction::Replace(header) => header.into_bytes(),
+            StatusAction::Withhold => return true,
+        };
+        let owned = OwnedMessage::new(&header, b"");
+        let (status, share) = (owned.instead_of(message), &mut || owned.payload());
+        self.stage_for_client::<COUNTS>(stager, account, sub, to, origin, &status, share)
     }
 }
 

@@ -373,7 +373,7 @@ mod tests {
             let sub = Arc::new(Subscription::new(b"in", None, b"1", to));
             assert!(pulls.admit(account, &sub, SUBJECT, || PullOwner::new("A", b"in", 0)));
             let pull = PublishedPull { subject: SUBJECT, reply: b"in", header: b"", body: b"1" };
-            pulls.change(&sub, |inbox, _| inbox.owner.pull(pull, Duration::ZERO));
+            pulls.change(&sub, |inbox, _| inbox.owner.pull(pull, Duration::ZERO, &mut Vec::new()));
         }
         pulls
     }

@@ -58,8 +58,11 @@ impl TestCluster {
             Owner { server, engine, receivers: Vec::new(), looked_up_at: now }
         });
         self.look_up_receivers(client, subject);
-        match self.owner(client).pull(PublishedPull { subject, reply, header, body: payload }, now)
-        {
+        let pull = PublishedPull { subject, reply, header, body: payload };
+        let mut effects = Vec::new();
+        let action = self.owner(client).pull(pull, now, &mut effects);
+        self.carry_out_for_owner(client, server, effects);
+        match action {
             PullAction::Ignore => return false,
             PullAction::Defer => {}
             PullAction::Send(header) => {
@@ -86,6 +89,7 @@ impl TestCluster {
                         headers::remove(&mut header, PULL_OWNER);
                         message.header = header.into();
                     }
+                    StatusAction::Replace(header) => message.header = header.into(),
                     StatusAction::Withhold => return,
                 }
             }

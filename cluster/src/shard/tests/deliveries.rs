@@ -313,7 +313,7 @@ fn a_server_that_shuts_down_ends_the_pull_requests_of_its_single_replicas() {
     cluster.seconds(1);
     cluster.take_down(host);
     let [status] = &cluster.take(inbox)[..] else { panic!("not one status") };
-    assert!(status.header.starts_with(b"NATS/1.0 503"), "{status:?}");
+    assert!(status.header.starts_with(b"NATS/1.0 409 Server Shutdown"), "{status:?}");
 }
 
 #[test]

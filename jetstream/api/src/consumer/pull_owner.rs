@@ -18,10 +18,12 @@
 //! only the requests that are known to be lost. Each repetition asks anew, because the leader may
 //! have changed. A Go server before 2.12 serves the first step, and so may hold a copy of a request.
 //!
-//! Invariant: the client gets at most one final status for a request.
+//! Invariant: the client gets at most one final status for a request. The owner withholds a status only
+//! for a request that it has followed, and delivers the status after all if the repetition fails.
 
 use super::pull_request::PullRequest;
 use super::pull_tag::{PROBE_LEVEL, PROBES, PULL_OWNER, PullTag, REPLACES, RESENT, WITHDRAWN};
+use super::subjects::is_pull_by_ack;
 use crate::consumer::pull_status::PIN_ID;
 use crate::consumer::pull_status::status_with_counts;
 use crate::consumer::pull_status::{PIN_TIME_LEFT, pin_time_left};
@@ -43,6 +45,12 @@ const NEW_RECEIVER_DELAY: Duration = Duration::from_millis(50);
 const MIN_HEARTBEAT_DELAY: Duration = Duration::from_secs(1);
 /// How long the owner waits in silence for the status of an expired request.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the owner waits for the answer to a probe. Our servers answer within five seconds even if
+/// the consumer has no leader. A Go server drops the probe in that case.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(7);
+/// The statuses that say that a consumer has dropped a request which its next leader could serve.
+const INTERRUPTIONS: [&str; 2] = ["Leadership Change", SERVER_SHUTDOWN];
+const SERVER_SHUTDOWN: &str = "Server Shutdown";
 /// How long after its last message a consumer that cannot be reached is expected to return.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(300);
 /// Client libraries put a random token of 22 bytes into the subject of an inbox.
@@ -77,12 +85,14 @@ pub enum PullAction {
 }
 
 /// What the driver does with a status for the client.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub enum StatusAction {
     /// Deliver the status unchanged.
     Deliver,
     /// Deliver the status without the header [`PULL_OWNER`].
     RemoveTag,
+    /// Deliver this header block, which was withheld, because the repetition has failed.
+    Replace(String),
     /// Do not deliver the status: the request goes on, or has already ended.
     Withhold,
 }
@@ -146,6 +156,8 @@ struct OpenRequest {
     /// The number of the transmission that a consumer may hold; `None` if the request is known to be
     /// lost, or has not been sent. No consumer holds a probe.
     held: Option<u64>,
+    /// The last of the [`INTERRUPTIONS`] that was withheld for the request.
+    withheld: Option<&'static str>,
     /// The request as it was last sent.
     request: PullRequest,
     /// The client's own header block.
@@ -214,6 +226,10 @@ pub struct PullOwner {
     last_sent: u64,
     /// A status 412 answers a probe, not a request of the client.
     has_probed: bool,
+    /// When the probes were sent that nobody has answered yet.
+    unanswered_since: Option<Duration>,
+    /// A transmission has replaced the requests of the client's former connections.
+    has_replaced: bool,
     /// Somebody has taken the last transmission.
     is_taken: bool,
     /// When the requests expire that a Go server before 2.12 may hold beside their originals.
@@ -248,6 +264,8 @@ impl PullOwner {
             resent_at: None,
             last_sent: first,
             has_probed: false,
+            unanswered_since: None,
+            has_replaced: false,
             is_taken: true,
             copies: Vec::new(),
             pin: None,
@@ -275,13 +293,18 @@ impl PullOwner {
     }
 
     /// Records a request that the client has published.
-    pub fn pull(&mut self, pull: PublishedPull<'_>, now: Duration) -> PullAction {
+    pub fn pull(
+        &mut self,
+        pull: PublishedPull<'_>,
+        now: Duration,
+        effects: &mut Vec<OwnerEffect>,
+    ) -> PullAction {
         if self.has_missed_heartbeats(now) {
             // Client libraries start anew after two missed heartbeats.
             self.forget_requests();
         }
         let Some(request) = self.parse_if_followed(pull) else {
-            self.disable();
+            self.disable(effects);
             return PullAction::Ignore;
         };
 
@@ -301,6 +324,7 @@ impl PullOwner {
             && std::mem::take(&mut self.must_replace)
             && !request.heartbeat.is_zero();
         if replaces {
+            self.has_replaced = true;
             self.numbers.start = self.numbers.end;
         }
         let tag = next_tag(self.inbox, &mut self.numbers);
@@ -309,6 +333,7 @@ impl PullOwner {
         let open = OpenRequest {
             number: tag.number,
             held: self.resend_at.is_none().then_some(tag.number),
+            withheld: None,
             request,
             header: Bytes::copy_from_slice(pull.header),
             expires_at: lifetime.map(|lifetime| now.saturating_add(lifetime)),
@@ -331,8 +356,12 @@ impl PullOwner {
     }
 
     /// Stops following the subscription's requests permanently. The consumer's statuses then reach
-    /// the client, as they do on a Go server.
-    pub fn disable(&mut self) {
+    /// the client, as they do on a Go server, including those that were withheld.
+    pub fn disable(&mut self, effects: &mut Vec<OwnerEffect>) {
+        if self.end_interrupted(|_| true, effects) {
+            // The answers to their probes must not end the requests again.
+            self.numbers.start = self.numbers.end;
+        }
         self.is_disabled = true;
         self.forget_requests();
     }
@@ -343,6 +372,7 @@ impl PullOwner {
         if self.is_taken {
             return;
         }
+        self.unanswered_since = None;
         let last_sent = self.last_sent;
         self.record_lost(|held| held >= last_sent);
 
@@ -355,7 +385,13 @@ impl PullOwner {
                 && (is_continuous || was_accepted)
                 && reply.expires_at().is_some();
             if !waits {
-                effects.push(OwnerEffect::NoResponders(reply.subject.clone()));
+                let subject = reply.subject.clone();
+                effects.push(match reply.requests.iter().find_map(|open| open.withheld) {
+                    Some(why) => {
+                        OwnerEffect::Status { reply: subject, header: reply.expected.status(why) }
+                    }
+                    None => OwnerEffect::NoResponders(subject),
+                });
             }
             waits
         });
@@ -385,22 +421,27 @@ impl PullOwner {
             self.probe_refused(now);
             return StatusAction::Withhold;
         }
+        let is_withdrawn = status.description == WITHDRAWN.as_bytes();
+        let is_stale = tag.is_some_and(|tag| !self.is_current(tag));
         if self.is_disabled {
-            return deliver;
+            return if is_withdrawn && is_stale { StatusAction::Withhold } else { deliver };
         }
 
-        let is_interruption = status.code == 409
-            && matches!(status.description, b"Leadership Change" | b"Server Shutdown");
-        if is_interruption {
+        let interruption = INTERRUPTIONS
+            .into_iter()
+            .find(|text| status.code == 409 && status.description == text.as_bytes());
+        if interruption.is_some() {
             self.record_pin(header, now);
         }
-        if tag.is_some_and(|tag| !self.is_current(tag)) {
-            return StatusAction::Withhold;
+        if is_stale {
+            // Unless it was replaced, the request of a former connection is the client's own matter.
+            return if self.has_replaced { StatusAction::Withhold } else { deliver };
         }
         let position = self.position(reply);
         if let Some(tag) = tag
-            && status.description == WITHDRAWN.as_bytes()
+            && is_withdrawn
         {
+            self.unanswered_since = None;
             self.record_lost(|held| held < tag.number);
             if self.repetition == Repetition::Probing {
                 self.repetition = Repetition::Counted;
@@ -408,14 +449,22 @@ impl PullOwner {
             self.resend_by(now);
             return StatusAction::Withhold;
         }
-        if is_interruption {
+        if tag.is_none() && interruption == Some(SERVER_SHUTDOWN) {
+            // A Go server still takes requests after this status, and drops them without another.
+            // A request with heartbeats waits for a new receiver or a missing heartbeat instead.
+            if let Some(at) = position
+                && self.heartbeats().all(|interval| !interval.is_zero())
+            {
+                self.replies[at].interrupt(tag, SERVER_SHUTDOWN);
+                return StatusAction::Withhold;
+            }
+        } else if let Some(why) = interruption
+            && (tag.is_some() || position.is_some())
+        {
             if let Some(at) = position {
-                self.replies[at].interrupt(tag);
+                self.replies[at].interrupt(tag, why);
             }
-            // Without a tag or an open request, the status is for a request that has ended.
-            if tag.is_some() || position.is_some() {
-                self.resend_by(now + RESEND_DELAY);
-            }
+            self.resend_by(now + RESEND_DELAY);
             return StatusAction::Withhold;
         }
 
@@ -434,9 +483,15 @@ impl PullOwner {
             self.served_at = None;
             self.forget_requests();
         } else {
-            self.replies[at].end_request(tag, Counts::of_status(header), now);
+            let ended = self.replies[at].end_request(tag, Counts::of_status(header), now);
             if self.replies[at].is_complete() {
                 self.replies.swap_remove(at);
+            }
+            if status.code == 503
+                && let Some(ended) = ended
+                && let Some(why) = ended.withheld
+            {
+                return StatusAction::Replace(ended.counts().status(why));
             }
         }
         deliver
@@ -484,11 +539,17 @@ impl PullOwner {
         let earliest = self.resent_at.map_or(Duration::ZERO, |at| at + pause);
         let interrupted = self.resend_at.map(|due| due.max(earliest));
 
-        [interrupted, missing_status, missing_heartbeat].into_iter().flatten().min()
+        [interrupted, missing_status, missing_heartbeat, self.probe_deadline()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Resends the requests that may be lost, and ends those among them that have expired.
     pub fn tick(&mut self, now: Duration, effects: &mut Vec<OwnerEffect>) {
+        if self.probe_deadline().is_some_and(|due| due <= now) {
+            self.end_interrupted(|open| open.request.heartbeat.is_zero(), effects);
+        }
         if self.deadline().is_none_or(|due| now < due) {
             return;
         }
@@ -496,6 +557,7 @@ impl PullOwner {
         if !keeps_held {
             self.numbers.start = self.numbers.end;
             self.must_replace = true;
+            self.has_replaced = true;
         }
         self.last_sent = self.numbers.end;
         self.resend_at = None;
@@ -504,6 +566,8 @@ impl PullOwner {
             Repetition::Counted | Repetition::Refused => Repetition::NotBegun,
             Repetition::NotBegun | Repetition::Probing => Repetition::Probing,
         };
+
+        self.unanswered_since = (self.repetition == Repetition::Probing).then_some(now);
 
         // A client that is about to miss its heartbeats pulls again for that reason. A status
         // would make it pull twice.
@@ -531,10 +595,10 @@ impl PullOwner {
     /// Ends the requests that no consumer is known to hold, because the client's server closes the
     /// connection. Other requests may be served after the client has reconnected.
     pub fn shut_down(&mut self, effects: &mut Vec<OwnerEffect>) {
-        if self.resend_at.is_some() || !self.is_taken {
+        let is_interrupted = self.requests().any(OpenRequest::is_interrupted);
+        if is_interrupted || self.resend_at.is_some() || !self.is_taken {
             for OpenReply { subject, expected, .. } in self.replies.drain(..) {
-                let header =
-                    status_with_counts("409 Server Shutdown", expected.messages, expected.bytes);
+                let header = expected.status(SERVER_SHUTDOWN);
                 effects.push(OwnerEffect::Status { reply: subject, header });
             }
         }
@@ -550,6 +614,7 @@ impl PullOwner {
             return None;
         }
         if self.is_disabled
+            || is_pull_by_ack(subject, body)
             || subject.len() + reply.len() + header.len() + body.len() > MAX_REQUEST_BYTES
             || self.open_requests() >= MAX_REQUESTS
             || (!self.replies.is_empty() && self.subject != subject)
@@ -591,11 +656,41 @@ impl PullOwner {
     /// Schedules the lost requests for a consumer that does not understand probes.
     fn probe_refused(&mut self, now: Duration) {
         self.copies.clear();
+        self.unanswered_since = None;
         // A repetition that is already due asks again, and may meet another leader.
         if self.resend_at.is_none() && self.requests().any(|open| open.held.is_none()) {
             self.repetition = Repetition::Refused;
             self.resend_by(now);
         }
+    }
+
+    /// When interrupted requests without heartbeats end, because nobody answers their probes.
+    /// Requests with heartbeats wait for their consumer.
+    fn probe_deadline(&self) -> Option<Duration> {
+        if self.resend_at.is_some() {
+            return None;
+        }
+        let since = self.unanswered_since?;
+        let is_limited =
+            |open: &OpenRequest| open.is_interrupted() && open.request.heartbeat.is_zero();
+        self.requests().any(is_limited).then(|| since + PROBE_TIMEOUT)
+    }
+
+    /// Ends the interrupted requests that `is_chosen` accepts, with the statuses that were withheld.
+    /// Returns whether any request has ended.
+    fn end_interrupted(
+        &mut self,
+        is_chosen: impl Fn(&OpenRequest) -> bool,
+        effects: &mut Vec<OwnerEffect>,
+    ) -> bool {
+        let before = effects.len();
+        for reply in &mut self.replies {
+            if let Some(header) = reply.end_interrupted(&is_chosen) {
+                effects.push(OwnerEffect::Status { reply: reply.subject.clone(), header });
+            }
+        }
+        self.replies.retain(|reply| !reply.is_complete());
+        effects.len() > before
     }
 
     fn forget_requests(&mut self) {
@@ -693,6 +788,11 @@ impl Counts {
         Some(Counts { messages, bytes: number("Nats-Pending-Bytes").unwrap_or(0) })
     }
 
+    /// The header block of the status 409 that ends requests of which these counts are left.
+    fn status(self, description: &str) -> String {
+        status_with_counts(&format!("409 {description}"), self.messages, self.bytes)
+    }
+
     fn add(&mut self, more: Counts) {
         self.messages = self.messages.saturating_add(more.messages);
         self.bytes = self.bytes.saturating_add(more.bytes);
@@ -711,6 +811,11 @@ impl Counts {
 impl OpenRequest {
     fn counts(&self) -> Counts {
         Counts { messages: self.request.batch, bytes: self.request.max_bytes }
+    }
+
+    /// Whether a status was withheld, and the request has not been sent again since.
+    fn is_interrupted(&self) -> bool {
+        self.withheld.is_some() && self.held.is_none()
     }
 
     fn has_tag(&self, tag: PullTag) -> bool {
@@ -784,7 +889,7 @@ impl OpenReply {
 
     /// Follows a status that reports the end of a leader. One status stands for all requests with a
     /// reply subject. A server that had no leader for a probe knows nothing about the requests.
-    fn interrupt(&mut self, tag: Option<PullTag>) {
+    fn interrupt(&mut self, tag: Option<PullTag>, why: &'static str) {
         let is_probe = |tag: PullTag| {
             let mut requests = self.requests.iter();
             requests.any(|open| open.number == tag.number && open.held != Some(tag.number))
@@ -794,11 +899,30 @@ impl OpenReply {
         }
         for open in &mut self.requests {
             open.held = None;
+            open.withheld = Some(why);
         }
     }
 
+    /// Removes the interrupted requests that `is_chosen` accepts. Returns one status for all of them.
+    fn end_interrupted(&mut self, is_chosen: impl Fn(&OpenRequest) -> bool) -> Option<String> {
+        let ends = |open: &OpenRequest| open.is_interrupted() && is_chosen(open);
+        let why = self.requests.iter().find(|open| ends(open))?.withheld?;
+        self.requests.retain(|open| !ends(open));
+
+        let mut left = self.expected;
+        self.requests.iter().for_each(|open| left.subtract(open.counts()));
+        self.expected.subtract(left);
+        Some(left.status(why))
+    }
+
     /// Follows a final status, which may identify its request by a `tag` and say what was `left`.
-    fn end_request(&mut self, tag: Option<PullTag>, left: Option<Counts>, now: Duration) {
+    /// Returns the request that has ended.
+    fn end_request(
+        &mut self,
+        tag: Option<PullTag>,
+        left: Option<Counts>,
+        now: Duration,
+    ) -> Option<OpenRequest> {
         let position = match (tag, left) {
             (Some(tag), _) => self.requests.iter().position(|open| open.has_tag(tag)),
             (None, Some(_)) => self.requests.iter().position(|open| open.has_expired(now)),
@@ -806,7 +930,9 @@ impl OpenReply {
             (None, None) => self.requests.len().checked_sub(1),
         };
         let ended = position.and_then(|at| self.requests.remove(at));
-        self.expected.subtract(left.or(ended.map(|open| open.counts())).unwrap_or_default());
+        self.expected
+            .subtract(left.or(ended.as_ref().map(OpenRequest::counts)).unwrap_or_default());
+        ended
     }
 
     /// Makes the requests that have not expired ask for exactly what the client expects, as far as

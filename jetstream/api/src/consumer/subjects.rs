@@ -155,6 +155,12 @@ pub fn is_pull_with_any_prefix(subject: &[u8]) -> bool {
             .is_some_and(|at| subject[..at].ends_with(CALL))
 }
 
+/// Whether a message is the acknowledgement `+NXT`, which is also a pull request.
+#[inline]
+pub fn is_pull_by_ack(subject: &[u8], body: &[u8]) -> bool {
+    body.starts_with(b"+NXT") && subject.starts_with(b"$JS.ACK.")
+}
+
 /// A subscription that shows other servers that a consumer has a leader.
 pub fn leader_subscription(stream: &str, consumer: &str, config: &ConsumerConfig) -> String {
     if config.answers_pulls() {

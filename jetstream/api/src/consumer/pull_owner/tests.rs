@@ -26,7 +26,8 @@ impl Bench {
     fn publish(&mut self, subject: &str, body: &Value) -> PullAction {
         let body = body.to_string();
         let (subject, body) = (subject.as_bytes(), body.as_bytes());
-        self.owner.pull(PublishedPull { subject, reply: b"inbox", header: b"", body }, self.now)
+        let pull = PublishedPull { subject, reply: b"inbox", header: b"", body };
+        self.owner.pull(pull, self.now, &mut Vec::new())
     }
 
     /// Publishes a request that a consumer takes, and returns its header block.
@@ -397,6 +398,79 @@ fn a_request_keeps_its_tag_after_a_refused_probe() {
 
     let header = b"NATS/1.0\r\nNats-Required-Api-Level: 99\r\n\r\n";
     let pull = PublishedPull { subject: b"next", reply: b"inbox", header, body: b"1" };
-    assert_eq!(bench.owner.pull(pull, bench.now), PullAction::Ignore);
+    assert_eq!(bench.owner.pull(pull, bench.now, &mut Vec::new()), PullAction::Ignore);
     assert_eq!(bench.status(REFUSAL, b""), StatusAction::Deliver);
+}
+
+/// The client got "no responders" or nothing in place of the status.
+#[test]
+fn a_withheld_status_reaches_the_client_once_if_the_repetition_fails() {
+    fn headers(effects: Vec<OwnerEffect>) -> Vec<String> {
+        let header = |effect| match effect {
+            OwnerEffect::Status { header, .. } => header,
+            other => panic!("{other:?}"),
+        };
+        effects.into_iter().map(header).collect()
+    }
+
+    type Failure = fn(&mut Bench, &[u8]) -> Vec<String>;
+    let failures: [(&str, Failure); 5] = [
+        ("unreachable", |bench, _| headers(bench.sent(PullOutcome::Unreachable))),
+        ("unknown", |bench, _| headers(bench.sent(PullOutcome::UnknownConsumer))),
+        ("no answer", |bench, _| bench.run().1),
+        ("server down", |bench, probe| match bench.status("NATS/1.0 503\r\n\r\n", probe) {
+            StatusAction::Replace(header) => vec![header],
+            other => panic!("{other:?}"),
+        }),
+        ("+NXT", |bench, _| {
+            let subject = b"$JS.ACK.S.c.1.1.1.1.0";
+            let pull = PublishedPull { subject, reply: b"inbox", header: b"", body: b"+NXT" };
+            let mut effects = Vec::new();
+            assert_eq!(bench.owner.pull(pull, bench.now, &mut effects), PullAction::Ignore);
+            headers(effects)
+        }),
+    ];
+    for (name, failure) in failures {
+        let mut bench = Bench::new();
+        let first = bench.pull(&json!(5));
+        bench.deliver(2, 1);
+        let shutdown = status_with_counts("409 Server Shutdown", 3, 0);
+        assert_eq!(bench.status(&shutdown, &first), StatusAction::Withhold);
+        let probe = bench.run().0.remove(0).0;
+        assert_eq!(failure(&mut bench, &probe), [shutdown], "{name}");
+
+        let withdrawn = status_with_counts("409 Request Withdrawn", 3, 0);
+        assert_eq!(bench.status(&withdrawn, &probe), StatusAction::Withhold, "{name}");
+        assert_eq!(bench.owner.deadline(), None, "{name}");
+    }
+}
+
+#[test]
+fn the_status_of_a_request_that_the_owner_has_not_followed_reaches_the_client() {
+    let mut bench = Bench::new();
+    bench.pull(&json!(1));
+    bench.deliver(1, 1);
+    assert_eq!(bench.status(LEADERSHIP_CHANGE, b""), StatusAction::Deliver);
+
+    let of_former_connection = b"NATS/1.0\r\nNats-Pull-Owner: a.ffff\r\n\r\n";
+    assert_eq!(bench.status(LEADERSHIP_CHANGE, of_former_connection), StatusAction::RemoveTag);
+    bench.pull(&continuous(1));
+    bench.owner.receivers_changed(ReceiverChange::Appeared, bench.now);
+    bench.run();
+    assert_eq!(bench.status(LEADERSHIP_CHANGE, of_former_connection), StatusAction::Withhold);
+}
+
+/// The stopping server took the resent request, and the client heard nothing more.
+#[test]
+fn a_go_server_that_shuts_down_gets_no_request_again() {
+    let shutdown = status_with_counts("409 Server Shutdown", 4, 0);
+    let mut bench = Bench::new();
+    bench.pull(&json!(4));
+    assert_eq!(bench.status(&shutdown, b""), StatusAction::Deliver);
+    assert_eq!(bench.owner.open_requests(), 0);
+
+    bench.pull(&continuous(4));
+    assert_eq!(bench.status(&shutdown, b""), StatusAction::Withhold);
+    assert_eq!(bench.refuse_probes(), [4]);
+    assert!(bench.now > Duration::from_secs(15), "after a missing heartbeat");
 }
