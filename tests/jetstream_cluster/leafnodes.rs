@@ -10,12 +10,12 @@ use support::harness::{
     ACCOUNTS, Client, Cluster, Layout, Port, Proxy, assert_error, eventually, run_cases,
 };
 
-fn listening(port: &Port) -> String {
+pub fn listening(port: &Port) -> String {
     format!("leafnodes {{ listen: \"{}\", no_advertise: true }}\n", port.address)
 }
 
 /// A configuration that dials a proxy in place of a port.
-fn through(config: &str, port: &Port, proxy: &Proxy) -> String {
+pub fn through(config: &str, port: &Port, proxy: &Proxy) -> String {
     config.replace(&port.address.to_string(), &proxy.address.to_string())
 }
 

@@ -1,12 +1,13 @@
 //! The servers of each topology.
 
 use crate::domains::{leaves, remotes};
+use crate::leafnodes::{listening, through};
 use nats_base::jwt::account::JetStreamLimits;
 use serde_json::{Value, json};
 use std::sync::Once;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use support::harness::{Client, Cluster, Layout, Port, eventually, peer_program_of};
+use support::harness::{Client, Cluster, Layout, Port, Proxy, eventually, peer_program_of};
 use support::mqtt_wire::{Device, Hello};
 use support::realm::{Realm, Tenant};
 
@@ -36,20 +37,39 @@ pub enum Side {
 }
 
 pub struct Deployment {
-    topology: Topology,
-    cluster: Cluster,
+    pub topology: Topology,
+    /// All servers except a leafnode.
+    pub cluster: Cluster,
     leaf: Option<Cluster>,
+    leaf_proxy: Option<Proxy>,
     mqtt_streams: Once,
     names: AtomicU64,
 }
 
 /// On a busy machine, the default timeout would refuse subscriptions.
 const MQTT: &str = "mqtt { listen: \"127.0.0.1:-1\", js_api_timeout: \"15s\" }";
+/// The server tag of [`Deployment::victim`].
+pub const VICTIM_TAG: &str = "victim";
 
 impl Deployment {
     pub fn start(topology: Topology) -> Deployment {
+        Deployment::new(topology, false)
+    }
+
+    /// A deployment that can [reconnect](Deployment::reconnect).
+    pub fn with_proxies(topology: Topology) -> Deployment {
+        Deployment::new(topology, true)
+    }
+
+    fn new(topology: Topology, proxied: bool) -> Deployment {
+        let start = |mut cluster: Cluster| {
+            let victim = cluster.nodes.len() - 2;
+            cluster.nodes[victim].extra += &format!("\nserver_tags: [{VICTIM_TAG}]");
+            cluster.start_all();
+            cluster
+        };
         let three = Layout { extra: MQTT.to_owned(), ..Layout::of(3) };
-        let mut leaf = None;
+        let (mut leaf, mut leaf_proxy) = (None, None);
         let cluster = match topology {
             Topology::Single => {
                 let mut single = Cluster::plan(Layout { sizes: vec![1], ..three });
@@ -57,24 +77,26 @@ impl Deployment {
                 single.start_all();
                 single
             }
-            Topology::Follower => Cluster::start_with(three),
+            Topology::Follower => start(Cluster::plan(Layout { proxied, ..three })),
             Topology::Gateway | Topology::WithoutJetStream => {
                 let gateway_delay = Some(Duration::from_millis(10));
                 let mut both = Cluster::plan(Layout { sizes: vec![2, 3], gateway_delay, ..three });
                 (0..2).for_each(|n| both.nodes[n].has_jetstream = topology == Topology::Gateway);
-                both.start_all();
-                both
+                start(both)
             }
             Topology::Leafnode => {
                 let port = Port::reserve();
                 let mut hub =
                     Cluster::plan(Layout { jetstream: "domain: hub".to_owned(), ..three });
-                hub.nodes[0].extra = format!("leafnodes {{ listen: \"{}\" }}", port.address);
+                hub.nodes[0].extra = listening(&port);
                 for (node, n) in hub.nodes.iter_mut().zip(1..) {
                     (node.name, node.program) = (format!("S{n}"), peer_program_of(n));
                 }
-                hub.start_all();
-                let extra = format!("{MQTT}\n{}", remotes(&port, &[("a", "A")], ""));
+                let hub = start(hub);
+                let mut extra = format!("{MQTT}\n{}", remotes(&port, &[("a", "A")], ""));
+                if proxied {
+                    extra = through(&extra, &port, leaf_proxy.insert(Proxy::to(port.address)));
+                }
                 let leaf = leaf.insert(leaves(1, "domain: edge", extra));
                 leaf.nodes[0].is_clustered = false;
                 leaf.start_all();
@@ -93,10 +115,33 @@ impl Deployment {
         if topology != Topology::Single {
             cluster.move_meta_leader_to(cluster.nodes.len() - 1);
         }
-        let deployment =
-            Deployment { topology, cluster, leaf, mqtt_streams: Once::new(), names: 0.into() };
+        let deployment = Deployment {
+            topology,
+            cluster,
+            leaf,
+            leaf_proxy,
+            mqtt_streams: Once::new(),
+            names: 0.into(),
+        };
         deployment.client(Side::Near).api_ok("INFO", Value::Null);
         deployment
+    }
+
+    /// The index in [`Deployment::cluster`] of the server before the last. That server is on the far
+    /// side, and is not the meta leader.
+    pub fn victim(&self) -> usize {
+        self.cluster.nodes.len() - 2
+    }
+
+    /// Closes the links between server 0 and the far side, and lets the servers connect again.
+    pub fn reconnect(&self) {
+        match &self.leaf_proxy {
+            Some(proxy) => proxy.cut(),
+            None if self.topology == Topology::Follower => self.cluster.partition(&[0]),
+            None => self.cluster.cut_gateways(),
+        }
+        self.leaf_proxy.iter().for_each(Proxy::heal);
+        self.cluster.heal();
     }
 
     /// A name that no other case uses.

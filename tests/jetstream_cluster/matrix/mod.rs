@@ -2,13 +2,14 @@
 //!
 //! A case is a function of a [`Session`], listed in the `CASES` of its module. It must pass on Go
 //! servers too. The servers are healthy, so a request without a reply is a failure, not a reason to
-//! ask again.
+//! ask again. Only [`pulls`] injects faults, on servers of its own.
 
 mod buckets;
 mod consumers;
 mod deployment;
 mod messaging;
 mod mqtt;
+mod pulls;
 mod session;
 mod streams;
 

@@ -115,6 +115,12 @@ impl<'a> Session<'a> {
     #[track_caller]
     pub fn create_pull_consumer(&mut self, name: &str, options: Value) {
         self.create_consumer(name, options);
+        self.wait_for_pulls(name);
+    }
+
+    /// Waits until pulls reach a consumer on which nothing is pending.
+    #[track_caller]
+    pub fn wait_for_pulls(&mut self, name: &str) {
         // The reply to the creation may overtake the interest in pulls, also on Go servers.
         let subject = self.client.api_subject(&format!("CONSUMER.MSG.NEXT.{}.{name}", self.name));
         let reply = support::harness::eventually("the consumer", || {
