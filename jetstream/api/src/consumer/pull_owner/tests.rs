@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 const SECOND: i64 = 1_000_000_000;
 const LEADERSHIP_CHANGE: &str = "NATS/1.0 409 Leadership Change\r\n\r\n";
+const REFUSAL: &str = "NATS/1.0 412 Required Api Level\r\n\r\n";
 const HEARTBEAT: &[u8] = b"NATS/1.0 100 Idle Heartbeat\r\n\r\n";
 
 /// An owner with a clock.
@@ -25,7 +26,8 @@ impl Bench {
     fn publish(&mut self, subject: &str, body: &Value) -> PullAction {
         let body = body.to_string();
         let (subject, body) = (subject.as_bytes(), body.as_bytes());
-        self.owner.pull(PublishedPull { subject, reply: b"inbox", header: b"", body }, self.now)
+        let pull = PublishedPull { subject, reply: b"inbox", header: b"", body };
+        self.owner.pull(pull, self.now, &mut Vec::new())
     }
 
     /// Publishes a request that a consumer takes, and returns its header block.
@@ -49,6 +51,22 @@ impl Bench {
     fn status(&mut self, status: &str, request: &[u8]) -> StatusAction {
         let header = tagged(status.to_owned(), PullTag::of(request));
         self.owner.status(b"inbox", header.as_bytes(), self.now)
+    }
+
+    /// Has a Go server refuse the probes that are due. Returns the batches that are then resent.
+    fn refuse_probes(&mut self) -> Vec<i64> {
+        for (header, _) in self.run().0 {
+            assert!(has_flag(&header, PROBES) && crate::level::exceeds_level(&header));
+            assert_eq!(self.status(REFUSAL, b""), StatusAction::Withhold);
+        }
+        if self.owner.resend_at.is_none() {
+            return Vec::new();
+        }
+        let (requests, _) = self.run();
+        let is_plain =
+            |header: &[u8]| !has_flag(header, REPLACES) && !crate::level::exceeds_level(header);
+        assert!(requests.iter().all(|(header, _)| is_plain(header)));
+        requests.iter().map(|(_, request)| request.batch).collect()
     }
 
     /// Runs to the next deadline. Returns the resent requests and the statuses for the client.
@@ -253,7 +271,7 @@ fn a_request_waits_for_a_pending_repetition_so_that_it_is_sent_once() {
 
 /// Each reconnect of a leafnode left one more waiting request at a Go hub, permanently.
 #[test]
-fn the_client_gets_one_timeout_although_a_go_server_holds_copies_of_its_request() {
+fn the_client_gets_one_timeout_although_an_old_go_server_holds_copies_of_its_request() {
     let mut bench = Bench::new();
     let request = json!({ "batch": 1, "expires": 30 * SECOND });
     bench.pull(&request);
@@ -322,4 +340,137 @@ fn a_shutdown_ends_only_the_requests_that_no_consumer_holds() {
         let ended = is_interrupted.then(|| OwnerEffect::Status { reply: "inbox".into(), header });
         assert_eq!(effects, Vec::from_iter(ended));
     }
+}
+
+/// A Go hub served the probe as a second request, whose messages then waited for `ack_wait`.
+#[test]
+fn a_consumer_that_refuses_probes_gets_only_the_requests_that_are_known_to_be_lost() {
+    type Event = fn(&mut Bench, &[u8]);
+    let events: [(&str, Event, &[i64]); 7] = [
+        ("reconnect", |_, _| {}, &[]),
+        ("deferred", |bench, _| _ = bench.publish("next", &continuous(4)), &[4]),
+        ("status", |bench, first| _ = bench.status(LEADERSHIP_CHANGE, first), &[7]),
+        ("status of Go", |bench, _| _ = bench.status(LEADERSHIP_CHANGE, b""), &[7]),
+        ("moved", |it, _| it.owner.receivers_changed(ReceiverChange::Moved, it.now), &[7]),
+        (
+            "no leader for the probe",
+            |bench, _| {
+                let (probes, _) = bench.run();
+                bench.status(LEADERSHIP_CHANGE, &probes[0].0);
+            },
+            &[],
+        ),
+        (
+            "link down",
+            |bench, _| {
+                bench.run();
+                bench.sent(PullOutcome::Unreachable);
+                bench.publish("next", &continuous(4));
+                bench.sent(PullOutcome::Unreachable);
+                bench.owner.receivers_changed(ReceiverChange::Appeared, bench.now);
+            },
+            &[4],
+        ),
+    ];
+    for (name, event, resent) in events {
+        let mut bench = Bench::new();
+        let first = bench.pull(&continuous(10));
+        bench.deliver(3, 1);
+        bench.owner.receivers_changed(ReceiverChange::Appeared, bench.now);
+        event(&mut bench, &first);
+        assert_eq!(bench.refuse_probes(), resent, "{name}");
+
+        bench.owner.receivers_changed(ReceiverChange::Appeared, bench.now);
+        assert_eq!(bench.refuse_probes(), [0; 0], "{name}, then a reconnect");
+    }
+}
+
+/// A consumer of version 0.3 refuses probes, and repeats the tag of the original request.
+#[test]
+fn a_request_keeps_its_tag_after_a_refused_probe() {
+    let mut bench = Bench::new();
+    let first = bench.pull(&continuous(10));
+    bench.owner.receivers_changed(ReceiverChange::Appeared, bench.now);
+    bench.refuse_probes();
+    let timeout = status_with_counts("408 Request Timeout", 10, 0);
+    assert_eq!(bench.status(&timeout, &first), StatusAction::RemoveTag);
+    assert_eq!(bench.owner.open_requests(), 0);
+
+    let header = b"NATS/1.0\r\nNats-Required-Api-Level: 99\r\n\r\n";
+    let pull = PublishedPull { subject: b"next", reply: b"inbox", header, body: b"1" };
+    assert_eq!(bench.owner.pull(pull, bench.now, &mut Vec::new()), PullAction::Ignore);
+    assert_eq!(bench.status(REFUSAL, b""), StatusAction::Deliver);
+}
+
+/// The client got "no responders" or nothing in place of the status.
+#[test]
+fn a_withheld_status_reaches_the_client_once_if_the_repetition_fails() {
+    fn headers(effects: Vec<OwnerEffect>) -> Vec<String> {
+        let header = |effect| match effect {
+            OwnerEffect::Status { header, .. } => header,
+            other => panic!("{other:?}"),
+        };
+        effects.into_iter().map(header).collect()
+    }
+
+    type Failure = fn(&mut Bench, &[u8]) -> Vec<String>;
+    let failures: [(&str, Failure); 5] = [
+        ("unreachable", |bench, _| headers(bench.sent(PullOutcome::Unreachable))),
+        ("unknown", |bench, _| headers(bench.sent(PullOutcome::UnknownConsumer))),
+        ("no answer", |bench, _| bench.run().1),
+        ("server down", |bench, probe| match bench.status("NATS/1.0 503\r\n\r\n", probe) {
+            StatusAction::Replace(header) => vec![header],
+            other => panic!("{other:?}"),
+        }),
+        ("+NXT", |bench, _| {
+            let subject = b"$JS.ACK.S.c.1.1.1.1.0";
+            let pull = PublishedPull { subject, reply: b"inbox", header: b"", body: b"+NXT" };
+            let mut effects = Vec::new();
+            assert_eq!(bench.owner.pull(pull, bench.now, &mut effects), PullAction::Ignore);
+            headers(effects)
+        }),
+    ];
+    for (name, failure) in failures {
+        let mut bench = Bench::new();
+        let first = bench.pull(&json!(5));
+        bench.deliver(2, 1);
+        let shutdown = status_with_counts("409 Server Shutdown", 3, 0);
+        assert_eq!(bench.status(&shutdown, &first), StatusAction::Withhold);
+        let probe = bench.run().0.remove(0).0;
+        assert_eq!(failure(&mut bench, &probe), [shutdown], "{name}");
+
+        let withdrawn = status_with_counts("409 Request Withdrawn", 3, 0);
+        assert_eq!(bench.status(&withdrawn, &probe), StatusAction::Withhold, "{name}");
+        assert_eq!(bench.owner.deadline(), None, "{name}");
+    }
+}
+
+#[test]
+fn the_status_of_a_request_that_the_owner_has_not_followed_reaches_the_client() {
+    let mut bench = Bench::new();
+    bench.pull(&json!(1));
+    bench.deliver(1, 1);
+    assert_eq!(bench.status(LEADERSHIP_CHANGE, b""), StatusAction::Deliver);
+
+    let of_former_connection = b"NATS/1.0\r\nNats-Pull-Owner: a.ffff\r\n\r\n";
+    assert_eq!(bench.status(LEADERSHIP_CHANGE, of_former_connection), StatusAction::RemoveTag);
+    bench.pull(&continuous(1));
+    bench.owner.receivers_changed(ReceiverChange::Appeared, bench.now);
+    bench.run();
+    assert_eq!(bench.status(LEADERSHIP_CHANGE, of_former_connection), StatusAction::Withhold);
+}
+
+/// The stopping server took the resent request, and the client heard nothing more.
+#[test]
+fn a_go_server_that_shuts_down_gets_no_request_again() {
+    let shutdown = status_with_counts("409 Server Shutdown", 4, 0);
+    let mut bench = Bench::new();
+    bench.pull(&json!(4));
+    assert_eq!(bench.status(&shutdown, b""), StatusAction::Deliver);
+    assert_eq!(bench.owner.open_requests(), 0);
+
+    bench.pull(&continuous(4));
+    assert_eq!(bench.status(&shutdown, b""), StatusAction::Withhold);
+    assert_eq!(bench.refuse_probes(), [4]);
+    assert!(bench.now > Duration::from_secs(15), "after a missing heartbeat");
 }
