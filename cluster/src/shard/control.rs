@@ -182,6 +182,7 @@ impl ClusterState {
             self.hosting.orphans_mut().resume_check(&mut self.assets, cx);
         }
         self.assets.send_replies(cx);
+        self.assets.resume_transfers(cx.time, cx);
     }
 
     pub(super) fn tick_control(&mut self, cx: &mut ClusterContext<'_>) {

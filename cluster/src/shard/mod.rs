@@ -244,6 +244,7 @@ impl ServerShard {
         self.cluster.as_deref().is_some_and(|cluster| {
             let time = now.saturating_since(cluster.services.since);
             cluster.services.work.has_draining()
+                || cluster.state.assets.has_delayed_transfers()
                 || cluster.services.groups.has_events()
                 || self.engine.has_events_for_cluster()
                 || cluster.state.held_requests.deadline().is_some()
@@ -520,6 +521,7 @@ impl ServerShard {
             }
             cluster.assets.replicas_mut().resume_cut(&mut cx);
             while cluster.leadership.enter_lame_duck(&mut cluster.assets, &mut cx) {}
+            cluster.assets.resume_transfers(Time::MAX, &mut cx);
             cluster.assets.replicas_mut().end_hand_overs(&mut cx);
             // Former leaders end their pull requests and reject queued work.
             cluster.resume(&mut cx);

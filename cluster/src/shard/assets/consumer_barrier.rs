@@ -93,6 +93,11 @@ impl Confirmations {
         !self.0.is_empty()
     }
 
+    /// Returns whether a reply about this stream or consumer is waiting.
+    pub(crate) fn holds_reply(&self, local: AssetId) -> bool {
+        self.0.values().any(|it| it.local == local)
+    }
+
     pub(crate) fn keys(&self) -> Vec<Key> {
         self.0.keys().copied().collect()
     }
@@ -152,10 +157,8 @@ impl Confirmations {
     /// Whether a new consumer's leader must not propose its start yet. Followers take the commit
     /// for the sign that the client has its reply.
     pub(crate) fn delays_start(&self, consumer: ConsumerId, engine: &Shard) -> bool {
-        let mut waiting = self.0.values();
         engine.consumer(consumer).is_some_and(|entry| {
-            !entry.has_start()
-                && (entry.is_counting() || waiting.any(|it| it.local == consumer.into()))
+            !entry.has_start() && (entry.is_counting() || self.holds_reply(consumer.into()))
         })
     }
 

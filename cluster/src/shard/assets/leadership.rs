@@ -19,8 +19,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 /// Leader balancing starts this long after a server joins, by which time the server has opened its
 /// groups.
 const BALANCE_AFTER: Time = Time::from_secs(3);
-/// Balancing ends this long after its start or its last transfer. Outside this period, leaders stay
-/// where operators put them.
+/// Balancing ends this long after its start or its last transfer; [`Balancing::movable`] limits the
+/// number of transfers. Outside this period, leaders stay where operators put them.
 const BALANCE_FOR: Time = Time::from_secs(60);
 /// A server transfers a group if it leads at least this many more of their shared groups than a
 /// peer does. The threshold grows by 1 for every `GROUPS_PER_IMBALANCE` groups in use, because
@@ -67,9 +67,10 @@ struct Balancing {
     from: Time,
     until: Time,
     count_due: Time,
-    /// The groups already transferred. Each group is transferred only once, because the successor
-    /// may be an observer that declines.
-    transferred: BTreeSet<GroupId>,
+    /// The groups that existed when the server joined, and have not been transferred since. Each
+    /// group is transferred only once, because the successor may be an observer that declines. Later
+    /// groups could choose the new server themselves, and would prolong the balancing without end.
+    movable: BTreeSet<GroupId>,
 }
 
 /// Tracks the reasons why this server may not lead, and transfers leadership accordingly.
@@ -120,13 +121,13 @@ impl Leadership {
     }
 
     /// Schedules leader balancing, because a server has joined that leads nothing yet.
-    pub(crate) fn balance_soon(&mut self, now: Time) {
+    pub(crate) fn balance_soon(&mut self, assets: &Assets, now: Time) {
         let from = now + BALANCE_AFTER;
         self.balancing = Some(Balancing {
             from,
             until: from + BALANCE_FOR,
             count_due: now,
-            transferred: BTreeSet::new(),
+            movable: assets.registry().iter().map(|(id, _)| id).collect(),
         });
     }
 
@@ -339,7 +340,8 @@ impl Leadership {
             }
 
             let is_free = group.leads.is_some()
-                && !balancing.transferred.contains(&id)
+                && balancing.movable.contains(&id)
+                && !assets.owes_reply(id)
                 && assets.migrations().status(id).is_none();
             for successor in assets.replicas().successors(id, cx) {
                 let (count, candidates) = surplus.entry(successor.peer).or_default();
@@ -380,9 +382,11 @@ impl Leadership {
         by_shard.insert(cx.shard.index, own);
         drop(by_shard);
 
-        balancing.transferred.extend(&ids);
         balancing.until = now + BALANCE_FOR;
-        ids.into_iter().for_each(|id| assets.transfer(id, Some(peer), cx));
+        for id in ids {
+            balancing.movable.remove(&id);
+            assets.transfer(id, Some(peer), cx);
+        }
     }
 }
 
@@ -452,7 +456,8 @@ mod tests {
     use crate::shard::tests::large_streams::{CONSUMERS, crowded};
     use crate::shard::tests::moves::with_messages;
     use crate::shard::tests::operator::assert_has;
-    use crate::shard::tests::quiescence::{led_by, name, unused};
+    use crate::shard::tests::quiescence::{add_consumers, led_by, name, unused};
+    use crate::shard::tests::script::error_code;
     use crate::shard::tests::sharding::with_streams;
     use crate::shard::tests::test_cluster::TestCluster;
 
@@ -620,5 +625,42 @@ mod tests {
         cluster.seconds(30);
         assert!(led_by(&cluster, 2, 12) >= 2);
         assert_eq!(led_by(&cluster, 0, 24) - led_by(&cluster, 0, 12), 12);
+    }
+
+    /// Every transfer prolonged the balancing, and new consumers supplied further transfers.
+    #[test]
+    #[ignore = "long"]
+    fn balancing_leaves_groups_alone_that_are_created_after_its_start() {
+        let mut cluster = TestCluster::with_stream(json!({}));
+        cluster.inside(0, "S", |shard, cx| shard.leadership.balance_soon(&shard.assets, cx.time));
+        add_consumers(&mut cluster, 0..6);
+        (0..6).for_each(|number| cluster.hand_over(&name(number), 0));
+        cluster.seconds(10);
+        assert_eq!(led_by(&cluster, 0, 6), 6);
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn balancing_moves_a_group_only_after_its_replies_are_sent() {
+        let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
+        add_consumers(&mut cluster, 0..6);
+        cluster.hand_over("S", 1);
+        (0..6).for_each(|number| cluster.hand_over(&name(number), 0));
+
+        let inbox = cluster.subscribe(0, "updated");
+        cluster.drop_messages("$JSC.KNOWS.", None);
+        for name in (0..6).map(|number| format!("c{number}")) {
+            let config = json!({ "durable_name": name, "ack_policy": "explicit" });
+            let body = json!({ "stream_name": "S", "config": config }).to_string();
+            cluster.publish(0, &format!("$JS.API.CONSUMER.CREATE.S.{name}"), "updated", "", &body);
+        }
+        cluster.inside(0, "S", |shard, cx| shard.leadership.balance_soon(&shard.assets, cx.time));
+        cluster.seconds(10);
+        assert_eq!(led_by(&cluster, 0, 6), 6);
+
+        cluster.drop_nothing();
+        cluster.seconds(5);
+        assert_eq!(cluster.take_json(inbox).iter().map(error_code).collect::<Vec<_>>(), [0; 6]);
+        assert!(led_by(&cluster, 0, 6) < 6);
     }
 }

@@ -334,8 +334,21 @@ impl Assets {
     }
 
     /// Transfers leadership of a group, if this server leads it. Without a `successor`, chooses the
-    /// best-ranked member.
+    /// best-ranked member. A leader that [owes a reply](Assets::owes_reply) sends the reply first.
     pub(crate) fn transfer(
+        &mut self,
+        id: GroupId,
+        successor: Option<PeerId>,
+        cx: &mut ClusterContext<'_>,
+    ) {
+        if self.owes_reply(id) {
+            self.replies.delay_transfer(id, successor, cx.time);
+        } else {
+            self.begin_transfer(id, successor, cx);
+        }
+    }
+
+    fn begin_transfer(
         &mut self,
         id: GroupId,
         successor: Option<PeerId>,

@@ -2,7 +2,8 @@
 //! keeps the replies, and the group's leader sends them.
 //!
 //! Invariant: while a replica is in its group, it drops a reply only after sending the reply, when
-//! another leader is able to send the reply, or when too many replies are waiting.
+//! another leader is able to send the reply, or when too many replies are waiting. A leader sends
+//! its replies before it hands over, unless they take longer than [`MAX_TRANSFER_DELAY`].
 
 use super::Assets;
 use super::consumer_barrier::Waiting;
@@ -12,6 +13,7 @@ use crate::meta::convergence::Asset;
 use crate::shard::ClusterContext;
 use crate::shard::requests::request::RequestInfo;
 use cluster_raft::Raft;
+use cluster_raft::types::PeerId;
 use jetstream::shard::{Announcement, AssetId, ConsumerEntry, GroupId, ReplyTo, StreamEntry};
 use jetstream_api::message::Incoming;
 use jetstream_store::limits::Limits;
@@ -26,6 +28,9 @@ const MAX_REPLIES: usize = 1_024;
 /// may have begun a leadership transfer before it applies the update. If the leader has replied
 /// after all, the relay drops the second reply.
 const STANDBY: Time = Time::from_secs(1);
+/// How long a leadership transfer waits for the leader's replies. The wait is limited because the
+/// leader may be handing over for a fault that also holds back the replies.
+const MAX_TRANSFER_DELAY: Time = Time::from_secs(1);
 
 /// The pending reply to a client that has created or updated an asset.
 #[derive(Clone, Debug)]
@@ -91,6 +96,12 @@ impl Reply {
     }
 }
 
+/// A leadership transfer that waits until the leader has sent its replies.
+struct DelayedTransfer {
+    successor: Option<PeerId>,
+    until: Time,
+}
+
 /// The replies that wait for a leader, by group.
 #[derive(Default)]
 pub(super) struct Replies {
@@ -103,6 +114,7 @@ pub(super) struct Replies {
     /// The most recent replies that were left to a known leader, each with the end of its
     /// [`STANDBY`].
     standby: VecDeque<(Time, GroupId, Reply)>,
+    transfers: BTreeMap<GroupId, DelayedTransfer>,
 }
 
 impl Replies {
@@ -155,6 +167,12 @@ impl Replies {
         } else {
             self.left_to_leader.remove(&id);
         }
+    }
+
+    /// Delays a group's leadership transfer until [`Assets::resume_transfers`].
+    pub(super) fn delay_transfer(&mut self, id: GroupId, successor: Option<PeerId>, now: Time) {
+        let until = now + MAX_TRANSFER_DELAY;
+        self.transfers.entry(id).or_insert(DelayedTransfer { successor, until });
     }
 
     /// Removes and returns the replies of a group.
@@ -245,6 +263,32 @@ impl Assets {
             let (asset, local) = (group.asset.clone(), group.local);
             for reply in self.replies.take(id) {
                 self.send_reply(&asset, local, &reply, cx);
+            }
+        }
+    }
+
+    /// Returns whether this server leads a group and has yet to reply to a creation or an update.
+    /// The followers may have forgotten that reply, so a successor would not send it.
+    pub(crate) fn owes_reply(&self, id: GroupId) -> bool {
+        self.registry.get(id).is_some_and(|group| {
+            group.leads.is_some()
+                && (!self.replies.of(id).is_empty() || self.confirmations.holds_reply(group.local))
+        })
+    }
+
+    /// Returns whether a leadership transfer is waiting for replies.
+    pub(crate) fn has_delayed_transfers(&self) -> bool {
+        !self.replies.transfers.is_empty()
+    }
+
+    /// Begins the delayed leadership transfers whose groups owe no reply any more, and the
+    /// transfers whose deadline is at or before `limit`.
+    pub(crate) fn resume_transfers(&mut self, limit: Time, cx: &mut ClusterContext<'_>) {
+        for (id, transfer) in std::mem::take(&mut self.replies.transfers) {
+            if limit < transfer.until && self.owes_reply(id) {
+                self.replies.transfers.insert(id, transfer);
+            } else {
+                self.begin_transfer(id, transfer.successor, cx);
             }
         }
     }

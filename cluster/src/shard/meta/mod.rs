@@ -326,7 +326,9 @@ impl ClusterState {
                 if has_started {
                     self.usage.publish_all();
                     if cx.shards.shared().groups.get() > 0 {
-                        cx.shards.command_all(|shard, cx| shard.leadership.balance_soon(cx.time));
+                        cx.shards.command_all(|shard, cx| {
+                            shard.leadership.balance_soon(&shard.assets, cx.time)
+                        });
                     }
                 }
                 if is_newcomer {

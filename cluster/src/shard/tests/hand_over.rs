@@ -84,7 +84,7 @@ fn a_lame_duck_leaves_its_consumers_to_a_go_server_only_if_there_is_no_other() {
 #[ignore = "long"]
 fn balancing_hands_no_consumer_to_a_go_server() {
     let mut cluster = mixed_with_consumers(8);
-    cluster.inside(0, "S", |shard, cx| shard.leadership.balance_soon(cx.time));
+    cluster.inside(0, "S", |shard, cx| shard.leadership.balance_soon(&shard.assets, cx.time));
     cluster.seconds(10);
     assert!(led_by(&cluster, 1, 8) > 0);
     assert_eq!(led_by(&cluster, 2, 8), 0);

@@ -184,3 +184,43 @@ fn every_replica_reports_its_state_to_a_go_leader() {
         assert_eq!(reply["state"]["last_seq"], 3);
     }
 }
+
+/// A consumer's leader committed its start and stepped down before it replied. The followers took
+/// that commit for the sign that the client had its reply.
+#[test]
+#[ignore = "long"]
+fn a_creation_gets_its_reply_whenever_its_first_leader_hands_over() {
+    let mut unanswered = Vec::new();
+    for retention in ["limits", "interest"] {
+        let mut cluster = TestCluster::with_stream(json!({ "retention": retention }));
+        cluster.transit().delay = Duration::from_millis(2);
+        cluster.transit().job_time.extend((0..3).map(|server| (server, Duration::from_millis(8))));
+        let inbox = cluster.subscribe(0, "created");
+
+        for (kind, millis) in
+            ["STREAM", "CONSUMER"].into_iter().flat_map(|kind| (0..15).map(move |n| (kind, 2 * n)))
+        {
+            let (name, body) = if kind == "STREAM" {
+                let name = format!("T{millis}");
+                (name.clone(), json!({ "name": name, "num_replicas": 3 }))
+            } else {
+                let config = json!({ "durable_name": format!("c{millis}") });
+                (format!("S.c{millis}"), json!({ "stream_name": "S", "config": config }))
+            };
+            let subject = format!("$JS.API.{kind}.CREATE.{name}");
+            cluster.publish(0, &subject, "created", "", &body.to_string());
+            cluster.run_until(|cluster| cluster.elected(&name).is_some());
+            cluster.run_for(Duration::from_millis(millis));
+
+            let leader = cluster.elected(&name).expect("a leader");
+            let id = cluster.group_id(leader, &name).expect("a group");
+            cluster.inside(leader, &name, |shard, cx| shard.assets.transfer(id, None, cx));
+            cluster.run_for(Duration::from_millis(900));
+            assert_ne!(cluster.elected(&name), Some(leader), "{retention}, {name}");
+            if cluster.take_json(inbox).iter().map(error_code).ne([0]) {
+                unanswered.push((retention, name));
+            }
+        }
+    }
+    assert_eq!(unanswered, []);
+}

@@ -148,7 +148,7 @@ fn leaders_are_balanced_only_after_the_catch_ups() {
     cluster.transit().bandwidth.insert(2, SLOW / 4);
     cluster.start(2);
     // A simulated server keeps its id, so its peers do not notice the restart.
-    cluster.inside(0, "S", |shard, cx| shard.leadership.balance_soon(cx.time));
+    cluster.inside(0, "S", |shard, cx| shard.leadership.balance_soon(&shard.assets, cx.time));
     cluster.seconds(10);
     assert_eq!(led_by(&cluster, 2, CONSUMERS), 0);
     cluster.wait_until("the balancing", |cluster| led_by(cluster, 2, CONSUMERS) > 0);

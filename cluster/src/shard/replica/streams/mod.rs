@@ -724,7 +724,8 @@ mod tests {
         };
         let before = terms(&cluster);
         for name in names {
-            cluster.inside(0, name, |state, cx| state.leadership.balance_soon(cx.time));
+            cluster
+                .inside(0, name, |state, cx| state.leadership.balance_soon(&state.assets, cx.time));
         }
         cluster.seconds(20);
         assert_eq!(terms(&cluster), before, "{}", cluster.log());
