@@ -1,21 +1,28 @@
 //! Delays a reply until its request has taken effect, so that the client's next request succeeds.
 //!
 //! Invariant: a step-down is confirmed within [`MAX_ELECTION`]. A consumer's pause is confirmed
-//! only if the pause is committed, and then within [`MAX_ELECTION`].
+//! only if the pause is committed, and the consumer's leader has applied it or cannot exist. A
+//! committed pause gets its confirmation or an error within [`MAX_PAUSE_WAIT`].
 
 use crate::meta::convergence::Asset;
 use crate::shard::ClusterContext;
 use crate::shard::requests::request::{PendingRequest, Request};
 use cluster_raft::Raft;
-use cluster_raft::types::Position;
+use cluster_raft::types::{PeerId, Position};
 use jetstream::shard::GroupId;
-use jetstream_api::responses::Response;
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::responses::{EmptyBody, Response};
 use jetstream_util::time::DateTime;
 use jetstream_util::time::Time;
 use serde::{Deserialize, Serialize};
+use std::task::Poll;
 
-/// A step-down or a committed pause is confirmed after this time even if there is no leader.
+/// A step-down is confirmed after this time even if there is no leader.
 const MAX_ELECTION: Time = Time::from_millis(1_250);
+/// How long a committed pause waits for the consumer's leader. Clients give up after five seconds.
+const MAX_PAUSE_WAIT: Time = Time::from_secs(4);
+/// The longest time between two queries of a consumer's leader.
+const MAX_QUERY_INTERVAL: Time = Time::from_millis(250);
 /// How long a successor's subscriptions may take to reach the other servers.
 const PROPAGATION_DELAY: Time = Time::from_millis(20);
 /// The maximum number of delayed replies. Further replies, and replies to requests larger than
@@ -39,6 +46,8 @@ pub(super) struct PauseQuery {
     inbox: String,
     ask_at: Time,
     interval: Time,
+    /// Whether the consumer's leader has reported the assigned pause.
+    is_applied: bool,
 }
 
 #[derive(Deserialize)]
@@ -54,7 +63,13 @@ struct Config {
 impl PauseQuery {
     /// Creates a query. `inbox` is a subject in the system account that no other request uses.
     pub(super) fn new(consumer: Asset, inbox: String) -> PauseQuery {
-        PauseQuery { consumer, inbox, ask_at: Time::ZERO, interval: PROPAGATION_DELAY }
+        PauseQuery {
+            consumer,
+            inbox,
+            ask_at: Time::ZERO,
+            interval: PROPAGATION_DELAY,
+            is_applied: false,
+        }
     }
 
     /// Requests the info, at intervals that double.
@@ -64,8 +79,19 @@ impl PauseQuery {
         {
             cx.send_request(&format!("$JSC.CI.{account}.{stream}.{name}"), &self.inbox, b"");
             self.ask_at = cx.time + self.interval;
-            self.interval *= 2;
+            self.interval = MAX_QUERY_INTERVAL.min(self.interval * 2);
         }
+    }
+
+    /// Returns whether no leader can disregard the committed pause: the leader has applied the
+    /// pause, the consumer is deleted, or too few of its servers run to have a leader.
+    fn is_in_effect(&self, cx: &ClusterContext<'_>) -> bool {
+        // A server in lame duck mode counts as offline, but may still deliver.
+        let runs = |peer: &&PeerId| cx.nodes.is_online(**peer) || cx.has_extensions(**peer);
+        self.is_applied
+            || cx.meta.assigned_group(&self.consumer, cx.nodes).is_none_or(|(group, _)| {
+                group.peers.iter().filter(runs).count() <= group.peers.len() / 2
+            })
     }
 
     /// Returns whether an info shows the assigned pause, which may be that of a later request.
@@ -79,11 +105,14 @@ impl PauseQuery {
 
 struct Delayed {
     request: PendingRequest,
+    /// The response's type, and the encoded response for a success.
+    kind: String,
     json: Vec<u8>,
     group: GroupId,
     until: Until,
     /// The end of the group's log when the request was served.
     last: Position,
+    /// When the wait ends; `Time::MAX` for a pause that is not committed yet.
     due: Time,
 }
 
@@ -95,6 +124,40 @@ impl Delayed {
             Until::Successor => term > self.last.term && raft.is_of_current_term(commit),
             Until::PauseApplied(_) => term == self.last.term && applied >= self.last.index,
         }
+    }
+
+    /// Returns the request's outcome if the wait is over.
+    fn poll(&mut self, cx: &mut ClusterContext<'_>) -> Poll<Result<(), ApiError>> {
+        if cx.groups.raft(self.group).is_some_and(|raft| self.is_committed(raft)) {
+            let wait = match self.until {
+                Until::Successor => PROPAGATION_DELAY,
+                Until::PauseApplied(_) => MAX_PAUSE_WAIT,
+            };
+            self.due = self.due.min(cx.time + wait);
+        }
+
+        let is_due = self.due <= cx.time;
+        match &mut self.until {
+            Until::Successor if is_due => Poll::Ready(Ok(())),
+            Until::Successor => Poll::Pending,
+            Until::PauseApplied(_) if self.due == Time::MAX => Poll::Pending,
+            Until::PauseApplied(query) if query.is_in_effect(cx) => Poll::Ready(Ok(())),
+            Until::PauseApplied(_) if is_due => {
+                let reason = "the change is stored, but the consumer's leader has not confirmed it";
+                Poll::Ready(Err(ErrorKind::ClusterNotAvail.because(reason)))
+            }
+            Until::PauseApplied(query) => {
+                query.ask_if_due(cx);
+                Poll::Pending
+            }
+        }
+    }
+
+    fn send(self, outcome: Result<(), ApiError>, cx: &mut ClusterContext<'_>) {
+        self.request.resume(|request| match outcome {
+            Ok(()) => request.send_and_record(&self.json, false, cx),
+            Err(error) => request.respond(self.kind, Some(error), EmptyBody {}, cx),
+        });
     }
 }
 
@@ -119,7 +182,7 @@ impl DelayedReplies {
         body: impl Serialize,
         cx: &mut ClusterContext<'_>,
     ) {
-        let json = Response { kind, error: None, body }.to_json();
+        let json = Response { kind: kind.clone(), error: None, body }.to_json();
         let fits =
             self.all.len() < MAX_DELAYED && request.message.payload.len() <= MAX_REQUEST_BYTES;
         let Some(last) = cx.groups.raft(group).map(Raft::last).filter(|_| fits) else {
@@ -131,6 +194,7 @@ impl DelayedReplies {
         };
         self.all.push(Delayed {
             request: PendingRequest::new(request),
+            kind,
             json,
             group,
             until,
@@ -142,11 +206,11 @@ impl DelayedReplies {
     /// Handles a consumer's info. If the info confirms a pause, the next tick sends the reply.
     pub(super) fn info_received(&mut self, subject: &str, json: &[u8], cx: &ClusterContext<'_>) {
         for reply in &mut self.all {
-            if let Until::PauseApplied(query) = &reply.until
+            if let Until::PauseApplied(query) = &mut reply.until
                 && query.inbox == subject
                 && query.is_confirmed_by(json, cx)
             {
-                reply.due = cx.time;
+                query.is_applied = true;
             }
         }
     }
@@ -154,23 +218,11 @@ impl DelayedReplies {
     /// Sends the replies that are due, and drops the replies whose proposals may have been lost.
     pub(super) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
         for mut reply in std::mem::take(&mut self.all) {
-            let raft = cx.groups.raft(reply.group);
-            let leads = raft.and_then(Raft::leader) == Some(cx.own);
-            if cx.time < reply.due && raft.is_some_and(|raft| reply.is_committed(raft)) {
-                let wait = match &mut reply.until {
-                    Until::Successor => PROPAGATION_DELAY,
-                    Until::PauseApplied(query) => {
-                        query.ask_if_due(cx);
-                        MAX_ELECTION
-                    }
-                };
-                reply.due = reply.due.min(cx.time + wait);
-            }
-
-            if reply.due <= cx.time {
-                reply.request.resume(|it| it.send_and_record(&reply.json, false, cx));
-            } else if reply.due < Time::MAX || leads {
-                self.all.push(reply);
+            let leads = cx.groups.raft(reply.group).and_then(Raft::leader) == Some(cx.own);
+            match reply.poll(cx) {
+                Poll::Ready(outcome) => reply.send(outcome, cx),
+                Poll::Pending if reply.due < Time::MAX || leads => self.all.push(reply),
+                Poll::Pending => {}
             }
         }
     }
@@ -178,6 +230,7 @@ impl DelayedReplies {
 
 #[cfg(test)]
 mod tests {
+    use crate::shard::tests::script::error_code;
     use crate::shard::tests::test_cluster::TestCluster;
     use serde_json::json;
     use std::time::Duration;
@@ -197,30 +250,66 @@ mod tests {
         assert_eq!(cluster.take(replies).len(), 1);
     }
 
+    /// A cluster whose meta leader is server 0, and whose consumer runs only on server 1.
+    fn with_remote_consumer() -> TestCluster {
+        let mut cluster = TestCluster::new(3);
+        cluster.make_meta_leader(0);
+        cluster.add_stream(json!({ "num_replicas": 1, "placement": { "tags": ["s1"] } }));
+        cluster.add_consumer(json!({}));
+        cluster
+    }
+
+    /// Requests a pause. Returns the inbox of the reply.
+    fn request_pause(cluster: &mut TestCluster) -> usize {
+        let replies = cluster.subscribe(0, "reply");
+        let body = r#"{"pause_until":"2200-01-01T00:00:00+01:00"}"#;
+        cluster.publish(0, "$JS.API.CONSUMER.PAUSE.S.c", "reply", "", body);
+        replies
+    }
+
+    fn error_codes(cluster: &mut TestCluster, inbox: usize) -> Vec<u64> {
+        cluster.take_json(inbox).iter().map(error_code).collect()
+    }
+
+    /// The pause was confirmed after 1.25 s, although the consumer kept delivering.
     #[test]
     #[ignore = "long"]
-    fn a_pause_waits_for_the_consumers_leader_but_not_for_ever() {
-        for (resumes, millis) in [(true, 400), (false, 1_200)] {
-            let mut cluster = TestCluster::with_stream(json!({}));
-            cluster.make_meta_leader(0);
-            let stream = json!({ "name": "T", "placement": { "tags": ["s1"] } });
-            cluster.api(0, "STREAM.CREATE.T", &stream.to_string());
-            let consumer = json!({ "stream_name": "T", "config": { "durable_name": "c" } });
-            cluster.api(0, "CONSUMER.CREATE.T.c", &consumer.to_string());
-            let replies = cluster.subscribe(0, "reply");
-
-            cluster.pause(1);
-            let body = r#"{"pause_until":"2200-01-01T00:00:00+01:00"}"#;
-            cluster.publish(0, "$JS.API.CONSUMER.PAUSE.T.c", "reply", "", body);
-            cluster.run_for(Duration::from_millis(300));
-            assert_eq!(cluster.take(replies).len(), 0);
-
-            if resumes {
-                cluster.resume(1);
+    fn a_pause_is_not_confirmed_while_the_consumers_server_lags() {
+        for (lag_millis, code) in [(300, 0), (2_500, 0), (4_500, 10008)] {
+            let mut cluster = with_remote_consumer();
+            cluster.drop_messages("_meta_", Some(1));
+            let replies = request_pause(&mut cluster);
+            cluster.run_for(Duration::from_millis(lag_millis));
+            if code == 0 {
+                assert_eq!(error_codes(&mut cluster, replies), [0; 0], "{lag_millis}");
+                cluster.drop_nothing();
+                cluster.run_for(Duration::from_millis(1_400));
             }
-            cluster.run_for(Duration::from_millis(millis));
-            assert_eq!(cluster.take(replies).len(), 1);
+            assert_eq!(error_codes(&mut cluster, replies), [code], "{lag_millis}");
         }
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn a_former_meta_leader_confirms_the_pause_that_it_has_committed() {
+        let mut cluster = with_remote_consumer();
+        cluster.mute(&["$JSC.CI."]);
+        let replies = request_pause(&mut cluster);
+        cluster.run_for(Duration::from_millis(100));
+        cluster.make_meta_leader(2);
+        cluster.drop_nothing();
+        cluster.run_for(Duration::from_millis(300));
+        assert_eq!(error_codes(&mut cluster, replies), [0]);
+    }
+
+    #[test]
+    #[ignore = "long"]
+    fn the_pause_of_a_consumer_whose_server_is_down_is_confirmed_at_its_commit() {
+        let mut cluster = with_remote_consumer();
+        cluster.take_down(1);
+        let replies = request_pause(&mut cluster);
+        cluster.run_for(Duration::from_millis(100));
+        assert_eq!(error_codes(&mut cluster, replies), [0]);
     }
 
     #[test]
