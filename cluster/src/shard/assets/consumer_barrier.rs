@@ -6,6 +6,9 @@
 //! (`replica/streams/fence.rs`), and replies when the fence is committed. A Go server cannot be
 //! asked, and has this gap.
 //!
+//! After an update that narrows the consumer's filters, the stream's leader also removes the
+//! messages that no consumer wants any more before it answers. That part of the wait is limited.
+//!
 //! The update of a stream with strong reads waits in the same way for the followers: a follower
 //! that does not know the setting yet would answer gets without asking its leader.
 //!
@@ -21,6 +24,7 @@ use crate::meta::convergence::Asset;
 use crate::shard::ClusterContext;
 use crate::shard::replica::Replicas;
 use crate::shard::replica::reads::is_strong;
+use crate::shard::replica::streams::StreamReplica;
 use cluster_raft::Raft;
 use cluster_raft::types::{Index, PeerId, Position, Term};
 use jetstream::shard::{Announcement, AssetId, ConsumerId, Shard, StreamEntry, StreamId};
@@ -39,6 +43,9 @@ const ASK: &str = "ask";
 /// The longest that a stream's update waits for its followers. A minority that hangs must not
 /// block updates, and clients give up after five seconds.
 const MAX_FOLLOWER_WAIT: Time = Time::from_secs(3);
+/// The longest that a narrower filter waits for the removal of messages, which can take minutes in
+/// a large stream.
+const MAX_REMOVAL_WAIT: Time = Time::from_secs(3);
 /// Questions are repeated less often as a reply waits longer, up to this interval.
 const MAX_ASK_INTERVAL: Time = Time::from_millis(250);
 /// The maximum number of replies that wait. Beyond that the oldest reply is dropped.
@@ -78,7 +85,14 @@ struct BarrierRequest {
 #[serde(rename_all = "snake_case")]
 enum Fact {
     /// The stream's log has a fence at this position of the meta log, or later.
-    Fence { term: u64, index: u64 },
+    Fence {
+        term: u64,
+        index: u64,
+        /// The leader has also removed the messages that no consumer of that position wants.
+        /// Version 0.3 ignores this field.
+        #[serde(default)]
+        with_removals: bool,
+    },
     /// The running stream asks for the read consistency with this hash.
     Consistency(u64),
 }
@@ -183,9 +197,10 @@ impl Confirmations {
             serde_json::from_slice(&message.payload).ok()?;
         let stream = cx.engine.hosted(&account, &stream)?;
         let is_true = match fact {
-            Fact::Fence { term, index } => {
+            Fact::Fence { term, index, with_removals } => {
                 let position = Position { term: Term(term), index: Index(index) };
-                replicas.stream_mut(replicas.group_id(stream)?)?.ensure_fence(position, cx)
+                let replica = replicas.stream_mut(replicas.group_id(stream)?)?;
+                confirms_fence(replica, position, with_removals, cx)
             }
             Fact::Consistency(hash) => consistency(stream, cx.engine) == Some(hash),
         };
@@ -210,16 +225,21 @@ impl Waiting {
 
         let (fact, mut peers) = if self.asset.consumer.is_some() {
             let retention = cx.engine.stream(stream).map(|stream| stream.config().retention);
+            let with_removals =
+                self.reply.narrows_filters && cx.time < self.since + MAX_REMOVAL_WAIT;
             if retention != Some(RetentionPolicy::Interest)
                 || !cx.meta.assignments().has(&self.asset)
                 || !self.confirmed.is_empty()
-                || replicas.stream_mut(group).is_some_and(|it| it.ensure_fence(self.fence, cx))
+                || replicas
+                    .stream_mut(group)
+                    .is_some_and(|it| confirms_fence(it, self.fence, with_removals, cx))
             {
                 return false;
             }
             let leader = cx.groups.raft(group).and_then(Raft::leader);
             let Some(leader) = leader.filter(|leader| *leader != cx.own) else { return true };
-            (Fact::Fence { term: self.fence.term.0, index: self.fence.index.0 }, vec![leader])
+            let Position { term, index } = self.fence;
+            (Fact::Fence { term: term.0, index: index.0, with_removals }, vec![leader])
         } else if is_strong(stream, cx.engine)
             && cx.time < self.since + MAX_FOLLOWER_WAIT
             && let Some(hash) = consistency(stream, cx.engine)
@@ -251,6 +271,18 @@ impl Waiting {
             cx.send_request(&format!("{PREFIX}{peer}.{ASK}"), &reply, question.as_bytes());
         }
     }
+}
+
+/// Returns whether a replica confirms [`Fact::Fence`]. If not, a leader works towards that fact.
+fn confirms_fence(
+    replica: &mut StreamReplica,
+    position: Position,
+    with_removals: bool,
+    cx: &mut ClusterContext<'_>,
+) -> bool {
+    let has_fence = replica.ensure_fence(position, cx);
+    let has_removals = !with_removals || replica.ensure_removals(position, cx);
+    has_fence && has_removals
 }
 
 /// A hash of the read consistency that a running stream asks for.

@@ -15,11 +15,14 @@ use crate::shard::requests::request::RequestInfo;
 use cluster_raft::Raft;
 use cluster_raft::types::PeerId;
 use jetstream::shard::{Announcement, AssetId, ConsumerEntry, GroupId, ReplyTo, StreamEntry};
+use jetstream_api::config::ConsumerConfig;
 use jetstream_api::message::Incoming;
+use jetstream_consumer::index::filters;
 use jetstream_store::limits::Limits;
 use jetstream_stream::Stream;
 use jetstream_util::time::Time;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use sublist::subject::is_subset_match;
 
 /// The maximum number of replies that wait for one group. Beyond the limit, the oldest reply is
 /// dropped, because its client has given up.
@@ -41,6 +44,8 @@ pub(crate) struct Reply {
     pub announcement: Announcement,
     /// The name of the group in the assignment.
     pub group: String,
+    /// Whether the update takes subjects away from a consumer's filters.
+    pub narrows_filters: bool,
     /// Whether the reply no longer needs to wait for the stream's leader; see
     /// [`super::consumer_barrier`].
     is_confirmed: bool,
@@ -74,6 +79,7 @@ impl Reply {
             is_confirmed: false,
             is_inherited: false,
             is_repeatable: old.is_some(),
+            narrows_filters: false,
             announcement,
         })
     }
@@ -91,9 +97,22 @@ impl Reply {
             is_confirmed: false,
             is_inherited: false,
             is_repeatable: old.is_some() && !new.consumer.config.sourcing,
+            narrows_filters: old
+                .is_some_and(|old| narrows_filters(&old.consumer.config, &new.consumer.config)),
             announcement: if old.is_some() { Announcement::Updated } else { Announcement::Created },
         })
     }
+}
+
+/// Returns whether the new filters may leave out a subject that the old filters match.
+fn narrows_filters(old: &ConsumerConfig, new: &ConsumerConfig) -> bool {
+    // Comparing all pairs would stall the shard for a consumer with thousands of filters.
+    const MAX_COMPARED: usize = 16;
+    let kept: BTreeSet<&str> = filters(new).collect();
+    filters(old).any(|old| {
+        let covers = |new: &&str| is_subset_match(old.as_bytes(), new.as_bytes());
+        !kept.contains(old) && !kept.iter().take(MAX_COMPARED).any(covers)
+    })
 }
 
 /// A leadership transfer that waits until the leader has sent its replies.

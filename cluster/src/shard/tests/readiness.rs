@@ -125,3 +125,65 @@ fn only_the_leader_of_a_new_stream_answers_direct_gets() {
     cluster.seconds(3);
     assert_eq!(answering(&cluster), [0, 1, 2]);
 }
+
+/// The reply came at once, and the stream's leader removed the messages up to a second later.
+#[test]
+#[ignore = "long"]
+fn a_narrower_filter_is_confirmed_when_an_interest_stream_has_removed_the_other_messages() {
+    for (replicas, consumer_leader, lags) in
+        [(1, None, false), (3, Some(0), false), (3, Some(1), false), (3, Some(0), true)]
+    {
+        let mut cluster = TestCluster::new(3);
+        cluster.make_meta_leader(0);
+        cluster.add_stream(json!({ "retention": "interest", "num_replicas": replicas }));
+        cluster.add_consumer(json!({ "filter_subject": "s.*" }));
+        if let Some(server) = consumer_leader {
+            cluster.hand_over("S", 1);
+            cluster.hand_over("S.c", server);
+        }
+        cluster.fill(0..300);
+        cluster.send("s.b", "", "kept");
+        cluster.seconds(3);
+
+        cluster.transit().delay = Duration::from_millis(2);
+        cluster.transit().job_time.extend((0..3).map(|server| (server, Duration::from_millis(40))));
+        if lags {
+            cluster.drop_messages("_meta_", Some(1));
+        }
+        let config =
+            json!({ "durable_name": "c", "ack_policy": "explicit", "filter_subject": "s.b" });
+        let update = json!({ "stream_name": "S", "config": config });
+        let inbox = request(&mut cluster, 2, "CONSUMER.CREATE.S.c", &update);
+        let case = format!("R{replicas}, {consumer_leader:?}, {lags}");
+        for elapsed in 0.. {
+            assert!(elapsed < if lags { 2_500 } else { 500 }, "{case}");
+            cluster.run_for(Duration::from_millis(1));
+            if elapsed == 500 {
+                cluster.drop_nothing();
+            }
+            if error_codes(&mut cluster, inbox) == [0] {
+                break;
+            }
+        }
+        assert_eq!(cluster.api(2, "STREAM.INFO.S", "")["state"]["messages"], 1, "{case}");
+    }
+}
+
+#[test]
+#[ignore = "long"]
+fn only_a_narrower_filter_waits_for_a_lagging_stream_leader_and_not_for_ever() {
+    for (filter, millis) in [("s.>", 100), ("s.b", 3_400)] {
+        let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
+        cluster.add_consumer(json!({ "filter_subject": "s.*" }));
+        for (asset, server) in [("", 0), ("S", 1), ("S.c", 0)] {
+            cluster.hand_over(asset, server);
+        }
+        cluster.drop_messages("_meta_", Some(1));
+        let config =
+            json!({ "durable_name": "c", "ack_policy": "explicit", "filter_subject": filter });
+        let update = json!({ "stream_name": "S", "config": config });
+        let inbox = request(&mut cluster, 2, "CONSUMER.CREATE.S.c", &update);
+        cluster.run_for(Duration::from_millis(millis));
+        assert_eq!(error_codes(&mut cluster, inbox), [0], "{filter}");
+    }
+}

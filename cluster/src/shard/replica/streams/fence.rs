@@ -35,6 +35,17 @@ pub(super) struct Fences {
     applied: Position,
     /// When a leader's snapshot last replaced entries that the replica had not applied.
     skipped_at: Option<Time>,
+    /// The last review that [`StreamReplica::ensure_removals`] has seen end.
+    review: Option<Review>,
+}
+
+/// A leader's finished search for the messages that no consumer wants.
+#[derive(Clone, Copy)]
+struct Review {
+    /// The position of the meta log whose consumers the review knew.
+    assignments: Position,
+    /// The end of the stream's log after the removals were proposed.
+    last: Position,
 }
 
 impl Fences {
@@ -60,6 +71,43 @@ impl StreamReplica {
             self.update_status(cx);
             let fence = Marker::Fence { term: term.0, index: index.0 };
             self.propose(Some(StreamOp::Marker(fence)), cx);
+        }
+        false
+    }
+
+    /// Returns whether this replica leads, and has removed the messages that no consumer wants at
+    /// `position` of the meta log. If not, a leader starts its review now, instead of at the next
+    /// periodic check.
+    pub(crate) fn ensure_removals(
+        &mut self,
+        position: Position,
+        cx: &mut ClusterContext<'_>,
+    ) -> bool {
+        let Some((term, raft)) = self.term().zip(cx.groups.raft(self.id)) else { return false };
+        if let Some(review) = self.fences.review.filter(|review| review.last.term == term) {
+            // A later review must not replace this one while another client waits for it.
+            if raft.progress().1 < review.last.index {
+                return false;
+            }
+            if position <= review.assignments {
+                return true;
+            }
+        }
+
+        self.update_status(cx);
+        let assignments = cx.meta.progress().completed;
+        let Some(stream) = cx.engine.stream(self.stream) else { return false };
+        let status = stream.replica_status();
+        if stream.has_review() {
+            cx.work.reviewing.insert(self.id);
+        } else if position <= assignments
+            && status.knows_consumers
+            && status.is_consistent
+            && stream.leads()
+        {
+            self.propose(None, cx);
+            self.fences.review =
+                cx.groups.raft(self.id).map(|raft| Review { assignments, last: raft.last() });
         }
         false
     }
