@@ -3,7 +3,7 @@
 
 use serde_json::{Value, json};
 use std::time::Duration;
-use support::harness::{Client, Cluster, Message, error_code};
+use support::harness::{Client, Cluster, Layout, Message, error_code};
 
 /// A client of each server. Every request goes through the next one, and none is repeated.
 struct Clients {
@@ -118,7 +118,9 @@ fn every_operation_has_taken_effect_when_it_is_confirmed() {
 
 #[test]
 fn the_unreplicated_assets_of_a_server_are_reached_when_it_is_healthy_again() {
-    let mut cluster = Cluster::start(3);
+    // Subscriptions take longer to reach the other servers than the test takes to see `/healthz` pass.
+    let route_delay = Duration::from_millis(100);
+    let mut cluster = Cluster::start_with(Layout { proxied: true, route_delay, ..Layout::of(3) });
     cluster.client(0).create_stream(json!({ "name": "S" }));
     cluster
         .client(0)

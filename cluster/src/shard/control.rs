@@ -4,7 +4,7 @@
 //! Invariant: however often the shard ticks, the periodic work runs at most once per [`TICK`].
 
 use super::api::consumer;
-use super::assets::{consumer_barrier, migration, watchers};
+use super::assets::{consumer_barrier, migration, startup_interest, watchers};
 use super::meta::results::Report;
 use super::meta::{directories, evacuation_room, legacy_leaders, merge, move_queue, status};
 use super::monitor::usage;
@@ -101,6 +101,9 @@ impl ClusterState {
                     let inbox = self.assets.migrations().inbox();
                     move_queue::start_due(inbox, &mut self.reconciler, cx);
                 }
+                Some((startup_interest::REPLY_TOKEN, number)) => {
+                    self.hosting.startup_interest_mut().confirm(number, payload);
+                }
                 _ => self.assets.migrations_mut().peer_replied(source, payload, cx),
             }
         } else if !subject.starts_with("$SYS.JSC.") {
@@ -191,6 +194,7 @@ impl ClusterState {
             router.serve_waiting_requests(&mut handlers, cx);
             self.hosting.retry_blocked(cx);
             self.assets.retry_confirmations(cx);
+            self.hosting.startup_interest_mut().tick(self.assets.migrations().inbox(), cx);
         }
         self.assets.tick_migrations(cx);
 

@@ -809,7 +809,9 @@ impl ClusterState {
             || services.changes.has_blocked()
             || services.groups.awaits_budget()
             || services.work.awaits_budget()
-            || self.assets.awaits_confirmations();
+            || self.assets.awaits_confirmations()
+            || (self.hosting.startup_interest().waits()
+                && !services.meta.assignments().is_recovering());
         let steady = [
             services.groups.deadline(),
             self.assets.migrations().deadline(),

@@ -305,7 +305,11 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Health
     let missing = errors.is_empty() && unhealthy.first().is_some_and(|first| first.missing);
     errors.extend(unhealthy.into_iter().map(HealthError::from));
     if errors.is_empty() {
-        return Ok(());
+        let Some(system_account) = handle.settings().clustered.as_deref() else { return Ok(()) };
+        let routes = server.core().links.routes(system_account);
+        let problems = handle.call_all(move |member, _, _| member.interest_problem(&routes));
+        let problem = problems.ok_or_else(no_response)?.into_iter().flatten().next();
+        return problem.map_or(Ok(()), |problem| Err(unavailable(jetstream_error(&problem))));
     }
     let failure = unavailable(errors);
     Err(if missing { HealthFailure { code: Status::NotFound, ..failure } } else { failure })

@@ -19,6 +19,7 @@ use super::orphans::{self, Orphans};
 use super::replies::Reply;
 use super::restore::{Restores, lacks_archive};
 use super::scale_down_marker::ScaleDownMarker;
+use super::startup_interest::StartupInterest;
 use super::{Assets, Files, ready_if};
 use crate::meta::Change;
 use crate::meta::assignment::{ConsumerAssignment, StreamAssignment};
@@ -29,12 +30,15 @@ use crate::shard::cluster_log::ClusterLog;
 use crate::shard::control::asset;
 use crate::shard::replica::reads::{Reads, is_strong};
 use crate::shard::replica::{emptied, standby};
+use crate::shard::requests::interest_barrier::literal;
 use jetstream::shard::{
     AssetId, ConsumerEntry, ConsumerId, Level, ShardEvent, StreamEntry, StreamId, StreamKey,
     Unusable,
 };
 use jetstream_api::config::{RetentionPolicy, StorageType};
+use jetstream_api::consumer::subjects::leader_subscription;
 use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::subjects::PREFIX;
 use jetstream_api::types::StreamSequence;
 use jetstream_store::Store;
 use jetstream_store::error::{StoreError, StoreResult};
@@ -105,6 +109,7 @@ pub(crate) struct Hosting {
     fallbacks: Fallbacks,
     restores: Restores,
     orphans: Orphans,
+    startup_interest: StartupInterest,
 }
 
 impl Hosting {
@@ -122,6 +127,14 @@ impl Hosting {
 
     pub(crate) fn orphans_mut(&mut self) -> &mut Orphans {
         &mut self.orphans
+    }
+
+    pub(crate) fn startup_interest(&self) -> &StartupInterest {
+        &self.startup_interest
+    }
+
+    pub(crate) fn startup_interest_mut(&mut self) -> &mut StartupInterest {
+        &mut self.startup_interest
     }
 
     /// Completes the restores whose archives have ended.
@@ -553,6 +566,8 @@ impl Hosting {
                     let mut changes = assigned.map(|found| found.as_changes()).unwrap_or_default();
                     changes.retain(|change| matches!(change, Change::Consumer(..)));
                     self.reopen_consumers(id, changes.into(), attempt.is_starting, assets, cx);
+                } else if is_restart && !is_replica {
+                    self.await_stream_interest(id, cx);
                 }
                 id
             }
@@ -629,9 +644,21 @@ impl Hosting {
         if consumers.is_empty() {
             cx.with_stream(stream, StreamEntry::begin_stream);
             cx.with_stream(stream, StreamEntry::recover_last_writes);
+            if is_starting {
+                self.await_stream_interest(stream, cx);
+            }
         } else {
             cx.changes.push_reopening(stream, consumers);
         }
+    }
+
+    /// Adds the subjects of an unreplicated stream that has just started to the [`StartupInterest`].
+    fn await_stream_interest(&mut self, id: StreamId, cx: &ClusterContext<'_>) {
+        let Some((entry, stream)) = cx.engine.entry(id).zip(cx.engine.stream(id)) else { return };
+        let config = stream.config();
+        let publishes = config.subjects.last().map(|subject| literal(subject));
+        let gets = config.allow_direct.then(|| format!("{PREFIX}DIRECT.GET.{}._", config.name));
+        self.startup_interest.add(&entry.key().account, publishes.into_iter().chain(gets));
     }
 
     /// Saves a consumer's state to the consumer's files after a scale-down has left this server as
@@ -788,6 +815,10 @@ impl Hosting {
             it.host_consumer(&new.name, config, new.created, is_replica, start, cx)
         });
         let id = ready!(hosted.ok_or(ErrorKind::StreamNotFound)?)?;
+        if is_restart && !is_replica && !was_running {
+            let subject = leader_subscription(&new.stream, &new.name, &new.consumer.config);
+            self.startup_interest.add(new.account(), [literal(&subject)]);
+        }
 
         let marker = ScaleDownMarker::of(&consumer, cx.engine);
         ready!(self.retire_consumer_log(id, marker, group, attempt, assets, cx))?;

@@ -73,7 +73,12 @@ impl StartupInterest {
 
     /// Returns the names of the servers among `routes` whose confirmation is missing. `members` are
     /// the members of the meta group.
-    pub(crate) fn awaited<'a>(&self, routes: &'a [Route], members: &[PeerId], nodes: &Nodes) -> Vec<&'a str> {
+    pub(crate) fn awaited<'a>(
+        &self,
+        routes: &'a [Route],
+        members: &[PeerId],
+        nodes: &Nodes,
+    ) -> Vec<&'a str> {
         let is_awaited = |peer| self.queries.values().any(|it| !it.confirmed.contains(&peer));
         let peers = answering_peers(routes, members, nodes);
         peers.filter(|(peer, _)| is_awaited(*peer)).map(|(_, name)| name).collect()
@@ -99,7 +104,8 @@ impl StartupInterest {
         let is_over = *self.until.get_or_insert(cx.time + MAX_WAIT) <= cx.time;
         let members = cx.meta_members().to_vec();
         let routes = cx.out.routes(&cx.settings.system_account);
-        let peers: Vec<PeerId> = answering_peers(&routes, &members, cx.nodes).map(|(peer, _)| peer).collect();
+        let peers: Vec<PeerId> =
+            answering_peers(&routes, &members, cx.nodes).map(|(peer, _)| peer).collect();
 
         let mut left = MAX_QUERIES_PER_TURN;
         self.queries.retain(|number, query| {

@@ -23,6 +23,7 @@ use crate::shard::replica::local_id;
 use crate::shard::replica::streams::Condition;
 use cluster_raft::State;
 use jetstream::shard::{AssetId, GroupId, StoredStreams, Unhealthy};
+use jetstream_api::route::Route;
 use jetstream_util::time::Time;
 use jetstream_util::time::Timestamp;
 use parser::compat::quote::quote;
@@ -66,6 +67,20 @@ impl ServerShard {
     pub fn meta_problem(&self, now: Timestamp) -> Option<String> {
         let cluster = self.meta_shard()?;
         meta_problem(cluster.view(&self.engine, now), cluster.state.leadership.is_meta_observer())
+    }
+
+    /// Returns a problem if the peers behind `routes` do not know the subscriptions that this shard
+    /// has made at startup. Call this after [`ServerShard::check_assets`], so that the result covers
+    /// every asset that has passed that check.
+    pub fn interest_problem(&self, routes: &[Route]) -> Option<String> {
+        let cluster = self.cluster.as_deref()?;
+        let (members, nodes) = (&cluster.services.shards.view().members, &cluster.services.nodes);
+        let awaited = cluster.state.hosting.startup_interest().awaited(routes, members, nodes);
+        if awaited.is_empty() {
+            return None;
+        }
+        let names = awaited.join(", ");
+        Some(format!("JetStream waits for other servers to learn its subscriptions: {names}"))
     }
 
     /// Checks the streams and consumers that this shard stores or, in a cluster, that are assigned

@@ -75,14 +75,31 @@ impl InterestBarrier {
         let Some(peers) = &self.unconfirmed else { return false };
         if self.ask_at <= cx.time {
             self.ask_at = cx.time + REPEAT;
-            let question = json!([account, self.subjects]).to_string();
-            let inbox = String::from_utf8_lossy(inbox);
-            for peer in peers {
-                cx.send_request(&subject(*peer), &inbox, question.as_bytes());
-            }
+            ask(peers, account, &self.subjects, &String::from_utf8_lossy(inbox), cx);
         }
         peers.is_empty()
     }
+}
+
+/// Asks `peers` whether they know of the interest in `subjects`. They confirm to `inbox`.
+pub(crate) fn ask<'a>(
+    peers: impl IntoIterator<Item = &'a PeerId>,
+    account: &str,
+    subjects: &[String],
+    inbox: &str,
+    cx: &mut ClusterContext<'_>,
+) {
+    let question = json!([account, subjects]).to_string();
+    for peer in peers {
+        cx.send_request(&subject(*peer), inbox, question.as_bytes());
+    }
+}
+
+/// Returns a subject without wildcards that matches `filter`.
+pub(crate) fn literal(filter: &str) -> String {
+    let tokens =
+        filter.split('.').map(|token| if matches!(token, "*" | ">") { "_" } else { token });
+    tokens.collect::<Vec<_>>().join(".")
 }
 
 /// Confirms another server's query if this server has the interest, and otherwise stays silent.

@@ -16,7 +16,7 @@
 //! of another account.
 
 use super::inbox::{Inbox, RequestId};
-use super::interest_barrier::InterestBarrier;
+use super::interest_barrier::{InterestBarrier, literal};
 use crate::shard::{ClusterContext, Settings};
 use bytes::Bytes;
 use jetstream::shard::{ClientId, Host};
@@ -347,13 +347,6 @@ fn next_subjects(client: &Waiting, reply: &[u8], cx: &ClusterContext<'_>) -> Opt
     }
     let stream = cx.meta.assignments().stream(&client.account, client.steps_down.as_ref()?)?;
     Some(vec![literal(stream.assignment.stream.config.subjects.last()?)])
-}
-
-/// Returns a subject without wildcards that matches `filter`.
-fn literal(filter: &str) -> String {
-    let tokens =
-        filter.split('.').map(|token| if matches!(token, "*" | ">") { "_" } else { token });
-    tokens.collect::<Vec<_>>().join(".")
 }
 
 #[cfg(test)]

@@ -139,6 +139,8 @@ struct Router {
     dropped: Vec<(String, Option<usize>)>,
     /// The prefix of the subjects whose interest no server knows of.
     hidden_interest: Option<&'static str>,
+    /// The server whose subscriptions in the clients' account the other servers do not know yet.
+    unannounced: Option<usize>,
     /// For each server, the other clusters by their distance.
     nearest: BTreeMap<usize, Vec<String>>,
     transit: Transit<(To, Sent)>,
@@ -158,6 +160,19 @@ impl Router {
         })
     }
 
+    /// The routes of a server.
+    fn routes(&self, from: usize) -> Vec<Route> {
+        let own = self.processes.get(&from).map(|own| &own.cluster);
+        let routed = self.linked(from).filter(|(_, it)| Some(&it.cluster) == own);
+        let route = |(other, process): (usize, &Process)| Route {
+            server_id: process.id.clone(),
+            server_name: name(other),
+            is_responsive: true,
+            is_stalling: self.transit.stalls.contains(&(from, other)),
+        };
+        routed.map(route).collect()
+    }
+
     /// The linked server that takes requests for its statistics on `subject`.
     fn addressed(&self, from: usize, subject: &[u8]) -> Option<usize> {
         let id = subject.strip_prefix(b"$SYS.REQ.SERVER.")?.strip_suffix(b".STATSZ")?;
@@ -170,7 +185,8 @@ impl Router {
 
     /// Whether the server `from` sends messages to a subscription.
     fn knows(&self, from: usize, s: &Subscription) -> bool {
-        self.reaches(from, s.server)
+        let is_unknown = self.unannounced == Some(s.server) && s.account != SYSTEM;
+        from == s.server || (self.reaches(from, s.server) && !is_unknown)
     }
 
     /// Who gets a message: all plain subscriptions, and one of each queue group.
@@ -286,8 +302,11 @@ impl Host for Port<'_> {
         if self.router.hidden_interest.is_some_and(|prefix| subject_text.starts_with(prefix)) {
             return false;
         }
+        // The API's own subscription matches pull requests and direct gets, but serves none.
+        let is_for_asset = jetstream_api::subjects::is_served_by_asset(subject);
         self.router.subscriptions.iter().any(|s| {
             s.may_match(&subject_text)
+                && !(is_for_asset && s.subject == "$JS.API.>")
                 && s.account == account
                 && self.router.knows(self.server, s)
                 && match_literal(subject, s.subject.as_bytes())
@@ -364,15 +383,7 @@ impl Host for Port<'_> {
     }
 
     fn routes(&self, _: &str) -> Vec<Route> {
-        let own = self.router.processes.get(&self.server).map(|own| &own.cluster);
-        let routed = self.router.linked(self.server).filter(|(_, it)| Some(&it.cluster) == own);
-        let route = |(other, process): (usize, &Process)| Route {
-            server_id: process.id.clone(),
-            server_name: name(other),
-            is_responsive: true,
-            is_stalling: self.router.transit.stalls.contains(&(self.server, other)),
-        };
-        routed.map(route).collect()
+        self.router.routes(self.server)
     }
 
     fn report_foreign_server(&mut self, server_id: &str) {

@@ -47,6 +47,10 @@ impl TestCluster {
         self.meta_shard(server)
             .meta_problem(self.clock(server))
             .or_else(|| Some(format!("{:?}", problems.next()?)))
+            .or_else(|| {
+                let routes = self.router.routes(server);
+                self.shards(server).iter().find_map(|shard| shard.interest_problem(&routes))
+            })
     }
 
     /// The list of problems of a server.

@@ -60,6 +60,12 @@ impl TestCluster {
         self.router.hidden_interest = prefix;
     }
 
+    /// Keeps a server's subscriptions in the clients' account from the other servers, as if that
+    /// account's route connections were slow.
+    pub(crate) fn delay_interest_of(&mut self, server: Option<usize>) {
+        self.router.unannounced = server;
+    }
+
     /// Runs `steps` without the present subscriptions whose subjects begin with `prefix`.
     pub(crate) fn without_subscriptions(
         &mut self,

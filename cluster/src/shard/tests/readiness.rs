@@ -187,3 +187,60 @@ fn only_a_narrower_filter_waits_for_a_lagging_stream_leader_and_not_for_ever() {
         assert_eq!(error_codes(&mut cluster, inbox), [0], "{filter}");
     }
 }
+
+/// A cluster whose server 2 has just restarted with the only replica of the stream `S` or of its
+/// consumer. The other servers have not learned the subscriptions of server 2 yet.
+fn restarted_with_unknown_interest(
+    mut cluster: TestCluster,
+    stream_replicas: usize,
+) -> TestCluster {
+    cluster.make_meta_leader(0);
+    if stream_replicas == 1 {
+        cluster.add_stream(json!({ "num_replicas": 1, "placement": { "tags": ["s2"] } }));
+    } else {
+        cluster.add_stream(json!({}));
+        let placed = (0..50).map(|number| format!("c{number}")).find(|name| {
+            cluster.add_consumer(json!({ "name": name, "durable_name": name, "num_replicas": 1 }));
+            cluster.hosts(&format!("S.{name}")) == [2]
+        });
+        assert!(placed.is_some());
+    }
+    cluster.take_down(2);
+    cluster.delay_interest_of(Some(2));
+    cluster.start(2);
+    cluster
+}
+
+/// Clients of other servers got "no responders" just after `/healthz` had passed.
+#[test]
+#[ignore = "long"]
+fn a_restarted_server_is_healthy_only_when_its_peers_know_its_subscriptions() {
+    for stream_replicas in [1, 3] {
+        let mut cluster = restarted_with_unknown_interest(TestCluster::new(3), stream_replicas);
+        cluster.seconds(4);
+        let problem = cluster.health_problem(2).unwrap_or_default();
+        assert!(problem.ends_with("subscriptions: s0, s1"), "R{stream_replicas}: {problem}");
+
+        cluster.delay_interest_of(None);
+        cluster.run_for(Duration::from_millis(300));
+        assert_eq!(cluster.health_problem(2), None);
+    }
+}
+
+#[test]
+#[ignore = "long"]
+fn no_peer_keeps_a_restarted_server_unhealthy() {
+    for (peer, seconds) in [("down", 3), ("Go", 3), ("silent", 8)] {
+        let mut profiles = vec![Profile::default(); 3];
+        profiles[1].is_like_go = peer == "Go";
+        let cluster = TestCluster::of(profiles, Settings::default(), 0);
+        let mut cluster = restarted_with_unknown_interest(cluster, 1);
+        cluster.delay_interest_of(None);
+        cluster.drop_messages("$JSC.INTEREST.", Some(1));
+        if peer == "down" {
+            cluster.kill(1, false);
+        }
+        cluster.seconds(seconds);
+        assert_eq!(cluster.health_problem(2), None, "{peer}");
+    }
+}

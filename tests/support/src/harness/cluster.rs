@@ -44,6 +44,8 @@ pub struct Layout {
     pub sizes: Vec<usize>,
     /// Whether routes go through proxies, which [`Cluster::partition`] needs.
     pub proxied: bool,
+    /// The delay that the proxies of routes add in each direction.
+    pub route_delay: Duration,
     /// If set, gateways go through proxies that add this delay in each direction.
     pub gateway_delay: Option<Duration>,
     /// Accounts and users.
@@ -64,6 +66,7 @@ impl Layout {
         Layout {
             sizes: vec![size],
             proxied: false,
+            route_delay: Duration::ZERO,
             gateway_delay: None,
             accounts: ACCOUNTS.to_owned(),
             tokens: BTreeMap::new(),
@@ -190,7 +193,8 @@ impl Cluster {
         });
         if self.layout.proxied {
             for (from, to) in (0..n).flat_map(|other| [(n, other), (other, n)]) {
-                self.proxies.insert((from, to), Proxy::to(self.nodes[to].route_port.address));
+                let target = self.nodes[to].route_port.address;
+                self.proxies.insert((from, to), Proxy::with_delay(target, self.layout.route_delay));
             }
         }
         n
