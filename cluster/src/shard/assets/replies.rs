@@ -2,7 +2,8 @@
 //! keeps the replies, and the group's leader sends them.
 //!
 //! Invariant: while a replica is in its group, it drops a reply only after sending the reply, when
-//! another leader is able to send the reply, or when too many replies are waiting.
+//! another leader is able to send the reply, or when too many replies are waiting. A leader sends
+//! its replies before it hands over, unless they take longer than [`MAX_TRANSFER_DELAY`].
 
 use super::Assets;
 use super::consumer_barrier::Waiting;
@@ -12,12 +13,16 @@ use crate::meta::convergence::Asset;
 use crate::shard::ClusterContext;
 use crate::shard::requests::request::RequestInfo;
 use cluster_raft::Raft;
+use cluster_raft::types::PeerId;
 use jetstream::shard::{Announcement, AssetId, ConsumerEntry, GroupId, ReplyTo, StreamEntry};
+use jetstream_api::config::ConsumerConfig;
 use jetstream_api::message::Incoming;
+use jetstream_consumer::index::filters;
 use jetstream_store::limits::Limits;
 use jetstream_stream::Stream;
 use jetstream_util::time::Time;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use sublist::subject::is_subset_match;
 
 /// The maximum number of replies that wait for one group. Beyond the limit, the oldest reply is
 /// dropped, because its client has given up.
@@ -26,6 +31,9 @@ const MAX_REPLIES: usize = 1_024;
 /// may have begun a leadership transfer before it applies the update. If the leader has replied
 /// after all, the relay drops the second reply.
 const STANDBY: Time = Time::from_secs(1);
+/// How long a leadership transfer waits for the leader's replies. The wait is limited because the
+/// leader may be handing over for a fault that also holds back the replies.
+const MAX_TRANSFER_DELAY: Time = Time::from_secs(1);
 
 /// The pending reply to a client that has created or updated an asset.
 #[derive(Clone, Debug)]
@@ -36,6 +44,8 @@ pub(crate) struct Reply {
     pub announcement: Announcement,
     /// The name of the group in the assignment.
     pub group: String,
+    /// Whether the update takes subjects away from a consumer's filters.
+    pub narrows_filters: bool,
     /// Whether the reply no longer needs to wait for the stream's leader; see
     /// [`super::consumer_barrier`].
     is_confirmed: bool,
@@ -69,6 +79,7 @@ impl Reply {
             is_confirmed: false,
             is_inherited: false,
             is_repeatable: old.is_some(),
+            narrows_filters: false,
             announcement,
         })
     }
@@ -86,9 +97,28 @@ impl Reply {
             is_confirmed: false,
             is_inherited: false,
             is_repeatable: old.is_some() && !new.consumer.config.sourcing,
+            narrows_filters: old
+                .is_some_and(|old| narrows_filters(&old.consumer.config, &new.consumer.config)),
             announcement: if old.is_some() { Announcement::Updated } else { Announcement::Created },
         })
     }
+}
+
+/// Returns whether the new filters may leave out a subject that the old filters match.
+fn narrows_filters(old: &ConsumerConfig, new: &ConsumerConfig) -> bool {
+    // Comparing all pairs would stall the shard for a consumer with thousands of filters.
+    const MAX_COMPARED: usize = 16;
+    let kept: BTreeSet<&str> = filters(new).collect();
+    filters(old).any(|old| {
+        let covers = |new: &&str| is_subset_match(old.as_bytes(), new.as_bytes());
+        !kept.contains(old) && !kept.iter().take(MAX_COMPARED).any(covers)
+    })
+}
+
+/// A leadership transfer that waits until the leader has sent its replies.
+struct DelayedTransfer {
+    successor: Option<PeerId>,
+    until: Time,
 }
 
 /// The replies that wait for a leader, by group.
@@ -103,6 +133,7 @@ pub(super) struct Replies {
     /// The most recent replies that were left to a known leader, each with the end of its
     /// [`STANDBY`].
     standby: VecDeque<(Time, GroupId, Reply)>,
+    transfers: BTreeMap<GroupId, DelayedTransfer>,
 }
 
 impl Replies {
@@ -155,6 +186,12 @@ impl Replies {
         } else {
             self.left_to_leader.remove(&id);
         }
+    }
+
+    /// Delays a group's leadership transfer until [`Assets::resume_transfers`].
+    pub(super) fn delay_transfer(&mut self, id: GroupId, successor: Option<PeerId>, now: Time) {
+        let until = now + MAX_TRANSFER_DELAY;
+        self.transfers.entry(id).or_insert(DelayedTransfer { successor, until });
     }
 
     /// Removes and returns the replies of a group.
@@ -245,6 +282,32 @@ impl Assets {
             let (asset, local) = (group.asset.clone(), group.local);
             for reply in self.replies.take(id) {
                 self.send_reply(&asset, local, &reply, cx);
+            }
+        }
+    }
+
+    /// Returns whether this server leads a group and has yet to reply to a creation or an update.
+    /// The followers may have forgotten that reply, so a successor would not send it.
+    pub(crate) fn owes_reply(&self, id: GroupId) -> bool {
+        self.registry.get(id).is_some_and(|group| {
+            group.leads.is_some()
+                && (!self.replies.of(id).is_empty() || self.confirmations.holds_reply(group.local))
+        })
+    }
+
+    /// Returns whether a leadership transfer is waiting for replies.
+    pub(crate) fn has_delayed_transfers(&self) -> bool {
+        !self.replies.transfers.is_empty()
+    }
+
+    /// Begins the delayed leadership transfers whose groups owe no reply any more, and the
+    /// transfers whose deadline is at or before `limit`.
+    pub(crate) fn resume_transfers(&mut self, limit: Time, cx: &mut ClusterContext<'_>) {
+        for (id, transfer) in std::mem::take(&mut self.replies.transfers) {
+            if limit < transfer.until && self.owes_reply(id) {
+                self.replies.transfers.insert(id, transfer);
+            } else {
+                self.begin_transfer(id, transfer.successor, cx);
             }
         }
     }

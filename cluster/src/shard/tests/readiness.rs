@@ -125,3 +125,122 @@ fn only_the_leader_of_a_new_stream_answers_direct_gets() {
     cluster.seconds(3);
     assert_eq!(answering(&cluster), [0, 1, 2]);
 }
+
+/// The reply came at once, and the stream's leader removed the messages up to a second later.
+#[test]
+#[ignore = "long"]
+fn a_narrower_filter_is_confirmed_when_an_interest_stream_has_removed_the_other_messages() {
+    for (replicas, consumer_leader, lags) in
+        [(1, None, false), (3, Some(0), false), (3, Some(1), false), (3, Some(0), true)]
+    {
+        let mut cluster = TestCluster::new(3);
+        cluster.make_meta_leader(0);
+        cluster.add_stream(json!({ "retention": "interest", "num_replicas": replicas }));
+        cluster.add_consumer(json!({ "filter_subject": "s.*" }));
+        if let Some(server) = consumer_leader {
+            cluster.hand_over("S", 1);
+            cluster.hand_over("S.c", server);
+        }
+        cluster.fill(0..300);
+        cluster.send("s.b", "", "kept");
+        cluster.seconds(3);
+
+        cluster.transit().delay = Duration::from_millis(2);
+        cluster.transit().job_time.extend((0..3).map(|server| (server, Duration::from_millis(40))));
+        if lags {
+            cluster.drop_messages("_meta_", Some(1));
+        }
+        let config =
+            json!({ "durable_name": "c", "ack_policy": "explicit", "filter_subject": "s.b" });
+        let update = json!({ "stream_name": "S", "config": config });
+        let inbox = request(&mut cluster, 2, "CONSUMER.CREATE.S.c", &update);
+        let case = format!("R{replicas}, {consumer_leader:?}, {lags}");
+        for elapsed in 0.. {
+            assert!(elapsed < if lags { 2_500 } else { 500 }, "{case}");
+            cluster.run_for(Duration::from_millis(1));
+            if elapsed == 500 {
+                cluster.drop_nothing();
+            }
+            if error_codes(&mut cluster, inbox) == [0] {
+                break;
+            }
+        }
+        assert_eq!(cluster.api(2, "STREAM.INFO.S", "")["state"]["messages"], 1, "{case}");
+    }
+}
+
+#[test]
+#[ignore = "long"]
+fn only_a_narrower_filter_waits_for_a_lagging_stream_leader_and_not_for_ever() {
+    for (filter, millis) in [("s.>", 100), ("s.b", 3_400)] {
+        let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
+        cluster.add_consumer(json!({ "filter_subject": "s.*" }));
+        for (asset, server) in [("", 0), ("S", 1), ("S.c", 0)] {
+            cluster.hand_over(asset, server);
+        }
+        cluster.drop_messages("_meta_", Some(1));
+        let config =
+            json!({ "durable_name": "c", "ack_policy": "explicit", "filter_subject": filter });
+        let update = json!({ "stream_name": "S", "config": config });
+        let inbox = request(&mut cluster, 2, "CONSUMER.CREATE.S.c", &update);
+        cluster.run_for(Duration::from_millis(millis));
+        assert_eq!(error_codes(&mut cluster, inbox), [0], "{filter}");
+    }
+}
+
+/// A cluster whose server 2 has just restarted with the only replica of the stream `S` or of its
+/// consumer. The other servers have not learned the subscriptions of server 2 yet.
+fn restarted_with_unknown_interest(
+    mut cluster: TestCluster,
+    stream_replicas: usize,
+) -> TestCluster {
+    cluster.make_meta_leader(0);
+    if stream_replicas == 1 {
+        cluster.add_stream(json!({ "num_replicas": 1, "placement": { "tags": ["s2"] } }));
+    } else {
+        cluster.add_stream(json!({}));
+        let placed = (0..50).map(|number| format!("c{number}")).find(|name| {
+            cluster.add_consumer(json!({ "name": name, "durable_name": name, "num_replicas": 1 }));
+            cluster.hosts(&format!("S.{name}")) == [2]
+        });
+        assert!(placed.is_some());
+    }
+    cluster.take_down(2);
+    cluster.delay_interest_of(Some(2));
+    cluster.start(2);
+    cluster
+}
+
+/// Clients of other servers got "no responders" just after `/healthz` had passed.
+#[test]
+#[ignore = "long"]
+fn a_restarted_server_is_healthy_only_when_its_peers_know_its_subscriptions() {
+    for stream_replicas in [1, 3] {
+        let mut cluster = restarted_with_unknown_interest(TestCluster::new(3), stream_replicas);
+        cluster.seconds(4);
+        let problem = cluster.health_problem(2).unwrap_or_default();
+        assert!(problem.ends_with("subscriptions: s0, s1"), "R{stream_replicas}: {problem}");
+
+        cluster.delay_interest_of(None);
+        cluster.run_for(Duration::from_millis(300));
+        assert_eq!(cluster.health_problem(2), None);
+    }
+}
+
+#[test]
+#[ignore = "long"]
+fn no_peer_keeps_a_restarted_server_unhealthy() {
+    for (peer, seconds) in [("down", 3), ("Go", 3), ("silent", 8)] {
+        let mut profiles = vec![Profile::default(); 3];
+        profiles[1].is_like_go = peer == "Go";
+        let cluster = TestCluster::of(profiles, Settings::default(), 0);
+        let mut cluster = restarted_with_unknown_interest(cluster, 1);
+        cluster.delay_interest_of(None);
+        cluster.drop_messages("$JSC.INTEREST.", Some(1));
+        if peer == "down" {
+            cluster.kill(1, false);
+        }
+        cluster.seconds(seconds);
+        assert_eq!(cluster.health_problem(2), None, "{peer}");
+    }
+}
