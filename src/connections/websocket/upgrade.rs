@@ -19,6 +19,10 @@ pub(super) const MAX_HEADERS: usize = 128;
 const ACCEPT_GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 const KEY_BYTES: usize = 16;
 const DEFLATE: &str = "permessage-deflate";
+/// The parameter with which a client limits the window of the server's compressor.
+const SERVER_WINDOW: &str = "server_max_window_bits";
+/// The window of our compressor.
+const WINDOW_BITS: &str = "15";
 /// The header that offers or accepts compression without context takeover.
 pub(super) const TAKES_DEFLATE: &str = "Sec-WebSocket-Extensions: permessage-deflate; \
                              server_no_context_takeover; client_no_context_takeover\r\n";
@@ -223,10 +227,9 @@ impl Rules {
     }
 
     fn accept(&self, protocol: Protocol, key: &str, headers: &Headers<'_>) -> Upgrade {
-        let offers =
-            headers.all("Sec-WebSocket-Extensions").flat_map(|list| list.split([',', ';']));
-        let deflate = self.compression
-            && offers.map(str::trim).any(|offer| offer.eq_ignore_ascii_case(DEFLATE));
+        let offers = headers.all("Sec-WebSocket-Extensions").flat_map(|list| list.split(','));
+        let agreed = offers.filter(|_| self.compression).find_map(accept_deflate);
+        let deflate = agreed.is_some();
         let masked = headers.get(NO_MASKING) != Some("true");
 
         let mut response = format!(
@@ -234,8 +237,8 @@ impl Rules {
              Sec-WebSocket-Accept: {}\r\n",
             accept_key(key)
         );
-        if deflate {
-            response.push_str(TAKES_DEFLATE);
+        if let Some(header) = agreed {
+            response.push_str(&header);
         }
         if !masked {
             response.push_str(NO_MASKING);
@@ -304,6 +307,26 @@ fn cookie_value(value: &str) -> Option<&str> {
     let bare = value.strip_prefix('"').and_then(|value| value.strip_suffix('"')).unwrap_or(value);
     let valid = |b: u8| (0x20..0x7f).contains(&b) && !matches!(b, b'"' | b';' | b'\\');
     bare.bytes().all(valid).then_some(bare)
+}
+
+/// Returns the header that accepts an offer of compression. Returns `None` for another extension,
+/// and for an offer that needs a smaller window than our compressor has (RFC 7692, section 7.1.2.1).
+fn accept_deflate(offer: &str) -> Option<String> {
+    let parts = offer.split(';').map(str::trim);
+    if !parts.clone().any(|part| part.eq_ignore_ascii_case(DEFLATE)) {
+        return None;
+    }
+
+    let mut header = TAKES_DEFLATE.to_owned();
+    for (name, value) in parts.map(|part| part.split_once('=').unwrap_or((part, ""))) {
+        if name.trim().eq_ignore_ascii_case(SERVER_WINDOW) {
+            if value.trim().trim_matches('"') != WINDOW_BITS {
+                return None;
+            }
+            header = format!("{}; {SERVER_WINDOW}={WINDOW_BITS}\r\n", TAKES_DEFLATE.trim_end());
+        }
+    }
+    Some(header)
 }
 
 #[cfg(test)]

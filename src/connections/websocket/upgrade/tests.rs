@@ -106,6 +106,30 @@ fn compression_needs_both_sides() {
     }
 }
 
+/// An offer of a window of 10 bits was accepted, and the client could not inflate long messages.
+#[test]
+fn an_offer_of_compression_is_accepted_only_if_its_window_is_honoured() {
+    let on = rules(|o| o.websocket.compression = true);
+    for (parameters, ending) in [
+        ("client_max_window_bits=10", Some("takeover")),
+        ("server_max_window_bits=10", None),
+        ("client_max_window_bits; Server_Max_Window_Bits = \"8\"", None),
+        ("server_max_window_bits", None),
+        ("server_max_window_bits=15; server_max_window_bits=9", None),
+        ("server_max_window_bits=10, permessage-deflate", Some("takeover")),
+        ("client_no_context_takeover, other; server_max_window_bits=10", Some("takeover")),
+        ("server_max_window_bits=15", Some("takeover; server_max_window_bits=15")),
+        ("server_max_window_bits=\"15\"", Some("takeover; server_max_window_bits=15")),
+    ] {
+        let offer = format!("permessage-deflate; {parameters}");
+        let upgrade = accepted(&on, &[("Sec-WebSocket-Extensions", &offer)]);
+        let response = String::from_utf8_lossy(&upgrade.response);
+        let agreed = response.lines().find_map(|line| line.split_once("client_no_context_"));
+        assert_eq!(agreed.map(|(_, rest)| rest), ending, "{offer}");
+        assert_eq!(upgrade.framing.deflate, ending.is_some(), "{offer}");
+    }
+}
+
 #[test]
 fn masking_may_be_left_out_by_agreement() {
     let upgrade = accepted(&rules(|_| {}), &[("Nats-No-Masking", "true")]);
