@@ -14,6 +14,7 @@
 
 #![warn(unreachable_pub)]
 
+mod exact_names;
 mod gate;
 mod job;
 mod journal;
@@ -32,6 +33,7 @@ use std::sync::Arc;
 
 use nix::errno::Errno;
 
+pub use exact_names::{ExactNamesDisk, NameConflict, ignores_case};
 pub use job::{DiskJob, JobError};
 pub use journal::CheckpointNeed;
 pub use journal::{

@@ -8,6 +8,7 @@
 //! a clock or on hash map order, so a seed reproduces its run.
 
 use parking_lot::Mutex;
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -194,6 +195,7 @@ impl Outage {
 #[derive(Debug, Clone)]
 pub struct SimDisk {
     state: Arc<Mutex<State>>,
+    ignores_case: bool,
 }
 
 #[derive(Debug)]
@@ -399,7 +401,36 @@ impl SimDisk {
     /// An empty disk; `seed` determines all random choices.
     pub fn new(seed: u64) -> SimDisk {
         let state = State { seed, ..State::default() };
-        SimDisk { state: Arc::new(Mutex::new(state)) }
+        SimDisk { state: Arc::new(Mutex::new(state)), ignores_case: false }
+    }
+
+    /// An empty disk that preserves the case of names, but ignores it when it looks a name up.
+    pub fn ignoring_case(seed: u64) -> SimDisk {
+        SimDisk { ignores_case: true, ..SimDisk::new(seed) }
+    }
+
+    /// Whether the disk was made by [`SimDisk::ignoring_case`].
+    pub fn ignores_case(&self) -> bool {
+        self.ignores_case
+    }
+
+    /// Returns `path` with the spelling that the disk has for each existing part.
+    fn resolve<'a>(&self, path: &'a Path) -> Cow<'a, Path> {
+        if !self.ignores_case {
+            return path.into();
+        }
+        let state = self.state.lock();
+        let is_equal = |a: &Path, b: &Path| a.as_os_str().eq_ignore_ascii_case(b);
+        let mut resolved = PathBuf::new();
+        for part in path {
+            resolved.push(part);
+            if !state.names.contains_key(&resolved)
+                && let Some(stored) = state.names.keys().find(|it| is_equal(it, &resolved))
+            {
+                resolved.clone_from(stored);
+            }
+        }
+        resolved.into()
     }
 
     /// Injects `fault` at mutating call number `call`, counted from 0.
@@ -678,7 +709,7 @@ impl SimDisk {
             journal: state.journal.clone(),
             ..State::default()
         };
-        SimDisk { state: Arc::new(Mutex::new(copy)) }
+        SimDisk { state: Arc::new(Mutex::new(copy)), ignores_case: self.ignores_case }
     }
 }
 
@@ -795,6 +826,7 @@ impl SimFile {
 
 impl Disk for SimDisk {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Box<dyn DiskFile>> {
+        let path = &*self.resolve(path);
         let mut state = self.state.lock();
         state.outage.access(path)?;
         state.read_call()?;
@@ -844,6 +876,7 @@ impl Disk for SimDisk {
     }
 
     fn create_dir_all(&self, path: &Path) -> io::Result<()> {
+        let path = &*self.resolve(path);
         let mut state = self.state.lock();
         state.outage.access(path)?;
         let mut missing = Vec::new();
@@ -868,6 +901,7 @@ impl Disk for SimDisk {
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<DirEntry>> {
+        let dir = &*self.resolve(dir);
         let mut state = self.state.lock();
         state.outage.access(dir)?;
         state.read_call()?;
@@ -890,6 +924,7 @@ impl Disk for SimDisk {
     }
 
     fn metadata(&self, path: &Path) -> io::Result<Metadata> {
+        let path = &*self.resolve(path);
         let mut state = self.state.lock();
         state.outage.access(path)?;
         state.read_call()?;
@@ -903,6 +938,8 @@ impl Disk for SimDisk {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let from = &*self.resolve(from);
+        let to = &*self.resolve(to);
         let mut state = self.state.lock();
         state.outage.access(from)?;
         state.outage.check_allowed(to)?;
@@ -917,6 +954,8 @@ impl Disk for SimDisk {
     }
 
     fn hard_link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        let from = &*self.resolve(from);
+        let to = &*self.resolve(to);
         let mut state = self.state.lock();
         state.outage.access(from)?;
         state.outage.check_allowed(to)?;
@@ -932,6 +971,7 @@ impl Disk for SimDisk {
     }
 
     fn remove_file(&self, path: &Path) -> io::Result<()> {
+        let path = &*self.resolve(path);
         let mut state = self.state.lock();
         state.outage.access(path)?;
         match state.names.get(path) {
@@ -945,6 +985,7 @@ impl Disk for SimDisk {
     }
 
     fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
+        let path = &*self.resolve(path);
         let mut state = self.state.lock();
         state.outage.access(path)?;
         match state.names.get(path) {
@@ -964,6 +1005,7 @@ impl Disk for SimDisk {
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        let dir = &*self.resolve(dir);
         let mut state = self.state.lock();
         state.outage.access(dir)?;
         if dir.parent().is_some() && !state.names.contains_key(dir) {

@@ -94,6 +94,9 @@ pub enum StoreError {
     /// The store has no name.
     #[error("name required")]
     NameRequired,
+    /// The directory of a new stream or consumer is that of another name.
+    #[error("{}", jetstream_disk::NameConflict)]
+    NameConflict,
     /// The memory store cannot be purged to a sequence inside it.
     #[error("partial purges not supported on memory store")]
     PartialPurgeUnsupported,

@@ -224,8 +224,13 @@ pub(super) fn start(
     let seed = server.core().random_below(u64::MAX);
     let times = Arc::new(DiskTimes::new());
     let store_dir = settings.store_dir.clone();
-    let disk: SharedDisk =
-        Arc::new(JournaledDisk::new(Arc::new(TimedDisk::new(&times)), store_dir.clone()));
+    let mut disk: SharedDisk = Arc::new(TimedDisk::new(&times));
+    let ignores_case = jetstream_disk::ignores_case(&*disk, &store_dir)
+        .map_err(|error| StartError(format!("could not read storage directory - {error}")))?;
+    if ignores_case {
+        disk = Arc::new(jetstream_disk::ExactNamesDisk::new(disk, store_dir.clone()));
+    }
+    let disk: SharedDisk = Arc::new(JournaledDisk::new(disk, store_dir.clone()));
     let logs = StoredLogs {
         disk: disk.clone(),
         store_dir,

@@ -538,10 +538,12 @@ impl TestCluster {
         settings.cluster = profile.cluster.clone();
         settings.clustered = Some(SYSTEM.into());
         (profile.configure)(&mut settings);
-        let disk: jetstream_disk::SharedDisk = Arc::new(JournaledDisk::new(
-            Arc::new(self.disks[server].clone()),
-            settings.store_dir.clone(),
-        ));
+        let mut disk: jetstream_disk::SharedDisk = Arc::new(self.disks[server].clone());
+        if self.disks[server].ignores_case() {
+            disk = Arc::new(jetstream_disk::ExactNamesDisk::new(disk, settings.store_dir.clone()));
+        }
+        let disk: jetstream_disk::SharedDisk =
+            Arc::new(JournaledDisk::new(disk, settings.store_dir.clone()));
         let secrets: jetstream_store::keys::Secrets =
             Arc::new(move || Box::new(Numbers(Random::new(seed))));
         let (store_dir, keys) = (settings.store_dir.clone(), settings.keys.clone());

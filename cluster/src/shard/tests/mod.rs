@@ -1,6 +1,7 @@
 //! Clusters in one thread.
 
 pub(crate) mod balancing;
+mod case_of_names;
 mod clocks;
 mod confirmed_jobs;
 mod consumer_state;

@@ -239,7 +239,10 @@ impl Shard {
             let text = format!("Error creating store for stream '{account} > {name}': {error}");
             out.log(Level::Error, &text);
             self.catalog.assignments().unassign(account, name);
-            ErrorKind::StreamCreate.with("error creating store for stream")
+            match error {
+                StoreError::NameConflict => ErrorKind::StreamCreate.with(error),
+                _ => ErrorKind::StreamCreate.with("error creating store for stream"),
+            }
         })?;
 
         Ok(self.add_stream(new, (store, None), now, out, |entry, cx| {

@@ -38,7 +38,10 @@ const STEPS_OF_A_CONSUMER: usize = 2_000;
 /// Logs why a consumer was not created, and returns the error for its client.
 pub(crate) fn not_created(name: &str, error: &StoreError, out: &mut dyn Host) -> ApiError {
     out.log(Level::Error, &format!("Error creating consumer '{name}': {error}"));
-    ErrorKind::ConsumerCreate.with("error creating store for consumer")
+    match error {
+        StoreError::NameConflict => ErrorKind::ConsumerCreate.with(error),
+        _ => ErrorKind::ConsumerCreate.with("error creating store for consumer"),
+    }
 }
 
 /// What a valid request for a consumer comes to, with its complete configuration.

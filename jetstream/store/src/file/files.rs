@@ -235,6 +235,7 @@ pub fn disk_error(action: &str, path: &Path, error: &io::Error) -> StoreError {
         _ if is_full(error) => {
             StoreError::NoSpace(format!("{action} {path}: no space left on device"))
         }
+        _ if jetstream_disk::NameConflict::is_cause_of(error) => StoreError::NameConflict,
         _ if is_exhausted(error) => StoreError::Exhausted(format!("{action} {path}: {error}")),
         io::ErrorKind::PermissionDenied => {
             StoreError::PermissionDenied(format!("{action} {path}: permission denied"))
