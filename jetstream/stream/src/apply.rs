@@ -101,9 +101,8 @@ impl Stream {
         };
 
         let size = self.stored_size(proposal);
-        let replicas = self.config.num_replicas;
         if is_single
-            && let Err(error) = self.context.resources.account_allows(storage, replicas, size)
+            && let Err(error) = self.check_quota(size, 0)
             && !self.is_within_allowance(proposal, 0)
         {
             self.warn(format!(

@@ -32,6 +32,12 @@ pub trait Resources: Send + Sync {
         bytes: u64,
     ) -> Result<(), ApiError>;
 
+    /// Whether the account stays within its limit if each of the `replicas` of a stream grows by
+    /// `bytes`, which may be negative. The other servers' reports may include that growth already.
+    fn allows_growth(&self, _storage: StorageType, _replicas: i64, _bytes: i64) -> bool {
+        false
+    }
+
     /// Whether account and server stay within `allowance` above their limits for files, with `bytes`
     /// more in a stream with `replicas` replicas.
     fn allows_excess(&self, _allowance: Allowance, _replicas: i64, _bytes: u64) -> bool {

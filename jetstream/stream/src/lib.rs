@@ -40,6 +40,7 @@ mod id_log;
 mod incidents;
 mod message;
 mod outbox;
+mod quota;
 mod removal;
 mod replicated;
 mod republish;

@@ -82,6 +82,93 @@ fn a_tier_holds_its_bytes_on_each_replica_and_all_agree_on_what_was_refused() {
     }
 }
 
+/// Sends bursts of messages of many sizes, with and without an atomic batch, to each subject in turn.
+/// Returns the codes of the refusals.
+fn flood(cluster: &mut TestCluster, subjects: &[&str], unit: usize) -> Vec<u64> {
+    let mut codes = Vec::new();
+    for round in 0..4 {
+        let bodies: Vec<_> = (0..12).map(|n| "x".repeat((n * 7 + round * 5) % 23 * unit)).collect();
+        let batch = |n| format!("Nats-Batch-Id: b{round}\r\nNats-Batch-Sequence: {n}");
+        let (first, last) = (batch(1), batch(2) + "\r\nNats-Batch-Commit: 1");
+        let headers = [first.as_str(), &last].into_iter().chain(std::iter::repeat(""));
+        let messages = headers.zip(&bodies).flat_map(|(header, body)| {
+            subjects.iter().map(move |subject| (*subject, header, body.as_str()))
+        });
+        let acks = cluster.send_all(&messages.collect::<Vec<_>>());
+        assert!(acks.len() >= 11 * subjects.len(), "{acks:?}");
+        codes.extend(acks.iter().map(error_code).filter(|code| *code != 0));
+    }
+    codes
+}
+
+/// A stream whose `max_bytes` was the account's quota got 10002 instead of discarding old messages.
+#[test]
+#[ignore = "long"]
+fn streams_that_discard_old_messages_can_share_out_the_whole_quota() {
+    const MAX_BYTES: i64 = 200_000;
+    for (storage, replicas) in [("file", 1), ("memory", 1), ("file", 3), ("memory", 3)] {
+        for (scope, names) in
+            [("", &["A"][..]), ("", &["A", "B"]), ("tier", &["A"]), ("server", &["A"])]
+        {
+            let bytes = MAX_BYTES * names.len() as i64;
+            let mut cluster = match scope {
+                "tier" => limited(&[(&format!("R{replicas}"), limits(bytes, -1, -1))]),
+                "server" => {
+                    let profile =
+                        Profile { max_memory: bytes, max_store: bytes, ..Profile::default() };
+                    TestCluster::of(vec![profile; 3], Default::default(), 1)
+                }
+                _ => limited(&[("", limits(bytes * replicas, -1, -1))]),
+            };
+            for name in names {
+                cluster.add_stream(json!({
+                    "name": name, "storage": storage, "num_replicas": replicas,
+                    "max_bytes": MAX_BYTES, "allow_atomic": true,
+                }));
+            }
+            if names.len() > 1 && replicas > 1 {
+                // The leaders on one server count each other's proposals.
+                let leader = cluster.leading("A");
+                cluster.hand_over("B", leader);
+            }
+            let case = format!("{storage} R{replicas} {scope} {names:?}");
+            assert_eq!(flood(&mut cluster, names, 3_000), [0; 0], "{case}");
+            assert!(cluster.extent("A")[1] > 30, "{case}");
+        }
+    }
+}
+
+#[test]
+#[ignore = "long"]
+fn a_stream_gets_no_room_that_another_stream_has_taken() {
+    const QUOTA: i64 = 100_000;
+    for (storage, replicas) in [("file", 1), ("memory", 1), ("file", 3), ("memory", 3)] {
+        for discard in ["old", "new"] {
+            let mut cluster = limited(&[("", limits(QUOTA * replicas, -1, -1))]);
+            for (name, max_bytes) in [("FREE", -1), ("RING", QUOTA - 1_000)] {
+                cluster.add_stream(json!({
+                    "name": name, "storage": storage, "num_replicas": replicas,
+                    "max_bytes": max_bytes, "discard": discard, "allow_atomic": true,
+                }));
+            }
+            let used = if storage == "file" { "storage" } else { "memory" };
+            // The message of 95,000 bytes would displace only a small message.
+            for (subject, bytes, code) in [
+                ("RING", 10_000, 0),
+                ("FREE", 80_000, 0),
+                ("RING", 95_000, 10002),
+                ("RING", 9_000, 0),
+                ("RING", 9_000, 10002),
+            ] {
+                usage(&mut cluster, used);
+                assert_eq!(error_code(&cluster.send(subject, "", &"x".repeat(bytes))), code);
+            }
+            assert!(flood(&mut cluster, &["RING"], 3_000).contains(&10002));
+            assert!(usage(&mut cluster, used)[0] <= (QUOTA * replicas) as u64);
+        }
+    }
+}
+
 #[test]
 #[ignore = "long"]
 fn reservations_count_once_in_a_tier_and_for_each_replica_without_tiers() {

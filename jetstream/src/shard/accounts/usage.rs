@@ -133,9 +133,15 @@ impl Bytes {
             return false;
         }
 
+        self.after_growth(storage, 0, 1) > limit
+    }
+
+    /// The bytes on all servers after each of the `replicas` of a local stream has grown by `bytes`.
+    fn after_growth(&self, storage: StorageType, bytes: i64, replicas: i64) -> i64 {
         let shares = self.shares.iter().filter_map(OnceLock::get);
-        let copies = shares.map(|share| share.copies.get(storage)).fold(0, i64::saturating_add);
-        self.get(storage).saturating_add(copies.max(self.remote.get(storage))) > limit
+        let copied = bytes.saturating_mul(replicas.max(1) - 1);
+        let copies = shares.map(|it| it.copies.get(storage)).fold(copied, i64::saturating_add);
+        self.get(storage).saturating_add(bytes).saturating_add(copies.max(self.remote.get(storage)))
     }
 
     /// Sets the bytes on the other servers.
@@ -436,6 +442,14 @@ impl Resources for StreamResources {
         bytes: u64,
     ) -> Result<(), ApiError> {
         self.check_account(storage, replicas, bytes, 0)
+    }
+
+    fn allows_growth(&self, storage: StorageType, replicas: i64, bytes: i64) -> bool {
+        let allows = |name: &str, limits: &AccountLimits, used: &Arc<Bytes>| {
+            let limit = total_limit(name, limits, storage, replicas);
+            limit < 0 || used.after_growth(storage, bytes, replicas) <= limit
+        };
+        self.account.with_tier(replicas, allows) == Some(true)
     }
 
     fn allows_excess(&self, allowance: Allowance, replicas: i64, bytes: u64) -> bool {

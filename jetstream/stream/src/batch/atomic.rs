@@ -281,8 +281,7 @@ impl Stream {
 
         let (header, payload) = (message.header.len(), message.payload.len());
         let size = rules::stored_size(storage, message.subject.len(), header, payload);
-        let replicas = self.config.num_replicas;
-        if let Err(error) = self.context.resources.account_allows(storage, replicas, size) {
+        if let Err(error) = self.check_quota(size, 0) {
             self.warn(format!(
                 "JetStream account limits exceeded for '{}': {error}",
                 self.context.account
@@ -648,9 +647,7 @@ impl Stream {
     ) -> Result<Phase, ApiError> {
         // Check the account's limit once for the whole batch, so that the limit cannot cut it
         // short.
-        let storage = self.config.storage;
-        let replicas = self.config.num_replicas;
-        self.context.resources.account_allows(storage, replicas, staged.bytes())?;
+        self.check_quota(staged.bytes(), 0)?;
         if let Some(last) = proposals.last_mut() {
             last.reply = reply.clone();
         }

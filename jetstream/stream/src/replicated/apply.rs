@@ -127,6 +127,7 @@ impl Stream {
 
     /// Moves the position, and counts refused messages.
     fn advance_to(&mut self, position: StreamSequence, refused: u64) {
+        self.update_max_growth();
         let Some(replica) = &mut self.replica else { return };
         replica.position = position;
         replica.failed = replica.failed.saturating_add(refused);

@@ -87,6 +87,8 @@ pub(super) struct Leader {
     bytes_in_flight: u64,
     /// Shows `bytes_in_flight` to the account's other leaders on this server, which share its limit.
     charge: Charge,
+    /// The limit of `charge`: see [`Stream::max_growth`].
+    max_growth: Option<u64>,
     /// The messages in flight and in the queue, in the account's working memory.
     memory: Charge,
     /// The subjects of the first `indexed` proposals in flight. Few checks ask for them, so the
@@ -141,7 +143,7 @@ impl Leader {
     }
 
     fn update_charges(&mut self) {
-        self.charge.set_rounded(self.bytes_in_flight);
+        self.charge.set_rounded(self.bytes_in_flight.min(self.max_growth.unwrap_or(u64::MAX)));
         let records = self.in_flight.len() as u64 * OVERHEAD;
         self.memory.set_rounded(self.bytes_in_flight + records + self.queued_bytes);
     }
@@ -482,10 +484,9 @@ impl Stream {
         let may_be_discarded = config.discard == DiscardPolicy::New
             && (config.discard_new_per_subject || self.is_nearly_full(leader, queued));
 
-        let resources = &self.context.resources;
-        let bytes = queued.size() + leader.bytes_in_flight + leader.charge.others();
-        let lacks_room = resources.server_exhausted(config.storage)
-            || resources.account_allows(config.storage, config.num_replicas, bytes).is_err();
+        let bytes = queued.size() + leader.bytes_in_flight;
+        let lacks_room = self.context.resources.server_exhausted(config.storage)
+            || self.check_quota(bytes, leader.charge.others()).is_err();
 
         let fields = PublishHeaders::parse(&queued.message.header);
         may_be_discarded
@@ -615,6 +616,21 @@ impl Stream {
         timestamp
     }
 
+    /// The limits with which the next message is stored.
+    pub(crate) fn limits_of_next_message(&self) -> Limits {
+        let configured = Limits::of(&self.config);
+        // Either may be out of date at a new leader, and a removal cannot be undone.
+        self.leader().map_or(configured, |leader| leader.limits.loosest(configured))
+    }
+
+    /// Sets how much of a leader's proposals can count towards the account's limit.
+    pub(super) fn update_max_growth(&mut self) {
+        let max_growth = self.leader().and_then(|_| self.max_growth());
+        if let Some(leader) = self.leader_mut() {
+            leader.max_growth = max_growth;
+        }
+    }
+
     /// Builds the log entry of a checked message, and the record that tracks it while in flight.
     fn prepare(
         &mut self,
@@ -635,10 +651,9 @@ impl Stream {
             header = raised;
         }
 
-        let configured = Limits::of(&self.config);
+        self.update_max_growth();
         let rules = Some(StoreRules {
-            // Either may be out of date at a new leader, and a removal cannot be undone.
-            limits: self.leader().map_or(configured, |leader| leader.limits.loosest(configured)),
+            limits: self.limits_of_next_message(),
             allows_rollup: self.allows_rollup(),
             subject: if stored_subject == subject { Bytes::new() } else { stored_subject.clone() },
         });
@@ -689,9 +704,9 @@ impl Stream {
         }
 
         let storage = self.config.storage;
-        let replicas = self.config.num_replicas;
-        let in_flight =
-            self.leader().map_or(0, |leader| leader.bytes_in_flight + leader.charge.others());
+        let (own, of_others) =
+            self.leader().map_or((0, 0), |leader| (leader.bytes_in_flight, leader.charge.others()));
+        let in_flight = own + of_others;
         if self.context.resources.server_exhausted(storage)
             && !self.is_within_allowance(proposal, in_flight)
         {
@@ -699,8 +714,7 @@ impl Stream {
             return Err(ErrorKind::InsufficientResources.into());
         }
         let size = self.stored_size(proposal);
-        if let Err(error) =
-            self.context.resources.account_allows(storage, replicas, size + in_flight)
+        if let Err(error) = self.check_quota(size + own, of_others)
             && !self.is_within_allowance(proposal, in_flight)
         {
             return Err(error);

@@ -1,0 +1,42 @@
+//! Checks a write against the storage limit of the account.
+//!
+//! A stream that discards old messages never holds more than its `max_bytes`, so a write is charged
+//! for no more than the room that is left below `max_bytes`. Such streams can thus share out the
+//! whole quota.
+//!
+//! Invariant: no write is exempt. An account that is above its limit stores nothing.
+
+use super::Stream;
+use jetstream_api::error::ApiError;
+use jetstream_store::limits::Limits;
+
+impl Stream {
+    /// Checks that the account has room for `bytes` more in this stream. `of_others` is the size of
+    /// the proposals of the account's other streams.
+    pub(super) fn check_quota(&self, bytes: u64, of_others: u64) -> Result<(), ApiError> {
+        let (storage, replicas) = (self.config.storage, self.config.num_replicas);
+        let resources = &self.context.resources;
+        let checked = resources.account_allows(storage, replicas, bytes.saturating_add(of_others));
+        checked.or_else(|error| {
+            let Some(max) = self.displacing_limit() else { return Err(error) };
+            let room = max.saturating_sub(self.store.fast_state().bytes);
+            let growth = self.outbox.unreported_usage();
+            let growth = growth.saturating_add_unsigned(bytes.min(room).saturating_add(of_others));
+            if resources.allows_growth(storage, replicas, growth) { Ok(()) } else { Err(error) }
+        })
+    }
+
+    /// The most bytes by which the stream can outgrow its reported usage; `None` for any amount.
+    pub(super) fn max_growth(&self) -> Option<u64> {
+        let max = self.displacing_limit()?;
+        // Removals that are not reported yet still count as used.
+        let removed = self.outbox.unreported_usage().min(0).unsigned_abs();
+        Some(max.saturating_sub(self.store.fast_state().bytes.saturating_add(removed)))
+    }
+
+    /// The size above which the next message displaces old messages, if there is such a limit.
+    fn displacing_limit(&self) -> Option<u64> {
+        let Limits { bytes, .. } = self.limits_of_next_message();
+        (bytes > 0).then_some(bytes)
+    }
+}
