@@ -266,6 +266,76 @@ fn damage_is_named_by_sequence_and_the_rest_is_saved() {
     });
 }
 
+/// Flips one bit at a time in each file of a stopped server. Returns a line for each flip that
+/// `verify` passes, unless it names the file as unchecked.
+fn unnoticed_flips(store: &Store) -> Vec<String> {
+    let verify = || {
+        let mut command = Command::new(support::binary());
+        command.args(["store", "verify", "--json", "-c", "server.conf"]).current_dir(&store.work);
+        let output = command.output().expect("it runs");
+        (output.status.code(), serde_json::from_slice::<Value>(&output.stdout).expect("a report"))
+    };
+    let (status, sound) = verify();
+    assert_eq!(status, Some(0), "{sound}");
+    let rows = sound["unchecked"].as_array().into_iter().flatten();
+    let unchecked: Vec<&Value> =
+        rows.flat_map(|row| row["paths"].as_array().expect("paths")).collect();
+
+    let mut unnoticed = Vec::new();
+    for (path, (_, content)) in tree(&store.dir).into_iter().filter(|(_, (_, it))| !it.is_empty()) {
+        let name = path.strip_prefix(&store.dir).expect("inside").to_string_lossy();
+        let ends = |endings: &[&str]| endings.iter().any(|ending| name.ends_with(ending));
+        if unchecked.iter().any(|it| **it == *name) {
+            let is_vital = ends(&[".blk", ".idx", "meta.key", "/1.key", "index.db"])
+                || name.contains("/snap.");
+            assert!(!is_vital || ends(&["cache.idx"]), "{name} is not checked");
+            continue;
+        }
+
+        for at in [0, content.len().saturating_sub(10), content.len() - 1] {
+            let mut flipped = content.clone();
+            flipped[at] ^= 1 << (at % 8);
+            fs::write(&path, flipped).expect("written");
+            let (status, report) = verify();
+            // A Go server changes these files too, so a difference proves no damage.
+            let is_noted =
+                ends(&["tav.idx", "peers.idx"]) && report["findings"] != sound["findings"];
+            if status != Some(1) && !is_noted {
+                unnoticed.push(format!(
+                    "{name}, byte {at} of {}: {}",
+                    content.len(),
+                    report["findings"]
+                ));
+            }
+        }
+        fs::write(&path, content).expect("written");
+    }
+    unnoticed
+}
+
+/// `verify` passed flipped bits in snapshots, logs and `index.db`.
+#[test]
+#[ignore = "long"]
+fn a_flipped_bit_in_any_file_is_reported_unless_the_file_is_named_as_unchecked() {
+    let mut unnoticed = Vec::new();
+    for (servers, encryption) in [(1, "key: secret"), (2, "")] {
+        let layout = Layout { jetstream: encryption.to_owned(), ..Layout::of(servers) };
+        let mut cluster =
+            if servers == 1 { start_single(encryption) } else { Cluster::start_with(layout) };
+        let mut client = cluster.client(0);
+        fill(&mut client, servers);
+        // The last block of this stream ends with a tombstone.
+        let config = json!({"name": "T", "max_bytes": 127_000, "allow_msg_ttl": true, "num_replicas": servers});
+        client.create_stream(config);
+        (0..5).for_each(|_| _ = client.publish("T", &"x".repeat(10_000)));
+        client.api_ok("STREAM.MSG.DELETE.T", json!({"seq": 2, "no_erase": true}));
+        client.create_stream(json!({"name": "M", "storage": "memory", "num_replicas": servers}));
+        (0..servers).for_each(|n| cluster.stop(n));
+        unnoticed.extend(unnoticed_flips(&Store::of(&cluster, 0)));
+    }
+    assert!(unnoticed.is_empty(), "{}", unnoticed.join("\n"));
+}
+
 #[test]
 fn only_a_limit_explains_a_missing_first_block_without_an_index() {
     let mut server = start_single("");

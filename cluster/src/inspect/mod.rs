@@ -5,11 +5,13 @@
 //! does not grow with the directory. Damage ends no inspection: it becomes a [`Finding`].
 
 mod consumers;
+mod files;
 mod findings;
 mod layout;
 mod replay;
 mod stream;
 
+pub use files::UncheckedFiles;
 pub use findings::{Finding, Findings, Severity};
 pub use layout::StreamPlace;
 pub use stream::{InspectedStream, Progress};
@@ -185,8 +187,16 @@ impl Inspector {
     /// # Errors
     /// There is no such log, or it cannot be read.
     pub fn audit_log(&self, group: &str, findings: &mut Findings) -> Result<(), Failure> {
-        let mut audit = LogReader::audit(self.log_options(group)?)?;
-        while let Some(block) = audit.next_block()? {
+        let options = self.log_options(group)?;
+        let synced = LogReader::synced(&options)?;
+        let mut audit = LogReader::audit(options)?;
+        let mut last = 0;
+        while let Some(mut block) = audit.next_block()? {
+            // No crash tears an entry that was synced.
+            last = last.max(block.last);
+            if last < synced.0 {
+                block.damaged_bytes += std::mem::take(&mut block.doubtful_bytes);
+            }
             report_block(&block, group, findings);
         }
         Ok(())
@@ -269,11 +279,14 @@ impl Inspector {
 }
 
 fn report_block(block: &AuditedBlock, asset: impl fmt::Display, findings: &mut Findings) {
-    let AuditedBlock { number, damaged_bytes, key_error, .. } = block;
+    let AuditedBlock { number, damaged_bytes, doubtful_bytes, key_error, .. } = block;
     if let Some(error) = key_error {
         findings.damage(asset, format!("{number}.key does not open: {error}"));
     } else if *damaged_bytes > 0 {
         findings
             .damage(asset, format!("{damaged_bytes} bytes of {number}.blk fail their checksums"));
+    } else if *doubtful_bytes > 0 {
+        let text = format!("the last {doubtful_bytes} bytes of {number}.blk are torn or corrupt");
+        findings.note(asset, text);
     }
 }

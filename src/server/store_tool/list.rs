@@ -84,16 +84,26 @@ pub(super) fn verify(session: &OpenDirectory<'_>, report: &mut Report) -> Result
         Ok(())
     })?;
 
+    let is_whole = session.source().selects_all();
+    let mut logs = Vec::new();
     for group in inspector.logs() {
         let checked = if replayed.contains(group) {
             inspector.audit_log(group, findings)
-        } else if session.source().selects_all() {
+        } else if is_whole {
             inspector.log(group, group, findings).and_then(|_| inspector.audit_log(group, findings))
         } else {
             continue;
         };
         findings.ok(group, checked);
+        logs.push(group);
     }
+
+    let unchecked = inspector.audit_files(&session.selected(), &logs, is_whole, findings);
+    let unchecked = unchecked.into_iter().map(|((name, reason), paths)| {
+        let paths: Vec<_> = paths.iter().map(|path| path.to_string_lossy()).collect();
+        json!({"not_checked": name, "files": paths.len(), "reason": reason, "paths": paths})
+    });
     report.add("streams", "account stream consumers messages first_seq last_seq orphan", streams);
+    report.add("unchecked", "not_checked files reason", unchecked.collect());
     Ok(())
 }

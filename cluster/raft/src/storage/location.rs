@@ -38,6 +38,11 @@ impl LogLocation {
 
     /// Keeps the checksums of different groups apart, so that no file is taken for another group's.
     pub(super) fn seed(&self) -> u64 {
-        xxh64(self.group.as_bytes(), 0)
+        seed_of(&self.group)
     }
+}
+
+/// The [`LogLocation::seed`] of a group.
+pub(super) fn seed_of(group: &str) -> u64 {
+    xxh64(group.as_bytes(), 0)
 }

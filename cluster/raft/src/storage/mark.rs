@@ -19,7 +19,7 @@ use xxhash_rust::xxh64::xxh64;
 use super::location::LogLocation;
 use crate::types::Position;
 
-const FILE: &str = "mark.idx";
+pub(super) const FILE: &str = "mark.idx";
 
 const SLOT_LEN: usize = 32;
 const SLOTS: u64 = 2;
@@ -72,6 +72,13 @@ impl MarkFile {
         let file = self.location.disk.open(&self.location.dir.join(FILE), OpenMode::Create)?;
         file.write_at(&slot, self.number % SLOTS * SLOT_LEN as u64)
     }
+}
+
+/// Whether each slot of a file is valid, or was never written.
+pub(super) fn is_intact(file: &[u8], seed: u64) -> bool {
+    let (slots, rest) = file.as_chunks::<SLOT_LEN>();
+    let is_sound = |slot: &[u8; SLOT_LEN]| *slot == [0; SLOT_LEN] || decode(slot, seed).is_some();
+    rest.is_empty() && slots.iter().all(is_sound)
 }
 
 fn decode(slot: &[u8; SLOT_LEN], seed: u64) -> Option<(u64, Position)> {

@@ -29,6 +29,7 @@
 //! ends below the mark, or at an unreadable entry. Only a last write that ends early, or in zeros,
 //! counts as torn and so as never confirmed.
 
+mod audit;
 mod cache;
 mod entries;
 mod group;
@@ -63,6 +64,7 @@ use super::types::{
     WriteId,
 };
 
+pub use self::audit::check_file;
 pub use self::reader::LogReader;
 pub use self::recovery::{LOGS_DIR, StoredLogs};
 

@@ -9,6 +9,8 @@ use jetstream_util::time::Timestamp;
 
 use super::LogOptions;
 use super::group::GroupFiles;
+use super::location::LogLocation;
+use super::mark::MarkFile;
 use crate::types::{Condition, Found, Index, LogRead, PeerId, Record, Recovered, Snapshot};
 
 /// A recovered log. It iterates over the entries that follow its snapshot.
@@ -44,6 +46,11 @@ impl LogReader {
     pub fn audit(options: LogOptions) -> io::Result<BlockAudit> {
         let encryption = super::encryption(options.keys.as_ref(), &options.group);
         BlockAudit::new(options.disk, &options.dir, &options.group, encryption)
+    }
+
+    /// The last entry that a log is known to have synced.
+    pub fn synced(options: &LogOptions) -> StoreResult<Index> {
+        Ok(MarkFile::open(&LogLocation::new(options))?.marked().index)
     }
 
     /// The last entry that is known to be committed.

@@ -183,7 +183,7 @@ fn encode(content: &Content, seed: u64) -> Vec<u8> {
 }
 
 /// Reads a copy; `None` if it is damaged, or another group's.
-fn decode(copy: &[u8], seed: u64) -> Option<Content> {
+pub(super) fn decode(copy: &[u8], seed: u64) -> Option<Content> {
     let (body, sum) = copy.split_last_chunk()?;
     if xxh64(body, seed) != u64::from_le_bytes(*sum) {
         return None;

@@ -10,6 +10,7 @@ use std::path::Path;
 use super::encryption::{AssetKey, EncryptionConfig, EncryptionError};
 use super::files::{Paths, numbered, read_block};
 use super::index_db::IndexFile;
+use super::meta::sum_text;
 use super::record::{NamedHash, RecordKind};
 use super::scan::{ScanItem, scan_verified};
 use jetstream_disk::SharedDisk;
@@ -35,8 +36,46 @@ pub struct AuditedBlock {
     pub last: u64,
     /// The bytes that belong to no record with a valid checksum.
     pub damaged_bytes: u64,
+    /// The bytes after the last valid record of the last block, unless the index file proves that
+    /// they are damaged. A crash can leave such an end.
+    pub doubtful_bytes: u64,
     /// Why the block's key file cannot be decrypted. The block itself is then not read.
     pub key_error: Option<EncryptionError>,
+}
+
+/// What the check of another file than a block has found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    /// The file has its checksum.
+    Intact,
+    /// The file fails its checksum.
+    Corrupt,
+    /// The file is not as expected, which can also have a harmless cause. The text says more.
+    Doubtful(&'static str),
+    /// The file was not checked, for this reason.
+    Unchecked(&'static str),
+}
+
+impl Verdict {
+    /// The verdict on a file that cannot be checked.
+    pub const NO_CHECKSUM: Verdict = Verdict::Unchecked("no checksum");
+
+    /// The verdict after a comparison of checksums.
+    pub fn of(is_intact: bool) -> Verdict {
+        if is_intact { Verdict::Intact } else { Verdict::Corrupt }
+    }
+
+    /// Checks a file that ends with its checksum, as an index file and a RAFT snapshot do. `name` is
+    /// that of the stream or the group.
+    pub fn of_summed(file: &[u8], name: &str) -> Verdict {
+        let parts = file.split_last_chunk();
+        Verdict::of(parts.is_some_and(|(content, sum)| NamedHash::new(name).sum(content) == *sum))
+    }
+
+    /// Checks the `meta.inf` of the store `name` against its `meta.sum`.
+    pub fn of_meta(meta: &[u8], sum: &[u8], name: &str) -> Verdict {
+        Verdict::of(sum_text(&NamedHash::new(name).sum(meta)).as_bytes() == sum)
+    }
 }
 
 impl BlockAudit {
@@ -69,7 +108,8 @@ impl BlockAudit {
     /// The block's file cannot be read.
     pub fn next_block(&mut self) -> io::Result<Option<AuditedBlock>> {
         let Some(number) = self.left.next() else { return Ok(None) };
-        let mut block = AuditedBlock { number, last: 0, damaged_bytes: 0, key_error: None };
+        let mut block =
+            AuditedBlock { number, last: 0, damaged_bytes: 0, doubtful_bytes: 0, key_error: None };
         let context = format!("{}:{number}", self.name);
         let key = match self.key(&self.paths.block_key(number), &context)? {
             Ok(key) => key,
@@ -83,13 +123,14 @@ impl BlockAudit {
         let hash = NamedHash::for_block(&self.name, number);
         let content = read_block(&*self.disk, &self.paths.block(number), key.as_ref(), &hash)?;
 
-        // Whether the end of the last block is torn or damaged is for recovery to say.
         let open_end = (self.left.len() == 0).then_some(content.data.len());
         let before_gap = self.previous.filter(|(previous, _)| number - previous > 1);
         let mut gap_from = before_gap.map(|(_, last)| last + 1);
         block.damaged_bytes = content.missing;
         scan_verified(&content.data, &hash, &mut |item| match item {
-            ScanItem::Damage(range) if Some(range.end) == open_end => {}
+            ScanItem::Damage(range) if Some(range.end) == open_end => {
+                block.doubtful_bytes = range.len() as u64;
+            }
             ScanItem::Damage(range) => block.damaged_bytes += range.len() as u64,
             ScanItem::Record(_, record) if record.kind == RecordKind::Tombstone => {
                 gap_from.take_if(|from| *from <= record.seq);
@@ -105,6 +146,9 @@ impl BlockAudit {
                 block.last = block.last.max(record.seq);
             }
         });
+        if block.doubtful_bytes > 0 && self.lacks_indexed_end(number, &content.data, &hash)? {
+            block.damaged_bytes += std::mem::take(&mut block.doubtful_bytes);
+        }
         self.previous = (block.last > 0).then_some((number, block.last));
         Ok(Some(block))
     }
@@ -115,14 +159,33 @@ impl BlockAudit {
     /// The index file cannot be read, or the key file of the store does not open.
     pub fn unexplained_gaps(mut self) -> io::Result<Vec<RangeInclusive<u64>>> {
         if !self.gaps.is_empty()
-            && let Some(file) = self.disk.read_if_exists(&self.paths.index_db())?
+            && let Some(index) = self.index()?
         {
-            let key = self.key(&self.paths.meta_key(), &self.name)?.map_err(io::Error::other)?;
-            if let Ok(index) = IndexFile::open(&file, &NamedHash::new(&self.name), key.as_ref()) {
-                self.gaps.retain(|gap| *gap.end() > index.last_seq);
-            }
+            self.gaps.retain(|gap| *gap.end() > index.last_seq);
         }
         Ok(self.gaps)
+    }
+
+    /// Whether the index file names a last record of the block that is not among the valid records.
+    fn lacks_indexed_end(&self, number: u32, data: &[u8], hash: &NamedHash) -> io::Result<bool> {
+        // The index of an empty block has zeros for the checksum.
+        let ends_here = |it: &IndexFile| it.last_block == number && it.last_checksum != [0; 8];
+        let Some(index) = self.index()?.filter(ends_here) else { return Ok(false) };
+        let mut is_found = false;
+        scan_verified(data, hash, &mut |item| {
+            if let ScanItem::Record(offset, record) = item {
+                let through = data.get(..offset + record.len);
+                is_found |= through.is_some_and(|bytes| bytes.ends_with(&index.last_checksum));
+            }
+        });
+        Ok(!is_found)
+    }
+
+    /// The index file, if there is a valid one.
+    fn index(&self) -> io::Result<Option<IndexFile>> {
+        let Some(file) = self.disk.read_if_exists(&self.paths.index_db())? else { return Ok(None) };
+        let key = self.key(&self.paths.meta_key(), &self.name)?.map_err(io::Error::other)?;
+        Ok(IndexFile::open(&file, &NamedHash::new(&self.name), key.as_ref()).ok())
     }
 
     /// Reads and opens a key file; `None` if its file is not encrypted.
