@@ -4,7 +4,7 @@
 //! Invariant: however often the shard ticks, the periodic work runs at most once per [`TICK`].
 
 use super::api::consumer;
-use super::assets::{consumer_barrier, migration, watchers};
+use super::assets::{consumer_barrier, migration, start_over, watchers};
 use super::meta::results::Report;
 use super::meta::{directories, evacuation_room, legacy_leaders, merge, move_queue, status};
 use super::monitor::usage;
@@ -131,6 +131,7 @@ impl ClusterState {
                 self.reconciler.reconcile(&asset, &request, cx);
             }
             _ if subject == watchers::SUBJECT => watchers::reassign(payload, cx)?,
+            _ if subject == start_over::SUBJECT => start_over::replace(payload, cx)?,
             ("$SYS.JSC.CONSUMER.ASSIGNMENT", "CREATE") => {
                 consumer::assign_restored_consumer(ConsumerRequest::decode(payload)?, cx);
             }

@@ -749,6 +749,7 @@ impl ClusterState {
                     }
                 }
                 ShardEvent::Inactive(id) => cx.request_deletion(id),
+                ShardEvent::StartOver(id) => assets::start_over::request(id, cx),
                 ShardEvent::Unserved(stream, name, request) => {
                     let consumer = control::asset(&stream.account, &stream.name, Some(&name));
                     self.held_requests.hold(consumer, *request, cx);

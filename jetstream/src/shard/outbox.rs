@@ -16,6 +16,8 @@ pub type Removed = Result<Result<u64, ApiError>, NotApplied>;
 pub enum ShardEvent {
     /// A consumer has been inactive for too long. The meta group deletes it.
     Inactive(ConsumerId),
+    /// A mirror asks to start over. The meta group replaces it.
+    StartOver(StreamId),
     /// A request must wait for the next leader of the stream's consumer of that name.
     Unserved(StreamKey, String, Box<Unserved>),
     /// A mark of [`StreamEntry::mark_stream`](crate::shard::StreamEntry::mark_stream), and whether

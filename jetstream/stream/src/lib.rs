@@ -696,7 +696,10 @@ impl Stream {
     pub fn start_delete(&mut self, now: Timestamp) -> StoreResult<Option<Arc<DiskJob>>> {
         if self.leads() {
             self.advise(Action::Delete, now);
-            self.delete_sourcing_consumers();
+            // An interest stream must keep its messages for the mirror's successor.
+            if !self.is_starting_over(now) {
+                self.delete_sourcing_consumers();
+            }
         }
 
         self.lookup = None;

@@ -190,6 +190,8 @@ pub enum StreamEffect {
     },
     /// A mirror begins or ceases to answer direct gets for its origin.
     OriginGetsChanged,
+    /// Delete this mirror and create it again. A mirror that still exists repeats the effect.
+    StartOver,
     /// The store cannot go on: the disk is full, access is refused, or data is damaged.
     StoreFailed(StoreError),
     /// A message was dropped or rewritten, and the server must count and log the reason.

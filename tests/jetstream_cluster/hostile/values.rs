@@ -8,13 +8,14 @@ use std::sync::LazyLock;
 const NOT_UTF8: &str = "\u{f8ff}";
 
 /// The keys of metadata that the server interprets, and one that it does not.
-const METADATA_KEYS: [&str; 8] = [
+const METADATA_KEYS: [&str; 9] = [
     "rate_limit_msgs",
     "rate_limit_bytes",
     "dead_letter_subject",
     "max_ack_pending_per_subject",
     "max_held_messages",
     "nak_backoff",
+    "mirror_start_over",
     "_nats.req.level",
     "note",
 ];

@@ -19,6 +19,7 @@ pub(crate) mod registry;
 pub(crate) mod replies;
 pub(crate) mod restore;
 pub(crate) mod scale_down_marker;
+pub(crate) mod start_over;
 mod verification;
 pub(crate) mod watchers;
 

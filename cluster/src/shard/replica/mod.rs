@@ -532,7 +532,7 @@ impl Replicas {
             if let Ok(mirror) = serde_json::from_slice::<Withdrawal>(&message.payload)
                 && let Some(id) = cx.engine.hosted(&mirror.account, &mirror.stream)
             {
-                cx.with_stream(id, withdraw_mirror);
+                cx.with_stream(id, |it, cx| withdraw_mirror(it, mirror.is_stopped, cx));
             }
         } else if let Some(id) = cx.work.inboxes.get(subject) {
             if let Some(replica) = self.streams.get_mut(id) {

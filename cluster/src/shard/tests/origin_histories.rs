@@ -1,11 +1,12 @@
 //! An origin gives sequences that its copy has seen to other messages.
 //!
 //! A source then stores each message once. A mirror stops, says so, and leaves the new messages and
-//! the direct gets to the origin.
+//! the direct gets to the origin. A mirror with `mirror_start_over` is created again.
 
 use super::features::{back_up, restore};
 use super::script::{merged, numbers};
 use super::test_cluster::TestCluster;
+use crate::shard::assets::start_over;
 use jetstream_disk::Disk;
 use serde_json::{Value, json};
 use std::path::Path;
@@ -30,9 +31,19 @@ fn answering(cluster: &TestCluster) -> usize {
     cluster.server_subscriptions().iter().filter(|it| *it == "$JS.API.DIRECT.GET.S").count()
 }
 
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Reader {
+    Source,
+    Mirror,
+    /// A mirror with `mirror_start_over`.
+    RestartingMirror,
+}
+
 /// The copy `T` gets four messages of `S`. After the event, `S` gets five more.
-fn check(servers: usize, replicas: usize, retention: &str, event: Event, is_mirror: bool) {
-    println!("{servers} servers, R{replicas}, {retention}, {event:?}, mirror: {is_mirror}");
+fn check(servers: usize, replicas: usize, retention: &str, event: Event, reader: Reader) {
+    println!("{servers} servers, R{replicas}, {retention}, {event:?}, {reader:?}");
+    let is_mirror = reader != Reader::Source;
+    let starts_over = reader == Reader::RestartingMirror;
     let mut cluster =
         if servers == 1 { TestCluster::standalone() } else { TestCluster::new(servers) };
     let storage = if event == Event::Restart { "memory" } else { "file" };
@@ -42,7 +53,9 @@ fn check(servers: usize, replicas: usize, retention: &str, event: Event, is_mirr
     let link = json!({ "name": "S" });
     let link = if is_mirror { json!({ "mirror": link }) } else { json!({ "sources": [link] }) };
     cluster.add_stream(origin.clone());
-    cluster.add_stream(merged(json!({ "name": "T", "num_replicas": servers }), link));
+    let metadata = json!({ "mirror_start_over": starts_over.to_string() });
+    let copy = json!({ "name": "T", "num_replicas": servers, "metadata": metadata });
+    cluster.add_stream(merged(copy, link));
     cluster.seconds(3);
     publish(&mut cluster, 1);
     assert_eq!(answering(&cluster), if is_mirror { replicas + servers } else { replicas });
@@ -81,10 +94,16 @@ fn check(servers: usize, replicas: usize, retention: &str, event: Event, is_mirr
     publish(&mut cluster, 5);
     cluster.seconds(40);
 
-    assert_eq!(answering(&cluster), replicas);
-    let left = cluster.api(0, "STREAM.INFO.S", "")["state"]["messages"].as_u64();
+    assert_eq!(answering(&cluster), if starts_over { replicas + servers } else { replicas });
+    let state = cluster.api(0, "STREAM.INFO.S", "")["state"].take();
+    let left = state["messages"].as_u64();
     let copy = cluster.api(0, "STREAM.INFO.T", "");
-    if is_mirror {
+    if starts_over {
+        assert_eq!(copy["state"]["last_seq"], state["last_seq"], "{copy}");
+        assert!(copy["state"]["messages"].as_u64() >= Some(5), "{copy}");
+        assert!(copy["mirror"]["error"].is_null(), "{copy}");
+        assert_eq!(cluster.log().matches("starts over").count(), 1, "{}", cluster.log());
+    } else if is_mirror {
         assert_eq!(copy["state"]["messages"], 4, "{copy}");
         assert!(copy["mirror"]["error"].to_string().contains("other messages"), "{copy}");
         assert!(left >= Some(5), "{left:?}");
@@ -97,8 +116,9 @@ fn check(servers: usize, replicas: usize, retention: &str, event: Event, is_mirr
 fn check_all(servers: usize, replicas: usize, events: &[Event]) {
     for event in events {
         for retention in ["limits", "workqueue", "interest"] {
-            check(servers, replicas, retention, *event, false);
-            check(servers, replicas, retention, *event, true);
+            for reader in [Reader::Source, Reader::Mirror, Reader::RestartingMirror] {
+                check(servers, replicas, retention, *event, reader);
+            }
         }
     }
 }
@@ -418,4 +438,55 @@ fn a_replica_that_returns_to_an_empty_mirror_knows_the_epochs() {
     cluster.seconds(40);
     let info = cluster.api(0, "STREAM.INFO.M", "");
     assert!(info["mirror"]["error"].to_string().contains("other messages"), "{info}");
+}
+
+#[test]
+#[ignore = "long"]
+fn a_stopped_mirror_starts_over_once_it_may_and_a_replica_that_was_away_follows() {
+    for (replicas, by_snapshot) in [(1, false), (3, false), (3, true)] {
+        let mut cluster = TestCluster::with_stream(json!({ "storage": "memory" }));
+        cluster.add_stream(
+            json!({ "name": "M", "mirror": { "name": "S" }, "num_replicas": replicas }),
+        );
+        cluster.try_consumer("M", json!({ "name": "c", "durable_name": "c" }));
+        cluster.fill(0..5);
+        cluster.seconds(3);
+        cluster.restart_all(false);
+        cluster.fill(5..7);
+        cluster.seconds(100);
+        assert_eq!(cluster.content("M"), numbers(0..5));
+        let old = cluster.assignment("M");
+
+        let away = cluster.followers("M").first().copied();
+        away.into_iter().for_each(|server| cluster.take_down(server));
+        cluster.seconds(5);
+        let refused =
+            cluster.try_update("M", json!({ "metadata": { "mirror_start_over": "yes" } }));
+        assert!(refused["error"].to_string().contains("true or false"), "{refused}");
+        cluster.update("M", json!({ "metadata": { "mirror_start_over": "true" } }));
+        cluster.seconds(5);
+        if by_snapshot {
+            cluster.discard_log(None);
+        }
+        away.into_iter().for_each(|server| cluster.start(server));
+        cluster.converge();
+        assert_eq!(cluster.content("M"), numbers(5..7), "R{replicas}");
+        assert_eq!(cluster.api(0, "CONSUMER.NAMES.M", "")["total"], 0);
+
+        // A late request concerns neither the new mirror nor a deleted mirror.
+        let new = cluster.assignment("M");
+        assert_eq!(new.group.peers, old.group.peers);
+        for (assignment, exists) in [(&old, true), (&new, false)] {
+            if !exists {
+                cluster.call_ok("STREAM.DELETE.M", Value::Null);
+            }
+            let created = assignment.created.to_timestamp();
+            let request =
+                json!({ "account": "A", "stream": "M", "created": created, "from": ([0; 8]) });
+            cluster.publish_as_system(0, start_over::SUBJECT, "", request.to_string().as_bytes());
+            cluster.seconds(1);
+            let found = cluster.assignments().stream("A", "M").map(|it| it.assignment.created);
+            assert_eq!(found, exists.then_some(new.created));
+        }
+    }
 }

@@ -5,3 +5,4 @@ pub mod get_request;
 pub mod publish_headers;
 pub mod reach;
 pub mod source_names;
+pub mod start_over;

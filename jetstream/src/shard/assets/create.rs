@@ -15,7 +15,7 @@ use crate::shard::catalog::validate::Planned;
 use crate::shard::commit::pending_replies::SyncTarget;
 use crate::shard::ids::GlobalStreamId;
 use crate::shard::scheduler::job::JobClass;
-use crate::shard::scheduler::store_queue::Input;
+use crate::shard::scheduler::store_queue::{Input, Phase};
 use crate::shard::{Host, Level, Shard, ShardContext, StreamEntry, StreamId, StreamKey, Target};
 use jetstream_api::config::{StorageType, StreamConfig};
 use jetstream_api::error::ErrorKind;
@@ -63,7 +63,8 @@ pub(crate) struct NewStream<'a> {
 struct Creation {
     config: StreamConfig,
     created: Timestamp,
-    requester: PendingRequest,
+    /// `None` for a mirror that starts over.
+    requester: Option<PendingRequest>,
     store: Arc<PendingStore>,
     /// The stream without metadata whose files it takes over.
     replaced: Option<OfflineStream>,
@@ -113,16 +114,60 @@ impl Shard {
             }
         };
 
+        match self.begin_creation(account, config, Some(request), replaced, now, out)? {
+            Some(id) => self.creation_response(request, Some(id), now, out),
+            None => Ok(None),
+        }
+    }
+
+    /// Deletes a mirror of a single server with its consumers, and creates the mirror again.
+    pub(crate) fn start_over(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) {
+        let Some(entry) = self.streams.get(id) else { return };
+        if !entry.stream.config().starts_over() || entry.queue.phase() == Phase::Ending {
+            return;
+        }
+        let (account, config) = (entry.account.clone(), entry.stream.config().clone());
+        let label = entry.label();
+        let text =
+            format!("JetStream mirror {label} starts over, without its messages and consumers");
+        out.log(Level::Warn, &text);
+
+        let create = move |shard: &mut Shard, deleted: ApiResult<_>, now, out: &mut dyn Host| {
+            let created = deleted.and_then(|_| {
+                shard.catalog.assignments().assign(&account, &config);
+                shard.begin_creation(&account, config, None, None, now, out)
+            });
+            if let Err(error) = created {
+                out.log(
+                    Level::Error,
+                    &format!("JetStream mirror {label} cannot start over: {error}"),
+                );
+            }
+        };
+        self.delete_stream(id, create, now, out);
+    }
+
+    /// Creates a stream that the catalog has recorded. Returns the id of a stream in memory. For a
+    /// stream in files, [`Shard::end_creation`] follows, and answers the `request`.
+    fn begin_creation(
+        &mut self,
+        account: &str,
+        config: StreamConfig,
+        request: Option<&Request<'_>>,
+        replaced: Option<OfflineStream>,
+        now: Timestamp,
+        out: &mut dyn Host,
+    ) -> ApiResult<Option<StreamId>> {
+        let name = StreamKey::new(account, &config.name);
         let new = NewStream { account, config, created: now, is_replica: false };
         let create = self.store_creator(&new, now);
         if new.config.storage == StorageType::Memory {
-            let id = self.add_new_stream(new, create(), now, out)?;
-            return self.creation_response(request, Some(id), now, out);
+            return self.add_new_stream(new, create(), now, out).map(Some);
         }
 
         let store = Arc::new(PendingStore::new(Box::new(|| Mutex::new(Some(create())))));
-        let requester = PendingRequest::new(request);
-        let _charge = self.backlog.charge(requester.bytes());
+        let requester = request.map(PendingRequest::new);
+        let _charge = self.backlog.charge(requester.as_ref().map_or(0, PendingRequest::bytes));
         let creation = Creation {
             config: new.config,
             created: now,
@@ -157,11 +202,12 @@ impl Shard {
             self.offline.insert(&name.account, replaced, &self.catalog);
         }
 
-        let request = requester.request();
-        let id = added.as_ref().ok().copied();
-        let served = added.and_then(|_| self.creation_response(&request, id, now, out));
-        let (entry, mut cx) = self.split(id, now, out);
-        request.reply(served, entry, &mut cx);
+        if let Some(request) = requester.as_ref().map(PendingRequest::request) {
+            let id = added.as_ref().ok().copied();
+            let served = added.and_then(|_| self.creation_response(&request, id, now, out));
+            let (entry, mut cx) = self.split(id, now, out);
+            request.reply(served, entry, &mut cx);
+        }
         self.dispatch_requests(name, now, out);
     }
 

@@ -178,7 +178,7 @@ impl Subscriptions {
         let status = stream.replica_status();
         let serves = stream.standby() == Some(Standby::Scaling)
             || (status.is_current && (stream.leads() || !status.avoids_gets));
-        let own = config.allow_direct.then(|| (self.stream.name.as_str(), vec![">"]));
+        let own = stream.serves_own_name().then(|| (self.stream.name.as_str(), vec![">"]));
         let names = own.into_iter().chain(origin).filter(|_| serves);
         let wanted: Vec<_> =
             names.flat_map(|(name, filters)| direct_subjects(name, &filters, self.id)).collect();

@@ -183,6 +183,13 @@ impl StreamEntry {
                 }
                 StreamEffect::Unsubscribe { id } => self.subscriptions.remove_source(id, cx.out),
                 StreamEffect::OriginGetsChanged => changes_gets = true,
+                StreamEffect::StartOver if cx.settings.clustered.is_some() => {
+                    cx.for_cluster.push(ShardEvent::StartOver(self.id));
+                }
+                StreamEffect::StartOver => {
+                    let id = self.id;
+                    cx.ready.push_call(move |shard, now, out| shard.start_over(id, now, out));
+                }
                 StreamEffect::StoreFailed(error) => failed = Some(error),
                 StreamEffect::Intervened { reason, subject } => {
                     cx.out.intervene(&self.account, reason, &subject)

@@ -47,8 +47,8 @@ pub fn remove_absent(store: &mut dyn Store, state: &ReplicatedState) -> StoreRes
 
 /// Has the replica of a mirror follow its leader's
 /// [`Withdrawal`](jetstream_stream::sourcing::Withdrawal).
-pub fn withdraw_mirror(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
-    entry.stream.withdraw(cx.now);
+pub fn withdraw_mirror(entry: &mut StreamEntry, is_stopped: bool, cx: &mut ShardContext<'_>) {
+    entry.stream.withdraw(is_stopped, cx.now);
     // A busy stream carries out its effects when it goes on.
     if let StoreState::Free(_) = entry.store_state() {
         entry.pump_stream(cx);

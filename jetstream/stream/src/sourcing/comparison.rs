@@ -2,7 +2,8 @@
 //!
 //! The rule: a position is an [epoch](jetstream_store::epochs) and a sequence. Each reply of an origin
 //! has the origin's epochs, and the copy compares them with the epochs that it has recorded. A source
-//! resumes after the last shared sequence. A mirror that is past that sequence cannot, and stops.
+//! resumes after the last shared sequence. A mirror that is past that sequence cannot, and stops, or
+//! [starts over](jetstream_api::stream::start_over) if its metadata says so.
 //! Where an epoch is unknown, the Go server's rule applies: the position counts as long as the
 //! origin has the same identity.
 //!
@@ -12,12 +13,17 @@
 use super::delivery::Delivery;
 use crate::Stream;
 use crate::epochs::OriginHistory;
+use crate::message::StreamEffect;
 use jetstream_api::error::{ApiError, ErrorKind};
 use jetstream_api::types::StreamSequence;
 use jetstream_store::epochs::{EpochId, Epochs, Rewind, SourceEpochs};
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::source_positions::SourcePosition;
 use jetstream_util::time::Timestamp;
+use std::time::Duration;
+
+/// How long a meta leader may take to replace a mirror. A later deletion is that of a client.
+const START_OVER_WAIT: Duration = Duration::from_secs(5);
 
 /// How many epochs a source keeps up to its position. If its origin returns to a state before
 /// those epochs, the source starts over.
@@ -187,6 +193,9 @@ impl Stream {
         let is_restored = origin.is_some_and(|it| it.restored_through == Some(shared));
         let error = |first| if is_restored { restored_to(shared) } else { other_messages(first) };
         self.set_divergence(number, conflict.map(error), now);
+        if conflict.is_some() {
+            self.start_over_if_allowed(now);
+        }
         had_conflict || conflict.is_some()
     }
 
@@ -210,6 +219,7 @@ impl Stream {
             Ok(Some(own))
                 if own.sequence() == sequence && own.timestamp() != delivery.timestamp =>
             {
+                self.start_over_if_allowed(now);
                 other_messages(delivery.stream_sequence)
             }
             Ok(_) => return,
@@ -222,6 +232,21 @@ impl Stream {
             link.failed(None);
         }
         self.retry(number, now);
+    }
+
+    /// Asks for a new mirror, if the configuration allows that. The caller must have proof that the
+    /// origin has other messages: a failed read is no reason to discard a copy.
+    fn start_over_if_allowed(&mut self, now: Timestamp) {
+        if self.config.starts_over() {
+            self.sourcing.start_over_requested = Some(now);
+            self.outbox.push(StreamEffect::StartOver);
+        }
+    }
+
+    /// Whether a deletion now is the one that [`StreamEffect::StartOver`] has asked for.
+    pub(crate) fn is_starting_over(&self, now: Timestamp) -> bool {
+        let requested = self.sourcing.start_over_requested;
+        requested.is_some_and(|at| now.saturating_since(at) < START_OVER_WAIT)
     }
 
     /// Sets why a mirror differs from its origin, and logs it if that is news.

@@ -61,6 +61,10 @@ pub(super) struct Sourcing {
     withdrawn_until: Option<Timestamp>,
     /// When the leader that has made it makes the next one.
     next_withdrawal: Option<Timestamp>,
+    /// The [`Withdrawal::is_stopped`] of the last withdrawal.
+    is_stopped: bool,
+    /// When the mirror has last asked to start over.
+    start_over_requested: Option<Timestamp>,
 }
 
 impl Sourcing {
@@ -74,6 +78,7 @@ impl Sourcing {
         self.links.iter_mut().for_each(|link| link.clock_stepped(step));
         step.shift(self.retired.iter_mut().filter_map(|it| it.due.as_mut()));
         step.shift(self.withdrawn_until.iter_mut().chain(&mut self.next_withdrawal));
+        step.shift(&mut self.start_over_requested);
     }
 
     /// Schedules the requests that links have left out during a write error.
@@ -204,6 +209,15 @@ impl Stream {
     /// Adapts the links to a changed configuration: sources come and go, and a mirror may become a
     /// stream of its own.
     pub(super) fn update_sourcing(&mut self, old: &StreamConfig, now: Timestamp) {
+        // A stopped mirror compares itself with its origin again, without its backoff.
+        if self.config.starts_over()
+            && !old.starts_over()
+            && let Some(link) = self.sourcing.link_mut(0).filter(|link| link.divergence.is_some())
+        {
+            link.reset_backoff();
+            self.retry(0, now);
+        }
+
         if self.config.mirror.is_some()
             || (old.mirror.is_none() && old.sources == self.config.sources)
         {

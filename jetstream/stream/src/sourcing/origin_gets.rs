@@ -7,6 +7,9 @@
 //! A mirror that is configured to copy a part of its origin answers only for the subjects of which
 //! it has every message: for the others it would deny that they have a value.
 //!
+//! A mirror with its origin's name, as in another domain, gets all its gets under that name. It keeps
+//! answering while it lags, and is silent while it differs from its origin.
+//!
 //! The shard also keeps a mirror from answering under an ambiguous name (`catalog/get_names.rs`).
 
 use super::link::Link;
@@ -36,6 +39,9 @@ pub struct Withdrawal {
     pub account: String,
     /// The mirror's name.
     pub stream: String,
+    /// The mirror differs from its origin, and does not merely lag. Version 0.3 does not say.
+    #[serde(default)]
+    pub is_stopped: bool,
 }
 
 impl Withdrawal {
@@ -87,9 +93,18 @@ impl Stream {
         Some((origin, complete_filters(&self.config)))
     }
 
-    /// Stops answering the origin's direct gets for a while.
-    pub fn withdraw(&mut self, now: Timestamp) {
-        if self.sourcing.withdrawn_until.replace(now.saturating_add(WITHDRAWN_FOR)).is_none() {
+    /// Whether this replica answers direct gets under its own name while it is current.
+    pub fn serves_own_name(&self) -> bool {
+        let is_stopped = self.sourcing.is_stopped && self.sourcing.withdrawn_until.is_some();
+        let stands_for_origin = origin_of(&self.config) == Some(&self.config.name);
+        self.config.allow_direct && !(is_stopped && stands_for_origin)
+    }
+
+    /// Stops answering the origin's direct gets for a while; see [`Withdrawal::is_stopped`].
+    pub fn withdraw(&mut self, is_stopped: bool, now: Timestamp) {
+        let was_stopped = std::mem::replace(&mut self.sourcing.is_stopped, is_stopped);
+        let earlier = self.sourcing.withdrawn_until.replace(now.saturating_add(WITHDRAWN_FOR));
+        if earlier.is_none() || was_stopped != is_stopped {
             self.outbox.push(StreamEffect::OriginGetsChanged);
         }
     }
@@ -98,18 +113,17 @@ impl Stream {
     pub(super) fn review_withdrawal(&mut self, now: Timestamp) {
         self.sourcing.next_withdrawal = self.sourcing.next_withdrawal.filter(|at| *at > now);
         let link = origin_of(&self.config).and_then(|_| self.sourcing.mirror());
-        let is_wrong = link.is_some_and(|it| {
-            it.divergence.is_some()
-                || it.refusal.is_some()
-                || (is_backfilling(it) && self.is_replicated())
-        });
+        let is_stopped = link.is_some_and(|it| it.divergence.is_some());
+        let lags = |it: &Link| it.refusal.is_some() || (is_backfilling(it) && self.is_replicated());
+        let is_wrong = is_stopped || link.is_some_and(lags);
 
         if is_wrong && self.sourcing.next_withdrawal.is_none() {
             self.sourcing.next_withdrawal = Some(now.saturating_add(RENEWED_AFTER));
-            self.withdraw(now);
+            self.withdraw(is_stopped, now);
             if self.is_replicated() {
                 let account = self.context.account.clone();
-                let withdrawal = Withdrawal { account, stream: self.config.name.clone() };
+                let withdrawal =
+                    Withdrawal { account, stream: self.config.name.clone(), is_stopped };
                 let json = serde_json::json!(withdrawal).to_string().into_bytes();
                 let subject = Withdrawal::SUBJECT.to_owned();
                 self.outbox.push(StreamEffect::SystemAdvisory { subject, json });

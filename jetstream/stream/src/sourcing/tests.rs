@@ -632,6 +632,30 @@ fn mirror_that_has_caught_up_says_so_once() {
     assert!(!deliver(&mut bench, on, "foo", 3, 3, &[]).contains(&StreamEffect::OriginGetsChanged));
 }
 
+/// A mirror with its origin's name, such as a bucket's copy in another domain, kept serving its old
+/// values under that name. This origin has no epochs, like that of a Go server.
+#[test]
+fn stopped_mirror_answers_under_its_own_name_only_if_that_is_not_its_origins_name() {
+    for (name, starts_over) in [("O", false), ("M", false), ("M", true)] {
+        let external = ExternalStream { api_prefix: "$JS.hub.API".into(), ..Default::default() };
+        let source = StreamSource { external: Some(external), ..origin("O") };
+        let mut config = StreamConfig { mirror_direct: true, allow_direct: true, ..mirror(source) };
+        config.name = name.to_owned();
+        config.metadata.insert("mirror_start_over", &starts_over.to_string());
+        let mut bench = Bench::new(config);
+        let requested = request(&mut bench);
+        let on = connect(&mut bench, &requested, 0);
+        receive(&mut bench, on, "foo", "$JS.ACK.O.C.1.1.1.1700000000000000000.0", b"", "old");
+        assert!(bench.stream.serves_own_name() && bench.stream.served_origin().is_some());
+
+        let other = "$JS.ACK.O.C.1.1.2.1800000000000000000.0";
+        let effects = receive(&mut bench, on, "foo", other, b"", "new");
+        assert!(bench.stream.served_origin().is_none());
+        assert_eq!(bench.stream.serves_own_name(), name != "O");
+        assert_eq!(effects.contains(&StreamEffect::StartOver), starts_over);
+    }
+}
+
 #[test]
 fn sourced_message_tells_where_it_is_from() {
     let mut bench = Bench::new(sourcing(vec![origin("O")]));

@@ -69,6 +69,7 @@ fn names(steps: &BTreeSet<String>) -> Vec<(String, bool)> {
         "jetstream/api/src/consumer/config/extensions.rs",
         "jetstream/api/src/guarantees.rs",
         "jetstream/api/src/rate_limit.rs",
+        "jetstream/api/src/stream/start_over.rs",
     ] {
         for constant in source_of(path).split("const ").skip(1) {
             let (definition, _) = constant.split_once(';').unwrap_or_default();

@@ -194,6 +194,7 @@ fn check_texts(config: &StreamConfig) -> Checked {
         return Err(invalid(format_args!("metadata {key} must be a positive number")));
     }
     crate::guarantees::Guarantees::problem(config)
+        .or_else(|| super::start_over::problem(config))
         .map_or(Ok(()), |text| Err(invalid(format_args!("{text}"))))
 }
 
