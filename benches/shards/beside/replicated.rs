@@ -4,10 +4,10 @@
 //! one.
 
 use super::{BURST, Fallible, INTERVAL, LARGE, Publisher, longest_stall, start};
-use crate::support::free_address;
 use nats_server::server::Server;
 use nats_services::jetstream::LongestStep;
 use nats_services::monitor::healthz::{HealthzOptions, healthz};
+use rig::reserved_address;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -127,7 +127,7 @@ fn scenarios(servers: &[Arc<Server>], messages: usize, idle: Duration) -> Fallib
 
 pub fn run(messages: usize, idle: Duration) -> Fallible<()> {
     let store = tempfile::tempdir()?;
-    let addresses = [free_address()?, free_address()?, free_address()?];
+    let addresses = [reserved_address(), reserved_address(), reserved_address()];
     let routes = addresses.map(|address| format!("nats://{address}"));
     let mut servers = Vec::new();
     for (number, address) in addresses.iter().enumerate() {
