@@ -378,10 +378,12 @@ fn imports_of_what_nobody_exports_are_given_up() {
 fn claims_that_have_ended_are_fetched_again_when_a_user_comes() {
     let realm = Realm::new();
     let mut a = Tenant::new("A");
-    a.claims.base.expires = now() + 2;
     a.claims.account.limits.connections = 10;
     let source = Source::start(&realm, &[&a]);
     let server = Server::start(&source.config(&realm));
+    // The first login fetches the claims. The server's start must not use up their time.
+    a.claims.base.expires = now() + 4;
+    source.set(&a.id(), &realm.token(&a));
     let wires = [(); 4].map(|()| a.user().accepted(&server));
     for mut wire in wires {
         wire.expect_error("Account Authentication Expired");
