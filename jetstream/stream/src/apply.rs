@@ -102,7 +102,7 @@ impl Stream {
 
         let size = self.stored_size(proposal);
         if is_single
-            && let Err(error) = self.check_quota(size, 0)
+            && let Err(error) = self.check_quota(size, 0, 0)
             && !self.is_within_allowance(proposal, 0)
         {
             self.warn(format!(

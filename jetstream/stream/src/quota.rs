@@ -2,7 +2,7 @@
 //!
 //! A stream that discards old messages never holds more than its `max_bytes`, so a write is charged
 //! for no more than the room that is left below `max_bytes`. Such streams can thus share out the
-//! whole quota.
+//! whole quota. A write that is larger than `max_bytes` is charged in full.
 //!
 //! Invariant: no write is exempt. An account that is above its limit stores nothing.
 
@@ -11,14 +11,18 @@ use jetstream_api::error::ApiError;
 use jetstream_store::limits::Limits;
 
 impl Stream {
-    /// Checks that the account has room for `bytes` more in this stream. `of_others` is the size of
-    /// the proposals of the account's other streams.
-    pub(super) fn check_quota(&self, bytes: u64, of_others: u64) -> Result<(), ApiError> {
+    /// Checks that the account has room for a message or batch of `size` bytes. `own` is the size of
+    /// this stream's proposals, and `of_others` that of the proposals of the account's other streams.
+    pub(super) fn check_quota(&self, size: u64, own: u64, of_others: u64) -> Result<(), ApiError> {
+        let bytes = size.saturating_add(own);
         let (storage, replicas) = (self.config.storage, self.config.num_replicas);
         let resources = &self.context.resources;
         let checked = resources.account_allows(storage, replicas, bytes.saturating_add(of_others));
         checked.or_else(|error| {
-            let Some(max) = self.displacing_limit() else { return Err(error) };
+            // A larger write would displace all old messages, and then itself.
+            let Some(max) = self.displacing_limit().filter(|max| size <= *max) else {
+                return Err(error);
+            };
             let room = max.saturating_sub(self.store.fast_state().bytes);
             let growth = self.outbox.unreported_usage();
             let growth = growth.saturating_add_unsigned(bytes.min(room).saturating_add(of_others));

@@ -138,6 +138,20 @@ fn streams_that_discard_old_messages_can_share_out_the_whole_quota() {
     }
 }
 
+/// Such a message was acknowledged, and then discarded together with all older messages.
+#[test]
+fn a_message_above_both_the_quota_and_max_bytes_displaces_nothing() {
+    const QUOTA: i64 = 100_000;
+    for replicas in [1, 3] {
+        let mut cluster = limited(&[("", limits(QUOTA * replicas, -1, -1))]);
+        cluster.add_stream(json!({ "name": "RING", "num_replicas": replicas, "max_bytes": QUOTA }));
+        for (bytes, code) in [(10, 0), (120_000, 10002)] {
+            assert_eq!(error_code(&cluster.send("RING", "", &"x".repeat(bytes))), code);
+        }
+        assert_eq!(cluster.api(0, "STREAM.INFO.RING", "")["state"]["messages"], 1);
+    }
+}
+
 #[test]
 #[ignore = "long"]
 fn a_stream_gets_no_room_that_another_stream_has_taken() {

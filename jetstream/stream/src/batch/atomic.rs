@@ -281,7 +281,7 @@ impl Stream {
 
         let (header, payload) = (message.header.len(), message.payload.len());
         let size = rules::stored_size(storage, message.subject.len(), header, payload);
-        if let Err(error) = self.check_quota(size, 0) {
+        if let Err(error) = self.check_quota(size, 0, 0) {
             self.warn(format!(
                 "JetStream account limits exceeded for '{}': {error}",
                 self.context.account
@@ -647,7 +647,7 @@ impl Stream {
     ) -> Result<Phase, ApiError> {
         // Check the account's limit once for the whole batch, so that the limit cannot cut it
         // short.
-        self.check_quota(staged.bytes(), 0)?;
+        self.check_quota(staged.bytes(), 0, 0)?;
         if let Some(last) = proposals.last_mut() {
             last.reply = reply.clone();
         }

@@ -484,9 +484,9 @@ impl Stream {
         let may_be_discarded = config.discard == DiscardPolicy::New
             && (config.discard_new_per_subject || self.is_nearly_full(leader, queued));
 
-        let bytes = queued.size() + leader.bytes_in_flight;
+        let (own, of_others) = (leader.bytes_in_flight, leader.charge.others());
         let lacks_room = self.context.resources.server_exhausted(config.storage)
-            || self.check_quota(bytes, leader.charge.others()).is_err();
+            || self.check_quota(queued.size(), own, of_others).is_err();
 
         let fields = PublishHeaders::parse(&queued.message.header);
         may_be_discarded
@@ -714,7 +714,7 @@ impl Stream {
             return Err(ErrorKind::InsufficientResources.into());
         }
         let size = self.stored_size(proposal);
-        if let Err(error) = self.check_quota(size + own, of_others)
+        if let Err(error) = self.check_quota(size, own, of_others)
             && !self.is_within_allowance(proposal, in_flight)
         {
             return Err(error);
