@@ -238,7 +238,7 @@ groups:
         labels: { severity: critical, owner: account }
         annotations:
           summary: "Auth callout does not answer: {{ $labels.account }}"
-          description: "Start the authorization service, or give it more capacity."
+          description: "Start the authorization service, and check its connection."
           runbook: docs/runbook.md#callout_unanswered
 
       - alert: NatsReloadFailed

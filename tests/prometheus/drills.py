@@ -696,7 +696,16 @@ def callout_unanswered(site, server):
     issuer = site.run("nats auth nkey gen account --output issuer.nk >/dev/null; nats auth nkey show issuer.nk").strip()
     server.edit("timeout: 60", f"timeout: 3, auth_callout {{ issuer: {issuer}, account: A, auth_users: [admin, a, b] }}")
     site.start()
-    for _ in range(3):
+
+    # A service may refuse logins by not answering.
+    with socket.create_connection(("127.0.0.1", server.client), timeout=20) as service:
+        service.sendall(b'CONNECT {"verbose":false,"user":"a","pass":"secret"}\r\nSUB $SYS.REQ.USER.AUTH 1\r\nPING\r\n')
+        assert any(line.startswith("PONG") for line in service.makefile())
+        for _ in range(4):
+            log_in(server, "guest", "secret")
+        assert not matching(server.problems("admin"), kind="callout_unanswered")
+
+    for _ in range(4):
         log_in(server, "guest", "secret")
     site.expect("callout_unanswered", account="A")
     site.follow("callout_unanswered")

@@ -137,7 +137,7 @@ kinds! {
         "Close leaked connections, or have the account's limit raised.";
     /// An authorization service does not answer, so logins fail.
     CalloutUnanswered = "callout_unanswered", Critical, Account, 0, "Auth callout does not answer",
-        "Start the authorization service, or give it more capacity.";
+        "Start the authorization service, and check its connection.";
     /// The last reload of the configuration has failed.
     ReloadFailed = "reload_failed", Warning, Operator, 0, "Reload has failed",
         "Correct the configuration, and reload it again.";

@@ -53,7 +53,7 @@ impl Failures {
             .add(failure, 1);
     }
 
-    /// Counts a login that the authorization service in `account` has not answered in time.
+    /// Counts a login that has timed out because no authorization service listens in `account`.
     pub fn count_unanswered_callout(&self, account: &str) {
         let mut counts = self.0.lock();
         counts.by_account.entry(account.to_owned()).or_default().add(Failure::CalloutUnanswered, 1);

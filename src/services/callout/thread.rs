@@ -61,6 +61,8 @@ struct Pending {
     account: Arc<Account>,
     user_key: String,
     deadline: Instant,
+    /// A subscriber has received the request. Services may refuse a login by not answering.
+    is_received: bool,
     /// The user's claims and target account, while that account is being fetched.
     placing: Option<(UserClaims, String)>,
 }
@@ -315,10 +317,10 @@ impl Thread {
             body: &body,
         };
         // If no service is listening, the request times out.
-        self.context.publisher.publish(&client, Cause::Request, &message);
+        let is_received = self.context.publisher.publish(&client, Cause::Request, &message);
 
         let deadline = Instant::now() + timeout;
-        let pending = Pending { ask, account, user_key, deadline, placing: None };
+        let pending = Pending { ask, account, user_key, deadline, is_received, placing: None };
         self.pending.insert(reply.into_bytes(), pending);
         self.expire_at(deadline);
         Ok(())
@@ -502,7 +504,7 @@ impl Thread {
 
         let server = self.context.server();
         for (_, pending) in self.pending.extract_if(|_, pending| pending.deadline <= now) {
-            if pending.placing.is_none() {
+            if !pending.is_received {
                 server.stats.failures.count_unanswered_callout(&pending.account.name);
             }
             log_debug!(

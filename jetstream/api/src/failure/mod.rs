@@ -77,7 +77,7 @@ failures! {
         "Sequences that the origin removed before they were copied";
     /// The JetStream API has replied with an error, or dropped a request at a queue limit.
     RequestRefused = RequestsRefused, SUSTAINED, "Refused JetStream requests";
-    /// An authorization service has not answered in time. Any answer is a success.
+    /// No authorization service has received the request of a login. Any answer is a success.
     CalloutUnanswered = CalloutUnanswered, SEVERAL,
         "Logins refused because the authorization service did not answer";
     /// The server has refused a client at its `max_connections`.
