@@ -57,6 +57,7 @@ impl Client {
             credentials.jwt.clear();
         }
         self.shared.set_rtt(self.accepted.elapsed());
+        self.has_connect = true;
         *self.login.options = credentials;
         self.update_details();
         let step = self.login.begin(&self.shared, LoginTrigger::FirstConnect);

@@ -19,6 +19,7 @@ pub(super) const SUBSCRIPTIONS_CLOSE_MS: u64 = 20;
 impl Client {
     pub(crate) fn connect(&mut self, io: &mut Io<'_>, json: &[u8]) {
         let first = !self.login.has_begun();
+        self.has_connect = true;
         let server = self.shared.server.clone();
         let settings = server.settings();
         self.shared.set_rtt(self.accepted.elapsed());

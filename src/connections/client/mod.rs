@@ -107,6 +107,8 @@ pub struct Client {
     last_inbound: u64,
     /// This read batch had a CONNECT, SUB or UNSUB.
     active: bool,
+    /// The client has sent a CONNECT, or the login of another protocol.
+    has_connect: bool,
     accepted: Instant,
     /// The last subject published to, with its matches: most publishers stay on one subject.
     memo: Option<Arc<CachedMatch>>,
@@ -184,6 +186,7 @@ impl Client {
             ping_due: 0,
             last_inbound: io.now,
             active: false,
+            has_connect: false,
             accepted: Instant::now(),
             memo: None,
             permissions: None,
@@ -1105,7 +1108,7 @@ impl Client {
         // Hand over staged output first, so that the final counters include it.
         io.hand_over_now();
         self.server.reactors.release(self.shared.reactor);
-        server.client_closed(&self.shared, reason, &subscriptions);
+        server.client_closed(&self.shared, reason, &subscriptions, self.has_connect);
         // Delivery caches may keep `ClientShared` alive for long, and permissions can be large.
         self.shared.forget_permissions();
     }

@@ -36,9 +36,10 @@ impl ServerCore {
         client: &Arc<ClientShared>,
         reason: ClosedState,
         subscriptions: &[Arc<Subscription>],
+        has_connect: bool,
     ) {
         self.clients.lock().remove(&client.cid);
-        self.stats.failures.count_closed(reason);
+        self.stats.failures.count_closed(reason, has_connect);
         let closed = ClosedClient::new(client, reason, subscriptions);
         self.closed.lock().push(closed);
     }
@@ -49,8 +50,9 @@ impl ServerCore {
         leafnode: &Arc<ClientShared>,
         reason: ClosedState,
         subscriptions: usize,
+        has_connect: bool,
     ) {
-        self.stats.failures.count_closed(reason);
+        self.stats.failures.count_closed(reason, has_connect);
         let mut closed = ClosedClient::new(leafnode, reason, &[]);
         closed.subscription_count = subscriptions;
         self.closed.lock().push(closed);

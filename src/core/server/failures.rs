@@ -71,9 +71,15 @@ impl Failures {
         self.0.lock().by_reason.entry(reason).or_default().add(Failure::ClientError, 1);
     }
 
-    /// Counts a closed connection, unless its reason is exempt.
-    pub(super) fn count_closed(&self, reason: ClosedState) {
-        if exemption_of(reason).is_none() {
+    /// Counts a closed connection, unless its reason is exempt. Without `has_connect`, a violation
+    /// is that of a port scanner or a health check, which speaks another protocol.
+    pub(super) fn count_closed(&self, reason: ClosedState, has_connect: bool) {
+        let is_probe = !has_connect
+            && matches!(
+                reason,
+                ClosedState::ProtocolViolation | ClosedState::AuthenticationViolation
+            );
+        if !is_probe && exemption_of(reason).is_none() {
             self.count_client_error(reason.text());
         }
     }
@@ -155,9 +161,22 @@ mod tests {
     #[test]
     fn every_closed_state_is_counted_or_exempt_with_a_reason() {
         for &state in ClosedState::ALL {
-            let problems = problems_after(|failures, _| failures.count_closed(state));
+            let problems = problems_after(|failures, _| failures.count_closed(state, true));
             let reason = exemption_of(state).filter(|reason| !reason.is_empty());
             assert_eq!(problems, usize::from(reason.is_none()), "{state:?}");
+        }
+    }
+
+    #[test]
+    fn a_violation_without_a_connect_is_not_counted() {
+        for (state, expected) in [
+            (ClosedState::ProtocolViolation, 0),
+            (ClosedState::AuthenticationViolation, 0),
+            // A CONNECT with a large JWT ends like this.
+            (ClosedState::MaxControlLineExceeded, 1),
+        ] {
+            let problems = problems_after(|failures, _| failures.count_closed(state, false));
+            assert_eq!(problems, expected, "{state:?}");
         }
     }
 

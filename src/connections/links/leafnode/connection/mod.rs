@@ -812,7 +812,11 @@ impl Leaf {
             io.set_close_reason(CloseReason { code: close_code(reason), reason: reason.text() });
         }
 
-        server.core().leafnode_closed(&self.shared, reason, subscriptions);
+        let has_connect = self.dialed.is_some()
+            || self.connect.is_some()
+            || self.login.has_begun()
+            || account.is_some();
+        server.core().leafnode_closed(&self.shared, reason, subscriptions, has_connect);
         if let Some(events) = server.core().events() {
             let global = server.core().global_account();
             events.disconnected(&self.shared, account.as_ref().unwrap_or(global), reason);
