@@ -403,7 +403,7 @@ async fn consumer_create_and_list(server: &Server) -> Outcome {
     let Err(gone) = stream.update_consumer(changed).await else {
         return Err("a consumer that is gone was updated".into());
     };
-    same!(gone.kind(), jetstream_stream::ConsumerUpdateErrorKind::DoesNotExist);
+    same!(gone.kind(), jetstream::stream::ConsumerUpdateErrorKind::DoesNotExist);
     let filters = vec!["CCRUD.*".to_owned(), "CCRUD.1".to_owned()];
     let overlapping = pull::Config { filter_subjects: filters, ..Default::default() };
     refused(stream.create_consumer(overlapping).await, 10138)?;
@@ -636,7 +636,7 @@ async fn priority_groups(server: &Server) -> Outcome {
     let (_, js) = connect(server).await?;
     let stream = filled(&js, "GROUPS", 10).await?;
     let config = pull::Config {
-        priority_policy: jetstream_consumer::PriorityPolicy::Overflow,
+        priority_policy: jetstream::consumer::PriorityPolicy::Overflow,
         priority_groups: vec!["g".into()],
         ..durable("o")
     };
@@ -652,7 +652,7 @@ async fn priority_groups(server: &Server) -> Outcome {
         same!(count, expected);
     }
     let config = pull::Config {
-        priority_policy: jetstream_consumer::PriorityPolicy::PinnedClient,
+        priority_policy: jetstream::consumer::PriorityPolicy::PinnedClient,
         priority_groups: vec!["g".into()],
         priority_timeout: STEP,
         ..durable("p")
