@@ -475,6 +475,11 @@ impl PullOwner {
             return StatusAction::Withhold;
         }
 
+        if interruption.is_some() && tag.is_none() && position.is_none() && self.has_replaced {
+            // The status for an uncommitted delivery has no tag, and can follow the owner's timeout.
+            return StatusAction::Withhold;
+        }
+
         let Some(at) = position else { return deliver };
         self.silent_since = now;
         if status.code == 100 {

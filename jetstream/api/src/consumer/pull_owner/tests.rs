@@ -460,6 +460,14 @@ fn the_status_of_a_request_that_the_owner_has_not_followed_reaches_the_client() 
     assert_eq!(bench.status(LEADERSHIP_CHANGE, of_former_connection), StatusAction::Withhold);
 }
 
+#[test]
+fn a_request_that_the_owner_has_ended_gets_no_second_status() {
+    let mut bench = Bench::new();
+    bench.pull(&json!({ "batch": 1, "expires": SECOND }));
+    assert_eq!(bench.run().1.len(), 1);
+    assert_eq!(bench.status(LEADERSHIP_CHANGE, b""), StatusAction::Withhold);
+}
+
 /// The stopping server took the resent request, and the client heard nothing more.
 #[test]
 fn a_go_server_that_shuts_down_gets_no_request_again() {
