@@ -3,7 +3,7 @@
 //!
 //! Everything here is an engine: it takes received input and the time, and returns effects. It has
 //! no sockets, threads or clocks, so whole clusters can run in one thread from one seed.
-//! `parser::link` parses and encodes the commands.
+//! `parser::link` parses and encodes the commands. Start with [`routes`].
 //!
 //! - [`routes`]: which servers make up the cluster, and the connections between them.
 //! - [`gateways`]: connections to other clusters.

@@ -1,4 +1,4 @@
-//! All access to files goes through [`Disk`]: the stores never use `std::fs`.
+//! All access to files goes through [`Disk`]: the stores never use `std::fs`. Start with that trait.
 //!
 //! [`RealDisk`] is the operating system's file system; `SimDisk` is a deterministic model of one
 //! that loses unsynced writes, tears them, flips bits, truncates, fills up, and fails or crashes at
