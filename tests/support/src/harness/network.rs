@@ -193,10 +193,16 @@ fn forward(from: TcpStream, mut to: TcpStream, direction: usize, delay: Duration
         });
         for (due, bytes) in in_flight {
             std::thread::sleep(due.saturating_duration_since(Instant::now()));
+            let mut has_peer_closed = false;
             let is_open = bytes.chunks(16 * 1024).all(|piece| {
                 let admitted = shared.admit(direction, piece.len());
-                to.write_all(&piece[..admitted]).is_ok() && admitted == piece.len()
+                has_peer_closed = to.write_all(&piece[..admitted]).is_err();
+                !has_peer_closed && admitted == piece.len()
             });
+            if has_peer_closed && !delay.is_zero() {
+                // The other direction closes both sockets after the peer's last bytes have arrived.
+                return;
+            }
             if !is_open {
                 break;
             }
