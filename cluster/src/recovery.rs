@@ -1,4 +1,5 @@
-//! What every start does first with its store directory, also that of a single server.
+//! The first step of every startup, including that of a single server: recovering the store
+//! directory.
 
 use crate::shard::{CONFLICTS_DIR, ORPHANS_DIR, remove_disk_reserve};
 use cluster_raft::storage::StoredLogs;
@@ -7,11 +8,11 @@ use jetstream_disk::{DAMAGED_JOURNAL_DIR, Replayed, sync_store_dir};
 use std::io;
 use std::path::Path;
 
-/// Replays the journal and makes the whole directory durable. Returns what to log. If the journal
-/// is damaged, it may have had entries and votes of any RAFT group, so all logs count as damaged.
+/// Replays the journal and makes the whole directory durable. Returns the lines to log. A corrupt
+/// journal may have held entries and votes of any RAFT group, so all logs then count as damaged.
 ///
 /// # Errors
-/// The directory cannot be read or written. The journal then stays for another try.
+/// The directory cannot be read or written. The journal is then kept for another attempt.
 pub fn recover_store(logs: &StoredLogs) -> io::Result<Vec<(Level, String)>> {
     // Recovery may need the space. An account whose link is broken fails when it is opened.
     for dir in logs.dirs().map_err(io::Error::other)?.into_iter().flatten() {
@@ -55,8 +56,8 @@ pub fn recover_store(logs: &StoredLogs) -> io::Result<Vec<(Level, String)>> {
     Ok(lines)
 }
 
-/// Moves a directory that earlier versions keep among the accounts, where a single Go server would
-/// take it for one.
+/// Moves a directory that earlier versions kept among the account directories, where a single Go
+/// server would mistake it for an account.
 fn move_beside_logs(logs: &StoredLogs, name: &str) -> io::Result<()> {
     let disk = &*logs.disk;
     let old = logs.store_dir.join(name);

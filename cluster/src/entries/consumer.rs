@@ -1,11 +1,11 @@
 //! The operations of a consumer's log.
 //!
-//! [`ConsumerOp::Dropped`] is written as a delivery with number and count 0. The Go server
-//! ignores that as one below the ack floor; an unknown code would stop it.
-//! [`ConsumerOp::Run`] is such a delivery of message 0, followed by its own fields.
-//! [`ConsumerOp::Exhausted`] is the delivery that the Go server writes for it, followed by a mark.
-//! Our other additions are written as the end of a pull request that cannot exist: its subject has
-//! spaces.
+//! [`ConsumerOp::Dropped`] is written as a delivery with number and count 0. The Go server ignores
+//! this delivery because it is below the ack floor, whereas an unknown code would stop the Go
+//! server. [`ConsumerOp::Run`] is such a delivery of message 0, followed by its own fields.
+//! [`ConsumerOp::Exhausted`] is the delivery that the Go server writes in this case, followed by a
+//! flag. Our other extensions are written as the end of a pull request that cannot exist, because
+//! its subject contains spaces.
 
 use crate::meta::Malformed;
 use bytes::{Buf, BufMut, Bytes};
@@ -22,10 +22,10 @@ const PULL_ADDED: u8 = 12;
 const PULL_REMOVED: u8 = 13;
 const RESET: u8 = 18;
 
-/// Our extension, behind the sequences of an acknowledgement, where the Go server does not look:
-/// the stream's leader may defer the removal of the message.
+/// A flag that allows the stream's leader to defer the removal of the message. This extension
+/// follows the sequences of an acknowledgement, where the Go server stops reading.
 const DEFERRABLE: u8 = 1;
-/// Our extension, behind the time of a delivery, where the Go server does not look.
+/// A flag that follows the time of a delivery, where the Go server stops reading. Our extension.
 const EXHAUSTED: u8 = 1;
 
 /// The "reply subject" of [`ConsumerOp::StreamEnd`], before the sequence.
@@ -102,7 +102,7 @@ pub fn encode_all(ops: &[ConsumerOp]) -> Vec<Bytes> {
     encode_marked(ops, false)
 }
 
-/// Does [`encode_all`], and marks the acknowledgements if their `removals_can_wait`.
+/// Like [`encode_all`], but marks the acknowledgements as deferrable if `removals_can_wait` is set.
 pub(crate) fn encode_marked(ops: &[ConsumerOp], removals_can_wait: bool) -> Vec<Bytes> {
     let mut buffer = Vec::with_capacity(ops.len() * 24);
     let encode = |op: &ConsumerOp| {

@@ -6,9 +6,9 @@
 //!     [ · uvarint max messages · uvarint max bytes · uvarint max per subject · u16 length, stored subject ]
 //! ```
 //!
-//! In a log, the place is the number of messages proposed before; in a catch-up it is the sequence
-//! itself. The part in brackets is ours, and a flag announces it; the Go server reads nothing after
-//! the flags. A long message is compressed as an S2 block.
+//! In a log, `place` is the number of messages that were proposed earlier; in a catch-up it is the
+//! message's sequence. The part in brackets is our extension, and a flag announces it; the Go
+//! server reads nothing after the flags. A long message is compressed as an S2 block.
 
 use crate::meta::Malformed;
 use bytes::{Buf, BufMut, Bytes};
@@ -23,13 +23,13 @@ pub(crate) const MESSAGE: u8 = 4;
 /// The operation code of a compressed message.
 pub(crate) const MESSAGE_COMPRESSED: u8 = 14;
 
-/// Messages of more bytes are compressed if that makes them shorter.
+/// Messages larger than this are compressed, if compression makes them shorter.
 const COMPRESS_ABOVE: usize = 8 << 10;
 const SAMPLE_BYTES: usize = 1 << 10;
-/// The longest message that is unpacked: payloads have at most 64 MiB.
+/// The maximum size of a decompressed message. Payloads have at most 64 MiB.
 const MAX_UNPACKED: usize = 80 << 20;
 const FROM_MIRROR: u64 = 1;
-/// Flags of our own, far from the Go server's: it ignores them.
+/// Our own flags. They use bits far above the Go server's flags, and the Go server ignores them.
 const VERDICT_STORE: u64 = 1 << 5;
 const VERDICT_NO_INTEREST: u64 = 1 << 6;
 const HAS_RULES: u64 = 1 << 12;
@@ -95,7 +95,8 @@ pub(crate) fn encode(message: &ReplicatedMessage, out: &mut Vec<u8>) -> Result<(
     Ok(())
 }
 
-/// Judges by a sample from the middle: large payloads are often compressed or encrypted already.
+/// Tests a sample from the middle of the payload, because large payloads are often already
+/// compressed or encrypted.
 fn is_compressible(payload: &[u8]) -> bool {
     let sample = payload.get(payload.len() / 2..).and_then(|rest| rest.get(..SAMPLE_BYTES));
     sample.is_none_or(|sample| s2::encode_block(sample).len() < SAMPLE_BYTES)

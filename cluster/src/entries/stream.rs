@@ -39,10 +39,10 @@ pub enum StreamOp {
     Marker(Marker),
     /// Committed entries before this one may be lost on all replicas.
     LossNotice,
-    /// Messages have passed `max_age` or their time to live. It is a field in the deletion of
-    /// sequence 0, which the Go server ignores: it goes by its own clock.
+    /// Messages have passed `max_age` or their time to live. Encoded as a field in the deletion of
+    /// sequence 0. The Go server ignores the field, and expires messages by its own clock.
     Expiry(Expired),
-    /// The epochs of the next messages. They too are a field in the deletion of sequence 0.
+    /// The epochs of the next messages. Also encoded as a field in the deletion of sequence 0.
     Epochs(Box<EpochRecord>),
     /// A range of sequences is skipped.
     Gap {
@@ -63,8 +63,8 @@ pub enum Marker {
     Limits {
         /// The new limits.
         limits: Limits,
-        /// The leader's first sequence. What has expired below it stays gone if `max_age` was
-        /// raised.
+        /// The leader's first sequence. Expired messages below this sequence stay removed even if
+        /// `max_age` was raised.
         first: u64,
     },
     /// Every replica computes the digest of a bounded part of its messages.
@@ -102,7 +102,7 @@ pub struct ClientRequest {
     pub stream: String,
     /// The subject of the request.
     pub subject: String,
-    /// Where the reply goes; empty for nowhere.
+    /// The reply subject; empty if no reply is expected.
     pub reply: String,
 }
 
@@ -111,14 +111,15 @@ pub struct ClientRequest {
 pub struct Purge {
     /// The request to answer.
     pub requested: ClientRequest,
-    /// The stream's last sequence when it was asked for.
+    /// The stream's last sequence when the purge was requested.
     pub last: u64,
     /// The purge options; `None` purges everything.
     pub request: Option<PurgeRequest>,
 }
 
 impl Purge {
-    /// The purge of what a replica holds below its leader's `first` sequence, if it holds any.
+    /// Returns a purge of the messages that a replica holds below its leader's `first` sequence, if
+    /// there are any.
     pub(crate) fn of_expired(first: u64, replica: &Stream) -> Option<Purge> {
         let last = first.saturating_sub(1).min(replica.last_sequence().get());
         (last >= replica.state().first_seq.get().max(1)).then(|| Purge { last, ..Purge::default() })
@@ -135,7 +136,7 @@ impl Purge {
     }
 }
 
-/// What of a stream is purged.
+/// The options that select the messages to purge.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PurgeRequest {

@@ -1,5 +1,6 @@
-//! The consumers of an inspected stream. An unreplicated one is in files. A replicated one has its
-//! configuration in the meta group's log and its state in its own; the Go server also keeps files.
+//! The consumers of an inspected stream. An unreplicated consumer is stored in files. A replicated
+//! consumer has its configuration in the meta group's log and its state in its own log; the Go
+//! server also keeps files for it.
 
 use super::{Failure, Findings, Inspector, Severity};
 use crate::entries::consumer;
@@ -24,8 +25,8 @@ pub(super) struct ConsumerSources<'a> {
 }
 
 impl ConsumerSources<'_> {
-    /// Reads the consumer; `None` if its configuration is lost. In doubt it is set back, so that it
-    /// repeats messages and skips none.
+    /// Reads the consumer, or returns `None` if its configuration is lost. If its state is
+    /// uncertain, the consumer is rewound, so that it repeats messages instead of skipping any.
     pub(super) fn read(&self, findings: &mut Findings) -> Option<ConsumerBackup> {
         let stored = self.stored_meta(findings);
         let in_files = stored.as_ref().map(|meta| self.files.consumer_state(self.name, meta));
@@ -67,7 +68,8 @@ impl ConsumerSources<'_> {
         Some(meta)
     }
 
-    /// The state according to the log; `None` if that has none, or has lost what the files know.
+    /// Returns the state according to the log. Returns `None` if the log has no state, or has lost
+    /// state that the files contain.
     fn replay(
         &self,
         assigned: &ConsumerAssignment,

@@ -1,4 +1,4 @@
-//! Checks the files that opening a stream or a log does not vouch for.
+//! Checks the files that are not validated when a stream or a log is opened.
 //!
 //! Invariant: each file is checked here, is checked when its asset is opened and audited, or is
 //! listed as unchecked. A new kind of file is thus listed until it gets a check.
@@ -73,7 +73,8 @@ impl Inspector {
     }
 }
 
-/// The files below `dir`, without the subdirectories that `is_left_out` selects. Follows no link.
+/// Returns the files below `dir`, without the subdirectories that `is_left_out` selects. Does not
+/// follow symbolic links.
 fn files_below(
     disk: &dyn Disk,
     dir: &Path,

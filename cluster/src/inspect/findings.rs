@@ -1,9 +1,9 @@
-//! What an inspection has to tell the operator.
+//! The findings that an inspection reports to the operator.
 
 use serde::Serialize;
 use std::fmt::{self, Display};
 
-/// The most runs of sequences in the text of a finding. Its JSON has all.
+/// The maximum number of sequence ranges in the text of a finding. The JSON form lists all ranges.
 const MAX_PRINTED_RUNS: usize = 20;
 
 /// How much a finding matters.
@@ -97,7 +97,7 @@ impl Display for Finding {
     }
 }
 
-/// Joins ascending sequences to runs.
+/// Merges ascending sequences into ranges.
 pub(super) fn runs(sequences: impl Iterator<Item = u64>) -> Vec<(u64, u64)> {
     let mut runs: Vec<(u64, u64)> = Vec::new();
     for sequence in sequences {

@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
-/// An account's name is a directory for each of its parts between slashes. Links could form a loop.
+/// The maximum depth of account directories. Each slash-separated part of an account's name is a
+/// directory, and symbolic links could form a loop.
 const MAX_ACCOUNT_DEPTH: usize = 8;
 
 /// A stream of a store directory.
@@ -72,7 +73,7 @@ impl Layout {
         }
 
         for (group, dir) in subdirectories(disk, &dir.join(LOGS_DIR), findings) {
-            // A group in memory has neither.
+            // The log of an in-memory group has neither `meta.inf` nor `msgs`.
             let lacks = |name| matches!(disk.try_exists(&dir.join(name)), Ok(false));
             if !(lacks("meta.inf") && lacks("msgs")) {
                 self.is_encrypted |= has_key(&dir);
@@ -94,7 +95,8 @@ impl Layout {
     }
 }
 
-/// The names and paths of the directories in `dir`, also of linked ones, but not of hidden ones.
+/// Returns the names and paths of the directories in `dir`, including symbolic links to directories
+/// and excluding hidden directories.
 fn subdirectories(disk: &dyn Disk, dir: &Path, findings: &mut Findings) -> Vec<(String, PathBuf)> {
     let entries = findings.ok(dir.display(), jetstream_disk::subdirectories(disk, dir));
     let mut found = Vec::new();
@@ -107,7 +109,7 @@ fn subdirectories(disk: &dyn Disk, dir: &Path, findings: &mut Findings) -> Vec<(
     found
 }
 
-/// The lengths of all files below `dir` together.
+/// Returns the total size of all files below `dir`.
 pub(super) fn bytes_below(disk: &dyn Disk, dir: &Path) -> io::Result<u64> {
     let mut bytes = 0_u64;
     let mut dirs = vec![dir.to_owned()];

@@ -1,8 +1,9 @@
 //! Looks into the store directory of a stopped server, clustered or not (docs/store.md).
 //!
-//! The server's own recovery runs on an [`OverlayDisk`]. The lowest layer has what the journal
-//! restores. Each stream and log gets a layer above it, which is dropped with it, so that memory
-//! does not grow with the directory. Damage ends no inspection: it becomes a [`Finding`].
+//! The server's own recovery runs on an [`OverlayDisk`]. The lowest layer holds the data that the
+//! journal restores. Each stream and log gets its own layer on top, which is dropped with the
+//! stream or log, so that memory use does not grow with the size of the directory. Corruption never
+//! aborts an inspection; it is reported as a [`Finding`].
 
 mod consumers;
 mod files;
@@ -37,7 +38,7 @@ pub const META_LOG: &str = crate::meta::NAME;
 /// The [`Finding::asset`] of the journal.
 pub const JOURNAL: &str = "journal";
 
-/// Why one stream, consumer or log cannot be read. It is only ever shown.
+/// The reason why a stream, consumer or log cannot be read. Used only for display.
 pub type Failure = Box<dyn std::error::Error>;
 
 /// Which entries of the RAFT logs count.
@@ -49,7 +50,7 @@ pub enum Entries {
     Committed,
 }
 
-/// A store directory as a start would find it.
+/// A store directory as a server would find it at startup.
 ///
 /// Invariant: nothing is written to the disk that it was opened on.
 pub struct Inspector {
@@ -107,7 +108,8 @@ impl Inspector {
     }
 
     /// Reports the selected streams of the cluster that are not in this directory. Not every
-    /// directory says whose it is, so with an empty `server_name` none of them counts as lost.
+    /// directory records its server's name, so if `server_name` is empty, none of the absent
+    /// streams counts as lost.
     pub fn report_absent(
         &self,
         server_name: &str,
@@ -192,7 +194,7 @@ impl Inspector {
         let mut audit = LogReader::audit(options)?;
         let mut last = 0;
         while let Some(mut block) = audit.next_block()? {
-            // No crash tears an entry that was synced.
+            // A crash cannot tear an entry that was synced.
             last = last.max(block.last);
             if last < synced.0 {
                 block.damaged_bytes += std::mem::take(&mut block.doubtful_bytes);
@@ -202,7 +204,8 @@ impl Inspector {
         Ok(())
     }
 
-    /// Ends the inspection, and reports the files of which the medium has lost parts.
+    /// Ends the inspection, and reports the files that the storage device could not read
+    /// completely.
     pub fn finish(self, findings: &mut Findings) {
         for path in self.disk.take_unreadable() {
             findings.damage(path.display(), "the disk cannot read parts of it");
@@ -259,8 +262,8 @@ impl Inspector {
         Ok(())
     }
 
-    /// Reports an operation that is not known to be committed, and returns whether it counts. A
-    /// removal does not while the asset's log is there, because that log would be ignored.
+    /// Reports an operation that is not known to be committed, and returns whether to apply it. A
+    /// removal is not applied while the asset's log exists, because the log would then be ignored.
     fn admits(&self, op: &Op, findings: &mut Findings) -> bool {
         let (asset, group) = match op {
             Op::AssignStream(it) | Op::UpdateStream(it) | Op::RemoveStream(it) => {

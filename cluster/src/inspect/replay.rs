@@ -1,5 +1,5 @@
 //! Applies a stream's log to its store, without peers. The stream's engine decides what each entry
-//! does, as in a running replica; this driver does at once what a shard leaves to jobs.
+//! does, as in a running replica. Work that a shard would run as jobs is done immediately.
 
 use super::Failure;
 use crate::entries::stream::{Marker, Purge, StreamOp};
@@ -11,7 +11,8 @@ use jetstream_store::deletes::ReplicatedState;
 use jetstream_stream::{NotApplied, PurgedStore, QueueLimits, Stream};
 use jetstream_util::time::Timestamp;
 
-/// An entry waits at most for a gap, a truncation, other limits and the parts of its batch.
+/// The maximum number of attempts to apply an entry. An entry can wait only for a gap, a
+/// truncation, a change of limits and the parts of its batch.
 const MAX_ATTEMPTS: usize = 16;
 
 /// What a replay has found.
@@ -79,7 +80,8 @@ impl Replay<'_> {
         self.settle()
     }
 
-    /// Goes on after `last`, where a running replica would fetch messages from its leader.
+    /// Continues after `last`. A running replica would fetch the missing messages from its leader
+    /// instead.
     fn skip_missing(&mut self, last: StreamSequence) -> Result<(), Failure> {
         let first = self.stream.last_sequence().next();
         if first > last {
@@ -195,7 +197,8 @@ impl Replay<'_> {
         self.stream.purge_applied(request, purged, self.now).map(drop).map_err(NotApplied::Failed)
     }
 
-    /// Does the work that the stream has put off. Its effects are for clients and consumers.
+    /// Does the work that the stream has deferred. The resulting effects concern only clients and
+    /// consumers.
     fn settle(&mut self) -> Result<(), Failure> {
         self.stream.end_applying(self.now);
         loop {

@@ -24,7 +24,7 @@ pub type Progress<'a> = &'a dyn Fn(u64, u64);
 
 /// A recovered stream. Reading may find more damage, so [`InspectedStream::close`] reports losses.
 ///
-/// Invariant: it ends no earlier than its files do, whatever its log says.
+/// Invariant: the stream ends no earlier than its files do, whatever its log contains.
 pub struct InspectedStream<'a> {
     inspector: &'a Inspector,
     place: &'a StreamPlace,
@@ -37,7 +37,7 @@ pub struct InspectedStream<'a> {
     last_in_files: StreamSequence,
     lost: SequenceSet,
     lost_bytes: u64,
-    /// The sequences that the log has restored if they were lost: the first and the last.
+    /// The first and last sequence of the range in which the log has restored any lost messages.
     logged: Option<(u64, u64)>,
 }
 
@@ -93,7 +93,8 @@ impl<'a> InspectedStream<'a> {
         self.place
     }
 
-    /// The stream's configuration. That of its store has no limits by time.
+    /// Returns the stream's configuration. The configuration of its store differs: it has no
+    /// time-based limits.
     pub fn config(&self) -> &StreamConfig {
         self.assigned.map_or(&self.stored.config, |it| &it.assignment.stream.config)
     }
@@ -143,7 +144,7 @@ impl<'a> InspectedStream<'a> {
         dirs.map(|dir| bytes_below(&*self.inspector.disk, dir)).sum()
     }
 
-    /// Reads the consumers, but for those that mirrors and sources create again by themselves.
+    /// Reads the consumers, except those that mirrors and sources recreate automatically.
     pub fn consumers(&self, findings: &mut Findings) -> Vec<ConsumerBackup> {
         let stored = findings.ok(self.place, self.files.consumer_names());
         let mut names: BTreeSet<&String> = stored.iter().flatten().collect();
@@ -162,7 +163,8 @@ impl<'a> InspectedStream<'a> {
         read.filter(|consumer| !consumer.config.direct).collect()
     }
 
-    /// Whether an unreplicated consumer is at a message that only the stream's log has.
+    /// Returns whether an unreplicated consumer is positioned at a message that exists only in the
+    /// stream's log.
     pub fn is_ahead_of_files(&self, consumer: &ConsumerBackup) -> bool {
         let only_in_log = self.last_in_files.next()..=self.stream.last_sequence();
         self.log(None).is_some()
@@ -214,7 +216,7 @@ impl<'a> InspectedStream<'a> {
         }
         scrub.advance(store, StreamSequence::MAX)?;
 
-        // Limits remove the oldest blocks without a trace.
+        // Limits remove the oldest blocks without leaving a record.
         let stored_first = store.fast_state().first_seq.get();
         let config = self.config();
         let has_limit = config.max_age > 0 || config.max_bytes > 0 || config.max_msgs > 0;
@@ -284,7 +286,7 @@ impl<'a> InspectedStream<'a> {
     }
 }
 
-/// How far a store has read its blocks, which turns damaged messages into lost ones.
+/// The progress of a store in reading its blocks. Reading marks corrupt messages as lost.
 #[derive(Default)]
 struct Scrub {
     next: StreamSequence,
@@ -303,7 +305,8 @@ impl Scrub {
     }
 }
 
-/// The configuration to open the store with: its own, else the assigned one, else a default.
+/// Returns the configuration to open the store with: the stored configuration, otherwise the
+/// assigned configuration, otherwise a default.
 fn stored_meta(
     inspector: &Inspector,
     place: &StreamPlace,

@@ -1,4 +1,4 @@
-//! Assignments: which stream or consumer there is, how it is configured, and where.
+//! Assignments: the streams and consumers that exist, their configurations, and their servers.
 
 use super::Malformed;
 use super::group::Group;
@@ -15,12 +15,12 @@ use jetstream_util::time::{DateTime, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Who asked for an asset.
+/// The client that requested an asset.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Requester {
     /// The account of the connection.
     pub account: String,
-    /// The account whose API was used, where that is another one.
+    /// The account whose API was used, if it differs from `account`.
     pub service: String,
     /// The cluster of the connection's server.
     pub cluster: String,
@@ -85,7 +85,7 @@ impl Requester {
 pub(super) enum Detail {
     /// The whole assignment.
     Proposal,
-    /// Without what is only needed to answer the request.
+    /// Omits the fields that are only needed to answer the request.
     Snapshot,
 }
 
@@ -96,7 +96,7 @@ pub struct Proposed<T> {
     pub config: T,
     /// The JSON as proposed, kept so that fields of newer servers survive.
     json: Arc<[u8]>,
-    /// Why the asset cannot run here.
+    /// The reason why the asset cannot run on this server.
     unsupported: Option<Box<str>>,
 }
 
@@ -106,7 +106,7 @@ const NULL: &[u8] = b"null";
 pub trait Config: serde::Serialize + serde::de::DeserializeOwned + Default {
     /// The fields of the configuration's JSON.
     const SHAPE: &'static Shape;
-    /// Free keys and values.
+    /// Returns the user-defined keys and values.
     fn metadata(&self) -> &Metadata;
     /// Normalizes a decoded configuration.
     fn settle(&mut self) {}
@@ -171,7 +171,8 @@ impl<T: Config> Proposed<T> {
         Proposed { config, json: json.into(), unsupported: unsupported.map(Into::into) }
     }
 
-    /// The configuration without its invalid fields. It keeps its name, by which it can be deleted.
+    /// Returns the configuration without its invalid fields. The name is kept, so that the asset
+    /// can be deleted.
     fn readable_fields(json: &[u8]) -> T {
         let read = |json: &[u8]| decode::<T>(json, T::SHAPE, false);
         let fields = Fields::of(json).into_iter().flat_map(Fields::into_objects);
@@ -185,7 +186,7 @@ impl<T: Config> Proposed<T> {
         self.json.len()
     }
 
-    /// Why the asset cannot run here, if that is so.
+    /// Returns the reason why the asset cannot run on this server, if any.
     pub fn unsupported(&self) -> Option<&str> {
         self.unsupported.as_deref()
     }
@@ -206,9 +207,9 @@ pub struct StreamAssignment {
     pub sync: String,
     /// The subject of the request.
     pub subject: String,
-    /// Where the reply goes. Empty when it was answered.
+    /// The reply subject. Empty once the request has been answered.
     pub reply: String,
-    /// The state that it is restored with, as the archive has it.
+    /// The state with which the stream is restored, as recorded in the archive.
     pub restore_state: Option<Arc<[u8]>>,
     pub(crate) unknown: Unknown,
 }
@@ -230,9 +231,9 @@ pub struct ConsumerAssignment {
     pub group: Group,
     /// The subject of the request.
     pub subject: String,
-    /// Where the reply goes. Empty when it was answered.
+    /// The reply subject. Empty once the request has been answered.
     pub reply: String,
-    /// The JSON of the state that it begins with; see [`ConsumerAssignment::initial_state`].
+    /// The JSON of the consumer's initial state; see [`ConsumerAssignment::initial_state`].
     pub state: Option<Arc<[u8]>>,
     pub(crate) unknown: Unknown,
 }
@@ -273,15 +274,15 @@ impl StreamAssignment {
     }
 
     /// Gives the stream a new identity, because it starts again without its messages. Stored files
-    /// and sources tell one history of a name from another by the creation time.
+    /// and sources use the creation time to distinguish streams of the same name.
     pub(crate) fn start_over(&mut self, now: Timestamp) {
         // An earlier meta leader's clock may have been ahead.
         let earliest = self.created.to_timestamp().saturating_add(Duration::from_nanos(1));
         self.created = now.max(earliest).to_date_time();
     }
 
-    /// Whether this is the stream of `earlier` after [`StreamAssignment::start_over`]. One that was
-    /// deleted and created again has another subject for catch-ups.
+    /// Returns whether this is the stream of `earlier` after [`StreamAssignment::start_over`]. A
+    /// stream that was deleted and recreated has a different catch-up subject.
     pub(crate) fn has_started_over_since(&self, earlier: &StreamAssignment) -> bool {
         self.created.to_timestamp() > earlier.created.to_timestamp()
             && self.sync == earlier.sync
@@ -344,7 +345,7 @@ impl StreamAssignment {
 }
 
 impl ConsumerAssignment {
-    /// A consumer of that stream that is to be on these servers.
+    /// Creates the assignment of a consumer of `stream`.
     pub fn new(
         client: Requester,
         created: DateTime,

@@ -1,7 +1,7 @@
 //! The replicated state of the meta group: every stream and consumer there is.
 //!
 //! Each change is returned as a [`Change`], which the layer above applies to this server's assets.
-//! During log replay after a start none are returned, since most are obsolete; [`recovered`]
+//! During log replay at startup no changes are returned, since most are obsolete; [`recovered`]
 //! returns the net result.
 //!
 //! [`recovered`]: Assignments::recovered
@@ -28,7 +28,7 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// Why the stream cannot run on this server version, if it cannot.
+    /// Returns the reason why the stream cannot run on this server version, if any.
     pub fn offline_reason(&self) -> Option<String> {
         if let Some(reason) = self.assignment.stream.unsupported() {
             return Some(reason.to_owned());
@@ -38,13 +38,14 @@ impl Stream {
         Some(format!("stopped - unsupported consumer {:?}", consumer.name))
     }
 
-    /// Why a consumer of this stream cannot run on this server version, if it cannot.
+    /// Returns the reason why a consumer of this stream cannot run on this server version, if any.
     pub fn consumer_offline_reason(&self, consumer: &ConsumerAssignment) -> Option<String> {
         let reason = consumer.consumer.unsupported().or(self.assignment.stream.unsupported());
         reason.map(str::to_owned)
     }
 
-    /// The changes that start the stream and its consumers on a server, and answer nobody.
+    /// Returns the changes that start the stream and its consumers on a server, without replying to
+    /// any client.
     pub fn as_changes(&self) -> Vec<Change> {
         let mut stream = (*self.assignment).clone();
         settle_stream(&mut stream);
@@ -87,7 +88,7 @@ impl Change {
     }
 }
 
-/// All assignments. A copy shares them, and costs little.
+/// All assignments. Cloning is cheap, because clones share the data.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Assignments {
     accounts: BTreeMap<String, Arc<Streams>>,
@@ -106,9 +107,9 @@ impl Assignments {
         self.recovering.is_some()
     }
 
-    /// Ends the recovery and returns what exists. Removals come first, in case this server still
-    /// has those streams. Only requests for assets created since this server's start are
-    /// still answered.
+    /// Ends the recovery and returns the existing assignments as changes. Removals come first, in
+    /// case this server still has those streams. Requests are still answered only for assets that
+    /// were created after this server started.
     pub fn recovered(&mut self, is_before_start: impl Fn(Timestamp) -> bool) -> Vec<Change> {
         let Some(removed) = self.recovering.take() else { return Vec::new() };
         let mut changes: Vec<Change> =
@@ -175,8 +176,8 @@ impl Assignments {
         self.accounts.values().filter_map(move |streams| streams.get(name))
     }
 
-    /// What is assigned to each server. Consumers are many, and are counted only if
-    /// `with_consumers` is set.
+    /// Returns the load that is assigned to each server. Consumers are numerous, so they are
+    /// counted only if `with_consumers` is set.
     pub fn loads(&self, with_consumers: bool) -> Loads {
         let mut loads = Loads::new();
         for stream in self.all().filter(|s| s.assignment.stream.unsupported().is_none()) {
@@ -230,7 +231,7 @@ impl Assignments {
         if self.is_recovering() { Vec::new() } else { changes }
     }
 
-    /// Repeats a change that other assignments have returned.
+    /// Applies a change that another `Assignments` value has returned.
     pub fn follow(&mut self, change: &Change) {
         let same = &mut Vec::new();
         match change {
@@ -278,7 +279,7 @@ impl Assignments {
                 changes.extend(consumers.map(|gone| Change::NoConsumer(gone, String::new())));
                 stream.assignment
             }
-            // This server may have it on its disk all the same.
+            // This server may still have the stream on its disk.
             None => removal,
         };
 
@@ -320,7 +321,7 @@ impl Assignments {
         }))
     }
 
-    /// Takes over a leader's snapshot, or the own one after a start.
+    /// Installs a leader's snapshot, or this server's own snapshot at startup.
     ///
     /// # Errors
     /// The snapshot cannot be decoded. The assignments are then unchanged.

@@ -1,8 +1,9 @@
 //! Plans the moves that even out the replicas of streams over the servers of each cluster
 //! (docs/scaling.md).
 //!
-//! Invariant: a move takes one replica to a server of the same cluster that has at least two fewer.
-//! So each lessens the spread, and a plan that was carried out leaves nothing to plan.
+//! Invariant: a move takes one replica to a server of the same cluster that has at least two fewer
+//! replicas. Every move therefore reduces the imbalance, and no further move is planned after a
+//! plan has been carried out.
 
 use super::assignments::{Assignments, Stream};
 use super::placement::{Choice, Wanted};
@@ -11,10 +12,10 @@ use jetstream_api::config::StorageType;
 use std::collections::BTreeMap;
 use xxhash_rust::xxh64::xxh64;
 
-/// Balancing leaves one part in this many of a server's capacity free, for its streams to grow.
+/// Balancing leaves `1 / HEADROOM_PARTS` of a server's capacity free, so that its streams can grow.
 const HEADROOM_PARTS: u64 = 10;
 
-/// The bytes that streams hold, by the names of their groups. A stream without an entry stays.
+/// The sizes of streams in bytes, by group name. A stream without an entry is not moved.
 pub(crate) type Sizes = BTreeMap<String, u64>;
 
 /// One move of a plan.
@@ -22,11 +23,11 @@ pub(crate) struct Move<'a> {
     pub stream: &'a Stream,
     pub from: PeerId,
     pub to: PeerId,
-    /// What the stream holds.
+    /// The size of the stream.
     pub bytes: u64,
 }
 
-/// What replicas need of the server that they move to.
+/// The resources that replicas need on the server that they move to.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Demand {
     memory_bytes: u64,
@@ -107,7 +108,7 @@ pub(crate) fn plan<'a>(
         if moves.len() == before {
             return moves;
         }
-        // A stream that has moved may now suit a pair of servers that had passed it over.
+        // After a move, a stream may suit a pair of servers for which it was skipped earlier.
         layout.passed.clear();
     }
 }
@@ -116,14 +117,16 @@ pub(crate) fn plan<'a>(
 struct Layout<'a> {
     servers: BTreeMap<PeerId, Server>,
     movable: Vec<Movable<'a>>,
-    /// How many of `movable` the search has passed, for each source and destination.
+    /// The number of entries of `movable` that the search has skipped, for each source and
+    /// destination.
     passed: BTreeMap<(PeerId, PeerId), usize>,
 }
 
 #[derive(Default)]
 struct Server {
     replicas: usize,
-    /// The replicas that are to come. Those that leave free nothing: they may leave last.
+    /// The demand of the incoming replicas. Outgoing replicas free nothing, because they may be the
+    /// last to move.
     incoming: Demand,
 }
 
@@ -156,13 +159,14 @@ impl<'a> Layout<'a> {
             }
         }
 
-        // The same order for every request, but one in which a new server gets its share of each
-        // account, and of large and small streams.
+        // The order is the same for every request, but pseudo-random, so that a new server gets its
+        // share of each account, and of large and small streams.
         movable.sort_by_cached_key(|it| xxh64(it.stream.assignment.group.name.as_bytes(), 0));
         Layout { servers, movable, passed: BTreeMap::new() }
     }
 
-    /// Moves a replica from the fullest server that can give one to the emptiest that can take it.
+    /// Moves a replica from the most loaded server that can give one up to the least loaded server
+    /// that can take it.
     fn make_move(&mut self, choice: &Choice<'_>) -> Option<Move<'a>> {
         let mut ranked: Vec<(usize, PeerId)> =
             self.servers.iter().map(|(peer, server)| (server.replicas, *peer)).collect();

@@ -1,6 +1,6 @@
-//! What a Go server of version 2.15.3 asks of the meta leader on
-//! `$SYS.JSC.CONSUMER.ASSIGNMENT.CREATE`, for each consumer of a backup that it has restored, and
-//! on `…DELETE`, for an inactive consumer. Earlier versions, and this server, forward proposals
+//! The requests that a Go server of version 2.15.3 sends to the meta leader:
+//! `$SYS.JSC.CONSUMER.ASSIGNMENT.CREATE` for each consumer of a backup that it has restored, and
+//! `…DELETE` for an inactive consumer. Earlier versions, and this server, forward proposals
 //! instead.
 
 use super::Malformed;
@@ -12,7 +12,8 @@ use super::op::decompress;
 use jetstream_api::config::ConsumerConfig;
 use jetstream_util::time::DateTime;
 
-/// The first byte of a payload whose JSON follows as it is, or as an S2 stream.
+/// The first byte of a payload. It says whether the JSON that follows is uncompressed or an S2
+/// stream.
 const PLAIN: u8 = 0;
 const COMPRESSED: u8 = 1;
 
@@ -21,7 +22,7 @@ const COMPRESSED: u8 = 1;
 pub(crate) struct ConsumerRequest {
     /// The consumer.
     pub asset: Asset,
-    /// The consumer's creation time, which tells it from a later one of the same name.
+    /// The consumer's creation time, which distinguishes it from a later consumer of the same name.
     pub created: DateTime,
     config: Option<Box<[u8]>>,
     state: Option<Box<[u8]>>,

@@ -10,21 +10,21 @@ use super::json::{Fields, Object};
 use cluster_raft::types::PeerId;
 use std::time::Duration;
 
-/// A server that was heard of so recently can be added without risk.
+/// A server that was heard from within this time can safely be added.
 const HEARD: Duration = Duration::from_secs(3);
 
-/// What a group's leader asks of the meta group's leader.
+/// A request from a group's leader to the meta leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reconcile {
     /// The desired state that the leader has seen; empty if there was none.
     pub id: String,
     /// The term of the group's leader.
     pub term: u64,
-    /// The servers that stay, where some are to go.
+    /// The servers that remain after a scale-down.
     pub scale_down_peers: Option<Vec<PeerId>>,
     /// The servers that should run the asset now.
     pub meta_peers: Option<Vec<PeerId>>,
-    /// The members that are online. Only a Go meta leader reads them: it waits for a majority.
+    /// The members that are online. Only a Go meta leader reads this field, to wait for a majority.
     pub members: Option<Vec<PeerId>>,
     /// Whether `meta_peers` are the members of the group.
     pub matches: bool,
@@ -37,7 +37,7 @@ pub struct Asset {
     pub account: String,
     /// The stream.
     pub stream: String,
-    /// The consumer, if it is about one.
+    /// The consumer's name, if the asset is a consumer.
     pub consumer: Option<String>,
 }
 
@@ -112,9 +112,9 @@ fn is_same_set(a: &[PeerId], b: &[PeerId]) -> bool {
     sorted(a) == sorted(b)
 }
 
-/// The meta leader's reply: what the group's assignment becomes, or `None` if nothing changes.
-/// `replicas` is what the configuration says, `settled` that no consumer has to follow the stream
-/// any more, and `new_id` makes an id for the new desired state.
+/// Computes the meta leader's reply: the group's new assignment, or `None` if nothing changes.
+/// `replicas` is the configured number of replicas. `settled` is true if no consumer still has to
+/// follow the stream. `new_id` generates an id for the new desired state.
 pub fn reconcile(
     group: &Group,
     replicas: usize,
@@ -212,9 +212,10 @@ pub struct Member {
     pub peer: PeerId,
     /// Whether its server is online.
     pub online: bool,
-    /// Entries of the log that it lacks.
+    /// The number of log entries that the member lacks.
     pub lag: u64,
-    /// Whether its server has the stream's messages, also those that are in no log any more.
+    /// Whether the member's server has the stream's messages, including those that are no longer in
+    /// any log.
     pub has_messages: bool,
 }
 
@@ -234,7 +235,7 @@ pub struct View<'a> {
     pub successors: &'a [PeerId],
     /// A change of members is not committed yet.
     pub is_changing: bool,
-    /// That change adds the last member, and the leader can take it back.
+    /// The uncommitted change adds the last member, and the leader can revert it.
     pub is_adding: bool,
     /// The log has a snapshot.
     pub has_snapshot: bool,
@@ -244,7 +245,7 @@ pub struct View<'a> {
     pub cannot_read: &'a dyn Fn(PeerId) -> bool,
     /// The members of the meta group.
     pub servers: &'a [PeerId],
-    /// How long ago a server was heard of.
+    /// Returns the time since a server was last heard from.
     pub silence: &'a dyn Fn(PeerId) -> Option<Duration>,
     /// What the group belongs to.
     pub kind: Kind<'a>,
@@ -263,11 +264,11 @@ pub enum Kind<'a> {
 pub enum MigrationAction {
     /// The group is as it should be.
     Done,
-    /// Something has to happen first: the type and text of `desired.status`.
+    /// Wait for a condition. The fields are the type and text of `desired.status`.
     Wait(&'static str, String),
     /// Take a snapshot of the state.
     Snapshot,
-    /// Read the leader's copy of the stream, which is the only one or is about to be.
+    /// Read and verify the leader's copy of the stream, which is or will soon be the only copy.
     Verify,
     /// Propose this server as a member.
     Add(PeerId),
@@ -312,7 +313,8 @@ impl View<'_> {
         current > peers.len() / 2
     }
 
-    /// Whether a member answers. Unlike [`Member::online`], this includes one in lame duck mode.
+    /// Returns whether a member responds. Unlike [`Member::online`], this includes a member in lame
+    /// duck mode.
     fn is_heard(&self, peer: PeerId) -> bool {
         peer == self.own || (self.silence)(peer).is_some_and(|ago| ago < HEARD)
     }
@@ -382,7 +384,8 @@ pub fn next(view: &View<'_>) -> MigrationAction {
     }
 
     if desired.scale_down {
-        // A leader that finds damage hands over, so a sound one makes the choice.
+        // A leader that finds corruption transfers leadership, so a leader with an intact copy
+        // chooses the peer that stays.
         if view.replicas == 1 && desired.peers.contains(&view.own) && view.needs_verification() {
             return MigrationAction::Verify;
         }
@@ -422,15 +425,16 @@ pub fn next(view: &View<'_>) -> MigrationAction {
     if matches && !unwanted.is_empty() {
         return leave_behind(view, desired, &unwanted);
     }
-    // A peer that is no member any more stays assigned until its consumers have left it.
+    // A peer that is no longer a member stays assigned until its consumers have left it.
     if view.group.peers.iter().any(|peer| !members.contains(peer) && view.has_consumer_on(*peer)) {
         return MigrationAction::Ask(view.ask_for(view.group.peers.clone(), desired));
     }
     MigrationAction::Ask(Reconcile { matches, ..view.ask_for(members, desired) })
 }
 
-/// The next step where a server of version 2.14 takes part, which knows no desired state. The
-/// members follow the assignment; if that lists more peers than replicas, the last ones stay.
+/// Returns the next step for a group that involves a server of version 2.14, which does not support
+/// desired states. The members follow the assignment. If the assignment lists more peers than
+/// replicas, the last peers stay.
 pub fn next_without_desired_state(view: &View<'_>) -> MigrationAction {
     let peers = &view.group.peers;
     let members = view.member_peers();
@@ -479,9 +483,10 @@ pub fn next_without_desired_state(view: &View<'_>) -> MigrationAction {
     drop_one(view, &leaving, target).unwrap_or_else(|| MigrationAction::Finish(target.to_vec()))
 }
 
-/// The member that was added last, if it is silent, and the others are a quorum only without it.
-/// The leader must remove it before it steps down for lack of a quorum: nobody could be elected
-/// then. A peer that is still wanted stays assigned, and [`add_one`] adds it when it answers again.
+/// Returns the member that was added last, if it is silent and the other members form a quorum only
+/// without it. The leader must remove this member before stepping down for lack of a quorum,
+/// because no leader could be elected afterwards. A peer that is still wanted stays assigned, and
+/// [`add_one`] adds it when it responds again.
 fn blocking_newcomer(view: &View<'_>, desired: &Desired) -> Option<PeerId> {
     let newcomer = view.members.last()?.peer;
     let heard = view.members.iter().filter(|member| view.is_heard(member.peer)).count();
@@ -500,7 +505,7 @@ fn blocking_newcomer(view: &View<'_>, desired: &Desired) -> Option<PeerId> {
     is_spare.then_some(newcomer)
 }
 
-/// Removes one of these members, this server last.
+/// Removes one of the `gone` members. This server is removed last.
 fn drop_one(view: &View<'_>, gone: &[PeerId], wanted: &[PeerId]) -> Option<MigrationAction> {
     let others = gone.iter().filter_map(|peer| view.member(*peer));
     let others = others.filter(|member| member.peer != view.own);
@@ -510,7 +515,7 @@ fn drop_one(view: &View<'_>, gone: &[PeerId], wanted: &[PeerId]) -> Option<Migra
     gone.contains(&view.own).then(|| MigrationAction::StepDown(view.successor(wanted)))
 }
 
-/// Adds one of the servers that are assigned and wanted, and are no members yet.
+/// Adds one of the servers that are assigned and wanted, but are not members yet.
 fn add_one(view: &View<'_>, desired: &Desired) -> Option<MigrationAction> {
     let missing = view.group.peers.iter().copied();
     let missing =
@@ -540,15 +545,16 @@ fn leave_behind(view: &View<'_>, desired: &Desired, unwanted: &[PeerId]) -> Migr
         let stays = view.group.peers.iter().copied();
         let stays: Vec<PeerId> = stays.filter(|peer| desired.peers.contains(peer)).collect();
 
-        // A paced move ends only with the copy, or the next one would start beside it. The new peer
-        // may lag in the log: the slowest member of a busy stream always does.
+        // A paced move ends only when the copy is complete; otherwise the next move would run
+        // concurrently with it. The new peer may lag in the log, because the slowest member of a
+        // busy stream always does.
         let newcomer = desired.paced_move.and_then(|paced| paced.to);
         if !view.majority_is_current(&stays) || newcomer.is_some_and(|it| !view.has_messages(it)) {
             let text = "waiting for desired peers to catch up".to_owned();
             return MigrationAction::Wait("catchup", text);
         }
 
-        // A single replica that moves was read in full for its copy.
+        // When a single replica moves, copying it has already read it in full.
         let is_copied = view.replicas == 1 && (desired.is_move || newcomer.is_some());
         if let [only] = stays[..] {
             if only == view.own && !is_copied && view.needs_verification() {
@@ -561,7 +567,7 @@ fn leave_behind(view: &View<'_>, desired: &Desired, unwanted: &[PeerId]) -> Migr
         }
 
         if unwanted.contains(&view.own) {
-            // The lead goes with the replica, so that new servers get their share of leaders.
+            // Leadership moves with the replica, so that new servers get their share of leaders.
             let newcomer = newcomer.filter(|peer| view.is_current(*peer));
             return match newcomer.or_else(|| view.successor(&stays)) {
                 Some(peer) => MigrationAction::StepDown(Some(peer)),
@@ -629,8 +635,8 @@ mod tests {
         assert!(report(&next, "i2").is_none());
     }
 
-    /// Lets a stream's leader and the meta leader do their steps until nothing is left to do, with
-    /// members that are always quick. Returns the assignment, the members and the leader.
+    /// Runs the steps of a stream's leader and the meta leader until nothing is left to do, with
+    /// members that catch up immediately. Returns the assignment, the members and the leader.
     fn converge(
         mut group: Group,
         replicas: usize,
@@ -671,7 +677,7 @@ mod tests {
                 MigrationAction::Ask(request) => {
                     let (_, again) = Reconcile::decode(&request.encode(&Asset::default())).unwrap();
                     assert_eq!(again, request);
-                    // Go 2.15.3 does not take peers without the members.
+                    // Go 2.15.3 does not accept peers without the list of members.
                     assert_eq!(request.members.is_some(), request.meta_peers.is_some());
                     let mut new_id = || {
                         ids += 1;
@@ -727,7 +733,7 @@ mod tests {
         assert_eq!(ask("i1", 4, &[A, B]), None);
         assert_eq!(ask("i0", 5, &[A, B]), None);
         assert_eq!(ask("", 5, &[A, B]), None);
-        // A new leader is noted first, and has to ask again.
+        // The first request of a new leader only records its term, so the leader has to ask again.
         assert_eq!(ask("i1", 6, &[A, B]).expect("noted").peers, [A]);
         assert_eq!(ask("i1", 5, &[A, B]).expect("taken").peers, [A, B]);
     }

@@ -1,4 +1,4 @@
-//! Which servers hold an asset, and which are to hold it.
+//! The servers that hold an asset now, and the servers that will hold it after a change.
 
 use super::Malformed;
 use super::json::{Fields, Object, Unknown, array};
@@ -7,7 +7,7 @@ use jetstream_api::config::{Placement, RetentionPolicy, StorageType};
 use jetstream_util::time::DateTime;
 use serde_json::Value;
 
-/// The RAFT group of a stream or consumer, also of one with a single copy.
+/// The RAFT group of a stream or consumer. An asset with a single replica also has a `Group`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Group {
     /// The group's name.
@@ -31,12 +31,14 @@ pub struct Group {
     pub(crate) unknown: Unknown,
 }
 
-/// The move of one replica in a balancing or an evacuation. A server has one of them at a time.
+/// The move of one replica in a balancing or an evacuation. A server takes part in one such move at
+/// a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PacedMove {
     /// The server that the replica leaves.
     pub from: PeerId,
-    /// The server that it goes to. An evacuation chooses it when the move starts, and may find none.
+    /// The destination server. An evacuation chooses the destination when the move starts, and may
+    /// find none.
     pub to: Option<PeerId>,
     /// The move is part of an evacuation.
     pub is_evacuation: bool,
@@ -53,9 +55,9 @@ pub struct Desired {
     pub id: String,
     /// The term of the group leader that drives the change; 0 until one does.
     pub term: u64,
-    /// The servers it is to have, or, while `scale_down` is set, those to choose from.
+    /// The target servers or, while `scale_down` is set, the servers to choose from.
     pub peers: Vec<PeerId>,
-    /// The cluster it is to be in.
+    /// The target cluster.
     pub cluster: String,
     /// The preferred first leader.
     pub preferred: Option<PeerId>,
@@ -67,14 +69,15 @@ pub struct Desired {
     pub removed: Vec<PeerId>,
     /// The state before the first of several consecutive changes.
     pub origin: Option<Origin>,
-    /// When the meta leader proposed this target; `None` until then. Only infos use it.
+    /// The time when the meta leader proposed this target; `None` until then. Used only in info
+    /// responses.
     pub created: Option<DateTime>,
     /// Our extension: the queued move that this change carries out.
     pub paced_move: Option<PacedMove>,
     pub(crate) unknown: Unknown,
 }
 
-/// What an asset goes back to when its change is cancelled.
+/// The state to which an asset reverts when its change is cancelled.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Origin {
     /// The servers that it had.
@@ -90,7 +93,7 @@ pub struct Origin {
     pub(crate) unknown: Unknown,
 }
 
-/// A peer id as JSON has it.
+/// Returns a peer id in its JSON form.
 pub fn peer_text(peer: PeerId) -> String {
     String::from_utf8_lossy(&peer.0).into_owned()
 }
@@ -181,14 +184,14 @@ impl Group {
         self.has(peer) || self.desired.as_ref().is_some_and(|desired| desired.peers.contains(&peer))
     }
 
-    /// Whether the asset needs a RAFT group. A single replica needs one while it gets or hands over
-    /// peers.
+    /// Returns whether the asset needs a RAFT group. A single replica needs a group while its peers
+    /// are changing.
     pub fn is_replicated(&self) -> bool {
         self.peers.len() > 1 || self.desired.is_some()
     }
 
-    /// The peers when the current change is complete. Version 2.14 lists them last, behind those
-    /// that leave.
+    /// Returns the peers after the current change. Version 2.14 lists these peers last, after the
+    /// peers that leave.
     pub fn target(&self, replicas: usize) -> &[PeerId] {
         match &self.desired {
             Some(desired) => &desired.peers,
@@ -196,10 +199,10 @@ impl Group {
         }
     }
 
-    /// This group with the roles for its first election on the server `own`, if it adds peers to
-    /// the data of `before` without a desired state: new peers wait for that data, and a single
-    /// replica leads. A meta leader of version 2.14 marks neither moves nor consumers that way, so
-    /// that an empty peer could be elected.
+    /// Returns this group with the roles for its first election on the server `own`, if the group
+    /// adds peers to the data of `before` without a desired state. New peers wait for that data,
+    /// and a formerly single replica leads. A meta leader of version 2.14 does not set these roles
+    /// for moves or for consumers, so an empty peer could otherwise be elected.
     pub fn with_roles_of_scale_up(&self, before: &Group, own: PeerId) -> Option<Group> {
         let grows = self.desired.is_none()
             && self.shares_peer_with(before)

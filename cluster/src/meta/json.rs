@@ -7,10 +7,10 @@ use parser::compat::json_read::{Reader, check_next};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The fields of an object that are still to be taken, as they are written.
+/// The fields of an object that have not been taken yet, with their raw JSON values.
 pub(crate) struct Fields<'a>(Vec<(String, &'a [u8])>);
 
-/// Fields that this version does not know, with their values as they came.
+/// Fields that this version does not know, with their raw JSON values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Unknown(Vec<(String, Box<[u8]>)>);
 
@@ -38,7 +38,8 @@ impl<'a> Fields<'a> {
         Ok(Fields(fields))
     }
 
-    /// The value of a field; `None` if it is not there, or `null`. Of several, the last one counts.
+    /// Returns the value of a field, or `None` if it is missing or `null`. If the field is
+    /// repeated, the last value counts.
     pub(crate) fn raw(&mut self, name: &str) -> Option<&'a [u8]> {
         let mut found = None;
         self.0.retain(|(own, value)| {
@@ -60,7 +61,7 @@ impl<'a> Fields<'a> {
         serde_json::from_slice(value).map_err(|error| Malformed(format!("{name}: {error}")))
     }
 
-    /// A point in time; the zero one if it is not there.
+    /// Returns the value of a time field, or the zero time if the field is missing.
     pub(crate) fn time(&mut self, name: &str) -> Result<DateTime, Malformed> {
         Ok(self.take::<Option<DateTime>>(name)?.unwrap_or(DateTime::ZERO))
     }
@@ -84,7 +85,7 @@ impl Object {
         Object(vec![b'{'])
     }
 
-    /// Adds a field whose value is written already.
+    /// Adds a field whose value is already encoded.
     pub(crate) fn raw(&mut self, name: &str, json: &[u8]) -> &mut Object {
         if self.0.len() > 1 {
             self.0.push(b',');
@@ -128,7 +129,7 @@ pub(crate) fn json_of(value: &(impl Serialize + ?Sized)) -> Vec<u8> {
     gojson::to_vec(value).unwrap_or_default()
 }
 
-/// An array of values that are written already.
+/// Builds an array from values that are already encoded.
 pub(super) fn array(values: impl IntoIterator<Item = Vec<u8>>) -> Vec<u8> {
     let mut out = vec![b'['];
     for value in values {

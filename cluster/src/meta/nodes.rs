@@ -18,11 +18,13 @@ use std::time::Duration;
 
 /// A server that is silent for this long counts as offline.
 const SILENT: Duration = Duration::from_secs(150);
-/// How long a server's report counts that it is in another meta group.
+/// How long a server's report that it is in another meta group stays valid.
 const FOREIGN_FOR: Duration = Duration::from_secs(2);
-/// How exactly statistics show their server's clock: they take time to arrive.
+/// The precision with which statistics show their server's clock, given that they take time to
+/// arrive.
 const CLOCK_PRECISION: Duration = Duration::from_millis(500);
-/// How long statistics may be on their way. Their server's clock seems behind by that much.
+/// The maximum time that statistics may be in transit. Their server's clock appears to be behind by
+/// the transit time.
 pub(crate) const MAX_STATSZ_DELAY: Duration = Duration::from_secs(30);
 
 /// The version of the protocol between our servers (docs/internals/peer-protocol.md).
@@ -41,7 +43,7 @@ pub(crate) fn statsz_subject(server_id: &str) -> String {
     format!("$SYS.REQ.SERVER.{server_id}.STATSZ")
 }
 
-/// What a server can hold, in bytes. Zero is nothing.
+/// The storage capacity of a server, in bytes. Zero means no capacity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Capacity {
@@ -51,7 +53,7 @@ pub struct Capacity {
     pub max_storage: i64,
 }
 
-/// What a server holds.
+/// The resources that a server uses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Usage {
@@ -63,7 +65,7 @@ pub struct Usage {
     pub reserved_memory: u64,
     /// Bytes reserved by file streams.
     pub reserved_storage: u64,
-    /// RAFT groups that it is in.
+    /// The number of RAFT groups that the server is in.
     pub ha_assets: usize,
 }
 
@@ -82,7 +84,7 @@ pub enum Implementation {
 /// A kind of link that leads to a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Link {
-    /// A route to that very process.
+    /// A route to this exact process.
     Route,
     /// A gateway or leafnode connection, which may begin at another server of this cluster.
     Indirect,
@@ -109,37 +111,41 @@ pub struct Node {
     pub implementation: Implementation,
     /// The server's capacity and usage, once it has reported them.
     pub room: Option<(Capacity, Usage)>,
-    /// The kind of link that has last led to this process; `None` if none has been found yet.
+    /// The kind of link over which this process was last reachable; `None` if no link has been
+    /// found yet.
     pub link: Option<Link>,
     /// Whether a responsive link leads to this process. A server in lame duck mode is reachable.
     pub is_reachable: bool,
-    /// Whether it is reachable, responds, and has not announced that it leaves.
+    /// Whether the server is reachable, responds, and has not announced that it is leaving.
     pub online: bool,
-    /// When it last went offline, or announced that it leaves.
+    /// The time when the server last went offline, or announced that it is leaving.
     pub offline_since: Time,
-    /// When it was heard of last.
+    /// The time when the server was last heard from.
     pub seen: Time,
     /// The server's JetStream domain.
     pub domain: String,
     /// When its process started.
     pub started: Timestamp,
-    /// What its clock showed when the local server started, going by its last statistics.
+    /// The time on the server's clock when the local server started, according to its last
+    /// statistics.
     pub clock_origin: Option<Timestamp>,
-    /// The last statistics seemed late, so `clock_origin` is from those before.
+    /// The last statistics appeared to be delayed, so `clock_origin` comes from the previous
+    /// statistics.
     pub was_late: bool,
     /// How often this process has published its statistics.
     pub reports: u32,
     /// The server has announced its shutdown or lame duck mode.
     pub has_left: bool,
-    /// What the server says of its health.
+    /// The health status that the server reports.
     pub status: Status,
     /// When `status` arrived.
     pub status_at: Time,
-    /// Another server [says](Status::cut_off) that this one lacks the route to a server that runs.
+    /// Another server [reports](Status::cut_off) that this server has no route to a running server.
     pub is_cut_off: bool,
     /// The server is held responsible for a route that keeps stalling.
     pub has_stalling_route: bool,
-    /// When it last reported that it is in another meta group, if that was a moment ago.
+    /// The time when the server last reported that it is in another meta group, if the report is
+    /// recent.
     pub foreign_at: Option<Time>,
 }
 
@@ -199,8 +205,8 @@ impl Node {
         matches!(self.implementation, Implementation::Ours(version) if version < OLDEST_PROTOCOL)
     }
 
-    /// Keeps the `known` clock if these statistics may only be late. The next ones tell that from
-    /// a clock that was set back.
+    /// Keeps the `known` clock if these statistics may merely be delayed. The next statistics
+    /// distinguish a delay from a clock that was set back.
     fn discount_delay(&mut self, known: &Node) {
         let Some((before, after)) = known.clock_origin.zip(self.clock_origin) else { return };
         let delay = before.saturating_since(after);
@@ -226,7 +232,7 @@ impl Node {
         statsz_subject(&self.server_id)
     }
 
-    /// Whether its version is that one or a later one; an unknown version counts as the latest.
+    /// Returns whether the server runs `version` or later. An unknown version counts as the latest.
     pub fn is_at_least(&self, version: (u64, u64)) -> bool {
         let mut parts = self.version.trim_start_matches('v').split('.').map(str::parse::<u64>);
         let mut next = || parts.next().and_then(Result::ok).unwrap_or(0);
@@ -324,8 +330,9 @@ impl Nodes {
         found.map(|(peer, _)| peer).collect()
     }
 
-    /// The servers that are [refused](Node::is_refused) and still run. A later process of the same
-    /// name may speak before its statistics arrive.
+    /// Returns the servers that are [refused](Node::is_refused) and still running. Stopped servers
+    /// are omitted, because a later process of the same name may send messages before its
+    /// statistics arrive.
     pub(crate) fn refused_servers(&self) -> BTreeSet<PeerId> {
         let found = self.iter().filter(|(_, node)| node.is_refused() && node.is_reachable);
         found.map(|(peer, _)| peer).collect()
@@ -341,8 +348,8 @@ impl Nodes {
         self.get(peer).is_some_and(|node| node.online && node.is_go() && node.jetstream)
     }
 
-    /// How far the clocks of the servers with JetStream may be apart; zero if they seem in step.
-    /// Those that are offline count, because their time stamps are still in use.
+    /// Returns how far the clocks of the JetStream servers may be apart, or zero if they appear
+    /// synchronized. Offline servers are included, because their timestamps are still in use.
     pub(crate) fn clock_skew(&self) -> Duration {
         let origins =
             || self.nodes.values().filter(|it| it.jetstream).filter_map(|it| it.clock_origin);
@@ -356,8 +363,8 @@ impl Nodes {
         self.get(peer).is_some_and(|node| node.online)
     }
 
-    /// Whether other servers should get new work, because this one's disk hangs or fails the reads
-    /// of many streams, or it lacks a sound route to a server that runs.
+    /// Returns whether new work should go to other servers, because this server's disk hangs or
+    /// fails the reads of many streams, or because it lacks a healthy route to a running server.
     pub fn is_impaired(&self, peer: PeerId) -> bool {
         self.get(peer).is_some_and(|node| {
             node.status.has_failing_disk || node.is_cut_off || node.has_stalling_route
@@ -369,13 +376,14 @@ impl Nodes {
         self.is_online(peer) && !self.is_impaired(peer)
     }
 
-    /// Whether a server is the last choice for new streams and consumers. Unlike an impaired one, a
-    /// server that only cannot write keeps its readers.
+    /// Returns whether a server is the last choice for new streams and consumers. Unlike an
+    /// impaired server, a server that is only unable to write keeps its readers.
     pub(crate) fn is_avoided(&self, peer: PeerId) -> bool {
         self.is_impaired(peer) || self.has_unreadable(peer) || self.is_unwritable(peer)
     }
 
-    /// Whether a server's disk refuses writes, or an error of it has stopped a replica.
+    /// Returns whether a server's disk refuses writes, or a disk error has stopped one of its
+    /// replicas.
     pub(crate) fn is_unwritable(&self, peer: PeerId) -> bool {
         self.get(peer).is_some_and(|node| node.status.is_unwritable)
     }
@@ -396,18 +404,20 @@ impl Nodes {
         self.get(peer).is_some_and(|node| node.status.is_full)
     }
 
-    /// Whether a group has a full member, and no majority of others that are online.
+    /// Returns whether a group has a member with a full disk, and the other online members are not
+    /// a majority.
     pub(crate) fn needs_full_server(&self, members: &[PeerId]) -> bool {
         let others = members.iter().filter(|peer| !self.is_full(**peer) && self.is_online(**peer));
         members.iter().any(|peer| self.is_full(*peer)) && others.count() <= members.len() / 2
     }
 
-    /// Whether some replica on a server fetches messages, so that a consumer there might wait.
+    /// Returns whether a replica on a server is fetching messages, so that a consumer on that
+    /// server might have to wait.
     pub(crate) fn is_refilling(&self, peer: PeerId) -> bool {
         self.get(peer).is_some_and(|node| node.status.is_refilling)
     }
 
-    /// Records what a server says of its health.
+    /// Records the health status that a server reports.
     pub(crate) fn set_status(&mut self, peer: PeerId, status: Status, now: Time) {
         let Some(node) = self.nodes.get_mut(&peer) else { return };
         // An unchanged table is not copied to the stream shards.
@@ -422,8 +432,9 @@ impl Nodes {
 
     /// Derives from all statuses which servers are impaired by their routes.
     ///
-    /// Of the two ends of a stalling route, one that has fewer such routes is not impaired.
-    /// Otherwise one server with a bad network would impair all, and no leader could move.
+    /// If one end of a stalling route has fewer stalling routes than the other end, it is not
+    /// impaired. Otherwise one server with a bad network would impair all servers, and no
+    /// leadership could move.
     fn assess_routes(&mut self) {
         let mut cut_off: BTreeSet<PeerId> = BTreeSet::new();
         let mut stalling: BTreeMap<PeerId, BTreeSet<PeerId>> = BTreeMap::new();
@@ -450,7 +461,7 @@ impl Nodes {
         let is_reachable = match found {
             Some(Link::Route) => true,
             Some(Link::Indirect) => node.link != Some(Link::Route),
-            // The permissions of a link can hide a server whose statistics arrive all the same.
+            // The permissions of a link can hide a server whose statistics still arrive.
             None => node.link.is_none() && node.reports > 0 && now < node.seen + SILENT,
         };
         if is_reachable {
@@ -477,7 +488,8 @@ impl Nodes {
         }
     }
 
-    /// Adds or replaces a server: this one, or a routed one that has not sent statistics yet.
+    /// Adds or replaces a server: the local server, or a routed server that has not sent statistics
+    /// yet.
     pub fn insert(&mut self, node: Node) {
         self.nodes.insert(peer_id(&node.name), node);
     }
@@ -496,9 +508,9 @@ impl Nodes {
         names.into_iter().cloned().collect()
     }
 
-    /// The present name of the cluster that an assignment has `recorded` for these peers. If no
-    /// online server has that name, the peers tell: their cluster may have been renamed, and old
-    /// versions recorded none.
+    /// Returns the current name of the cluster that an assignment has `recorded` for these peers.
+    /// If no online server is in a cluster of that name, the name is taken from the peers: their
+    /// cluster may have been renamed, and old versions recorded no name.
     pub(crate) fn cluster_of<'a>(&'a self, recorded: &'a str, peers: &[PeerId]) -> &'a str {
         if self.nodes.values().any(|node| node.online && node.cluster == recorded) {
             return recorded;
@@ -525,7 +537,7 @@ impl Nodes {
                 node.status_at = known.status_at;
                 node.is_cut_off = known.is_cut_off;
                 node.has_stalling_route = known.has_stalling_route;
-                // Statistics that arrive without the route have come another way.
+                // Statistics that arrive while the route is down have come over another link.
                 node.link =
                     known.link.map(|link| if known.is_reachable { link } else { Link::Indirect });
                 node.foreign_at = known.foreign_at;
@@ -568,8 +580,8 @@ impl Nodes {
         }
     }
 
-    /// Expires old reports, and decides which of the other servers are online: the reachable ones
-    /// that have published statistics lately and that `responds` accepts.
+    /// Expires old reports, and decides which of the other servers are online. A server is online
+    /// if it is reachable, has published statistics recently, and `responds` accepts it.
     pub fn check(&mut self, own: PeerId, now: Time, responds: impl Fn(PeerId, &Node) -> bool) {
         for node in self.nodes.values_mut() {
             node.foreign_at.take_if(|at| *at + FOREIGN_FOR <= now);

@@ -5,7 +5,7 @@ use super::assignment::{ConsumerAssignment, StreamAssignment};
 use jetstream_store::file::compression::StreamDecoder;
 use jetstream_util::time::DateTime;
 
-/// The longest assignment that is unpacked, in bytes.
+/// The maximum size of a decompressed assignment, in bytes.
 const MAX_UNPACKED: usize = 64 << 20;
 
 /// An operation in the meta group's log.
@@ -32,7 +32,7 @@ const UPDATE_STREAM: u8 = 11;
 
 /// The content of an S2 stream, which may have up to [`MAX_UNPACKED`] bytes.
 pub(super) fn decompress(stream: &[u8]) -> Result<Vec<u8>, Malformed> {
-    // The reader of `minlz` calls itself for each chunk that it skips.
+    // The reader of `minlz` is not used, because it recurses for each chunk that it skips.
     let mut decoder = StreamDecoder::default();
     decoder.feed(stream);
 
@@ -96,8 +96,8 @@ impl Op {
         }
     }
 
-    /// Whether it is about a stream whose name cannot be read. There is no asset to take offline
-    /// then, and none that an operator could delete, so it must be skipped.
+    /// Returns whether the operation concerns a stream whose name cannot be read. Such an operation
+    /// must be skipped, because there is no asset to take offline or for an operator to delete.
     pub fn is_nameless(&self) -> bool {
         match self {
             Op::AssignStream(it) | Op::UpdateStream(it) | Op::RemoveStream(it) => {
@@ -115,7 +115,8 @@ impl Op {
         }
     }
 
-    /// The subject and reply subject of the request behind it; empty if no client waits.
+    /// Returns the subject and reply subject of the originating request; empty if no client is
+    /// waiting.
     pub fn request(&self) -> (&str, &str) {
         match self {
             Op::AssignStream(it) | Op::UpdateStream(it) | Op::RemoveStream(it) => {

@@ -1,4 +1,4 @@
-//! Which servers a stream goes to.
+//! Chooses the servers for a stream.
 
 use super::nodes::{Node, Nodes};
 use cluster_raft::types::PeerId;
@@ -10,35 +10,36 @@ use std::fmt;
 /// The tag that excludes a server from placement.
 const EXCLUDED: &str = "!jetstream";
 
-/// What a stream needs of its servers.
+/// The requirements that a stream has for its servers.
 #[derive(Clone, Debug, Default)]
 pub struct Wanted<'a> {
-    /// How many servers there are to be.
+    /// The number of servers to choose.
     pub replicas: usize,
     /// The acceptable clusters, in order of preference. All peers are chosen from the same one.
     pub clusters: &'a [String],
-    /// Where its messages are.
+    /// The stream's storage type.
     pub storage: StorageType,
-    /// How many bytes it may take; 0 for any number.
+    /// The maximum size of the stream in bytes; 0 for no limit.
     pub max_bytes: u64,
     /// Tags that the servers must have, or with a `!` in front must not have.
     pub tags: &'a [String],
-    /// Servers that it has and keeps.
+    /// The stream's current servers, which it keeps.
     pub present: &'a [PeerId],
-    /// Servers that are not chosen.
+    /// Servers that must not be chosen.
     pub ignored: &'a [PeerId],
 }
 
-/// What this server's configuration says of placement.
+/// The placement rules in this server's configuration.
 #[derive(Clone, Debug, Default)]
 pub struct Rules {
     /// No two peers of a stream may share a tag with this prefix. Empty disables the rule.
     pub unique_tag: String,
-    /// RAFT groups that a server may be in; 0 for any number.
+    /// The maximum number of RAFT groups per server; 0 for no limit.
     pub max_ha_assets: usize,
 }
 
-/// What is assigned to one server. Unlike its statistics, this is never out of date.
+/// The load that is assigned to one server. Unlike the server's statistics, it is never out of
+/// date.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Load {
     /// The number of streams on the server.
@@ -69,7 +70,7 @@ impl Load {
     }
 }
 
-/// Why placement failed.
+/// The reasons why placement failed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PlacementError {
     offline: bool,
@@ -148,11 +149,11 @@ pub struct ChosenPeers {
 pub struct Choice<'a> {
     /// The members of the meta group.
     pub members: &'a [PeerId],
-    /// What is known of servers.
+    /// The peer table.
     pub nodes: &'a Nodes,
     /// See [`Assignments::loads`](super::assignments::Assignments::loads).
     pub loads: &'a Loads,
-    /// What the configuration says.
+    /// The configured placement rules.
     pub rules: &'a Rules,
 }
 
@@ -204,8 +205,8 @@ impl Choice<'_> {
         }
 
         let room = |(peer, node): &(PeerId, &Node)| self.available(*peer, node, wanted.storage);
-        // Servers whose room differs by a few percent count as equal, or one of them would get
-        // every stream.
+        // Servers whose free space differs by a few percent count as equal; otherwise one of them
+        // would get every stream.
         let max = found.iter().map(room).max().unwrap_or(0);
         found.sort_by_key(|found @ (peer, node)| {
             (!node.online, (max - room(found)) / (max / 32).max(1), self.load(*peer).streams)
@@ -273,8 +274,8 @@ impl Choice<'_> {
         (!prefix.is_empty() && !requested).then_some(prefix)
     }
 
-    /// Of the servers that share a unique tag, keeps the first: `found` is sorted, so that is the
-    /// best one.
+    /// Keeps only the first of the servers that share a unique tag. `found` is sorted, so the first
+    /// server is the best.
     fn keep_unique(
         &self,
         found: &mut Vec<(PeerId, &Node)>,
@@ -418,7 +419,7 @@ mod tests {
         assert_eq!(servers.place(&three(1)), Ok(vec!["b".to_owned()]));
         servers.loads.insert(peer_id("b"), Load { streams: 9, replicated: 9, ..Load::default() });
         assert_eq!(servers.place(&three(3)), Ok(vec!["a".into(), "b".into(), "c".into()]));
-        // A minority may be away.
+        // A minority of the chosen servers may be offline.
         assert_eq!(servers.place(&three(4)).map(|all| all.len()), Ok(4));
         let offline = "no suitable peers for placement, peer offline".to_owned();
         servers.nodes.gone("a", jetstream_util::time::Time::ZERO);

@@ -1,8 +1,8 @@
 //! The meta leader's decisions about peers: where a new asset goes, and what an assignment becomes
 //! when a stream is scaled, moved or loses a peer.
 //!
-//! A change of peers is never made at once. The planner records the target as the group's *desired
-//! state*, and [`convergence`](super::convergence) gets there step by step.
+//! Peers are never changed in a single step. The planner records the target as the group's *desired
+//! state*, and [`convergence`](super::convergence) reaches it step by step.
 
 use super::assignment::{ConsumerAssignment, Proposed, StreamAssignment};
 use super::assignments::Stream;
@@ -18,16 +18,16 @@ use jetstream_util::random::Random;
 pub(crate) struct Planner<'a> {
     /// The servers to choose from.
     pub choice: Choice<'a>,
-    /// For ties, names and ids.
+    /// Used to break ties, and to generate names and ids.
     pub random: &'a mut Random,
 }
 
 /// How a peer leaves a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Departure {
-    /// At once; the others may go on without it.
+    /// The peer leaves immediately, and the other peers may continue without it.
     Remove,
-    /// When its replacement has the data.
+    /// The peer leaves after its replacement has the data.
     Evacuate,
 }
 
@@ -52,8 +52,8 @@ pub(crate) fn group_name(
     name
 }
 
-/// How many replicas a consumer needs. Interest and work-queue retention need it on every peer of
-/// the stream.
+/// Returns the number of replicas that a consumer needs. With interest or work-queue retention, the
+/// consumer must be on every peer of the stream.
 pub(crate) fn consumer_replicas(config: &ConsumerConfig, stream: &StreamConfig) -> usize {
     match stream.retention {
         RetentionPolicy::Limits => count(config.replicas(stream)),
@@ -72,7 +72,8 @@ impl StreamAssignment {
         self.group.target(self.replicas())
     }
 
-    /// Whether the stream is moving, by desired state or as version 2.14 does it.
+    /// Returns whether the stream is moving, either through a desired state or in the way of
+    /// version 2.14.
     pub fn is_moving(&self) -> bool {
         match &self.group.desired {
             Some(desired) => desired.is_move,
@@ -94,9 +95,10 @@ impl StreamAssignment {
         })
     }
 
-    /// Whether the assignment shows that `group`, of this stream or of one of its consumers, has no
-    /// quorum without its `offline` peers. A changing group continues without a new peer that is
-    /// offline, so such a peer does not count. Only the group's members know if that has failed.
+    /// Returns whether the assignment shows that `group`, which belongs to this stream or to one of
+    /// its consumers, has no quorum without its `offline` peers. A changing group continues without
+    /// a new peer that is offline, so such a peer is not counted. Only the group's members know
+    /// whether the group has failed to continue.
     pub(crate) fn lacks_quorum(&self, group: &Group, offline: &[PeerId]) -> bool {
         let online = group.peers.iter().filter(|peer| !offline.contains(peer));
         // An evacuation records no origin, but `preferred` names a group's only former peer.
@@ -109,8 +111,8 @@ impl StreamAssignment {
         missing.count() >= online.count()
     }
 
-    /// The configuration that replicas run with. A new placement or retention takes effect when the
-    /// peers fit it.
+    /// Returns the configuration that replicas run with. A new placement or retention policy takes
+    /// effect only when the peers satisfy it.
     pub fn running_config(&self) -> StreamConfig {
         let mut config = self.stream.config.clone();
         if let Some(origin) = self.group.desired.as_ref().and_then(|d| d.origin.as_ref()) {
@@ -120,7 +122,7 @@ impl StreamAssignment {
         config
     }
 
-    /// The state that a change which begins now returns to when it is cancelled.
+    /// Returns the state to revert to if a change that begins now is cancelled.
     fn as_origin(&self) -> Origin {
         let (config, group) = (&self.stream.config, &self.group);
         let (peers, cluster) = match &group.desired {
@@ -184,13 +186,14 @@ impl Planner<'_> {
         Ok(Group { name, peers, storage: config.storage, cluster, preferred, ..Group::default() })
     }
 
-    /// The cluster that a group is to be in.
+    /// Returns the target cluster of a group.
     fn cluster_of(&self, group: &Group) -> String {
         let peers = group.target(group.peers.len());
         self.choice.nodes.cluster_of(group.target_cluster(), peers).to_owned()
     }
 
-    /// The peers in random order: online ones first, and among them those that can serve at once.
+    /// Returns the peers in random order, except that online peers come first, led by those that
+    /// can serve immediately.
     fn online_first(&mut self, peers: &[PeerId]) -> Vec<PeerId> {
         let mut peers = peers.to_vec();
         shuffle(&mut peers, self.random);
@@ -213,7 +216,7 @@ impl Planner<'_> {
     /// The group of a new consumer, among the peers of its stream.
     ///
     /// # Errors
-    /// When too few of them are online, or one has reached `max_ha_assets`.
+    /// Too few of the stream's peers are online, or a peer has reached `max_ha_assets`.
     pub(crate) fn consumer_group(
         &mut self,
         stream: &StreamAssignment,
@@ -257,7 +260,7 @@ impl Planner<'_> {
             next.scale_up = false;
             next.preferred = None;
             if group.peers.len() == 1 && peers.len() > 1 {
-                // A single replica has no log; the new name keeps any old one from being used.
+                // A single replica has no log. The new name prevents an old log from being reused.
                 next.name = group_name(kind, peers.len(), group.storage, self.random);
             }
         }
@@ -281,7 +284,7 @@ impl Planner<'_> {
     /// request to move.
     ///
     /// # Errors
-    /// When the change collides with one under way, or no servers suit it.
+    /// The change conflicts with a change in progress, or no suitable servers exist.
     pub(crate) fn update_stream(
         &mut self,
         old: &StreamAssignment,
@@ -336,12 +339,12 @@ impl Planner<'_> {
         Ok(group)
     }
 
-    /// Where a stream goes when it moves away from `source` (or from its first peer): to one more
-    /// server of its cluster, else as a whole to another cluster. `tags` are required in addition
-    /// to those of its placement.
+    /// Chooses the destination of a stream that moves away from `source` (or from its first peer).
+    /// The stream gets another server of its cluster if possible, and otherwise moves as a whole to
+    /// another cluster. `tags` are required in addition to the tags of the stream's placement.
     ///
     /// # Errors
-    /// When `source` is not its peer, or no servers suit it.
+    /// `source` is not a peer of the stream, or no suitable servers exist.
     pub(crate) fn destination(
         &mut self,
         stream: &StreamAssignment,
@@ -441,8 +444,8 @@ impl Planner<'_> {
         Some(group)
     }
 
-    /// Takes peers out of a converging group at once. If none is left, a new group starts on the
-    /// desired peers.
+    /// Removes peers from a converging group immediately. If no peer is left, a new group starts on
+    /// the desired peers.
     fn drop_peers(&mut self, kind: char, group: &mut Group, dropped: &[PeerId]) {
         let Some(desired) = &mut group.desired else { return };
         group.peers.retain(|peer| !dropped.contains(peer));
@@ -505,7 +508,8 @@ impl Planner<'_> {
         Ok(group)
     }
 
-    /// The operation that brings a consumer onto the target peers of its stream, if it needs one.
+    /// Returns the operation that moves a consumer onto the target peers of its stream, if a move
+    /// is needed.
     pub(crate) fn remap_consumer(
         &mut self,
         old: &ConsumerAssignment,
@@ -521,7 +525,7 @@ impl Planner<'_> {
         let current = group.target(group.peers.len());
         let dropped: Vec<PeerId> =
             group.peers.iter().copied().filter(|peer| !stream.group.has(*peer)).collect();
-        // A stream that has not chosen the peers that stay gives its consumers no target yet.
+        // The consumers have no target until the stream has chosen which peers stay.
         let is_choosing = |group: &Group| group.desired.as_ref().is_some_and(|d| d.scale_down);
         let fits = current.iter().all(|peer| hosts.contains(peer))
             && (current.len() == wanted.min(hosts.len()) || is_choosing(group));
@@ -548,14 +552,14 @@ impl Planner<'_> {
         Some(Op::AssignConsumer(next))
     }
 
-    /// Takes the servers of version 2.14 out of `group`, which scales `stream` down to one replica.
-    /// Such a server stops replicating as soon as the configuration says 1, while the others still
-    /// count on it. The remaining peers then scale down step by step.
+    /// Removes the servers of version 2.14 from `group`, which scales `stream` down to one replica.
+    /// Such a server stops replicating as soon as the configuration has one replica, while the
+    /// other peers still rely on it. The remaining peers then scale down step by step.
     ///
     /// # Errors
-    /// When those servers are a quorum of the stream or of a durable consumer, so that they alone
-    /// may have something that was acknowledged, or when a remaining peer is offline or another
-    /// change is under way.
+    /// The 2.14 servers form a quorum of the stream or of a durable consumer, so they may have the
+    /// only copies of acknowledged data. Also fails if a remaining peer is offline or another
+    /// change is in progress.
     pub(crate) fn drop_old_peers(
         &mut self,
         stream: &Stream,
@@ -591,8 +595,9 @@ impl Planner<'_> {
         Ok(())
     }
 
-    /// Rewrites a desired state for servers of version 2.14, which know none: new peers are listed
-    /// at once, and peers that are to leave stand in front of those that stay.
+    /// Rewrites a desired state for servers of version 2.14, which do not support desired states.
+    /// New peers are listed immediately, and the peers that leave are listed before the peers that
+    /// stay.
     pub(crate) fn without_desired_state(&mut self, group: &mut Group, replicas: usize) {
         let Some(desired) = group.desired.take() else { return };
         let Desired { mut peers, cluster, preferred, scale_down, .. } = *desired;

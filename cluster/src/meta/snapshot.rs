@@ -1,4 +1,4 @@
-//! The snapshot of the meta group: all assignments there are.
+//! The snapshot of the meta group, which contains all assignments.
 
 use super::Malformed;
 use super::assignment::{ConsumerAssignment, Detail, StreamAssignment};
@@ -6,9 +6,9 @@ use super::json::{Fields, array};
 use jetstream_util::s2;
 use parser::compat::json_read::{Reader, check_next};
 
-/// The longest snapshot that is unpacked, in bytes.
+/// The maximum size of a decompressed snapshot, in bytes.
 const MAX_UNPACKED: u64 = 4 << 30;
-/// An S2 block can not be packed tighter than this.
+/// The highest compression ratio that an S2 block can have.
 const MAX_RATIO: u64 = 64 << 10;
 
 /// A stream with its consumers.

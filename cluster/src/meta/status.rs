@@ -8,10 +8,10 @@ use std::collections::BTreeSet;
 
 /// How often a server repeats a status that is not the default.
 pub(crate) const REPEAT_INTERVAL: Time = Time::from_secs(1);
-/// How long a status counts unless another replaces it.
+/// How long a status stays valid unless a newer status replaces it.
 pub(crate) const VALID_FOR: Time = Time::from_secs(4);
 
-/// A server's own account of its health. The default is that of a healthy server.
+/// The health that a server reports about itself. The default value describes a healthy server.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Status {
@@ -25,13 +25,13 @@ pub struct Status {
     pub is_refilling: bool,
     /// The streams of which the server cannot read a block.
     pub unreadable: Vec<UnreadableStream>,
-    /// The servers that this server should reach and does not.
+    /// The servers that this server should be able to reach, but cannot.
     #[serde(with = "peer_ids")]
     pub missing: BTreeSet<PeerId>,
     /// The servers to which one route connection has lately stalled while another responded.
     #[serde(with = "peer_ids")]
     pub stalling: BTreeSet<PeerId>,
-    /// Other servers that miss a server which this one knows to be running.
+    /// Other servers that cannot reach a server which this server knows to be running.
     #[serde(with = "peer_ids")]
     pub cut_off: BTreeSet<PeerId>,
 }

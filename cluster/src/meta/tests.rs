@@ -17,7 +17,7 @@ fn consumer(stream: &str, group: &str) -> ConsumerAssignment {
     ConsumerAssignment::decode(json.as_bytes()).expect("a consumer")
 }
 
-/// What changed, in short.
+/// Returns a short description of each change.
 fn told(changes: &[Change]) -> Vec<String> {
     let each = changes.iter().map(|change| match change {
         Change::Stream(new, None) => format!("+{}", new.name()),
@@ -138,7 +138,7 @@ fn a_snapshot_replaces_what_there_is() {
     assert_eq!(told(&changes), ["-OLD.dur", "-OLD", "+A", "=B", "+B.dur"]);
     assert_eq!(follower.snapshot(), leader.snapshot());
     assert!(Assignments::default().snapshot().is_empty());
-    // One that is damaged says nothing about what there is.
+    // A corrupt snapshot must not change the assignments.
     let before = follower.clone();
     let mut damaged = leader.snapshot();
     damaged.truncate(damaged.len() / 2);

@@ -106,7 +106,7 @@ pub(crate) struct Shards {
     view: MetaView,
     reported_nodes: Nodes,
     reported_progress: MetaProgress,
-    /// Why this server has left the cluster's JetStream.
+    /// The reason why this server has left the cluster's JetStream.
     disabled: Option<String>,
 }
 

@@ -1,4 +1,4 @@
-//! What the planner records of a change under way.
+//! Tests of what the planner records about a change in progress.
 
 use super::*;
 use crate::meta::assignment::Requester;
@@ -58,8 +58,8 @@ fn desired(group: &Group) -> &Desired {
     group.desired.as_ref().expect("a change")
 }
 
-/// A consumer whose last peer was the one that its stream kept passed for a move under way, and the
-/// stream waited for it for ever.
+/// Regression test: if the stream kept the consumer's last peer, the consumer was mistaken for a
+/// move in progress, and the stream waited for it forever.
 #[test]
 fn a_consumer_follows_a_scale_down_whichever_peer_stays() {
     for stays in peers("abc") {
@@ -87,7 +87,8 @@ fn the_origin_is_the_state_before_the_first_of_several_changes() {
     }
     let moving = updated(&stream(3, group("abc")), |_| {}, Some("def"));
     assert_eq!(origin(&updated(&moving, |config| config.retention = Interest, None)), before);
-    // A change that no request has begun has no origin; the next one goes back to its target.
+    // A change that no request has started has no origin. The next change reverts to the target of
+    // that change.
     let healing =
         stream(3, plan(|planner| planner.retarget('S', &group("abc"), peers("def"), "C2")));
     let next = updated(&healing, |config| config.retention = Interest, None);

@@ -357,7 +357,7 @@ mod tests {
         assert_eq!(cluster.meta_size(), 4, "{}", cluster.log());
     }
 
-    /// The successful removal once had no audit advisory.
+    /// Regression test: a successful removal had no audit advisory.
     #[test]
     fn the_removal_of_a_server_is_answered_and_audited_when_it_has_a_quorum() {
         let mut cluster = TestCluster::new(5);
@@ -415,7 +415,7 @@ mod tests {
                 );
                 assert!(is_cancelled || round == 5 || !peers.contains(&from));
                 assert!(is_cancelled || tags.is_empty() || new == [spare]);
-                // Those that stay keep their order, and the new peer is the last.
+                // The remaining peers keep their order, and the new peer is the last.
                 let ids = |servers: &[usize]| {
                     servers.iter().flat_map(|n| peer_ids(*n..n + 1)).collect::<Vec<_>>()
                 };
@@ -429,8 +429,8 @@ mod tests {
         }
     }
 
-    /// A header without its last line break hid the field that names the client's account. The
-    /// other servers then took the request for one of the system account.
+    /// Regression test: a header without its final line break hid the field that names the client's
+    /// account. The other servers then treated the request as coming from the system account.
     #[test]
     fn no_header_makes_a_request_one_of_the_system_account() {
         let mut cluster = TestCluster::with_stream(json!({}));

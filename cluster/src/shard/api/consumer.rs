@@ -346,8 +346,8 @@ mod tests {
         assert_eq!(cluster.info_of("S")["state"]["consumer_count"], 3);
     }
 
-    /// Each replica once looked for listeners itself, after the change was committed, and stayed
-    /// unhealthy.
+    /// Regression test: each replica checked for subscribers itself, after the change was
+    /// committed, and stayed unhealthy.
     #[test]
     fn a_deliver_subject_in_use_is_not_changed() {
         let mut cluster = TestCluster::with_stream(json!({}));

@@ -94,7 +94,7 @@ impl PauseQuery {
             })
     }
 
-    /// Returns whether an info shows the assigned pause, which may be that of a later request.
+    /// Returns whether an info shows the assigned pause, which may come from a later request.
     fn is_confirmed_by(&self, json: &[u8], cx: &ClusterContext<'_>) -> bool {
         let Asset { account, stream, consumer: Some(name) } = &self.consumer else { return false };
         let Ok(info) = serde_json::from_slice::<Info>(json) else { return false };
@@ -271,7 +271,8 @@ mod tests {
         cluster.take_json(inbox).iter().map(error_code).collect()
     }
 
-    /// The pause was confirmed after 1.25 s, although the consumer kept delivering.
+    /// Regression test: the pause was confirmed after 1.25 s, although the consumer kept
+    /// delivering.
     #[test]
     #[ignore = "long"]
     fn a_pause_is_not_confirmed_while_the_consumers_server_lags() {

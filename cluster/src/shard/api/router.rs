@@ -1113,7 +1113,7 @@ mod tests {
         }
     }
 
-    /// Such a leader served reads until it stepped down, up to 20 s later.
+    /// Regression test: such a leader served reads until it stepped down, up to 20 s later.
     #[test]
     #[ignore = "long"]
     fn a_leader_that_is_cut_off_stops_serving_reads_before_the_election_timeout() {
@@ -1150,7 +1150,8 @@ mod tests {
         assert!(stale.is_empty(), "{stale:?}");
     }
 
-    /// Its closed logs heard no leaders, so it replied as a member of groups that have none.
+    /// Regression test: the server's closed logs heard from no leaders, so the server replied as a
+    /// member of leaderless groups.
     #[test]
     #[ignore = "long"]
     fn a_server_with_a_full_disk_leaves_replies_to_the_leaders() {
@@ -1220,7 +1221,7 @@ mod tests {
         }
     }
 
-    /// They got no reply, after which nats.js slept for half a minute.
+    /// Regression test: these requests got no reply, after which nats.js slept for half a minute.
     #[test]
     #[ignore = "long"]
     fn the_requests_of_a_reconnect_get_one_reply_each_while_a_whole_cluster_starts() {

@@ -195,7 +195,8 @@ impl<'a> StreamApi<'a> {
         let reader = readers.next();
         group.preferred = reader.or(group.preferred);
 
-        // Go peers would elect one of themselves while a large archive is unpacked.
+        // Otherwise the Go peers would elect a leader among themselves while a large archive is
+        // unpacked.
         group.scale_up = group.peers.len() > 1;
         cx.propose(Op::AssignStream(assignment));
         Ok(())
@@ -364,7 +365,7 @@ mod tests {
             ("STREAM.UPDATE.S", cluster.edited("S", json!({ "sealed": true })), 0),
             ("STREAM.UPDATE.S", cluster.edited("S", json!({})), 10052),
             ("STREAM.CREATE.T", json!({ "name": "T" }), 0),
-            // It exists once it is committed.
+            // The stream exists only after it is committed.
             ("STREAM.INFO.T", Value::Null, 10059),
             (
                 "CONSUMER.CREATE.T.c",
@@ -384,7 +385,7 @@ mod tests {
                 "{call}: {response}"
             );
         }
-        // The snapshot of a clean stop has what is committed, and the log the rest.
+        // The snapshot of a clean shutdown has the committed entries, and the log has the rest.
         cluster.stop(leader);
         cluster.start(leader);
         cluster.start((leader + 1) % 3);

@@ -1,10 +1,10 @@
-//! The reply to the creation or update of a consumer on an interest stream.
+//! Delays the reply to the creation or update of a consumer on an interest stream.
 //!
-//! The stream's leader acknowledges and drops a message that no consumer wants. Its server, or that
-//! of its successor, may learn of the consumer later than the quorum that has created the consumer.
-//! So the consumer's leader asks the stream's leader for a fence in the stream's log
-//! (`replica/streams/fence.rs`), and replies when the fence is committed. A Go server cannot be
-//! asked, and has this gap.
+//! The stream's leader acknowledges and drops a message that no consumer wants. The server of that
+//! leader, or of its successor, may learn of a consumer later than the quorum that created the
+//! consumer. The consumer's leader therefore asks the stream's leader for a fence in the stream's
+//! log (`replica/streams/fence.rs`), and replies when the fence is committed. A Go server cannot be
+//! asked for a fence, so it keeps this race.
 //!
 //! After an update that narrows the consumer's filters, the stream's leader also removes the
 //! messages that no consumer wants any more before it answers. That part of the wait is limited.
@@ -40,11 +40,11 @@ use xxhash_rust::xxh64::xxh64;
 /// The prefix of the subjects of questions and answers.
 pub(crate) const PREFIX: &str = "$JSC.KNOWS.";
 const ASK: &str = "ask";
-/// The longest that a stream's update waits for its followers. A minority that hangs must not
+/// The maximum time that a stream's update waits for its followers. A minority that hangs must not
 /// block updates, and clients give up after five seconds.
 const MAX_FOLLOWER_WAIT: Time = Time::from_secs(3);
-/// The longest that a narrower filter waits for the removal of messages, which can take minutes in
-/// a large stream.
+/// The maximum time that the reply to a narrowed filter waits for the removal of messages, which
+/// can take minutes in a large stream.
 const MAX_REMOVAL_WAIT: Time = Time::from_secs(3);
 /// Questions are repeated less often as a reply waits longer, up to this interval.
 const MAX_ASK_INTERVAL: Time = Time::from_millis(250);
@@ -168,15 +168,15 @@ impl Confirmations {
         true
     }
 
-    /// Whether a new consumer's leader must not propose its start yet. Followers take the commit
-    /// for the sign that the client has its reply.
+    /// Returns whether a new consumer's leader must not propose the consumer's start yet. Followers
+    /// treat the commit of the start as the sign that the client has its reply.
     pub(crate) fn delays_start(&self, consumer: ConsumerId, engine: &Shard) -> bool {
         engine.consumer(consumer).is_some_and(|entry| {
             !entry.has_start() && (entry.is_counting() || self.holds_reply(consumer.into()))
         })
     }
 
-    /// Handles a question or a reply. Returns the client's reply that is confirmed now.
+    /// Handles a question or an answer. Returns the client's reply if it is now confirmed.
     pub(crate) fn on_message(
         &mut self,
         subject: &str,
@@ -273,7 +273,8 @@ impl Waiting {
     }
 }
 
-/// Returns whether a replica confirms [`Fact::Fence`]. If not, a leader works towards that fact.
+/// Returns whether a replica confirms [`Fact::Fence`]. If not, a leader starts the work that
+/// establishes the fact.
 fn confirms_fence(
     replica: &mut StreamReplica,
     position: Position,
@@ -362,7 +363,8 @@ mod tests {
         assert_eq!(cluster.consume("c", 1), ["first"]);
     }
 
-    /// Only the leader was asked. Its successor purged the backlog, and dropped the next message.
+    /// Regression test: only the leader was asked. Its successor purged the backlog, and dropped
+    /// the next message.
     #[test]
     #[ignore = "long"]
     fn a_successor_that_has_not_heard_of_a_confirmed_consumer_keeps_its_messages() {
@@ -388,8 +390,8 @@ mod tests {
         assert_eq!(cluster.content("S"), [""; 0]);
     }
 
-    /// The reply came after three seconds. The leader then woke up, read the publishes before the
-    /// meta log, and acknowledged and dropped them.
+    /// Regression test: the reply came after three seconds. The leader then resumed, read the
+    /// publishes before the meta log, and acknowledged and dropped them.
     #[test]
     #[ignore = "long"]
     fn messages_for_a_consumer_created_while_the_streams_leader_is_paused_are_kept() {

@@ -390,7 +390,8 @@ mod tests {
         assert!(refused[0] == refused[1] && (1..2_000).contains(&refused[0]), "{refused:?}");
     }
 
-    /// The consumers of MQTT sessions, which take no pulls, lost them.
+    /// Regression test: the consumers of MQTT sessions, which accept no pull requests, lost these
+    /// acknowledgements.
     #[test]
     #[ignore = "long"]
     fn an_acknowledgement_waits_through_an_election() {
@@ -411,7 +412,8 @@ mod tests {
         }
     }
 
-    /// They found no responder, after which nats.go waits for missed heartbeats.
+    /// Regression test: the requests found no responder, after which nats.go waits for missed
+    /// heartbeats.
     #[test]
     #[ignore = "long"]
     fn requests_wait_while_a_whole_cluster_starts() {

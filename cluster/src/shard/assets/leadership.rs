@@ -567,13 +567,13 @@ mod tests {
         }
     }
 
-    /// No shard leads three groups more than a peer, yet the server does.
+    /// No single shard leads three more groups than a peer, but the server as a whole does.
     #[test]
     #[ignore = "long"]
     fn leaders_spread_by_the_surplus_of_all_shards() {
         let mut cluster = with_streams([16; 3], 6, 3);
         cluster.stop(2);
-        // Simulated servers keep their ids. A real one comes back with a new id, which starts the
+        // Simulated servers keep their ids. A real server restarts with a new id, which starts the
         // balancing.
         let earlier =
             json!({ "server": { "name": "s2", "id": "OLD", "cluster": "C", "flags": 1 } });
@@ -627,7 +627,8 @@ mod tests {
         assert_eq!(led_by(&cluster, 0, 24) - led_by(&cluster, 0, 12), 12);
     }
 
-    /// Every transfer prolonged the balancing, and new consumers supplied further transfers.
+    /// Regression test: every transfer prolonged the balancing, and new consumers supplied further
+    /// transfers.
     #[test]
     #[ignore = "long"]
     fn balancing_leaves_groups_alone_that_are_created_after_its_start() {

@@ -674,9 +674,9 @@ pub(crate) fn reply_to_check(message: &Incoming, replicas: &Replicas, cx: &mut C
 mod tests {
     use super::*;
 
-    /// The leader of a single replica that moved to a Go server handed over while that server was
-    /// still fetching messages. The Go server did not campaign, and could not fetch without a
-    /// leader.
+    /// Regression test: the leader of a single replica that moved to a Go server transferred
+    /// leadership while that server was still fetching messages. The Go server did not campaign,
+    /// and could not fetch without a leader.
     #[test]
     fn a_go_server_that_still_fetches_messages_is_not_complete() {
         let raftz = |fields: &str| {
@@ -698,7 +698,8 @@ mod tests {
         }
     }
 
-    /// A move to Go servers stood still for as long as the stream had a consumer with one replica.
+    /// Regression test: a move to Go servers stalled for as long as the stream had a consumer with
+    /// one replica.
     #[test]
     fn a_go_server_that_only_misses_consumers_is_complete() {
         for (types, is_complete) in [

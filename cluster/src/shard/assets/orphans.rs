@@ -660,7 +660,8 @@ mod tests {
         }
     }
 
-    /// Each shard proposes its own streams, and none may take the others' for orphans meanwhile.
+    /// Each shard proposes its own streams, and no shard may treat the streams of other shards as
+    /// orphans meanwhile.
     #[test]
     #[ignore = "long"]
     fn servers_without_meta_state_offer_the_streams_of_all_shards() {
@@ -677,7 +678,7 @@ mod tests {
         );
     }
 
-    /// The old files were removed by a job, which found the new stream in their place.
+    /// Regression test: the job that removed the old files found the new stream in their place.
     #[test]
     fn a_stream_keeps_its_files_when_it_replaces_one_that_did_not_run() {
         let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
@@ -698,7 +699,8 @@ mod tests {
         ));
     }
 
-    /// A read error counted as "not here", a failed move as done, and the deletion went on.
+    /// Regression test: a read error was treated as an absent stream and a failed move as a
+    /// success, so the deletion continued.
     #[test]
     #[ignore = "long"]
     fn a_stream_that_a_snapshot_lacks_is_kept_whichever_call_fails() {
@@ -725,7 +727,8 @@ mod tests {
         }
     }
 
-    /// Stopped servers without meta state, and one of them that has the ten messages of `S`.
+    /// Returns a stopped cluster without meta state, and the server that has the ten messages of
+    /// `S`.
     fn before_adoption(replicas: usize) -> (TestCluster, usize) {
         let mut cluster = TestCluster::with_stream(json!({ "num_replicas": replicas }));
         cluster.fill(0..10);
@@ -738,7 +741,8 @@ mod tests {
         (cluster, host)
     }
 
-    /// The server went on without the record of its adoption, and took its streams for orphans.
+    /// Regression test: the server continued without the record of its adoption, and treated its
+    /// streams as orphans.
     #[test]
     #[ignore = "long"]
     fn streams_are_adopted_whichever_call_of_the_first_start_fails() {
@@ -799,7 +803,7 @@ mod tests {
         assert!(!cluster.findings(host).contains(&Kind::StreamSetAside));
     }
 
-    /// Its files still asked for three replicas, so it became a conflict.
+    /// Regression test: the stream's files still specified three replicas, so it became a conflict.
     #[test]
     fn a_replica_that_has_run_on_a_single_server_is_adopted() {
         let (mut cluster, host) = before_adoption(3);
@@ -813,7 +817,8 @@ mod tests {
         assert_eq!(cluster.content("S"), numbers(0..10));
     }
 
-    /// After a start under a wrong name, the stream was re-created empty beside its files.
+    /// Regression test: after a start under a wrong name, the stream was recreated empty although
+    /// its files had been set aside.
     #[test]
     fn an_orphan_that_is_still_assigned_here_is_taken_back() {
         let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
@@ -833,7 +838,7 @@ mod tests {
         assert_eq!(cluster.consume("c", 6), numbers(4..10));
     }
 
-    /// Every copy became an orphan, and was deleted after a day.
+    /// Regression test: every copy became an orphan, and was deleted after a day.
     #[test]
     #[ignore = "long"]
     fn the_streams_in_a_renamed_directory_of_an_account_stay_there() {

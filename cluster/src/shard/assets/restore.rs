@@ -1,10 +1,11 @@
 //! Restoring a stream from a backup in a cluster.
 //!
 //! The meta leader assigns the stream with `restore_state`. The preferred peer unpacks the archive
-//! as a single server would, and then joins the stream's group; the other peers do not campaign
-//! before they have heard from it, and fetch the messages by catch-up. It proposes the archive's
-//! consumers, with itself as their first leader, and answers the client once all have a leader.
-//! Until the catch-up is over, the restored messages are on that one server.
+//! as a single server would, and then joins the stream's group. The other peers do not campaign
+//! before they have heard from the preferred peer, and they fetch the messages by catch-up. The
+//! preferred peer proposes the archive's consumers, with itself as their first leader, and answers
+//! the client once all consumers have a leader. Until the catch-up is over, the restored messages
+//! exist only on the preferred peer.
 //!
 //! Invariant: a restore is kept until its client is answered and each of its consumers has an
 //! assignment.
@@ -65,7 +66,7 @@ impl Restore {
         self.awaited = consumers.chain([None]).map(|it| asset(account, name, it)).collect();
     }
 
-    /// Does what is due after the archive has ended. Returns whether anything is left to do.
+    /// Does the work that is due after the archive has ended. Returns whether any work remains.
     fn complete(&mut self, assets: &Assets, cx: &mut ClusterContext<'_>) -> bool {
         let (account, stream) = (self.assignment.account(), self.assignment.name());
         let assignments = cx.meta.assignments();
@@ -105,7 +106,8 @@ fn receives_archive(stream: &StreamAssignment, peer: PeerId) -> bool {
     stream.group.preferred.or(stream.group.peers.first().copied()) == Some(peer)
 }
 
-/// Whether this server was to restore a stream and does not have it, so that it would start empty.
+/// Returns whether this server was chosen to restore a stream but does not have the stream, which
+/// would therefore start empty.
 pub(crate) fn lacks_archive(stream: &StreamAssignment, cx: &ClusterContext<'_>) -> bool {
     let (account, name) = (stream.account(), stream.name());
     let files = cx.engine.files();
@@ -116,7 +118,7 @@ pub(crate) fn lacks_archive(stream: &StreamAssignment, cx: &ClusterContext<'_>) 
 }
 
 /// The streams that this shard restores, or waits for. Their assignments do not show when a restore
-/// has ended: beside Go servers they keep their `restore_state`.
+/// has ended, because they keep their `restore_state` in a cluster with Go servers.
 #[derive(Default)]
 pub(crate) struct Restores {
     running: Vec<Restore>,
@@ -132,7 +134,7 @@ impl Restores {
         self.awaited.contains(stream)
     }
 
-    /// Whether nothing but its unfinished restore keeps a stream from being served.
+    /// Returns whether an unfinished restore is the only reason why a stream is not served.
     pub(crate) fn is_pending(&self, assignment: &StreamAssignment, failures: &Failures) -> bool {
         if assignment.restore_state.is_none() {
             return false;
@@ -260,7 +262,7 @@ fn end_restore(
             .stream(id)
             .is_some_and(|found| found.created() == stream.created.to_timestamp())
         {
-            // It was deleted meanwhile.
+            // The stream was deleted meanwhile.
             cx.engine.remove_hosted_stream(Some(id), None, cx.now, cx.out);
         }
         return Vec::new();
@@ -291,7 +293,7 @@ fn end_restore(
             }
         };
 
-        // Only this server has its state.
+        // Only this server has the consumer's state.
         if let Some(first) = group.peers.first().copied().filter(|_| !group.has(cx.own)) {
             group.peers.retain(|peer| *peer != first);
             group.peers.push(cx.own);
@@ -437,8 +439,8 @@ mod tests {
         }
     }
 
-    /// The server started one job at a time, and always had a log or a stream to sync: the archive
-    /// waited for a minute.
+    /// Regression test: the server started one job at a time and always had a log or a stream to
+    /// sync, so the archive waited for a minute.
     #[test]
     #[ignore = "long"]
     fn a_restore_goes_on_while_its_server_is_short_of_processor_time() {
@@ -549,7 +551,8 @@ mod tests {
         }
     }
 
-    /// The source waited for the sequence after its last one, and so passed over new messages.
+    /// Regression test: the source waited for the sequence after its last one, and so skipped new
+    /// messages.
     #[test]
     fn a_source_that_is_ahead_of_its_restored_origin_misses_nothing_on_a_single_server() {
         let mut server = TestCluster::standalone();

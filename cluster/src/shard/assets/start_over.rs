@@ -28,7 +28,7 @@ struct StartOver {
     account: String,
     stream: String,
     created: Timestamp,
-    /// The mirror's leader, which is known to run.
+    /// The mirror's leader, which is known to be running.
     from: [u8; 8],
 }
 

@@ -18,7 +18,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The token that follows the shard's inbox in the subject of a confirmation.
 pub(crate) const REPLY_TOKEN: &str = "interest";
-/// A peer may hang, and route permissions can block the interest permanently.
+/// The maximum wait. It is limited because a peer may hang, and route permissions can block the
+/// interest permanently.
 const MAX_WAIT: Time = Time::from_secs(5);
 /// The maximum number of subjects in a query.
 const MAX_SUBJECTS: usize = 16;
@@ -53,7 +54,7 @@ pub(crate) struct StartupInterest {
 impl StartupInterest {
     /// Records the subjects of an asset that has just been opened.
     pub(super) fn add(&mut self, account: &str, new: impl IntoIterator<Item = String>) {
-        // A new number voids the confirmations that are on their way.
+        // A new number invalidates the confirmations that are in flight.
         self.last_number += 1;
         let earlier = self.numbers.insert(account.to_owned(), self.last_number);
         let earlier = earlier.and_then(|number| self.queries.remove(&number));

@@ -79,7 +79,8 @@ mod tests {
     use serde_json::json;
     use std::path::Path;
 
-    /// Scales `S` down to one replica, which then has only what is on its disk. Returns its server.
+    /// Scales `S` down to one replica, which then has only the data on its disk. Returns that
+    /// replica's server.
     fn scale_down(cluster: &mut TestCluster) -> usize {
         cluster.begin_edit(json!({ "num_replicas": 1 }));
         cluster.seconds(30);
@@ -93,7 +94,7 @@ mod tests {
         peers[0]
     }
 
-    /// The leader always stayed, and the sound copies were deleted.
+    /// Regression test: the leader's replica was always kept, and the intact copies were deleted.
     #[test]
     #[ignore = "long"]
     fn a_scale_down_loses_nothing_whichever_replica_has_a_bad_block() {

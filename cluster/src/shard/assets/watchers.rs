@@ -315,7 +315,8 @@ mod tests {
         }
     }
 
-    /// Old revisions used up the client's count of initial values, so that it missed keys.
+    /// Regression test: old revisions used up the client's count of initial values, so that the
+    /// client missed keys.
     #[test]
     #[ignore = "long"]
     fn a_watcher_that_moves_amid_its_initial_values_gets_each_key_once() {

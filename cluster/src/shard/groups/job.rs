@@ -87,7 +87,7 @@ impl Opening {
         Opening { id, options, kept: None, now, opened: None }
     }
 
-    /// Has the log start with the [`GroupLog::kept_entries`] of its predecessor.
+    /// Makes the log start with the [`GroupLog::kept_entries`] of its predecessor.
     pub(crate) fn with_entries(self, kept: Option<Arc<[Record]>>) -> Opening {
         Opening { kept, ..self }
     }

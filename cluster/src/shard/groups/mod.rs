@@ -1286,8 +1286,8 @@ mod tests {
         assert!(!is_removal_of(PeerId(*b"stranger"), &entry(EntryKind::RemovePeer)));
     }
 
-    /// A vote is written by a job of its own. Those waited until all logs were open: 40 s behind
-    /// 5,000 new consumers.
+    /// Regression test: a vote is written by a job of its own, and these jobs waited until all logs
+    /// were open, which took 40 s with 5,000 new consumers.
     #[test]
     #[ignore = "long"]
     fn a_group_elects_a_leader_while_the_logs_of_others_are_opened() {
@@ -1312,8 +1312,8 @@ mod tests {
         assert!(cluster.elected("S").is_some(), "{}", cluster.log());
     }
 
-    /// The log of the first membership was removed by a job, which found that of the second in its
-    /// place.
+    /// Regression test: the job that removed the log of the first membership found the log of the
+    /// second membership in its place.
     #[test]
     fn a_server_leaves_a_group_and_joins_it_again_at_once() {
         let mut cluster = TestCluster::with_stream(json!({}));
@@ -1350,7 +1350,7 @@ mod tests {
         assert_eq!(cluster.consume("c29", 1).len(), 1);
     }
 
-    /// tikv #16429.
+    /// Guards against the bug in TiKV issue 16429.
     #[test]
     #[ignore = "long"]
     fn a_quiescent_follower_with_the_best_log_is_elected() {

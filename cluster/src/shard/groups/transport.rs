@@ -375,7 +375,7 @@ mod tests {
         assert_eq!(cluster.send("s.a", "", "last")["seq"], 4);
     }
 
-    /// Followers would see a gap, and ask for a catch-up.
+    /// Otherwise followers would see a gap, and request a catch-up.
     #[test]
     fn no_message_of_a_group_overtakes_its_large_entry() {
         let mut servers = TestCluster::with_stream(json!({}));

@@ -167,7 +167,7 @@ mod tests {
         unapplied
     }
 
-    /// Index and term of all that is handed over.
+    /// Takes all available entries, and returns the index and term of each.
     fn taken(unapplied: &mut Unapplied) -> Vec<(u64, u64)> {
         let records = std::iter::from_fn(|| unapplied.take());
         records.map(|record| (index_of(&record).0, record.entry.term.0)).collect()

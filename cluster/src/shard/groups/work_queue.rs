@@ -54,8 +54,8 @@ pub(crate) struct WorkQueue {
     /// The directories to remove when a thread returns the files of a group that this server has
     /// left.
     leaving: BTreeMap<GroupId, (SharedDisk, PathBuf)>,
-    /// The directories of left groups whose files another thread also still holds, but whose
-    /// removal has not been requested.
+    /// The directories of groups that this server has left, whose files another thread still holds
+    /// and whose removal has not been requested.
     kept: BTreeMap<GroupId, PathBuf>,
     removals: VecDeque<(SharedDisk, PathBuf)>,
     /// Directories that jobs are removing.
@@ -267,7 +267,8 @@ mod tests {
         assert_eq!(take_all(&mut queue), ["open stream", "open consumer"]);
     }
 
-    /// A consumer that was scaled down removed its log, and a job then wrote a snapshot there.
+    /// Regression test: a consumer that was scaled down removed its log, and a job then wrote a
+    /// snapshot into the log's directory.
     #[test]
     fn a_log_that_was_kept_at_first_is_removed_only_when_it_has_returned() {
         let (mut queue, left, options) = (WorkQueue::default(), GroupId::new(1), log_options("g"));

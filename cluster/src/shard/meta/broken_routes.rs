@@ -127,7 +127,8 @@ mod tests {
     use serde_json::json;
     use std::time::Duration;
 
-    /// A third of them were placed where their clients could not reach them.
+    /// Regression test: a third of the watchers were placed where their clients could not reach
+    /// them.
     #[test]
     fn old_and_new_watchers_go_to_the_server_that_all_reach() {
         let mut cluster = TestCluster::with_stream(json!({}));
@@ -145,7 +146,8 @@ mod tests {
         (0..12).for_each(|n| assert_eq!(cluster.leader(&format!("S.w{n}")), 1));
     }
 
-    /// The former server kept the pull until the route was back.
+    /// Regression test: the consumer's former server kept the pull request until the route was
+    /// restored.
     #[test]
     #[ignore = "long"]
     fn an_ordered_consumer_that_leaves_a_broken_route_takes_its_pull_along() {
@@ -202,7 +204,8 @@ mod tests {
         assert_eq!(["S", "S.c"].map(|asset| cluster.leading(asset)), leaders);
     }
 
-    /// The leader dropped the pull when it lost its interest, and the worker waited for heartbeats.
+    /// Regression test: the leader dropped the pull request when it lost interest, and the worker
+    /// waited for heartbeats.
     #[test]
     #[ignore = "long"]
     fn a_worker_behind_the_broken_route_is_served_by_the_next_leader() {

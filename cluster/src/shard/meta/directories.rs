@@ -213,7 +213,7 @@ mod tests {
     use serde_json::json;
     use std::path::Path;
 
-    /// Server 0 runs on a new disk. Returns its former one too.
+    /// Returns a cluster whose server 0 runs on a new disk, and that server's former disk.
     fn without_volume() -> (TestCluster, SimDisk) {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.fill(0..5);
@@ -227,7 +227,8 @@ mod tests {
         (cluster, volume)
     }
 
-    /// With a server that had missed them, the old volume outvoted acknowledged messages.
+    /// Regression test: the old volume and another server that had also missed some acknowledged
+    /// messages formed a majority, so the messages were lost.
     #[test]
     #[ignore = "long"]
     fn a_server_gives_up_on_a_directory_that_it_has_replaced() {

@@ -108,7 +108,8 @@ mod tests {
     use crate::shard::tests::test_cluster::TestCluster;
     use serde_json::json;
 
-    /// The stream went to a server whose limit it exceeded, which then refused all publishes.
+    /// Regression test: the stream moved to a server whose limit it exceeded, and that server then
+    /// refused all publishes.
     #[test]
     #[ignore = "long"]
     fn an_evacuated_stream_goes_where_it_fits_or_stays() {

@@ -282,8 +282,8 @@ mod tests {
     use jetstream_disk::SimDisk;
     use serde_json::json;
 
-    /// The two meta groups once became one without a word in the log, with different assignments on
-    /// its members, and had no quorum when the route was removed.
+    /// Regression test: the two meta groups merged without any log message. The merged group had
+    /// different assignments on its members, and no quorum when the route was removed.
     #[test]
     #[ignore = "long"]
     fn two_clusters_of_one_name_stay_apart_when_a_route_joins_them() {
@@ -361,8 +361,8 @@ mod tests {
         assert_eq!(cluster.cluster_of(away).shards.view().members.len(), 4);
     }
 
-    /// The clusters of the servers 0 to 2 and 3 to 5, which have made the streams `LEFT` and `RIGHT`
-    /// before a link has joined them.
+    /// Returns two clusters, of the servers 0 to 2 and 3 to 5, that created the streams `LEFT` and
+    /// `RIGHT` before a link joined them.
     fn linked_clusters() -> TestCluster {
         let settings = Settings { expected_servers: 3, ..Settings::default() };
         let mut cluster = TestCluster::started(Profile::clusters(&[3, 3]), settings, 0);
@@ -378,7 +378,8 @@ mod tests {
         cluster
     }
 
-    /// Both leaders replied to each request, and a site that restarted followed the other's leader.
+    /// Regression test: both leaders replied to each request, and a site that restarted followed
+    /// the other site's leader.
     #[test]
     #[ignore = "long"]
     fn linked_clusters_serve_their_own_clients_and_report_each_other() {
@@ -401,7 +402,8 @@ mod tests {
         assert!(!cluster.findings(0).contains(&Kind::ForeignCluster));
     }
 
-    /// With its higher term it took over the meta group, or the two logs were spliced.
+    /// Regression test: the foreign volume took over the meta group with its higher term, or the
+    /// two logs were spliced.
     #[test]
     #[ignore = "long"]
     fn a_volume_of_a_cluster_with_the_same_names_stops_only_its_own_server() {
@@ -436,7 +438,7 @@ mod tests {
         }
     }
 
-    /// All replicated streams were set aside.
+    /// Regression test: all replicated streams were set aside.
     #[test]
     #[ignore = "long"]
     fn leafnodes_join_their_hub_only_when_it_can_take_over_all_streams() {

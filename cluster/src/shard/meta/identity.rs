@@ -292,7 +292,7 @@ mod tests {
     const NEW_SYSTEM_ACCOUNT: Change = |it| it.clustered = Some("SYS".into());
     const NO_CLUSTER: Change = |it| it.clustered = None;
 
-    /// Stopped servers, and one of them that has the ten messages of `S`.
+    /// Returns a stopped cluster, and a server that has the ten messages of `S`.
     fn stopped(replicas: usize) -> (TestCluster, usize) {
         let mut cluster = TestCluster::with_stream(json!({ "num_replicas": replicas }));
         cluster.fill(0..10);
@@ -302,7 +302,7 @@ mod tests {
         (cluster, host)
     }
 
-    /// Tries one start with other settings. Returns whether the server ran.
+    /// Tries to start a server once with different settings. Returns whether the server ran.
     fn starts_with(cluster: &mut TestCluster, server: usize, change: Change) -> bool {
         cluster.profiles[server].configure = change;
         cluster.start(server);
@@ -315,7 +315,8 @@ mod tests {
     #[test]
     #[ignore = "long"]
     fn a_start_with_another_identity_is_refused_only_if_it_would_lose_data() {
-        // Whether it starts with one replica, and with three.
+        // For each case: whether the server starts with a stream of one replica, and of three
+        // replicas.
         let cases = [
             ("new name", NEW_NAME, [false, false]),
             ("name of a peer", NAME_OF_A_PEER, [false, false]),
@@ -378,7 +379,8 @@ mod tests {
         assert_eq!(cluster.content("S"), numbers(0..10));
     }
 
-    /// Each server gave up its replicas and was healthy, so the rollout went on to the last.
+    /// Regression test: each renamed server gave up its replicas and was healthy, so the rollout
+    /// continued to the last server.
     #[test]
     #[ignore = "long"]
     fn no_server_takes_a_new_name_until_its_replicas_are_gone() {
@@ -400,7 +402,8 @@ mod tests {
         }
     }
 
-    /// Stopped servers that have created `S` under the system account `OLD`, and `NEW` since.
+    /// Returns a stopped cluster that created `S` under the system account `OLD`, and the stream
+    /// `NEW` after the account changed.
     fn after_change_of_system_account() -> TestCluster {
         let (mut cluster, _) = stopped(1);
         for server in 0..3 {
@@ -418,7 +421,7 @@ mod tests {
         cluster
     }
 
-    /// The old meta log took the newer streams for orphans.
+    /// Regression test: the old meta log treated the newer streams as orphans.
     #[test]
     #[ignore = "long"]
     fn the_logs_of_a_former_system_account_are_not_used_again() {
@@ -432,7 +435,7 @@ mod tests {
         assert_eq!(cluster.content("NEW"), ["kept"]);
     }
 
-    /// Go servers and version 0.1 mark nothing.
+    /// Go servers and version 0.1 do not mark a log as superseded.
     #[test]
     #[ignore = "long"]
     fn the_older_of_two_unmarked_meta_logs_takes_over_the_newer_streams() {
@@ -447,7 +450,8 @@ mod tests {
         assert_eq!(cluster.content("NEW"), ["kept"]);
     }
 
-    /// The meta log got the wrong key, and then neither key could run the server.
+    /// Regression test: the meta log was encrypted with the wrong key, and then the server could
+    /// not start with either key.
     #[test]
     #[ignore = "long"]
     fn a_first_clustered_start_with_a_wrong_key_is_refused() {

@@ -256,8 +256,8 @@ mod tests {
     use crate::shard::tests::test_cluster::TestCluster;
     use serde_json::{Value, json};
 
-    /// Answers `RAFTZ` for ten seconds in the name of an old server, which says of every group that
-    /// it is in `state`.
+    /// Answers `RAFTZ` for ten seconds on behalf of a 2.14 server, reporting that every group is in
+    /// `state`.
     fn reply_with_raftz(cluster: &mut TestCluster, server: usize, state: &str) {
         let requests =
             cluster.subscribe_as_system(server, &format!("$SYS.REQ.SERVER.ID{server}.RAFTZ"));
@@ -279,7 +279,8 @@ mod tests {
         cluster.unsubscribe(requests);
     }
 
-    /// Such changes stayed unfinished, also after this server had become the meta leader.
+    /// Regression test: such changes stayed unfinished, even after this server had become the meta
+    /// leader.
     #[test]
     #[ignore = "long"]
     fn a_desired_state_that_an_old_leader_ignores_is_rewritten() {
@@ -346,7 +347,8 @@ mod tests {
         claim_old_version(&mut cluster, &[leader]);
         cluster.drop_messages("STREAM.ASSIGNMENT.RECONCILE", None);
         begin_stream_change(&mut cluster, &[0, 1, 2], 1);
-        // The consumer cannot arrive, and the stream's assignment has to stay as it is meanwhile.
+        // The consumer cannot complete its move, and the stream's assignment must stay unchanged
+        // meanwhile.
         cluster.drop_messages(".C-R3F-", None);
         let begun = cluster.assignment("S").group;
         reply_with_raftz(&mut cluster, leader, "LEADER");

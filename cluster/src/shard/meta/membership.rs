@@ -196,7 +196,7 @@ impl Servers {
             return None;
         }
         if has_new_link && peer != cx.own {
-            // Nothing is lost if these statistics have outlived their link.
+            // It is harmless if the link has closed since these statistics were sent.
             cx.nodes.set_link(peer, find_link(peer, &routes, cx), time);
         }
         if is_refused && has_started {
@@ -504,7 +504,7 @@ mod tests {
         }
     }
 
-    /// The health check said "3 of 3 servers here, 2 needed".
+    /// Regression test: the health check said "3 of 3 servers here, 2 needed".
     #[test]
     #[ignore = "long"]
     fn a_member_without_jetstream_does_not_count_as_here() {

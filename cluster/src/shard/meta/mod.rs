@@ -613,7 +613,7 @@ mod tests {
         cluster.wait_until("another leader", |cluster| {
             cluster.meta_leader().is_some_and(|new| new != leader)
         });
-        // Until then, the only replica could be placed on the server that is gone.
+        // Until the loss is noticed, the only replica could be placed on the stopped server.
         cluster.wait_until("the loss is noticed", |cluster| {
             let meta = cluster.meta_of(cluster.meta_leader().expect("a leader"));
             !meta.nodes.is_online(crate::meta::nodes::peer_id(&format!("s{leader}")))
@@ -654,8 +654,8 @@ mod tests {
             });
         }
         assert_eq!(cluster.content("S"), numbers(0..2));
-        // A leader knows its own operations before they are committed, so it shows this one only as
-        // a follower.
+        // A leader knows its own operations before they are committed, so the server shows the
+        // effect of this operation only as a follower.
         cluster.step_down("S.c");
         cluster.assert_on_replicas("S.c", json!({ "num_ack_pending": 1 }));
     }

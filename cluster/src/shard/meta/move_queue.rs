@@ -414,7 +414,8 @@ mod tests {
         assert_eq!(finish(&mut cluster)[2], 0);
     }
 
-    /// The move of a removed account's stream never ended, and all others waited for it.
+    /// Regression test: the move of a removed account's stream never ended, and all other moves
+    /// waited for it.
     #[test]
     #[ignore = "long"]
     fn a_stream_without_a_leader_is_named_and_holds_up_no_other() {

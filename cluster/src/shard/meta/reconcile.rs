@@ -428,7 +428,7 @@ mod tests {
 
     use serde_json::json;
 
-    /// The meta leader used to give all consumers their new peers in one step.
+    /// Regression test: the meta leader gave all consumers their new peers in one step.
     #[test]
     #[ignore = "long"]
     fn consumers_get_their_peers_in_parts_and_from_the_next_meta_leader() {
@@ -470,7 +470,7 @@ mod tests {
         let (leader, peers) = (cluster.leader("S"), cluster.settled("S"));
         let followers = peers.iter().filter(|peer| **peer != leader);
         let meta_leader = cluster.meta_leader().expect("a meta leader");
-        // The only server that can replace the second is the first.
+        // The only server that can replace the second removed peer is the first removed peer.
         let spare = (0..4).filter(|peer| !peers.contains(peer));
         for peer in followers.take(1).copied().chain(spare) {
             let body = json!({ "peer": format!("s{peer}") }).to_string();

@@ -106,7 +106,8 @@ mod tests {
         assert_eq!(has_job, Some(true));
     }
 
-    /// Only watchers and replicated consumers left. The others stood still.
+    /// Regression test: only watchers and replicated consumers moved away. The other consumers
+    /// stalled.
     #[test]
     #[ignore = "long"]
     fn each_kind_of_consumer_with_one_replica_leaves_with_its_state() {
@@ -133,7 +134,8 @@ mod tests {
         }
     }
 
-    /// One bad block impaired its whole server, so that no server was left for a watcher.
+    /// Regression test: one bad block impaired its whole server, so that no server was left for a
+    /// watcher.
     #[test]
     fn a_bad_block_of_another_stream_neither_bars_a_watcher_nor_moves_it() {
         let mut cluster = TestCluster::with_stream(json!({}));

@@ -219,7 +219,8 @@ mod tests {
         }
     }
 
-    /// A leader reported the peer that had left as behind, once the stream had further messages.
+    /// Regression test: a leader reported the peer that had left as lagging, once the stream had
+    /// further messages.
     #[test]
     #[ignore = "long"]
     fn no_stream_lacks_a_replica_after_balancing() {

@@ -318,8 +318,8 @@ impl Check<'_> {
         format!("{} write error: {error}", if has_log { kind } else { "node" })
     }
 
-    /// Returns why this server's member of a group is unhealthy, if it is. `leads` means that this
-    /// server is the leader and has applied its whole log.
+    /// Returns the reason why this server's member of a group is unhealthy, if any. `leads` means
+    /// that this server is the leader and has applied its whole log.
     fn group_problem(&self, id: GroupId, group: &Group, leads: bool) -> Option<String> {
         let (cluster, time) = (self.cluster, self.cluster.time);
         let Some(raft) = cluster.groups.raft(id) else {

@@ -1,11 +1,11 @@
 //! The catch-ups and repairs that this shard serves from its stores; see
 //! [`super::streams::catchup`].
 //!
-//! Invariant: each peer has at most one sender for a group, and the bytes in flight to it exceed
-//! its window by one message at most. Each sender keeps to an equal share of `max_catchup_rate`,
-//! unless readers or a quorum wait for it. What the stream takes meanwhile comes on top of that
-//! share, so that a replica always gains on its leader. All senders to one peer also share that
-//! peer's [window](crate::shard::peer_windows).
+//! Invariant: each peer has at most one sender for a group, and the bytes in flight to the peer
+//! exceed the sender's window by at most one message. Each sender is limited to an equal share of
+//! `max_catchup_rate`, unless readers or a quorum are waiting for the catch-up. The bytes that the
+//! stream receives meanwhile are added to that share, so that a replica always gains on its leader.
+//! All senders to one peer also share that peer's [window](crate::shard::peer_windows).
 
 use super::streams::catchup::{
     COMMIT_INDEX, EPOCHS, MAX_BYTES_PER_TURN, MAX_REPAIR_BYTES_PER_TURN, OVERHEAD, REMOVED_IDS,
@@ -40,13 +40,14 @@ const SILENT_FOR: Time = Time::from_secs(30);
 /// Bytes that may be in flight to one replica, and the default limit for all replicas together.
 const WINDOW_BYTES: usize = 8 << 20;
 const ALL_WINDOWS_BYTES: usize = 32 << 20;
-/// The bytes of its peer's window that are kept for a sender that waits.
+/// The bytes of the peer's window that are reserved for a waiting sender.
 const RESERVED_BYTES: usize = 16 << 10;
 /// The size at which a [`Run`] ends, unless the sender's turn ends first.
 const RUN_BYTES: usize = 8 << 10;
-/// The most catch-ups that one shard serves at a time.
+/// The maximum number of catch-ups that one shard serves at a time.
 const MAX_SERVED: usize = 128;
-/// How far a sender may run ahead of its rate in a turn, or make up for being woken late.
+/// How far a sender may run ahead of its rate in a turn, and how much of a late wakeup it may make
+/// up for.
 const MAX_CREDIT: Time = Time::from_millis(5);
 /// The longest pause. A replica that hears nothing for much longer starts its catch-up again.
 const MAX_PAUSE: Time = Time::from_secs(2);
@@ -65,23 +66,25 @@ struct CatchupSender {
     takes_headers: bool,
     /// The positions of the ids that are still to be checked for [`REMOVED_IDS`].
     ids: Range<u64>,
-    /// The replica has asked this very server, leader or not.
+    /// The replica has addressed its request to this server, whether or not this server leads.
     is_direct: bool,
-    /// The replica has asked this very server for a repair, and is told what is lost here too.
+    /// The replica has asked this server for a repair, and is also told which messages are lost on
+    /// this server.
     is_repair: bool,
     /// Readers wait for the messages.
     is_urgent: bool,
     in_flight: usize,
     /// The sender's place while the sender waits for its peer's window.
     place: Option<Place>,
-    /// The end of the last message in that window.
+    /// The offset in the peer's window at which the last sent message ends.
     sent_through: Offset,
     last_seen: Time,
-    /// The replica's [applied bytes](StreamReplica::applied_bytes) that the sender has made up for.
+    /// The replica's [applied bytes](StreamReplica::applied_bytes) that the sender has already
+    /// added to its share of the rate.
     matched_bytes: u64,
-    /// Until when it has used up its share of the rate.
+    /// The time up to which the sender has used up its share of the rate.
     spent_until: Time,
-    /// It sends nothing before `spent_until`.
+    /// Whether the sender sends nothing before `spent_until`.
     is_paused: bool,
 }
 
@@ -119,7 +122,8 @@ fn encode(op: &StreamOp) -> Result<(Bytes, usize), StoreError> {
 #[derive(Default)]
 pub(crate) struct CatchupSenders {
     senders: BTreeMap<String, CatchupSender>,
-    /// When the senders that wait for a window ask again, unless an acknowledgement comes first.
+    /// When the senders that wait for a window poll it again, unless an acknowledgement comes
+    /// first.
     poll_at: Option<Time>,
 }
 
@@ -161,10 +165,11 @@ impl CatchupSenders {
             let is_fit = stream.is_some_and(|stream| replica.is_fit_to_copy(stream));
             last = last.or_else(|| replica.fetched_part(&request, cx)).filter(|_| is_fit);
         } else if is_repair && replica.recovers_from_loss() {
-            // The damaged peer may be unfit to copy, so its repair cannot wait for this catch-up.
+            // The corrupt peer may be unfit as a source for this server's own catch-up, so the
+            // peer's repair cannot wait for that catch-up.
             last = last.or_else(|| replica.fetched_part(&request, cx));
         }
-        // The replica asks again.
+        // The requesting replica will retry.
         let Some(last) = last else {
             if is_direct {
                 replica.decline(&request, &message.reply, cx);
@@ -237,7 +242,7 @@ impl CatchupSenders {
         }
     }
 
-    /// How many sequences a replica on another server still has to fetch from this one.
+    /// Returns how many sequences a replica on another server still has to fetch from this server.
     pub(super) fn lag(&self, group: GroupId, peer: PeerId) -> Option<u64> {
         let mut served = self.senders.values();
         let served = served.find(|served| served.group == group && served.peer == peer)?;
@@ -402,7 +407,7 @@ impl CatchupSenders {
         self.stop(|served| failed.contains(&served.inbox), cx);
     }
 
-    /// The bytes a second that a sender may send; `None` if there is no limit.
+    /// Returns the bytes per second that a sender may send, or `None` if there is no limit.
     fn rate_of(
         &self,
         served: &CatchupSender,
@@ -428,7 +433,8 @@ impl CatchupSenders {
         has_quorum.then(|| rate.div_ceil(cx.shards.shared().catch_ups.get().max(1)))
     }
 
-    /// Stops the senders that are done, unheard, or no longer allowed to send.
+    /// Stops the senders that have finished, get no acknowledgements, or are no longer allowed to
+    /// send.
     pub(super) fn stop_finished(&mut self, streams: &StreamReplicas, cx: &mut ClusterContext<'_>) {
         let now = cx.time;
         let is_over = |served: &CatchupSender| {
@@ -461,7 +467,7 @@ fn window(settings: &Settings, shared: &Shared) -> usize {
 }
 
 impl CatchupSender {
-    /// Whether it has more to send, and its window and its rate allow that.
+    /// Returns whether the sender has more to send, and its window and its rate allow sending.
     fn is_ready(&self, window: usize) -> bool {
         self.next <= self.last && self.in_flight <= window / 2 && !self.is_paused
     }
@@ -476,8 +482,8 @@ impl CatchupSender {
                 == Some(false)
     }
 
-    /// The part of so many sent `bytes` that does not just make up for the stream's growth. The
-    /// replica has `applied` so many bytes.
+    /// Returns the part of the sent `bytes` that exceeds the stream's growth. `applied` is the
+    /// total number of bytes that the replica has applied.
     fn beyond_growth(&mut self, bytes: usize, applied: u64) -> usize {
         let growth = applied.saturating_sub(self.matched_bytes).min(WINDOW_BYTES as u64);
         let matched = growth.min(bytes as u64);
@@ -497,8 +503,9 @@ impl CatchupSender {
         replica.leads() || self.is_direct
     }
 
-    /// Like [`CatchupSender::next_entry`], but puts off the last entry until `header` gets the last
-    /// page of [`REMOVED_IDS`]. They come last because messages are removed during a catch-up too.
+    /// Like [`CatchupSender::next_entry`], but delays the last entry until `header` gets the last
+    /// page of [`REMOVED_IDS`]. The ids come last because messages are also removed during a
+    /// catch-up.
     fn next_with_ids(
         &mut self,
         stream: &mut Stream,
@@ -522,14 +529,14 @@ impl CatchupSender {
         let (entry, bytes) = if self.ids.is_empty() {
             self.next_entry(stream, absent)?
         } else {
-            // An empty page is sent too, or the replica would take a long search for a stall.
+            // An empty page is sent too, or the replica would mistake a long search for a stall.
             encode(&StreamOp::Gap { first: self.next.get(), count: 0 })?
         };
         Ok((entry, bytes + header.len()))
     }
 
-    /// The next message, or the gap before it, with its [`weight`]. A repair is not told that the
-    /// next [`absent`](StreamReplica::next_absent) message is removed.
+    /// Returns the next message, or the gap before it, with its [`weight`]. A repair never reports
+    /// the next [`absent`](StreamReplica::next_absent) message as removed.
     fn next_entry(
         &mut self,
         stream: &mut Stream,
@@ -550,7 +557,7 @@ impl CatchupSender {
                     if stream.is_lost(sequence) {
                         return Ok((repair::also_lost(sequence), 0));
                     }
-                    // The search found no message before a lost one.
+                    // The search found no message before the next lost message.
                     let gap = StreamOp::Gap { first: sequence.get(), count: 1 };
                     return encode(&gap);
                 }
@@ -686,7 +693,7 @@ mod tests {
         })
     }
 
-    /// A Go meta leader does not hear that a server refills.
+    /// A Go meta leader does not learn that a server is refilling a replica.
     #[test]
     #[ignore = "long"]
     fn a_new_consumer_avoids_a_refill_or_else_lifts_its_rate() {
@@ -730,7 +737,7 @@ mod tests {
         assert_eq!(stored(&cluster), 200);
     }
 
-    /// `max_outstanding_catchup` once had no effect.
+    /// Regression test: `max_outstanding_catchup` had no effect.
     #[test]
     #[ignore = "long"]
     fn a_catch_up_keeps_to_its_window_and_ends_when_the_replica_reports_an_error() {

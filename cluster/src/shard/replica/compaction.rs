@@ -138,7 +138,8 @@ mod tests {
         assert_eq!(pending.end(true), Some((Index(2), Bytes::new())));
     }
 
-    /// They neither led to a snapshot nor left the log's files with one, so no rate applied.
+    /// Regression test: compressible messages neither triggered a snapshot nor were removed from
+    /// the log's files by a snapshot, so no rate limit applied to them.
     #[test]
     #[ignore = "long"]
     fn compressible_messages_reach_a_returning_replica_by_a_catch_up() {

@@ -686,8 +686,8 @@ mod tests {
         cluster
     }
 
-    /// Asserts where the groups of `S` and `S.c` listen, and that the next message goes through
-    /// both.
+    /// Asserts that the groups of `S` and `S.c` subscribe in `account`, and that the next message
+    /// passes through both groups.
     #[track_caller]
     fn assert_replicates_in(cluster: &mut TestCluster, account: &str, message: usize) {
         cluster.converge();

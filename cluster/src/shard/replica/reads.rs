@@ -331,7 +331,7 @@ mod tests {
 
     const GROUP: GroupId = GroupId::new(1);
 
-    /// Reads of the rounds 1 and 2, which have come at 0 s and at 1 s.
+    /// Returns the reads of rounds 1 and 2, which arrived at 0 s and at 1 s.
     fn two_reads() -> Reads {
         let mut reads = Reads::default();
         for round in [1, 2] {

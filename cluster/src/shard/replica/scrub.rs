@@ -130,7 +130,7 @@ mod tests {
                 .map(|kind| format!("$JS.EVENT.ADVISORY.STREAM.REPLICA_{kind}.S"))
         );
         assert_eq!(cluster.content("S"), payloads());
-        // The files have them too.
+        // The repaired messages are also in the files.
         cluster.kill(1, true);
         cluster.disk(1).remove_file(Path::new("/js/A/streams/S/msgs/index.db")).ok();
         cluster.start(1);

@@ -78,12 +78,12 @@ struct Recording {
     digests: Vec<u8>,
 }
 
-/// Why a server holds a stream's publishes.
+/// The reason why a server holds a stream's publishes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Reason {
     /// The leader of this term transfers its leadership.
     Transfer(Term),
-    /// Since this time, the stream's only server starts or gives up a log.
+    /// The stream's only server has been starting or giving up a log since this time.
     Scaling(Time),
 }
 
@@ -92,7 +92,7 @@ struct Holding {
     reason: Reason,
     until: Time,
     publishes: VecDeque<Incoming>,
-    /// Whether the final message has arrived, or the assignment that scales is carried out.
+    /// Whether the final message has arrived, or the scaling assignment has been carried out.
     is_handed_over: bool,
     /// In a scale-down, the end of the log when all accepted publishes had been proposed.
     last_publish: Option<Index>,
@@ -383,7 +383,7 @@ pub(crate) fn is_draining(
     !is_drained && cx.time < since + MAX_SCALE_DOWN_WAIT
 }
 
-/// Lets the stream have the publishes held since [`start_scaling`] as soon as this server leads.
+/// Releases the publishes held since [`start_scaling`] to the stream as soon as this server leads.
 pub(crate) fn end_scaling(stream: StreamId, cx: &mut ClusterContext<'_>) {
     if let Some(holding) = cx.work.standbys.holding.get_mut(&stream) {
         holding.is_handed_over |= matches!(holding.reason, Reason::Scaling(_));
@@ -516,8 +516,8 @@ mod tests {
         cluster
     }
 
-    /// Publishes from every server for 400 ms, and calls `change` after the first 50. Each publisher
-    /// has its own subject and numbers its messages. Returns the replies.
+    /// Publishes from every server for 400 ms, and calls `change` after the first 50 ms. Each
+    /// publisher has its own subject and numbers its messages. Returns the replies.
     fn publish_through(
         cluster: &mut TestCluster,
         mut change: impl FnMut(&mut TestCluster),

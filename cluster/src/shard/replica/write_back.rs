@@ -186,7 +186,7 @@ mod tests {
         assert_eq!(stored(&mut cluster), (40, 0));
     }
 
-    /// A catch-up used to sync only at its end.
+    /// Regression test: a catch-up synced only at its end.
     #[test]
     #[ignore = "long"]
     fn a_refill_has_at_most_16_mib_unsynced() {
@@ -199,7 +199,8 @@ mod tests {
         assert_eq!(stored(&mut cluster), (120, 0));
     }
 
-    /// A sync of the journal gave the budget back, and the blocks waited for a checkpoint.
+    /// Regression test: a sync of the journal released the budget, while the blocks waited for a
+    /// checkpoint.
     #[test]
     fn a_refill_that_would_fit_into_the_journal_syncs_its_block() {
         let mut cluster = TestCluster::new(2);
@@ -215,7 +216,7 @@ mod tests {
         assert!(unsynced < 80_000, "{unsynced} bytes are unsynced");
     }
 
-    /// Logs were not counted, and stores only after they had written.
+    /// Regression test: logs were not counted, and stores were counted only after they had written.
     #[test]
     #[ignore = "long"]
     fn neither_a_log_nor_a_store_is_refilled_beyond_the_budget() {
@@ -265,7 +266,8 @@ mod tests {
         assert_eq!(counts(&mut cluster)[leader], (1, 0));
     }
 
-    /// What came through the log once stayed unsynced in the store, and with an interval in the log.
+    /// Regression test: messages that arrived through the log stayed unsynced in the store and,
+    /// with a sync interval, also in the log.
     #[test]
     #[ignore = "long"]
     fn a_refill_from_the_log_has_at_most_16_mib_unsynced() {

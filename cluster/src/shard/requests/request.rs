@@ -283,7 +283,8 @@ mod tests {
         assert_refused(&cluster.call_as_system("INFO", Value::Null), 10039, "");
     }
 
-    /// Told "not found", nats-pure created a second consumer, and then got every update twice.
+    /// Regression test: after a "not found" error, nats-pure created a second consumer, and then
+    /// got every update twice.
     #[test]
     #[ignore = "long"]
     fn a_consumer_is_offline_while_its_server_is_down() {
@@ -298,7 +299,7 @@ mod tests {
         }
     }
 
-    /// Deletions and purges once had no audit advisory in a cluster.
+    /// Regression test: deletions and purges had no audit advisory in a cluster.
     #[test]
     #[ignore = "long"]
     fn each_request_is_audited_and_restarts_repeat_no_advisory() {

@@ -7,8 +7,8 @@ use jetstream_disk::Disk;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// Scales a stream under load, and cuts the power of its leader or of all servers after so many
-/// steps. Whether the change was still under way then.
+/// Scales a stream under load, and cuts the power of its leader or of all servers after `steps`
+/// steps. Returns whether the change was still in progress at that time.
 fn scale_with_power_loss((from, to): (usize, usize), steps: u64, hits_all: bool) -> bool {
     let cluster = TestCluster::with(3, Settings::default(), steps << 8);
     let mut cluster = half_consumed(cluster, replicas(from), json!({}));
@@ -41,8 +41,8 @@ fn scale_with_power_loss((from, to): (usize, usize), steps: u64, hits_all: bool)
     is_under_way
 }
 
-/// A server that lost its power just as it became the only replica took its last log for an orphan,
-/// and deleted it while it was replayed. `SCALING_STRIDE=1` tries every step.
+/// Regression test: a server that lost power just as it became the only replica mistook its last
+/// log for an orphan, and deleted the log during replay. `SCALING_STRIDE=1` tests every step.
 #[test]
 #[ignore = "long"]
 fn a_power_loss_at_any_step_of_scaling_loses_nothing_that_was_acknowledged() {
@@ -72,8 +72,8 @@ fn an_unreplicated_stream_starts_when_it_has_all_its_consumers() {
     assert_eq!(cluster.consume("c69", 2), ["for the last", "again"]);
 }
 
-/// A source's consumer releases what it has acknowledged when it is opened. The other consumer was
-/// not there yet.
+/// Regression test: a source's consumer releases its acknowledged messages when it is opened, and
+/// did so before the other consumer was open.
 #[test]
 #[ignore = "long"]
 fn no_consumer_releases_messages_before_the_others_are_open() {
@@ -158,7 +158,8 @@ fn replaying_the_meta_log_opens_only_the_last_stream_of_a_name() {
     assert!((0..3).all(|server| cluster.stored_logs(server).is_empty()));
 }
 
-/// The state was saved before the last step, and later acknowledgements were only in the log.
+/// Regression test: the state was saved before the last step, and later acknowledgements were only
+/// in the log.
 #[test]
 #[ignore = "long"]
 fn a_crash_while_a_consumer_scales_down_undoes_no_acknowledgement() {
@@ -197,7 +198,7 @@ fn a_replica_that_could_not_be_created_is_tried_again() {
     cluster.fill(0..3);
     let full = (0..3).find(|server| !cluster.hosts("S").contains(server)).expect("a third server");
     cluster.seconds(10);
-    // A file is in the way of its directory.
+    // A file blocks the creation of the replica's directory.
     let dir = cluster.running(full).engine().files().stream_dir("A", "S");
     cluster.disk(full).create_dir_all(dir.parent().expect("a parent")).expect("room");
     cluster.disk(full).write_atomic(&dir, b"", jetstream_disk::Durability::Lazy).expect("room");

@@ -592,8 +592,8 @@ mod tests {
         assert_eq!(cluster.send_all(&messages).len(), messages.len(), "{}", cluster.log());
     }
 
-    /// Adds a stream with 90 keys in three blocks. Only the last ten puts are in the log, and those
-    /// repeat keys of the first block.
+    /// Adds a stream with 90 keys in three blocks. Only the last ten puts are in the log, and these
+    /// puts repeat keys of the first block.
     fn fill(cluster: &mut TestCluster, config: Value) {
         cluster.add_stream(merged(json!({ "max_bytes": 120_000 }), config));
         put(cluster, 0..90);
@@ -612,7 +612,7 @@ mod tests {
         cluster.kill(server, false);
     }
 
-    /// Takes a block from a server that is down, and the index that would show the loss.
+    /// Removes a block from a stopped server, together with the index that would reveal the loss.
     fn lose_block(cluster: &TestCluster, server: usize, number: usize, keeps_file: bool) {
         let (disk, block) = (cluster.disk(server), format!("{BLOCKS}/{number}.blk"));
         disk.remove_file(Path::new(&block)).expect("a block");
@@ -624,7 +624,8 @@ mod tests {
         }
     }
 
-    /// The follower was healthy without the messages, and as the leader it took them from the others.
+    /// Regression test: the follower was healthy without the messages, and when it became the
+    /// leader it removed them from the other replicas.
     #[test]
     #[ignore = "long"]
     fn a_follower_fetches_a_block_that_has_vanished() {
@@ -729,7 +730,8 @@ mod tests {
         assert!(!cluster.log().contains(DAMAGED), "{}", cluster.log());
     }
 
-    /// The replica took the keys that its leader had replaced meanwhile for damage.
+    /// Regression test: the replica mistook the keys that its leader had replaced meanwhile for
+    /// corruption.
     #[test]
     #[ignore = "long"]
     fn a_restart_during_the_rebuild_of_a_busy_bucket_is_no_damage() {

@@ -255,7 +255,8 @@ impl StreamReplica {
         let Installation { snapshot, followed } = &mut **installation;
         let stream = self.stream;
         if can_fetch_records(self.id, stream, snapshot.last, cx) {
-            // They come with a catch-up, so an empty stream must leave a sequence to fetch.
+            // The epochs and message ids arrive with a catch-up, so an empty stream must leave a
+            // sequence to fetch.
             snapshot.first = snapshot.first.min(snapshot.last);
         }
 
@@ -625,7 +626,7 @@ mod tests {
 
     /// Commits entries whose operations are written as `m` (a message), `a2` (the second message of
     /// batch `a`) or `a2!` (which commits the batch), separated by spaces. Each payload is that
-    /// text, and then so many dots.
+    /// text, followed by `padding` dots.
     fn forge(cluster: &mut TestCluster, entries: &[&str], padding: usize) {
         let mut after = cluster.extent("S")[2];
         for entry in entries {
@@ -663,7 +664,8 @@ mod tests {
             .join(" ")
     }
 
-    /// The replica went on with the next entry, and kept the messages for good.
+    /// Regression test: the replica continued with the next entry, and kept the rolled-up messages
+    /// permanently.
     #[test]
     fn a_rollup_that_fails_for_a_while_is_repeated() {
         let mut cluster = TestCluster::with_stream(

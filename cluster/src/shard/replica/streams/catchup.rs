@@ -12,8 +12,8 @@
 //! Invariants:
 //! * A replica has at most one open request, and takes messages only from that request's inbox.
 //! * The leader's positions in its sources are durable before the last entry is stored. A replica
-//!   that restarts with that entry does not ask again, and the messages that showed the positions
-//!   may be in no store or log any more.
+//!   that restarts with that entry does not ask again, and the messages from which the positions
+//!   could be derived may no longer be in any store or log.
 
 use super::StreamReplica;
 use super::apply::{StoreJob, awaits_blocks};
@@ -38,40 +38,44 @@ use std::collections::VecDeque;
 
 /// How long a replica waits for the next message before it asks again.
 const STALLED_AFTER: Time = Time::from_secs(3);
-/// The same for a Go server that has begun to send, as on a Go replica. Up to 64 MiB may be in
-/// transit, and the reply to a new request would wait behind those bytes.
+/// Like [`STALLED_AFTER`], but for a Go server that has begun to send; a Go replica waits equally
+/// long. Up to 64 MiB may be in transit, and the reply to a new request would wait behind those
+/// bytes.
 const GO_STALLED_AFTER: Time = Time::from_secs(10);
 /// How long a replica waits before it asks again when a catch-up has ended early.
 const RETRY_INTERVAL: Time = Time::from_millis(250);
 /// How often the progress of a long catch-up is logged.
 const REPORT_EVERY: Time = Time::from_secs(10);
-/// Bytes of catch-ups that a shard sends, or a replica stores, in one turn. Clients wait meanwhile.
+/// The maximum bytes of catch-ups that a shard sends, or a replica stores, in one turn. Clients
+/// wait meanwhile.
 pub(crate) const MAX_BYTES_PER_TURN: usize = 64 << 10;
-/// Bytes of a repair in one turn. Readers wait for it, and each turn rewrites a block.
+/// The maximum bytes of a repair in one turn. Readers are waiting for the repair, and each turn
+/// rewrites a block.
 pub(crate) const MAX_REPAIR_BYTES_PER_TURN: usize = 1 << 20;
 /// Bytes charged per message in addition to its size.
 pub(crate) const OVERHEAD: usize = 256;
 /// Bytes that a replica buffers while its store is busy. A Go leader keeps 64 MiB in flight.
 const MAX_KEPT_BYTES: usize = 160 << 20;
-/// The most catch-ups that one shard requests at a time.
+/// The maximum number of catch-ups that one shard requests at a time.
 const MAX_REQUESTED: usize = 32;
 
-/// The header of the last entry in which a leader of ours sends its positions in its sources, as
-/// JSON. The messages that showed them may be removed. They may be ahead of that entry, but cover
-/// only committed messages, which the replica applies before it leads.
+/// The header of a catch-up's last entry in which our leader sends its positions in its sources, as
+/// JSON. The messages from which the positions were derived may have been removed. The positions
+/// may be ahead of that entry, but cover only committed messages, which the replica applies before
+/// it leads.
 pub(crate) const SOURCE_POSITIONS: &str = "Nats-Source-Positions";
 /// The header of a catch-up's last entry with the sender's epochs, as JSON.
 pub(crate) const EPOCHS: &str = "Nats-Epochs";
 /// The header of a catch-up's last entry with the sender's commit index. The sender's store lacks
-/// the messages that entries up to there have replaced, so the replica must not be read before it
-/// has applied those.
+/// the messages that entries up to that index have replaced, so the replica must not be read before
+/// it has applied those entries.
 pub(crate) const COMMIT_INDEX: &str = "Nats-Commit-Index";
 /// The header with the ids of removed messages that are still in the duplicate window, as JSON. The
-/// last entry has the last page of them, and gaps of no length before it have the others.
+/// last entry carries the last page of ids, and zero-length gaps before it carry the earlier pages.
 pub(crate) const REMOVED_IDS: &str = "Nats-Removed-Ids";
 
-/// The bytes that an entry counts with in turns, windows, the rate and what is unsynced. A large
-/// message travels compressed, but is read and stored whole.
+/// Returns the bytes that an entry is charged in turns, windows, the rate limit and the count of
+/// unsynced bytes. A large message is sent compressed, but is read and stored at its full size.
 pub(crate) fn weight(op: &StreamOp, entry: &[u8]) -> usize {
     let StreamOp::Message(message) = op else { return entry.len() };
     entry.len().max(message.subject.len() + message.header.len() + message.payload.len())
@@ -82,28 +86,28 @@ pub(crate) fn weight(op: &StreamOp, entry: &[u8]) -> usize {
 pub(crate) struct CatchUp {
     /// The subject on which the messages arrive; empty between two requests.
     inbox: String,
-    /// The last sequence that the replica needs. In a repair: 0 if replay restores the messages
-    /// after its position.
+    /// The last sequence that the replica needs. In a repair, the value is 0 if replay restores the
+    /// messages after the replica's position.
     pub(super) last: StreamSequence,
-    /// Set if the replica fetches lost messages rather than those after its last one.
+    /// Set if the replica fetches lost messages rather than the messages after its last message.
     repair: Option<Repair>,
-    /// The repair has nobody to ask, and goes on without a reply.
+    /// Whether the repair has no peer to ask, and continues without a reply.
     is_alone: bool,
-    /// A peer that has asked for a repair since the last request. It gets the next one if nobody
-    /// leads.
+    /// A peer that has asked for a repair since the last request. This peer gets the next request
+    /// if the group has no leader.
     pub(super) damaged_peer: Option<PeerId>,
-    /// Set while all peers can be reached, and none serves as the leader.
+    /// Set while all peers are reachable, and none of them serves as the leader.
     pub(super) unserved: Option<Unserved>,
     /// Messages received but not yet stored.
     messages: VecDeque<Incoming>,
     bytes: usize,
-    /// A job applies [`Repairs`], or the replica has not resumed since.
+    /// Whether a job is applying [`Repairs`], or the replica has not resumed since the job ended.
     has_job: bool,
     /// The [`SOURCE_POSITIONS`] of the open request were given to a job.
     has_positions: bool,
     /// The open request is [urgent](SyncRequest::urgent).
     is_urgent: bool,
-    /// The peer that has got the open request.
+    /// The peer to which the open request was sent.
     source: Option<PeerId>,
     /// When to ask again.
     due: Time,
@@ -116,7 +120,8 @@ pub(crate) struct CatchUp {
 }
 
 impl CatchUp {
-    /// Returns the peer that has got the open request, unless that peer is known to be ours.
+    /// Returns the peer to which the open request was sent, unless that peer is known to run our
+    /// server.
     fn go_source(&self, cx: &ClusterContext<'_>) -> Option<PeerId> {
         self.source.filter(|peer| cx.nodes.get(*peer).is_some_and(|node| !node.is_ours()))
     }
@@ -131,7 +136,7 @@ impl CatchUp {
         self.messages.iter().any(|it| !it.payload.is_empty()) || self.has_job
     }
 
-    /// Whether it can go on without hearing from a peer.
+    /// Returns whether the catch-up can continue without hearing from a peer.
     pub(super) fn has_work(&self) -> bool {
         self.has_messages() || self.is_alone
     }
@@ -151,9 +156,10 @@ impl CatchUp {
         self.unserved.as_mut().map_or(damaged, |it| it.ask_next(damaged, now))
     }
 
-    /// The leader's positions in its sources, if the next message, which decodes to `op`, ends the
-    /// catch-up of a stream that has sources here or on the leader. The replica takes over the
-    /// leader's epochs at that point, and the job of the positions saves both.
+    /// Returns the leader's positions in its sources if the next message, which decodes to `op`,
+    /// ends the catch-up of a stream that has sources on this server or on the leader. The replica
+    /// adopts the leader's epochs at that point, and one job saves both the positions and the
+    /// epochs.
     fn positions_to_save(&self, op: &StreamOp, replica: &mut Stream) -> Option<Repairs> {
         let end = match op {
             StreamOp::Message(committed) => committed.after,
@@ -195,7 +201,7 @@ pub(crate) struct SyncRequest {
     /// Our extension: the replica asks for [`REMOVED_IDS`], which a repair never does.
     #[serde(default)]
     pub removed_ids: bool,
-    /// Our extension: readers wait for these messages, so no rate applies.
+    /// Our extension: readers are waiting for these messages, so no rate limit applies.
     #[serde(default)]
     pub urgent: bool,
     /// Our extension: the replica only asks which messages the peer [holds](super::absences).
@@ -211,7 +217,7 @@ impl SyncRequest {
 }
 
 impl StreamReplica {
-    /// Starts fetching the messages after a replica's last one, up to `last`.
+    /// Starts fetching the messages after a replica's last message, up to `last`.
     pub(super) fn start_catch_up(&mut self, last: StreamSequence, cx: &mut ClusterContext<'_>) {
         self.start_fetching(last, None, cx);
         self.report_catch_up(cx);
@@ -224,7 +230,8 @@ impl StreamReplica {
         repair: Option<Repair>,
         cx: &mut ClusterContext<'_>,
     ) {
-        // The only member has no successor, and new peers need its log before they can reply.
+        // A sole member keeps leading, because it has no successor and new peers need its log
+        // before they can reply.
         let keeps_lead = repair.is_some() && cx.groups.peers(self.id) == [cx.own];
         let catch_up =
             CatchUp { last, repair, due: cx.time, reported: cx.time, ..CatchUp::default() };
@@ -247,7 +254,7 @@ impl StreamReplica {
         cx.out.log(Level::Info, &text);
     }
 
-    /// Whether readers that no other replica can serve wait for the catch-up: those of lost
+    /// Returns whether the catch-up blocks readers that no other replica can serve: readers of lost
     /// messages, or a consumer that is only on this server.
     fn is_catch_up_urgent(&self, cx: &ClusterContext<'_>) -> bool {
         let Some(catch_up) = self.phase.catch_up() else { return false };
@@ -256,8 +263,8 @@ impl StreamReplica {
         catch_up.repair.is_some() || consumers.any(|it| it.group.peers == [cx.own])
     }
 
-    /// Whether another server leads and takes requests. One that is elected while it lacks messages
-    /// does not subscribe.
+    /// Returns whether another server leads and accepts catch-up requests. A server that is elected
+    /// while it lacks messages does not subscribe to the requests.
     pub(super) fn is_served(&self, cx: &ClusterContext<'_>) -> bool {
         self.leader.is_some_and(|leader| leader != cx.own)
             && cx.out.has_literal_interest(&cx.settings.system_account, self.sync.as_bytes())
@@ -338,8 +345,8 @@ impl StreamReplica {
             return;
         }
 
-        // A Go leader subscribes a moment after its election. One of version 2.14 that moves a
-        // single replica leads for only half a second at a time, so the next check must ask again.
+        // A Go leader subscribes a moment after its election. A 2.14 leader that moves a single
+        // replica leads for only half a second at a time, so the next check must ask again.
         let is_seen =
             catch_up.repair.is_some() || cx.out.has_literal_interest(system, subject.as_bytes());
         catch_up.due = if is_seen { cx.time + STALLED_AFTER } else { cx.time };
@@ -359,8 +366,8 @@ impl StreamReplica {
         cx.out.send(system, self.id.client(), Outgoing::request(&subject, &catch_up.inbox, &json));
     }
 
-    /// Asks a new leader for what is missing. A Go server keeps sending after it has lost the lead,
-    /// so its transfer gets [`STALLED_AFTER`] to continue.
+    /// Asks a new leader for the missing messages. A Go server keeps sending after it has lost the
+    /// leadership, so its transfer is given [`STALLED_AFTER`] to continue.
     pub(super) fn catch_up_from(&mut self, leader: PeerId, cx: &mut ClusterContext<'_>) {
         let Some(catch_up) = self.phase.catch_up_mut() else { return };
         catch_up.go_timeout = Time::ZERO;
@@ -372,7 +379,7 @@ impl StreamReplica {
         }
     }
 
-    /// Keeps a message of the catch-up until it can be stored, unless too many wait.
+    /// Buffers a message of the catch-up until it can be stored, unless the buffer is full.
     pub(crate) fn catch_up_received(&mut self, message: &Incoming, cx: &mut ClusterContext<'_>) {
         let now = cx.time;
         if let Some(catch_up) = self.phase.catch_up_mut().filter(|it| it.bytes < MAX_KEPT_BYTES) {
@@ -445,7 +452,7 @@ impl StreamReplica {
 
     /// Stores the messages of one turn, as far as the write budget allows.
     fn store_batch(&mut self, cx: &mut ClusterContext<'_>) {
-        // After a start the assignment may be old, and leave out a peer that has the messages.
+        // After startup the assignment may be outdated, and may omit a peer that has the messages.
         let others = self.repair_peers(cx).filter(|_| !cx.meta.assignments().is_recovering());
         let Some(catch_up) = self.phase.catch_up_mut() else { return };
         catch_up.is_alone = false;
@@ -548,7 +555,7 @@ impl StreamReplica {
                 cx.out.send(system, self.id.client(), Outgoing::to_peer(&reply, error.as_bytes()));
             }
             is_over |= stored.is_err();
-            // A message was lost or garbled on the way: the next request brings it.
+            // If a message was lost or garbled in transit, the next request fetches it again.
             failure =
                 stored.err().filter(|error| *error != StoreError::SequenceMismatch && !is_garbled);
         }
@@ -604,8 +611,8 @@ impl StreamReplica {
         }
     }
 
-    /// Takes the outcome of the job that has put lost messages back, or saved the positions in
-    /// sources.
+    /// Handles the outcome of the job that has restored lost messages, or saved the positions in
+    /// the stream's sources.
     pub(super) fn end_repair_job(
         &mut self,
         restored: StoreResult<u64>,
@@ -625,17 +632,18 @@ impl StreamReplica {
         }
     }
 
-    /// Logs the progress of a long catch-up, and repeats the request of one that has stalled, or
-    /// whose urgency has changed.
+    /// Logs the progress of a long catch-up. Repeats the request if the catch-up has stalled or its
+    /// urgency has changed.
     pub(in crate::shard::replica) fn check_catch_up(&mut self, cx: &mut ClusterContext<'_>) {
         let returns_to_leader = self.check_unserved(cx);
         let is_urgent = self.is_catch_up_urgent(cx);
         let Some(catch_up) = self.phase.catch_up_mut() else { return };
-        // A Go leader keeps to no rate.
+        // A Go leader applies no rate limit.
         let changes_pace = (returns_to_leader || is_urgent != catch_up.is_urgent)
             && !catch_up.has_job
             && self.leader.is_some_and(|leader| cx.has_extensions(leader));
-        // The request may wait for its turn, and a new one would discard what is on its way.
+        // The request may be waiting for its turn, and a new request would discard the messages in
+        // flight.
         let awaits_turn = catch_up.source.is_some_and(|source| {
             cx.nodes.is_online(source)
                 && cx.time < cx.groups.windows().received_at() + STALLED_AFTER
@@ -829,7 +837,7 @@ mod tests {
     fn a_replica_without_room_for_its_catch_up_is_not_current_until_it_has_room() {
         let (mut cluster, away) = catching_up();
         cluster.synced_disk(away).fill_up();
-        // More than the last block of its files has room for.
+        // Publish more than fits into the last block of the replica's files.
         cluster.send_all(&[("s.a", "", "x".repeat(100_000).as_str()); 3]);
         cluster.mute(&[]);
         cluster.seconds(15);
@@ -838,7 +846,8 @@ mod tests {
         assert_eq!(cluster.extent("S"), [13, 1, 13]);
     }
 
-    /// A publish that was repeated after a scale-up and a step-down was stored again.
+    /// Regression test: a publish that was repeated after a scale-up and a step-down was stored
+    /// again.
     #[test]
     #[ignore = "long"]
     fn a_catch_up_brings_the_ids_of_removed_messages() {

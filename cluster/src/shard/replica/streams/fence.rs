@@ -1,8 +1,9 @@
-//! The log of an interest stream says which consumers its leader must know.
+//! Fences in the log of an interest stream, which say which consumers the stream's leader must
+//! know.
 //!
-//! The leader drops and removes the messages that no consumer wants, but consumers are created in
-//! the meta group's log, and any server may be behind in that log without knowing it. So a consumer
-//! is [confirmed](crate::shard::assets::consumer_barrier) only when the stream's log has a
+//! The leader drops and removes the messages that no consumer wants. However, consumers are created
+//! in the meta group's log, and any server may lag in that log without knowing it. A consumer is
+//! therefore [confirmed](crate::shard::assets::consumer_barrier) only when the stream's log has a
 //! [`Marker::Fence`] with a position of the meta log at which the consumer exists.
 //!
 //! Invariant: a replica that has seen a fence keeps every message until its shard has the
@@ -16,17 +17,18 @@ use jetstream_api::config::RetentionPolicy;
 use jetstream_stream::Stream;
 use jetstream_util::time::Time;
 
-/// A server that agrees with a meta leader this long after a fence, and has still not reached the
-/// fence, has another meta log: the cluster was set up anew around the stream's log.
+/// A fence lapses if a server is current with a meta leader this long after the fence, and has
+/// still not reached the fence's position. The server then has a different meta log, because the
+/// cluster was set up again around the stream's existing log.
 const LAPSES_AFTER: Time = Time::from_secs(30);
-/// A snapshot may have replaced fences. Within so many heartbeats, the server either gets their
-/// assignments or notices that it is behind.
+/// A snapshot may have replaced fences. Within this many heartbeats, the server either receives the
+/// assignments of those fences or notices that it is behind.
 const HEARTBEATS_AFTER_SNAPSHOT: u32 = 3;
 /// A leader repeats a fence that is not committed, because a transfer of leadership refuses
 /// proposals even if the transfer then fails.
 const REPEAT_AFTER: Time = Time::from_secs(1);
 
-/// The fences of one replica; see the module.
+/// The fences of one replica; see the module documentation.
 #[derive(Default)]
 pub(super) struct Fences {
     /// The highest fence that the replica has proposed or applied, and when.
@@ -35,7 +37,7 @@ pub(super) struct Fences {
     applied: Position,
     /// When a leader's snapshot last replaced entries that the replica had not applied.
     skipped_at: Option<Time>,
-    /// The last review that [`StreamReplica::ensure_removals`] has seen end.
+    /// The last review that [`StreamReplica::ensure_removals`] has found to be complete.
     review: Option<Review>,
 }
 
@@ -49,7 +51,7 @@ struct Review {
 }
 
 impl Fences {
-    /// Records that a leader's snapshot has come.
+    /// Records that a leader's snapshot has arrived.
     pub(super) fn log_replaced(&mut self, now: Time) {
         self.skipped_at = Some(now);
     }
@@ -85,7 +87,7 @@ impl StreamReplica {
     ) -> bool {
         let Some((term, raft)) = self.term().zip(cx.groups.raft(self.id)) else { return false };
         if let Some(review) = self.fences.review.filter(|review| review.last.term == term) {
-            // A later review must not replace this one while another client waits for it.
+            // A later review must not replace this review while another client is waiting for it.
             if raft.progress().1 < review.last.index {
                 return false;
             }
@@ -121,7 +123,8 @@ impl StreamReplica {
         }
     }
 
-    /// Whether the shard may lack a consumer of `stream` that a client has been told of.
+    /// Returns whether the shard may lack a consumer of `stream` whose creation was confirmed to a
+    /// client.
     pub(super) fn is_behind_fence(&self, stream: &Stream, cx: &ClusterContext<'_>) -> bool {
         let is_unconfirmed = |until| self.progress.confirmed_at < Some(until);
         let (seen, seen_at) = self.fences.seen;

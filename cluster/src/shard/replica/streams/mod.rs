@@ -1,13 +1,13 @@
 //! Replicated streams.
 //!
-//! Each has a RAFT group, which orders its changes. The group's leader serves publishers; every
-//! replica applies the committed entries. Once entries are durable in the stream's own files, a
-//! snapshot replaces them in the log.
+//! Each replicated stream has a RAFT group, which orders the stream's changes. The group's leader
+//! serves publishers, and every replica applies the committed entries. Once entries are durable in
+//! the stream's own files, a snapshot replaces them in the log.
 //!
-//! What a replica may do is in [`state`], how it applies entries in [`apply`], how it knows what it
-//! lacks in [`absences`], and how it fetches messages in [`catchup`], [`unserved`] and [`repair`].
+//! [`state`] defines what a replica may do, [`apply`] applies entries, and [`absences`] detects
+//! missing messages. [`catchup`], [`unserved`] and [`repair`] fetch messages from peers.
 //!
-//! Invariant: a replica reaches no other one.
+//! Invariant: a replica never accesses another replica.
 
 pub(super) mod absences;
 mod apply;
@@ -48,11 +48,13 @@ pub(crate) use state::Condition;
 use state::{Fault, Lead, Phase, Readers};
 use std::collections::BTreeMap;
 
-/// How long a new follower leaves direct gets to its leader, as one on a Go server does. Programs
-/// create a bucket, write a key and read it at once, before followers know of the commit.
+/// How long a new follower leaves direct gets to its leader, as a follower on a Go server does.
+/// Programs create a bucket, write a key and read it immediately, before followers know of the
+/// commit.
 const NEW_FOR: Time = Time::from_secs(2);
 
-/// How long a new leader waits for the meta leader before it expires messages by the age it has.
+/// How many heartbeats a new leader waits for the meta leader before it expires messages by the
+/// `max_age` that it knows.
 const AWAIT_META_HEARTBEATS: u32 = 5;
 
 /// No stream has reached this sequence, but a client may ask a consumer to start there.
@@ -86,7 +88,8 @@ pub(crate) struct StreamReplica {
     expects_history: bool,
     /// The stream was assigned before this server started.
     is_restart: bool,
-    /// The replica has started without its files, and has not caught up since; see [`unserved`].
+    /// Whether the replica has started without its files, and has not caught up since; see
+    /// [`unserved`].
     misses_files: bool,
     /// The peer that was removed before this new replica got an entry from it.
     lost_source: Option<PeerId>,
@@ -171,9 +174,9 @@ impl StreamReplica {
         }
     }
 
-    /// Whether a consumer's leader should leave this server: the replica or its log has failed, or
-    /// it cannot read, catches up, has a stalled disk, or has not been current for `limit`, counted
-    /// from `since` at the earliest.
+    /// Returns whether the leadership of a consumer should move off this server. That is the case
+    /// if the replica or its log has failed, or if the replica cannot read, is catching up, has a
+    /// stalled disk, or has not been current for `limit`, counted from `since` at the earliest.
     pub(super) fn is_behind(&self, since: Time, limit: Time, cx: &ClusterContext<'_>) -> bool {
         let has_leader = self.leader.is_some_and(|leader| leader != cx.own);
         self.fault != Fault::None
@@ -189,23 +192,24 @@ impl StreamReplica {
         self.progress.current_at = Some(at);
     }
 
-    /// Whether the replica could go on while changes of its assignment wait for its store.
+    /// Returns whether the replica could continue while assignment changes are waiting for its
+    /// store.
     pub(super) fn delays_changes(&self, cx: &ClusterContext<'_>) -> bool {
         cx.changes.is_blocked(&self.account, &self.name) && self.can_resume(cx.engine)
     }
 
-    /// Follows up on a run of records that it has applied.
+    /// Does the work that is due after the replica has applied a batch of records.
     pub(super) fn applied(&mut self, cx: &mut ClusterContext<'_>) {
         self.resolve_absences(cx);
         self.recover_from_loss(cx);
         self.compact_if_long(cx);
         if self.progress.current_at.is_none() {
-            // Readers wait for this.
+            // Readers are waiting for the status update.
             self.update_status(cx);
         }
     }
 
-    /// Leaves its group, and removes its log.
+    /// Leaves the replica's group, and removes the group's log.
     pub(super) fn leave(mut self, cx: &mut ClusterContext<'_>) {
         self.end_catch_up(cx);
         self.drop_absences(cx);
@@ -225,8 +229,8 @@ impl StreamReplica {
         self.progress.is_updated = true;
     }
 
-    /// Stops or resumes applying entries, around a sync of the store. Returns whether it was
-    /// stopped.
+    /// Stops or resumes applying entries, before and after a sync of the store. Returns whether
+    /// applying was stopped before the call.
     pub(crate) fn set_frozen(&mut self, is_frozen: bool) -> bool {
         std::mem::replace(&mut self.progress.is_frozen, is_frozen)
     }
@@ -263,7 +267,7 @@ impl StreamReplica {
                 self.lead = Some(Lead { term, since: cx.time, must_skip });
                 cx.work.standbys.resume(stream);
                 self.leader = Some(cx.own);
-                // Somebody must answer direct gets if it steps down at once.
+                // This replica must keep answering direct gets even if it steps down immediately.
                 self.new_until = Time::ZERO;
                 self.report_if_emptied(cx);
                 self.start_leading(term, cx);
@@ -294,7 +298,7 @@ impl StreamReplica {
         }
     }
 
-    /// Records that the peer which was to fill this new replica is removed.
+    /// Records the removal of the peer from which this new replica was going to get its data.
     pub(crate) fn record_lost_source(&mut self, source: PeerId, cx: &mut ClusterContext<'_>) {
         self.lost_source = Some(source);
         if let Some(stream) = cx.engine.replica(self.stream) {
@@ -302,8 +306,9 @@ impl StreamReplica {
         }
     }
 
-    /// Has a stream that starts empty without its source go on after its consumers. Their state may
-    /// have arrived, and they would pass over as many new messages. A mirror refills instead.
+    /// Makes a stream that starts empty without its source continue after the positions of its
+    /// consumers. The consumers' state may already have arrived, and they would otherwise skip new
+    /// messages up to those positions. A mirror refills instead.
     fn skip_consumed(&mut self, cx: &mut ClusterContext<'_>) {
         let Some(entry) = cx.engine.entry(self.stream) else { return };
         let consumed = entry.consumers().furthest_position().get().min(MAX_SKIPPED);
@@ -344,7 +349,7 @@ impl StreamReplica {
     fn start_leading(&mut self, term: Term, cx: &mut ClusterContext<'_>) {
         if let Some(lead) = self.lead.as_mut().filter(|lead| lead.must_skip) {
             if !cx.engine.can_apply(self.stream) {
-                // `resume` comes back here when the store is free.
+                // `resume` calls this function again when the store is free.
                 cx.work.stalled.insert(self.id);
                 return;
             }
@@ -352,12 +357,12 @@ impl StreamReplica {
             self.skip_consumed(cx);
         }
         if self.loss.is_open() {
-            // Entries that no log has any more may have removed the absent messages.
+            // The absent messages may have been removed by entries that are no longer in any log.
             self.drop_absences(cx);
             return self.recover_from_loss(cx);
         }
         if self.has_absences() {
-            // That comes back here.
+            // This function is called again when the absences are resolved.
             return self.resolve_absences(cx);
         }
         if cx.engine.stream(self.stream).is_some_and(Stream::is_ahead_of_log) {
@@ -432,12 +437,14 @@ impl StreamReplica {
             && self.fault == Fault::None
     }
 
-    /// Brings the limits in force in line with the configuration, where no client's update does.
+    /// Aligns the limits in force with the configuration, in the cases where no client's update
+    /// does so.
     pub(super) fn follow_limits(&mut self, is_settling: bool, cx: &mut ClusterContext<'_>) {
         let Some(stream) = cx.engine.stream(self.stream) else { return };
         if let Some(lead) = self.lead {
-            // A new leader may have missed an update that the log has, and must not undo it. Within
-            // three heartbeats it either gets the update or notices that it is behind.
+            // A new leader may have missed an update that the log has, and must not undo that
+            // update. Within three heartbeats, the leader either receives the update or notices
+            // that it is behind.
             let is_settled = lead.since + 3 * cx.settings.raft.heartbeat <= cx.time;
             if is_settled
                 && checks::trusts_assignments(is_settling, cx)
@@ -461,21 +468,22 @@ impl StreamReplica {
         if differs {
             self.enforce_limits(limits, cx);
         } else {
-            // Its entries carry no rules, so they must not be replayed under the new configuration.
+            // A Go leader's entries carry no rules, so they must not be replayed under the new
+            // configuration.
             self.progress.is_updated = false;
             self.compact(cx);
         }
     }
 
-    /// Whether the group's leader is a Go server. One that is unreachable may have been replaced by
-    /// our server of the same name, whose statistics are still on their way.
+    /// Returns whether the group's leader is a Go server. An unreachable Go server may have been
+    /// replaced by our server of the same name, whose statistics have not arrived yet.
     fn is_led_by_go_server(&self, cx: &ClusterContext<'_>) -> bool {
         let leader = cx.groups.raft(self.id).and_then(Raft::leader).filter(|it| *it != cx.own);
         leader.and_then(|it| cx.nodes.get(it)).is_some_and(|node| node.is_go() && node.is_reachable)
     }
 
-    /// Tells a stream replica whether it is consistent, is current, and knows all its consumers,
-    /// and its group whether it could lead.
+    /// Tells the stream whether this replica is consistent, is current, and knows all its
+    /// consumers. Also tells the RAFT group whether the replica is fit to lead.
     pub(super) fn update_status(&mut self, cx: &mut ClusterContext<'_>) {
         cx.groups.set_unfit(self.id, !self.may_lead());
         let Some(stream) = cx.engine.stream(self.stream) else { return };
@@ -534,8 +542,9 @@ impl StreamReplica {
         }
     }
 
-    /// What the store may do with expired messages: nothing while it may have missed an
-    /// update, or follows a leader that proposes expiry. This server's clock may be wrong.
+    /// Returns what the store may do with expired messages. The store does nothing while it may
+    /// have missed an update, or while it follows a leader that proposes expiry, because this
+    /// server's clock may be wrong.
     fn age_rule(&mut self, is_current: bool, cx: &ClusterContext<'_>) -> AgeRule {
         let is_confirmed = cx.shards.view().leader.is_some()
             && checks::trusts_assignments(false, cx)
@@ -545,8 +554,8 @@ impl StreamReplica {
         }
 
         if let Some(Lead { since, .. }) = self.lead {
-            // It replies to updates itself, so it can only have missed those before its election.
-            // Without a meta leader, messages must still expire.
+            // A leader replies to updates itself, so it can only have missed updates from before
+            // its election. Without a meta leader, messages must still expire.
             let knows_age = self.progress.confirmed_at >= Some(since)
                 || since + AWAIT_META_HEARTBEATS * cx.settings.raft.heartbeat <= cx.time;
             return if is_current && knows_age { AgeRule::Propose } else { AgeRule::Keep };
@@ -554,8 +563,8 @@ impl StreamReplica {
         if is_confirmed && self.is_led_by_go_server(cx) { AgeRule::Remove } else { AgeRule::Keep }
     }
 
-    /// The stream's state, if the replica has applied the entry `applied` and synced the messages
-    /// that it has fetched. Other peers may leave on the strength of it.
+    /// Returns the stream's state, if the replica has applied the entry `applied` and has synced
+    /// the messages that it has fetched. Other peers may be removed based on this result.
     pub(crate) fn complete_state(
         &self,
         applied: Index,
@@ -576,11 +585,11 @@ impl StreamReplica {
         let messages = changes.iter().filter(is_message).count();
         let ops = changes.into_iter().map(|change| StreamOp::of(change, &self.name));
         let Ok(entries) = encode_all(ops.chain(last)) else {
-            // The stream counts them as in flight until it stops leading.
+            // The stream counts the changes as in flight until it stops leading.
             return cx.step_down(self.id, None);
         };
 
-        // The routes count what goes through the stream's own account.
+        // Traffic in the stream's own account is already counted by the routes.
         if messages > 0 && cx.groups.traffic_account(self.id) == cx.settings.system_account {
             let followers = cx.groups.peers(self.id).len().saturating_sub(1);
             let bytes: usize = entries.iter().map(Bytes::len).sum();
@@ -641,7 +650,7 @@ impl StreamReplica {
     }
 }
 
-/// Whether a stream is in files that have never held a message.
+/// Returns whether a stream uses file storage and its files have never held a message.
 fn has_new_files(stream: &Stream) -> bool {
     let config = stream.config();
     config.storage == StorageType::File && stream.last_sequence().get() < config.first_seq.max(1)
@@ -676,11 +685,11 @@ mod tests {
         assert!(!replica.serves("other", "G"));
     }
 
-    /// Streams that the first server leads, and whose replicas on the third have failed and so
-    /// left an entry unapplied.
+    /// Returns a cluster with streams that the first server leads. Their replicas on the third
+    /// server have failed, and have therefore left an entry unapplied.
     fn with_failed_followers(names: &[&str]) -> TestCluster {
         let mut cluster = TestCluster::new(3);
-        // The balancing of the start ends.
+        // Wait until the leader balancing after startup has ended.
         cluster.seconds(70);
         for name in names {
             cluster.add_stream(json!({ "name": name }));
@@ -699,7 +708,8 @@ mod tests {
         cluster
     }
 
-    /// It neither campaigned nor declined, so the others waited for their election timeouts.
+    /// Regression test: the failed replica neither campaigned nor declined, so the other members
+    /// waited for their election timeouts.
     #[test]
     #[ignore = "long"]
     fn a_failed_replica_declines_the_leadership() {
@@ -710,7 +720,8 @@ mod tests {
         assert_eq!(cluster.elected("S"), Some(1), "{}", cluster.log());
     }
 
-    /// Its logs were current and it led nothing, so every leader chose it.
+    /// Regression test: the server's logs were current and it led no group, so every leader chose
+    /// it as the successor.
     #[test]
     #[ignore = "long"]
     fn no_leader_is_spread_onto_a_server_with_failed_replicas() {
@@ -731,7 +742,8 @@ mod tests {
         assert_eq!(terms(&cluster), before, "{}", cluster.log());
     }
 
-    /// Consumers are checked between the retry and its failure, so their leaders stayed for 10 s.
+    /// Regression test: consumers are checked between the retry and its failure, so their leaders
+    /// stayed on the server for 10 s.
     #[test]
     fn a_replica_has_not_recovered_before_its_retry_has_succeeded() {
         let mut cluster = TestCluster::with_stream(json!({}));
@@ -755,7 +767,8 @@ mod tests {
         }
     }
 
-    /// It took publishes without the skip, and its consumers passed over them.
+    /// Regression test: the leader accepted publishes without skipping sequences first, and its
+    /// consumers missed those messages.
     #[test]
     fn a_leader_that_must_skip_waits_for_its_busy_store() {
         let mut cluster = TestCluster::with_stream(json!({}));

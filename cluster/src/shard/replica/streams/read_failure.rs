@@ -147,7 +147,7 @@ mod tests {
         cluster.make_leader("S", 0);
         cluster.make_leader("S.c", 0);
         cluster.discard_log(Some("S"));
-        // The block leaves the cache.
+        // Wait until the block is evicted from the cache.
         cluster.seconds(130);
         cluster.disk(0).deny(BLOCK);
         cluster
@@ -161,7 +161,8 @@ mod tests {
         cluster.log().matches("new stream leader").count()
     }
 
-    /// The leader stayed, and was healthy, while its readers stood still beside two sound replicas.
+    /// Regression test: the leader kept leading and reported itself healthy, while its readers
+    /// stalled although two intact replicas existed.
     #[test]
     #[ignore = "long"]
     fn whichever_reader_meets_an_unreadable_block_the_other_replicas_take_over() {

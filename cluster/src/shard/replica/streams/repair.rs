@@ -509,14 +509,15 @@ mod tests {
         assert!((0..3).any(|server| cluster.findings(server) == [super::Kind::MessagesLost]));
     }
 
-    /// Has the leader read the message `number`, and so find its damage.
+    /// Makes the leader read the message `number`, so that it finds the corruption.
     fn read(cluster: &mut TestCluster, number: usize) {
         let body = json!({ "seq": number + 1 }).to_string();
         cluster.publish(0, "$JS.API.STREAM.MSG.GET.S", "nobody", "", &body);
         cluster.seconds(2);
     }
 
-    /// Asserts that the stream takes messages, and that all its replicas lack just the `lost` one.
+    /// Asserts that the stream accepts messages, and that all its replicas lack only the message
+    /// `lost`.
     fn assert_goes_on_without(cluster: &mut TestCluster, lost: usize, case: &str) {
         cluster.converge();
         let mut expected = payloads();
@@ -526,7 +527,8 @@ mod tests {
         assert!(cluster.log().contains("has lost 1 messages on all its replicas"), "{case}");
     }
 
-    /// The replica waited for a repair from its new peers, and they for a catch-up from it.
+    /// Regression test: the replica waited for a repair from its new peers, while the peers waited
+    /// for a catch-up from the replica.
     #[test]
     #[ignore = "long"]
     fn a_damaged_single_replica_scales_up_and_moves() {
@@ -580,7 +582,8 @@ mod tests {
         }
     }
 
-    /// At the end of a move or a scale-down, the last member took itself for the only copy.
+    /// Regression test: at the end of a move or a scale-down, the last member assumed that it had
+    /// the only copy.
     #[test]
     #[ignore = "long"]
     fn a_peer_that_is_assigned_but_no_member_supplies_a_message() {
@@ -712,7 +715,8 @@ mod tests {
         assert!(counts(&mut cluster)[1].0 > 0);
     }
 
-    /// Every second request went to the Go follower, and waited three seconds for it.
+    /// Regression test: every second request went to the Go follower, and waited three seconds for
+    /// a reply.
     #[test]
     #[ignore = "long"]
     fn a_long_repair_does_not_wait_for_a_follower_that_serves_none() {

@@ -40,7 +40,7 @@ const CURRENT_FOR: Time = Time::from_millis(750);
 /// Replaces [`CURRENT_FOR`] while a peer is unreachable, to cover the election after a crash.
 const CURRENT_IN_FAILOVER_FOR: Time = Time::from_secs(2);
 
-/// What a replica does with its log; see the module.
+/// What a replica does with its log; see the module documentation.
 #[derive(Default)]
 pub(super) enum Phase {
     /// The log is not open yet.
@@ -48,13 +48,13 @@ pub(super) enum Phase {
     Opening,
     /// The replica applies the committed entries.
     Applying,
-    /// The store follows a snapshot. Entries wait.
+    /// The store is being made to match a snapshot. Entries wait.
     Installing(Box<Installation>),
     /// The replica catches up or repairs from a peer's store. Entries wait.
     Fetching(Box<CatchUp>),
 }
 
-/// A snapshot that the store has yet to follow.
+/// A snapshot that the store does not match yet.
 pub(super) struct Installation {
     pub snapshot: ReplicatedState,
     /// The outcome of the store's job, until the replica resumes.
@@ -142,7 +142,7 @@ pub(crate) enum Condition {
     /// The store lacks only entries of the log. Until those are applied, the store may be truncated,
     /// hold messages that were removed long ago, or lack both the old and the new value of a key.
     Replaying,
-    /// The store is the stream as of some entry.
+    /// The store holds the exact state of the stream at some entry.
     Whole,
 }
 
@@ -150,14 +150,14 @@ pub(crate) enum Condition {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Readers {
     Nobody,
-    /// Those who can wait for later messages.
+    /// Readers that can wait for later messages.
     Consumers,
-    /// Also those who expect the latest message, such as direct gets.
+    /// Also readers that expect the latest message, such as direct gets.
     Everybody,
 }
 
 impl StreamReplica {
-    /// What `stream`, which is this replica's, lacks.
+    /// Returns what the store of `stream`, which is this replica's stream, lacks.
     pub(crate) fn condition(&self, stream: &Stream, groups: &Groups) -> Condition {
         if let Some((first, last)) = self.missing_everywhere() {
             return Condition::MissingEverywhere { first, last };
@@ -183,8 +183,9 @@ impl StreamReplica {
         self.fault == Fault::None && !self.is_catching_up()
     }
 
-    /// Whether a message that the applied entries have stored, and that the store lacks, is known to
-    /// be removed. Only then may the store's state become a snapshot, or settle a peer's doubt.
+    /// Returns whether every message that the applied entries have stored, and that the store
+    /// lacks, is known to be removed. Only then may the store's state become a snapshot, or answer
+    /// a peer's query about absent messages.
     pub(super) fn may_vouch(&self, cx: &ClusterContext<'_>) -> bool {
         let condition = cx.engine.stream(self.stream).map(|it| self.condition(it, cx.groups));
         self.failure().is_none()
@@ -197,8 +198,8 @@ impl StreamReplica {
         if !self.progress.is_replayed && self.is_idle() {
             self.progress.is_replayed = cx.groups.raft(self.id).is_some_and(|raft| {
                 let applied = raft.progress().1;
-                // The end of the log may never be committed. But a new leader knows what is
-                // committed only once an entry of its own term is.
+                // The end of the log may never be committed. However, a new leader knows what is
+                // committed only after an entry of its own term is committed.
                 (applied >= self.progress.replayed_through && !stream.is_ahead_of_log())
                     || (is_up_to_date && (self.leads() || raft.is_of_current_term(applied)))
             });

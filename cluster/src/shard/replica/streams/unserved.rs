@@ -282,7 +282,8 @@ mod tests {
         assert_eq!(cluster.send("s.a", "", "next")["seq"], 201);
     }
 
-    /// All three were "catching up" for good, and nothing said why.
+    /// Regression test: all three replicas were "catching up" permanently, and nothing reported the
+    /// reason.
     #[test]
     fn a_stream_whose_files_are_gone_everywhere_waits_until_the_loss_is_accepted() {
         for dir in ["/js/A/streams/S", "/js/A/streams/S/msgs"] {
@@ -309,7 +310,8 @@ mod tests {
         }
     }
 
-    /// The others have an older part, so a second start finds used stores everywhere.
+    /// The other servers have an older part of the stream, so a second startup finds used stores
+    /// everywhere.
     #[test]
     #[ignore = "long"]
     fn files_that_are_missing_on_one_server_are_awaited_across_restarts() {
