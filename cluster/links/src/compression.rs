@@ -55,11 +55,11 @@ impl Mode {
         !matches!(self, Mode::NotSupported | Mode::Off)
     }
 
-    /// What this side uses, given what the other one announces; [`Mode::Auto`] is still to be
-    /// resolved.
+    /// Returns the mode that this side uses, given the mode that the other side announces. A result
+    /// of [`Mode::Auto`] must still be resolved to a level.
     ///
     /// # Errors
-    /// The text for the peer when it announces something unknown.
+    /// The peer has announced an unknown mode. The error is the text to send to the peer.
     pub fn negotiate(self, announced: &str) -> Result<Mode, String> {
         if !self.compresses() {
             let silent = announced.is_empty() || self == Mode::NotSupported;
@@ -82,7 +82,8 @@ impl Mode {
     }
 }
 
-/// Round-trip times up to which a connection is not compressed, fast, better; zero skips a level.
+/// The round-trip times up to which a connection uses no compression, fast compression and better
+/// compression. A zero skips a level.
 pub const DEFAULT_THRESHOLDS: [Duration; 3] =
     [Duration::from_millis(10), Duration::from_millis(50), Duration::from_millis(100)];
 
@@ -98,9 +99,9 @@ pub fn level(round_trip: Duration, thresholds: &[Duration]) -> Mode {
 
 /// The level of an `s2_auto` connection over time.
 ///
-/// A busy server answers pings late. That looks like distance, which would raise the compression
-/// level and delay it further. So the shortest recent measurement counts, and one taken while
-/// output was pending counts only if it is shorter still.
+/// A busy server answers pings late. The delay looks like distance, which would raise the
+/// compression level and slow the server further. The shortest recent measurement therefore counts,
+/// and a measurement taken while output was pending counts only if it is even shorter.
 #[derive(Clone, Debug)]
 pub struct AutoLevel {
     thresholds: Vec<Duration>,
@@ -145,14 +146,14 @@ impl AutoLevel {
     }
 }
 
-/// What a reload of the mode means for a connection.
+/// The action to take on a connection after a reload has changed the mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AfterReload {
-    /// Nothing.
+    /// The connection stays unchanged.
     Keep,
     /// The connection goes on with the level of the new mode.
     ChangeLevel,
-    /// Both sides have to agree again.
+    /// The connection must be reestablished, so that both sides negotiate again.
     Reconnect,
 }
 

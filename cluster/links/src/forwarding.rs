@@ -5,15 +5,18 @@
 //! group, preferring nearer ones. Only a message whose queue member has left crosses further
 //! routes; see [`Detours`].
 
-/// Follows the queue groups of a message once for each of its [`Detours`]. A real group is named
-/// only once, so no subscriber can cause the mark.
+/// A mark that is appended to the queue groups of a message once for each of its [`Detours`]. A
+/// real group is named only once, so no subscriber can forge the mark.
 const GROUPS_ONLY_MARK: [&[u8]; 2] = [b"$GROUPS", b"$GROUPS"];
-/// Members that stay but refuse a message, as their permissions may, would have it go round for
-/// ever. Members that leave cause a few detours at most, because interest travels ahead of it.
+/// The maximum number of detours. Without a limit, members that stay subscribed but refuse a
+/// message, for example because of their permissions, would make the message circulate forever.
+/// Members that leave cause only a few detours, because interest updates travel ahead of the
+/// message.
 const MAX_DETOURS: u8 = 16;
 
-/// How often a message was passed on since it missed a queue member. After the first time it is for
-/// the named groups only: all other receivers have got it from its origin.
+/// The number of times that a message was forwarded since it missed a queue member. After the first
+/// detour, the message is only for the named groups, because all other receivers have already
+/// received it from its origin.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Detours(u8);
 
@@ -76,7 +79,7 @@ pub enum Side {
     Leaf {
         /// The id of the connection.
         id: u64,
-        /// This server is the hub on it.
+        /// Whether this server is the hub of the connection.
         hub: bool,
     },
 }
@@ -105,7 +108,8 @@ pub struct Target<'a> {
     pub distance: u64,
     /// The connection's permissions deny this message to this subscription.
     pub denied: bool,
-    /// The connection has fallen silent, so a queue group prefers every other member.
+    /// Whether the connection has fallen silent, in which case a queue group prefers every other
+    /// member.
     pub is_suspect: bool,
 }
 
@@ -123,8 +127,8 @@ impl Source<'_> {
     }
 }
 
-/// Whether a subscription without a queue group gets the message. `is_response` says that it
-/// answers a service of another account.
+/// Returns whether a subscription without a queue group gets the message. `is_response` means that
+/// the message is a response from another account's service.
 #[must_use]
 pub fn takes(source: &Source<'_>, target: &Target<'_>, is_response: bool) -> bool {
     match target.side {
@@ -208,7 +212,7 @@ pub enum Served<M> {
     Here,
     /// A member on another server.
     There(M),
-    /// Nobody.
+    /// No member receives the message.
     Nobody,
 }
 
@@ -232,14 +236,14 @@ pub fn serve_group<'m, M>(
 ) -> Served<&'m M> {
     let rank = |target: &Target<'_>| match validate_member(source, target) {
         Verdict::Skip => None,
-        // Looked at below, when it is needed.
+        // Routes are considered below, and only if they are needed.
         Verdict::Fallback if source.side == Side::Route => None,
         _ if target.is_suspect => Some(Rank::Suspect),
         Verdict::Deliver | Verdict::Choose => Some(Rank::Preferred),
         Verdict::Fallback | Verdict::BetterFallback => Some(Rank::Fallback),
         Verdict::LastResort => Some(Rank::Gateway { distance: target.distance }),
     };
-    // The member behind a run of skipped slots must not inherit their share of the messages.
+    // The member that follows a run of skipped slots must not inherit their share of the messages.
     let redraw =
         |wanted| draws(members, seed).find(|member| rank(&describe(member)) == Some(wanted));
     let mut serve = |member, side| match side {
@@ -300,10 +304,11 @@ enum Rank {
     Suspect,
 }
 
-/// Random slots: so many that both of two given slots are missed once in 3,000 times.
+/// Returns members from random slots. There are so many draws that two given slots are both missed
+/// only once in 3,000 times.
 fn draws<M>(members: &[M], mut state: u64) -> impl Iterator<Item = &M> {
     (0..members.len().saturating_mul(4)).filter_map(move |_| {
-        // Knuth's linear congruential generator, whose high bits are the good ones.
+        // Knuth's linear congruential generator. Its high bits are the most random.
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         members.get((((state >> 32) * members.len() as u64) >> 32) as usize)
     })
@@ -338,7 +343,8 @@ mod tests {
         Target { side, cluster, distance: 0, denied: false, is_suspect: false }
     }
 
-    /// Other clusters only get what nobody here takes, and the nearest of them does.
+    /// Other clusters get only the messages that no member in this cluster takes, and the nearest
+    /// cluster is chosen.
     #[test]
     fn queue_groups_reach_other_clusters_last() {
         let far = |distance| Target { distance, ..to_cluster(GATEWAY, b"") };
@@ -376,8 +382,9 @@ mod tests {
 
     #[test]
     fn plain_subscriptions_of_other_servers_by_the_table() {
-        // From, to a route, to a leafnode of which this server is the hub, to one of which it is
-        // the spoke.
+        // Each row has the source, and whether its message goes to a route, to a leafnode of which
+        // this server is the hub, to a leafnode of which this server is the spoke, and to a
+        // gateway.
         let table = [
             (LOCAL, true, true, true, true),
             (ROUTE, false, true, false, false),
@@ -395,7 +402,8 @@ mod tests {
         assert!(takes(&source(ROUTE, ""), &spoke, true), "an answer of a service finds its way");
     }
 
-    /// A reply from another cluster missed a queue inbox on a server with a wildcard subscriber.
+    /// Regression test: a reply from another cluster missed a queue inbox on a server with a
+    /// wildcard subscriber.
     #[test]
     fn a_route_that_gets_a_message_anyway_gets_it_for_its_groups_too() {
         let members = [to_cluster(ROUTE, b"")];

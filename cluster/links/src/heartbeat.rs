@@ -6,13 +6,13 @@
 use jetstream_util::time::Time;
 use std::time::Duration;
 
-/// The first ping comes this soon.
+/// The delay before the first ping.
 const FIRST: Duration = Duration::from_secs(1);
 
 /// What to do when a ping is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Beat {
-    /// Not yet.
+    /// No ping is due yet.
     Wait,
     /// Send a PING.
     Ping,
@@ -29,13 +29,14 @@ pub struct Heartbeat {
     next: Time,
     /// Pings without a pong so far. Unlike `outstanding`, other input does not reset this.
     unanswered: u32,
-    /// The ping that is being timed: when it was sent, and how many pongs come before its own.
+    /// The ping that is being timed: when it was sent, and how many pongs precede its own pong.
     timed: Option<(Time, u32)>,
     round_trip: Option<Duration>,
 }
 
 impl Heartbeat {
-    /// Begins now. `share` is a random number from 0 to 1, which spreads the first pings.
+    /// Starts the heartbeat at `now`. `share` is a random number from 0 to 1, which spreads the
+    /// first pings of different connections.
     #[must_use]
     pub fn new(interval: Duration, max_outstanding: u32, share: f64, now: Time) -> Heartbeat {
         let first = interval.min(FIRST);
@@ -50,13 +51,13 @@ impl Heartbeat {
         }
     }
 
-    /// When [`Heartbeat::due`] is to be called.
+    /// Returns when [`Heartbeat::due`] must be called next.
     #[must_use]
     pub fn next(&self) -> Time {
         self.next
     }
 
-    /// Looks whether a ping is due, and what to do then.
+    /// Checks whether a ping is due, and returns the action to take.
     pub fn due(&mut self, now: Time) -> Beat {
         if now < self.next {
             return Beat::Wait;
@@ -81,7 +82,7 @@ impl Heartbeat {
         self.unanswered = self.unanswered.saturating_add(1);
     }
 
-    /// The PINGs that lack their PONG.
+    /// Returns the number of PINGs without a PONG.
     #[must_use]
     pub fn unanswered(&self) -> u32 {
         self.unanswered
@@ -139,7 +140,8 @@ mod tests {
         }
     }
 
-    /// Each pong was taken for the reply to the latest ping, so that a slow line looked fast.
+    /// Regression test: each pong was treated as the reply to the latest ping, so a slow link
+    /// looked fast.
     #[test]
     fn a_pong_is_timed_from_its_own_ping() {
         let mut heart = Heartbeat::new(SECOND, 9, 0.0, Time::ZERO);

@@ -1,7 +1,7 @@
 //! Interest propagation to other servers.
 //!
-//! The driver reads an account's changes from its `sublist::tally`, and stores there whether the
-//! peer knows of each subscription, as these methods return it.
+//! The driver reads an account's changes from its `sublist::tally`. These methods return whether
+//! the peer knows of each subscription, and the driver stores that result in the tally.
 
 use super::leafnodes::UNNAMED_ORIGIN;
 use super::permissions::Permissions;
@@ -9,18 +9,18 @@ use super::routes::{Registration, RouteSlot};
 use parser::link::encode::InterestLine;
 use std::collections::HashMap;
 
-/// The key under which subscriptions are propagated as one: subject, queue group and origin.
+/// The key under which subscriptions are combined for propagation: subject, queue group and origin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Subscribed<'a> {
     /// The subject.
     pub subject: &'a [u8],
     /// The queue group, if any.
     pub queue: Option<&'a [u8]>,
-    /// The leaf cluster that they are on, or empty.
+    /// The leaf cluster that the subscriptions are on, or empty.
     pub origin: &'a [u8],
 }
 
-/// Subject, and queue group behind a blank.
+/// The subject, followed by a space and the queue group if there is one.
 type Key = Box<[u8]>;
 
 fn key(what: &Subscribed<'_>) -> Key {
@@ -44,14 +44,14 @@ struct MergedEntry {
 #[derive(Clone, Debug, Default)]
 pub struct Merged {
     told: HashMap<Key, MergedEntry>,
-    /// What each origin adds to a queue group.
+    /// The weight that each origin adds to a queue group.
     weights: HashMap<(Key, Box<[u8]>), u32>,
 }
 
 /// The update to send after a change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InterestUpdate {
-    /// Nothing.
+    /// No update is needed.
     None,
     /// The interest is new. Carries the weight of a queue group.
     Begins(u32),
@@ -110,8 +110,8 @@ pub struct RouteInterestEncoder {
     names_account: bool,
     takes_origins: bool,
     takes_origins_at_the_end: bool,
-    /// For a peer before 2.15, by account: it takes the interest of some leafnodes for this
-    /// server's own, so the end of either must not withdraw the other.
+    /// The merged interest by account, for a peer before 2.15. Such a peer treats the interest of
+    /// some leafnodes as this server's own interest, so the end of one must not withdraw the other.
     merged: Option<HashMap<String, Merged>>,
     permissions: Permissions,
 }
@@ -208,7 +208,8 @@ impl RouteInterestEncoder {
         }
     }
 
-    /// Where the origins that share this line are added up, if several can.
+    /// Returns the table that sums the origins which share this line, or `None` if the line cannot
+    /// be shared.
     fn merged(&mut self, account: &str, line: &InterestLine<'_>) -> Option<&mut Merged> {
         let accounts = self.merged.as_mut().filter(|_| line.origin.is_empty())?;
         Some(accounts.entry(account.to_owned()).or_default())

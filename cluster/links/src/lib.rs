@@ -33,7 +33,7 @@ pub mod watchdog;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionId(pub u64);
 
-/// Why an engine wants a connection closed.
+/// The reason why an engine wants a connection closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
     /// The peer is already connected, or is this server.
@@ -52,7 +52,7 @@ pub enum Reason {
     DuplicateServerName,
     /// The configuration has changed.
     RouteRemoved,
-    /// A leafnode's cluster has the name of this one.
+    /// A leafnode's cluster has the same name as this server's cluster.
     ClusterNamesIdentical,
     /// A leafnode is too old.
     MinimumVersionRequired,

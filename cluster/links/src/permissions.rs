@@ -3,12 +3,12 @@
 use parser::compat::json_read::SubjectLists;
 use sublist::subject::{is_subset_match, match_literal, subject_has_wildcard};
 
-/// What this server lets through.
+/// The route permissions of this server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Permissions {
-    /// Subjects that it asks its peers for; `None` is all.
+    /// The subjects that this server asks its peers for; `None` means all subjects.
     pub import: Option<SubjectLists>,
-    /// Subjects that its peers may ask for.
+    /// The subjects that the peers may ask for.
     pub export: Option<SubjectLists>,
 }
 
@@ -25,8 +25,8 @@ impl Permissions {
         allows(self.export.as_ref(), subject)
     }
 
-    /// Whether a message may go out for interest that was accepted: a wildcard can reach into what
-    /// is denied.
+    /// Returns whether a message may be sent for interest that was accepted. An accepted wildcard
+    /// can overlap denied subjects.
     #[must_use]
     pub fn sends(&self, subject: &[u8]) -> bool {
         let denied = self.export.as_ref().map(|lists| &lists.deny);
@@ -50,7 +50,7 @@ fn allows(lists: Option<&SubjectLists>, subject: &[u8]) -> bool {
             match_literal(subject, filter)
         }
     };
-    // Sessions of MQTT need their subjects on all servers, whatever is allowed.
+    // MQTT sessions need their subjects on all servers, regardless of the allow list.
     let allowed =
         lists.allow.is_empty() || subject.starts_with(b"$MQTT.") || lists.allow.iter().any(covers);
     allowed && !lists.deny.iter().any(covers)

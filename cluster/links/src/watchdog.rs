@@ -1,9 +1,10 @@
-//! Notices within seconds that a link has fallen silent, which its pings take minutes for.
+//! Detects within seconds that a link has fallen silent. The link's regular pings take minutes to
+//! do so.
 //!
-//! The watchdog follows output with a probe, which is a PING. The link is suspect when neither the
-//! PONG nor any other byte comes. Slow is not silent: the wait grows with the output ahead of the
-//! probe, and the side that receives keeps sending PINGs. The Go server does not, so its output is
-//! never expected to keep the rate that it has had.
+//! After output, the watchdog sends a probe, which is a PING. The link is suspect when neither the
+//! PONG nor any other byte arrives. A slow link is not mistaken for a silent link: the wait grows
+//! with the output ahead of the probe, and the receiving side keeps sending PINGs. The Go server
+//! sends no such PINGs, so output to a Go server is never expected to keep its earlier rate.
 //!
 //! A suspect link stays open, because a stall looks the same as a vanished peer, and closing would
 //! lose the queued messages. Only the [heartbeat](super::heartbeat) declares a link stale.
@@ -14,19 +15,21 @@ use std::time::Duration;
 
 /// The time between two calls of [`Watchdog::check`].
 pub const INTERVAL: Duration = Duration::from_secs(1);
-/// The checks without any input after which a probe has failed, if no output is ahead of it.
+/// The number of checks without any input after which a probe has failed, if no output is ahead of
+/// the probe.
 const PATIENCE: u64 = 6;
-/// The least bytes that a link is expected to carry in an interval: 32 kbit/s.
+/// The minimum bytes that a link is expected to carry in an interval: 32 kbit/s.
 const MIN_RATE: u64 = 4_000;
-/// A peer that sends PINGs in so many intervals in a row has a watchdog too.
+/// A peer that sends PINGs in this many consecutive intervals has a watchdog too.
 const STEADY_PINGS: u8 = 3;
-/// The most checks that output adds to the wait of a route whose peer has a watchdog. That peer
-/// sends PINGs while any of the output arrives.
+/// The maximum number of checks that output adds to the wait of a route whose peer has a watchdog.
+/// Such a peer sends PINGs while any of the output is arriving.
 const MAX_ROUTE_ALLOWANCE: u64 = 2;
-/// A PING and a PONG. They are no traffic, or probes would cause each other.
+/// The size of a PING and a PONG. These bytes do not count as traffic, or probes would trigger each
+/// other.
 const IDLE_BYTES: u64 = 12;
 
-/// What a link has done, as the driver reports it at each check.
+/// The traffic of a link, as the driver reports it at each check.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Traffic {
     /// All output so far.
@@ -35,7 +38,7 @@ pub struct Traffic {
     pub parsed_bytes: u64,
     /// The socket has had bytes since the last check, parsed or not.
     pub has_input: bool,
-    /// The PINGs that lack their PONG.
+    /// The number of PINGs without a PONG.
     pub unanswered: u32,
 }
 
@@ -55,14 +58,14 @@ pub enum Health {
 #[derive(Clone, Copy, Debug)]
 struct Probe {
     sent_bytes: u64,
-    /// The PONGs that come before its own.
+    /// The number of PONGs that precede the probe's own PONG.
     pongs_ahead: u32,
-    /// The checks since it was sent, and those since the last input.
+    /// The number of checks since the probe was sent, and since the last input.
     age: u64,
     silence: u64,
 }
 
-/// Watches one link; see the module.
+/// Watches one link; see the module documentation.
 #[derive(Clone, Debug, Default)]
 pub struct Watchdog {
     is_route: bool,
@@ -76,7 +79,8 @@ pub struct Watchdog {
     rate: u64,
     /// A PING has come since the last check.
     was_pinged: bool,
-    /// The intervals in a row with a PING. It stays once it has reached [`STEADY_PINGS`].
+    /// The number of consecutive intervals with a PING. The count is kept once it has reached
+    /// [`STEADY_PINGS`].
     ping_run: u8,
     /// The intervals in a row with input.
     input_run: u64,
@@ -127,7 +131,7 @@ impl Watchdog {
             return true;
         }
 
-        // The peer's probe may be far behind what is arriving.
+        // The peer's probe may be queued far behind the bytes that are arriving.
         let parsed = traffic.parsed_bytes.saturating_sub(last.parsed_bytes);
         traffic.has_input && !(1..=IDLE_BYTES).contains(&parsed)
     }
@@ -181,7 +185,8 @@ mod tests {
         assert_eq!(checks_until_suspect(busy, sent(1_800_000)), Some(9));
     }
 
-    /// A burst kept one connection of a dead route open for 26 s, and the watchers behind it.
+    /// Regression test: a burst kept one connection of a dead route open for 26 s, which also held
+    /// up the watchers behind that connection.
     #[test]
     fn a_burst_hardly_prolongs_the_wait_of_a_route_whose_peer_has_a_watchdog() {
         let mut route = Watchdog::new(true);

@@ -85,8 +85,8 @@ struct Remote {
     lost_at: Option<Time>,
     /// The number of inbound connections from the cluster.
     inbound: u32,
-    /// The cluster was announced during this round, so the round's failures may be from before it
-    /// came back.
+    /// Whether the cluster was announced during this round, in which case the round's failures may
+    /// predate the cluster's return.
     is_announced: bool,
 }
 
@@ -100,7 +100,7 @@ pub struct Gateways {
 }
 
 impl Gateways {
-    /// The gateways of a server that has none yet.
+    /// Creates the state of a server without gateway connections.
     #[must_use]
     pub fn new(settings: Settings, seed: u64) -> Gateways {
         let named = |(name, _): &&(String, Vec<Endpoint>)| *name != settings.name;
@@ -127,7 +127,7 @@ impl Gateways {
         self.remotes.get(name).is_some_and(|remote| remote.explicit)
     }
 
-    /// The other clusters, and where servers of them are.
+    /// Returns the other clusters, with the addresses of their servers.
     pub fn others(&self) -> impl Iterator<Item = (&String, Vec<String>)> {
         self.remotes.iter().map(|(name, remote)| {
             let configured = remote.configured.iter().map(|endpoint| endpoint.address.clone());
@@ -206,7 +206,7 @@ impl Gateways {
         remote.state = State::Waits(now + pause);
         let gives_up = remote.failures > settings.connect_retries && remote.inbound == 0;
         if !remote.explicit && !remote.is_announced && gives_up {
-            // Gossip will announce it again when it is back.
+            // Gossip announces the cluster again when it returns.
             self.remotes.remove(name);
         }
     }
@@ -232,7 +232,7 @@ impl Gateways {
         }
     }
 
-    /// A server of that cluster has connected, or its connection has ended.
+    /// Records that a server of the named cluster has connected, or that its connection has ended.
     pub fn inbound(&mut self, name: &str, there: bool) {
         if let Some(remote) = self.remotes.get_mut(name) {
             remote.inbound = remote.inbound.saturating_add_signed(if there { 1 } else { -1 });

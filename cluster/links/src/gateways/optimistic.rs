@@ -8,7 +8,8 @@ use super::replies::PREFIX;
 use std::collections::{HashMap, HashSet};
 use sublist::subject::match_literal;
 
-/// Refused subjects that are remembered for one account; peers switch it after 1,000.
+/// The maximum number of refused subjects that are remembered for one account. Peers switch an
+/// account to interest-only mode after 1,000.
 const MAX_SUBJECTS: usize = 16 * 1024;
 
 #[derive(Debug)]
@@ -26,7 +27,7 @@ enum Mode {
 pub struct Refusals(HashMap<Box<[u8]>, Mode>);
 
 impl Refusals {
-    /// Whether a message goes out for plain subscriptions that the peer may have.
+    /// Returns whether a message is sent for the plain subscriptions that the peer may have.
     #[must_use]
     pub fn sends(&self, account: &[u8], subject: &[u8]) -> bool {
         subject.starts_with(PREFIX)
@@ -37,7 +38,7 @@ impl Refusals {
             }
     }
 
-    /// How many subjects of the account are refused; nothing in interest-only mode.
+    /// Returns the number of the account's refused subjects, or `None` in interest-only mode.
     #[must_use]
     pub fn refused_subjects(&self, account: &[u8]) -> Option<usize> {
         match self.0.get(account) {
@@ -47,8 +48,8 @@ impl Refusals {
         }
     }
 
-    /// Handles `A+`, or `A-` if `refused`. Treat `A-` as `A+` if the peer has queue groups in the
-    /// account, because it sends no `A+` after announcing one.
+    /// Handles `A+`, or `A-` if `refused`. The caller must treat `A-` as `A+` if the peer has queue
+    /// groups in the account, because the peer sends no `A+` after announcing a queue group.
     pub fn set_account(&mut self, account: &[u8], refused: bool) {
         if self.refused_subjects(account).is_some() {
             let mode = if refused { Mode::Refused } else { Mode::Optimistic(HashSet::new()) };
@@ -63,8 +64,8 @@ impl Refusals {
         }
     }
 
-    /// A plain `RS+`, or with `refused` an `RS-`. Returns `false` in interest-only mode, where
-    /// these are subscriptions.
+    /// Handles a plain `RS+`, or an `RS-` if `refused`. Returns `false` in interest-only mode,
+    /// where these commands announce and withdraw subscriptions.
     pub fn set_subject(&mut self, account: &[u8], subject: &[u8], refused: bool) -> bool {
         let optimistic = || Mode::Optimistic(HashSet::new());
         match self.0.entry(account.into()).or_insert_with(optimistic) {

@@ -30,7 +30,7 @@ pub fn routed_reply(subject: &[u8]) -> Option<RoutedReply<'_>> {
     (!subject.is_empty()).then_some(RoutedReply { cluster, server, subject })
 }
 
-/// What this server puts in front of a reply subject.
+/// Returns the prefix that this server adds to a reply subject.
 #[must_use]
 pub fn prefix(cluster: &str, server: &str) -> Vec<u8> {
     [PREFIX, cluster.as_bytes(), b".", server.as_bytes(), b"."].concat()

@@ -9,7 +9,7 @@ use std::time::Duration;
 /// The longest cluster name of a leafnode.
 const MAX_CLUSTER_NAME_BYTES: usize = 1024;
 
-/// Why a connection is refused.
+/// The reason why a connection is refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
     /// The error text sent to the peer.
@@ -83,7 +83,7 @@ pub fn validate_info(info: &Info) -> Result<(), Refusal> {
     check_cluster_name(&info.cluster)
 }
 
-/// A leafnode's cluster name becomes a field of the lines that routes carry.
+/// Validates a leafnode's cluster name, which becomes a field of the protocol lines on routes.
 ///
 /// # Errors
 /// The name is reserved, too long, or has white space.
@@ -99,8 +99,9 @@ pub fn check_cluster_name(name: &str) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// The payload limit, in bytes, above which the server that sent this INFO closes a leafnode
-/// connection. `None` if it announces none, or is older than the versions known to enforce it.
+/// Returns the payload limit, in bytes, above which the server that sent this INFO closes a
+/// leafnode connection. Returns `None` if the server announces no limit, or is older than the
+/// versions known to enforce the limit.
 #[must_use]
 pub fn payload_limit(info: &Info) -> Option<usize> {
     let limit = usize::try_from(info.max_payload).ok()?;
@@ -125,9 +126,9 @@ pub struct Delay {
 }
 
 impl Delay {
-    /// After a loop detection subject came back.
+    /// The pause after a loop detection subject has come back.
     pub const LOOP: Delay = Delay::new(30, "due to a loop");
-    /// After a hub that dials has found its peer violating permissions.
+    /// The pause after a hub that dials has found its peer violating permissions.
     pub const PERMISSIONS: Delay = Delay::new(30, "due to a permissions violation");
     const SAME_CLUSTER: Delay = Delay::new(30, "with same cluster name error");
     const VERSION: Delay = Delay::new(5, "due to minimum version requirement");

@@ -68,7 +68,8 @@ impl LeafInterestEncoder {
         // Loop detection subjects travel in both directions.
         if self.hub || (what.subject.starts_with(LOOP_MARK) && !self.isolated) {
             all = all.saturating_add(above);
-            // Routes name the origin of what leafnodes of other servers have subscribed to.
+            // Routes name the origin of subscriptions that come from the leafnodes of other
+            // servers.
             if !self.isolated || what.origin.is_empty() {
                 all = all.saturating_add(counts.routed);
             }
@@ -172,7 +173,8 @@ mod tests {
         );
     }
 
-    /// A leafnode that repeats another's subject makes that one leave.
+    /// A leafnode that repeats another leafnode's loop detection subject would make that leafnode
+    /// disconnect.
     #[test]
     fn isolated_leafnodes_do_not_get_the_loop_detection_subjects_of_others() {
         let counts = Counts { leafs: 1, routed: 1, ..Counts::default() };

@@ -23,7 +23,7 @@ pub const UNNAMED_ORIGIN: &[u8] = b"_";
 /// Checks that a cluster name cannot be mistaken for [`UNNAMED_ORIGIN`].
 ///
 /// # Errors
-/// The text for the operator or the peer.
+/// The name is reserved. The error is the text for the operator or the peer.
 pub fn check_not_reserved(name: &str) -> Result<(), &'static str> {
     if name.as_bytes() == UNNAMED_ORIGIN { Err("cluster name is reserved") } else { Ok(()) }
 }

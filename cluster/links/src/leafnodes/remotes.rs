@@ -1,15 +1,16 @@
-//! Which servers a leafnode connects to, and when.
+//! Decides which servers a leafnode connects to, and when.
 //!
-//! While a remote's connection is suspect, its servers are probed: dialed, and left after their
-//! INFO. The connection is replaced only if it stays silent long after the hub has answered a probe.
-//! So an outage of the leafnode's own network, or of the only hub server, discards no messages.
+//! While a remote's connection is suspect, its servers are probed: each is dialed, and disconnected
+//! after its INFO. The connection is replaced only if it stays silent long after the hub has
+//! answered a probe. An outage of the leafnode's own network, or of the only hub server, therefore
+//! discards no messages.
 
 use crate::Endpoint;
 use jetstream_util::random::Random;
 use jetstream_util::time::Time;
 use std::time::Duration;
 
-/// The least time that a suspect connection gets to recover while the hub is reachable.
+/// The minimum time that a suspect connection gets to recover while the hub is reachable.
 const REPLACED_AFTER: Duration = Duration::from_secs(30);
 
 /// A configured remote: one connection to any of several servers.
@@ -19,7 +20,7 @@ pub struct RemoteSettings {
     pub urls: Vec<Endpoint>,
     /// Try the servers in this order, not in random order.
     pub keeps_order: bool,
-    /// Also try the servers that they advertise.
+    /// Also try the servers that the configured servers advertise.
     pub discovers: bool,
     /// Do not connect to this remote.
     pub disabled: bool,
@@ -35,7 +36,7 @@ pub struct Dial {
     pub endpoint: Endpoint,
     /// The number of this attempt since the last success, from 1.
     pub attempt: u32,
-    /// There was a connection to one of its servers before.
+    /// Whether there was an earlier connection to one of the remote's servers.
     pub again: bool,
     /// The connection only tests whether the server answers.
     pub is_probe: bool,
@@ -75,7 +76,7 @@ impl State {
 #[derive(Debug)]
 struct Remote {
     settings: RemoteSettings,
-    /// Where to try next, in this order.
+    /// The servers to try, in the order of the next attempts.
     urls: Vec<Endpoint>,
     state: State,
     failures: u32,
@@ -143,7 +144,7 @@ impl Remotes {
         self.reconnect = reconnect;
     }
 
-    /// The id for a new remote. Those of removed ones are not used again.
+    /// Returns the id for a new remote. The ids of removed remotes are not reused.
     #[must_use]
     pub fn next_id(&self) -> usize {
         self.remotes.len()
@@ -218,7 +219,7 @@ impl Remotes {
     }
 
     /// Records whether a remote's established connection is suspect. Returns `true` if the caller
-    /// must close the connection, so that another one replaces it.
+    /// must close the connection, so that a new connection replaces it.
     pub fn review(&mut self, remote_id: usize, is_suspect: bool, now: Time) -> bool {
         let Some(remote) = self.remotes.get_mut(remote_id) else { return false };
         remote.state = match (remote.state, is_suspect) {
@@ -251,7 +252,7 @@ impl Remotes {
             remote.state = State::Replaced;
         } else {
             // An outage may just have ended. TCP doubles its retransmission timeout, so the
-            // connection can stay silent for as long again.
+            // connection can stay silent for as long as the outage has already lasted.
             let outage = now.saturating_sub(suspicion.since);
             suspicion.next_probe = Some(now + outage + REPLACED_AFTER);
             suspicion.has_answer = true;
@@ -327,8 +328,8 @@ mod tests {
         }
     }
 
-    /// The second at which a connection that is suspect from the start is replaced, and the server
-    /// that is dialed then. `b:1` answers from the second `reachable_from` on.
+    /// Returns the second at which a connection that is suspect from the start is replaced, and the
+    /// server that is dialed then. `b:1` answers from second `reachable_from` onwards.
     fn replacement(reachable_from: u32, recovers_at: u32) -> Option<(u32, String)> {
         let mut remotes = Remotes::new(vec![settings(&["a:1", "b:1", "c:1"])], SECOND, 1);
         remotes.due(Time::ZERO);

@@ -1,8 +1,8 @@
-//! What may cross a leafnode connection.
+//! The rules for which messages and subscriptions may cross a leafnode connection.
 //!
-//! The leafnode's user limits it like a client: publish permissions apply to its messages,
-//! subscribe permissions to its interest. Both sides know these rules, and the connecting side adds
-//! its own.
+//! A leafnode is limited by the permissions of its user, like a client: publish permissions apply
+//! to its messages, and subscribe permissions to its interest. Both sides know these rules, and the
+//! connecting side adds its own rules.
 
 use crate::gateways::replies::routed_reply;
 use parser::compat::json_read::SubjectLists;
@@ -32,7 +32,8 @@ const MQTT_ACKS: [&str; 4] = [
     "$JS.ACK._.*.$MQTT_out.>",
 ];
 
-/// So many queue groups of an incoming message are looked at. A peer lists only allowed ones.
+/// The maximum number of an incoming message's queue groups that are checked. A peer lists only
+/// allowed groups.
 const MAX_CHECKED_QUEUES: usize = 64;
 
 /// Subjects that are allowed.
@@ -50,8 +51,8 @@ pub struct Subjects {
     restricts_mqtt: bool,
 }
 
-/// The queue groups for which messages on one subject may cross. Asking it takes no time for that
-/// subject, or for the entries about others.
+/// The queue groups for which messages on one subject may cross. The cost of a query depends
+/// neither on that subject nor on the entries about other subjects.
 #[derive(Debug)]
 pub struct Groups {
     /// The allowed names, or `None` for all.
@@ -105,15 +106,16 @@ fn is_exempt(subject: &[u8]) -> bool {
         || subject.starts_with(b"_GR_.")
 }
 
-/// Whether this is an internal subject of MQTT. Leafnodes send those whatever their allow lists
-/// say, so one that is refused is no sign of a wrong configuration.
+/// Returns whether this is an internal subject of MQTT. Leafnodes send these subjects regardless of
+/// their allow lists, so a refusal is no sign of a wrong configuration.
 #[must_use]
 pub fn is_mqtt(subject: &[u8]) -> bool {
     without_route(subject).starts_with(b"$MQTT.")
 }
 
-/// Whether this is the subject of a JetStream acknowledgement, or of a response to another account.
-/// They need permission like any other, but a peer that sends one need not be misconfigured.
+/// Returns whether this is the subject of a JetStream acknowledgement, or of a response to another
+/// account. These subjects need permission like any other, but a peer that sends one is not
+/// necessarily misconfigured.
 #[must_use]
 pub fn is_ack_or_response(subject: &[u8]) -> bool {
     let subject = without_route(subject);
@@ -135,8 +137,8 @@ pub fn mqtt_records(domain: &str) -> String {
 }
 
 impl Subjects {
-    /// The subject of the topic, if this is the subject of a stored or retained MQTT message and
-    /// the lists apply to those.
+    /// Returns the subject of the topic, if `subject` belongs to a stored or retained MQTT message
+    /// and the lists apply to such messages.
     fn mqtt_topic<'a>(&self, subject: &'a [u8]) -> Option<&'a [u8]> {
         if !self.restricts_mqtt {
             return None;
@@ -187,8 +189,8 @@ impl Subjects {
                 || self.mqtt_topic(subject).is_some_and(|topic| list.has_plain(topic)))
     }
 
-    /// Whether a message may cross for plain subscriptions. The prefix of a routed reply does not
-    /// count.
+    /// Returns whether a message may cross for plain subscriptions. The prefix of a routed reply is
+    /// ignored.
     #[must_use]
     pub fn allow_message(&self, subject: &[u8]) -> bool {
         let subject = without_route(subject);
@@ -218,8 +220,9 @@ impl Subjects {
     ///
     /// A leafnode's permissions name the subjects on the wire. Operators rely on that: they allow
     /// only `$JS.hub.API.>`, or deny `$JS.API.>` to keep two JetStreams apart, and use the domain.
-    /// So unless `is_strict`, the only denials that follow a message are those of a part of
-    /// JetStream, such as one call or bucket, which the subjects of a domain would make void.
+    /// Unless `is_strict` is set, a denial therefore applies to the mapped subject only if it
+    /// covers a part of JetStream, such as one API call or bucket. The subjects of a domain would
+    /// otherwise bypass such a denial.
     #[must_use]
     pub fn allow_mapped(&self, subject: &[u8], mapped: &[u8], is_strict: bool) -> bool {
         if is_strict {
@@ -232,7 +235,8 @@ impl Subjects {
         !(subject.starts_with(b"$JS.") && self.deny.any_match(mapped, is_part_of_jetstream))
     }
 
-    /// The queue groups for which a message may cross. The prefix of a routed reply does not count.
+    /// Returns the queue groups for which a message may cross. The prefix of a routed reply is
+    /// ignored.
     #[must_use]
     pub fn groups(&self, subject: &[u8]) -> Groups {
         let subject = without_route(subject);
@@ -254,8 +258,9 @@ impl Subjects {
         Groups { allow: (!allows_all).then_some(names), deny }
     }
 
-    /// Whether a subscription may cross. A wildcard may if it overlaps an allowed subject, or if it
-    /// would take long to find out, because each message is checked too.
+    /// Returns whether a subscription may cross. A wildcard subscription may cross if it overlaps
+    /// an allowed subject, or if finding out would take too long. This is safe because each message
+    /// is checked too.
     #[must_use]
     pub fn allow_interest(&self, subject: &[u8], queue: Option<&[u8]>) -> bool {
         is_exempt(subject)
@@ -272,7 +277,8 @@ impl Subjects {
         names.is_empty() || Queue::new(queue).is_among(&names)
     }
 
-    /// Whether a part of a subscription is allowed, or `max_steps` are too few to rule that out.
+    /// Returns whether a part of a subscription is allowed. Also returns `true` if `max_steps` are
+    /// too few to rule that out.
     fn allow_within(&self, subject: &[u8], queue: Option<&[u8]>, max_steps: usize) -> bool {
         let queue = queue.map(Queue::new);
         let is_about = |entry: &Entry| {
@@ -280,7 +286,8 @@ impl Subjects {
             name.is_none_or(|name| queue.as_ref().is_some_and(|queue| queue.matches(name)))
         };
 
-        // An entry's `*` matches the token `>`, but denies only a part of what that stands for.
+        // An entry's `*` matches the token `>`, but denies only a part of the subjects that `>`
+        // stands for.
         let is_open = ends_with_full_wildcard(subject);
         let covers = |entry: &Entry| {
             is_about(entry) && (!is_open || ends_with_full_wildcard(&entry.subject))
@@ -301,7 +308,7 @@ impl Subjects {
     }
 }
 
-/// The rules of one connection, as one side has them.
+/// The rules of one connection, as seen by one side.
 #[derive(Clone, Debug, Default)]
 pub struct Rules {
     /// Applies to outgoing messages and to the peer's subscriptions.
@@ -325,7 +332,8 @@ impl Rules {
         out.deny(unwanted.iter().map(String::as_str));
         let told = Subjects::new(publish);
         let mut rules = Rules { out, taken: told.clone(), told };
-        // A leafnode that may read the sessions here keeps its own devices' sessions here too.
+        // A leafnode that may read the sessions on this server also stores the sessions of its own
+        // devices on this server.
         let may_get = |prefix: &str| {
             let get = format!("{prefix}.API.STREAM.MSG.GET.$MQTT_sess");
             rules.taken.allow_within(get.as_bytes(), None, usize::MAX)
@@ -360,10 +368,10 @@ impl Rules {
         Rules { out, taken: told.clone(), told }
     }
 
-    /// Keeps the MQTT sessions of a side that stores them itself away from the other side's
-    /// streams, which listen on the same subjects and would reply too. A side that has a domain or
-    /// accepts the connection may also store the sessions of the other one, so it only keeps its
-    /// records from leaving.
+    /// Separates the MQTT sessions of a side that stores them itself from the other side's streams,
+    /// which listen on the same subjects and would reply too. A side that has a domain or accepts
+    /// the connection may also store the other side's sessions, so it only prevents its own records
+    /// from leaving.
     pub fn separate_mqtt_sessions(&mut self, own_domain: &str, dials: bool) {
         if own_domain.is_empty() && dials {
             self.out.deny(MQTT_SESSIONS);
@@ -376,7 +384,8 @@ impl Rules {
         }
     }
 
-    /// Keeps the JetStreams of both sides apart. Requests to the own domain do not leave.
+    /// Keeps the JetStreams of both sides apart. Requests to this server's own domain do not cross
+    /// the connection.
     pub fn separate_jetstream(&mut self, system_account: bool, own_domain: &str, domain: &str) {
         let subjects = if system_account { &JETSTREAM_OF_SYSTEM[..] } else { &JETSTREAM[..] };
         self.out.deny(subjects.iter().copied());
@@ -468,8 +477,8 @@ mod tests {
         assert!(!spoke.told.allow_interest(b"up.a", None));
     }
 
-    /// A leafnode that was limited to `ok.>` emptied work queues, and read what services answered
-    /// to other accounts.
+    /// Regression test: a leafnode that was limited to `ok.>` could empty work queues, and read the
+    /// responses of services to other accounts.
     #[test]
     fn acknowledgements_and_responses_need_permission() {
         for (allow, expected) in [(["ok.>", "_INBOX.>"], false), (["$JS.ACK.S.>", "_R_.>"], true)] {
@@ -502,7 +511,8 @@ mod tests {
     fn denials_follow_a_mapping_if_they_are_strict_or_about_a_part_of_jetstream() {
         let delete = ("$JS.hub.API.STREAM.DELETE.S", "$JS.API.STREAM.DELETE.S");
         let put = ("$JS.hub.API.$KV.b.k", "$KV.b.k");
-        // The last column: whether it is allowed by default, and if strict.
+        // The last column says whether the message is allowed by default, and whether it is allowed
+        // in strict mode.
         for (deny, (subject, mapped), expected) in [
             ("$JS.API.STREAM.PURGE.*", delete, [true, true]),
             ("$JS.API.STREAM.DELETE.*", delete, [false, false]),

@@ -1,4 +1,4 @@
-//! Which servers to dial, and when.
+//! Decides which servers to dial, and when.
 //!
 //! A [`Target`] is a configured or discovered address. It is dialed until a connection to its
 //! server exists. A host name can resolve to several servers, so further connections go to the
@@ -17,8 +17,8 @@ use std::time::Duration;
 const BETWEEN_ATTEMPTS: Duration = Duration::from_secs(1);
 /// The longest pause with backoff.
 const BETWEEN_ATTEMPTS_MAX: Duration = Duration::from_secs(30);
-/// A lost connection is made again after a random part of this, so that two servers that lost it do
-/// not dial at once.
+/// A lost connection is redialed after a random fraction of this time, so that the two servers do
+/// not dial each other at the same moment.
 const AFTER_LOSS: Duration = Duration::from_millis(100);
 /// The delay before the other addresses of a host name are dialed. They may lead to the same server,
 /// and dials that compete for the slots of its pool close connections that already carry messages.
@@ -32,7 +32,7 @@ const BETWEEN_LOOKS: Duration = Duration::from_secs(8);
 /// How long a starting server waits for routes that are still missing.
 const MAX_JOINING: Duration = Duration::from_secs(5);
 
-/// What is dialed.
+/// The purpose of a dial.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Goal {
     /// The target of that number.
@@ -49,7 +49,7 @@ pub(super) struct Target {
     pub(super) explicit: bool,
     /// The gossip mode with which the target was announced. Echoed to the target.
     pub(super) gossip_mode: u8,
-    /// The server that answers there, as long as there is a connection to it.
+    /// The server that answers at this address, as long as there is a connection to it.
     pub(super) remote: Option<String>,
     /// Set once the server was lost: the time until which it is redialed.
     looked_for: Option<Time>,
@@ -58,7 +58,7 @@ pub(super) struct Target {
     attempt: Attempt,
 }
 
-/// How a server can be reached that there is a connection to.
+/// How to reach a connected server.
 #[derive(Debug)]
 pub(super) struct Reach {
     /// The address at which the server was found.
@@ -130,7 +130,7 @@ impl Routes {
         }
     }
 
-    /// When [`Routes::tick`] is to be called.
+    /// Returns when [`Routes::tick`] must be called next.
     #[must_use]
     pub fn deadline(&mut self) -> Option<Time> {
         if self.stopped {
@@ -144,9 +144,9 @@ impl Routes {
         times.min()
     }
 
-    /// Whether this server is still making its first routes, so that some accounts do not reach
-    /// some of the running servers. Once false, it stays so: another server's restart is no reason
-    /// to avoid this one.
+    /// Returns whether this server is still establishing its first routes, so that some accounts do
+    /// not reach some of the running servers. Once false, the result stays false, because another
+    /// server's restart is no reason to avoid this server.
     pub fn is_joining(&mut self, now: Time) -> bool {
         let is_untried = |target: &Target| target.remote.is_none() && target.attempt.failures == 0;
         let is_partial = |remote: &super::Remote| {
@@ -175,7 +175,7 @@ impl Routes {
         targets.filter(|it| !is_connected(it)).map(|it| it.endpoint.address.clone()).collect()
     }
 
-    /// Connections that there should be and that this server can make.
+    /// Returns the required connections that are missing and that this server can make.
     pub(super) fn missing(&self) -> Vec<Goal> {
         let is_connected = |target: &Target| {
             target.remote.as_ref().is_some_and(|remote| self.remotes.contains_key(remote))
@@ -240,8 +240,8 @@ impl Routes {
     }
 
     /// Takes the other addresses of a configured host name that a dial has connected to, and treats
-    /// them as discovered servers. If each server dialed only one address of a name that they share,
-    /// as the Go server does, they could form groups that never hear of each other.
+    /// them as discovered servers. If each server dialed only one address of a shared name, as the
+    /// Go server does, the servers could form groups that never learn of each other.
     pub fn resolved(&mut self, dial: &Dial, others: Vec<String>, now: Time) {
         let Goal::Target(number) = dial.goal else { return };
         let Some(target) = self.targets.get(&number).filter(|it| it.explicit) else { return };
@@ -299,13 +299,14 @@ impl Routes {
             }
         };
         if gives_up {
-            // Gossip will announce it again when it is back.
+            // Gossip announces the server again when it returns.
             self.targets.remove(&number);
         }
     }
 
-    /// Sets the ids of the servers that belong to another cluster of this name. When one is lost,
-    /// only a configured route is redialed: any other would bring back a link that was removed.
+    /// Sets the ids of the servers that belong to another cluster with the same name. When such a
+    /// server is lost, only a configured route is redialed, because any other dial would restore a
+    /// link that was removed.
     pub fn set_foreign(&mut self, server_ids: Vec<String>) {
         self.foreign = server_ids;
     }
@@ -321,7 +322,7 @@ impl Routes {
         for (number, target) in &mut self.targets {
             if target.remote.take_if(|remote| remote == server_id).is_some() {
                 target.looked_for = Some(now + LOOKED_FOR);
-                // All servers must be notified when it is back.
+                // All servers must be notified when the lost server returns.
                 target.gossip_mode = OVERRIDE;
                 lost.push(Goal::Target(*number));
             }
@@ -375,7 +376,8 @@ impl Routes {
         target.attempt.not_before = now + pause(target.attempt.failures);
     }
 
-    /// Lets this server dial one that has always dialed it, at the address that it announces.
+    /// Lets this server dial a peer that has so far always been the dialing side, at the address
+    /// that the peer announces.
     pub(super) fn reach_back(&mut self, server_id: &str) {
         let Some(remote) = self.remotes.get_mut(server_id) else { return };
         let user = self.settings.user.clone().filter(|_| remote.info.auth_required);
@@ -383,8 +385,8 @@ impl Routes {
         remote.reach.get_or_insert_with(|| Reach::new(endpoint, false, 0));
     }
 
-    /// Takes over another list of servers to connect to. Connections to those that are not in it
-    /// any more are closed.
+    /// Replaces the list of servers to connect to. Connections to servers that are no longer in the
+    /// list are closed.
     pub fn set_routes(&mut self, routes: Vec<Endpoint>, now: Time) {
         let is_gone = |target: &Target| target.explicit && !routes.contains(&target.endpoint);
         let gone: Vec<u64> =
@@ -398,7 +400,7 @@ impl Routes {
                 continue;
             }
             let Some(remote) = self.remotes.get_mut(&server_id) else { continue };
-            // Do not redial it either.
+            // Do not redial the removed server either.
             remote.reach = None;
             let connections = remote.pool.values().chain(remote.accounts.values()).copied();
             for connection in connections.collect::<Vec<ConnectionId>>() {
@@ -428,7 +430,7 @@ impl Routes {
     }
 }
 
-/// How long to wait after so many failures in a row.
+/// Returns how long to wait after `failures` consecutive failures.
 fn pause(failures: u32) -> Duration {
     (BETWEEN_ATTEMPTS * (1 << failures.saturating_sub(1).min(5))).min(BETWEEN_ATTEMPTS_MAX)
 }

@@ -3,7 +3,7 @@
 use super::{Command, ConnectionId, Dial, Effect, Endpoint, Phase, Routes};
 use parser::link::{Info, encode};
 
-/// What the receiver of another server's INFO is to do.
+/// The default gossip mode. The mode tells the receiver whether to forward another server's INFO.
 const DEFAULT: u8 = 0;
 /// Do not forward the INFO.
 const DISABLED: u8 = 1;
@@ -51,9 +51,9 @@ impl Routes {
         }
     }
 
-    /// Announces all other servers to one that may have missed gossip. A server is announced once,
-    /// on one connection, so the announcement can be lost with it. The Go server does not repeat
-    /// it.
+    /// Announces all other servers to a server that may have missed gossip. A server is announced
+    /// once, on one connection, so the announcement can be lost with that connection. The Go server
+    /// does not repeat announcements.
     pub(super) fn resend(&mut self, server_id: &str, on: ConnectionId) {
         let Some(remote) = self.remotes.get_mut(server_id) else { return };
         if !std::mem::take(&mut remote.missed_events) {
@@ -100,16 +100,17 @@ impl Routes {
                 remote.info.import = info.import;
                 remote.info.export = info.export;
             }
-            // The peer may accept what it has refused before.
+            // The peer may now accept interest that it has refused before.
             self.command(id, Command::Resend);
         }
     }
 
-    /// The peer wants a connection of its own for an account: this one is not used for it any more.
+    /// Handles the peer's request for a dedicated connection for an account. This connection no
+    /// longer carries that account.
     fn move_account(&mut self, id: ConnectionId, mut info: Info) {
         let account = std::mem::take(&mut info.route_account);
         if account.is_empty() {
-            // The reply to a request of ours.
+            // This INFO is the reply to a request from this server.
             return;
         }
         self.moved_accounts.insert(account.clone());

@@ -1,4 +1,4 @@
-//! From a new connection to the INFO that registers it.
+//! The handshake of a route, from a new connection to the INFO that registers it.
 
 use super::{
     Command, Connection, ConnectionId, Dial, Effect, Level, Phase, Reason, Routes, resolve,
@@ -145,7 +145,7 @@ impl Routes {
         }
     }
 
-    /// Whether this server takes over the name of the other one's cluster.
+    /// Returns whether this server adopts the cluster name of the other server.
     fn yields_name(&self, theirs: &str, dynamic: bool) -> bool {
         let own = &self.settings.info;
         own.cluster_dynamic && (!dynamic || own.cluster.as_str() < theirs)

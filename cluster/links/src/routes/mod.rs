@@ -4,23 +4,25 @@
 //! resolves duplicate connections, and decides which servers to dial. The driver owns sockets and
 //! threads:
 //!
-//! - it calls [`Routes::accepted`] or [`Routes::dialed`] for each new connection, behind a TLS
-//!   handshake where there is one, then [`Routes::connect`], [`Routes::info`] and [`Routes::pong`]
-//!   with what it receives, and [`Routes::closed`] at its end;
+//! - it calls [`Routes::accepted`] or [`Routes::dialed`] for each new connection, after the TLS
+//!   handshake if there is one. It then calls [`Routes::connect`], [`Routes::info`] and
+//!   [`Routes::pong`] with the commands that it receives, and [`Routes::closed`] when the
+//!   connection ends;
 //! - after each call, and at [`Routes::deadline`] after [`Routes::tick`], it carries out
-//!   [`Routes::take_effects`]. [`Effect::Wake`] says that a connection has [`Command`]s, which its
-//!   owner takes with [`Routes::take_commands`] and follows in their order. So the engine can stand
-//!   behind a lock while connections belong to several threads.
+//!   [`Routes::take_effects`]. [`Effect::Wake`] says that a connection has [`Command`]s, which the
+//!   connection's owner takes with [`Routes::take_commands`] and executes in order. The engine can
+//!   therefore be behind a lock while connections belong to several threads.
 //!
 //! Two servers share a pool of connections, each at the same pool index on both sides, plus one for
 //! each pinned account. Any side that can reach the other fills the free slots one at a time, each
 //! after the previous one is confirmed. There is no work queue: [`Routes`] compares the existing
 //! connections with the required ones.
 //!
-//! When two servers dial each other at once, each would refuse the other's connection. The one
-//! dialed by the server with the lower id stays; a Go server always refuses ours, so its own stays.
-//! If a peer redials a connection that it has given up, the new one replaces the old, whereas the
-//! Go server refuses it until it notices that the old one is dead.
+//! When two servers dial each other at the same time, each would refuse the other's connection.
+//! Instead, the connection dialed by the server with the lower id is kept. A Go server always
+//! refuses our connection, so its own connection is kept. If a peer redials a connection that it
+//! has given up, the new connection replaces the old one, whereas the Go server refuses the new
+//! connection until it notices that the old one is dead.
 
 mod dial;
 mod gossip;
@@ -43,7 +45,7 @@ use std::time::Duration;
 /// The route configuration and this server's INFO.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Settings {
-    /// The INFO of this server, without what differs between connections.
+    /// The INFO of this server, without the fields that differ between connections.
     pub info: Info,
     /// The number of pooled connections to each server. If not positive, one connection carries
     /// everything, as with old servers.
@@ -88,7 +90,7 @@ impl Settings {
 /// Which accounts a connection is for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RouteSlot {
-    /// All: the peer has one connection.
+    /// All accounts, because the peer has a single connection.
     Everything,
     /// The accounts that [`pool_index`] maps to this index.
     Pool(u32),
@@ -116,7 +118,7 @@ pub struct Registration {
     pub server_name: String,
     /// The accounts whose interest the route carries.
     pub slot: RouteSlot,
-    /// Both sides take headers.
+    /// Whether both sides support headers.
     pub headers: bool,
     /// See [`Info::lnoc`].
     pub takes_origins: bool,
@@ -147,12 +149,12 @@ pub enum Command {
     Register(Box<Registration>),
     /// Send the peer all interest again.
     Resend,
-    /// Send the interest of the accounts that [`Settings::tells`] now selects, except these, which
-    /// have dedicated routes to the peer.
+    /// Send the interest of the accounts that [`Settings::tells`] now selects, except the listed
+    /// accounts, which have dedicated routes to the peer.
     Follow(Vec<String>),
     /// The permissions of the settings have changed.
     ApplyPermissions,
-    /// Go on with the level of this mode.
+    /// Continue with the compression level of this mode.
     ChangeLevel(Mode),
     /// The account moves to a dedicated route: drop the peer's interest in it on this connection.
     ForgetAccount(String),
@@ -165,7 +167,7 @@ pub enum Command {
 }
 
 impl Dial {
-    /// The account that the connection will be for, if it is for one.
+    /// Returns the account for which the connection will be dedicated, if any.
     fn account(&self) -> Option<&String> {
         match &self.goal {
             Goal::Server(_, account) => account.as_ref(),
@@ -177,7 +179,7 @@ impl Dial {
 /// The INFO of another server in the cluster.
 pub type Peer = Info;
 
-/// What the driver is to do.
+/// An instruction to the driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// The connection has commands.
@@ -242,7 +244,7 @@ struct Registered {
     confirmed: bool,
 }
 
-/// A server of the cluster that there is a connection to.
+/// A connected server of the cluster.
 #[derive(Debug)]
 struct Remote {
     info: Info,
@@ -252,9 +254,10 @@ struct Remote {
     all_in_one: bool,
     pool: BTreeMap<u32, ConnectionId>,
     accounts: BTreeMap<String, ConnectionId>,
-    /// How this server can connect to it, if it can.
+    /// How this server can dial the remote server, if it can.
     reach: Option<Reach>,
-    /// A connection to it was lost, so it may have missed gossip.
+    /// Whether a connection to the remote server was lost, so that the server may have missed
+    /// gossip.
     missed_events: bool,
 }
 
@@ -269,17 +272,17 @@ pub struct Routes {
     next_target: u64,
     /// See [`Routes::set_foreign`].
     foreign: Vec<String>,
-    /// Accounts that are not pinned here, but may be on a peer: it has asked for that, or a reload
-    /// has unpinned them here first.
+    /// Accounts that are not pinned on this server, but may be pinned on a peer: either the peer
+    /// has requested a dedicated route, or a reload has unpinned the account on this server first.
     moved_accounts: BTreeSet<String>,
     effects: Vec<Effect>,
     stopped: bool,
-    /// When [`Routes::is_joining`] ends, once it has been asked.
+    /// When [`Routes::is_joining`] becomes false; `None` until its first call.
     joined_at: Option<Time>,
 }
 
 impl Routes {
-    /// The routes of a server that has none yet.
+    /// Creates the state of a server without routes.
     #[must_use]
     pub fn new(settings: Settings, seed: u64) -> Routes {
         let mut routes = Routes {
@@ -314,7 +317,7 @@ impl Routes {
         self.remotes.get(server_id).map(|remote| &remote.info)
     }
 
-    /// Takes what is to be done.
+    /// Takes the pending effects.
     pub fn take_effects(&mut self) -> Vec<Effect> {
         std::mem::take(&mut self.effects)
     }
@@ -351,7 +354,7 @@ impl Routes {
         self.notify_all(&spaced_info_line(&info));
     }
 
-    /// The names and ids of the servers that there are connections to.
+    /// Returns the INFO of each connected server.
     pub fn peers(&self) -> impl Iterator<Item = &Peer> {
         self.remotes.values().filter(|remote| !remote.pool.is_empty()).map(|remote| &remote.info)
     }
@@ -385,7 +388,7 @@ impl Routes {
         self.command(id, Command::Log(level, text));
     }
 
-    /// Tells peer and log what is wrong, and closes.
+    /// Sends an error to the peer, logs the error, and closes the connection.
     fn fail(&mut self, id: ConnectionId, text: String, reason: Reason) {
         self.command(id, Command::Fail(text));
         self.command(id, Command::Close(reason));

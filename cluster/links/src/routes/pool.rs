@@ -75,7 +75,7 @@ impl Routes {
         let dial = self.connections.get_mut(&id).and_then(|connection| connection.dial.take());
         if let Some(dial) = dial {
             self.reached(&dial, server_id, address);
-            // Behind a load balancer, another server than the wanted one may have answered.
+            // Behind a load balancer, a different server than the expected one may have answered.
             if self.missing().contains(&dial.goal) {
                 self.attempt_failed(&dial, now);
             } else {
@@ -146,7 +146,7 @@ impl Routes {
     }
 
     /// Chooses between two connections for one slot. `free` means that the slot was free on the
-    /// peer's side when it announced it.
+    /// peer's side when the peer announced the slot.
     fn choose(
         &self,
         slot: RouteSlot,
@@ -162,8 +162,8 @@ impl Routes {
         );
 
         if dialed == was_dialed {
-            // Both were made by the same side. If it says that the slot is free, the other one is
-            // dead.
+            // Both connections were dialed by the same side. If that side says that the slot is
+            // free, the older connection is dead.
             return if free { Verdict::Replace(slot, other) } else { Verdict::Duplicate(other) };
         }
         if free && confirmed {
@@ -181,7 +181,8 @@ impl Routes {
     }
 
     fn effective_pool_size(&self, info: &Info) -> u32 {
-        // What a peer announces is bounded: it is no reason to make thousands of connections.
+        // Limit the pool size that a peer announces, so that it cannot cause thousands of
+        // connections.
         const LARGEST_POOL: i64 = 256;
         let size = self.settings.pool_size.max(info.route_pool_size.min(LARGEST_POOL));
         u32::try_from(size).unwrap_or(1).max(1)
@@ -218,7 +219,8 @@ impl Routes {
             RouteSlot::Account(account) => remote.accounts.insert(account.clone(), id),
         };
         if matches!(slot, RouteSlot::Pool(_)) {
-            // A reload on either side may have changed it, while pinned accounts stayed connected.
+            // A reload on either side may have changed the pool size, while pinned accounts stayed
+            // connected.
             remote.pool_size = pool_size;
         }
         let dedicated = remote.accounts.keys().cloned().collect();
@@ -265,7 +267,7 @@ impl Routes {
             self.follow_dedicated(&info.server_id);
         }
         if dial.is_some() {
-            // The reply says that the other side has the connection too.
+            // The PONG confirms that the other side has the connection too.
             self.command(id, Command::Ping);
         }
 

@@ -1,4 +1,4 @@
-//! What a reload does to routes. Only connections that cannot go on are closed.
+//! Applies a configuration reload to routes. Only connections that cannot continue are closed.
 
 use super::{
     Command, ConnectionId, Effect, Phase, Reason, Registered, RouteSlot, Routes, Settings,
@@ -8,7 +8,7 @@ use crate::compression::{AfterReload, after_reload};
 use jetstream_util::time::Time;
 use parser::link::Info;
 
-/// The protocol since which a peer takes a second INFO of the same server.
+/// The first protocol version in which a peer accepts a second INFO from the same server.
 const ASYNC_INFO_SINCE: i64 = 1;
 
 impl Routes {
@@ -73,7 +73,7 @@ impl Routes {
         }
     }
 
-    /// Tells the pooled connections to a server which accounts have their own.
+    /// Tells the pooled connections to a server which accounts have dedicated routes.
     pub(super) fn follow_dedicated(&mut self, server_id: &str) {
         let Some(remote) = self.remotes.get(server_id) else { return };
         self.command_pool(server_id, &Command::Follow(remote.accounts.keys().cloned().collect()));
@@ -85,7 +85,7 @@ impl Routes {
             return;
         }
         for account in before.iter().filter(|account| !pinned.contains(account)) {
-            // Peers that are reloaded later keep their route for it until then.
+            // A peer keeps its route for the account until the peer is reloaded too.
             self.moved_accounts.insert(account.clone());
             let own = RouteSlot::Account(account.clone());
             self.close_where(Reason::RouteRemoved, now, |slot| *slot == own);
@@ -133,7 +133,7 @@ impl Routes {
             if self.peer(&server_id).is_some_and(|peer| peer.proto < ASYNC_INFO_SINCE) {
                 self.close(id, Reason::RouteRemoved, now);
             } else {
-                // The peer answers with the interest that it was refused before.
+                // The peer answers with the interest that this server has refused before.
                 self.command(id, Command::ApplyPermissions);
                 self.command(id, Command::Send(line.clone()));
             }
