@@ -22,7 +22,7 @@ impl<T: Copy> Durable<T> {
 }
 
 impl Durable<HardState> {
-    /// Gives the vote.
+    /// Builds a response that grants the vote.
     pub(super) fn grant(self, voter: PeerId, empty: bool) -> VoteResponse {
         debug_assert!(self.0.vote.is_some());
         VoteResponse { term: self.0.term, voter, granted: true, empty }
@@ -36,12 +36,14 @@ impl Durable<Position> {
     }
 }
 
-/// Refuses a vote. Promises nothing.
+/// Builds a response that refuses a vote. The response promises nothing, so it needs no durable
+/// state.
 pub(super) fn refuse(term: Term, voter: PeerId, empty: bool) -> VoteResponse {
     VoteResponse { term, voter, granted: false, empty }
 }
 
-/// Builds an unsuccessful append response. Promises nothing.
+/// Builds an unsuccessful append response. The response promises nothing, so it needs no durable
+/// state.
 pub(super) fn decline(position: Position, peer: PeerId) -> AppendEntryResponse {
     AppendEntryResponse { position, peer, success: false }
 }

@@ -53,8 +53,8 @@ pub enum Incoming {
         message: Extension,
         /// Where a reply goes.
         reply: Inbox,
-        /// For the two kinds that name the sender's shard: the driver's record of it. Without one,
-        /// the group stays awake.
+        /// The driver's record of the sender's shard, for the two kinds of extension that name a
+        /// shard. Without this record, the group stays awake.
         shard: Option<Liveness>,
     },
 }
@@ -79,7 +79,7 @@ impl Incoming {
 pub enum Input {
     /// The deadline has passed.
     Time,
-    /// A message came.
+    /// A message has arrived.
     Message(Incoming),
     /// The log reports a sync, a read or a failure.
     Log(LogEvent),
@@ -110,7 +110,7 @@ pub enum Outgoing {
     },
     /// To `$NRG.AE.<group>`, or to the inbox of a member that catches up.
     AppendEntry {
-        /// The inbox; the whole group without one.
+        /// The member's inbox, or `None` for the whole group.
         to: Option<Inbox>,
         /// The entry.
         record: Arc<Record>,
@@ -130,7 +130,7 @@ pub enum Outgoing {
     Taken(Inbox),
     /// To `$NRG.V.<group>`, or to a member's inbox.
     Extension {
-        /// The inbox; the whole group without one.
+        /// The member's inbox, or `None` for the whole group.
         to: Option<Inbox>,
         /// The message.
         message: Extension,
@@ -148,8 +148,8 @@ pub enum Event {
     /// The replicated state must be replaced by the leader's snapshot. Report [`Input::Applied`]
     /// afterwards.
     Restore(Arc<Snapshot>),
-    /// This member leads, and has applied all that earlier leaders have committed. It listens on
-    /// `$NRG.P` and `$NRG.RP` from now on.
+    /// This member leads, and has applied all entries that earlier leaders have committed. It
+    /// listens on `$NRG.P` and `$NRG.RP` from now on.
     Leading(Term),
     /// This member no longer leads.
     NotLeading(Term),
@@ -170,7 +170,7 @@ pub enum Event {
 /// A condition to log for the operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Notice {
-    /// Another server has this server's name: it sends under the same id.
+    /// Another server has this server's name, and therefore sends messages with the same id.
     SameId,
     /// A leader's log contradicts what this member knows to be committed. Confirmed entries were
     /// lost somewhere. This member accepts no entries from that leader.
@@ -182,8 +182,8 @@ pub enum Notice {
     },
     /// This member's log is damaged. It waits for a leader, and for each of these members.
     WaitsFor(Vec<PeerId>),
-    /// This member was elected with the votes of damaged members, and without these dropped ones.
-    /// Entries that only those still had are lost.
+    /// This member was elected with the votes of damaged members, and without the votes of these
+    /// dropped members. Entries that only the dropped members still had are lost.
     ElectedWithout(Vec<PeerId>),
     /// The member has recovered from the damage.
     Sound,
@@ -191,13 +191,13 @@ pub enum Notice {
     CaughtUp(Index),
     /// The leader hears from too few members.
     LostQuorum,
-    /// The leader's disk has stalled. The layer above should hand over.
+    /// The leader's disk has stalled. The layer above should transfer the leadership.
     StalledDisk,
-    /// The leader does not reach a member. The layer above should hand over.
+    /// The leader cannot reach a member. The layer above should transfer the leadership.
     Unreached {
         /// The member.
         peer: PeerId,
-        /// A member that hears both.
+        /// A member that hears both the leader and the unreached member.
         successor: PeerId,
     },
     /// Too many entries are waiting to be committed or applied; the member accepts no more for now.

@@ -1,13 +1,13 @@
 //! Elections: campaigning, voting, rescue.
 //!
-//! Unlike in the Go server, a candidate repeats its request within the term, and a term that can no
-//! longer be won or has two candidates is given up early, so that a lost message or a split vote
+//! Unlike in the Go server, a candidate repeats its request within the term, and gives up early on
+//! a term that can no longer be won or has two candidates. A lost message or a split vote therefore
 //! costs less than a second.
 //!
-//! Before a member raises its term, a majority must tell it that they have no leader either: the
-//! pre-vote of Ongaro's thesis, section 9.6. So a server that returns from a partition or a pause
-//! deposes nobody. Logs are compared only in the election itself, whose requests also tell damaged
-//! members what the others have.
+//! Before a member raises its term, a majority must confirm that they have no leader either. This
+//! is the pre-vote of Ongaro's thesis, section 9.6. A server that returns from a partition or a
+//! pause therefore does not depose the leader. Logs are compared only in the election itself, whose
+//! requests also tell damaged members how long the other logs are.
 
 use super::durable::{Durable, refuse};
 use super::effects::{Effects, Event, Notice, Outgoing};
@@ -23,28 +23,29 @@ use super::types::{
 };
 use jetstream_util::time::Time;
 
-/// A server outside the group campaigns once it has refused candidates for so many terms. One lost
-/// election does not show that the members need it.
+/// A server outside the group campaigns once it has refused candidates for this many terms. A
+/// single failed election does not show that the members need the server.
 const REFUSED_TERMS: u64 = 2;
-/// A new cluster serves nobody before its first election, so it campaigns so many times sooner. Its
-/// later terms have the usual timeouts, which distant servers need to avoid split votes.
+/// A new cluster serves no client before its first election, so its election timeouts are divided
+/// by this number. Later terms have the usual timeouts, which distant servers need to avoid split
+/// votes.
 const QUICK_DIVISOR: u32 = 6;
 const QUICK_TERMS: Term = Term(4);
 
 /// The state of a candidate.
 pub(super) struct Candidate {
     votes: Tally,
-    /// The [`Raft::required_voters`] that have voted for it.
+    /// The [`Raft::required_voters`] that have voted for the candidate.
     approvals: Vec<PeerId>,
-    /// The candidate's own vote is durable. It cannot win before.
+    /// Whether the candidate's own vote is durable. The candidate cannot win before that.
     is_saved: bool,
     /// When the request is repeated. `Time::MAX` until it may be sent.
     pub(super) repeat_due: Time,
 }
 
-/// A follower's question whether the others have a leader.
+/// A follower's pre-vote, which asks the other members whether they have a leader.
 pub(super) struct PreVote {
-    /// The members that have none.
+    /// The members that have no leader.
     granted: Vec<PeerId>,
     pub(super) repeat_due: Time,
 }
@@ -63,8 +64,8 @@ impl Raft {
         !self.managed && self.log.last() == Position::START
     }
 
-    /// Campaigns as soon as a new group's other members have had time to open it. A candidate
-    /// repeats its request for those that are later.
+    /// Campaigns as soon as a new group's other members have had time to open the group. A
+    /// candidate repeats its request for members that take longer.
     pub fn campaign_now(&mut self, now: Time) {
         self.election_due = self.election_due.min(now + self.parameters.transfer_timeout);
     }
@@ -88,9 +89,9 @@ impl Raft {
         self.campaign(now);
     }
 
-    /// Lowers the quorum of a group that has lost most of its members for good, until they are
-    /// removed or for five minutes. Entries that only they had are lost. Returns the quorum before
-    /// and after.
+    /// Lowers the quorum of a group that has permanently lost most of its members. The lower quorum
+    /// applies until these members are removed, or for five minutes. Entries that only the lost
+    /// members had are lost. Returns the old and the new quorum.
     pub fn rescue(&mut self, quorum: usize, now: Time) -> Result<(usize, usize), RaftError> {
         let before = self.quorum();
         if matches!(self.role, Role::Closed) {
@@ -114,11 +115,11 @@ impl Raft {
         Ok((before, quorum))
     }
 
-    /// Names the members that the meta layer has dropped from the assignment. They delete their
-    /// logs, so an election that needs every member's vote does not wait for theirs: an entry that
-    /// the damaged members have lost, and only a dropped one had, is lost for good. The quorum
-    /// stays as it is, unlike with [`Raft::evict`]. This holds until [`Raft::assign`] names them
-    /// again.
+    /// Records the members that the meta layer has dropped from the assignment. These members
+    /// delete their logs, so an election that needs every member's vote does not wait for their
+    /// votes. An entry that the damaged members have lost, and that only a dropped member had, is
+    /// permanently lost. Unlike [`Raft::evict`], this call does not change the quorum. A member
+    /// counts as dropped until [`Raft::assign`] names it again.
     pub fn record_dropped(&mut self, peers: &[PeerId]) {
         self.dropped = peers.to_vec();
     }
@@ -127,10 +128,10 @@ impl Raft {
     /// because of them. The meta layer must have removed them already. If no member is left, this
     /// server becomes the only one. Returns the peers that were evicted.
     ///
-    /// The next election needs the votes of all [assigned](Raft::assign) peers, members or not. The
-    /// evicted may have committed entries with any one of them. Or each of them takes itself for
-    /// the only member. Neither matters if each quorum of the remaining members was a quorum
-    /// before, as with two of three.
+    /// The next election needs the votes of all [assigned](Raft::assign) peers, whether or not they
+    /// are members. The evicted members may have committed entries together with any one of these
+    /// peers, or each peer may believe that it is the only member. Neither case matters if each
+    /// quorum of the remaining members was also a quorum before, as with two of three members.
     pub fn evict(
         &mut self,
         peers: &[PeerId],
@@ -178,9 +179,9 @@ impl Raft {
         Ok(evicted)
     }
 
-    /// Lets a joining member campaign with its empty log, because the peer that was to fill it is
-    /// removed. It needs the votes of all assigned peers, so it wins only if none has an entry.
-    /// Returns whether the member was still joining.
+    /// Lets a joining member campaign with its empty log, because the peer that was going to supply
+    /// its data has been removed. The member needs the votes of all assigned peers, so it wins only
+    /// if none of them has an entry. Returns whether the member was still joining.
     pub fn stop_joining(&mut self, now: Time) -> bool {
         if !self.joining {
             return false;
@@ -197,9 +198,9 @@ impl Raft {
         self.assigned.iter().copied().filter(move |peer| is_unsettled && *peer != self.id)
     }
 
-    /// Lets this member campaign before it has applied all that is committed, until the group has a
-    /// leader. For a group that has long been without one: the member may need a leader to go on
-    /// applying, while its log is the only one that can win.
+    /// Lets this member campaign before it has applied all committed entries, until the group has a
+    /// leader. Call this for a group that has been leaderless for a long time: the member may need
+    /// a leader to continue applying, while its log is the only log that can win.
     pub fn campaign_unapplied(&mut self) {
         self.campaigns_unapplied = self.leader().is_none();
     }
@@ -209,7 +210,7 @@ impl Raft {
         if self.observer || (self.applied < self.commit && !self.campaigns_unapplied) {
             self.election_due = now + self.parameters.campaign_retry;
             if !self.has_live_leader(now) {
-                // The layer above helps a group only once it is known to have no leader.
+                // The layer above helps a group only once the group is known to have no leader.
                 if self.managed && self.leader().is_some() {
                     self.become_follower(now, effects);
                 }
@@ -226,8 +227,9 @@ impl Raft {
         }
     }
 
-    /// Whether a campaign begins with a pre-vote. Go servers would not reply to one, a successor is
-    /// meant to depose its leader, and the first term deposes none.
+    /// Returns whether a campaign begins with a pre-vote. There is no pre-vote with Go servers,
+    /// which would not reply; for a successor, which is meant to depose its leader; or in the first
+    /// term, which has no leader to depose.
     fn needs_pre_vote(&self) -> bool {
         self.has_extensions
             && !self.transfer
@@ -294,8 +296,8 @@ impl Raft {
         !self.observer && !self.fitness.is_unfit
     }
 
-    /// Handles the entry `index`, which names this member as the successor. An observer declines,
-    /// and so does an unfit member.
+    /// Handles the entry `index`, which names this member as the successor. An observer or an unfit
+    /// member declines.
     pub(super) fn on_transfer(&mut self, index: Index, now: Time, effects: &mut Effects) {
         let declines = self.has_extensions && !self.accepts_transfer();
         if declines {
@@ -309,7 +311,8 @@ impl Raft {
         }
     }
 
-    /// How long an unfit member leaves the election after a declined transfer to the others.
+    /// Returns how long an unfit member waits after a declined transfer, so that other members
+    /// campaign first.
     fn unfit_delay(&mut self) -> Time {
         2 * self.parameters.campaign_retry + self.random.between(self.parameters.campaign_timeout)
     }
@@ -365,22 +368,22 @@ impl Raft {
         self.members.contains(voter) || self.members.incomplete()
     }
 
-    /// Whether this server is a member, or the group may not get a leader without it. A server
-    /// outside the group does not count its own vote, and hands over as soon as it has committed an
-    /// entry.
+    /// Returns whether this server is a member, or the group may be unable to elect a leader
+    /// without it. A server outside the group does not count its own vote, and transfers the
+    /// leadership as soon as it has committed an entry.
     fn is_needed_as_candidate(&self) -> bool {
         // A member that is being removed may be the only one with the removal entry. Then no other
         // member can be elected, and the removal completes only if this member leads once more. The
         // Go server waits forever.
         let is_member = self.may_be_member(self.id);
-        // The commit index is forgotten in a restart, so the server may not know that others still
-        // count on it. And a damaged member votes for nobody whose log is worse than that of any
-        // server it has heard from.
+        // The commit index is lost in a restart, so the server may not know that other members
+        // still rely on it. In addition, a damaged member votes for no candidate whose log is less
+        // up to date than the log of any server that the member has heard from.
         is_member || self.blocks_elections()
     }
 
-    /// Whether several terms have passed without a leader since this server refused a candidate
-    /// for its worse log, and it has not campaigned itself.
+    /// Returns whether several terms have passed without a leader since this server refused a
+    /// candidate whose log was less up to date, and the server has not campaigned itself.
     pub fn blocks_elections(&self) -> bool {
         self.refusing_since.is_some_and(|since| self.hard_state.term.0 >= since.0 + REFUSED_TERMS)
     }
@@ -463,7 +466,7 @@ impl Raft {
         damaged || self.missed_the_beginning()
     }
 
-    /// Whether the log is empty although the group may have entries.
+    /// Returns whether the log is empty although the group may have entries.
     fn missed_the_beginning(&self) -> bool {
         self.log.last() == Position::START && !self.initializing
     }
@@ -489,10 +492,11 @@ impl Raft {
 
         if !self.may_vote_for(&request) {
             if self.is_new_meta_group() && request.last == Position::START && self.has_extensions {
-                // The candidate has heard from all servers, so they can answer this one now.
+                // The candidate has heard from all servers, so they can now answer this member's
+                // inquiry too.
                 self.inquire(now, effects);
             }
-            // The candidate asks again.
+            // The candidate will repeat its request.
             return;
         }
 
@@ -516,15 +520,17 @@ impl Raft {
             self.refusing_since.get_or_insert(request.term);
             self.campaign(now);
         } else if self.outranks_rival(&request) {
-            // The member that could decide between the two may be the leader that has just died.
+            // The member that could decide between the two candidates may be the leader that has
+            // just died.
             self.campaign(now);
         }
         let response = refuse(self.hard_state.term, self.id, self.votes_empty());
         effects.messages.push(Outgoing::VoteResponse { to: reply, response });
     }
 
-    /// Whether this member is a candidate in the term of `rival`, and the one of the two that tries
-    /// again. If both did, slow disks could split their votes again and again.
+    /// Returns whether this member is a candidate in the term of `rival`, and is the one of the two
+    /// candidates that retries. If both retried, slow disks could split their votes again and
+    /// again.
     fn outranks_rival(&self, rival: &VoteRequest) -> bool {
         matches!(self.role, Role::Candidate(_))
             && rival.term == self.hard_state.term
@@ -547,8 +553,8 @@ impl Raft {
             let vote = match (response.granted, response.empty) {
                 (false, _) => Vote::Refused,
                 (true, false) if !self.missed_the_beginning() => Vote::Full,
-                // New members vote for an empty log. They must not elect one that restarted while
-                // it joined.
+                // New members vote for a candidate with an empty log. They must not elect a
+                // candidate that restarted while it was joining.
                 (true, _) => Vote::Empty,
             };
             self.count(response.voter, vote, now, effects);
@@ -582,7 +588,7 @@ impl Raft {
         };
 
         let members = self.members.current().cluster_size as usize;
-        // The rescue quorum counts empty votes too, provided that this member has a log to save.
+        // The rescue quorum counts empty votes too, provided that this member's log has entries.
         let rescued = self.rescue.is_some_and(|(quorum, _)| {
             self.log.last() != Position::START && candidate.votes.granted().count() >= quorum
         });

@@ -27,16 +27,17 @@ use super::types::{
 use jetstream_util::random::Random;
 use jetstream_util::time::Time;
 
-/// How far a message's term may be ahead of one's own. Elections raise it by one, seconds apart, so
-/// no group gets here; a corrupt message would, and would leave no terms for later elections.
+/// How far a message's term may be ahead of this member's term. Elections are seconds apart and
+/// raise the term by one, so no real group gets this far ahead. A corrupt message could, and would
+/// leave no terms for later elections.
 const TERMS_AHEAD: u64 = 1 << 40;
 
 /// A member of a RAFT group.
 ///
 /// The driver calls [`Raft::step`] for every input, and when [`Raft::deadline`] has passed. After
-/// each call it hands `writes` to the log in order, sends `messages`, and passes `events` up. It
-/// never has to wait in between: the engine emits a vote or confirmation only after the log has
-/// reported the underlying write as synced.
+/// each call, the driver hands `writes` to the log in order, sends `messages`, and passes `events`
+/// to the layer above. The driver never has to wait in between, because the engine emits a vote or
+/// confirmation only after the log has reported the underlying write as synced.
 ///
 /// A driver that batches proposals should submit them before it calls `step(Input::Time)`, which
 /// sends an extra heartbeat if no entry has carried the new commit index yet.
@@ -61,18 +62,18 @@ pub struct Raft {
     pub(super) commit: Index,
     pub(super) applied: Index,
     pub(super) role: Role,
-    /// Absent until the first read: most groups never have one.
+    /// The state of reads. `None` until the first read, because most groups never have a read.
     pub(super) reads: Option<Box<Reads>>,
 
     /// When a follower or candidate campaigns.
     pub(super) election_due: Time,
     /// An observer replicates and votes, but never campaigns.
     pub(super) observer: bool,
-    /// Until it knows a leader, this member campaigns even if it has not applied all that is
-    /// committed.
+    /// Whether this member campaigns even if it has not applied all committed entries. Applies
+    /// until the member knows a leader.
     pub(super) campaigns_unapplied: bool,
-    /// The first term since the last leader in which this member refused a candidate for its worse
-    /// log.
+    /// The first term since the last leader in which this member refused a candidate whose log was
+    /// less up to date.
     pub(super) refusing_since: Option<Term>,
     /// The member is an observer only until its log has an entry.
     pub(super) joining: bool,
@@ -94,12 +95,12 @@ pub struct Raft {
     pub(super) dropped: Vec<PeerId>,
     /// See [`Config::assigned`].
     pub(super) assigned: Vec<PeerId>,
-    /// The term of the log's last entry when this member last gave up on removed peers. Until the
-    /// log has a later term, no leader has said who the members are.
+    /// The term of the log's last entry when this member last evicted peers. Until the log has a
+    /// later term, no leader has confirmed the membership.
     pub(super) evicted_in: Option<Term>,
     /// Removed members and the time of removal. They are not re-added automatically for a while.
     pub(super) removed: BTreeMap<PeerId, Time>,
-    /// The servers that the meta group may add when they respond. Empty admits all.
+    /// The servers that the meta group may add when they respond. An empty set admits all servers.
     pub(super) admitted: std::collections::BTreeSet<PeerId>,
     /// Too many committed entries are not applied yet, so the member accepts no new ones.
     pub(super) overrun: bool,
@@ -286,8 +287,8 @@ impl Raft {
         Ok(())
     }
 
-    /// Registers a known server. Once any is registered, the meta group adds only registered ones:
-    /// a corrupt peer id would otherwise raise its quorum permanently.
+    /// Registers a known server. Once any server is registered, the meta group adds only registered
+    /// servers, because a corrupt peer id would otherwise raise the group's quorum permanently.
     pub fn admit(&mut self, peer: PeerId) {
         self.admitted.insert(peer);
     }
@@ -297,9 +298,10 @@ impl Raft {
         self.has_extensions = has_extensions;
     }
 
-    /// Sets an operation that a leader adds to its first entry if no majority of sound members has
-    /// elected it: committed entries may then be lost. Members are sound again once they have that
-    /// entry, so only the log can tell the next leader. A group with a Go member gets no notice.
+    /// Sets an operation that a leader adds to its first entry if it was not elected by a majority
+    /// of undamaged members, in which case committed entries may be lost. Members count as
+    /// undamaged again once they have that entry, so only the log can inform the next leader. A
+    /// group with a Go member gets no notice.
     pub fn set_loss_notice(&mut self, operation: Option<&'static [u8]>) {
         self.loss_notice = operation;
     }
@@ -309,13 +311,14 @@ impl Raft {
         self.loss_notice
     }
 
-    /// Sets whether the member is an observer, which never campaigns. A candidate gives up.
+    /// Sets whether the member is an observer, which never campaigns. A candidate that becomes an
+    /// observer ends its campaign.
     pub fn set_observer(&mut self, observer: bool, now: Time) {
         if self.observer && !observer {
             self.election_due = now + self.random.between(self.parameters.election_timeout);
         }
         if observer && matches!(self.role, Role::Candidate(_)) {
-            // Otherwise it would lead, and nobody would ask it to step down again.
+            // Otherwise the candidate could win, and nothing would ask it to step down again.
             self.role = Role::Follower(Follower::default());
             self.transfer = false;
         }
@@ -323,8 +326,8 @@ impl Raft {
         self.joining = false;
     }
 
-    /// Makes new inboxes: the group's traffic has moved to another account. Requests under way are
-    /// lost.
+    /// Creates new inboxes after the group's traffic has moved to another account. Requests in
+    /// flight are lost.
     pub fn transport_changed(&mut self, now: Time, effects: &mut Effects) {
         self.end_quiescence(now);
         if let Role::Follower(follower) = &mut self.role {
@@ -372,8 +375,8 @@ impl Raft {
         self.log.start()
     }
 
-    /// Whether an entry was appended in the current term. False for one before [`Raft::log_start`]
-    /// or after the last.
+    /// Returns whether an entry was appended in the current term. Returns `false` for an index
+    /// before [`Raft::log_start`] or after the last entry.
     pub fn is_of_current_term(&self, index: Index) -> bool {
         self.log.term_at(index) == Some(self.hard_state.term)
     }
@@ -426,8 +429,8 @@ impl Raft {
     }
 
     /// Marks a log that was reopened after a failure as damaged if it lacks a vote or entry that
-    /// was durable before. Damage that this member knows of is kept, because the failure may have
-    /// kept it from the disk.
+    /// was durable before. Damage that this member already knows of is kept, because the failure
+    /// may have prevented the damage from being recorded on disk.
     pub fn record_losses(&self, recovered: &mut Recovered) {
         let (last, hard_state) = self.log.promised();
         let votes_lost = recovered.hard_state.is_older_than(hard_state);
@@ -439,13 +442,13 @@ impl Raft {
         }
     }
 
-    /// Whether something that was confirmed may be missing from this member.
+    /// Returns whether this member may have lost a vote or entry that it has confirmed.
     pub fn damaged(&self) -> bool {
         self.recovery.is_some()
     }
 
-    /// Whether the member is up to date: it leads, or it hears from its leader, lacks no known
-    /// entry and has applied all committed ones.
+    /// Returns whether the member is up to date: either it leads, or it hears from its leader,
+    /// lacks no known entry and has applied all committed entries.
     pub fn current(&self, now: Time) -> bool {
         let follows = match &self.role {
             Role::Leader(_) => return self.commit > Index(0),
@@ -469,7 +472,8 @@ impl Raft {
         matches!(&self.role, Role::Follower(follower) if follower.is_catching_up())
     }
 
-    /// Whether this member takes no entries until more of the committed ones are applied.
+    /// Returns whether this member accepts no entries until more of the committed entries are
+    /// applied.
     pub fn is_overrun(&self) -> bool {
         self.overrun
     }
@@ -528,7 +532,7 @@ impl Raft {
         if message.from == self.id {
             return effects.notice(Notice::SameId);
         }
-        // The sender may have opened its log, or got its route, after the last inquiry.
+        // The sender may have opened its log, or established its route, after the last inquiry.
         if matches!(message.kind, ExtensionKind::Wake | ExtensionKind::PreVote)
             && self.waits_for().contains(&message.from)
         {
@@ -679,7 +683,7 @@ impl Raft {
         self.removed.retain(|peer, at| !current.peers.contains(peer) && now < *at + kept);
     }
 
-    /// Whether a rule is in force. Always, except in the simulator.
+    /// Returns whether a safeguard is in force. Only the simulator disables safeguards.
     #[inline]
     pub(super) fn guards(&self, _safeguard: Safeguard) -> bool {
         #[cfg(any(test, debug_assertions))]
@@ -727,8 +731,9 @@ pub(super) fn inbox(prefix: &str, random: &mut Random) -> Inbox {
 }
 
 impl Raft {
-    /// The first election timeout. All members pick the same one to campaign early, so that a
-    /// starting group elects a leader quickly. An existing leader's heartbeat arrives before that.
+    /// Returns the first election timeout. All members pick the same member to campaign early, so
+    /// that a starting group elects a leader quickly. An existing leader's heartbeat arrives before
+    /// that member campaigns.
     fn first_election(&mut self) -> Duration {
         let members = &self.members.current().peers;
         let hash = |peer: &PeerId| Random::new(self.group ^ u64::from_le_bytes(peer.0)).next();

@@ -1,6 +1,6 @@
-//! Why a request to a group is refused. The texts reach users of the API.
+//! The errors of requests to a group. Users of the API see their texts.
 
-/// Why a request was refused.
+/// The reason why a request was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RaftError {
     /// This member does not lead, or not in the term that the request is for.
@@ -18,7 +18,7 @@ pub enum RaftError {
     /// The last member cannot be removed.
     #[error("raft: cannot remove the last peer")]
     LastPeer,
-    /// The index of a snapshot is not applied yet, or is covered by one already.
+    /// The index of a snapshot is not applied yet, or is already covered by a snapshot.
     #[error("raft: no snapshot available")]
     NoSnapshot,
     /// A rescue can only lower the quorum.
@@ -39,7 +39,7 @@ pub enum RaftError {
     /// A group with a leader removes members through its log.
     #[error("raft: group is not leaderless")]
     NotLeaderless,
-    /// The other remaining members could reach a quorum without this one.
+    /// The other remaining members could reach a quorum without this member.
     #[error("raft: remaining peers could still reach quorum")]
     QuorumPossible,
 }

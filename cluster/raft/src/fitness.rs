@@ -1,10 +1,12 @@
-//! Leaders that keep their quorum, and still should not lead. No election timeout ends their term,
-//! so they ask the layer above to hand over.
+//! Detects leaders that still have a quorum but should not lead. No election timeout ends their
+//! term, so they ask the layer above to transfer the leadership. There are two cases:
 //!
-//! - The leader's disk hangs. Its followers commit without it, but it cannot apply for long. Only a
-//!   comparison shows that: the slower the disks are known to be, the longer the leader waits.
-//! - A member has no route to the leader, and neither have its clients. It keeps asking for
-//!   pre-votes. A follower that hears both offers to lead.
+//! - The leader's disk hangs. The followers commit without the leader, but the leader soon cannot
+//!   apply entries. Only a comparison with the followers reveals this, and the slower the disks are
+//!   known to be, the longer the leader waits.
+//! - A member has no route to the leader, so the member's clients cannot reach the leader either.
+//!   The member keeps asking for pre-votes. A follower that hears both the member and the leader
+//!   offers to lead.
 //!
 //! Invariant: nothing here changes a term, a vote or the log.
 
@@ -13,18 +15,19 @@ use super::engine::{Raft, Role};
 use super::types::{Extension, ExtensionKind, Index, PeerId, Term};
 use jetstream_util::time::Time;
 
-/// Heartbeats without a finished write, while a quorum is ahead, after which a disk is stalled.
+/// A disk counts as stalled after this many heartbeats without a finished write, while a quorum is
+/// ahead.
 const STALLED_AFTER: u32 = 5;
-/// [`STALLED_AFTER`] grows by this multiple of what writes take. Among slow disks, chance alone
-/// puts one seconds behind the others.
+/// [`STALLED_AFTER`] grows by this multiple of the time that writes take. When all disks are slow,
+/// chance alone can put one disk seconds behind the others.
 const WRITE_TIME_FACTOR: u32 = 10;
-/// The most heartbeats to which [`STALLED_AFTER`] grows.
+/// The maximum number of heartbeats to which [`STALLED_AFTER`] grows.
 const MAX_STALLED_AFTER: u32 = 30;
-/// Heartbeats for which a leader that did not reach a member makes no offers itself. Otherwise a
-/// member that nobody reaches would keep the leadership moving.
+/// The number of heartbeats for which a former leader that could not reach a member makes no offers
+/// itself. Otherwise a member that no leader can reach would keep the leadership moving.
 const NO_OFFERS_FOR: u32 = 300;
-/// Heartbeats without a request for a pre-vote that end [`NO_OFFERS_FOR`] early. The member has
-/// found its leader then, and its next request is about another fault.
+/// [`NO_OFFERS_FOR`] ends early after this many heartbeats without a pre-vote request. The member
+/// has then found its leader, and its next request concerns a different fault.
 const SETTLED_AFTER: u32 = 10;
 
 /// What a member knows of its fitness to lead.
@@ -36,12 +39,13 @@ pub(super) struct Fitness {
     writing_since: Option<Time>,
     /// The longest of the disk's recent writes. Each further write halves it.
     write_time: Time,
-    /// The first and the latest of a run of offers that this leader has got.
+    /// The times of the first and the latest offer in a series of offers that this leader has
+    /// received.
     offers: Option<(Time, Time)>,
     no_offers_until: Time,
-    /// When this member last learned that another one does not reach the leader.
+    /// When this member last learned that another member cannot reach the leader.
     unreached_at: Time,
-    /// The last term in which this member has asked to hand over.
+    /// The last term in which this member has asked for a leadership transfer.
     resigned_in: Term,
     /// See [`Raft::set_unfit`].
     pub(super) is_unfit: bool,
@@ -57,14 +61,15 @@ impl Fitness {
 }
 
 impl Raft {
-    /// Sets whether the layer above could not serve as the leader, which a current log does not
-    /// show. The member then declines transfers and makes no offers. Unlike an observer it still
-    /// campaigns: its log may be the only one that can win.
+    /// Sets whether the layer above would be unable to serve as the leader, even if the log is
+    /// current. An unfit member declines transfers and makes no offers. Unlike an observer, it
+    /// still campaigns, because its log may be the only log that can win.
     pub fn set_unfit(&mut self, is_unfit: bool) {
         self.fitness.is_unfit = is_unfit;
     }
 
-    /// Whether this member's disk has finished nothing for seconds, while those of a quorum have.
+    /// Returns whether this member's disk has finished no write for seconds, while the disks of a
+    /// quorum have.
     pub fn has_stalled_disk(&self, now: Time) -> bool {
         let Some((writing, behind)) = self.fitness.writing_since.zip(self.fitness.behind_since)
         else {
@@ -116,8 +121,8 @@ impl Raft {
         }
     }
 
-    /// Takes the offer that a `Wake` may carry, once offers have kept coming for a while: the
-    /// routes of a server that returns do not all come up at once.
+    /// Accepts the offer that a `Wake` may carry, once offers have kept arriving for a while. The
+    /// delay is needed because the routes of a returning server do not all come up at once.
     pub(super) fn on_offer(&mut self, offer: Extension, now: Time, effects: &mut Effects) {
         let Role::Leader(leader) = &self.role else { return };
         let peer = PeerId(offer.id.to_le_bytes());
@@ -140,7 +145,8 @@ impl Raft {
         }
     }
 
-    /// Asks the layer above to hand over, once in a term that this member leads.
+    /// Asks the layer above to transfer the leadership, at most once per term in which this member
+    /// leads.
     fn resign(&mut self, reason: Notice, effects: &mut Effects) {
         if matches!(self.role, Role::Leader(_)) && self.fitness.resigned_in < self.hard_state.term {
             self.fitness.resigned_in = self.hard_state.term;

@@ -1,8 +1,9 @@
 //! The follower role: appending the leader's entries, confirming them, and requesting missing ones.
 //!
-//! The log changes only after an entry that follower and leader share. A reordered, duplicate or
-//! stale message either does not connect or finds its entry already there, and changes nothing. The
-//! Go server truncates in such cases and asks again seconds later.
+//! The log changes only after an entry that the follower and the leader share. A reordered,
+//! duplicate or stale message therefore changes nothing: either it does not connect to the log, or
+//! its entry is already there. In such cases, the Go server truncates its log and asks again
+//! seconds later.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,16 +24,16 @@ use jetstream_util::time::Time;
 /// An index that no log reaches; a corrupt message may claim it.
 const INDEX_END: Index = Index(1 << 62);
 
-/// The state of a follower. Without a leader, the other fields but `pre_vote` are empty.
+/// The state of a follower. Without a leader, all other fields except `pre_vote` are empty.
 #[derive(Default)]
 pub(super) struct Follower {
     leader: Option<KnownLeader>,
     catch_up: Option<CatchUp>,
-    /// Entries that came before their predecessors, by the index that they follow. Bounded by
-    /// [`Parameters::ahead_bytes`]: the furthest ones are dropped first.
+    /// Entries that arrived before their predecessors, by the index that they follow. Bounded by
+    /// [`Parameters::ahead_bytes`]; the entries furthest ahead are dropped first.
     ahead: BTreeMap<Index, Ahead>,
     ahead_bytes: usize,
-    /// The leader has this entry and the log does not; when to ask for it.
+    /// An entry that the leader has and this log lacks, and when to request it.
     gap: Option<(Index, Time)>,
     /// The leader's log contradicts an entry committed here, and this has been reported.
     diverged: bool,
@@ -45,7 +46,8 @@ struct KnownLeader {
     id: PeerId,
     reply: Inbox,
     last_seen: Time,
-    /// While this member is quiescent: the leader's shard, whose heartbeats stand for the leader's.
+    /// The leader's shard, while this member is quiescent. The shard's heartbeats replace the
+    /// leader's heartbeats.
     shard: Option<Liveness>,
 }
 
@@ -55,12 +57,13 @@ struct Ahead {
     caught_up: bool,
 }
 
-/// A request to a leader to send what is missing.
+/// A request to the leader to send the missing entries.
 struct CatchUp {
     inbox: Inbox,
     /// The last entry that the leader was seen to have.
     target: Index,
-    /// The last entry received that connects to the log; at first, the one the request named.
+    /// The last received entry that connects to the log; initially the entry that the request
+    /// named.
     reached: Index,
     /// Bytes received since the request.
     received: usize,
@@ -136,7 +139,7 @@ impl Follower {
         }
     }
 
-    /// The next entry that is no longer ahead of a log that ends at `last`.
+    /// Takes the next buffered entry that is no longer ahead of a log that ends at `last`.
     fn next_ahead(&mut self, last: Index) -> Option<Ahead> {
         let entry = self.ahead.first_entry().filter(|entry| *entry.key() <= last)?.remove();
         self.ahead_bytes -= size(&entry.record.entry);
@@ -155,8 +158,9 @@ impl CatchUp {
     /// way. A new request would discard those entries.
     fn stalled_at(&self, leader_seen: Time, parameters: &Parameters) -> Option<Time> {
         if self.received > parameters.catch_up_window && !self.is_continuous {
-            // After one window, a Go leader may wait for a new request, or have another window on
-            // its way. Only a pause that is long for this link tells the two cases apart.
+            // After one window, a Go leader may be waiting for a new request, or may have another
+            // window in flight. Only a pause that is long for this link distinguishes the two
+            // cases.
             let pause =
                 self.progress.saturating_sub(self.requested_at).max(parameters.reorder_wait);
             if pause < parameters.catch_up_stall {
@@ -169,7 +173,8 @@ impl CatchUp {
         if self.is_continuous {
             return Some(due);
         }
-        // A Go leader sends its window at once, so only a later heartbeat shows an empty link.
+        // A Go leader sends its whole window at once, so only a later heartbeat shows that nothing
+        // is left in flight.
         (due <= leader_seen).then_some(leader_seen)
     }
 }
@@ -201,7 +206,7 @@ impl Raft {
         effects: &mut Effects,
     ) {
         let entry = &record.entry;
-        // An older entry names the leader that wrote it, not the one that sends it.
+        // An older entry names the leader that wrote it, not the leader that sends it.
         let caught_up = by.is_some();
         if entry.leader == Some(self.id) && !caught_up {
             return effects.notice(Notice::SameId);
@@ -212,8 +217,8 @@ impl Raft {
             return;
         }
 
-        // Old versions do not name their term when they send older entries. Only the leader of this
-        // term was asked for them.
+        // Old versions do not name their term when they send older entries. The sender must be the
+        // leader of this term, because no other member was asked for these entries.
         let unnamed = caught_up && entry.sender_term == Term(0);
         let term = entry.leader_term().max(if unnamed { self.hard_state.term } else { Term(0) });
         if !self.is_plausible(term, effects)
@@ -225,7 +230,7 @@ impl Raft {
 
         if term < self.hard_state.term || term == Term(0) {
             self.wake_as_leader(now);
-            // Also the reply to a damaged member's inquiry.
+            // This response also serves as the reply to a damaged member's inquiry.
             if let Some(to) = reply.filter(|_| !caught_up) {
                 let response = decline(self.seen(), self.id);
                 let follows = term == Term(0) && matches!(self.role, Role::Follower(_));
@@ -238,7 +243,8 @@ impl Raft {
         if term > self.hard_state.term {
             self.adopt_term(term, now, effects);
             if caught_up {
-                // The leader has a new term, and was asked in an old one. It will be heard again.
+                // The leader is in a new term, but was asked in an old term. It will send further
+                // messages.
                 return;
             }
         }
@@ -284,7 +290,7 @@ impl Raft {
     ) -> bool {
         let (Some(id), Some(reply)) = (leader, reply) else { return false };
         if !matches!(self.role, Role::Follower(_)) {
-            // A leader gets here only if a vote was lost or cast twice somewhere.
+            // A leader reaches this point only if a vote was lost or cast twice somewhere.
             self.become_follower(now, effects);
         }
         let Role::Follower(follower) = &mut self.role else { return false };
@@ -391,8 +397,9 @@ impl Raft {
         }
     }
 
-    /// Whether a reply to a heartbeat would tell the leader nothing. It sends one after each
-    /// commit, and a reply to that would be a quarter of all messages of a lone publish.
+    /// Returns whether a reply to a heartbeat would tell the leader nothing new. The leader sends a
+    /// heartbeat after each commit, and the replies would be a quarter of all the messages that a
+    /// single publish causes.
     fn has_just_confirmed(&self, now: Time) -> bool {
         let Role::Follower(Follower { confirmed: Some((position, at)), .. }) = &self.role else {
             return false;
@@ -447,7 +454,8 @@ impl Raft {
         effects.messages.push(Outgoing::AppendEntryResponse { to, response, reply: None });
     }
 
-    /// The reply to an inquiry: the current term and the last index, whatever that entry's term.
+    /// Returns the position for the reply to an inquiry: the current term and the last index,
+    /// regardless of the last entry's term.
     fn seen(&self) -> Position {
         Position { term: self.hard_state.term, index: self.log.last().index }
     }
@@ -487,8 +495,9 @@ impl Raft {
         }
     }
 
-    /// Handles a different entry at `previous` in the leader's log. Requests entries from before
-    /// the conflicting term; they replace ours once they connect.
+    /// Handles a conflict, in which the leader's log has a different entry at `previous`. Requests
+    /// the entries from before the conflicting term; they replace this member's entries once they
+    /// connect.
     fn conflict(&mut self, previous: Position, caught_up: bool, now: Time, effects: &mut Effects) {
         if previous.index <= self.commit {
             return self.diverge(previous, effects);
@@ -512,7 +521,7 @@ impl Raft {
         }
     }
 
-    /// Asks the leader for what follows `last`.
+    /// Asks the leader for the entries after `last`.
     fn request_catch_up(
         &mut self,
         last: Position,
@@ -564,8 +573,9 @@ impl Raft {
         }
     }
 
-    /// Where a catch-up continues. After a conflict, a Go leader's whole window may hold entries
-    /// that the log has already. Asking from the log's end would then repeat that window forever.
+    /// Returns the position at which a catch-up continues. After a conflict, a Go leader's whole
+    /// window may hold entries that the log already has. Asking from the end of the log would then
+    /// repeat that window forever.
     fn resume_position(&self, catch_up: &CatchUp) -> Position {
         let index = catch_up.reached.max(self.commit);
         self.log.term_at(index).map_or(self.log.last(), |term| Position { term, index })
@@ -603,8 +613,8 @@ impl Raft {
         self.check_recovery(now, effects);
     }
 
-    /// Whether to refuse entries because applying lags far behind. The leader's next snapshot
-    /// catches up faster than that many entries would.
+    /// Returns whether to refuse entries because applying lags far behind. The leader's next
+    /// snapshot lets the member catch up faster than so many entries would.
     fn overrun_by_commits(&mut self, effects: &mut Effects) -> bool {
         let behind = self.commit.0 - self.applied.max(self.log.start().index).0;
         let bound =
@@ -638,7 +648,7 @@ fn snapshot_of(entry: &AppendEntry) -> Option<Snapshot> {
     Some(Snapshot { last: entry.previous, peers, data: snapshot.data.clone() })
 }
 
-/// Bytes of an entry on the wire, at least.
+/// Returns a lower bound on an entry's size on the wire.
 pub(super) fn size(entry: &AppendEntry) -> usize {
     52 + entry.entries.iter().map(|entry| 5 + entry.data.len()).sum::<usize>()
 }

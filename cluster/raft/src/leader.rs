@@ -24,11 +24,12 @@ use jetstream_util::time::Time;
 
 /// The state of a leader.
 pub(super) struct Leader {
-    /// The first entry of the leader's term. When it is applied, so is everything before.
+    /// The first entry of the leader's term. When this entry is applied, all earlier entries are
+    /// applied too.
     pub(super) first: Index,
-    /// The layer above knows that this member leads.
+    /// Whether the layer above has been told that this member leads.
     pub(super) announced: bool,
-    /// Members, and others that have answered.
+    /// The progress of the members, and of non-members that have responded.
     peers: BTreeMap<PeerId, Progress>,
     heartbeat_due: Time,
     quorum_due: Time,
@@ -76,7 +77,8 @@ impl Leader {
         }
     }
 
-    /// When a peer was last heard from, or else its shard while it is quiescent.
+    /// Returns when a peer was last heard from. For a quiescent peer, the heartbeats of its shard
+    /// count too.
     fn last_seen(&self, peer: PeerId) -> Option<Time> {
         let last_seen = self.peers.get(&peer)?.last_seen;
         let shard_seen = self.quiescence.shard_of(peer).map(Liveness::last_seen);
@@ -87,7 +89,8 @@ impl Leader {
         self.last_seen(peer).is_some_and(|seen| now < seen + silence)
     }
 
-    /// The members and others that answer, with the last entries that they have confirmed.
+    /// Returns the members and non-members that respond, each with the last entry that it has
+    /// confirmed.
     pub(super) fn live_peers(
         &self,
         silence: Time,
@@ -97,7 +100,8 @@ impl Leader {
         live.map(|(peer, progress)| (*peer, progress.matched))
     }
 
-    /// Relies on the group's own heartbeats again. If they had stopped, the next is due at once.
+    /// Resumes the group's own heartbeats. If they had stopped, the next heartbeat is due
+    /// immediately.
     pub(super) fn end_quiescence(&mut self, quorum_check: Time, now: Time) {
         if self.quiescence.is_complete() {
             self.heartbeat_due = now;
@@ -121,7 +125,7 @@ impl Leader {
 }
 
 impl Raft {
-    /// Appends operations to the log, batched into entries by size. `term` is the one from
+    /// Appends operations to the log, batched into entries by size. `term` is the term from
     /// [`Event::Leading`].
     pub fn propose(
         &mut self,
@@ -197,7 +201,8 @@ impl Raft {
         Ok(())
     }
 
-    /// The member of a managed group that this leader has added, while that is not committed.
+    /// Returns the member that this leader has added to a managed group, as long as the addition is
+    /// not committed.
     pub fn pending_member(&self) -> Option<PeerId> {
         let Role::Leader(leader) = &self.role else { return None };
         self.members
@@ -205,12 +210,13 @@ impl Raft {
             .filter(|_| self.managed && leader.first <= self.commit)
     }
 
-    /// Removes a member. In `_meta_`, this is refused while the rest would have no quorum of
-    /// working members.
+    /// Removes a member. In `_meta_`, the removal is refused while the remaining members would have
+    /// no quorum of working members.
     ///
-    /// The removal of the [pending member](Raft::pending_member) does not wait for the commit of its
-    /// addition, which may need that very member. It restores the committed membership, so there
-    /// are still only two, and their majorities overlap.
+    /// The removal of the [pending member](Raft::pending_member) does not wait for the commit of
+    /// its addition, because that commit may need the pending member itself. The removal restores
+    /// the committed membership, so there are still only two memberships, and their majorities
+    /// overlap.
     pub fn remove_peer(
         &mut self,
         peer: PeerId,
@@ -233,9 +239,9 @@ impl Raft {
         Ok(())
     }
 
-    /// Whether a majority of the other members has confirmed an entry of this term. A server that
-    /// is new to `_meta_` votes only once it has the log, so a group that needs its vote earlier
-    /// could never elect another leader.
+    /// Returns whether a majority of the other members has confirmed an entry of this term. A
+    /// server that is new to `_meta_` votes only once it has the log, so a group that needed its
+    /// vote earlier could never elect another leader.
     fn has_quorum_without(&self, removed: PeerId) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         let has_confirmed = |peer: &&PeerId| {
@@ -273,9 +279,10 @@ impl Raft {
         self.handed_over_in
     }
 
-    /// Whether this member leads, but members that could elect another leader have been silent for
-    /// three heartbeats, which is less than the election timeout. Its state may be stale then. It
-    /// steps down only much later, so that a stall of its followers costs no election.
+    /// Returns whether this member leads, but enough members to elect another leader have been
+    /// silent for three heartbeats, which is less than the election timeout. The leader's state may
+    /// then be stale. The leader steps down only much later, so that a stall of its followers
+    /// causes no election.
     pub fn is_isolated_leader(&self, now: Time) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
         let members = &self.members.current().peers;
@@ -342,7 +349,7 @@ impl Raft {
         }
     }
 
-    /// Appends one entry and sends it to everybody.
+    /// Appends one entry and sends it to all members.
     fn append(&mut self, entries: Vec<Entry>, now: Time, effects: &mut Effects) {
         self.wake_as_leader(now);
         let record = self.broadcast(entries, now, effects);
@@ -472,8 +479,8 @@ impl Raft {
             self.read_for(peer, effects);
         }
 
-        // A late confirmation of an earlier term does not show that its sender still exists. Adding
-        // a server that was removed and switched off would raise the quorum for nothing.
+        // A late confirmation from an earlier term does not show that its sender still exists.
+        // Adding a server that was removed and switched off would raise the quorum needlessly.
         if own_term || !success {
             self.add_responder(peer, now, effects);
         }
@@ -487,14 +494,15 @@ impl Raft {
         }
         let removed = self.removed.get(&peer);
         if removed.is_none_or(|at| *at + self.parameters.removed <= now) {
-            // Refused while another change is under way: the next reply tries again.
+            // The addition is refused while another change is in progress. The next reply retries
+            // it.
             let _refused = self.add_peer(peer, now, effects);
         }
     }
 
-    /// Commits what a quorum has on disk, if the leader's own term has written it. An older entry
-    /// is committed with the first one of this term: until then a later leader may still replace
-    /// it.
+    /// Commits the last entry that a quorum has on disk, if that entry is from the leader's own
+    /// term. An older entry is committed only with the first entry of this term, because until then
+    /// a later leader may still replace it.
     pub(super) fn try_commit(&mut self, now: Time, effects: &mut Effects) {
         let quorum = self.quorum();
         let votes_lost = self.votes_lost();
@@ -532,7 +540,8 @@ impl Raft {
         }
         self.check_recovery(now, effects);
 
-        // A leader that is no member hands over once its removal is committed.
+        // A leader that is no longer a member transfers the leadership once its removal is
+        // committed.
         if !self.members.contains(self.id) && !self.members.at(common).peers.contains(&self.id) {
             let _refused = self.step_down(None, now, effects);
         }
@@ -548,7 +557,7 @@ impl Raft {
         }
     }
 
-    /// Reads the next entries for a member that catches up, until it has all there are.
+    /// Reads the next entries for a member that is catching up, until the member has all entries.
     fn read_for(&mut self, peer: PeerId, effects: &mut Effects) {
         let last = self.log.last().index;
         let Role::Leader(leader) = &mut self.role else { return };
@@ -562,7 +571,8 @@ impl Raft {
         effects.reads.push(LogRead { peer, from: sending.next, through: last, max_bytes });
     }
 
-    /// Where the outcome of a read would be sent; `None` if no catch-up waits for that read.
+    /// Returns the inbox to which the outcome of a read would be sent, or `None` if no catch-up is
+    /// waiting for that read.
     pub fn inbox_for(&self, read: &LogRead) -> Option<&Inbox> {
         let Role::Leader(leader) = &self.role else { return None };
         let sending = leader.peers.get(&read.peer)?.sending.as_ref()?;
@@ -623,9 +633,9 @@ impl Raft {
         }
     }
 
-    /// Allows one change of members at a time, and none before the leader has committed an entry of
-    /// its own term: a change that an earlier leader left behind could otherwise have a majority
-    /// that does not overlap.
+    /// Allows one change of members at a time, and no change before the leader has committed an
+    /// entry of its own term. Otherwise, a change that an earlier leader left behind could have a
+    /// majority that does not overlap with the new majority.
     fn may_change_members(&self) -> Result<(), RaftError> {
         let Role::Leader(leader) = &self.role else { return Err(RaftError::NotLeader) };
         let settled = leader.first <= self.commit && !self.members.changed_after(self.commit);
@@ -647,8 +657,8 @@ fn peer_entry(kind: EntryKind, peer: PeerId) -> Entry {
     Entry { kind, data: Bytes::copy_from_slice(&peer.0) }
 }
 
-/// The next moment at which heartbeats leave. It is the same for all groups of a server, so that
-/// they leave together.
+/// Returns the next time at which heartbeats are sent. The time is the same for all groups of a
+/// server, so that their heartbeats are sent together.
 fn next_tick(now: Time, interval: Time) -> Time {
     let interval = interval.as_micros().max(1) as u64;
     Time::from_micros((now.as_micros() as u64 / interval + 1) * interval)

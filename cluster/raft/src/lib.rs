@@ -2,10 +2,10 @@
 //! storage.
 //!
 //! [`Raft`] is one member. Its driver owns the log ([`storage`]), the transport and the replicated
-//! state; the doc of the type gives the order of calls.
+//! state. The documentation of [`Raft`] gives the order of calls.
 //!
-//! The engine has no socket, thread or clock. Here a group of one campaigns, and leads only once its
-//! vote is durable:
+//! The engine has no socket, thread or clock. In this example, the only member of a group
+//! campaigns, and leads only once its vote is durable:
 //!
 //! ```
 //! use cluster_raft::types::{LogEvent, PeerId, PeerState, Recovered, WriteId};
@@ -41,8 +41,8 @@
 //!    leader's whole log.
 //! 4. Members change one at a time, and not before the leader has committed an entry of its own
 //!    term (`leader`). So the majorities before and after a change have a member in common.
-//!    Taking back an uncommitted addition brings no third membership.
-//! 5. A member that has lost entries or votes does not count as one that never had them
+//!    Reverting an uncommitted addition creates no third membership.
+//! 5. A member that has lost entries or votes is not treated like a member that never had them
 //!    (`recovery`).
 //!
 //! This holds while a majority keeps its disks. We assume that synced data either survives a crash
@@ -54,11 +54,11 @@
 //! the missing members. An operator can remove them ([`Raft::record_dropped`], [`Raft::evict`]) or
 //! rescue the meta group ([`Raft::rescue`]).
 //!
-//! `_meta_` has no layer above that names its members, so it relies on the operator in two ways.
-//! New servers that reach only each other, and are as many as their routes say, found a second
-//! group: add servers one at a time. And a group of one whose leader restarts while it adds a
-//! second member may need a rescue, because the newcomer waits for servers that are gone: keep two
-//! members at least.
+//! `_meta_` has no layer above that names its members, so it relies on the operator to follow two
+//! rules. First, add servers one at a time: new servers that reach only each other, and are as many
+//! as their routes list, would form a second group. Second, keep at least two members: a group of
+//! one whose leader restarts while it adds a second member may need a rescue, because the new
+//! member waits for servers that are gone.
 //!
 //! # Beyond the Go server
 //!

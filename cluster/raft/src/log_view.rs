@@ -2,7 +2,7 @@
 //! durable. It holds no entries.
 //!
 //! Invariants: `terms` ascends in term and index; `last` is `start` or in the last run of `terms`;
-//! what is in flight is newer than what is durable, and nothing in flight was truncated.
+//! the writes in flight are newer than the durable state, and no entry in flight was truncated.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use super::types::{
 };
 
 pub(super) struct LogView {
-    /// What the first entry follows: the snapshot's last entry, or (0, 0).
+    /// The position before the first entry: the snapshot's last entry, or (0, 0).
     start: Position,
     last: Position,
     /// Where each term begins, after `start`.
@@ -65,7 +65,7 @@ impl LogView {
         }
     }
 
-    /// Takes out the safeguard `TruncationVoidsSyncs`.
+    /// Disables the safeguard `TruncationVoidsSyncs`.
     #[cfg(any(test, debug_assertions))]
     pub(super) fn keep_truncated(&mut self) {
         self.keeps_truncated = true;
@@ -84,17 +84,18 @@ impl LogView {
         Durable::reported(self.durable_last)
     }
 
-    /// The last entry, and the term and vote, that others may have been told of.
+    /// Returns the last entry, and the term and vote, that may have been promised to other members.
     pub(super) fn promised(&self) -> (Position, HardState) {
         (self.durable_last, self.durable_hard_state)
     }
 
-    /// Term and vote, if they are durable as they are now.
+    /// Returns the term and vote, if their current values are durable.
     pub(super) fn durable_hard_state(&self, now: HardState) -> Option<Durable<HardState>> {
         (self.durable_hard_state == now).then(|| Durable::reported(now))
     }
 
-    /// The term of an entry. `None`: it is before the log's start or after its end.
+    /// Returns the term of an entry, or `None` if the index is before the log's start or after its
+    /// end.
     pub(super) fn term_at(&self, index: Index) -> Option<Term> {
         if index == self.start.index {
             return Some(self.start.term);
@@ -110,8 +111,9 @@ impl LogView {
         self.term_at(position.index) == Some(position.term)
     }
 
-    /// The last position up to which this log may match one that contains `position`: later entries
-    /// here have a higher index or term. A position before the start is assumed to match.
+    /// Returns the last position up to which this log may match a log that contains `position`. The
+    /// later entries of this log have a higher index or term. A position before the start is
+    /// assumed to match.
     pub(super) fn may_agree(&self, position: Position) -> Position {
         if position.index < self.start.index {
             return position;
@@ -332,8 +334,9 @@ mod tests {
         }
     }
 
-    /// A follower truncated an entry whose sync was under way and stored another one in its place.
-    /// The end of that sync confirmed the new entry, which was lost with the next power loss.
+    /// Regression test: a follower truncated an entry whose sync was in progress, and stored
+    /// another entry in its place. The completion of that sync confirmed the new entry, which was
+    /// lost in the next power loss.
     #[test]
     fn a_sync_from_before_a_truncation_confirms_nothing_that_came_after_it() {
         let mut log = log(&[1, 1]);

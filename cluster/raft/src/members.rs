@@ -41,8 +41,8 @@ impl Members {
         self.current.cluster_size as usize / 2 + 1
     }
 
-    /// Whether members may exist whose ids are not known yet: before the first leader of a new
-    /// group.
+    /// Returns whether members may exist whose ids are not known yet, which is the case before the
+    /// first leader of a new group.
     pub(super) fn incomplete(&self) -> bool {
         self.current.peers.len() < self.current.cluster_size as usize
     }
@@ -61,7 +61,7 @@ impl Members {
         self.changes.last().is_some_and(|(at, _)| *at > index)
     }
 
-    /// The member that the log's last change adds, if that comes after this entry.
+    /// Returns the member that the log's last change adds, if that change comes after `index`.
     pub(super) fn added_after(&self, index: Index) -> Option<PeerId> {
         let (at, change) = self.changes.last()?;
         peer_of(change).filter(|_| *at > index && change.kind == EntryKind::AddPeer)
@@ -114,7 +114,7 @@ impl Members {
     }
 
     /// Removes `peers` without a log entry, and drops every change after `committed` that concerns
-    /// them or removes `own`. If nobody is left, `own` is the only member.
+    /// them or removes `own`. If no member is left, `own` becomes the only member.
     pub(super) fn evict(&mut self, peers: &[PeerId], own: PeerId, committed: Index) {
         self.changes.retain(|(at, change)| {
             let about = peer_of(change);
@@ -146,7 +146,7 @@ fn apply(state: &mut PeerState, change: &Entry) {
     let unknown = (state.cluster_size as usize).saturating_sub(known);
     match (change.kind, peer_of(change)) {
         (EntryKind::AddPeer, Some(peer)) if !state.peers.contains(&peer) => {
-            // Where members are still unknown, this is one of them.
+            // If some members are still unknown, the new peer is one of them.
             state.peers.push(peer);
             state.cluster_size = (known + unknown.max(1)) as u32;
         }

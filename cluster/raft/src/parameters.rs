@@ -14,16 +14,16 @@ pub struct Config {
     /// True for stream and consumer groups, whose members the meta layer decides. In `_meta_`, the
     /// only unmanaged group, the leader adds any peer that responds.
     pub managed: bool,
-    /// The members as the meta layer has assigned them, those on their way out included. Unknown,
-    /// and empty, in `_meta_`. See [`Raft::assign`](super::Raft::assign).
+    /// The members that the meta layer has assigned, including members that are leaving. Empty in
+    /// `_meta_`, where they are unknown. See [`Raft::assign`](super::Raft::assign).
     pub assigned: Vec<PeerId>,
     /// This member starts for the first time: its empty log is no sign of a loss.
     pub initializing: bool,
-    /// The group exists already and this member is to join it: it does not campaign before it has
-    /// something in its log.
+    /// Whether this member joins an existing group. A joining member does not campaign before its
+    /// log has an entry.
     pub joining: bool,
-    /// This member alone has the state from before the log began: it votes for no candidate with an
-    /// empty log.
+    /// Whether only this member has the state from before the log began. Such a member votes for no
+    /// candidate with an empty log.
     pub has_only_state: bool,
     /// See [`Raft::set_extensions`](super::Raft::set_extensions).
     pub has_extensions: bool,
@@ -59,24 +59,25 @@ impl Config {
     }
 }
 
-/// Timers and thresholds. The defaults are the Go server's, unless a comment says otherwise; the
-/// simulator uses smaller ones so that rare things happen often.
+/// Timers and thresholds. The defaults are the Go server's, unless a comment says otherwise. The
+/// simulator uses smaller values, so that rare events happen often.
 #[derive(Clone, Debug)]
 pub struct Parameters {
     /// How long a follower waits for its leader before it campaigns.
     pub election_timeout: (Duration, Duration),
-    /// How soon a member campaigns that has a reason to: its log is better than a candidate's, the
-    /// leader's server is gone, or a vote was split.
+    /// How soon a member campaigns when it has a specific reason: its log is more up to date than a
+    /// candidate's log, the leader's server is gone, or a vote was split.
     pub campaign_timeout: (Duration, Duration),
     /// How soon the target of a leader transfer campaigns.
     pub transfer_timeout: Duration,
-    /// How long a member waits that must not campaign yet.
+    /// How long a member that must not campaign yet waits before it tries again.
     pub campaign_retry: Duration,
     /// How often a candidate repeats its request within a term. The Go server asks once.
     pub vote_repeat: Duration,
     /// The longest interval between a leader's messages.
     pub heartbeat: Duration,
-    /// How often a leader checks whether it hears from a quorum; also how long a reply counts.
+    /// How often a leader checks whether it hears from a quorum, and also how long a reply counts
+    /// towards that check.
     pub quorum_check: Duration,
     /// How long an entry ahead of the log waits for the ones before it. The Go server does not
     /// wait.
@@ -86,16 +87,16 @@ pub struct Parameters {
     /// How long a catch-up may wait for its turn while other catch-ups of its server make
     /// progress. The Go server does not wait.
     pub catch_up_turn: Duration,
-    /// How much the Go server sends for one catch-up request.
+    /// The number of bytes that the Go server sends for one catch-up request.
     pub catch_up_window: usize,
-    /// How much is read at once to be sent to a member that catches up.
+    /// The number of bytes that are read at once for a member that is catching up.
     pub catch_up_chunk: usize,
     /// How many bytes of entries ahead of the log are kept.
     pub ahead_bytes: usize,
-    /// Bytes of proposals in one append entry, and their number.
+    /// The maximum bytes and the maximum number of proposals in one append entry.
     pub batch: (usize, usize),
-    /// Entries that are committed but not applied, or written but not committed, at which a leader
-    /// steps down and a follower takes nothing more.
+    /// The number of entries that are committed but not applied, or written but not committed, at
+    /// which a leader steps down and a follower accepts no more entries.
     pub overrun: u64,
     /// The backlog at which an overrun follower accepts entries again.
     pub overrun_end: u64,
@@ -109,7 +110,7 @@ pub struct Parameters {
 }
 
 impl Parameters {
-    /// After this long without a message, a member is not taken to be there any more. It is less
+    /// Returns the time without a message after which a member counts as absent. The time is less
     /// than the election timeout. It is also how long a group must be idle to become quiescent.
     pub fn silence(&self) -> Duration {
         3 * self.heartbeat
@@ -157,7 +158,8 @@ pub enum Safeguard {
     OnlyOwnTermCommits,
     /// The vote of a damaged member counts as empty. Without this rule, it votes like a sound one.
     DamagedVotesAreEmpty,
-    /// A damaged member votes when it has heard from all others, for the best log among them.
+    /// A damaged member votes only after it has heard from all other members, and only for the most
+    /// up-to-date log among them.
     DamagedVotersInquire,
     /// A member that lost its votes confirms nothing until the others have reported their terms.
     LostVotesAreInquired,
@@ -166,9 +168,9 @@ pub enum Safeguard {
     SoundnessIsFresh,
     /// One change of members at a time, and the first one after an entry of the leader's own term.
     OneMembershipChange,
-    /// A vote goes to a log that is at least as good as one's own.
+    /// A member votes only for a log that is at least as up to date as its own.
     BetterLogsWin,
-    /// An old message that matches does not truncate what came after it.
+    /// An old message that matches the log does not truncate the later entries.
     MatchingEntriesStay,
     /// A read waits until a quorum has confirmed the leader's term.
     ReadsNeedQuorum,

@@ -1,16 +1,17 @@
 //! Quiescence: an idle group has no heartbeats and no timers.
 //!
-//! When nothing was appended for a while and every peer that answers has the whole log, the leader
-//! follows a heartbeat with `Quiesce`. A follower that has applied everything replies `Quiesced`.
-//! From then on each side takes the heartbeats of the other's shard ([`Liveness`]) for the
-//! member's, so whoever asks when a member was last seen gets a true answer. The leader stops when
-//! all those peers have replied; one that is down keeps nobody awake.
+//! When nothing was appended for a while and every responding peer has the whole log, the leader
+//! sends `Quiesce` after a heartbeat. A follower that has applied everything replies `Quiesced`.
+//! From then on, each side treats the heartbeats of the other side's shard ([`Liveness`]) as the
+//! member's heartbeats, so the time at which a member was last seen stays accurate. The leader
+//! stops its heartbeats when all responding peers have replied, so a peer that is down does not
+//! keep the group awake.
 //!
-//! Any append entry wakes the followers. Whoever lacks a leader wakes it: by a pre-vote, an
-//! inquiry, or `Wake`. The driver wakes the members that have lost their partners, at a rate of its
-//! choice ([`Raft::is_orphaned`]).
+//! Any append entry wakes the followers. A member that lacks a leader wakes the leader with a
+//! pre-vote, an inquiry, or `Wake`. The driver wakes the members that have lost their partners, at
+//! a rate of its choice ([`Raft::is_orphaned`]).
 //!
-//! Invariant: nothing that is committed or read depends on this. A lost or late message here only
+//! Invariant: no commit or read depends on quiescence. A lost or late message of this module only
 //! delays an election.
 
 use std::sync::Arc;
@@ -21,8 +22,8 @@ use super::engine::{Raft, Role};
 use super::types::{Extension, ExtensionKind, Inbox, Index, PeerId, Position};
 use jetstream_util::time::Time;
 
-/// When the shard of another server was last heard from. The driver updates it once for all groups
-/// that share it.
+/// Records when a shard of another server was last heard from. The driver updates one record for
+/// all groups that share the shard.
 #[derive(Clone, Debug)]
 pub struct Liveness(Arc<Shard>);
 
@@ -78,11 +79,11 @@ impl Liveness {
     }
 }
 
-/// How far a leader has got in making its group quiescent.
+/// A leader's progress in making its group quiescent.
 pub(super) struct Quiescence {
     /// When the leader last appended an entry or was woken.
     active_at: Time,
-    /// `Quiesce` has followed the last heartbeat.
+    /// Whether `Quiesce` was sent after the last heartbeat.
     is_proposed: bool,
     /// The peers that have replied with `Quiesced`.
     peers: Vec<(PeerId, Liveness)>,
@@ -131,9 +132,9 @@ impl Raft {
         leader.into_iter().chain(followers.iter().map(|(_, shard)| shard))
     }
 
-    /// Whether this member is quiescent and has to be woken: its leader or its quorum is gone, or a
-    /// Go server has come. Only shards count, not the members' last messages: the driver asks once,
-    /// when a shard is lost.
+    /// Returns whether this member is quiescent and must be woken, because its leader or its quorum
+    /// is gone, or a Go server has joined. Only the liveness of shards counts, not the members'
+    /// last messages, because the driver asks only once, when a shard is lost.
     pub fn is_orphaned(&self, now: Time) -> bool {
         let is_live = |shard: &Liveness| shard.is_live(self.parameters.silence(), now);
         let has_partners = || match &self.role {
@@ -145,7 +146,7 @@ impl Raft {
         self.is_quiescent() && !(self.has_extensions && has_partners())
     }
 
-    /// Ends quiescence, and has the leader end it too.
+    /// Ends quiescence, and makes the leader end it too.
     pub fn wake(&mut self, now: Time, effects: &mut Effects) {
         let Role::Follower(follower) = &self.role else { return self.wake_as_leader(now) };
         let Some((shard, leader)) = follower.leader_shard().zip(follower.leader()) else { return };
@@ -179,7 +180,7 @@ impl Raft {
         }
     }
 
-    /// Makes a quiescent leader, or a candidate, send something.
+    /// Prompts a quiescent leader, or a candidate, to send a message.
     pub(super) fn call_leader(&self, effects: &mut Effects) {
         if self.has_extensions && self.managed {
             self.send_extension(None, ExtensionKind::Wake, (0, Index(0)), effects);
@@ -223,7 +224,7 @@ impl Raft {
         self.members.current().peers.iter().filter(is_there).count() >= self.quorum()
     }
 
-    /// Follows a heartbeat with `Quiesce`, if the group is idle.
+    /// Sends `Quiesce` after a heartbeat, if the group is idle.
     pub(super) fn propose_quiescence(&mut self, now: Time, effects: &mut Effects) {
         let silence = self.parameters.silence();
         let last = self.log.last().index;

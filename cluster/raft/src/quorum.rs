@@ -10,7 +10,7 @@ pub(super) struct Tally(BTreeMap<PeerId, Vote>);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Vote {
-    /// From a member whose log has all that it ever confirmed.
+    /// A vote from a member whose log has all entries that the member ever confirmed.
     Full,
     /// From a member whose log is empty or damaged: confirmed entries may be missing from it.
     Empty,
@@ -27,15 +27,16 @@ pub(super) enum Outcome {
 
 impl Tally {
     pub(super) fn take(&mut self, voter: PeerId, vote: Vote) {
-        // A repeated request may be refused by a voter that has moved on. Its vote stands.
+        // A voter whose state has changed since its vote may refuse a repeated request. Its earlier
+        // vote still counts.
         if vote != Vote::Refused || !self.0.contains_key(&voter) {
             self.0.insert(voter, vote);
         }
     }
 
-    /// Full votes decide by majority. Otherwise every member must have said yes: then the best log
-    /// of all wins, whatever else is lost. The `dropped` members need not answer, as long as a
-    /// majority does.
+    /// Returns the outcome of the election. A majority of full votes wins. Otherwise every member
+    /// must have granted its vote, so that the most up-to-date of all logs wins, whatever else is
+    /// lost. The `dropped` members need not answer, as long as a majority does.
     pub(super) fn outcome(&self, majority: usize, members: usize, dropped: &[PeerId]) -> Outcome {
         let count = |vote| self.0.values().filter(|cast| **cast == vote).count();
         let full = count(Vote::Full);
@@ -57,13 +58,13 @@ impl Tally {
         members.saturating_sub(full) >= majority
     }
 
-    /// Yes votes of either kind.
+    /// Returns the members that have granted a full or an empty vote.
     pub(super) fn granted(&self) -> impl Iterator<Item = PeerId> {
         self.0.iter().filter(|(_, vote)| **vote != Vote::Refused).map(|(voter, _)| *voter)
     }
 }
 
-/// The last entry that `majority` members have, given how far each one is.
+/// Returns the last entry that `majority` members have, given the last entry of each member.
 pub(super) fn common_to(matched: &mut [Index], majority: usize) -> Index {
     let Some(place) = majority.checked_sub(1).filter(|place| *place < matched.len()) else {
         return Index(0);

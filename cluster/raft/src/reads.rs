@@ -1,15 +1,16 @@
 //! Linearizable reads by ReadIndex (Ongaro's thesis, section 6.4), without the disk and without
 //! clocks.
 //!
-//! A read waits for a **round** that begins after it. In a round, a quorum shows that it is still
-//! in the leader's term, so no later leader had been elected when the round began. The read is
-//! served when its member has applied what that leader has committed. All reads that arrive during
-//! a round share the next one.
+//! A read waits for a **round** that begins after the read. In a round, a quorum shows that it is
+//! still in the leader's term, so no later leader had been elected when the round began. The read
+//! is served when its member has applied the entries that this leader has committed. All reads that
+//! arrive during a round share the next round.
 //!
 //! The leader asks with `Probe`. A follower asks the leader with `ReadRequest`, which also shows
-//! the follower's own term: where the two are a quorum, the leader replies at once.
+//! the follower's own term. If the follower and the leader form a quorum, the leader replies
+//! immediately.
 //!
-//! Invariant: no round's number is used twice, also not for a retry or after a restart.
+//! Invariant: no round number is used twice, not even for a retry or after a restart.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,7 +20,8 @@ use super::parameters::Safeguard;
 use super::types::{Extension, ExtensionKind, Inbox, Index, PeerId, Term};
 use jetstream_util::time::Time;
 
-/// Confirmed rounds that wait for their entries. A further one replaces the last.
+/// The maximum number of confirmed rounds that wait for their entries. At the limit, a new round
+/// replaces the last round.
 const MAX_UNAPPLIED: usize = 8;
 
 /// What a read waits for; see [`Raft::read`].
@@ -48,9 +50,10 @@ pub(super) struct Reads {
     retry_due: Time,
     /// Confirmed rounds, and the entries that they wait for.
     unapplied: VecDeque<(u64, Index)>,
-    /// As a leader: the last round to which each member has replied, in that term.
+    /// On a leader: the last round to which each member has replied, with the term of the reply.
     replies: BTreeMap<PeerId, (Term, u64)>,
-    /// As a leader: each follower's last request, and the own round that it waits for.
+    /// On a leader: each follower's last request, and the leader's own round that the request waits
+    /// for.
     requests: BTreeMap<PeerId, (Inbox, u64, u64)>,
 }
 
@@ -80,12 +83,13 @@ impl Reads {
         }
     }
 
-    /// Makes a retry due at once, because the last round has asked an earlier leader.
+    /// Makes a retry due immediately, because the last round was sent to an earlier leader.
     pub(super) fn retry_now(&mut self) {
         self.retry_due = Time::ZERO;
     }
 
-    /// Ignores rounds that were never begun, or are confirmed already.
+    /// Records that a round is confirmed. Ignores rounds that were never begun, or are already
+    /// confirmed.
     fn confirm(&mut self, round: u64, index: Index) {
         if self.confirmed < round && round <= self.started {
             self.confirmed = round;
@@ -105,9 +109,10 @@ impl Reads {
 }
 
 impl Raft {
-    /// Begins a linearizable read; `None` in a group with a Go member. Its round starts at the next
-    /// [`Input::Time`](super::Input::Time), and is retried for an election timeout. Without a
-    /// quorum, [`Raft::can_read`] never holds: the caller needs a time-out.
+    /// Begins a linearizable read, or returns `None` in a group with a Go member. The read's round
+    /// starts at the next [`Input::Time`](super::Input::Time), and is retried for an election
+    /// timeout. Without a quorum, [`Raft::can_read`] never returns `true`, so the caller needs a
+    /// timeout.
     pub fn read(&mut self, now: Time, effects: &mut Effects) -> Option<ReadTicket> {
         if self.is_orphaned(now) {
             self.wake(now, effects);
@@ -155,14 +160,15 @@ impl Raft {
         }
     }
 
-    /// Whether this member can vouch for its term. If it has lost its votes, it may have helped to
-    /// elect a later leader.
+    /// Returns whether this member can be sure of its term. A member that has lost its votes may
+    /// have helped to elect a later leader.
     fn knows_its_term(&self) -> bool {
         !(self.votes_lost() && self.guards(Safeguard::LostVotesConfirmNoReads))
     }
 
-    /// As a leader: the entry that covers all that was committed so far. Earlier leaders may have
-    /// committed more than this one knows, but only entries before its first.
+    /// On a leader, returns the index that covers all entries committed so far. Earlier leaders may
+    /// have committed more entries than this leader knows, but only entries before this leader's
+    /// first entry.
     fn read_index(&self) -> Option<Index> {
         let Role::Leader(leader) = &self.role else { return None };
         let first = Some(leader.first).filter(|_| self.guards(Safeguard::ReadsAwaitOwnTerm));

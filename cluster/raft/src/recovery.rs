@@ -1,10 +1,12 @@
-//! Recovery of a member that has lost confirmed entries or votes ("damaged is not short").
+//! Recovery of a member that has lost confirmed entries or votes. Such a member is *damaged*, and
+//! must not be treated like a member whose log is merely short.
 //!
-//! A log that lost its tail looks like a lagging one, and could help elect a leader that lacks
-//! committed entries. So a damaged member marks its votes as empty: they count only if every member
-//! votes. It is sound again once its log has everything that it ever confirmed. Matching an
-//! arbitrary message from the leader does not prove that: an entry sent before the damage may
-//! arrive after it and match the little that is left. Two proofs are accepted:
+//! A log that has lost its tail looks like a lagging log, and could help elect a leader that lacks
+//! committed entries. A damaged member therefore marks its votes as empty; such votes count only if
+//! every member votes. The member is sound again once its log has everything that the member ever
+//! confirmed. Matching an arbitrary message from the leader does not prove that: an entry sent
+//! before the damage may arrive after the damage, and match the remainder of the log. Two proofs
+//! are accepted:
 //!
 //! - The entry comes from a leader whose term began after the damage. That leader has all committed
 //!   entries.
@@ -13,26 +15,26 @@
 //!   confirmed, provided that it still led when it answered: a leader sends entries before it syncs
 //!   them, so after a restart it may lack them.
 //!
-//! An inquiry is a heartbeat in term 0 without a leader. Every member, Go servers included, rejects
-//! it with its own term and last index. A follower of ours adds the reply subject [`AS_FOLLOWER`].
-//! Go servers send no inquiries, so they never see it; and they write an entry before they send it,
-//! so only a power loss takes it from them.
+//! An inquiry is a heartbeat in term 0 without a leader. Every member, including a Go server,
+//! rejects it with the member's own term and last index. Our followers add the reply subject
+//! [`AS_FOLLOWER`]. Go servers send no inquiries, so they never see that subject. Go servers also
+//! write an entry before they send it, so they lose a sent entry only in a power loss.
 //!
 //! Empty votes count only if all members vote. But a candidate may not know all members: it may
 //! lack the entry that added one, and that member may hold entries committed since. So a damaged
 //! member queries all members it knows before it votes, even for itself, and votes only for the
 //! most up-to-date log.
 //!
-//! A member that lost `tav.idx` has also forgotten its term and vote. If it confirmed an old
-//! leader's entries now, they could be committed in conflict with a later leader's. It confirms
-//! nothing until every other member has answered an inquiry, because any member it voted for
-//! reports that term or a later one. If a member is permanently gone, an operator has to remove it
-//! (or a rescue of the meta group).
+//! A member that has lost `tav.idx` has also forgotten its term and vote. If it confirmed an old
+//! leader's entries now, they could be committed in conflict with a later leader's entries. The
+//! member therefore confirms nothing until every other member has answered an inquiry, because any
+//! member that it voted for reports that term or a later one. If a member is permanently gone, an
+//! operator has to remove it, or rescue the meta group.
 //!
-//! A new server in `_meta_` cannot tell an empty disk from a wiped one. It learns that it is new
-//! from the log: the entry that adds it comes after the leader's reply to its inquiry, so it cannot
-//! have voted before. To rule out a stale leader, it also needs answers from a majority of the
-//! previous members.
+//! A new server in `_meta_` cannot distinguish an empty disk from a wiped disk. The server learns
+//! from the log that it is new: the entry that adds the server comes after the leader's reply to
+//! its inquiry, so the server cannot have voted before. To rule out a stale leader, the server also
+//! needs answers from a majority of the previous members.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -59,15 +61,15 @@ pub(super) struct Recovery {
     lost_term: Term,
     /// Replies to inquiries.
     last_seen: BTreeMap<PeerId, PeerReport>,
-    /// The members by assignment. The log may have lost the entry that added one.
+    /// The assigned members. The log may have lost the entry that added one of them.
     assigned: Vec<PeerId>,
     /// Members that `peers.idx` names and the log does not: the entries that added them are lost.
     lost_members: Vec<PeerId>,
     /// The leader's term and the last index at which its log was seen to agree.
     matched: Option<Position>,
-    /// Everybody has answered, and nobody has an entry: the group is new.
+    /// Whether all members have answered and none has an entry, which means that the group is new.
     nothing_written: bool,
-    /// The leader that was asked, so that a new one is asked at once.
+    /// The leader that was asked, so that a new leader is asked immediately.
     requested: Option<(PeerId, Term)>,
     pub(super) inquiry_due: Time,
 }
@@ -86,7 +88,8 @@ struct PeerReport {
 }
 
 impl PeerReport {
-    /// Whether this member's log may have confirmed entries that one with `last` lacks.
+    /// Returns whether this member's log may have confirmed entries that a log ending at `last`
+    /// lacks.
     fn may_have_more_than(&self, last: Position) -> bool {
         match self.last.filter(|own| own.index == self.latest.index) {
             Some(own) => own > last,
@@ -281,8 +284,9 @@ impl Raft {
         self.is_best_log(request.last, &[request.candidate])
     }
 
-    /// Whether a damaged member has heard from all others, and none has a more up-to-date log than
-    /// one that ends at `last`. `not_better` are known not to. Always true for a sound member.
+    /// Returns whether a damaged member has heard from all other members, and none has a more
+    /// up-to-date log than a log that ends at `last`. The members in `not_better` are already known
+    /// to have no such log. Always `true` for a sound member.
     pub(super) fn is_best_log(&self, last: Position, not_better: &[PeerId]) -> bool {
         let guarded = self.guards(Safeguard::DamagedVotersInquire)
             && self.guards(Safeguard::DamagedVotesAreEmpty);
@@ -293,7 +297,7 @@ impl Raft {
             && self.silent_lost_members(recovery).next().is_none()
     }
 
-    /// Notes up to where the log agrees with that of the leader.
+    /// Records the index up to which the log agrees with the leader's log.
     pub(super) fn record_match(&mut self, index: Index) {
         let term = self.hard_state.term;
         if let Some(recovery) = &mut self.recovery {
@@ -331,7 +335,8 @@ impl Raft {
 
         if sound || recovery.nothing_written {
             if recovery.nothing_written && !self.managed {
-                // The first timeout leaves time for a leader's heartbeat, but there is no leader.
+                // The first timeout leaves time for a leader's heartbeat, but this group is known
+                // to have no leader.
                 self.campaign(now);
             }
             self.recovery = None;
@@ -368,7 +373,7 @@ impl Raft {
             recovery.nothing_written = everyone && furthest.index == Index(0);
         }
         self.log.write(LogWrite::Condition(Condition::Damaged(damage)), effects);
-        // As a leader it may count itself from now on.
+        // If this member leads, it may count itself towards the quorum from now on.
         self.try_commit(now, effects);
     }
 

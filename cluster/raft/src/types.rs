@@ -2,21 +2,21 @@
 //! its log.
 //!
 //! The engine reads and writes no file. Each of its steps returns [`LogWrite`]s in the order in
-//! which they were decided; the log numbers them ([`WriteId`], the first one of a started engine is
-//! 1) and carries them out in that order. It answers with [`LogEvent`]s:
+//! which they were decided. The log numbers the writes with [`WriteId`]s, starting at 1 for each
+//! started engine, and carries them out in that order. The log answers with [`LogEvent`]s:
 //!
-//! - `Synced(n)`: writes 1 to `n` are durable, all of them. Only what was written before a sync
-//!   began counts.
-//! - `Failed`: the log cannot promise anything any more. The engine closes; its driver may start
-//!   the group again from the disk.
+//! - `Synced(n)`: all writes from 1 to `n` are durable. A sync covers only the data that was
+//!   written before the sync began.
+//! - `Failed`: the log can no longer guarantee durability. The engine closes, and its driver may
+//!   restart the group from the disk.
 //!
-//! After a crash the log is what some prefix of the writes has left, with one exception in each
-//! direction: appended entries may be lost from the end, one by one, and [`LogWrite::HardState`] is
-//! durable *before* a later `Append` may reach the disk, so that the log never has a term which
-//! `tav.idx` does not know.
+//! After a crash, the log holds the result of some prefix of the writes, with two exceptions.
+//! Appended entries may be lost from the end, one by one. And a [`LogWrite::HardState`] is durable
+//! *before* a later `Append` may reach the disk, so that the log never has a term which `tav.idx`
+//! does not know.
 //!
-//! Because a confirmation names the write and not the index, a sync that ends after a truncation
-//! cannot confirm the entry that has taken the index since.
+//! A confirmation names the write and not the index. A sync that ends after a truncation therefore
+//! cannot confirm a new entry at the same index.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -27,12 +27,13 @@ use bytes::Bytes;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Term(pub u64);
 
-/// The place of an append entry in the log. The first one is 1; 0 is the place before it.
+/// The index of an append entry in the log. The first entry has index 1; index 0 is the position
+/// before it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Index(pub u64);
 
-/// An entry's term and index. Of two logs, the one whose last position is greater is the better
-/// one.
+/// An entry's term and index. Of two logs, the log with the greater last position is more up to
+/// date.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position {
     /// The term in which the entry was written. Compared first.
@@ -41,11 +42,11 @@ pub struct Position {
     pub index: Index,
 }
 
-/// A member's id: eight characters made of its server's name.
+/// A member's id: eight characters derived from its server's name.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PeerId(pub [u8; 8]);
 
-/// A subject that one member listens on, as the `reply` of a message gives it.
+/// A subject that one member listens on, as given in the `reply` of a message.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct Inbox(pub Bytes);
 
@@ -69,12 +70,13 @@ pub struct VoteResponse {
     pub voter: PeerId,
     /// Whether the candidate has the vote.
     pub granted: bool,
-    /// The voter's log is empty or damaged: its vote counts only if every member answers.
+    /// Whether the voter's log is empty or damaged, in which case its vote counts only if every
+    /// member answers.
     pub empty: bool,
 }
 
-/// A message that the Go server does not have. None is sent in a group that is known to have a Go
-/// member.
+/// A message that the Go server does not have. Extensions are never sent in a group that is known
+/// to have a Go member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Extension {
     /// The kind of message.
@@ -83,20 +85,20 @@ pub struct Extension {
     pub from: PeerId,
     /// The sender's term.
     pub term: Term,
-    /// A round of reads or a shard, as the kind says; else 0.
+    /// A read round or a shard id, depending on the kind; otherwise 0.
     pub id: u64,
-    /// An entry, as the kind says; else 0.
+    /// The index of an entry, depending on the kind; otherwise 0.
     pub index: Index,
 }
 
 /// The kinds of [`Extension`], with their bytes on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ExtensionKind {
-    /// Asks who else has no leader. Only those reply.
+    /// Asks which other members have no leader. Only those members reply.
     PreVote = 1,
     /// The reply to `PreVote` from a member that has no leader.
     PreVoteGrant,
-    /// The leader asks who is still in its term, for the round `id`.
+    /// The leader asks which members are still in its term, for the round `id`.
     Probe,
     /// The reply to `Probe` from a member that is in the leader's term.
     ProbeReply,
@@ -108,10 +110,11 @@ pub enum ExtensionKind {
     Quiesce,
     /// A follower on the shard `id` has applied the entry `index`, and expects no more heartbeats.
     Quiesced,
-    /// The sender wants to hear from the leader, or from a candidate. If `id` is that of a member,
-    /// that member does, and the sender offers to lead because it hears both.
+    /// The sender wants to hear from the leader, or from a candidate. If `id` is the id of a
+    /// member, then that member wants to hear from the leader, and the sender offers to lead
+    /// because it hears both.
     Wake,
-    /// The entry `index` names the sender as the successor, but it is an observer or unfit.
+    /// The entry `index` names the sender as the successor, but the sender is an observer or unfit.
     TransferDeclined,
     /// The entries of a catch-up have arrived up to `index`, and may not be durable. Only the drivers
     /// use this, for flow control.
@@ -127,11 +130,11 @@ pub enum EntryKind {
     OldSnapshot,
     /// The members: a [`PeerState`].
     PeerState,
-    /// A member joins: its id.
+    /// A member joins. The data is the member's id.
     AddPeer,
-    /// A member leaves: its id.
+    /// A member leaves. The data is the member's id.
     RemovePeer,
-    /// The leader names its successor: the successor's id.
+    /// The leader names its successor. The data is the successor's id.
     LeaderTransfer,
     /// The replicated state as a whole.
     Snapshot,
@@ -148,8 +151,8 @@ pub struct Entry {
     pub data: Bytes,
 }
 
-/// What a leader sends to be appended: one place in the log, however many entries it holds. Without
-/// entries it is a heartbeat and is never stored.
+/// The message in which a leader sends entries to be appended. It takes one index in the log,
+/// however many entries it holds. Without entries, it is a heartbeat and is never stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AppendEntry {
     /// The leader. Eight zero bytes on the wire stand for `None`.
@@ -158,32 +161,33 @@ pub struct AppendEntry {
     pub term: Term,
     /// The leader's commit index when it sent this.
     pub commit: Index,
-    /// The position before this one.
+    /// The position of the preceding append entry.
     pub previous: Position,
     /// What is appended.
     pub entries: Vec<Entry>,
-    /// The sender's term where it sends an older entry to a member that catches up; else 0
-    /// (`lterm`).
+    /// The sender's term if the sender passes an older entry to a member that is catching up;
+    /// otherwise 0 (`lterm`).
     pub sender_term: Term,
 }
 
 /// The reply to an [`AppendEntry`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AppendEntryResponse {
-    /// Term and index of the responder's last synced entry; the responder's own term if it has seen
-    /// a later leader than the sender.
+    /// The term and index of the responder's last synced entry. If the responder has seen a later
+    /// leader than the sender, the term is the responder's current term.
     pub position: Position,
     /// The responder.
     pub peer: PeerId,
-    /// Whether the log matches the leader's up to `position`. `false` with an inbox asks for what
-    /// is missing.
+    /// Whether the log matches the leader's log up to `position`. A `false` response with an inbox
+    /// requests the missing entries.
     pub success: bool,
 }
 
 /// The members of a group as `peers.idx`, snapshots and entries hold them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerState {
-    /// How many members there are to be. Greater than the number of `peers` until all are known.
+    /// The expected number of members. Greater than the number of `peers` until all members are
+    /// known.
     pub cluster_size: u32,
     /// The members known.
     pub peers: Vec<PeerId>,
@@ -200,7 +204,7 @@ pub struct HardState {
     pub vote: Option<PeerId>,
 }
 
-/// The replicated state up to an index, in place of the entries that made it.
+/// The replicated state up to an index, which replaces the entries that produced the state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
     /// The last entry that the snapshot covers.
@@ -211,8 +215,8 @@ pub struct Snapshot {
     pub data: Bytes,
 }
 
-/// An append entry and its bytes. The same bytes are stored and sent: they are made once at most,
-/// by `wire.rs`, or kept from the message that brought the entry.
+/// An append entry and its encoded bytes. The same bytes are stored and sent. They are either
+/// encoded once, by `wire.rs`, or kept from the message that delivered the entry.
 pub struct Record {
     /// The entry.
     pub entry: AppendEntry,
@@ -220,11 +224,11 @@ pub struct Record {
     pub(super) encoded: OnceLock<Bytes>,
 }
 
-/// Whether a member still has all that it ever confirmed and promised ("damaged is
-/// not short").
+/// Whether a member still has all entries and votes that it ever confirmed and promised. A damaged
+/// log must not be treated like a log that is merely short.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Condition {
-    /// Everything is there, as far as anyone can tell.
+    /// Nothing is known to be missing.
     #[default]
     Sound,
     /// Something is missing.
@@ -234,14 +238,14 @@ pub enum Condition {
 /// What is missing from a damaged member's files.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Damage {
-    /// The log had reached this position at least: it ends below it now, or does not match a
-    /// leader's yet.
+    /// A position that the log had at least reached. The log now ends below this position, or does
+    /// not match a leader's log yet.
     pub mark: Position,
     /// `tav.idx` is lost, so the member no longer knows its term or its votes.
     pub votes_lost: bool,
 }
 
-/// The number of a [`LogWrite`], counted from 1 by engine and log alike.
+/// The number of a [`LogWrite`]. Both the engine and the log count from 1.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WriteId(pub u64);
 
@@ -256,13 +260,14 @@ pub enum LogWrite {
     Append(Arc<Record>),
     /// Remove every entry above this index.
     Truncate(Index),
-    /// A leader's snapshot takes the place of snapshot and log: the next entry follows `last`.
+    /// Replace the snapshot and the log with a leader's snapshot. The next entry follows `last`.
     Install(Arc<Snapshot>),
-    /// An own snapshot: the entries up to `last` are no longer needed once it is durable, later
-    /// ones stay.
+    /// Store this member's own snapshot. Once it is durable, the entries up to `last` are no longer
+    /// needed; later entries stay.
     Compact(Arc<Snapshot>),
-    /// The log is damaged, or sound again. Must outlive a restart: a damaged log that is restarted
-    /// before it has caught up is still damaged, whatever mark was written since.
+    /// Record that the log is damaged, or sound again. The condition must survive a restart: a
+    /// damaged log that is restarted before it has caught up is still damaged, whatever mark was
+    /// written since.
     Condition(Condition),
 }
 
@@ -277,8 +282,8 @@ pub enum LogEvent {
     Read(LogReadOutcome),
 }
 
-/// What the engine asks its log to read, for a member that catches up. One at a time for each
-/// member.
+/// A read that the engine requests from its log, for a member that is catching up. Each member has
+/// at most one read at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogRead {
     /// The member.
@@ -287,7 +292,7 @@ pub struct LogRead {
     pub from: Index,
     /// The last entry wanted.
     pub through: Index,
-    /// Where to stop: the entry that reaches this many bytes is the last one of the reply.
+    /// The size limit. The entry that reaches this many bytes is the last entry of the reply.
     pub max_bytes: usize,
 }
 
@@ -305,7 +310,7 @@ pub struct LogReadOutcome {
 pub enum Found {
     /// Entries from `from` on, without a gap; at least one.
     Entries(Vec<Arc<Record>>),
-    /// The log begins after `from`: this comes first.
+    /// The log begins after `from`, so this snapshot must be sent first.
     Snapshot(Arc<Snapshot>),
     /// Neither the entries nor a snapshot that covers them can be read. A leader steps down then.
     Nothing,
@@ -325,8 +330,8 @@ pub struct Recovered {
     pub snapshot: Position,
     /// The log after the snapshot.
     pub log: LogSummary,
-    /// Whether something is missing, by the mark, the files present and what
-    /// [`LogWrite::Condition`] last said.
+    /// Whether something is missing, according to the mark, the existing files and the last
+    /// [`LogWrite::Condition`].
     pub condition: Condition,
 }
 
@@ -351,7 +356,7 @@ impl HardState {
 }
 
 impl Condition {
-    /// This condition after more damage.
+    /// Returns this condition combined with further damage.
     #[must_use]
     pub fn with(self, damage: Damage) -> Condition {
         let Condition::Damaged(known) = self else { return Condition::Damaged(damage) };
@@ -363,7 +368,7 @@ impl Condition {
 }
 
 impl Position {
-    /// The place before the first entry.
+    /// The position before the first entry.
     pub const START: Position = Position { term: Term(0), index: Index(0) };
 
     /// Makes a position of plain numbers.
@@ -373,13 +378,13 @@ impl Position {
 }
 
 impl Index {
-    /// The place after this one. An index at the end of its range stays there: no log gets so far,
-    /// and a peer that claims one is refused for not matching.
+    /// Returns the next index. The addition saturates: no log gets that far, and a peer that claims
+    /// such an index is refused because its log does not match.
     pub const fn next(self) -> Index {
         Index(self.0.saturating_add(1))
     }
 
-    /// The place before this one; 0 stays 0.
+    /// Returns the previous index; 0 stays 0.
     pub const fn before(self) -> Index {
         Index(self.0.saturating_sub(1))
     }
@@ -421,8 +426,8 @@ impl EntryKind {
 }
 
 impl AppendEntry {
-    /// The entry's own place in the log. A heartbeat has none: this is where the next entry would
-    /// stand.
+    /// Returns the entry's own position in the log. A heartbeat has no position, so the result is
+    /// the position that the next entry would have.
     pub const fn position(&self) -> Position {
         Position { term: self.term, index: self.previous.index.next() }
     }
@@ -434,7 +439,8 @@ impl AppendEntry {
 }
 
 impl Record {
-    /// The bytes that it counts with in queues: its operations, and an allowance for each.
+    /// Returns the bytes that the record is charged in queues: the size of its operations, plus an
+    /// allowance for each.
     pub fn weight(&self) -> usize {
         self.entry.entries.iter().map(|entry| entry.data.len() + 64).sum()
     }
@@ -449,16 +455,17 @@ impl Record {
         Record { entry, encoded: OnceLock::from(bytes) }
     }
 
-    /// The place of the entry's bytes. `Record::bytes` in `wire.rs` makes them, which can fail.
+    /// Returns the cell for the entry's bytes. `Record::bytes` in `wire.rs` encodes them, which can
+    /// fail.
     pub(super) fn encoded(&self) -> &OnceLock<Bytes> {
         &self.encoded
     }
 }
 
 impl Recovered {
-    /// An empty directory. `was_member`: the group has run with this member before, so its files
-    /// are lost; `false` for a group that is being created. Where nobody can tell (`_meta_`), the
-    /// reply is `true`.
+    /// Returns the state of an empty directory. `was_member` means that the group has run with this
+    /// member before, so the member's files are lost. Pass `false` for a group that is being
+    /// created, and `true` if this cannot be known, as for `_meta_`.
     pub fn nothing(peers: PeerState, was_member: bool) -> Recovered {
         let lost = Damage { mark: Position::START, votes_lost: true };
         let condition = if was_member { Condition::Damaged(lost) } else { Condition::Sound };
@@ -467,7 +474,7 @@ impl Recovered {
 }
 
 impl LogSummary {
-    /// A log without entries that goes on after `start`.
+    /// Creates the summary of a log without entries that continues after `start`.
     pub fn new(start: Position) -> LogSummary {
         LogSummary { start, last: start, terms: Vec::new(), memberships: Vec::new() }
     }

@@ -31,12 +31,12 @@ pub(crate) const VOTE_REQUEST_LEN: usize = 32;
 pub(crate) const VOTE_RESPONSE_LEN: usize = 17;
 /// Bytes of a reply to an append entry.
 pub(crate) const APPEND_ENTRY_RESPONSE_LEN: usize = 25;
-/// Bytes of an extension. It shares subjects with the three messages above, and differs from them
-/// in length.
+/// The length of an extension. An extension shares subjects with the three messages above, and is
+/// distinguished from them by its length.
 pub const EXTENSION_LEN: usize = 33;
 /// Bytes of an append entry before its entries.
 pub(crate) const APPEND_ENTRY_BASE_LEN: usize = 42;
-/// The longest data of one entry: the Go server refuses more.
+/// The maximum length of one entry's data. The Go server refuses longer data.
 pub(crate) const MAX_ENTRY_DATA: usize = i32::MAX as usize;
 
 const GRANTED: u8 = 1;
@@ -256,7 +256,7 @@ impl AppendEntry {
         Ok(out.into())
     }
 
-    /// Reads a message. The data of its entries are slices of it.
+    /// Decodes a message. The data of its entries are slices of `message`.
     ///
     /// # Errors
     /// [`WireError::CorruptAppendEntry`].
@@ -274,8 +274,8 @@ impl AppendEntry {
         };
         let (mut read, count) = head(&mut fields).ok_or(WireError::CorruptAppendEntry)?;
 
-        // An entry takes five bytes at least, so that a wrong count allocates no more than there
-        // is.
+        // An entry takes at least five bytes. The limit keeps a wrong count from allocating more
+        // than the input can hold.
         read.entries.reserve_exact(usize::from(count).min(fields.0.len() / 5));
         for _ in 0..count {
             let entry = take_entry(message, &mut fields).ok_or(WireError::CorruptAppendEntry)?;
@@ -295,7 +295,7 @@ fn take_entry(message: &Bytes, fields: &mut Fields<'_>) -> Option<Entry> {
 }
 
 impl Record {
-    /// The entry's bytes, encoded now if they never were. They are what is stored and what is sent.
+    /// Returns the entry's bytes, encoding them on first use. These bytes are both stored and sent.
     ///
     /// # Errors
     /// As [`AppendEntry::encode`]; never for an entry that was received.
@@ -307,7 +307,7 @@ impl Record {
         Ok(self.encoded().get_or_init(|| bytes))
     }
 
-    /// Reads a message, and keeps its bytes to store them as they came.
+    /// Decodes a message, and keeps its bytes so that they can be stored unchanged.
     ///
     /// # Errors
     /// [`WireError::CorruptAppendEntry`].
@@ -353,8 +353,8 @@ impl HardState {
         out
     }
 
-    /// Reads the content of `tav.idx`: `None` if it is too short for a term, and no vote if it is
-    /// too short for one.
+    /// Decodes the content of `tav.idx`. Returns `None` if the content is too short for a term, and
+    /// a state without a vote if it is too short for a vote.
     pub fn decode(bytes: &[u8]) -> Option<HardState> {
         let mut fields = Fields(bytes);
         let term = Term(fields.u64()?);
@@ -374,7 +374,7 @@ impl Snapshot {
         out
     }
 
-    /// Reads a snapshot's file without its checksum. The state is a slice of it.
+    /// Decodes a snapshot's file without its checksum. The state is a slice of `content`.
     ///
     /// # Errors
     /// [`WireError::CorruptSnapshot`], or [`WireError::CorruptPeerState`] for its members.

@@ -1,5 +1,5 @@
-//! Checks the small files of a log as they are. Recovery repairs or passes over most damage of
-//! these files, so opening a log does not reveal the damage.
+//! Checks the small files of a log without changing them. Recovery repairs or ignores most
+//! corruption in these files, so opening a log does not reveal it.
 
 use std::io;
 use std::path::Path;

@@ -1,7 +1,8 @@
-//! `cache.idx`: the [page cache](jetstream_disk::Disk::cache_id) that holds a log's unsynced
-//! entries. It tells a killed process, which has lost nothing, from a power loss.
+//! `cache.idx` names the [page cache](jetstream_disk::Disk::cache_id) that holds a log's unsynced
+//! entries. It distinguishes a killed process, which has lost nothing, from a power loss.
 //!
-//! The file is never synced, and its errors do not matter: without it the entries count as lost.
+//! The file is never synced, and its errors are harmless: without the file, the unsynced entries
+//! count as lost.
 
 use jetstream_disk::OpenMode;
 
@@ -9,7 +10,8 @@ use super::location::LogLocation;
 
 const FILE: &str = "cache.idx";
 
-/// The record of the present cache. Its line end keeps the rest of a longer name from counting.
+/// Returns the record of the current cache. The record ends in a newline, so that the remainder of
+/// an earlier, longer name is ignored.
 fn current(location: &LogLocation) -> Option<String> {
     Some(location.disk.cache_id(&location.dir)? + "\n")
 }
@@ -23,13 +25,14 @@ pub(super) fn record(location: &LogLocation) {
     }
 }
 
-/// Withdraws the record: after an I/O error, a cache can show bytes that it will never write.
+/// Removes the record, because after an I/O error a cache can show bytes that it will never write.
 pub(super) fn forget(location: &LogLocation) {
-    // A disk that fails this too has to be mounted again, which gives its cache another name.
+    // A disk on which the removal fails too has to be mounted again, which gives its cache a new
+    // name.
     let _ = location.disk.remove_file(&location.dir.join(FILE));
 }
 
-/// Whether the recorded cache is still the present one.
+/// Returns whether the recorded cache is still the current cache.
 pub(super) fn has_survived(location: &LogLocation) -> bool {
     let recorded = location.disk.read(&location.dir.join(FILE));
     current(location).is_some_and(|name| recorded.is_ok_and(|it| it.starts_with(name.as_bytes())))

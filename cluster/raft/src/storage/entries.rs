@@ -24,8 +24,8 @@ use crate::types::{Index, LogSummary, Position, Record};
 /// The block sizes of the Go server.
 const META_BLOCK: u64 = 1 << 20;
 const BLOCK: u64 = 4 << 20;
-/// Once compacted entries exceed this many bytes, they are removed even if that takes more than
-/// deleting files.
+/// Once compacted entries exceed this many bytes, they are removed even if that requires more work
+/// than deleting files.
 const MAX_STALE: u64 = 256 << 10;
 /// The highest index of a log: the store's files use two bits of a sequence for other purposes.
 const LAST_INDEX: Index = Index((1 << 62) - 2);
@@ -33,9 +33,10 @@ const LAST_INDEX: Index = Index((1 << 62) - 2);
 /// The message store that holds a group's log entries.
 pub(super) struct Entries {
     location: Arc<LogLocation>,
-    /// `None` while nobody uses it: a store takes several times the memory of everything else.
+    /// `None` while the log is idle, because a store takes several times as much memory as the rest
+    /// of the log.
     store: Option<Stored>,
-    /// What is left of a closed store that had one block.
+    /// The retained state of a closed store that had one block.
     suspended: Option<Box<SuspendedLog>>,
     /// The entries up to this one may hold an erased message.
     erased_through: Index,
@@ -64,7 +65,8 @@ pub(super) struct FoundEntries {
     follows: bool,
     /// The last entry of a log whose snapshot is lost, or (0, 0).
     pub headless: Position,
-    /// The store went further, but the next entry is unreadable. It may have been confirmed.
+    /// Whether the store has further entries, but the next entry is unreadable. That entry may have
+    /// been confirmed.
     pub is_incomplete: bool,
 }
 
@@ -84,7 +86,7 @@ pub(super) fn check(index: Index) -> StoreResult<()> {
 }
 
 impl Entries {
-    /// Opens the store of a group, or makes one. The entries up to `synced` are durable.
+    /// Opens the store of a group, or creates it. The entries up to `synced` are durable.
     pub(super) fn open(
         location: &Arc<LogLocation>,
         metadata: Metadata,
@@ -143,7 +145,8 @@ impl Entries {
         self.store.as_mut().map(|store| store.as_store().fast_state())
     }
 
-    /// First and last index held; the first is greater when nothing is.
+    /// Returns the first and last stored index. The first is greater than the last if the store is
+    /// empty.
     fn bounds(&mut self, now: Timestamp) -> StoreResult<(Index, Index)> {
         let state = self.store(now)?.as_store().fast_state();
         let last = state.last_seq.get();
@@ -161,8 +164,8 @@ impl Entries {
         std::mem::take(&mut self.warnings)
     }
 
-    /// Looks for the entries that follow the snapshot `start`, up to the first that is damaged,
-    /// missing or of another history. Changes nothing: [`Entries::cut`] does.
+    /// Finds the entries that follow the snapshot `start`, up to the first entry that is corrupt,
+    /// missing or from another history. Changes nothing; [`Entries::cut`] removes the rest.
     pub(super) fn find(&mut self, start: Position, now: Timestamp) -> StoreResult<FoundEntries> {
         let mut log = LogSummary::new(start);
         let (first, last) = self.bounds(now)?;
@@ -219,7 +222,7 @@ impl Entries {
         if !is_entry {
             return Ok(None);
         }
-        // A slice would keep alive the piece of the file that was read.
+        // A slice would keep the whole piece of the file that was read in memory.
         let record = Record::decode(Bytes::copy_from_slice(message.payload())).ok();
         Ok(record.filter(|record| record.entry.previous.index.next() == index))
     }
@@ -295,7 +298,7 @@ impl Entries {
         }
     }
 
-    /// The job that does the waiting of the next [`Entries::sync`], if there is any.
+    /// Returns the job that does the blocking I/O of the next [`Entries::sync`], if there is any.
     pub(super) fn start_sync(&mut self, now: Timestamp) -> StoreResult<Option<Arc<DiskJob>>> {
         if self.store.is_none() {
             return Ok(None);
@@ -303,8 +306,8 @@ impl Entries {
         self.call(now, |store| store.start_sync())
     }
 
-    /// Gives everything to the operating system. Entries that a snapshot has replaced by then never
-    /// reach the disk.
+    /// Passes all buffered data to the operating system. Entries that a snapshot has replaced by
+    /// then never reach the disk.
     pub(super) fn flush(&mut self, now: Timestamp) -> StoreResult<()> {
         self.call(now, |store| store.flush())?;
         match self.store(now)? {
@@ -335,7 +338,7 @@ impl Entries {
         }
     }
 
-    /// Frees the cached entries, which the files have too. It does not call the disk.
+    /// Frees the cached entries that are also in the files. Does no disk I/O.
     pub(super) fn release_memory(&mut self) {
         if let Some(Stored::File(store)) = &mut self.store {
             store.release_memory();
@@ -363,7 +366,7 @@ impl Entries {
             return Ok(());
         }
 
-        // Leaves an index, so that nothing has to be read to open it again.
+        // Stopping writes an index, so that reopening the store does not have to scan the blocks.
         let stopped = self.call(now, |store| store.stop(now));
         self.store = None;
         stopped

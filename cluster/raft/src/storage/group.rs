@@ -30,7 +30,7 @@ pub(super) struct GroupFiles {
     entries: Entries,
     snapshots: SnapshotFiles,
     votes: VoteFiles,
-    /// What `votes` is to hold.
+    /// The content that `votes` must hold.
     promised: Content,
     mark: MarkFile,
     /// The position of the last entry, or the snapshot's.
@@ -48,7 +48,8 @@ pub(super) struct PendingSync {
 impl PendingSync {
     const SKIPPED: PendingSync = PendingSync { is_skipped: true, entries: None, votes: None };
 
-    /// The jobs to run. That of the entries comes first: it makes a new group's directory durable.
+    /// Returns the jobs to run. The job for the entries comes first, because it makes a new group's
+    /// directory durable.
     pub(super) fn jobs(&self) -> impl Iterator<Item = &DiskJob> {
         self.entries.as_deref().into_iter().chain(&self.votes)
     }
@@ -59,7 +60,7 @@ impl PendingSync {
 pub(super) enum Rest {
     /// Entries were confirmed without a sync.
     Unsynced,
-    /// The mark is behind.
+    /// The mark lags behind the log.
     Unsettled,
     /// Everything is synced, but the store is still open.
     Open,
@@ -68,7 +69,7 @@ pub(super) enum Rest {
 }
 
 impl GroupFiles {
-    /// Opens a group's directory, or makes it. What is damaged is cut off, and the damage noted.
+    /// Opens a group's directory, or creates it. Truncates corrupt data, and records the damage.
     /// Also returns the snapshot that the entries follow.
     pub(super) fn open(
         options: LogOptions,
@@ -77,8 +78,8 @@ impl GroupFiles {
         GroupFiles::open_with(options, None, now)
     }
 
-    /// Does [`GroupFiles::open`]. A log in memory that has failed gets back its `kept` entries, and
-    /// keeps its snapshot.
+    /// Like [`GroupFiles::open`], but a log in memory that has failed gets back its `kept` entries,
+    /// and keeps its snapshot.
     pub(super) fn open_with(
         options: LogOptions,
         kept: Option<&[Record]>,
@@ -167,9 +168,10 @@ impl GroupFiles {
         votes.write(Content { condition: content.condition.with(damage), ..content })
     }
 
-    /// Takes writes off the front of `writes` and performs them, up to one that must wait until
-    /// those before it are durable. Run the returned jobs, then call [`GroupFiles::end_sync`].
-    /// Entries that are `lazy` get no sync, once it is durable that the log has such entries.
+    /// Takes writes from the front of `writes` and performs them, stopping at a write that must
+    /// wait until the earlier writes are durable. The caller must run the returned jobs, and then
+    /// call [`GroupFiles::end_sync`]. If `lazy` is set, entries are not synced, once it is durably
+    /// recorded that the log has unsynced entries.
     pub(super) fn write(
         &mut self,
         writes: &mut VecDeque<LogWrite>,
@@ -237,7 +239,8 @@ impl GroupFiles {
         indexes.map(|index| self.entries.read(Index(index), now).ok().flatten()).collect()
     }
 
-    /// Has the next start count the unsynced entries as lost, also if only the process has ended.
+    /// Makes the next startup count the unsynced entries as lost, even if only the process has
+    /// ended.
     pub(super) fn distrust_cache(&self) {
         if self.promised.has_unsynced {
             cache::forget(&self.location);
@@ -291,7 +294,7 @@ impl GroupFiles {
         })
     }
 
-    /// Makes everything durable, with what the jobs have left to do.
+    /// Makes everything durable, by doing the work that remains after the jobs.
     pub(super) fn end_sync(&mut self, sync: PendingSync, now: Timestamp) -> StoreResult<()> {
         if sync.is_skipped {
             return Ok(());
@@ -306,8 +309,8 @@ impl GroupFiles {
         self.end_sync(sync, now)
     }
 
-    /// A time between half of `longest` and `longest` that differs from group to group, so that
-    /// groups that were used together do not ask for the disk together.
+    /// Returns a time between half of `longest` and `longest` that differs from group to group, so
+    /// that groups that were used at the same time do not all access the disk at the same time.
     pub(super) fn staggered(&self, longest: Duration) -> Duration {
         longest / 2 + longest / 2 / 256 * u32::from(self.location.seed() as u8)
     }
@@ -322,7 +325,7 @@ impl GroupFiles {
         self.entries.opens_slowly()
     }
 
-    /// What [`GroupFiles::settle`] has to do, and how soon.
+    /// Returns what [`GroupFiles::settle`] has to do, which also determines how soon it is due.
     pub(super) fn rest(&self) -> Rest {
         if self.promised.has_unsynced {
             Rest::Unsynced
@@ -400,15 +403,16 @@ impl GroupFiles {
     }
 }
 
-/// The entry up to which a mark proves the log durable. It proves nothing if those entries may have
-/// been cut and written again since: in a later term, or after damage.
+/// Returns the entry up to which a mark proves the log durable. The mark proves nothing if those
+/// entries may have been truncated and written again since, in a later term or after damage.
 fn synced_through(votes: &Content, mark: Position) -> Option<Index> {
     let is_same_term = votes.hard_state.is_some_and(|state| state.term == mark.term);
     let is_sound = votes.condition == Condition::Sound && !votes.has_unsynced;
     (is_same_term && is_sound && mark > Position::START).then_some(mark.index)
 }
 
-/// A group in memory has a directory for term, vote and members. Its snapshots went with its log.
+/// Prepares the directory of a group in memory, which holds the term, vote and members. The group's
+/// snapshots were lost together with its log.
 fn prepare_memory_group(location: &LogLocation) -> io::Result<()> {
     let LogLocation { disk, dir, .. } = location;
     remove_dir_if_exists(disk.as_ref(), &dir.join("snapshots"))?;

@@ -1,4 +1,4 @@
-//! What all files of one group share: where they are, and how they are kept.
+//! The settings that all files of one group share: their location, and how they are stored.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -36,7 +36,8 @@ impl LogLocation {
         Arc::new(LogLocation { disk, dir, group, storage, keys, secrets, memory })
     }
 
-    /// Keeps the checksums of different groups apart, so that no file is taken for another group's.
+    /// Returns a checksum seed that differs between groups, so that no file is mistaken for another
+    /// group's file.
     pub(super) fn seed(&self) -> u64 {
         seed_of(&self.group)
     }

@@ -52,8 +52,8 @@ impl MarkFile {
         self.marked
     }
 
-    /// Records that the log is synced up to `position`. Where that fails, it is not tried again for
-    /// this position.
+    /// Records that the log is synced up to `position`. A failed write is not retried for this
+    /// position.
     pub(super) fn write(&mut self, position: Position) -> io::Result<()> {
         if position == self.marked {
             return Ok(());

@@ -9,11 +9,13 @@
 //! When the jobs of many groups wait, [`LogJob::run_together`] lets them share a sync of the
 //! store's [journal](jetstream_disk::Journal).
 //!
-//! With a [sync interval](GroupLog::set_sync_interval), ordinary entries are reported once they are
-//! written. `checked.idx` says so before the first of them, and until the next sync: a log that is
-//! opened in that state counts as damaged, unless the page cache has survived.
+//! With a [sync interval](GroupLog::set_sync_interval), ordinary entries are reported as soon as
+//! they are written. From before the first such entry until the next sync, `checked.idx` records
+//! that the log has unsynced entries. A log that is opened in that state counts as damaged, unless
+//! the page cache has survived.
 //!
-//! A group's directory, which a Go server can take over and give back:
+//! A group's directory has the following files. A Go server can take over the directory, and our
+//! server can take it back.
 //!
 //! | File | Content | Whose |
 //! |---|---|---|
@@ -26,8 +28,8 @@
 //!
 //! We assume that synced data either survives a crash or is detectably damaged. Checksums on
 //! entries, snapshots and our own files detect damage. A member marks its votes as empty if its log
-//! ends below the mark, or at an unreadable entry. Only a last write that ends early, or in zeros,
-//! counts as torn and so as never confirmed.
+//! ends below the mark, or at an unreadable entry. Only a final write that is cut short, or ends in
+//! zeros, counts as torn, and therefore as never confirmed.
 
 mod audit;
 mod cache;
@@ -68,8 +70,8 @@ pub use self::audit::check_file;
 pub use self::reader::LogReader;
 pub use self::recovery::{LOGS_DIR, StoredLogs};
 
-/// The most operations that a log confirms without a sync, whatever its interval. A stream leaves
-/// out so many sequences after a power loss, so no later version may allow more.
+/// The maximum number of operations that a log confirms without a sync, regardless of its interval.
+/// A stream skips this many sequences after a power loss, so no later version may allow more.
 pub const MAX_UNSYNCED_OPERATIONS: u64 = 65_536;
 /// How long the mark may lag behind the last durable entry.
 const SETTLE_WITHIN: Duration = Duration::from_secs(1);
@@ -100,7 +102,7 @@ pub struct LogOptions {
     /// The initial members, used if the directory names none.
     pub bootstrap: Option<PeerState>,
     /// Whether the group has run with this member before, so that an empty directory means a loss.
-    /// Where nobody can tell (`_meta_`): `true`.
+    /// Always `true` for `_meta_`, where this cannot be known.
     pub was_member: bool,
     /// The budget for what the log caches.
     pub memory: MemoryBudget,
@@ -127,7 +129,8 @@ fn encryption(keys: Option<&Keys>, group: &str) -> Option<EncryptionConfig> {
 #[derive(Debug, Default)]
 struct Unsynced {
     operations: u64,
-    /// The next job that could leave its entries unsynced syncs them, despite the interval.
+    /// Whether the next job must sync its entries, even if the interval would allow leaving them
+    /// unsynced.
     must_sync: bool,
 }
 
@@ -166,7 +169,7 @@ pub struct GroupLog {
 }
 
 impl GroupLog {
-    /// Opens a log, or makes one. Waits for the disk.
+    /// Opens a log, or creates it. Blocks on the disk.
     ///
     /// # Errors
     /// The directory is unusable or the keys do not decrypt it. Damage is not an error: `Recovered`
@@ -175,8 +178,8 @@ impl GroupLog {
         GroupLog::open_with_snapshot(options, None, now).map(|(log, recovered, _)| (log, recovered))
     }
 
-    /// Does [`GroupLog::open`], and also returns the snapshot that the log's entries follow.
-    /// `kept` has the [`GroupLog::kept_entries`] of a log that is reopened.
+    /// Like [`GroupLog::open`], but also returns the snapshot that the log's entries follow. `kept`
+    /// has the [`GroupLog::kept_entries`] of a log that is reopened.
     pub fn open_with_snapshot(
         options: LogOptions,
         kept: Option<&[Record]>,
@@ -202,8 +205,9 @@ impl GroupLog {
         Ok((log, recovered, snapshot))
     }
 
-    /// Lets ordinary entries wait that long for their sync; `None` syncs them before they are
-    /// reported. Votes and changes of members are always synced. Returns whether that is a change.
+    /// Sets how long ordinary entries may wait for their sync. With `None`, entries are synced
+    /// before they are reported. Votes and changes of members are always synced. Returns whether
+    /// the interval changed.
     pub fn set_sync_interval(&mut self, interval: Option<Duration>, now: Timestamp) -> bool {
         let before = std::mem::replace(&mut self.sync_interval, interval);
         if before.is_some() && before != interval {
@@ -248,14 +252,15 @@ impl GroupLog {
     /// [`GroupLog::finish`]. Returns `None` if there is no work, a job is running, or the log has
     /// failed.
     pub fn begin(&mut self, now: Timestamp) -> Option<LogJob> {
-        // Also after the clock was set back.
+        // Maintenance is also due if the clock was set back.
         let longest = CLOSE_AFTER.max(self.sync_interval.unwrap_or_default());
         let is_due = |due: Timestamp| due <= now || due.saturating_since(now) > longest;
         self.begin_with(now, self.settle_at.is_some_and(is_due))
     }
 
-    /// As [`GroupLog::begin`], but the job takes only the first `max_bytes` of the queued entries,
-    /// or one entry, and syncs them despite an interval, as a refill.
+    /// Like [`GroupLog::begin`], but the job takes only the first `max_bytes` of the queued
+    /// entries, and at least one entry. The job is a refill, and syncs its entries despite a sync
+    /// interval.
     pub fn begin_part(&mut self, max_bytes: usize, now: Timestamp) -> Option<LogJob> {
         let (count, _) = self.part(max_bytes);
         let later_writes = self.writes.split_off(count);
@@ -302,8 +307,8 @@ impl GroupLog {
         self.begin_with(now, self.settle_at.is_some() || !self.writes.is_empty())
     }
 
-    /// Whether the last job would only close the store. That spares the next start a scan of a
-    /// log that has several blocks.
+    /// Returns whether the last job would only close the store. Closing saves the next startup from
+    /// scanning a log that has several blocks.
     pub fn only_closes(&self) -> bool {
         !self.has_work() && self.files.as_ref().is_some_and(|files| files.rest() == Rest::Open)
     }
@@ -450,8 +455,8 @@ pub struct LogJob {
 }
 
 impl LogJob {
-    /// Whether the job is better run together with others: it writes little, and so would not hold
-    /// them up.
+    /// Returns whether the job should run together with other jobs, because it writes little and so
+    /// would not delay them.
     pub fn shares_syncs(&self) -> bool {
         let bytes = |write: &LogWrite| match write {
             LogWrite::Append(record) => {
@@ -475,7 +480,8 @@ impl LogJob {
         LogJob::run_together(&mut [self]);
     }
 
-    /// Runs jobs so that they share their syncs: one, or two where an entry follows a vote.
+    /// Runs jobs so that they share their syncs. One sync is needed, or two if an entry follows a
+    /// vote.
     pub fn run_together(jobs: &mut [&mut LogJob]) {
         while jobs.iter().any(|job| job.has_writes()) {
             let mut syncs = Vec::new();
@@ -515,7 +521,8 @@ impl LogJob {
         if let Some(write) = self.through {
             self.events.push(LogEvent::Synced(write));
         }
-        // A busy log is in a job whenever a round of the budget looks for it.
+        // Release memory here, because a busy log's files are always in a job when a round of the
+        // memory budget tries to release them.
         if self.files.is_memory_tight() {
             self.files.release_memory();
         }

@@ -1,4 +1,4 @@
-//! Reads the log of a group that does not run.
+//! Reads the log of a group that is not running.
 
 use std::io;
 use std::sync::Arc;
@@ -26,7 +26,7 @@ pub struct LogReader {
 }
 
 impl LogReader {
-    /// Recovers a log, which changes its files as a start does.
+    /// Recovers a log, which changes its files as a server startup does.
     pub fn open(options: LogOptions, now: Timestamp) -> StoreResult<LogReader> {
         let (files, recovered, _) = GroupFiles::open(options, now)?;
         let start = recovered.snapshot.index;
@@ -34,7 +34,7 @@ impl LogReader {
         let mut log =
             LogReader { files, recovered, committed: start, next: start.next(), last, now };
 
-        // No file has the commit index, but each entry has that of its leader.
+        // No file records the commit index, but each entry carries the commit index of its leader.
         while let Some(record) = log.next() {
             log.committed = log.committed.max(record?.entry.commit.min(last));
         }
@@ -76,7 +76,7 @@ impl LogReader {
     /// The snapshot, if the log has one.
     ///
     /// # Errors
-    /// It cannot be read any more.
+    /// The snapshot can no longer be read.
     pub fn snapshot(&mut self) -> StoreResult<Option<Arc<Snapshot>>> {
         let index = self.recovered.snapshot.index;
         if index == Index(0) {

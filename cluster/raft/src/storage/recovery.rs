@@ -1,4 +1,4 @@
-//! What concerns all logs of a store directory at once, while no group runs.
+//! Operations on all logs of a store directory at once, while no group is running.
 
 use jetstream_disk::{Journal, Replayed};
 use std::io;
@@ -16,7 +16,7 @@ use super::LogOptions;
 use super::group::GroupFiles;
 use crate::types::Condition;
 
-/// The directory of the groups' directories, in that of the system account.
+/// The directory that holds the groups' directories, within the system account's directory.
 pub const LOGS_DIR: &str = "_js_";
 
 /// The logs in a store directory, whichever account is the system account.
@@ -33,7 +33,8 @@ pub struct StoredLogs {
 }
 
 impl StoredLogs {
-    /// Where each account would have its [`LOGS_DIR`], or why its link cannot be followed.
+    /// Returns, for each account, the path of its [`LOGS_DIR`], or the reason why its symbolic link
+    /// cannot be followed.
     ///
     /// # Errors
     /// The store directory cannot be listed.
@@ -50,8 +51,9 @@ impl StoredLogs {
         Ok(found.into_iter().map(|it| it.map_err(failed)).collect())
     }
 
-    /// How to open each log without knowing its assignment. A broken link fails it: the logs behind
-    /// it would count as sound once it works again.
+    /// Returns the options for opening each log without knowing its assignment. Fails on a broken
+    /// symbolic link, because the logs behind the link would count as sound once the link works
+    /// again.
     fn all(&self) -> StoreResult<Vec<LogOptions>> {
         let mut all = Vec::new();
         for logs in self.dirs()? {
@@ -59,7 +61,7 @@ impl StoredLogs {
             for group in self.names_in(&logs)? {
                 let group = group?;
                 let dir = logs.join(&group);
-                // Not `msgs`, which is away for a moment when a log is emptied.
+                // Do not test for `msgs`, which is briefly absent while a log is being emptied.
                 let is_in_files = self
                     .disk
                     .try_exists(&dir.join("meta.inf"))
@@ -85,7 +87,7 @@ impl StoredLogs {
     /// so all logs then count as damaged.
     ///
     /// # Errors
-    /// The directory cannot be read or written. The journal then stays for another try.
+    /// The directory cannot be read or written. The journal is then kept for another attempt.
     pub fn replay(&self, journal: &Journal) -> io::Result<Replayed> {
         journal.recover(|| self.mark_damaged().map_err(io::Error::other))
     }
@@ -98,7 +100,8 @@ impl StoredLogs {
         self.all()?.into_iter().try_for_each(GroupFiles::mark_damaged)
     }
 
-    /// Verifies all logs in files. Returns the names of the damaged ones, and adds to `warnings`.
+    /// Verifies all logs that are stored in files. Returns the names of the damaged logs, and adds
+    /// to `warnings`.
     ///
     /// # Errors
     /// A log cannot be read or written.

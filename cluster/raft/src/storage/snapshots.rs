@@ -4,8 +4,8 @@
 //! 0 last term · 8 last index · 16 u32 length of members · 20 members · replicated state · checksum
 //! ```
 //!
-//! The checksum is HighwayHash-64 of everything before it, keyed with the group's name. One file is
-//! kept; a new one is durable before the old one goes.
+//! The checksum is HighwayHash-64 of everything before it, keyed with the group's name. Only one
+//! file is kept; a new file is durable before the old file is removed.
 
 use std::io;
 use std::path::PathBuf;
@@ -20,14 +20,15 @@ use jetstream_store::file::record::{CHECKSUM_LEN, NamedHash};
 use super::location::LogLocation;
 use crate::types::{Position, Snapshot};
 
-/// `EIO`: the disk has lost what was asked for. Any other error says nothing of the file.
+/// `EIO`, which means that the disk has lost the requested data. Any other error says nothing about
+/// the file.
 const BAD_MEDIUM: i32 = 5;
 
 /// The snapshot files of one group.
 #[derive(Debug)]
 pub(super) struct SnapshotFiles {
     location: Arc<LogLocation>,
-    /// The snapshot in force; (0, 0) without one.
+    /// The position of the current snapshot; (0, 0) if there is none.
     last: Position,
 }
 
@@ -56,7 +57,7 @@ impl SnapshotFiles {
                 Err(error) => return Err(disk_error("read", &path, &error)),
             };
             match files.decode(content) {
-                // The Go server once wrote snapshots of nothing, and removes them.
+                // Old Go servers wrote empty snapshots, and the Go server removes them.
                 Some(snapshot) if snapshot.last.index.0 > 0 => {
                     files.last = snapshot.last;
                     found.snapshot = Some(snapshot);
@@ -75,7 +76,7 @@ impl SnapshotFiles {
         self.location.dir.join("snapshots")
     }
 
-    /// The snapshots there are, by name, ascending.
+    /// Returns the positions in the names of the existing snapshot files, in ascending order.
     fn listed(&self) -> StoreResult<Vec<Position>> {
         let dir = self.dir();
         match self.location.disk.list(&dir) {
@@ -109,18 +110,19 @@ impl SnapshotFiles {
         Snapshot::decode(&body).ok()
     }
 
-    /// The last entry that the snapshot in force covers; (0, 0) without one.
+    /// Returns the last entry that the current snapshot covers, or (0, 0) if there is no snapshot.
     pub(super) fn last(&self) -> Position {
         self.last
     }
 
-    /// Reads the snapshot in force; `None` if there is none, or none that can be read.
+    /// Reads the current snapshot. Returns `None` if there is no snapshot, or it cannot be read.
     pub(super) fn read(&self) -> Option<Snapshot> {
         let content = self.location.disk.read(&self.path(self.last)).ok()?;
         self.decode(Bytes::from(content)).filter(|snapshot| snapshot.last == self.last)
     }
 
-    /// Puts a snapshot in force. It is durable when this returns.
+    /// Writes a snapshot and makes it the current snapshot. The snapshot is durable when this call
+    /// returns.
     pub(super) fn write(&mut self, snapshot: &Snapshot) -> StoreResult<()> {
         let head = snapshot.encode_head();
         let mut content = Vec::with_capacity(head.len() + snapshot.data.len() + CHECKSUM_LEN);

@@ -1,5 +1,5 @@
-//! Term and vote (`tav.idx`) and the members (`peers.idx`), as the Go server keeps them, and a copy
-//! of both that is ours alone.
+//! The files with the term and vote (`tav.idx`) and the members (`peers.idx`), in the Go server's
+//! format, and a copy of both that only our server uses.
 //!
 //! The Go server's files have no checksum, and a flipped bit in them lets a member vote twice or
 //! count with the wrong quorum. `checked.idx` has the same content with a checksum, and the log's
@@ -11,9 +11,10 @@
 //! 18 u32 length of term and vote · these · u32 length of members · these · XXH64 of what is before
 //! ```
 //!
-//! Files that change together are replaced together, the copy first. Where the two differ, a Go
-//! server has had the directory in between, or a crash came between the two, or one is damaged;
-//! [`settle_hard_state`] and [`settle_peers`] say which counts.
+//! Files that change together are replaced together, the copy first. If the copy and a plain file
+//! differ, then a Go server has used the directory in between, a crash happened between the two
+//! writes, or one of the files is corrupt. [`settle_hard_state`] and [`settle_peers`] decide which
+//! file counts.
 
 use std::io;
 use std::sync::Arc;
@@ -39,14 +40,14 @@ pub(super) struct VoteFiles {
     content: Content,
 }
 
-/// What the files say.
+/// The content of the files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Content {
     /// Term and vote, if any were ever written.
     pub hard_state: Option<HardState>,
     /// The members, if any were ever written.
     pub peers: Option<PeerState>,
-    /// The log's condition as it was noted.
+    /// The recorded condition of the log.
     pub condition: Condition,
     /// Entries may have been confirmed that are not synced.
     pub has_unsynced: bool,
@@ -56,7 +57,7 @@ impl VoteFiles {
     /// Reads the files.
     ///
     /// # Errors
-    /// A file that is there and cannot be read now.
+    /// A file exists but currently cannot be read.
     pub(super) fn open(location: &Arc<LogLocation>) -> StoreResult<VoteFiles> {
         let mut files = VoteFiles { location: location.clone(), content: Content::default() };
         let copy = files.read("checked.idx")?;
@@ -85,7 +86,7 @@ impl VoteFiles {
             peers: peers.and_then(|peers| PeerState::decode(&peers).ok()),
             ..settled
         };
-        // The plain files are all that a Go server reads: they must not stay damaged.
+        // A Go server reads only the plain files, so they must not stay corrupt.
         files.write(settled)?;
         Ok(files)
     }
@@ -99,17 +100,17 @@ impl VoteFiles {
         }
     }
 
-    /// What the files say.
+    /// Returns the content of the files.
     pub(super) fn content(&self) -> &Content {
         &self.content
     }
 
-    /// Replaces the files whose content changes. It is durable when this returns.
+    /// Replaces the files whose content changes. The new content is durable when this call returns.
     pub(super) fn write(&mut self, content: Content) -> StoreResult<()> {
         self.start_write(&content).map_or(Ok(()), |job| self.end_write(&job, content))
     }
 
-    /// The job that replaces the files whose content changes, if any does.
+    /// Returns the job that replaces the files whose content changes, or `None` if nothing changes.
     pub(super) fn start_write(&self, content: &Content) -> Option<DiskJob> {
         if *content == self.content {
             return None;
@@ -137,8 +138,8 @@ impl VoteFiles {
     }
 }
 
-/// Reconciles term and vote from both files. The later term wins. Within one term, a vote wins over
-/// none, and the checked vote over the plain one.
+/// Reconciles the term and vote from both files. The later term wins. Within one term, a vote wins
+/// over no vote, and the checksummed vote wins over the plain vote.
 fn settle_hard_state(plain: Option<HardState>, checked: Option<HardState>) -> Option<HardState> {
     let (Some(plain), Some(checked)) = (plain, checked) else { return plain.or(checked) };
     Some(match plain.term.cmp(&checked.term) {
@@ -151,8 +152,8 @@ fn settle_hard_state(plain: Option<HardState>, checked: Option<HardState>) -> Op
 }
 
 /// Reconciles the members from both files. The Go server changes several bytes when a member joins
-/// or leaves; a change of the cluster size alone is also in its log or snapshot. So a difference of
-/// one byte is damage.
+/// or leaves, and a change of the cluster size alone is also in its log or snapshot. A difference
+/// of one byte is therefore corruption.
 fn settle_peers(plain: Option<&[u8]>, checked: Option<PeerState>) -> Option<PeerState> {
     let decoded = plain.and_then(|plain| PeerState::decode(plain).ok());
     let (Some(plain), Some(copy)) = (plain, checked.as_ref().map(PeerState::encode)) else {
@@ -182,7 +183,7 @@ fn encode(content: &Content, seed: u64) -> Vec<u8> {
     out
 }
 
-/// Reads a copy; `None` if it is damaged, or another group's.
+/// Decodes a copy. Returns `None` if the copy is corrupt, or belongs to another group.
 pub(super) fn decode(copy: &[u8], seed: u64) -> Option<Content> {
     let (body, sum) = copy.split_last_chunk()?;
     if xxh64(body, seed) != u64::from_le_bytes(*sum) {
