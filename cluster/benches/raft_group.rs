@@ -1,9 +1,9 @@
-//! Groups of three members in one process, with the real engine, the real log on the real disk and
-//! a network that takes no time: one group under load, one proposal alone, 1,000 groups with one
-//! proposal each in flight, and 10,000 groups that do nothing.
+//! Benchmarks groups of three members in one process, with the real engine, the real log on the
+//! real disk and a network without latency. The scenarios are one group under load, a single
+//! proposal, 1,000 groups with one proposal each in flight, and 10,000 idle groups.
 //!
-//! Figures go to standard output. CPU is that of all threads for all three members. The disk is the
-//! one that holds the directory for temporary files; `raft_log` measures the log alone.
+//! Results go to standard output. The CPU time covers all threads of all three members. The
+//! benchmark uses the disk of the directory for temporary files; `raft_log` measures the log alone.
 
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -25,7 +25,7 @@ use jetstream_disk::{Journal, JournaledDisk, RealDisk, SharedDisk};
 use jetstream_store::RandomSource;
 use jetstream_util::time::Timestamp;
 
-/// As in the server.
+/// The same allocator as in the server.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
@@ -37,7 +37,7 @@ const PROPOSAL: Bytes = Bytes::from_static(&[b'x'; 128]);
 const BATCH: usize = 512;
 /// Append entries that a loaded group has in flight.
 const WINDOW: u64 = 128;
-/// Threads that wait for the disk, as the server has them.
+/// The number of threads that wait for the disk, as in the server.
 const THREADS: usize = 7;
 
 struct Zeros;
@@ -74,7 +74,7 @@ struct Member {
     committed: Index,
 }
 
-/// Who a job or a message is for: group and member.
+/// The recipient of a job or a message: group and member.
 type Address = (usize, usize);
 
 struct Groups {
@@ -82,7 +82,7 @@ struct Groups {
     messages: VecDeque<(Address, Incoming)>,
     disk: DiskThreads,
     began: Instant,
-    /// Leaders that have committed something since somebody looked.
+    /// The leaders that have committed entries since the last check.
     committed: Vec<usize>,
 }
 
@@ -283,7 +283,7 @@ impl Groups {
         Ok(())
     }
 
-    /// Delivers all messages, and what they lead to.
+    /// Delivers all messages, including the messages that they cause.
     fn deliver(&mut self, now: Duration) -> Outcome<()> {
         while let Some((to, message)) = self.messages.pop_front() {
             self.step(to, Input::Message(message), now)?;
@@ -301,7 +301,7 @@ impl Groups {
         self.deliver(now)
     }
 
-    /// Waits for the disk, for 10 ms at most, and takes in what it has done.
+    /// Waits for the disk for at most 10 ms, and handles the finished jobs.
     fn wait(&mut self) -> Outcome<()> {
         let first = match self.disk.finished.recv_timeout(Duration::from_millis(10)) {
             Ok(first) => first,
@@ -413,7 +413,8 @@ fn one_proposal(dir: &Path, rounds: usize) -> Outcome<()> {
     Ok(())
 }
 
-/// The rates of the same groups with a sync for each, and then with shared syncs.
+/// Returns the commit rates of the same groups, first with a separate sync for each group, and then
+/// with shared syncs.
 fn many_groups(dir: &Path, count: usize, time: Duration) -> Outcome<[f64; 2]> {
     let mut groups = Groups::new(count, Some(dir), true)?;
     groups.elect()?;
@@ -426,7 +427,7 @@ fn many_groups(dir: &Path, count: usize, time: Duration) -> Outcome<[f64; 2]> {
     Ok([own, keep_proposing(&mut groups, time)?])
 }
 
-/// Each group proposes again as soon as its last proposal is committed. Returns the commits a
+/// Lets each group propose again as soon as its last proposal is committed. Returns the commits per
 /// second.
 fn keep_proposing(groups: &mut Groups, time: Duration) -> Outcome<f64> {
     // The first seconds create files, and do not count.
@@ -446,8 +447,8 @@ fn keep_proposing(groups: &mut Groups, time: Duration) -> Outcome<f64> {
     Ok(f64::from(committed) / (began.elapsed() - warm_up).as_secs_f64())
 }
 
-/// Heartbeats of groups in which nothing happens. Time passes as fast as they allow. A server has
-/// one member of each group.
+/// Measures the heartbeats of idle groups. Simulated time passes as fast as the heartbeats can be
+/// processed. A server has one member of each group.
 fn idle_groups(count: usize, seconds: u64) -> Outcome<()> {
     let before = resident()?;
     let mut groups = Groups::new(count, None, false)?;
@@ -473,7 +474,7 @@ fn idle_groups(count: usize, seconds: u64) -> Outcome<()> {
 }
 
 fn main() -> Outcome<()> {
-    // Tried out only, like criterion's benches with this argument.
+    // With this argument, the benchmark only runs a smoke test, as criterion's benchmarks do.
     let tried_out = std::env::args().any(|argument| argument == "--test");
     let wanted = std::env::args().skip(1).find(|argument| !argument.starts_with('-'));
     let is_wanted = |name: &str| wanted.as_deref().is_none_or(|wanted| name.contains(wanted));

@@ -1,8 +1,9 @@
-//! What the log of a RAFT group makes of the disk: one group that syncs large batches, one proposal
-//! alone, and many groups with one proposal each in flight, which share the syncs of a journal.
-//! The last scenario also runs with votes in place of proposals, as after the loss of a server.
+//! Benchmarks the disk performance of a RAFT group's log. The scenarios are one group that syncs
+//! large batches, a single proposal, and many groups with one proposal each in flight, which share
+//! the syncs of a journal. The last scenario also runs with votes in place of proposals, as after
+//! the loss of a server.
 //!
-//! Figures go to standard output. The disk is the one that holds the directory for temporary files.
+//! Results go to standard output. The benchmark uses the disk of the directory for temporary files.
 
 use parking_lot::Mutex;
 use std::error::Error;
@@ -29,7 +30,7 @@ type Outcome<T> = Result<T, Box<dyn Error>>;
 const PROPOSAL: Bytes = Bytes::from_static(&[b'x'; 128]);
 /// Proposals of one append entry: 256 KiB.
 const BATCH: usize = 1_900;
-/// Threads that wait for the disk, as the server has them.
+/// The number of threads that wait for the disk, as in the server.
 const THREADS: usize = 7;
 
 struct Zeros;
@@ -72,7 +73,7 @@ fn now(began: Instant) -> Timestamp {
     Timestamp::from_seconds(1_700_000_000).saturating_add(began.elapsed())
 }
 
-/// A group's engine, as far as its log knows one.
+/// A stand-in for a group's engine, with only the state that the log needs.
 struct Group {
     log: GroupLog,
     last: Position,
@@ -131,7 +132,7 @@ fn one_group(dir: &Path, proposals: usize) -> Outcome<()> {
             if let Ok(job) = finished.try_recv() {
                 break job;
             }
-            // What a leader may have under way.
+            // The limit on the batches that a leader may have in flight.
             if gathered < 64 {
                 group.propose(BATCH);
                 proposed += BATCH;
@@ -248,7 +249,7 @@ fn many_groups(
     Ok(f64::from(durable) / began.elapsed().as_secs_f64())
 }
 
-/// Memory that a log takes which nobody uses.
+/// Measures the memory that an idle log takes.
 fn idle_groups(dir: &Path, count: usize) -> Outcome<()> {
     let began = Instant::now();
     let resident = || -> Outcome<usize> {
@@ -257,7 +258,7 @@ fn idle_groups(dir: &Path, count: usize) -> Outcome<()> {
     };
     let mut groups = Vec::with_capacity(count);
     let mut before = 0;
-    // What the first ones take is used again by all others.
+    // The memory that the first logs allocate is reused by all later logs.
     let first = count / 10;
     for group in 0..count {
         if group == first {
@@ -279,7 +280,7 @@ fn idle_groups(dir: &Path, count: usize) -> Outcome<()> {
 }
 
 fn main() -> Outcome<()> {
-    // Tried out only, like criterion's benches with this argument.
+    // With this argument, the benchmark only runs a smoke test, as criterion's benchmarks do.
     let tried_out = std::env::args().any(|argument| argument == "--test");
     let wanted = std::env::args().skip(1).find(|argument| !argument.starts_with('-'));
     let is_wanted = |name: &str| wanted.as_deref().is_none_or(|wanted| name.contains(wanted));

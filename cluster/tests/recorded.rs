@@ -1,10 +1,10 @@
-//! Directories and messages of Go servers (2.14.5 and the main branch): read, and written
-//! back alike.
+//! Decodes recorded directories and messages of Go servers (2.14.5 and the main branch), and checks
+//! that encoding them again gives the same result.
 //!
-//! They come from clusters of three with a replicated stream and consumer, through elections, a
-//! transfer, and a member that was stopped and caught up. `running` was copied while the servers
-//! wrote, as a crash would have left it; `stopped` after a clean stop; `encrypted` is a running one
-//! with the key `s3cret`.
+//! The recordings come from clusters of three with a replicated stream and consumer, and cover
+//! elections, a leadership transfer, and a member that was stopped and caught up. `running` was
+//! copied while the servers were writing, as a crash would have left it. `stopped` was copied after
+//! a clean stop. `encrypted` was copied from a running server with the key `s3cret`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -84,7 +84,7 @@ fn run(log: &mut GroupLog) -> Vec<LogEvent> {
     log.finish(job)
 }
 
-/// All entries behind the snapshot.
+/// Returns all entries after the snapshot.
 fn entries(log: &mut GroupLog, found: &Recovered) -> Vec<Arc<Record>> {
     if found.log.last() == found.snapshot {
         return Vec::new();
@@ -130,7 +130,7 @@ fn directories_are_read_whole_and_their_files_written_back_alike() {
         let dir = Path::new("/_js_").join(&group);
         load(&disk, &path, &dir);
         let (mut log, found) = GroupLog::open(options(&disk, &group, key), now()).expect(&name);
-        // The index of a running server's entries is behind them.
+        // In a running server's directory, the store's index file lags behind the entries.
         let warnings = log.take_warnings();
         assert!(warnings.iter().all(|text| text.ends_with("will rebuild")), "{name}: {warnings:?}");
         assert_eq!(found.condition, Condition::Sound, "{name}");
@@ -155,7 +155,7 @@ fn directories_are_read_whole_and_their_files_written_back_alike() {
         let bytes = Bytes::from(file(snapshot.to_str().expect("plain")));
         let last = Snapshot::decode(&bytes.slice(..bytes.len() - 8)).expect(&name);
         assert_eq!(last.last, found.snapshot, "{name}");
-        // Written by our log, the file is the same.
+        // Our log writes an identical file.
         disk.remove_file(&dir.join(&snapshot)).expect("there");
         log.write(LogWrite::Compact(Arc::new(last)));
         assert!(matches!(run(&mut log)[..], [LogEvent::Synced(_)]), "{name}");
@@ -227,7 +227,7 @@ fn messages_are_read_and_written_back_alike() {
                 ("AE" | "CR", _) => {
                     responses[3] += 1;
                     let read = AppendEntry::decode(&bytes).expect(line);
-                    // What comes to a member that catches up tells the leader's term.
+                    // An entry of a catch-up carries the leader's term.
                     let is_old = kind == "CR" && read.entries[0].kind != EntryKind::Snapshot;
                     assert_eq!(read.sender_term > Term(0), is_old, "{line}");
                     read.encode().expect(line).to_vec()

@@ -1,4 +1,4 @@
-//! Single rules of routes; whole clusters are in `links::sim`.
+//! Tests of single rules of routes. Whole clusters are tested in `links::sim`.
 
 use super::*;
 
@@ -19,7 +19,7 @@ fn settings(id: &str) -> Settings {
     Settings { info, pool_size: 3, ..Settings::default() }
 }
 
-/// A server with one accepted connection, which has said CONNECT.
+/// Returns a server with one accepted connection, which has sent CONNECT.
 fn accepting(settings: Settings) -> (Routes, ConnectionId) {
     let (mut routes, id) = (Routes::new(settings, 1), ConnectionId(1));
     routes.accepted(id, "10.0.0.2:5000", NOW);
@@ -189,7 +189,8 @@ fn a_server_that_leaves_is_not_told_of_twice() {
     assert_eq!(urls(|e| if let Effect::Left(peer) = e { Some(peer) } else { None }), Some(0));
 }
 
-/// A reload that removes a route came while more connections of its pool were being made.
+/// Regression test: a reload removed a route while further connections of its pool were being
+/// established.
 #[test]
 fn a_route_that_is_removed_is_not_completed() {
     let there = Endpoint { address: "10.0.0.2:6222".to_owned(), user: None };
@@ -281,7 +282,8 @@ fn a_pool_dial_that_reaches_the_full_pool_of_another_server_pauses() {
     assert_redials_after_a_pause(&["B", "C", "C", "C", "C"]);
 }
 
-/// A wrong route came back although the other cluster had been stopped and corrected.
+/// Regression test: a wrong route came back although the other cluster had been stopped and
+/// corrected.
 #[test]
 fn a_lost_server_of_another_cluster_is_redialed_only_if_it_is_configured() {
     for (explicit, foreign, redials) in [(false, "X", true), (false, "B", false), (true, "B", true)]

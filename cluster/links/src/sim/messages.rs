@@ -1,4 +1,5 @@
-//! Clients of simulated servers: what they subscribe to and publish, and who gets it.
+//! The clients of simulated servers: their subscriptions, their publishes, and the receivers of
+//! each message.
 
 use super::{ConnectionId, Event, World, name};
 use crate::forwarding::{Detours, Served, Side, Source, Target, serve_group, takes};
@@ -89,7 +90,7 @@ pub(super) struct EndInterest {
     told: BTreeMap<(String, String, Option<String>), Arc<Sub>>,
 }
 
-/// What was published, and who got it.
+/// A record of the published messages and their receivers.
 #[derive(Default)]
 pub(super) struct Journal {
     messages: u64,
@@ -161,7 +162,7 @@ impl World {
         self.update(at);
     }
 
-    /// Subscriptions have changed: others are told soon.
+    /// Schedules an interest update to the other servers, because subscriptions have changed.
     fn update(&mut self, at: usize) {
         if !std::mem::replace(&mut self.servers[at].tells, true) {
             let soon = self.now + self.random.between((Duration::ZERO, Duration::from_millis(5)));
@@ -209,7 +210,7 @@ impl World {
         from[self.random.below(from.len() as u64) as usize]
     }
 
-    /// A client does something.
+    /// Performs a random action of a client.
     pub(super) fn act(&mut self) {
         let at = self.random.below(self.plan.servers as u64) as usize;
         if self.servers[at].routes.is_none() {
@@ -454,7 +455,8 @@ mod tests {
     use super::*;
     use crate::sim::Plan;
 
-    /// With three servers, the one that passes a message on may not know the plain subscriber yet.
+    /// With three servers, the server that forwards a message may not know the plain subscriber
+    /// yet.
     #[test]
     fn a_message_for_a_member_that_has_left_reaches_its_group_and_nobody_twice() {
         for seed in 0..40 {

@@ -28,7 +28,7 @@ use wire::{Inbound, Wire};
 const LATENCY: (Duration, Duration) = (Duration::from_micros(200), Duration::from_millis(20));
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 
-/// What a run consists of.
+/// The parameters of a run.
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// The seed, which determines the whole run.
@@ -42,7 +42,7 @@ pub struct Plan {
 }
 
 struct Server {
-    /// `None` while it is down.
+    /// `None` while the server is down.
     routes: Option<Routes>,
     starts: u64,
     tick: Option<Time>,
@@ -214,7 +214,7 @@ impl World {
         self.events.push(Reverse((at, self.next)));
     }
 
-    /// Calls the engine of a server, and does what it wants done.
+    /// Calls the engine of a server, and carries out its effects.
     fn with(&mut self, at: usize, call: impl FnOnce(&mut Routes, Time)) {
         let Some(routes) = &mut self.servers[at].routes else { return };
         call(routes, self.now);
@@ -338,7 +338,7 @@ impl World {
     fn dialed(&mut self, server: usize, dial: Dial, to: &Endpoint) {
         let host = to.address.split(':').next().unwrap_or_default();
         let found = match host {
-            // Own addresses are left out.
+            // A server's own addresses are left out.
             "all" => {
                 let others = self.plan.servers as u64 - 1;
                 (server + 1 + self.random.below(others) as usize) % self.plan.servers
@@ -416,7 +416,7 @@ impl World {
         let beat = end.heart.due(self.now);
         let next = end.heart.next();
         match beat {
-            // A server that has not said CONNECT yet would take it for that.
+            // A peer that is still waiting for CONNECT would mistake the PING for it.
             Beat::Ping if end.inbound.rules.connect_pending || end.registration.is_none() => {}
             Beat::Ping => self.send(at, id, parser::encode::PING.to_vec()),
             Beat::Stale => return self.close(at, id, None),
@@ -476,7 +476,7 @@ impl World {
                 let Some(line) = self.wires.get_mut(&wire) else { return };
                 let ends = line.ends;
                 match kind {
-                    // Nothing arrives any more, and nobody is told.
+                    // Nothing arrives any more, and neither side is notified.
                     1 => line.silent = [true, true],
                     2 => line.silent[0] = true,
                     _ => ends.into_iter().for_each(|(server, id)| self.close(server, id, None)),
@@ -563,7 +563,7 @@ enum Received {
 mod tests {
     use super::*;
 
-    /// `SEEDS=1000..2000` chooses others, `LINK_LOG=1` prints every step.
+    /// `SEEDS=1000..2000` chooses other seeds, and `LINK_LOG=1` prints every step.
     #[test]
     fn servers_find_each_other_whatever_happens() {
         let log = std::env::var("LINK_LOG").is_ok();

@@ -5,15 +5,15 @@ use jetstream_util::time::Time;
 use parser::link::{LinkKind, Op, Parser, Rules};
 use std::time::Duration;
 
-/// Stands for compression: both ends have to begin at the same byte.
+/// Simulates compression. Both ends must begin scrambling at the same byte.
 pub(super) fn scramble(bytes: &mut [u8]) {
     bytes.iter_mut().for_each(|byte| *byte ^= 0x80);
 }
 
-/// What lies between two ends.
+/// The simulated network between the two ends of a connection.
 pub(super) struct Wire {
     pub(super) ends: [(usize, ConnectionId); 2],
-    /// Nothing arrives there any more.
+    /// For each end, whether bytes have stopped arriving there.
     pub(super) silent: [bool; 2],
     last: [Time; 2],
 }
@@ -24,7 +24,7 @@ impl Wire {
         Wire { ends: [(from, none), (to, none)], silent: [false; 2], last: [Time::ZERO; 2] }
     }
 
-    /// When what is sent now arrives, if it does.
+    /// Returns when bytes that are sent now arrive, or `None` if they never do.
     pub(super) fn arrival(&mut self, side: usize, at: Time) -> Option<Time> {
         if self.silent[side] {
             return None;
@@ -35,7 +35,7 @@ impl Wire {
     }
 }
 
-/// What has arrived at an end.
+/// The bytes that have arrived at one end.
 pub(super) struct Inbound {
     parser: Parser,
     pub(super) rules: Rules,
@@ -49,7 +49,7 @@ impl Inbound {
         Inbound { parser: Parser::new(), rules, carry: Vec::new(), scrambled: false }
     }
 
-    /// What comes from now on is compressed.
+    /// Treats all further input as compressed.
     pub(super) fn scramble(&mut self) {
         assert!(
             self.carry.is_empty(),

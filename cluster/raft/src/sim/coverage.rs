@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-/// What is worth counting. Over 300 seeds none may be zero.
+/// The events that are counted. Over 300 seeds, no count may be zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[allow(missing_docs)]
 pub enum Seen {

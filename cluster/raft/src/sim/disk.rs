@@ -1,7 +1,8 @@
 //! The log of one member, on a disk that behaves as badly as the contract in `raft::types` allows.
 //!
-//! Writes are visible at once and durable when a sync that began after them has ended. A power loss
-//! keeps the durable ones and some more, in their order. Damage takes away what was durable.
+//! Writes are visible immediately, and are durable when a sync that began after them has ended. A
+//! power loss keeps the durable writes and a prefix of the remaining writes. Damage removes data
+//! that was durable.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -31,7 +32,7 @@ pub(crate) enum DiskDamage {
     Tail,
     /// `tav.idx` is gone.
     Votes,
-    /// The snapshot cannot be read, and without it the log is worth nothing.
+    /// The snapshot cannot be read, which makes the log useless.
     Snapshot,
     /// A new disk.
     Everything,
@@ -44,7 +45,7 @@ pub(crate) struct Disk {
     /// Written, but not durable yet.
     pending: VecDeque<(WriteId, LogWrite)>,
     last_write: WriteId,
-    /// Up to where the log was durable some time ago.
+    /// A position up to which the log was durable some time ago.
     mark: Position,
     /// Mirrors the writes to the real log, which then decides what a restart recovers.
     real: Option<RealLog>,
@@ -145,7 +146,7 @@ impl Disk {
         saved == hard_state || saved.term > hard_state.term
     }
 
-    /// The process ends. `power`: what was not synced may be lost.
+    /// Simulates the end of the process. With `power`, unsynced writes may be lost.
     pub(crate) fn stop(&mut self, power: bool, random: &mut Random) {
         if let Some(real) = &mut self.real {
             real.stop(power);

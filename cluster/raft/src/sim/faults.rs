@@ -1,5 +1,5 @@
-//! Which faults a run has. Each seed has a few of them: with all at once nothing would ever
-//! progress.
+//! The faults of a run. Each seed has only a few faults, because with all faults at once nothing
+//! would make progress.
 
 use jetstream_util::random::Random;
 
@@ -76,7 +76,7 @@ impl Faults {
         self.0.contains(&fault)
     }
 
-    /// One time in `rarity`, if the run has this fault.
+    /// Returns `true` once in `rarity` calls on average, if the run has this fault.
     pub(super) fn happens(&self, fault: Fault, rarity: u64, random: &mut Random) -> bool {
         self.has(fault) && random.below(rarity) == 0
     }

@@ -1,10 +1,11 @@
-//! A member that behaves as the Go server does: it confirms before it syncs,
-//! counts confirmations index by index, ignores new entries while it catches up, never confirms
-//! what it catches up with, sends a window and waits to be asked again, and truncates what follows
-//! an entry that matches.
+//! A member that behaves as the Go server does. It confirms entries before it syncs them, and
+//! counts confirmations index by index. While it catches up, it ignores new entries and never
+//! confirms the entries of the catch-up. As a leader, it sends one window and waits to be asked
+//! again. It also truncates the entries that follow a matching entry.
 //!
-//! Members are fixed here, and only kills end it: a power loss loses what it had confirmed, and
-//! messages that overtake each other make it truncate. Both are the Go server's own.
+//! In this model the membership is fixed, and the member is only ever killed. A power loss would
+//! lose entries that it had confirmed, and reordered messages would make it truncate its log. Both
+//! are properties of the Go server itself.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -56,7 +57,7 @@ struct Leader {
     heartbeat_due: Time,
 }
 
-/// One run of catching a member up.
+/// A catch-up in progress for one member.
 struct Sending {
     inbox: Inbox,
     next: u64,

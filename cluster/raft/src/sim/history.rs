@@ -13,7 +13,7 @@ use jetstream_util::time::Time;
 pub(super) struct History {
     requested: BTreeMap<u64, Time>,
     responses: Vec<Answer>,
-    /// The replies that confirm an operation. The run asks for this number after every step.
+    /// The number of replies that confirm an operation. The run reads this number after every step.
     confirmed: usize,
     applied: BTreeMap<u64, (Position, u64)>,
     leaders: BTreeMap<Term, PeerId>,

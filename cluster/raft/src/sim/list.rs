@@ -1,5 +1,5 @@
-//! The replicated state: a list that operations append to, each once, some only at an expected
-//! length.
+//! The replicated state: a list to which operations append. Each operation appends at most once,
+//! and some only if the list has an expected length.
 
 use std::collections::BTreeSet;
 
@@ -16,9 +16,9 @@ pub(super) struct Operation {
 /// What an operation has done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
-    /// `id` stands at this place, put there now or by an earlier try.
+    /// `id` is at this position, appended either now or by an earlier attempt.
     At(u64),
-    /// The list was this long instead.
+    /// The operation was rejected, because the list had this length instead of the expected length.
     Rejected(u64),
 }
 

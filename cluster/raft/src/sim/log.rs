@@ -57,7 +57,7 @@ impl RealLog {
         RealLog { disk: SimDisk::new(seed), log: None, job: None, has_run: false }
     }
 
-    /// Opens what is there, or begins anew with the members given.
+    /// Opens the existing log, or creates a new log with the given members.
     pub(crate) fn open(&mut self, members: PeerState, was_member: bool, now: Time) -> Opened {
         let options = LogOptions {
             disk: Arc::new(self.disk.clone()),

@@ -21,14 +21,14 @@ pub use coverage::{Coverage, Seen};
 
 use crate::Safeguard;
 
-/// What to run.
+/// The options of a run.
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The seed, which determines the whole run.
     pub seed: u64,
-    /// Events until faults end.
+    /// The number of events until the faults end.
     pub steps: u64,
-    /// A rule to leave out, to see whether the run notices.
+    /// A safeguard to disable, to check that the run detects its absence.
     pub without: Option<Safeguard>,
     /// Every second server behaves as the Go server does.
     pub is_mixed: bool,
@@ -38,7 +38,7 @@ pub struct Options {
     pub log: bool,
 }
 
-/// What a clean run has done.
+/// The statistics of a successful run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
     /// The number of events.
@@ -54,7 +54,7 @@ pub struct Report {
 pub struct Failure {
     /// The seed that reproduces it.
     pub seed: u64,
-    /// What was found.
+    /// The violation that was found.
     pub reason: String,
 }
 

@@ -16,7 +16,7 @@ pub(super) struct Network {
 struct Link {
     /// Nothing passes until then.
     blocked_until: Time,
-    /// When the last message arrives. Later ones do not overtake it, unless connections change.
+    /// When the last message arrives. Later messages do not overtake it, unless connections change.
     busy_until: Time,
 }
 
@@ -25,7 +25,7 @@ impl Network {
         Network { members, links: vec![Link::default(); members * members] }
     }
 
-    /// When a message that is sent now arrives: never, once or twice.
+    /// Returns the arrival times of a message that is sent now. It arrives never, once or twice.
     pub(super) fn arrivals(
         &mut self,
         from: usize,

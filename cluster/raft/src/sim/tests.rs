@@ -1,16 +1,17 @@
-//! Runs of many seeds. `SEEDS=1000..2000` chooses others, `RAFT_LOG=1` prints their steps.
+//! Runs of many seeds. `SEEDS=1000..2000` chooses other seeds, and `RAFT_LOG=1` prints their steps.
 
 use super::*;
 use jetstream_util::seeds::{self, are_chosen};
 
-/// `RAFT_WITHOUT=LostVotesAreInquired` takes out this safeguard only.
+/// Returns the single safeguard to disable, as chosen with, for example,
+/// `RAFT_WITHOUT=LostVotesAreInquired`.
 fn chosen_safeguard() -> Option<Safeguard> {
     let chosen = std::env::var("RAFT_WITHOUT").ok()?;
     let is_chosen = |safeguard: &Safeguard| format!("{safeguard:?}") == chosen;
     Some(Safeguard::ALL.into_iter().find(is_chosen).expect("the name of a safeguard"))
 }
 
-/// Runs a seed. A panic is a find like any other.
+/// Runs a seed. A panic counts as a failure like any other.
 fn attempt(options: &Options) -> Result<Report, String> {
     match std::panic::catch_unwind(|| run(options)) {
         Ok(Ok(report)) => Ok(report),
@@ -44,7 +45,7 @@ fn nothing_confirmed_is_lost_and_groups_recover() {
     }
 }
 
-/// Ours lead members of the Go server's kind and follow them.
+/// Our members both lead and follow members that behave like the Go server.
 #[test]
 fn mixed_groups_lose_nothing_and_recover() {
     let mut failures = Vec::new();
@@ -58,7 +59,7 @@ fn mixed_groups_lose_nothing_and_recover() {
     assert!(failures.is_empty(), "{} seeds failed", failures.len());
 }
 
-/// Runs groups on the real log, whose disk loses and keeps what a real one may.
+/// Runs groups on the real log, whose simulated disk loses and keeps data as a real disk may.
 #[test]
 fn groups_on_the_real_log_lose_nothing_either() {
     let mut failures = Vec::new();
@@ -70,10 +71,11 @@ fn groups_on_the_real_log_lose_nothing_either() {
     assert!(failures.is_empty(), "{} seeds failed", failures.len());
 }
 
-/// Takes out each safeguard in turn. Some are missed within a few seeds. For the others, which take
-/// up to hundreds, run `SEEDS=0..1000 cargo test -p cluster-raft safeguard --
-/// --include-ignored --nocapture`: it tells which seed notices which. `RAFT_WITHOUT=OnlyOwnTermCommits` tries that
-/// one only.
+/// Disables each safeguard in turn. The absence of some safeguards is detected within a few seeds,
+/// whereas others take up to hundreds of seeds. The following command prints which seed detects
+/// which safeguard. `RAFT_WITHOUT=OnlyOwnTermCommits` tries only that safeguard.
+///
+/// `SEEDS=0..1000 cargo test -p cluster-raft safeguard -- --include-ignored --nocapture`
 #[test]
 #[ignore = "long"]
 fn safeguards_are_missed_when_they_are_taken_out() {
@@ -89,7 +91,7 @@ fn safeguards_are_missed_when_they_are_taken_out() {
     ];
     let chosen: Vec<Safeguard> = match chosen_safeguard() {
         Some(safeguard) => vec![safeguard],
-        // A scenario of its own shows what that one is for.
+        // `LostVotesConfirmNoReads` is left out, because it has its own scenario test.
         None if thorough => Safeguard::ALL
             .into_iter()
             .filter(|it| *it != Safeguard::LostVotesConfirmNoReads)

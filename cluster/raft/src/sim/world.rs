@@ -31,7 +31,7 @@ use jetstream_util::time::Time;
 /// The number of servers. Non-members may join later.
 const SERVERS: usize = 6;
 const CLIENTS: u64 = 4;
-/// How long a healed group may take until everything works, in the time of `parameters`.
+/// How long a healed group may take until everything works, on the time scale of `parameters`.
 const HEALING: Duration = Duration::from_secs(10);
 
 pub(super) struct World {
@@ -52,7 +52,7 @@ pub(super) struct World {
     coverage: Coverage,
     /// Whether the meta layer decides who is a member.
     managed: bool,
-    /// The members as of the latest commit that anyone knows of.
+    /// The members as of the latest commit that any member knows of.
     members: (Index, PeerState),
     /// The servers that should be members.
     wanted: BTreeSet<usize>,
@@ -63,14 +63,14 @@ pub(super) struct World {
 struct Server {
     id: PeerId,
     disk: Disk,
-    /// The group has run here before.
+    /// Whether the group has run on this server before.
     was_member: bool,
     /// The server is stopped, with files that are damaged or not yet repaired.
     harmed: bool,
     starts: u64,
     running: Option<Running>,
     paused_until: Time,
-    /// So many of the next syncs take very long.
+    /// The number of upcoming syncs that take very long.
     stuck_syncs: u32,
     /// The entries received last. Some may be delivered again, even after a restart.
     last_seen: VecDeque<Incoming>,
@@ -158,7 +158,7 @@ impl World {
         let size = [1, 2, 3, 3, 3, 4, 5, 5][random.below(8) as usize].max(2 - managed as usize);
         let has_successions = options.seed % 4 == 3 && !options.is_mixed;
         let size = if options.is_mixed { size.max(3) } else { size };
-        // With three members, each of them matters.
+        // In a group of three, every member matters.
         let size = if has_successions { 3 } else { size };
 
         let servers: Vec<Server> = (0..SERVERS).map(server).collect();
@@ -223,8 +223,9 @@ impl World {
         self.history.check(longest)
     }
 
-    /// Whether every wanted server is a member, sound, and has applied what the others have, and
-    /// all that was applied before is applied again: a restart forgets the commit index.
+    /// Returns whether every wanted server is a sound member that has applied the same entries as
+    /// the others. All entries that were applied earlier must also be applied again, because a
+    /// restart forgets the commit index.
     fn settled(&self) -> bool {
         let running = |at: &usize| self.servers[*at].running.as_ref();
         let applied = self.wanted.iter().map(|at| running(at).map(|it| it.applied.0));
@@ -528,7 +529,7 @@ impl World {
         Ok(())
     }
 
-    /// A vote and a confirmation must be true even if the power goes now.
+    /// Checks that a vote or confirmation would still be true if the power failed now.
     fn check_promise(&self, at: usize, message: &Outgoing) -> Result<(), String> {
         let server = &self.servers[at];
         if self.options.is_mixed && at % 2 == 1 {
@@ -585,7 +586,8 @@ impl World {
                 (Some(to), Incoming::AppendEntryResponse { response, reply })
             }
             Outgoing::Taken(_) => return,
-            // The simulation of whole servers has the shards that quiescence needs.
+            // This simulation has no shards, which quiescence needs. The simulation of whole
+            // servers covers quiescence.
             Outgoing::Extension { to, message, reply } => {
                 (to, Incoming::Extension { message, reply, shard: None })
             }
@@ -604,7 +606,7 @@ impl World {
 
     fn listens(&self, server: usize, inbox: Option<&Inbox>) -> bool {
         match (inbox, &self.servers[server].running) {
-            // A message to the group may be so late that it meets the next start of a server.
+            // A message to the group may be so late that it reaches a server after its next start.
             (None, _) => true,
             (Some(inbox), Some(it)) => it.inboxes.contains(inbox.0.as_ref()),
             (Some(_), None) => false,
@@ -721,7 +723,7 @@ impl World {
         Ok(())
     }
 
-    /// A client begins a read at any server; more often at one that claims to lead.
+    /// A client begins a read on a random server, preferring a server that claims to lead.
     fn read(&mut self) -> Result<(), String> {
         let pause = Duration::from_micros(self.random.below(30_000));
         self.after(pause, SimEvent::Reader);
@@ -761,7 +763,7 @@ impl World {
 
     /// A client sends operations to any server that claims to lead.
     fn ask(&mut self, client: u64) -> Result<(), String> {
-        // A leader that is cut off would soon have too much that is not committed.
+        // Otherwise a leader that is cut off would soon have too many uncommitted entries.
         let longest = if self.has_successions { 50_000 } else { 8000 };
         let pause = Duration::from_micros(500 + self.random.below(longest));
         self.after(pause, SimEvent::Client(client));

@@ -1,4 +1,4 @@
-//! Logs on a disk that crashes at every call, flips every bit and fills up.
+//! Tests of logs on a disk that crashes at every call, flips every bit and fills up.
 
 mod calls;
 mod damage;
@@ -86,7 +86,7 @@ pub(super) fn snapshot(last: Position) -> Arc<Snapshot> {
     Arc::new(Snapshot { last, peers: members(), data: Bytes::from_static(b"all of it") })
 }
 
-/// Carries out writes with one job; whether they are durable.
+/// Carries out writes with one job. Returns whether they are durable.
 pub(super) fn write(log: &mut GroupLog, writes: &[LogWrite], now: Timestamp) -> bool {
     let mut last = WriteId(0);
     for write in writes {
@@ -97,7 +97,7 @@ pub(super) fn write(log: &mut GroupLog, writes: &[LogWrite], now: Timestamp) -> 
     log.finish(job).iter().any(|event| matches!(event, LogEvent::Synced(synced) if *synced >= last))
 }
 
-/// Lets the log do what it does by itself when nobody uses it.
+/// Runs the maintenance jobs of an idle log.
 pub(super) fn settle(log: &mut GroupLog) {
     while let Some(due) = log.next_deadline() {
         let mut job = log.begin(due).expect("it is due");
@@ -216,8 +216,8 @@ fn a_clock_that_was_set_back_does_not_hold_up_the_mark() {
     assert!(log.begin(at(-3600)).is_some());
 }
 
-/// Each snapshot made a busy log sync all that it was about to remove, and its appends waited for
-/// that.
+/// Regression test: each snapshot made a busy log sync all the blocks that it was about to remove,
+/// and the log's appends waited for that sync.
 #[test]
 #[ignore = "long"]
 fn a_log_with_a_sync_interval_removes_compacted_blocks_without_syncing_them() {
@@ -288,7 +288,7 @@ fn a_log_with_a_sync_interval_syncs_before_it_exceeds_the_unsynced_operations() 
         assert!(write(&mut log, &[LogWrite::Append(Arc::new(Record::new(quarter)))], at(0)));
         disk.sync_counts().files > before
     };
-    // The first records that the log has unsynced entries.
+    // The first write syncs, to record that the log has unsynced entries.
     assert_eq!([1, 2, 3, 4, 5, 6].map(&mut is_synced), [true, false, false, false, true, false]);
 }
 

@@ -19,9 +19,9 @@ use jetstream_util::time::Time;
 pub(super) struct Group {
     pub(super) now: Time,
     pub(super) members: Vec<Member>,
-    /// Members that reach nobody.
+    /// The members that are cut off from all other members.
     pub(super) cut: BTreeSet<usize>,
-    /// Everything that was said, and by whom.
+    /// All messages that were sent, with their senders.
     pub(super) sent: Vec<(usize, Outgoing)>,
     messages: VecDeque<(usize, Incoming)>,
     managed: bool,
@@ -34,7 +34,7 @@ pub(super) struct Member {
     /// Data of the operations that are applied.
     pub(super) applied: Vec<Bytes>,
     committed: Index,
-    /// The last snapshot from a leader that the layer above has taken over.
+    /// The last snapshot from a leader that the layer above has restored.
     restored: Index,
     /// Whether the layer above applies what is committed.
     pub(super) applies: bool,
@@ -51,7 +51,7 @@ pub(super) fn peers(count: usize) -> PeerState {
 }
 
 impl Group {
-    /// A new group whose first leader is there.
+    /// Creates a new group, and waits for its first leader.
     pub(super) fn new(count: usize) -> Group {
         let mut group = Group::of(true);
         for at in 0..count {
@@ -129,7 +129,7 @@ impl Group {
         self.start_from(at, &recovered, snapshot, |_| {});
     }
 
-    /// Starts a stopped member from something else than what its disk has.
+    /// Starts a stopped member from `recovered` instead of the state on its disk.
     pub(super) fn start_again(&mut self, at: usize, recovered: &Recovered) {
         self.start_from(at, recovered, None, |_| {});
     }
@@ -138,7 +138,7 @@ impl Group {
         self.members[at].raft.as_ref().expect("it runs")
     }
 
-    /// Calls the engine, and does what it asks for.
+    /// Calls the engine, and carries out its effects.
     pub(super) fn with<T>(
         &mut self,
         at: usize,
@@ -164,7 +164,7 @@ impl Group {
         });
     }
 
-    /// Puts a snapshot in place of all that is applied.
+    /// Replaces all applied entries with a snapshot.
     pub(super) fn compact(&mut self, at: usize) {
         let data = self.members[at].applied.join(&b',');
         self.with(at, |raft, _, effects| {
@@ -179,7 +179,7 @@ impl Group {
         self.now = end;
     }
 
-    /// Lets time pass until something holds, a minute at most.
+    /// Advances the time until `holds` returns `true`, by at most a minute.
     pub(super) fn wait_for(&mut self, what: &str, holds: impl Fn(&Group) -> bool) {
         let end = self.now + Duration::from_secs(60);
         self.run_while(|group| !holds(group), end);

@@ -1,4 +1,4 @@
-//! One member, and messages that others may have sent: out of order, out of date, twice, wrong.
+//! Tests of a single member that receives reordered, outdated, duplicate or invalid messages.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use crate::{Event, Incoming, Input, Liveness, Notice, Outgoing, Parameters, Raft
 const B: usize = 1;
 const C: usize = 2;
 
-/// `A` of the members `A`, `B` and `C`, which runs alone.
+/// Returns a group of the members `A`, `B` and `C`, in which only `A` runs.
 fn member() -> Group {
     let mut group = Group::of(true);
     group.add(0, &Recovered::nothing(peers(3), false), |config| config.initializing = true);
@@ -48,7 +48,7 @@ fn hear(group: &mut Group, entry: AppendEntry, by: Option<Inbox>) {
     group.step(0, Input::Message(Incoming::AppendEntry { record, reply, by }));
 }
 
-/// The replies to entries since the last call, and where what is missing is to be sent.
+/// Returns the replies to entries since the last call, each with its catch-up inbox, if any.
 fn responses(group: &mut Group) -> Vec<(AppendEntryResponse, Option<Inbox>)> {
     let sent = std::mem::take(&mut group.sent);
     let answer = |(_, message)| match message {
@@ -76,7 +76,7 @@ fn request_vote(group: &mut Group, candidate: usize, term: u64, last: (u64, u64)
     group.sent.iter().find_map(vote).expect("an answer")
 }
 
-/// Has the member elected by `B`.
+/// Makes `B` elect the member.
 fn elect(group: &mut Group) -> Term {
     group.wait_for("a candidate", |group| group.raft(0).state() == State::Candidate);
     let term = group.raft(0).hard_state().term;
@@ -164,7 +164,7 @@ fn entries_that_come_again_are_neither_stored_nor_confirmed_again() {
     }
     assert_eq!(responses(&mut group), []);
     assert_eq!((last(&group), commit(&group)), (Position::new(1, 4), 2));
-    // The next one is stored as ever.
+    // The next entry is stored as usual.
     hear(&mut group, entry(B, 1, (1, 4), normal()), None);
     assert_eq!(responses(&mut group), [confirmed(1, 5)]);
 }
@@ -256,7 +256,8 @@ fn what_a_new_leader_does_not_have_is_replaced_from_where_the_logs_agree() {
     }
     hear(&mut group, heartbeat(B, 1, (1, 1), 1), None);
     responses(&mut group);
-    // Entries 3 and 4 of the new leader follow entry 2, which has a quorum that nobody knows of.
+    // Entries 3 and 4 of the new leader follow entry 2, which a quorum has although no member knows
+    // that.
     hear(&mut group, entry(C, 2, (2, 3), normal()), None);
     let (request, Some(inbox)) = responses(&mut group).pop().unwrap() else { panic!("an inbox") };
     assert_eq!(request.position, Position::new(1, 1));
@@ -321,7 +322,7 @@ fn votes_go_to_logs_that_are_as_good_and_only_once_a_term() {
     let refused = request_vote(&mut group, C, 2, (1, 1));
     assert_eq!((refused.granted, refused.term), (false, Term(2)));
     assert_eq!(group.raft(0).hard_state(), HardState { term: Term(2), vote: None });
-    // Its own log is better: it campaigns soon.
+    // The member's own log is more up to date, so it campaigns soon.
     assert!(group.raft(0).deadline() - group.now < Duration::from_secs(1));
 }
 
@@ -397,8 +398,8 @@ fn a_member_that_restarts_while_it_joins_still_waits_unless_it_has_entries() {
     assert_eq!(restart(&mut group), State::Candidate);
 }
 
-/// Seeds 80588 and 94214 of the simulator: the members could elect nobody without this server's
-/// vote.
+/// Regression test for seeds 80588 and 94214 of the simulator: the members could elect no leader
+/// without this server's vote.
 #[test]
 fn a_server_outside_the_group_campaigns_when_its_better_log_blocks_elections() {
     let mut group = Group::of(true);
@@ -411,7 +412,7 @@ fn a_server_outside_the_group_campaigns_when_its_better_log_blocks_elections() {
         group.raft(0).state()
     };
     assert_eq!([2, 3].map(|term| refuse(&mut group, term)), [State::Follower; 2]);
-    // The members have managed without it.
+    // The members have elected a leader without this server.
     hear(&mut group, heartbeat(B, 4, (1, 1), 0), None);
     assert_eq!([5, 6].map(|term| refuse(&mut group, term)), [State::Follower; 2]);
     assert_eq!(refuse(&mut group, 7), State::Candidate);
@@ -483,7 +484,8 @@ fn confirmations_count_for_one_term_and_for_members_only() {
     confirm(&mut group, B, (term.0, 1));
     confirm(&mut group, 9, (term.0, 1));
     assert_eq!(commit(&group), 0);
-    // A step-down forgets what was counted, and answers to a former leader mean nothing.
+    // A step-down discards the counted confirmations, and confirmations to a former leader are
+    // ignored.
     hear(&mut group, heartbeat(C, term.0 + 1, (term.0, 1), 0), None);
     confirm(&mut group, C, (term.0, 1));
     assert_eq!(commit(&group), 0);
@@ -628,7 +630,7 @@ fn a_follower_that_is_far_behind_in_applying_takes_nothing_more() {
     assert_eq!(next(&mut group, 6), 0);
     group.step(0, Input::Applied(Index(4)));
     assert_eq!(next(&mut group, 6), 1);
-    // Who campaigns has applied everything.
+    // A member that campaigns has applied everything.
     group.step(0, Input::Applied(Index(7)));
     group.wait_for("a candidate", |group| group.raft(0).state() == State::Candidate);
 }
@@ -725,7 +727,7 @@ fn a_new_leader_completes_the_change_that_it_finds_before_it_makes_another() {
     assert_eq!(remove(&mut group), Ok(()));
 }
 
-/// A snapshot twice, or of what is not applied.
+/// A second snapshot at the same index is refused, and so is a snapshot of unapplied entries.
 #[test]
 fn a_snapshot_covers_what_is_applied_and_something_new() {
     let mut group = member();

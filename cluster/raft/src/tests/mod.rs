@@ -1,5 +1,5 @@
-//! Rules that a reader can check one by one. What they are worth together is the simulator's to
-//! show.
+//! Tests of individual rules, which a reader can check one by one. The simulator tests how the
+//! rules work together.
 
 mod group;
 mod messages;

@@ -1,4 +1,4 @@
-//! Whole groups: elections, catching up, members that come and go.
+//! Tests of whole groups: elections, catch-ups and membership changes.
 
 use std::time::Duration;
 
@@ -437,12 +437,12 @@ fn a_new_member_counts_before_its_entry_is_committed() {
     group.with(leader, |raft, now, effects| raft.add_peer(id(new), now, effects).unwrap());
     let another = join(&mut group, &[0, 1, 2, 3]);
     group.run(SECOND);
-    // Two of four are no majority, and nobody else is added meanwhile.
+    // Two of four members are not a majority, and no other member is added meanwhile.
     assert_eq!(group.raft(leader).members().cluster_size, 4);
     assert!(group.raft(leader).membership_change_in_progress());
     let refused = group.with(leader, |raft, now, effects| raft.add_peer(id(another), now, effects));
     assert_eq!(refused, Err(RaftError::MembershipChange));
-    // Nor can the other half elect anyone.
+    // The other half cannot elect a leader either.
     group.cut = [leader, first].into();
     group.run(60 * SECOND);
     assert!(![second, new].iter().any(|at| group.raft(*at).state() == State::Leader));
@@ -479,7 +479,7 @@ fn the_vote_of_a_removed_member_elects_nobody() {
     });
     group.run(2 * SECOND);
     assert_eq!(group.raft(third).members().cluster_size, 3);
-    // The two others are cut off instead: `third` reaches nobody but the removed one.
+    // The two other members are cut off instead, so `third` reaches only the removed member.
     group.cut = (0..4).filter(|at| *at != third && *at != removed).collect();
     group.run(60 * SECOND);
     assert_ne!(group.raft(third).state(), State::Leader);
@@ -507,9 +507,8 @@ fn whoever_answers_joins_the_meta_group() {
     }
 }
 
-/// A new server is to take the place of a dead one. It cannot know that it is new, and the dead one
-/// will not tell it.
-/// Seeds 40021 and 88829 of the simulator.
+/// A new server is meant to replace a dead server. The new server cannot know that it is new, and
+/// the dead server cannot tell it. Found by seeds 40021 and 88829 of the simulator.
 #[test]
 fn the_meta_group_keeps_a_member_until_its_replacement_has_the_log() {
     let mut group = Group::of(false);
@@ -549,7 +548,8 @@ fn a_new_server_joins_the_meta_group_while_another_one_is_dead() {
     });
 }
 
-/// The Go server elects the two empty servers' choice: everything that was confirmed is lost.
+/// In this case, Go servers elect the candidate of the two empty servers, and all confirmed entries
+/// are lost.
 #[test]
 fn a_wiped_member_does_not_vote_away_what_it_had_confirmed() {
     let mut group = Group::new(3);
@@ -575,7 +575,8 @@ fn a_wiped_member_does_not_vote_away_what_it_had_confirmed() {
     assert!(group.members[wiped].notices.contains(&Notice::Sound));
 }
 
-/// Seed 95292 of the simulator, in which the member then won an election without a committed entry.
+/// Regression test for seed 95292 of the simulator, in which the member then won an election
+/// although it lacked a committed entry.
 #[test]
 fn a_leader_that_restarted_does_not_vouch_for_a_damaged_member() {
     let mut group = Group::new(3);
@@ -590,7 +591,7 @@ fn a_leader_that_restarted_does_not_vouch_for_a_damaged_member() {
     };
     let (record, reply) = group.sent.iter().rev().find_map(heartbeat).unwrap();
 
-    // For all that the damaged member knows, it and `other` have confirmed entries that the leader
+    // As far as the damaged member knows, it and `other` may have confirmed entries that the leader
     // has lost.
     group.stop(other);
     group.restart(leader);
@@ -683,7 +684,8 @@ fn an_election_with_damaged_voters_does_not_wait_for_a_dropped_member() {
             });
         }
     };
-    // It is dropped and assigned again, and then only missing from the assignment.
+    // The member is dropped and assigned again, and after that is merely missing from the
+    // assignment.
     drop_it(&mut group);
     assign(&mut group, &[0, 1, 2, 3, 4]);
     assign(&mut group, &rest);
@@ -708,7 +710,7 @@ fn a_log_that_is_opened_again_is_damaged_only_if_it_lacks_what_was_durable() {
     group.propose(group.leader().unwrap(), "a");
     group.run(SECOND);
 
-    // A later term that never reaches the disk was promised to nobody.
+    // A later term that never reaches the disk was not promised to any member.
     let mut raft = group.members[member].raft.take().unwrap();
     let response = VoteResponse { term: Term(9), voter: id(5), granted: false, empty: false };
     raft.step(Input::Message(Incoming::VoteResponse(response)), group.now, &mut Effects::default());
@@ -721,7 +723,7 @@ fn a_log_that_is_opened_again_is_damaged_only_if_it_lacks_what_was_durable() {
     let damaged = Condition::Damaged(Damage { mark: raft.last(), votes_lost: false });
     assert_eq!(short.condition, damaged);
 
-    // The disk is still full, so the files do not learn of the damage either.
+    // The disk is still full, so the damage is not recorded in the files either.
     let raft = Raft::new(Config::new(id(member), 7, 0), &short, group.now, &mut Effects::default());
     let mut again = before;
     raft.record_losses(&mut again);
@@ -751,7 +753,7 @@ fn a_rescue_lets_the_rest_of_a_group_go_on() {
     rescue(&mut group, other, 2).unwrap();
     group.wait_for_leader();
     assert_eq!(group.raft(rest).quorum(), 2);
-    // Removing those that are lost brings the natural quorum down to the rescued one.
+    // Removing the lost members lowers the normal quorum to the rescue quorum.
     for lost in (0..5).filter(|at| *at != rest && *at != other) {
         let at = group.wait_for_leader();
         group.with(at, |raft, now, effects| raft.remove_peer(id(lost), now, effects).unwrap());
@@ -812,7 +814,8 @@ fn a_member_whose_addition_is_not_committed_is_evicted_too() {
     assert_eq!(group.applied(0), "a");
 }
 
-/// The eviction took from two of three members the election that they would have won without it.
+/// Regression test: the eviction made two of three members lose an election that they would have
+/// won without it.
 #[test]
 fn a_majority_that_evicts_waits_for_no_assigned_peer_that_is_down() {
     let mut group = Group::new(3);
@@ -910,7 +913,8 @@ fn new_peers_that_lose_their_leader_elect_the_best_log_when_all_have_voted() {
     }
 }
 
-/// It named the dead server as its leader for good, and so refused to evict it.
+/// Regression test: the follower kept naming the dead server as its leader, and so refused to evict
+/// that server.
 #[test]
 fn a_follower_that_may_not_campaign_forgets_a_silent_leader() {
     for is_observer in [false, true] {
@@ -969,7 +973,7 @@ fn a_group_of_one_confirms_by_itself() {
     assert_eq!(group.raft(leader).last(), Position::new(1, 2));
 }
 
-/// The simulator does not find this one.
+/// The simulator does not find this case.
 #[test]
 fn a_wiped_member_confirms_no_read_of_the_leader_that_it_has_helped_to_depose() {
     for without in [None, Some(Safeguard::LostVotesConfirmNoReads)] {

@@ -1,5 +1,5 @@
-//! The bytes of every message, and inputs that are no messages. What Go servers sent is read
-//! and written back in `cluster/tests/recorded.rs`.
+//! Tests of the encoding of every message, and of invalid inputs. Messages that Go servers sent are
+//! decoded and encoded again in `cluster/tests/recorded.rs`.
 
 use super::*;
 use proptest::prelude::*;

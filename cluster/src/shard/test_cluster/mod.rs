@@ -1,5 +1,5 @@
-//! A whole cluster in one thread: real engines on simulated disks, and a network that delivers what
-//! they say to each other. Time goes on only when told, and when nothing else is left to do.
+//! A whole cluster in one thread: real engines on simulated disks, and a simulated network between
+//! them. Time advances only when the test asks for it, and only when no other work is left.
 
 mod monitoring;
 #[cfg(test)]
@@ -47,11 +47,11 @@ const OWN_PROTOCOLS: [&str; 7] = [
     "$JSC.WITHDRAW",
 ];
 
-/// How long the other servers lack the link to a server that returns under its old id. A real server
-/// has a new id, so none of them misses the end of the old process.
+/// How long the other servers lack the link to a server that restarts under its old id. A real
+/// server has a new id, so no other server misses the end of the old process.
 const RECONNECT_TIME: Duration = Duration::from_millis(250);
 
-/// A running server, as its links show it.
+/// A running server, as other servers see it through their links.
 struct Process {
     id: String,
     cluster: String,
@@ -73,7 +73,7 @@ impl To {
 }
 
 struct Subscription {
-    /// Tells the subscription from an earlier one with the same subject.
+    /// Distinguishes the subscription from an earlier subscription with the same subject.
     number: usize,
     server: usize,
     account: String,
@@ -111,20 +111,21 @@ pub struct Sent {
 
 #[derive(Default)]
 struct Router {
-    /// Every turn is over at once, as on a server that is overloaded.
+    /// Whether every turn ends immediately, as on an overloaded server.
     has_short_turns: bool,
     /// Large RAFT messages that steps have sent without a job.
     large_copies: usize,
-    /// Those that jobs have encoded.
+    /// Large RAFT messages that jobs have encoded.
     large_shares: usize,
     subscriptions: Vec<Subscription>,
     /// Counts the subscriptions that were ever made.
     subscribed: usize,
-    /// The shards that get what finds no consumer, by server and the consumer's address.
+    /// The shards that get the requests which find no consumer, by server and the consumer's
+    /// address.
     fallbacks: BTreeMap<(usize, String), usize>,
     queue: VecDeque<Sent>,
     arrived: BTreeMap<usize, VecDeque<(String, Incoming)>>,
-    /// Where consumers deliver, and whether they know of somebody there.
+    /// The deliver subjects of consumers, and whether each consumer knows of a subscriber there.
     watched: BTreeMap<(usize, usize, Watcher), (String, String, bool)>,
     log: Vec<String>,
     /// Counts the messages, so that the members of a queue group take turns.
@@ -133,9 +134,10 @@ struct Router {
     processes: BTreeMap<usize, Process>,
     /// The ids of the processes that have just ended, each with the end of its [`RECONNECT_TIME`].
     ended: BTreeMap<String, Timestamp>,
-    /// Servers that nobody reaches.
+    /// The servers that no other server can reach.
     cut_off: Vec<usize>,
-    /// Parts of subjects that are lost on their way to one server, or to all.
+    /// Messages whose subjects contain one of these texts are lost on their way to the given
+    /// server, or to all servers.
     dropped: Vec<(String, Option<usize>)>,
     /// The prefix of the subjects whose interest no server knows of.
     hidden_interest: Option<&'static str>,
@@ -189,7 +191,8 @@ impl Router {
         from == s.server || (self.reaches(from, s.server) && !is_unknown)
     }
 
-    /// Who gets a message: all plain subscriptions, and one of each queue group.
+    /// Returns the receivers of a message: all plain subscriptions, and one member of each queue
+    /// group.
     fn receivers(&mut self, sent: &Sent) -> Vec<(usize, To)> {
         self.turn += 1;
         let mut plain = Vec::new();
@@ -434,8 +437,8 @@ pub struct TestCluster {
     pub syncs_in_steps: u64,
     /// The user name of the clients.
     pub user: Option<&'static str>,
-    /// No server has crashed, and no test has tampered with a disk. Until then, no shard may wait
-    /// for a sync.
+    /// Whether no server has crashed and no test has tampered with a disk. As long as this is true,
+    /// no shard may wait for a sync.
     is_healthy: Cell<bool>,
     router: Router,
     /// The owners of pull requests, by the number of the client's subscription.
@@ -457,8 +460,8 @@ pub struct TestCluster {
     paused: BTreeMap<usize, Vec<Pending<(To, Sent)>>>,
     /// The timers and thresholds of all servers.
     settings: Settings,
-    /// What differs between them. A change takes effect at the next start; one of tags with the
-    /// next statistics.
+    /// The settings that differ between servers. A change takes effect at the next start; a change
+    /// of tags takes effect with the next statistics.
     pub profiles: Vec<Profile>,
 }
 
@@ -467,12 +470,12 @@ fn name(server: usize) -> String {
 }
 
 impl TestCluster {
-    /// So many servers, with their leader.
+    /// Creates a cluster with this many servers and an elected meta leader.
     pub(crate) fn new(servers: usize) -> TestCluster {
         TestCluster::with(servers, Settings::default(), 0)
     }
 
-    /// A cluster with these timers and thresholds. `seed` decides what is left to chance.
+    /// Creates a cluster with these timers and thresholds. `seed` determines all random choices.
     pub(crate) fn with(servers: usize, settings: Settings, seed: u64) -> TestCluster {
         TestCluster::of(vec![Profile::default(); servers], settings, seed)
     }
@@ -530,7 +533,8 @@ impl TestCluster {
         self.allowing_syncs(|cluster| cluster.boot(server));
     }
 
-    /// Runs what the real server does outside a shard's steps, or when no client waits.
+    /// Runs work that a real server does outside a shard's steps, or while no client is waiting,
+    /// and that may therefore wait for syncs.
     pub fn allowing_syncs(&mut self, run: impl FnOnce(&mut TestCluster)) {
         let (syncs, is_healthy) = (self.syncs_in_steps, self.is_healthy.replace(false));
         run(self);
@@ -622,7 +626,7 @@ impl TestCluster {
                 |subject: &str| OWN_PROTOCOLS.iter().any(|prefix| subject.starts_with(prefix));
             self.router.subscriptions.retain(|s| s.server != server || !is_ours(&s.subject));
         }
-        // Servers tell of themselves when they start.
+        // Servers publish their statistics when they start.
         self.told = Timestamp::from_seconds(0);
     }
 
@@ -637,7 +641,8 @@ impl TestCluster {
         });
     }
 
-    /// Ends a server without a word. What it had not synced is there, unless the power went.
+    /// Kills a server without notice. Unsynced data survives, unless `power` is set to simulate a
+    /// power loss.
     pub fn kill(&mut self, server: usize, power: bool) {
         self.is_healthy.set(false);
         self.members[server].clear();
@@ -712,12 +717,12 @@ impl TestCluster {
         (0..self.servers()).filter(is_active).collect()
     }
 
-    /// Ends a server, and gives it an empty disk.
+    /// Kills a server, and gives it an empty disk.
     pub fn wipe(&mut self, server: usize) {
         self.swap_disk(server, SimDisk::new(self.starts));
     }
 
-    /// Ends a server, and gives it another disk. Returns the former one.
+    /// Kills a server, and gives it another disk. Returns the former disk.
     pub(crate) fn swap_disk(&mut self, server: usize, disk: SimDisk) -> SimDisk {
         self.kill(server, false);
         std::mem::replace(&mut self.disks[server], disk)
@@ -783,8 +788,8 @@ impl TestCluster {
         let after = self.disks[server].sync_counts();
         let syncs = (after.files - before.files) + (after.directories - before.directories);
         member.debug_check();
-        // These wait for the disk: the meta shard's removal of orphaned logs, and leaving the
-        // cluster's JetStream.
+        // Two operations may wait for the disk: the meta shard's removal of orphaned logs, and
+        // leaving the cluster's JetStream.
         let is_excused = || {
             (shard == META_SHARD && self.disks[server].exists("/js/$SYS/.orphans".as_ref()))
                 || self.meta_shard(server).disabled_reason().is_some()
@@ -806,7 +811,8 @@ impl TestCluster {
         }
     }
 
-    /// A server's disk after a checkpoint, so that the journal has no room to give back.
+    /// Returns a server's disk after a checkpoint, so that the journal has no space left to
+    /// release.
     pub fn synced_disk(&self, server: usize) -> &SimDisk {
         let journal = self.shards(server).first().and_then(|it| it.engine().disk().journal());
         let synced = journal.map_or(Ok(()), Journal::checkpoint);
@@ -837,8 +843,8 @@ impl TestCluster {
         self.router.log.push(format!("== {} {text}", self.now));
     }
 
-    /// The payloads of a stream by sequence, if all its replicas hold the same messages and wait
-    /// for nothing.
+    /// Returns the payloads of a stream by sequence, if all its replicas hold the same messages and
+    /// have no pending work.
     pub(crate) fn common_content(&mut self, stream: &str) -> Result<BTreeMap<u64, String>, String> {
         let mut replicas = Vec::new();
         for (server, shards) in self.members.iter_mut().enumerate() {
@@ -897,7 +903,7 @@ impl TestCluster {
         Ok(messages.iter().map(|(sequence, .., payload)| (*sequence, payload.clone())).collect())
     }
 
-    /// Nobody reaches the server, and it reaches nobody.
+    /// Sets whether a server is cut off from all other servers, in both directions.
     pub fn cut_off(&mut self, server: usize, is_cut_off: bool) {
         self.router.cut_off.retain(|other| *other != server);
         if is_cut_off {
@@ -937,7 +943,7 @@ impl TestCluster {
         leaders.find(|at| !self.router.cut_off.contains(at))
     }
 
-    /// Servers publish their statistics.
+    /// Makes the servers publish their statistics.
     pub(crate) fn notify(&mut self) {
         self.told = self.now;
         self.active().into_iter().for_each(|server| self.publish_statistics(server));
@@ -965,7 +971,7 @@ impl TestCluster {
         port.send_system(&subject, statistics.to_string().as_bytes());
     }
 
-    /// Does everything there is to do now.
+    /// Does all work that is due, without advancing the time.
     fn settle(&mut self) {
         self.settle_until(|_| false);
     }
@@ -980,17 +986,18 @@ impl TestCluster {
         self.router.large_shares
     }
 
-    /// From now on every turn is over at once.
+    /// Makes every turn end immediately from now on.
     pub fn shorten_turns(&mut self) {
         self.router.has_short_turns = true;
     }
 
-    /// Like [`TestCluster::settle`], but stops between two rounds of passes once `is_so`.
+    /// Like [`TestCluster::settle`], but stops between two rounds of passes once `is_so` returns
+    /// `true`.
     pub(crate) fn settle_until(&mut self, is_so: impl Fn(&TestCluster) -> bool) {
         while !is_so(self) && self.run_round() {}
     }
 
-    /// Like [`TestCluster::settle_until`], but lets time go on, for a minute at most.
+    /// Like [`TestCluster::settle_until`], but also advances the time, by at most a minute.
     pub(crate) fn run_until(&mut self, is_so: impl Fn(&TestCluster) -> bool) {
         for _ in 0..60_000 {
             self.settle_until(&is_so);
@@ -1022,7 +1029,7 @@ impl TestCluster {
         is_busy || !self.router.queue.is_empty()
     }
 
-    /// Delivers what was sent. Returns whether there was anything.
+    /// Delivers the queued messages. Returns whether there were any.
     pub(crate) fn deliver_queued(&mut self) -> bool {
         let has_any = !self.router.queue.is_empty();
         while let Some(sent) = self.router.queue.pop_front() {
@@ -1041,8 +1048,8 @@ impl TestCluster {
     fn route(&mut self, sent: &Sent) -> bool {
         let receivers = self.router.receivers(sent);
         for &(server, to) in &receivers {
-            // Each account has its connection, and RAFT's inboxes may be on another one than
-            // its subjects.
+            // Each account has its own connection, and RAFT's inboxes may use a different
+            // connection than RAFT's subjects.
             let kind = if sent.account == SYSTEM {
                 1 + sent.to.starts_with("$NRG.CR") as usize
             } else {
@@ -1085,7 +1092,7 @@ impl TestCluster {
         }
     }
 
-    /// Lets a shard do what follows from its input. Returns whether there was anything.
+    /// Lets a shard process its input. Returns whether there was any work.
     fn pass(&mut self, server: usize, shard: usize) -> bool {
         let mut is_busy = false;
         let clock = self.clock(server);
@@ -1128,8 +1135,8 @@ impl TestCluster {
         }
         match to {
             To::Client(id) => self.arrive_at_client(id, sent),
-            // A Go server answers no question of the consumer barrier. The imitation still asks
-            // such questions, so it keeps the subscription for the answers.
+            // A Go server answers no question of the consumer barrier. The simulated Go server
+            // still asks such questions, so it keeps the subscription for the answers.
             To::Engine(..)
                 if self.profiles[server].is_like_go
                     && match_literal(sent.to.as_bytes(), b"$JSC.KNOWS.*.ask") => {}
@@ -1145,7 +1152,7 @@ impl TestCluster {
         }
     }
 
-    /// Takes the next step of a message, a job or an order.
+    /// Takes the next step of a message, a job or a shard command.
     fn advance(&mut self, server: usize, pending: Pending<(To, Sent)>) {
         if let Some(waiting) = self.paused.get_mut(&server) {
             return waiting.push(pending);
@@ -1169,7 +1176,7 @@ impl TestCluster {
         }
     }
 
-    /// Tells consumers whether anybody listens where they deliver.
+    /// Tells consumers whether their deliver subjects have subscribers.
     fn send_interest(&mut self) {
         for ((server, shard, id), (account, subject, known)) in self.router.watched.clone() {
             let port = Port { router: &mut self.router, server, shard };
@@ -1201,7 +1208,7 @@ impl TestCluster {
         }
     }
 
-    /// Lets time go on.
+    /// Advances the time.
     pub fn run_for(&mut self, time: Duration) {
         let end = self.now.saturating_add(time);
         self.settle();
@@ -1228,7 +1235,7 @@ impl TestCluster {
         panic!("waited in vain for {what}\n{}", last.join("\n"));
     }
 
-    /// A subscription of a client of that server.
+    /// Subscribes as a client of `server`. Returns the number of the subscription.
     pub fn subscribe(&mut self, server: usize, subject: &str) -> usize {
         self.clients += 1;
         self.router.subscribed += 1;
@@ -1264,7 +1271,7 @@ impl TestCluster {
         self.pull_owners.remove(&client);
     }
 
-    /// What came for it.
+    /// Takes the messages that have arrived for a client.
     pub(crate) fn take(&mut self, client: usize) -> Vec<Incoming> {
         self.take_routed(client).into_iter().map(|(_, message)| message).collect()
     }
@@ -1291,13 +1298,14 @@ impl TestCluster {
         });
     }
 
-    /// Publishes a payload that is no text.
+    /// Publishes a binary payload.
     pub fn publish_bytes(&mut self, server: usize, subject: &str, reply: &str, payload: Bytes) {
         self.publish(server, subject, reply, "", "");
         self.router.queue.back_mut().expect("the message").message.payload = payload;
     }
 
-    /// The reply to a request of a client of that server, if one comes within five seconds.
+    /// Sends a request as a client of `server`. Returns the reply, if it arrives within five
+    /// seconds.
     pub(crate) fn ask(&mut self, server: usize, subject: &str, body: &str) -> Option<Value> {
         let inbox = format!("_INBOX.{}", self.clients + 1);
         let client = self.subscribe(server, &inbox);
@@ -1311,7 +1319,7 @@ impl TestCluster {
         None
     }
 
-    /// The reply to a request to the API, which is no error.
+    /// Sends a request to the API and returns the reply, which must not be an error.
     pub(crate) fn api(&mut self, server: usize, subject: &str, body: &str) -> Value {
         let response = self.ask(server, &format!("$JS.API.{subject}"), body);
         let response = response.unwrap_or_else(|| panic!("no answer to {subject}\n{}", self.log()));

@@ -30,7 +30,7 @@ impl TestCluster {
         }))
     }
 
-    /// Why `/healthz` of a server is not ok.
+    /// Returns the reason why a server's `/healthz` fails, if it does.
     pub fn health_problem(&self, server: usize) -> Option<String> {
         let mut problems = self.shards(server).iter().filter_map(|shard| {
             let mut check = crate::shard::HealthCheck::default();

@@ -1,5 +1,5 @@
-//! What tests do to simulated servers that no client of the account can: forged entries in logs,
-//! limits by tier, lame duck mode, and a look at subscriptions.
+//! Operations on simulated servers that no client of the account could perform: forging log
+//! entries, setting limits by tier, entering lame duck mode, and inspecting subscriptions.
 
 use super::{ACCOUNT, SYSTEM, TestCluster, To};
 use crate::shard::Services;
@@ -14,12 +14,12 @@ use serde_json::Value;
 use std::time::Duration;
 
 impl TestCluster {
-    /// The cluster's side of a running server's meta shard.
+    /// Returns the cluster services of a running server's meta shard.
     pub(in crate::shard) fn meta_of(&self, server: usize) -> &Services {
         &self.meta_shard(server).meta_shard().expect("a server of a cluster").services
     }
 
-    /// The cluster's side of a running server's shard of the stream `S`.
+    /// Returns the cluster services of the shard that holds the stream `S` on a running server.
     pub(in crate::shard) fn cluster_of(&self, server: usize) -> &Services {
         &self.running(server).cluster.as_deref().expect("a server of a cluster").services
     }
@@ -51,7 +51,7 @@ impl TestCluster {
         found
     }
 
-    /// The replicas on that shard.
+    /// Returns the replicas on the shard that holds the stream `S`.
     pub(in crate::shard) fn replicas_of(&self, server: usize) -> &Replicas {
         self.running(server).cluster.as_deref().expect("a cluster").state.assets.replicas()
     }
@@ -76,7 +76,8 @@ impl TestCluster {
             .collect()
     }
 
-    /// From now on no server gets messages whose subjects contain one of these. Clients still do.
+    /// Drops, from now on, all messages to servers whose subjects contain one of these texts.
+    /// Clients still get such messages.
     pub(crate) fn mute(&mut self, prefixes: &[&str]) {
         self.drop_nothing();
         for server in 0..self.servers() {
@@ -117,7 +118,7 @@ impl TestCluster {
         }
     }
 
-    /// Puts a server into lame duck mode, and tells the others as a real one does.
+    /// Puts a server into lame duck mode, and notifies the other servers as a real server does.
     pub(crate) fn drain(&mut self, server: usize) {
         self.drive_all(server, |member, now, out| _ = member.enter_lame_duck(now, out));
         let event = format!(r#"{{"name":"s{server}","id":"ID{server}"}}"#);
@@ -143,8 +144,8 @@ impl TestCluster {
         self.run_for(Duration::from_millis(10));
     }
 
-    /// Has a leader commit these operations as one entry, unchecked, as another implementation
-    /// might.
+    /// Makes a leader commit these operations as one entry without validation, as another
+    /// implementation might.
     pub(crate) fn forge(&mut self, asset: &str, kind: EntryKind, operations: Vec<Bytes>) {
         let entries: Vec<Entry> = operations.into_iter().map(|data| Entry { kind, data }).collect();
         self.with_leader(asset, |raft, time, effects| {

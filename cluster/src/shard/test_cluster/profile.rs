@@ -1,4 +1,4 @@
-//! What differs between the servers of a [`TestCluster`](super::TestCluster).
+//! The settings that differ between the servers of a [`TestCluster`](super::TestCluster).
 
 use super::name;
 use jetstream_api::responses::AccountLimits;
@@ -7,7 +7,7 @@ use jetstream_api::responses::Tiers;
 /// The configuration of one server.
 #[derive(Clone)]
 pub struct Profile {
-    /// Change it before a start, for the server to get a new id as a real one does.
+    /// Change this suffix before a start to give the server a new id, as a real server gets.
     pub id_suffix: &'static str,
     /// The name of the server's cluster.
     pub cluster: String,
@@ -34,7 +34,8 @@ pub struct Profile {
     pub nearest: Vec<String>,
     /// The server is a leafnode that extends the domain of its hub.
     pub extends_hub: bool,
-    /// The servers that its routes and gateways name, if that differs from the other servers.
+    /// The number of servers that its routes and gateways name, if that number differs from the
+    /// other servers' number.
     pub expected_servers: Option<u32>,
     /// Changes further settings of the engine.
     pub configure: fn(&mut jetstream::shard::Settings),

@@ -32,8 +32,8 @@ impl Owner {
 }
 
 impl TestCluster {
-    /// Sends a client's pull request through its owner. Returns `false` if the message is no pull
-    /// request, or has no owner.
+    /// Sends a client's pull request through its owner. Returns `false` if the message is not a
+    /// pull request, or has no owner.
     pub(super) fn own_pull(&mut self, sent: &Sent) -> bool {
         let Incoming { subject, reply, header, payload } = &sent.message;
         let server = sent.server;
@@ -52,7 +52,7 @@ impl TestCluster {
 
         let now = self.owners_time();
         self.pull_owners.entry(client).or_insert_with(|| {
-            // The time tells the connections of a client apart.
+            // The time distinguishes the connections of a client.
             let random = (client as u64) << 40 ^ (now.as_millis() as u64) << 16;
             let engine = PullOwner::new(ACCOUNT, subscription.subject.as_bytes(), random);
             Owner { server, engine, receivers: Vec::new(), looked_up_at: now }
@@ -120,7 +120,8 @@ impl TestCluster {
         }
     }
 
-    /// Go servers and single servers do not. A server that the cluster lacks has no JetStream.
+    /// Returns whether a server owns its clients' pull requests. Go servers and single servers do
+    /// not. A server number beyond the cluster stands for a server without JetStream.
     fn owns_pulls(&self, server: usize) -> bool {
         self.servers() > 1
             && (server >= self.servers()

@@ -50,12 +50,12 @@ impl TestCluster {
         }
     }
 
-    /// Loses messages whose subjects contain `part`, on their way to one server or to all.
+    /// Drops messages whose subjects contain `part`, on their way to one server or to all servers.
     pub(crate) fn drop_messages(&mut self, part: &str, to: Option<usize>) {
         self.router.dropped.push((part.to_owned(), to));
     }
 
-    /// Lets no server see the interest in subjects with this prefix, as if routes were slow.
+    /// Hides the interest in subjects with this prefix from all servers, as if routes were slow.
     pub(crate) fn hide_interest(&mut self, prefix: Option<&'static str>) {
         self.router.hidden_interest = prefix;
     }
@@ -106,7 +106,7 @@ impl TestCluster {
         })
     }
 
-    /// The number of that shard.
+    /// Returns the number of the shard that has the asset.
     pub(crate) fn shard_of(&self, server: usize, asset: &str) -> usize {
         match asset.split('.').next().unwrap_or_default() {
             "" => META_SHARD,
@@ -126,8 +126,9 @@ impl TestCluster {
         self.seconds(1);
     }
 
-    /// Discards the log of a stream or (`None`) the meta group, so that a member that is behind
-    /// needs the snapshot: the files of a log keep their entries while those are few.
+    /// Discards the log of a stream or (`None`) of the meta group, so that a lagging member needs
+    /// the snapshot. A snapshot alone is not enough, because a log's files keep their entries while
+    /// there are few.
     pub(crate) fn discard_log(&mut self, stream: Option<&str>) {
         let filler = "x".repeat(60_000);
         for _ in 0..6 {
@@ -142,7 +143,7 @@ impl TestCluster {
         self.compact_logs();
     }
 
-    /// Has the leader of an asset or (`""`) of the meta group propose any bytes.
+    /// Makes the leader of an asset or (`""`) of the meta group propose arbitrary bytes.
     pub(crate) fn propose_bytes(&mut self, asset: &str, entry: &[u8]) {
         let leader = if asset.is_empty() {
             self.meta_leader().expect("a leader")

@@ -1,5 +1,5 @@
-//! What makes a simulated cluster slow and unreliable: messages that take time, overtake each other
-//! or get lost, and jobs that take time. By default nothing does.
+//! Makes a simulated cluster slow and unreliable: messages can take time, overtake each other or
+//! get lost, and jobs can take time. By default, nothing is delayed or lost.
 
 use crate::shard::{ShardCommand, Work};
 use jetstream_util::random::Random;
@@ -7,18 +7,18 @@ use jetstream_util::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// Connections between two servers. Each keeps its order; accounts and kinds of subjects use
-/// different ones.
+/// The number of connections between two servers. Each connection delivers in order; different
+/// accounts and kinds of subjects use different connections.
 const CONNECTIONS: usize = 3;
 
-/// What ends at a later time.
+/// An operation that completes at a later time.
 pub(crate) enum Pending<M> {
     Message(M),
     /// A shard's job that no thread has begun.
     Job(usize, Work),
-    /// A job whose end its shard has not heard of.
+    /// A finished job whose shard has not been told yet.
     Done(usize, Work),
-    /// An order that its shard has not read.
+    /// A command that its shard has not read yet.
     Order(usize, ShardCommand),
 }
 
@@ -34,14 +34,15 @@ pub struct Transit<M> {
     pub hung_until: BTreeMap<usize, Timestamp>,
     /// The servers whose drivers say that the disk hangs.
     pub stalled_disks: BTreeSet<usize>,
-    /// Commands take time too, which lets forwarded requests overtake them. A real shard reads them
-    /// first.
+    /// Whether shard commands take time too, which lets forwarded requests overtake them. A real
+    /// shard reads the commands first.
     pub delays_commands: bool,
-    /// Lost messages in a thousand.
+    /// The number of lost messages per thousand.
     pub loss: u64,
     /// Pairs of servers without a link, the lower one first.
     pub cuts: BTreeSet<(usize, usize)>,
-    /// Pairs of servers whose link carries only the system account. Only the first notices that.
+    /// Pairs of servers whose link carries only the system account. Only the first server of a pair
+    /// notices that.
     pub stalls: BTreeSet<(usize, usize)>,
     /// The bytes per second that these servers can receive. Needs a `delay`.
     pub bandwidth: BTreeMap<usize, u64>,
@@ -82,7 +83,7 @@ impl<M> Transit<M> {
         self.pending.insert((at, self.count), (server, pending));
     }
 
-    /// Takes a message from one server to another. Returns it if it arrives at once.
+    /// Accepts a message from one server to another. Returns the message if it arrives immediately.
     pub(crate) fn send(
         &mut self,
         (from, to): (usize, usize),
@@ -114,8 +115,8 @@ impl<M> Transit<M> {
         *busy_until
     }
 
-    /// Takes an order for a shard. Returns it if messages take no time; otherwise the shard is slow
-    /// to read it.
+    /// Accepts a command for a shard. Returns the command if messages take no time; otherwise the
+    /// shard reads it after a delay.
     pub(crate) fn command(
         &mut self,
         server: usize,
@@ -134,7 +135,7 @@ impl<M> Transit<M> {
         None
     }
 
-    /// Takes a job or its end. Returns it if the server's jobs take no time.
+    /// Accepts a job or its completion. Returns it if the server's jobs take no time.
     pub(crate) fn defer(
         &mut self,
         server: usize,
@@ -159,7 +160,7 @@ impl<M> Transit<M> {
         Some(self.pending.first_entry().filter(|first| first.key().0 <= now)?.remove())
     }
 
-    /// Takes everything that is under way to a server, or in it.
+    /// Takes everything that is in transit to a server, or pending within the server.
     pub(crate) fn take_all(&mut self, server: usize) -> Vec<Pending<M>> {
         let all = std::mem::take(&mut self.pending).into_iter();
         let (own, others): (BTreeMap<_, _>, _) = all.partition(|(_, (to, _))| *to == server);

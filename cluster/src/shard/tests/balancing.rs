@@ -41,7 +41,8 @@ pub(crate) fn column(report: &Value, name: &str) -> Vec<u64> {
     servers.iter().map(|server| server[name].as_u64().expect("a number")).collect()
 }
 
-/// Waits for all moves, of which no server may have two at a time. Returns each server's replicas.
+/// Waits for all moves, and asserts that no server has two moves at a time. Returns each server's
+/// number of replicas.
 pub(crate) fn finish(cluster: &mut TestCluster) -> Vec<u64> {
     cluster.wait_until("the end of all moves", |cluster| {
         let groups = || cluster.assignments().all().map(|it| &it.assignment.group);

@@ -1,5 +1,5 @@
-//! Names that differ only in case. Where the file system ignores case, creating `ORDERS` ruined
-//! `orders`.
+//! Names that differ only in case. On a file system that ignores case, creating `ORDERS` used to
+//! destroy `orders`.
 
 use super::features::{back_up, restore};
 use super::operator::{assert_refused, durable};
@@ -51,7 +51,7 @@ fn a_single_server_refuses_a_name_only_if_its_directory_belongs_to_another_name(
         if ignoring == 1 {
             assert_refused(&stream, 10049, REASON);
             assert_refused(&consumer, 10012, REASON);
-            // These have no directories.
+            // Assets in memory have no directories.
             cluster.add_stream(json!({ "name": "s", "storage": "memory", "num_replicas": 1 }));
             cluster.add_consumer(durable("C", json!({ "mem_storage": true })));
         } else {

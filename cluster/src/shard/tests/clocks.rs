@@ -1,5 +1,5 @@
-//! Streams and consumers while wall clocks are set. Their logs and snapshots carry the times of the
-//! leader's clock.
+//! Streams and consumers while wall clocks are changed. Their logs and snapshots carry the times of
+//! the leader's clock.
 
 use super::script::{SECOND, numbers, text};
 use super::test_cluster::TestCluster;
@@ -24,7 +24,7 @@ fn with_pending_messages(replicas: usize) -> TestCluster {
     cluster
 }
 
-/// Sets the clocks of all servers; those that run notice it.
+/// Sets the clocks of all servers. Running servers notice the change.
 fn set_clocks(cluster: &mut TestCluster, seconds: i64) {
     let then = Timestamp::from_nanos(cluster.now.nanos() + seconds * SECOND);
     let step =
@@ -37,7 +37,8 @@ fn set_clocks(cluster: &mut TestCluster, seconds: i64) {
     cluster.now = then;
 }
 
-/// At most 20 s may have passed since the deliveries.
+/// Asserts that the ack wait and the NAK delay keep their lengths. At most 20 s may have passed
+/// since the deliveries.
 #[track_caller]
 fn assert_waits_keep_their_length(cluster: &mut TestCluster) {
     assert!(cluster.consume("c", 2).is_empty(), "before the ack wait has ended");
@@ -47,8 +48,8 @@ fn assert_waits_keep_their_length(cluster: &mut TestCluster) {
     assert_eq!(cluster.consume("c", 2), ["1"], "after the delay");
 }
 
-/// Only the leader shifted the times of pending messages. Its successor waited until the clock was
-/// back.
+/// Regression test: only the leader shifted the times of pending messages. Its successor waited
+/// until the clock had reached the old time again.
 #[test]
 #[ignore = "long"]
 fn a_new_leader_redelivers_in_time_after_the_clocks_were_set() {
@@ -60,8 +61,8 @@ fn a_new_leader_redelivers_in_time_after_the_clocks_were_set() {
     }
 }
 
-/// A follower whose clock is behind its leader's sees the same: entries and snapshots from the
-/// future.
+/// A follower whose clock is behind its leader's clock is in the same situation: it sees entries
+/// and snapshots from the future.
 #[test]
 #[ignore = "long"]
 fn logs_and_snapshots_of_a_clock_that_was_ahead_delay_no_redelivery() {
@@ -78,7 +79,7 @@ fn logs_and_snapshots_of_a_clock_that_was_ahead_delay_no_redelivery() {
     }
 }
 
-/// The correction also moved the times from `o.dat`, which had been right.
+/// Regression test: correcting the clock also shifted the times from `o.dat`, which had been right.
 #[test]
 #[ignore = "long"]
 fn a_start_with_a_clock_that_is_behind_delays_no_redelivery() {
@@ -110,7 +111,7 @@ fn a_follower_whose_clock_is_past_the_age_keeps_its_messages() {
     }
 }
 
-/// Restarts a server with a clock that is so many seconds ahead.
+/// Restarts a server with a clock that is `seconds` ahead.
 fn restart_ahead(cluster: &mut TestCluster, server: usize, seconds: u64) {
     cluster.take_down(server);
     cluster.clocks_ahead.insert(server, Duration::from_secs(seconds));
@@ -222,7 +223,7 @@ fn with_meta_leader_ahead(stream: serde_json::Value) -> TestCluster {
     cluster
 }
 
-/// The first messages seemed older than the consumer.
+/// Regression test: the first messages appeared to be older than the consumer.
 #[test]
 #[ignore = "long"]
 fn a_consumer_in_memory_keeps_its_backlog_under_a_meta_leader_whose_clock_is_ahead() {

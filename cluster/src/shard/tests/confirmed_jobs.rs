@@ -17,8 +17,8 @@ fn queue() -> TestCluster {
     cluster
 }
 
-/// The deletion overtook the acknowledgement at the stream's leader, or the next consumer read a
-/// replica that had not applied the removal.
+/// Regression test: the consumer's deletion overtook the acknowledgement at the stream's leader, or
+/// the next consumer read a replica that had not applied the removal.
 #[test]
 #[ignore = "long"]
 fn the_next_consumer_gets_no_confirmed_job_whichever_replica_lags() {
@@ -29,7 +29,7 @@ fn the_next_consumer_gets_no_confirmed_job_whichever_replica_lags() {
         let ack = text(&cluster.fetch("c", 2)[1].reply);
         let confirmations = cluster.subscribe(1, "confirmed");
         cluster.drop_messages(&format!("$NRG.AE.{group}-"), Some(lagging));
-        // The second one finds the job acknowledged, and must wait all the same.
+        // The second acknowledgement finds the job already acknowledged, and must still wait.
         for kind in ["+ACK", "+TERM"] {
             cluster.publish(1, &ack, "confirmed", "", kind);
             cluster.run_for(MOMENT);
@@ -69,7 +69,8 @@ fn the_next_consumer_gets_no_confirmed_job_whichever_replica_lags() {
     }
 }
 
-/// The stream's leader left the removal to a review whenever its assignments were in doubt.
+/// Regression test: the stream's leader left the removal to a review whenever its assignments were
+/// uncertain.
 #[test]
 #[ignore = "long"]
 fn jobs_are_removed_and_confirmed_without_a_meta_leader() {
@@ -95,7 +96,7 @@ fn a_nak_is_confirmed_at_once_and_an_ack_also_by_a_purge() {
     assert_eq!(cluster.take(confirmations).len(), 1);
 }
 
-/// The confirmation waited until the other worker had finished the job too.
+/// Regression test: the confirmation waited until the other worker had finished the job too.
 #[test]
 #[ignore = "long"]
 fn a_worker_does_not_wait_for_the_one_that_has_taken_over_its_subject() {

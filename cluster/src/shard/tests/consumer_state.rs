@@ -14,7 +14,8 @@ fn acknowledge<'a>(cluster: &mut TestCluster, messages: impl IntoIterator<Item =
     }
 }
 
-/// Lets each server lead `c` in turn; they must show the same numbers at these paths of its info.
+/// Lets each server lead `c` in turn. All servers must show the same numbers at these paths of the
+/// consumer's info.
 fn on_every_leader(cluster: &mut TestCluster, paths: &str) -> Vec<u64> {
     let seen = [0, 1, 2].map(|server| {
         cluster.hand_over("S.c", server);
@@ -274,7 +275,8 @@ fn a_work_queue_drops_what_was_delivered_before_a_filter_was_narrowed() {
     assert_eq!(cluster.extent("S"), [0, 3, 2]);
 }
 
-/// A leader that cannot remove a job at once leaves it to a review, which knew only the filters.
+/// Regression test: a leader that cannot remove a job immediately leaves it to a review, and the
+/// review considered only the filters.
 #[test]
 #[ignore = "long"]
 fn a_job_outside_a_narrowed_filter_goes_even_if_the_next_leader_must_remove_it() {
@@ -553,7 +555,8 @@ fn a_filtered_purge_makes_all_replicas_forget_messages_past_their_last_delivery(
     assert_eq!(on_every_leader(&mut cluster, "num_ack_pending num_redelivered"), [0, 1]);
 }
 
-/// After a kill, a Go server rewound the consumer to the end of the stream's blocks.
+/// Regression test: after a kill, a Go server rewound the consumer to the end of the stream's
+/// blocks.
 #[test]
 #[ignore = "long"]
 fn a_replica_writes_its_messages_before_the_state_of_an_unreplicated_consumer() {

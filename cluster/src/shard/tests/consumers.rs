@@ -1,4 +1,4 @@
-//! Consumers of streams with three copies.
+//! Consumers of streams with three replicas.
 
 use super::test_cluster::TestCluster;
 use serde_json::{Value, json};
@@ -18,7 +18,7 @@ fn with_messages(retention: &str, count: usize) -> TestCluster {
     cluster
 }
 
-/// The next message, and where it is acknowledged.
+/// Fetches the next message. Returns its payload and its acknowledgement subject.
 pub(crate) fn next(cluster: &mut TestCluster, server: usize) -> Option<(String, String)> {
     let inbox = cluster.subscribe(server, "next");
     let request = r#"{"batch":1,"expires":3000000000}"#;

@@ -1,4 +1,5 @@
-//! What replicated consumers deliver and remember, and what retention by interest removes for them.
+//! What replicated consumers deliver and remember, and which messages interest retention removes
+//! for them.
 
 use super::operator::{assert_has, assert_refused, durable, ephemeral, payloads};
 use super::script::{SECOND, numbers, text};

@@ -46,7 +46,8 @@ fn a_follower_that_lacks_a_message_in_a_later_part_says_so_once() {
     assert_eq!(counts(&cluster, (follower + 1) % 3).mismatched, 0);
     assert_eq!(cluster.findings(follower), [Kind::ReplicaDiffers]);
 
-    // With one replica only the leader's stays, and the others are then copied from it.
+    // With one replica, only the leader's replica stays. The other replicas are then copied from
+    // it.
     for replicas in [1, 3] {
         let mut config = cluster.info("S")["config"].clone();
         config["num_replicas"] = replicas.into();

@@ -1,5 +1,6 @@
-//! A server of a cluster that cannot read a file, or finds it damaged, deletes nothing and gives no
-//! wrong reply. A sample of its calls fails by default, and all with `OUTAGE_STRIDE=1`.
+//! A clustered server that cannot read a file, or finds it corrupt, deletes nothing and gives no
+//! wrong reply. By default a sample of its disk calls is failed; with `OUTAGE_STRIDE=1`, every call
+//! is.
 
 use super::repair::{BLOCK, at_rest, damage};
 use super::script::{error_code, numbers};
@@ -10,8 +11,8 @@ use std::path::Path;
 
 const DIR: &str = "/js/A/streams/S";
 
-/// An interest stream with five messages, of which two are consumed, and one of its servers, which
-/// is stopped. The empty stream `T` is on all servers.
+/// Returns a cluster with an interest stream that has five messages, two of them consumed, and one
+/// of the stream's servers, which is stopped. The empty stream `T` is on all servers.
 fn prepared(replicas: usize) -> (TestCluster, usize) {
     let mut cluster =
         TestCluster::with_stream(json!({ "num_replicas": replicas, "retention": "interest" }));
@@ -56,8 +57,8 @@ fn an_unreadable_directory_stays_and_its_stream_runs_once_it_can_be_read() {
     }
 }
 
-/// Reads from `S`, and publishes to `S` and `T`. Each reply must be right, or a failure of the
-/// server. Returns which of the two publishes were acknowledged.
+/// Reads from `S`, and publishes to `S` and `T`. Each reply must be either correct or a server
+/// error. Returns which of the two publishes were acknowledged.
 fn work(cluster: &mut TestCluster, server: usize) -> [bool; 2] {
     let mut expect = |subject: &str, body: &str, field: &str, right: u64| {
         let Some(reply) = cluster.ask(server, subject, body) else { return false };
@@ -78,7 +79,7 @@ fn is_live(cluster: &TestCluster, server: usize) -> bool {
     cluster.runs(server) && shards.all(|it| !it.needs_restart() && it.disabled_reason().is_none())
 }
 
-/// Fails one call of a start and a workload. Returns false if they make fewer calls.
+/// Fails one disk call of a startup and a workload. Returns `false` if they make fewer calls.
 fn fail_call(replicas: usize, call: u64, lasts: bool) -> bool {
     let (mut cluster, server) = prepared(replicas);
     cluster.disk(server).plan_outage(call, lasts);
@@ -114,7 +115,7 @@ fn fail_call(replicas: usize, call: u64, lasts: bool) -> bool {
 fn fail_each_call(replicas: usize) {
     let stride = std::env::var("OUTAGE_STRIDE").map_or(61, |it| it.parse().expect("a number"));
     let mut failed = Vec::new();
-    // An odd stride alternates between failing once and lastingly.
+    // An odd stride alternates between a single failure and a persistent failure.
     for case in (0..).step_by(stride) {
         match std::panic::catch_unwind(|| fail_call(replicas, case / 2, case % 2 == 1)) {
             Ok(true) => {}
@@ -207,7 +208,7 @@ fn a_file_that_the_journal_cannot_restore_calls_for_a_restart() {
     }
 }
 
-/// The replica stood still until a restart.
+/// Regression test: the replica stalled until a restart.
 #[test]
 #[ignore = "long"]
 fn a_replica_that_could_not_read_a_replaced_message_ends_like_the_others() {

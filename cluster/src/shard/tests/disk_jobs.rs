@@ -13,8 +13,8 @@ fn in_batch(number: usize, last: usize, lines: &str) -> String {
     format!("Nats-Batch-Id: b\r\nNats-Batch-Sequence: {number}{commit}{lines}")
 }
 
-/// A large stream's roll-up waited for the end of the replica's turn. The messages before that
-/// displaced old ones, and their number differed between replicas.
+/// Regression test: a large stream's roll-up waited for the end of the replica's turn. The messages
+/// applied until then displaced old messages, and their number differed between replicas.
 #[test]
 #[ignore = "long"]
 fn messages_behind_a_rollup_find_the_room_that_it_makes() {

@@ -1,5 +1,5 @@
-//! Empty servers that are as many as their configuration names, while their meta group exists
-//! elsewhere. The *site* is the servers 0 to 2.
+//! Empty servers that are numerous enough to form a meta group by their configuration, while their
+//! real meta group exists elsewhere. The *site* is the servers 0 to 2.
 
 use super::script::numbers;
 use super::test_cluster::{Profile, TestCluster};
@@ -9,14 +9,14 @@ use crate::shard::meta::directories;
 use jetstream_disk::SimDisk;
 use serde_json::json;
 
-/// What the other servers are to the site.
+/// How the other servers are connected to the site.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Others {
     /// Two servers of its cluster that its routes do not name.
     Routed,
     /// A cluster of three behind a gateway.
     Gateway,
-    /// So many leafnodes that extend it.
+    /// This many leafnodes that extend the site's domain.
     Leafnodes(usize),
 }
 
@@ -50,7 +50,8 @@ fn wait_for_one_id(cluster: &mut TestCluster) -> ClusterId {
     id_of(cluster, 0).expect("an id")
 }
 
-/// One meta group and its id. The stream `S` has five messages, and replicas outside the site.
+/// Returns a cluster with one meta group, and the group's id. The stream `S` has five messages, and
+/// replicas outside the site.
 fn in_use(others: Others) -> (TestCluster, ClusterId) {
     let mut cluster = TestCluster::of(profiles(others), Settings::default(), 0);
     let id = wait_for_one_id(&mut cluster);
@@ -76,7 +77,7 @@ fn cut_links(cluster: &mut TestCluster) {
     cluster.transit().cuts.extend((0..3).flat_map(|own| (3..servers).map(move |it| (own, it))));
 }
 
-/// Empties the site, which founds a meta group while its links are down. They stay down.
+/// Wipes the site, which then forms a new meta group while its links are down. The links stay down.
 fn found_second_group(cluster: &mut TestCluster) {
     cut_links(cluster);
     empty_site(cluster);
@@ -103,7 +104,7 @@ fn assert_reunited(cluster: &mut TestCluster, id: ClusterId) {
     assert_eq!(cluster.content("S"), numbers(0..5));
 }
 
-/// The leafnodes refused every candidate of their hub, and never campaigned.
+/// Regression test: the leafnodes refused every candidate of their hub, and never campaigned.
 #[test]
 #[ignore = "long"]
 fn an_emptied_site_gets_the_meta_log_from_the_other_servers() {
@@ -124,7 +125,8 @@ fn a_majority_of_leafnodes_elects_nobody_while_the_hub_is_down() {
     assert!(!cluster.log().contains("is campaigning for meta leader"));
 }
 
-/// It had the name of a member, so they followed it, and could append its entries to their logs.
+/// Regression test: the second group's leader had the name of a member, so the members followed it,
+/// and could append its entries to their logs.
 #[test]
 #[ignore = "long"]
 fn members_ignore_the_leader_of_a_second_group_that_has_no_id_yet() {
@@ -147,7 +149,8 @@ fn members_ignore_the_leader_of_a_second_group_that_has_no_id_yet() {
     }
 }
 
-/// The site stayed healthy and without streams, and the others without a meta leader.
+/// Regression test: the site stayed healthy and without streams, and the other servers stayed
+/// without a meta leader.
 #[test]
 #[ignore = "long"]
 fn an_emptied_site_gives_up_the_group_that_it_has_founded_before_its_links_came_up() {
@@ -173,7 +176,8 @@ fn a_member_that_was_down_learns_that_its_group_is_dissolved() {
     assert_reunited(&mut cluster, id);
 }
 
-/// After a restart the only servers with data disabled JetStream, and advised an empty volume.
+/// Regression test: after a restart, the only servers with data disabled JetStream, and advised
+/// using an empty volume.
 #[test]
 #[ignore = "long"]
 fn a_second_group_stays_for_as_long_as_it_has_a_stream() {
@@ -233,7 +237,7 @@ fn a_new_site_joins_the_one_with_streams_or_else_the_one_with_the_higher_id() {
 
 #[test]
 fn a_hub_without_streams_does_not_join_the_group_of_its_leafnodes() {
-    // Neither routes nor gateways lead from one to the other.
+    // Neither routes nor gateways connect the two clusters.
     let mut cluster = two_groups(Profile::clusters(&[3, 3]));
     cluster.api(3, "STREAM.CREATE.S", r#"{"name":"S"}"#);
     cluster.transit().cuts.clear();
@@ -241,7 +245,7 @@ fn a_hub_without_streams_does_not_join_the_group_of_its_leafnodes() {
     assert!(!cluster.log().contains("this server is reset"), "{}", cluster.log());
 }
 
-/// The first server that got its volume back disabled JetStream.
+/// Regression test: the first server that got its volume back disabled JetStream.
 #[test]
 #[ignore = "long"]
 fn volumes_return_one_by_one_after_all_servers_have_started_without_them() {

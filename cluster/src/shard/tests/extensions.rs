@@ -1,4 +1,4 @@
-//! Dead letters and order per key of a replicated consumer, over changes of its leader.
+//! Dead letters and per-key ordering of a replicated consumer, across changes of its leader.
 
 use super::consumers::{consumer_leader, next};
 use super::test_cluster::TestCluster;

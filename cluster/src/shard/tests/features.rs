@@ -1,5 +1,5 @@
-//! What an unreplicated stream or consumer does, done with three replicas and over changes of
-//! leader.
+//! The features of unreplicated streams and consumers, tested with three replicas and across
+//! changes of leader.
 
 use super::script::{SECOND, error_code, numbers, text};
 use super::test_cluster::TestCluster;
@@ -178,7 +178,7 @@ fn messages_expire_on_a_replica_that_got_them_by_catch_up() {
     assert_eq!(cluster.content("S"), ["long"]);
 }
 
-/// In a large stream another thread does the work.
+/// In a large stream, another thread does the purge or roll-up.
 #[test]
 #[ignore = "long"]
 fn purges_and_rollups_are_replayed_at_their_place_in_the_log() {
@@ -263,8 +263,8 @@ fn an_interest_stream_keeps_only_what_a_consumer_takes() {
     assert_eq!(cluster.content("S"), numbers(0..0));
 }
 
-/// A review once removed everything below a consumer's last delivery, whether a consumer took it or
-/// not.
+/// Regression test: a review removed everything below a consumer's last delivery, whether or not a
+/// consumer had taken the message.
 #[test]
 #[ignore = "long"]
 fn a_work_queue_keeps_what_no_consumer_has_acknowledged() {
@@ -417,7 +417,8 @@ pub(crate) fn restore(cluster: &mut TestCluster, config: &Value, chunks: &[bytes
     cluster.ask(server, subject, "").expect("an answer")
 }
 
-/// A Go server that took over a directory without it emptied the interest stream.
+/// Regression test: a Go server that took over a directory without the consumer's configuration
+/// emptied the interest stream.
 #[test]
 fn the_consumer_of_an_interest_stream_has_its_configuration_on_every_disk() {
     use jetstream_disk::Disk;

@@ -29,7 +29,7 @@ fn set_metadata(cluster: &mut TestCluster, asset: &str, metadata: Metadata) {
     cluster.seconds(1);
 }
 
-/// Has an asset require an API level; returns the reason why it is offline then.
+/// Makes an asset require an API level. Returns the reason why the asset is then offline.
 fn require_level(cluster: &mut TestCluster, asset: &str, level: u32) -> String {
     let mut metadata = Metadata::default();
     metadata.insert(REQUIRED_LEVEL, &level.to_string());
@@ -37,8 +37,8 @@ fn require_level(cluster: &mut TestCluster, asset: &str, level: u32) -> String {
     format!("unsupported - required API level: {level}, current API level: {API_LEVEL}")
 }
 
-/// Runs `check` before and after all servers restart from their snapshots. They must be healthy, or
-/// a downgrade could not go on.
+/// Runs `check` before and after all servers restart from their snapshots. The servers must be
+/// healthy, or a downgrade could not continue.
 fn also_after_a_restart(cluster: &mut TestCluster, check: impl Fn(&mut TestCluster)) {
     for restarts in [false, true] {
         if restarts {
@@ -169,7 +169,7 @@ fn an_unreadable_configuration_takes_only_its_asset_offline() {
     assert_has!(cluster.call("STREAM.NAMES", Value::Null), { "streams": ["T"] });
 }
 
-/// A Go leader proposes these when it cannot encode a date of the configuration.
+/// A Go leader proposes such assignments when it cannot encode a date in the configuration.
 #[test]
 #[ignore = "long"]
 fn an_assignment_without_a_configuration_stops_no_other_asset() {

@@ -33,7 +33,7 @@ fn publish(cluster: &mut TestCluster, subject: &str, count: usize) -> usize {
     acks.filter(|ack| error_code(ack) == 0).count()
 }
 
-/// No log could take an entry, so there was no leader, and no way to make room.
+/// Regression test: no log could accept an entry, so there was no leader, and no way to free space.
 #[test]
 #[ignore = "long"]
 fn a_stream_is_read_and_purged_when_a_majority_of_disks_is_full() {
@@ -69,7 +69,8 @@ fn reports_stream(cluster: &mut TestCluster, server: usize) -> bool {
     findings.iter().any(|it| it.kind == Kind::DiskFull && it.place.stream == "S")
 }
 
-/// A leader that had stepped down logged the end of the problem while the stream still refused.
+/// Regression test: a leader that had stepped down logged the end of the problem while the stream
+/// still refused messages.
 #[test]
 fn every_full_replica_reports_that_its_stream_refuses_messages() {
     let mut cluster = with_reserve();
@@ -123,11 +124,12 @@ fn mirrors_and_sources_copy_what_they_refused_on_full_disks() {
     }
 }
 
-/// Every retry logged that the replica had recovered, and then that it had failed.
+/// Regression test: every retry logged that the replica had recovered, and then that it had failed.
 #[test]
 #[ignore = "long"]
 fn a_disk_that_stays_full_is_not_reported_at_every_retry() {
-    // Room for nothing, for opening the log, and for the entry but not the message.
+    // The free space suffices for nothing, for opening the log, and for the entry but not the
+    // message.
     for free in [0, 20_000, 80_000] {
         let mut cluster = TestCluster::with_stream(json!({}));
         let full = cluster.follower("S");
@@ -164,7 +166,7 @@ fn a_stream_that_is_scaled_up_on_a_full_disk_gets_its_replicas_when_there_is_roo
     }
 }
 
-/// The server stayed broken, and no probe made anybody restart it.
+/// Regression test: the server stayed broken, and no health probe caused a restart.
 #[test]
 #[ignore = "long"]
 fn a_server_whose_disk_has_failed_for_a_while_asks_for_a_restart() {
@@ -183,7 +185,7 @@ fn a_server_whose_disk_has_failed_for_a_while_asks_for_a_restart() {
     assert_eq!(needs_restart(&cluster), [false; 3]);
 }
 
-/// The server had the fewest streams, so it was chosen again and again.
+/// Regression test: the server had the fewest streams, so it was chosen again and again.
 #[test]
 #[ignore = "long"]
 fn new_streams_avoid_a_server_that_cannot_write() {
@@ -208,7 +210,8 @@ fn new_streams_avoid_a_server_that_cannot_write() {
     }
 }
 
-/// Three servers whose disks have so many bytes, with a reserve as the real server chooses it.
+/// Returns three servers whose disks have `bytes` bytes, with the reserve that a real server would
+/// choose.
 fn with_small_disks(bytes: u64) -> TestCluster {
     let settings = Settings { disk_reserve_bytes: bytes / 16, ..Settings::default() };
     let mut cluster = TestCluster::with(3, settings, 0);
@@ -234,7 +237,8 @@ fn publish_mebibytes(cluster: &mut TestCluster, subject: &str, mebibytes: usize)
     cluster.unsubscribe(acks);
 }
 
-/// The RAFT log grew to 32 MiB and the journal to 64 MiB, so publishes failed for over a minute.
+/// Regression test: the RAFT log grew to 32 MiB and the journal to 64 MiB, so publishes failed for
+/// over a minute.
 #[test]
 #[ignore = "long"]
 fn a_stream_that_fits_a_small_disk_takes_messages_without_a_pause() {

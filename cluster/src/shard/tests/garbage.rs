@@ -1,4 +1,4 @@
-//! Garbage for the cluster's API, and for every subject on which servers listen to each other.
+//! Sends garbage to the cluster's API, and to every subject on which servers listen to each other.
 
 use super::script::{SECOND, numbers, text};
 use super::test_cluster::TestCluster;
@@ -31,7 +31,7 @@ fn assert_unharmed(cluster: &mut TestCluster) {
     assert_eq!(cluster.consume("c", 10), numbers(4..11));
 }
 
-/// Payloads that are no message of any protocol here.
+/// Returns payloads that are not valid messages in any of the protocols.
 fn garbage() -> Vec<Bytes> {
     let mut random = Random::new(1);
     let mut all: Vec<Bytes> =
@@ -46,8 +46,8 @@ fn garbage() -> Vec<Bytes> {
     all
 }
 
-/// A leader once proposed whatever came on the subject for forwarded proposals. All members then
-/// stopped at that entry, also after a restart.
+/// Regression test: a leader proposed whatever arrived on the subject for forwarded proposals. All
+/// members then stopped at that entry, even after a restart.
 #[test]
 #[ignore = "long"]
 fn garbage_on_any_subject_of_the_system_account_changes_nothing() {
@@ -72,8 +72,8 @@ fn garbage_on_any_subject_of_the_system_account_changes_nothing() {
     assert_unharmed(&mut cluster);
 }
 
-/// The wire has no checksums, so a message with a flipped bit may be believed: only panics and
-/// hangs count here.
+/// The wire format has no checksums, so a message with a flipped bit may be accepted. This test
+/// only checks for panics and hangs.
 #[test]
 fn damaged_copies_of_real_messages_between_servers_crash_no_server() {
     let seeds = jetstream_util::seeds::chosen(0..4);
@@ -213,7 +213,8 @@ fn garbage_for_any_call_of_the_api_changes_nothing() {
     assert_unharmed(&mut cluster);
 }
 
-/// `costing.rs` of the engine bounds the work of what the meta leader shares with a single server.
+/// The engine's `costing.rs` bounds the work of the code that the meta leader shares with a single
+/// server.
 #[test]
 #[ignore = "long"]
 fn the_costliest_requests_get_one_answer_of_bounded_size_and_change_nothing() {

@@ -1,4 +1,4 @@
-//! A planned change of a consumer's leader costs its clients nothing.
+//! Clients do not notice a planned change of a consumer's leader.
 
 use super::quiescence::{add_consumers, led_by, name};
 use super::script::{SECOND, numbers, text};
@@ -7,8 +7,9 @@ use crate::shard::Settings;
 use serde_json::json;
 use std::time::Duration;
 
-/// A leader stepped down with deliveries in flight. Its successor committed them, and their
-/// messages came after `ack_wait`. Pulls and acknowledgements during the election were lost.
+/// Regression test: a leader stepped down with deliveries in flight. Its successor committed them,
+/// and their messages arrived only after `ack_wait`. Pulls and acknowledgements during the election
+/// were lost.
 #[test]
 #[ignore = "long"]
 fn a_busy_worker_gets_each_message_once_and_in_order_through_step_downs() {
@@ -59,10 +60,11 @@ pub(super) fn mixed() -> TestCluster {
     cluster
 }
 
-/// A mixed cluster whose first server leads so many consumers, all of them in use.
+/// Returns a mixed cluster whose first server leads `count` consumers, all of them in use.
 pub(crate) fn mixed_with_consumers(count: usize) -> TestCluster {
     let mut cluster = mixed();
-    // The balancing after the start would take the leaders away again.
+    // Wait until the leader balancing after startup has ended, because it would move the leaders
+    // away again.
     cluster.seconds(70);
     add_consumers(&mut cluster, 0..count);
     (0..count).for_each(|number| cluster.hand_over(&name(number), 0));
@@ -79,7 +81,8 @@ fn a_lame_duck_leaves_its_consumers_to_a_go_server_only_if_there_is_no_other() {
     assert_eq!(led_by(&cluster, 2, 8), 8);
 }
 
-/// A worker of nats.js stood still for 35 s when the Go server gave its consumer back.
+/// Regression test: a nats.js worker stalled for 35 s when the Go server transferred its consumer
+/// back.
 #[test]
 #[ignore = "long"]
 fn balancing_hands_no_consumer_to_a_go_server() {
@@ -90,7 +93,7 @@ fn balancing_hands_no_consumer_to_a_go_server() {
     assert_eq!(led_by(&cluster, 2, 8), 0);
 }
 
-/// After a 409, `fetch` of nats-py waits until its time is up.
+/// After a 409 status, `fetch` of nats-py waits until its timeout.
 #[test]
 #[ignore = "long"]
 fn beside_a_go_server_a_pull_without_heartbeats_moves_to_either_successor() {
@@ -106,7 +109,8 @@ fn beside_a_go_server_a_pull_without_heartbeats_moves_to_either_successor() {
     }
 }
 
-/// A scale-up ended the waiting pulls, and a scale-down dropped the last acknowledgements.
+/// Regression test: a scale-up ended the waiting pulls, and a scale-down dropped the last
+/// acknowledgements.
 #[test]
 #[ignore = "long"]
 fn a_busy_worker_notices_nothing_of_a_change_of_replicas() {
@@ -145,11 +149,12 @@ fn frequent_pulls_share_their_lists() {
         cluster.pull("c", json!({ "batch": 1 }));
         cluster.run_for(Duration::from_millis(3));
     }
-    // Each follower gets one at once, one after 50 ms and one after 100 ms.
+    // Each follower gets one list immediately, one after 50 ms and one after 100 ms.
     assert_eq!(cluster.take(lists).len(), 2 * 3);
 }
 
-/// The server stopped during the election, and nobody passed the purges of that time on.
+/// Regression test: the server stopped during the election, and no server passed on the purges that
+/// arrived during that time.
 #[test]
 #[ignore = "long"]
 fn a_stop_waits_for_a_successor_but_only_briefly_and_if_there_can_be_one() {
@@ -186,7 +191,7 @@ fn a_step_down_with_a_placement_prefers_our_servers_for_a_consumer() {
     assert_eq!(led_by(&cluster, 1, 8), 8);
 }
 
-/// The standby took over while the pinned client was at work.
+/// Regression test: the standby client took over while the pinned client was still working.
 #[test]
 fn a_pin_moves_to_the_next_leader_with_the_waiting_pulls() {
     let mut cluster = TestCluster::with_stream(json!({}));
@@ -205,7 +210,8 @@ fn a_pin_moves_to_the_next_leader_with_the_waiting_pulls() {
     assert_eq!(text(&cluster.take(again).pop().expect("a message").payload), "1");
 }
 
-/// Each moved pull gave the pin of a worker that had left a full timeout.
+/// Regression test: each moved pull request restarted the full timeout for the pin of a worker that
+/// had left.
 #[test]
 #[ignore = "long"]
 fn a_pin_keeps_its_deadline_through_step_downs() {
@@ -231,7 +237,7 @@ fn a_pin_keeps_its_deadline_through_step_downs() {
     }
 }
 
-/// The next leader took any well-formed id for the pin.
+/// Regression test: the next leader accepted any well-formed id as the pin.
 #[test]
 #[ignore = "long"]
 fn only_a_pin_that_was_not_revoked_survives_a_crash_of_the_leader() {
@@ -260,7 +266,8 @@ fn only_a_pin_that_was_not_revoked_survives_a_crash_of_the_leader() {
     }
 }
 
-/// It chose its start anew when its stream's replica had caught up.
+/// Regression test: the consumer chose its start position again when its stream's replica had
+/// caught up.
 #[test]
 #[ignore = "long"]
 fn a_consumer_in_memory_gets_what_was_published_while_its_server_restarted() {

@@ -1,5 +1,5 @@
-//! Steps that wait for a simulated cluster, and what they see inside its servers. An *asset* is a
-//! stream (`S`), one of its consumers (`S.c`), or the meta group (empty).
+//! Helpers that wait for a simulated cluster, and that inspect its servers. An *asset* is a stream
+//! (`S`), one of its consumers (`S.c`), or the meta group (empty).
 
 use super::script::{error_code, merged};
 use super::test_cluster::TestCluster;
@@ -19,7 +19,8 @@ fn names(name: &str) -> (&str, Option<&str>) {
     name.split_once('.').map_or((name, None), |(stream, consumer)| (stream, Some(consumer)))
 }
 
-/// The numbers at these paths of a reply, separated by spaces; 0 for one that is missing.
+/// Returns the numbers at these paths of a reply, or 0 for a missing path. The paths are separated
+/// by spaces.
 pub(crate) fn figures(response: &Value, paths: &str) -> Vec<u64> {
     let at = |path| response.pointer(&format!("/{path}")).and_then(Value::as_u64).unwrap_or(0);
     paths.split(' ').map(at).collect()
@@ -200,8 +201,9 @@ impl TestCluster {
         entries.into_iter().map(|entry| entry.name).filter(|name| name.contains("-R")).collect()
     }
 
-    /// Lets a snapshot replace all that the log of a stream or of the meta group (empty) has now,
-    /// so that a server that is away gets the snapshot. A short log would stay beside it.
+    /// Makes a snapshot replace the whole current log of a stream or of the meta group (empty), so
+    /// that a server that is down gets the snapshot. A short log would otherwise be kept in
+    /// addition to the snapshot.
     pub(crate) fn outdate_log(&mut self, name: &str) {
         let leader = self.leading(name);
         let first = |cluster: &TestCluster| {

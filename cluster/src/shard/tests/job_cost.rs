@@ -1,4 +1,5 @@
-//! What a job costs in a steady flow, and that clients do not miss what is deferred for it.
+//! The cost of a work queue's job in a steady flow. Clients must not notice the work that is
+//! deferred to lower that cost.
 
 use super::script::{SECOND, error_code, merged, text};
 use super::test_cluster::{Profile, TestCluster};
@@ -13,8 +14,8 @@ struct Queue {
 }
 
 impl Queue {
-    /// A work queue whose flow has become steady with its last job, the eleventh. Server 0 leads
-    /// the stream, and server 1 the consumer.
+    /// Returns a work queue whose flow has become steady with its last job, the eleventh. Server 0
+    /// leads the stream, and server 1 leads the consumer.
     fn steady(config: Value) -> Queue {
         Queue::steady_in(TestCluster::new(3), config)
     }
@@ -37,7 +38,7 @@ impl Queue {
         (0..count).for_each(|_| self.run_job(""));
     }
 
-    /// Runs one job, whose acknowledgement has the subject `reply` for a confirmation.
+    /// Runs one job. Its acknowledgement asks for a confirmation on the subject `reply`.
     fn run_job(&mut self, reply: &str) {
         self.cluster.run_for(Duration::from_millis(85));
         self.cluster.publish(0, "s.a", "", "", "job");
@@ -63,12 +64,13 @@ impl Queue {
     }
 }
 
-/// An entry takes a sync on each server and four messages on routes. A commit notice takes two.
+/// An entry costs a sync on each server and four messages on routes. A commit notice costs two
+/// messages.
 #[test]
 #[ignore = "long"]
 fn a_job_takes_three_entries_and_at_most_two_commit_notices() {
     const JOBS: usize = 20;
-    // Each of the two groups sends one a second.
+    // Each of the two groups sends one heartbeat per second.
     const MAX_HEARTBEATS: usize = 6;
 
     for (retention, notices) in [("workqueue", 2), ("limits", 1)] {
@@ -101,7 +103,8 @@ fn the_last_removal_and_commit_notice_follow_when_the_flow_ends() {
     assert_eq!(queue.committed(2, "S.c"), queue.committed(1, "S.c"));
 }
 
-/// At five random jobs a second, more than a quarter of the pauses exceed the wait of a removal.
+/// With five jobs per second at random times, more than a quarter of the pauses are longer than a
+/// removal is deferred.
 #[test]
 #[ignore = "long"]
 fn removals_are_deferred_again_right_after_a_short_pause() {
@@ -170,7 +173,8 @@ fn a_deferred_removal_outlives_its_leader() {
     }
 }
 
-/// The removal was deferred, and the consumer took the only durable record of the job's end with it.
+/// Regression test: the removal was deferred, and the only durable record of the job's completion
+/// was lost with the consumer.
 #[test]
 #[ignore = "long"]
 fn a_confirmed_job_stays_done_without_its_stream_leader_and_its_consumer() {

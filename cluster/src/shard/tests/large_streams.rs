@@ -126,7 +126,7 @@ fn a_large_state_survives_elections_snapshots_and_restarts() {
     cluster.take_down(absent);
     let acks = cluster.fetch("c", BACKLOG - 10);
     assert_eq!(acks.len(), BACKLOG - 10);
-    // A snapshot replaces the log, so the absent server gets that.
+    // A snapshot replaces the log, so the absent server gets the snapshot.
     cluster.seconds(125);
     cluster.start(absent);
     cluster.seconds(10);
@@ -172,7 +172,7 @@ fn the_answer_to_a_change_of_replicas_waits_for_the_count() {
     }
 }
 
-/// The acknowledgement was confirmed, and neither stored nor replicated.
+/// Regression test: the acknowledgement was confirmed, but neither stored nor replicated.
 #[test]
 #[ignore = "long"]
 fn an_acknowledgement_of_all_counts_although_its_message_was_deleted() {
@@ -190,7 +190,7 @@ fn an_acknowledgement_of_all_counts_although_its_message_was_deleted() {
     }
 }
 
-/// The batch was checked against a message that the log had purged by then.
+/// Regression test: the batch was checked against a message that the log had purged by then.
 #[test]
 fn a_purge_between_two_parts_of_a_batch_refuses_the_batch() {
     const MEMBERS: usize = 900;
@@ -209,7 +209,8 @@ fn a_purge_between_two_parts_of_a_batch_refuses_the_batch() {
     assert_eq!(cluster.take_json(inbox)[0]["error"]["err_code"], 10176);
 }
 
-/// The rest of a record that the end of a turn had cut was applied as by a follower.
+/// Regression test: when the end of a turn interrupted a record, the former leader applied the rest
+/// of the record as a follower would.
 #[test]
 #[ignore = "long"]
 fn a_leader_that_steps_down_acknowledges_what_it_has_committed() {
@@ -304,7 +305,8 @@ fn a_catch_up_is_sent_and_stored_in_parts() {
     assert!((1..sent).contains(&stored), "{stored} of {sent} were stored");
 }
 
-/// A start once read all blocks after a kill, and in any case those of the duplicate window.
+/// Regression test: startup read all blocks after a kill, and always read the blocks of the
+/// duplicate window.
 #[test]
 #[ignore = "long"]
 fn a_start_reads_less_than_a_twentieth_of_a_stream() {
@@ -314,7 +316,7 @@ fn a_start_reads_less_than_a_twentieth_of_a_stream() {
     for (replicas, max_bytes) in [(1, -1), (1, BYTES as i64), (3, -1), (3, BYTES as i64)] {
         let mut cluster =
             if replicas == 1 { TestCluster::standalone() } else { TestCluster::new(3) };
-        // The first limit chooses blocks of 32,000 bytes.
+        // The initial limit results in blocks of 32,000 bytes.
         cluster.add_stream(json!({ "num_replicas": replicas, "max_bytes": 100_000 }));
         let config = json!({
             "name": "S", "subjects": ["s.>"], "num_replicas": replicas, "max_bytes": max_bytes
@@ -333,7 +335,7 @@ fn a_start_reads_less_than_a_twentieth_of_a_stream() {
             for server in 0..replicas {
                 if is_killed {
                     cluster.kill(server, false);
-                    // The journal's size does not follow that of the stream.
+                    // The journal's size does not depend on the size of the stream.
                     cluster.replay_journal(server);
                 } else {
                     cluster.stop(server);
@@ -350,14 +352,14 @@ fn a_start_reads_less_than_a_twentieth_of_a_stream() {
     }
 }
 
-/// Each new leader once read all messages, to find those that no consumer needs.
+/// Regression test: each new leader read all messages, to find those that no consumer needs.
 #[test]
 #[ignore = "long"]
 fn a_new_leader_reads_less_than_a_twentieth_of_a_backlog() {
     const BYTES: u64 = 8_000_000;
     let body = "x".repeat(7_900);
     for retention in ["workqueue", "interest"] {
-        // The first limit chooses blocks of 32,000 bytes.
+        // The initial limit results in blocks of 32,000 bytes.
         let mut cluster =
             TestCluster::with_stream(json!({ "retention": retention, "max_bytes": 100_000 }));
         cluster.edit("S", json!({ "max_bytes": -1 }));

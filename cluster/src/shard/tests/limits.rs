@@ -1,4 +1,4 @@
-//! What one account can make the meta leader do (docs/limits.md).
+//! The limits on the work that one account can cause on the meta leader (docs/limits.md).
 
 use super::operator::{assert_has, assert_refused, durable};
 use super::script::error_code;

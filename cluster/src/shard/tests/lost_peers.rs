@@ -18,7 +18,8 @@ fn unreplicated() -> (TestCluster, usize) {
     (cluster, host)
 }
 
-/// The new peer counted towards the quorum, so its death stopped a stream that had all its replicas.
+/// Regression test: the new peer counted towards the quorum, so its death stopped a stream that
+/// still had all its replicas.
 #[test]
 #[ignore = "long"]
 fn a_single_replica_goes_on_when_its_new_peer_dies_during_the_copy() {
@@ -95,8 +96,8 @@ fn three_replicas_go_on_when_the_cluster_that_they_move_to_dies() {
     assert_eq!(cluster.consume("c", 10), numbers(4..11));
 }
 
-/// Kills the destination of a move after so many changes of peers, members and leaders, and then
-/// removes it. Returns false if the stream had left its source by then.
+/// Kills the destination of a move after `steps` changes of peers, members and leaders, and then
+/// removes the destination. Returns `false` if the stream had left its source by then.
 fn lose_destination_after(steps: usize, restarts_source: bool) -> bool {
     println!("{steps} steps, restart: {restarts_source}");
     let (mut cluster, source) = unreplicated();
@@ -132,12 +133,13 @@ fn lose_destination_after(steps: usize, restarts_source: bool) -> bool {
     cluster.converge();
     cluster.fill(10..11);
     assert_eq!((cluster.peers("S"), cluster.content("S")), (vec![source], numbers(0..11)));
-    // A consumer that had arrived has lost its state with the destination.
+    // A consumer that had already moved has lost its state with the destination.
     assert!(cluster.consume("c", 11).ends_with(&numbers(4..11)));
     true
 }
 
-/// Only a committed member evicted, and only committed members, so the stream stayed down for good.
+/// Regression test: only a committed member could evict, and only committed members were evicted,
+/// so the stream stayed down permanently.
 #[test]
 #[ignore = "long"]
 fn the_destination_of_a_move_can_be_removed_at_any_step() {
@@ -169,7 +171,7 @@ pub(crate) fn lose(cluster: &mut TestCluster, server: usize) {
     assert_has!(dismiss(cluster, "SERVER.REMOVE", server), { "success": true });
 }
 
-/// The new peers waited for their first entry, and never campaigned.
+/// Regression test: the new peers waited for their first entry, and never campaigned.
 #[test]
 #[ignore = "long"]
 fn a_stream_starts_empty_if_its_source_is_removed_before_it_has_sent_an_entry() {
@@ -196,9 +198,9 @@ pub(crate) fn stored_on(cluster: &TestCluster, server: usize) -> u64 {
     stream.map_or(0, |stream| stream.last_sequence().get())
 }
 
-/// Kills the source of a copy after so many changes of the assignment and of what the other servers
-/// have, and then removes it. If the copy `stalls`, they get the log but no messages. Returns false
-/// if the change has ended or stopped before that step.
+/// Kills the source of a copy after `steps` changes of the assignment and of the other servers'
+/// data, and then removes the source. If the copy `stalls`, the other servers get the log but no
+/// messages. Returns `false` if the change has ended or stopped before that step.
 fn lose_source_after(steps: usize, moves: bool, stalls: bool) -> bool {
     println!("{steps} steps, moves: {moves}, stalls: {stalls}");
     let (mut cluster, source) = begin_copy(moves);
@@ -239,7 +241,8 @@ fn lose_source_after(steps: usize, moves: bool, stalls: bool) -> bool {
     true
 }
 
-/// The new peers waited for an election or for a catch-up that only the source could give them.
+/// Regression test: the new peers waited for an election or for a catch-up that only the source
+/// could provide.
 #[test]
 #[ignore = "long"]
 fn the_source_of_a_move_or_a_scale_up_can_be_removed_at_any_step() {
@@ -249,8 +252,8 @@ fn the_source_of_a_move_or_a_scale_up_can_be_removed_at_any_step() {
     }
 }
 
-/// The stream started empty under its old creation time. So the removed peer took its files for a
-/// replica, and fetched only what lay beyond them.
+/// Regression test: the stream started empty under its old creation time. The removed peer
+/// therefore treated its files as a valid replica, and fetched only the messages after them.
 #[test]
 #[ignore = "long"]
 fn a_removed_last_peer_that_is_assigned_again_brings_back_no_message() {
@@ -289,7 +292,8 @@ fn a_removed_last_peer_that_is_assigned_again_brings_back_no_message() {
     }
 }
 
-/// The source waited for the sequence after its position, and so skipped the first new messages.
+/// Regression test: the source waited for the sequence after its position, and so skipped the first
+/// new messages.
 #[test]
 #[ignore = "long"]
 fn a_source_gets_all_messages_of_an_origin_that_has_started_over() {

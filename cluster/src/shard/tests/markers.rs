@@ -1,4 +1,4 @@
-//! Times to live and subject delete markers: only the leader decides that a message has expired.
+//! Message TTLs and subject delete markers. Only the leader decides that a message has expired.
 
 use super::script::{SECOND, error_code, header, merged};
 use super::test_cluster::{Profile, TestCluster};
@@ -7,7 +7,8 @@ use std::time::Duration;
 
 const MARKER: &str = "Nats-Marker-Reason: MaxAge";
 
-/// Runs a test with a stream in files and one in memory, whose markers live so many seconds.
+/// Runs a test with a stream in files and a stream in memory, whose markers have a TTL of
+/// `seconds`.
 fn with_markers(seconds: i64, config: &Value, test: impl Fn(&mut TestCluster)) {
     for storage in ["file", "memory"] {
         let usual = json!({ "storage": storage, "allow_msg_ttl": true, "subject_delete_marker_ttl": seconds * SECOND });
@@ -106,7 +107,7 @@ fn the_next_leader_leaves_no_marker_on_a_subject_that_has_got_a_message() {
 #[ignore = "long"]
 fn a_subject_gets_its_marker_only_when_its_last_message_expires() {
     with_markers(2, &json!({ "max_msgs_per_subject": 3 }), |cluster| {
-        // The second time the limit removes messages before they expire.
+        // In the second round, the limit removes messages before they expire.
         for (pause, marker) in [(700, 7), (100, 14)] {
             for _ in 0..6 {
                 cluster.publish(0, "s.a", "", &header("Nats-TTL: 2s"), "x");

@@ -6,7 +6,7 @@ use super::test_cluster::TestCluster;
 use crate::meta::nodes::peer_id;
 use serde_json::{Value, json};
 
-/// Asks for a server to leave the stream `S` (`STREAM.PEER.…`) or all streams (`SERVER.…`).
+/// Requests that a server leave the stream `S` (`STREAM.PEER.…`) or all streams (`SERVER.…`).
 pub(crate) fn dismiss(cluster: &mut TestCluster, call: &str, server: usize) -> Value {
     let request = json!({ "peer": format!("s{server}") });
     if call.starts_with("SERVER") {
@@ -74,7 +74,8 @@ fn a_stream_on_three_servers_gives_up_a_peer_and_takes_the_next_server_that_join
     }
 }
 
-/// The planner looked for servers under the old name, and left the stream with a replica less.
+/// Regression test: the planner looked for servers under the cluster's old name, and left the
+/// stream with one replica too few.
 #[test]
 #[ignore = "long"]
 fn a_stream_finds_new_peers_after_its_cluster_was_renamed() {
@@ -250,7 +251,7 @@ fn a_removed_peer_of_a_consumer_is_replaced_by_another_peer_of_its_stream() {
     assert_eq!(cluster.consume("two", 1), ["1"]);
 }
 
-/// The next server chose the start anew, at the end of the stream.
+/// Regression test: the next server chose the start position again, at the end of the stream.
 #[test]
 #[ignore = "long"]
 fn a_durable_that_loses_its_only_replica_skips_nothing_since_its_creation() {

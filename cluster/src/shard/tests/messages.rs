@@ -183,8 +183,8 @@ fn with_schedules(test: impl Fn(&mut TestCluster)) {
     on_each_kind_of_stream(json!({ "allow_msg_schedules": true, "allow_direct": true }), test);
 }
 
-/// The header lines of a schedule that is due at once. A header whose name has the schedule's as a
-/// prefix is first.
+/// The header lines of a schedule that is due immediately. The first header's name has the name of
+/// the schedule header as a prefix.
 const DUE: &str = "Nats-Schedule-Target: s.target\r\nNats-Schedule: @at 1970-01-01T00:00:00Z";
 
 #[test]
@@ -326,8 +326,8 @@ fn a_publisher_can_cancel_a_schedule_and_nothing_else() {
     });
 }
 
-/// Adds the mirror `M` and the stream `SOURCED`, which both read `origin` and have these further
-/// fields.
+/// Adds the mirror `M` and the stream `SOURCED`, which both read `origin` and have the additional
+/// fields in `config`.
 fn add_mirror_and_source(cluster: &mut TestCluster, origin: Value, mut config: Value) {
     let mut mirror = config.clone();
     (mirror["name"], mirror["mirror"]) = ("M".into(), origin.clone());

@@ -1,5 +1,5 @@
-//! Changes of peers beside servers that claim version 2.14. `tests/jetstream_cluster/mixed.rs` runs
-//! the same with real Go servers.
+//! Changes of peers in clusters with servers that claim version 2.14.
+//! `tests/jetstream_cluster/mixed.rs` runs the same cases with real Go servers.
 
 use super::features::{back_up, restore};
 use super::script::{SECOND, error_code, numbers};
@@ -109,8 +109,8 @@ fn a_single_replica_moves_between_old_servers() {
     assert_ne!(hosts(&cluster), before);
 }
 
-/// The consumer arrived first, took the empty replica for a stream that had lost its messages, and
-/// started again.
+/// Regression test: the consumer arrived first, mistook the empty replica for a stream that had
+/// lost its messages, and started from the beginning.
 #[test]
 #[ignore = "long"]
 fn a_consumer_that_moves_ahead_of_its_single_replica_keeps_its_position() {
@@ -127,9 +127,9 @@ fn a_consumer_that_moves_ahead_of_its_single_replica_keeps_its_position() {
     assert_nothing_is_lost(&mut cluster);
 }
 
-/// A meta leader of version 2.14 does not mark the new peer of a move as one that joins. When the
-/// first request for votes was lost, that peer was elected, and the stream and its consumer went on
-/// without their data.
+/// Regression test: a meta leader of version 2.14 does not mark the new peer of a move as joining.
+/// When the first vote request was lost, that peer was elected, and the stream and its consumer
+/// continued without their data.
 #[test]
 #[ignore = "long"]
 fn the_empty_peer_of_a_move_by_an_old_meta_leader_is_not_elected() {
@@ -153,9 +153,9 @@ fn the_empty_peer_of_a_move_by_an_old_meta_leader_is_not_elected() {
     assert_eq!(hosts(&cluster), [to]);
 }
 
-/// A Go leader of version 2.15 has the change of its stream turned into a desired state. The
-/// consumer's leader then waited for a desired state of its own, which it never gets beside an old
-/// peer.
+/// Regression test: a Go leader of version 2.15 asks for its stream's change to be turned into a
+/// desired state. The consumer's leader then waited for a desired state of its own, which it never
+/// gets while the stream has a 2.14 peer.
 #[test]
 #[ignore = "long"]
 fn a_consumer_follows_a_stream_whose_leader_has_asked_for_a_desired_state() {
@@ -176,7 +176,7 @@ fn a_consumer_follows_a_stream_whose_leader_has_asked_for_a_desired_state() {
     assert!(!hosts(&cluster).contains(&old));
 }
 
-/// Such a move needs further assignments, and each makes version 2.14 stop replicating.
+/// Such a move needs further assignments, and each of them makes version 2.14 stop replicating.
 #[test]
 #[ignore = "long"]
 fn a_single_replica_does_not_move_between_go_servers_of_both_versions() {
@@ -194,8 +194,8 @@ fn a_single_replica_does_not_move_between_go_servers_of_both_versions() {
     assert_eq!(hosts(&cluster), [host]);
 }
 
-/// The request reached a new Go leader before its subscription, and the next one came after it had
-/// handed over.
+/// Regression test: the request reached a new Go leader before that leader had subscribed, and the
+/// next request came after it had transferred the leadership.
 #[test]
 #[ignore = "long"]
 fn a_catch_up_starts_as_soon_as_the_leader_listens() {
@@ -231,8 +231,8 @@ fn assigned_with_state(replicas: usize, state: impl Fn(&TestCluster) -> Value) -
     cluster
 }
 
-/// The state was ignored, so a consumer that a Go server had restored started again when this
-/// server came to lead it.
+/// Regression test: the state was ignored, so a consumer that a Go server had restored started from
+/// the beginning when this server became its leader.
 #[test]
 #[ignore = "long"]
 fn a_consumer_that_a_go_server_has_restored_starts_with_the_state_in_its_assignment() {
@@ -275,8 +275,8 @@ fn messages_above_the_ack_floor_come_again_if_the_assigned_state_lacks_the_pendi
     assert_nothing_is_lost(&mut cluster);
 }
 
-/// A restore on a server of version 2.14 failed for the newer format, and tar backups lacked
-/// replicated consumers.
+/// Regression test: a restore on a server of version 2.14 failed because of the newer format, and
+/// tar backups lacked replicated consumers.
 #[test]
 #[ignore = "long"]
 fn a_backup_beside_old_servers_is_a_tar_file_with_its_consumers_and_is_restored_on_a_new_one() {
@@ -297,8 +297,8 @@ fn a_backup_beside_old_servers_is_a_tar_file_with_its_consumers_and_is_restored_
     assert_nothing_is_lost(&mut cluster);
 }
 
-/// The final assignment came while the old peers were still members. They deleted their logs, and
-/// the three that were left of six never had a quorum again.
+/// Regression test: the final assignment came while the old peers were still members. They deleted
+/// their logs, and the remaining three of six members never had a quorum again.
 #[test]
 #[ignore = "long"]
 fn a_stream_that_moves_off_all_its_peers_keeps_its_quorum() {
@@ -341,8 +341,8 @@ pub(crate) fn begin_stream_change(cluster: &mut TestCluster, servers: &[usize], 
     cluster.propose_to_meta(&Op::UpdateStream(new));
 }
 
-/// A Go meta leader keeps the `scale_up` of an earlier move. The only replica took itself for a new
-/// peer, and waited for its own data.
+/// Regression test: a Go meta leader keeps the `scale_up` of an earlier move. The only replica
+/// assumed that it was a new peer, and waited for its own data.
 #[test]
 #[ignore = "long"]
 fn a_single_replica_leads_a_change_that_begins_with_an_outdated_scale_up() {
@@ -365,8 +365,9 @@ fn a_single_replica_leads_a_change_that_begins_with_an_outdated_scale_up() {
     }
 }
 
-/// A leader of version 2.14 had handed over a moving stream and dropped the old peers from its RAFT
-/// group. Its successor had them unassigned while the consumer still needed them.
+/// Regression test: a leader of version 2.14 had transferred the leadership of a moving stream, and
+/// removed the old peers from the stream's RAFT group. Its successor had these peers unassigned
+/// while the consumer still needed them.
 #[test]
 #[ignore = "long"]
 fn a_peer_beside_an_old_one_is_not_unassigned_while_it_hosts_a_consumer() {

@@ -1,4 +1,4 @@
-//! Clusters in one thread.
+//! Tests of whole clusters that run in one thread.
 
 pub(crate) mod balancing;
 mod case_of_names;

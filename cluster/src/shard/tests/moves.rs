@@ -1,4 +1,4 @@
-//! Streams that lose peers, and get others.
+//! Streams that lose peers and get new peers.
 
 use super::script::{error_code, numbers};
 use super::test_cluster::{Profile, TestCluster};

@@ -1,6 +1,7 @@
-//! What servers know of their peers, whether or not somebody watches the system account.
+//! What servers know of their peers, whether or not a client subscribes in the system account.
 //!
-//! A subscriber to `>`, such as `nats traffic`, made every peer look like a live server of ours.
+//! A subscriber to `>`, such as `nats traffic`, used to make every peer look like a running server
+//! of our implementation.
 
 use super::quiescence::quiesce;
 use super::script::SECOND;
@@ -58,7 +59,8 @@ fn a_dead_meta_leader_behind_a_gateway_is_replaced_at_once() {
     assert!((0..3).all(|server| !cluster.meta_of(server).nodes.is_online(peer_id("s3"))));
 }
 
-/// The leader asked the Go server on a subject of ours, and waited for ever.
+/// Regression test: the leader asked the Go server on a subject that only our servers use, and
+/// waited forever.
 #[test]
 #[ignore = "long"]
 fn a_move_asks_a_go_server_by_the_request_that_it_answers() {
@@ -81,7 +83,8 @@ fn a_move_asks_a_go_server_by_the_request_that_it_answers() {
 #[ignore = "long"]
 fn followers_expire_messages_by_their_own_clocks_only_while_a_go_server_leads() {
     let mut cluster = observed(with_go_server(), json!({ "max_age": 600 * SECOND }));
-    // The leader is replaced under its name: Go by ours, and ours by Go.
+    // The leader is replaced under the same name: a Go server by our server, and our server by a Go
+    // server.
     for (is_like_go, id_suffix) in [(true, "a"), (false, "b"), (true, "c")] {
         cluster.stop(0);
         cluster.profiles[0] = Profile { is_like_go, id_suffix, ..Profile::default() };
@@ -116,7 +119,7 @@ fn followers_answer_direct_gets_during_an_election_but_not_for_ever() {
     assert!(!answers(&cluster));
 }
 
-/// When it stepped down, it counted as current for another 750 ms.
+/// Regression test: when the leader stepped down, it counted as current for another 750 ms.
 #[test]
 #[ignore = "long"]
 fn an_isolated_leader_answers_no_direct_get_until_it_is_current_again() {
@@ -136,7 +139,8 @@ fn an_isolated_leader_answers_no_direct_get_until_it_is_current_again() {
     cluster.wait_until("direct gets", answers);
 }
 
-/// The leader forgot the heartbeats of the peer's shard, and counted from before the quiescence.
+/// Regression test: the leader forgot the heartbeats of the peer's shard, and counted the silence
+/// from before the quiescence.
 #[test]
 #[ignore = "long"]
 fn the_silence_of_a_quiescent_peer_counts_from_its_death() {

@@ -1,4 +1,4 @@
-//! A request gets one true reply, also while leaders and peers change.
+//! A request gets exactly one correct reply, even while leaders and peers change.
 
 use super::script::{SECOND, error_code, text};
 use super::test_cluster::TestCluster;
@@ -34,8 +34,8 @@ fn a_pull_is_served_once_by_the_next_leader() {
     }
 }
 
-/// Followers once dropped the reply for a leader that had stepped down before it applied the
-/// update.
+/// Regression test: followers left the reply to a leader that had stepped down before it applied
+/// the update.
 #[test]
 #[ignore = "long"]
 fn updates_during_a_transfer_of_leadership_get_one_reply_each() {
@@ -65,7 +65,7 @@ fn updates_during_a_transfer_of_leadership_get_one_reply_each() {
     }
 }
 
-/// Each reply of a server has an audit advisory, also one that the client's server drops.
+/// Each reply of a server has an audit advisory, including a reply that the client's server drops.
 #[test]
 #[ignore = "long"]
 fn purges_deletions_and_resets_during_a_transfer_of_leadership_are_served_once_each() {
@@ -97,7 +97,7 @@ fn purges_deletions_and_resets_during_a_transfer_of_leadership_are_served_once_e
     }
 }
 
-/// Nobody replied between the successor's election and its first commit.
+/// Regression test: no server replied between the successor's election and its first commit.
 #[test]
 #[ignore = "long"]
 fn every_request_during_a_transfer_of_the_meta_leadership_gets_a_reply() {
@@ -129,7 +129,7 @@ fn the_reply_to_an_update_during_a_transfer_of_leadership_waits_for_the_new_limi
     for step in 0..12 {
         let limit = 19 - step;
         let config = cluster.edited("S", json!({ "max_msgs": limit })).to_string();
-        // Step by step, the update moves from before the step-down to behind it.
+        // With each step, the update comes later, from before the step-down to after it.
         for at in 0..12 {
             if at == step {
                 cluster.publish(0, "$JS.API.STREAM.UPDATE.S", "updated", "", &config);
@@ -185,8 +185,8 @@ fn every_replica_reports_its_state_to_a_go_leader() {
     }
 }
 
-/// A consumer's leader committed its start and stepped down before it replied. The followers took
-/// that commit for the sign that the client had its reply.
+/// Regression test: a consumer's leader committed the consumer's start and stepped down before it
+/// replied. The followers treated that commit as the sign that the client had its reply.
 #[test]
 #[ignore = "long"]
 fn a_creation_gets_its_reply_whenever_its_first_leader_hands_over() {

@@ -1,5 +1,5 @@
-//! What an operator asks of a simulated cluster. An *asset* is a stream (`S`) or a consumer
-//! (`S.c`).
+//! Helpers that send an operator's requests to a simulated cluster. An *asset* is a stream (`S`) or
+//! a consumer (`S.c`).
 
 use super::script::{error_code, text};
 use super::test_cluster::TestCluster;
@@ -189,8 +189,8 @@ impl TestCluster {
         number_of(&info["cluster"]["leader"]).unwrap_or_else(|| panic!("no leader in {info}"))
     }
 
-    /// The server that has won the election of an asset's group, even if it has not taken up its
-    /// work yet.
+    /// Returns the server that has won the election of an asset's group, even if it is not serving
+    /// yet.
     pub(crate) fn elected(&self, asset: &str) -> Option<usize> {
         let (stream, consumer) = asset
             .split_once('.')

@@ -1,7 +1,7 @@
-//! An origin gives sequences that its copy has seen to other messages.
+//! Cases in which an origin reuses sequences that its copy has already seen for other messages.
 //!
-//! A source then stores each message once. A mirror stops, says so, and leaves the new messages and
-//! the direct gets to the origin. A mirror with `mirror_start_over` is created again.
+//! A source then stores each message once. A mirror stops, reports the problem, and leaves the new
+//! messages and the direct gets to the origin. A mirror with `mirror_start_over` is recreated.
 
 use super::features::{back_up, restore};
 use super::script::{merged, numbers};
@@ -163,7 +163,7 @@ fn elections_and_restarts_repeat_nothing_and_stop_no_mirror() {
         json!({ "retention": "interest", "num_replicas": 1 }),
     ] {
         let mut cluster = with_copies(origin.clone());
-        // A consumer that reads nothing keeps the messages that a mistake would copy again.
+        // A consumer that reads nothing retains the messages that a bug would copy again.
         cluster.add_consumer(json!({}));
         for round in 0..9 {
             cluster.fill(round * 2..round * 2 + 2);
@@ -200,7 +200,7 @@ fn an_origin_without_its_record_repeats_nothing_and_stops_no_mirror() {
     }
 }
 
-/// The log that had the epochs is gone, so they must come with the catch-up.
+/// The log that had the epochs is gone, so the epochs must come with the catch-up.
 #[test]
 #[ignore = "long"]
 fn a_rebuilt_replica_knows_the_epochs_of_its_stream_and_of_its_source() {
@@ -262,7 +262,7 @@ fn a_source_misses_nothing_of_an_origin_that_is_restored_twice_while_it_is_cut_o
     assert_eq!(cluster.content("T"), numbers(0..20));
 }
 
-/// The identity stays, and the origin has restarted since it lost its messages.
+/// The origin keeps its identity, and has restarted since it lost its messages.
 #[test]
 #[ignore = "long"]
 fn a_source_starts_over_with_an_origin_that_has_lost_all_its_replicas() {
@@ -310,7 +310,8 @@ fn a_mirror_follows_a_recreated_origin_that_has_the_same_history() {
     assert_eq!(cluster.content("T"), numbers(0..5));
 }
 
-/// A mirror did not say where its messages begin, so its own copies skipped the new ones.
+/// Regression test: a mirror did not report where its messages begin, so its own copies skipped the
+/// new messages.
 #[test]
 #[ignore = "long"]
 fn a_mirror_in_memory_passes_on_the_history_of_its_origin() {
@@ -367,13 +368,13 @@ fn a_mirror_answers_no_gets_of_its_origin_until_it_is_past_a_message_that_it_ref
     cluster.edit("T", json!({ "max_msg_size": -1 }));
     cluster.seconds(30);
     assert_eq!(answering(&cluster), 6);
-    // The leader once gave up the origin's subjects at any update.
+    // The leader used to give up the origin's subjects at any update.
     cluster.edit("T", json!({ "description": "changed" }));
     cluster.seconds(3);
     assert_eq!(answering(&cluster), 6);
 }
 
-/// It answered at random that the origin's other keys had no value.
+/// Regression test: the partial mirror randomly answered that the origin's other keys had no value.
 #[test]
 #[ignore = "long"]
 fn a_partial_mirror_answers_gets_only_for_the_subjects_that_it_has_in_full() {
@@ -413,7 +414,8 @@ fn the_followers_of_a_new_mirror_answer_no_gets_while_it_is_far_behind() {
     assert_eq!(answering(&cluster), 6);
 }
 
-/// A mirror has no duplicate window, so its replica needed no catch-up, and forgot its epochs.
+/// Regression test: a mirror has no duplicate window, so its replica needed no catch-up, and forgot
+/// its epochs.
 #[test]
 #[ignore = "long"]
 fn a_replica_that_returns_to_an_empty_mirror_knows_the_epochs() {
@@ -473,7 +475,7 @@ fn a_stopped_mirror_starts_over_once_it_may_and_a_replica_that_was_away_follows(
         assert_eq!(cluster.content("M"), numbers(5..7), "R{replicas}");
         assert_eq!(cluster.api(0, "CONSUMER.NAMES.M", "")["total"], 0);
 
-        // A late request concerns neither the new mirror nor a deleted mirror.
+        // A late request affects neither the new mirror nor a deleted mirror.
         let new = cluster.assignment("M");
         assert_eq!(new.group.peers, old.group.peers);
         for (assignment, exists) in [(&old, true), (&new, false)] {

@@ -1,5 +1,5 @@
-//! Servers that are away or have lost files: what the API says meanwhile, and what they have when
-//! they return.
+//! Servers that are down or have lost files: what the API reports meanwhile, and which data the
+//! servers have when they return.
 
 use super::operator::{assert_has, assert_refused, durable, peers_in};
 use super::script::{SECOND, numbers};
@@ -129,7 +129,7 @@ fn a_single_replica_returns_with_its_latest_stream_and_consumer() {
     assert_refused(&cluster.info("S.c"), 10014, "");
 }
 
-/// `meta_compact` and `meta_compact_size` once had no effect.
+/// Regression test: `meta_compact` and `meta_compact_size` had no effect.
 #[test]
 #[ignore = "long"]
 fn the_meta_log_is_compacted_when_it_passes_a_configured_threshold() {
@@ -258,8 +258,8 @@ fn five_servers_keep_a_message_while_one_disk_has_it() {
     assert_eq!(cluster.content("S"), ["0"]);
 }
 
-/// The group once stayed without a leader: the new replicas had the longer logs, and did not
-/// campaign while they waited for a catch-up.
+/// Regression test: the group stayed without a leader. The new replicas had the longer logs, and
+/// did not campaign while they waited for a catch-up.
 #[test]
 #[ignore = "long"]
 fn new_replicas_that_have_lost_their_files_wait_for_the_original_one() {

@@ -1,4 +1,4 @@
-//! Streams with one replica, somewhere in the cluster.
+//! The placement of streams with one replica.
 
 use super::test_cluster::TestCluster;
 use serde_json::json;
@@ -54,7 +54,7 @@ fn consumers_are_where_their_stream_is() {
     assert_eq!((&info["streams"], &info["consumers"]), (&json!(1), &json!(0)));
 }
 
-/// The server that has the only copy was away.
+/// The server that has the only copy was down.
 #[test]
 #[ignore = "long"]
 fn streams_are_there_again_after_a_crash_of_everything() {

@@ -86,7 +86,8 @@ fn a_request_survives_although_its_leader_is_killed_before_any_follower_knows_of
     assert_eq!(received(&mut cluster, inbox), ["0"]);
 }
 
-/// A request got both 409 and 408. The Java client pulled again for each, until it had all slots.
+/// Regression test: a request got both a 409 and a 408 status. The Java client pulled again for
+/// each status, until it had used all slots.
 #[test]
 #[ignore = "long"]
 fn a_worker_that_pulls_after_every_status_has_one_request_after_a_long_outage() {
@@ -134,7 +135,8 @@ fn a_request_ends_once_although_two_leaders_have_held_it() {
     assert_eq!(statuses, [format!("NATS/1.0 408 Request Timeout\r\n{counts}")]);
 }
 
-/// The Java client does not pull after a reconnect, and waited 73 s for missed heartbeats.
+/// Regression test: the Java client does not pull after a reconnect, and waited 73 s for missed
+/// heartbeats.
 #[test]
 #[ignore = "long"]
 fn a_client_whose_own_server_has_led_is_told_after_its_reconnect_unless_it_pulls_again() {
@@ -159,7 +161,8 @@ fn a_client_whose_own_server_has_led_is_told_after_its_reconnect_unless_it_pulls
     }
 }
 
-/// The heartbeats waited behind the deliveries, so the owner sent the request again.
+/// Regression test: the heartbeats waited behind the deliveries, so the owner sent the request
+/// again.
 #[test]
 #[ignore = "long"]
 fn a_request_whose_deliveries_are_slow_to_commit_is_served_once() {
@@ -198,14 +201,15 @@ fn the_client_of_a_go_server_is_told_once_and_only_when_the_next_leader_listens(
         assert!(cluster.take(inbox).is_empty());
         cluster.mute(&[]);
         cluster.seconds(15);
-        // The imitation of a Go server does not get the lists of open requests.
+        // The simulated Go server does not get the lists of open requests.
         cluster.hand_over("S.c", 1);
         cluster.seconds(1);
         assert_eq!(received(&mut cluster, inbox), ["409 Leadership Change"], "{is_killed}");
     }
 }
 
-/// A consumer with the settings of nats.js's ordered consumer started over on another server.
+/// Regression test: a consumer with the settings of nats.js's ordered consumer started over on
+/// another server.
 #[test]
 #[ignore = "long"]
 fn a_consumer_whose_only_server_is_killed_delivers_nothing_again() {

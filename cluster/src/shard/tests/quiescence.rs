@@ -1,4 +1,4 @@
-//! Idle groups, and servers that return: the pre-vote.
+//! Tests of quiescent groups, and of the pre-vote of servers that return.
 
 use super::test_cluster::{Profile, TestCluster};
 use cluster_raft::State;
@@ -19,7 +19,7 @@ pub(crate) fn add_consumers(cluster: &mut TestCluster, numbers: std::ops::Range<
     }
 }
 
-/// The stream `S` with so many consumers, all quiescent.
+/// Returns a cluster with the stream `S` and this many consumers, all quiescent.
 pub(crate) fn idle(consumers: usize) -> TestCluster {
     let mut cluster = TestCluster::with_stream(json!({}));
     add_consumers(&mut cluster, 0..consumers);
@@ -68,7 +68,7 @@ fn groups_wake_when_a_go_server_takes_the_place_of_a_member() {
     assert_eq!(cluster.awake_members(), 9);
 }
 
-/// cockroach #9446, tikv #6596.
+/// Guards against the bugs in CockroachDB issue 9446 and TiKV issue 6596.
 #[test]
 #[ignore = "long"]
 fn a_dead_member_keeps_nobody_awake_and_finds_its_leaders_when_it_restarts() {
@@ -129,7 +129,7 @@ fn a_pull_does_not_wait_for_the_elections_of_other_unused_consumers() {
     assert_eq!(queued(&cluster), [0_usize; 0]);
 }
 
-/// cockroach #51894.
+/// Guards against the bug in CockroachDB issue 51894.
 #[test]
 #[ignore = "long"]
 fn a_short_silence_wakes_nothing_and_a_long_one_elects() {
@@ -203,7 +203,7 @@ pub(crate) fn led_by(cluster: &TestCluster, server: usize, consumers: usize) -> 
     rafts.filter(|raft| raft.state() == State::Leader).count()
 }
 
-/// Its followers' last replies are then newer than the silence of their shards.
+/// In this case, the followers' last replies are newer than the last heartbeats of their shards.
 #[test]
 #[ignore = "long"]
 fn a_leader_that_is_cut_off_as_it_becomes_quiescent_does_not_lead_for_ever() {

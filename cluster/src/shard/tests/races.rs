@@ -5,8 +5,8 @@ use super::test_cluster::TestCluster;
 use serde_json::json;
 use std::time::Duration;
 
-/// The new replicas had synced their logs, but not the messages that they had fetched from the old
-/// ones.
+/// Regression test: the new replicas had synced their logs, but not the messages that they had
+/// fetched from the old replicas.
 #[test]
 #[ignore = "long"]
 fn a_stream_survives_a_power_loss_right_after_its_move() {
@@ -54,7 +54,8 @@ const CREATIONS: [(&str, &str, &str); 2] = [
     ("S.c", "$JS.API.CONSUMER.CREATE.S.c", r#"{"stream_name":"S","config":{"durable_name":"c"}}"#),
 ];
 
-/// Followers dropped the reply when they first heard of a leader, which had not answered yet.
+/// Regression test: followers dropped the reply when they first heard of a leader, although that
+/// leader had not answered yet.
 #[test]
 #[ignore = "long"]
 fn a_creation_is_answered_whenever_its_first_leader_falls() {
@@ -97,8 +98,8 @@ fn later_leaders_do_not_answer_a_creation_again() {
     }
 }
 
-/// No entry follows when a follower finds its old leader again, so none can show that the leader
-/// has answered.
+/// No new entry follows when a follower finds its old leader again, so no entry can show that the
+/// leader has answered.
 #[test]
 fn a_follower_that_missed_its_leader_during_an_update_does_not_answer_it_later() {
     let mut cluster = TestCluster::with_stream(json!({}));

@@ -1,5 +1,5 @@
-//! Rare faults of a whole cluster: a majority without room, a long absence, a route between two
-//! clusters.
+//! Rare faults of a whole cluster: a majority of full disks, a long absence, and a route between
+//! two clusters.
 
 use super::script::{SECOND, error_code, numbers};
 use super::test_cluster::TestCluster;
@@ -25,7 +25,7 @@ fn with_a_majority_of_full_disks_nothing_is_acknowledged_that_could_be_lost() {
             }
         }
         assert!(last_round < 30, "the room that files had reserved is used up");
-        // Only the full disks can have what was acknowledged.
+        // Only the full disks can have the acknowledged messages.
         cluster.wipe(spared);
         full.iter().for_each(|server| cluster.disk(*server).set_capacity(None));
         cluster.start(spared);
@@ -75,7 +75,8 @@ fn a_member_that_returns_after_a_week_takes_over_what_has_happened() {
     assert_eq!(cluster.consume("c", 20), numbers(12..13));
 }
 
-/// The meta log's directory could not be created, and that counted as a lasting error (seed 5360).
+/// Regression test (seed 5360): the meta log's directory could not be created, and that counted as
+/// a permanent error.
 #[test]
 fn a_server_that_starts_on_an_empty_full_disk_joins_when_there_is_room() {
     let mut cluster = TestCluster::with_stream(json!({}));

@@ -1,4 +1,4 @@
-//! When a server says that it is healthy, or that something is created, the next request works.
+//! When a server reports that it is healthy, or that an asset is created, the next request works.
 
 use super::script::error_code;
 use super::test_cluster::{Profile, TestCluster};
@@ -42,7 +42,8 @@ fn error_codes(cluster: &mut TestCluster, inbox: usize) -> Vec<u64> {
     cluster.take_json(inbox).iter().map(error_code).collect()
 }
 
-/// The leader refused the stream while it lacked a server's statistics, or the third member.
+/// Regression test: the leader refused the stream while it lacked a server's statistics, or the
+/// third member.
 #[test]
 #[ignore = "long"]
 fn a_stream_is_created_as_soon_as_a_new_cluster_has_a_meta_leader() {
@@ -75,7 +76,8 @@ fn a_stream_that_no_server_can_take_is_refused_by_a_new_leader_too() {
     }
 }
 
-/// The meta leader said "offline" until the restarted server's statistics arrived.
+/// Regression test: the meta leader replied "offline" until the restarted server's statistics
+/// arrived.
 #[test]
 fn unreplicated_assets_are_not_offline_once_their_server_is_healthy() {
     let mut cluster = TestCluster::new(3);
@@ -126,7 +128,8 @@ fn only_the_leader_of_a_new_stream_answers_direct_gets() {
     assert_eq!(answering(&cluster), [0, 1, 2]);
 }
 
-/// The reply came at once, and the stream's leader removed the messages up to a second later.
+/// Regression test: the reply came immediately, and the stream's leader removed the messages up to
+/// a second later.
 #[test]
 #[ignore = "long"]
 fn a_narrower_filter_is_confirmed_when_an_interest_stream_has_removed_the_other_messages() {
@@ -211,7 +214,7 @@ fn restarted_with_unknown_interest(
     cluster
 }
 
-/// Clients of other servers got "no responders" just after `/healthz` had passed.
+/// Regression test: clients of other servers got "no responders" just after `/healthz` had passed.
 #[test]
 #[ignore = "long"]
 fn a_restarted_server_is_healthy_only_when_its_peers_know_its_subscriptions() {

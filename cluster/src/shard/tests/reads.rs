@@ -1,4 +1,5 @@
-//! Streams with `read_consistency: strong`, each case beside the same without it.
+//! Streams with `read_consistency: strong`. Each case is compared with the same case without that
+//! setting.
 
 use super::script::{SECOND, error_code, header, merged, text};
 use super::test_cluster::{Profile, TestCluster};
@@ -130,7 +131,7 @@ fn a_deposed_leader_does_not_refuse_a_publish_that_expects_the_true_state() {
     assert!(matches!(&got[..], [it] if it.contains("503 No Quorum")), "{got:?}");
 }
 
-/// etcd #9566.
+/// Guards against the bug in etcd issue 9566.
 #[test]
 #[ignore = "long"]
 fn reads_share_a_round_wake_nothing_and_outlive_their_leader() {

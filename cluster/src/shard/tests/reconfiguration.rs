@@ -442,7 +442,7 @@ fn a_move_that_an_older_meta_leader_began_is_completed_or_cancelled() {
     }
 }
 
-/// A cancellation must return to the peers from before the move, not to those of both clusters.
+/// A cancellation must return to the peers from before the move, not to the peers of both clusters.
 #[test]
 #[ignore = "long"]
 fn a_new_retention_during_an_older_move_records_the_peers_that_it_began_with() {

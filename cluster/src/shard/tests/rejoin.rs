@@ -1,4 +1,4 @@
-//! Servers that come back: what they have missed, and what they have lost.
+//! Servers that rejoin the cluster after they have missed changes or lost data.
 
 use super::inspection::LOGS;
 use super::script::{SECOND, numbers, text};
@@ -118,7 +118,8 @@ fn an_emptied_interest_stream_keeps_its_sequences_when_disks_and_stores_are_lost
     }
 }
 
-/// A follower has got its leader's snapshot, and none of the ten messages that it stands for.
+/// Returns a cluster and a follower that has received its leader's snapshot, but none of the ten
+/// messages that the snapshot covers.
 pub(crate) fn catching_up() -> (TestCluster, usize) {
     let mut cluster = TestCluster::with_stream(json!({}));
     let away = cluster.followers("S")[0];
@@ -146,8 +147,7 @@ fn a_replica_that_lacks_messages_does_not_serve_as_leader() {
     assert_eq!(cluster.content("S"), numbers(0..11));
 }
 
-/// Of two servers that are left, one is out of date, and the other has lost its store and keeps its
-/// logs.
+/// Two servers are left. One is out of date, and the other has lost its store but keeps its logs.
 #[test]
 #[ignore = "long"]
 fn an_outdated_replica_never_wins_against_one_that_has_the_log() {

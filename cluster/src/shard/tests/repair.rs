@@ -33,7 +33,7 @@ pub(crate) fn damage(cluster: &TestCluster, server: usize, number: usize) {
     cluster.disk(server).flip_bit(Path::new(BLOCK), at.expect("the message"), 0);
 }
 
-/// The messages that each server has got back, and those that it has given up.
+/// Returns, for each server, the number of messages that it has restored and that it has given up.
 pub(crate) fn counts(cluster: &mut TestCluster) -> Vec<(u64, u64)> {
     let counts = (0..3).filter_map(|server| cluster.running(server).repair_counts());
     counts.map(|counts| (counts.restored, counts.unrecoverable)).collect()

@@ -1,4 +1,4 @@
-//! Streams with three copies.
+//! Streams with three replicas.
 
 use super::test_cluster::TestCluster;
 use serde_json::json;
@@ -19,7 +19,7 @@ fn leader(cluster: &mut TestCluster) -> usize {
     leader.trim_start_matches('s').parse().expect("a number")
 }
 
-/// What each copy holds.
+/// Returns the state of each replica.
 fn stream_replicas(cluster: &mut TestCluster) -> Vec<(u64, u64)> {
     let state = |cluster: &mut TestCluster, server| {
         let id = cluster.member(server).engine().hosted("A", "S").expect("it has a copy");
@@ -144,7 +144,7 @@ fn leaders_step_down_when_they_are_asked_to() {
     cluster.ask(0, "s.a", "on").expect("an acknowledgement");
 }
 
-/// What was published meanwhile is in no log any more.
+/// The messages that were published meanwhile are no longer in any log.
 #[test]
 #[ignore = "long"]
 fn a_server_that_was_away_for_long_gets_what_it_lacks() {

@@ -13,8 +13,8 @@ pub(crate) fn consumer(name: &str, mut config: Value) -> Value {
     json!({ "stream_name": "S", "config": config })
 }
 
-/// Sends requests at the same moment, each from another server than the one before; returns the
-/// replies in their order, null where none came.
+/// Sends requests at the same moment, each through a different server than the previous request.
+/// Returns the replies in order, with null for a missing reply.
 pub(crate) fn at_once(cluster: &mut TestCluster, requests: &[(String, Value)]) -> Vec<Value> {
     let prefix = format!("at.{}", cluster.now.nanos());
     let running: Vec<usize> =

@@ -149,8 +149,8 @@ fn streams_that_are_created_at_once_overflow_into_another_cluster() {
     assert_ne!(cluster.settled("S"), cluster.settled("T"));
 }
 
-/// The meta leader once passed the servers' refusal on to the client, although other clusters had
-/// room.
+/// Regression test: the meta leader passed the servers' refusal on to the client, although other
+/// clusters had room.
 #[test]
 #[ignore = "long"]
 fn a_stream_that_its_servers_have_no_room_for_is_placed_in_the_next_cluster() {
@@ -191,7 +191,7 @@ fn a_stream_that_its_servers_have_no_room_for_is_placed_in_the_next_cluster() {
     }
 }
 
-/// Other clusters were once taken in the order of their names.
+/// Regression test: other clusters were chosen in the order of their names.
 #[test]
 fn other_clusters_are_preferred_by_their_distance() {
     let mut profiles = Profile::clusters(&[1, 2, 2]);

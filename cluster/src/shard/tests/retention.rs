@@ -1,11 +1,11 @@
-//! What a work queue or interest stream holds depends only on what its clients did: not on the
-//! number of replicas, and not on elections, restarts or scaling.
+//! The content of a work queue or interest stream depends only on what its clients did, and not on
+//! the number of replicas, elections, restarts or scaling.
 
 use super::script::{SECOND, merged, text};
 use super::test_cluster::TestCluster;
 use serde_json::{Value, json};
 
-/// Checks that `history` leaves the `expected` payloads, and that no review changes that.
+/// Checks that `history` leaves the `expected` payloads, and that no review changes the result.
 fn check(retention: &str, expected: &[&str], history: impl Fn(&mut TestCluster)) {
     for replicas in [1, 3] {
         let config = json!({ "retention": retention, "num_replicas": replicas });
@@ -151,7 +151,8 @@ fn a_purge_of_the_new_filter_leaves_the_pending_jobs_of_the_former() {
     });
 }
 
-/// The replicas still had the run of the first filter, and took the forgotten jobs for acknowledged.
+/// Regression test: the replicas still had the run of the first filter, and treated the forgotten
+/// jobs as acknowledged.
 #[test]
 #[ignore = "long"]
 fn jobs_that_a_purge_made_a_consumer_forget_stay_when_their_filter_returns() {

@@ -135,7 +135,8 @@ fn valid_and_malformed_requests_get_the_same_replies_alone_and_clustered() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// A leader let a message replace a smaller one in a full stream, which so grew past `max_bytes`.
+/// Regression test: a leader let a message replace a smaller message in a full stream, so the
+/// stream grew past `max_bytes`.
 #[test]
 fn values_that_grow_and_shrink_in_a_full_bucket_get_the_same_replies_alone_and_clustered() {
     let puts: Vec<_> =

@@ -107,7 +107,7 @@ fn consumers_follow_their_stream_with_their_state() {
     cluster.add_durable("all", json!({}));
     cluster.add_durable("three", json!({ "num_replicas": 3, "filter_subject": "s.b" }));
     cluster.add_consumer(json!({ "name": "ephemeral", "inactive_threshold": 3_600 * SECOND }));
-    // The server of the consumer with one replica does not stay.
+    // The scale-down removes the server of the consumer that has one replica.
     let host = cluster.leading("S.c");
     cluster.hand_over("S", (host + 1) % 5);
     // The filter of `three` matches none of the new subjects.
@@ -201,7 +201,8 @@ fn a_scale_down_without_a_quorum_ends_when_the_dead_peers_are_removed() {
         cluster.hand_over("", survivor);
         cluster.kill(dead[0], false);
         if was_being_removed {
-            // The survivor has the entry that removes it, which can never be committed.
+            // The survivor's log has the entry that removes the survivor, and this entry can never
+            // be committed.
             let peer = cluster.cluster_of(survivor).own;
             cluster.with_leader("S", |raft, time, effects| {
                 raft.remove_peer(peer, time, effects).expect("it leads");
@@ -228,8 +229,8 @@ fn a_scale_down_without_a_quorum_ends_when_the_dead_peers_are_removed() {
     }
 }
 
-/// The only server with the data is gone before the change reaches it, and learns of it from a
-/// snapshot.
+/// The only server with the data goes down before the change reaches it, and learns of the change
+/// from a snapshot.
 #[test]
 #[ignore = "long"]
 fn a_scale_up_waits_for_the_server_that_has_the_data() {
@@ -303,7 +304,7 @@ fn new_replicas_learn_from_a_snapshot_where_sources_go_on() {
     cluster.add_stream(json!({ "name": "T", "num_replicas": 1, "sources": [{ "name": "S" }] }));
     cluster.fill(0..5);
     assert_eq!(cluster.content("T"), numbers(0..5));
-    // The first message stays, and must not set the source back when the new replicas get it.
+    // The first message stays, and must not rewind the source when the new replicas get it.
     (2..=5).for_each(|sequence| {
         drop(cluster.call_ok("STREAM.MSG.DELETE.T", json!({ "seq": sequence })))
     });
@@ -314,7 +315,7 @@ fn new_replicas_learn_from_a_snapshot_where_sources_go_on() {
     assert_eq!(cluster.content("T"), ["0", "5"]);
 }
 
-/// The position was once dropped, and the source copied its messages again.
+/// Regression test: the position was dropped, and the source copied its messages again.
 #[test]
 fn a_source_that_is_added_goes_on_where_a_snapshot_has_said() {
     let mut cluster = TestCluster::with_stream(json!({}));

@@ -1,4 +1,4 @@
-//! What goes wrong in real clusters.
+//! Failures that occur in real clusters.
 
 use super::script::{SECOND, error_code, header, numbers, text};
 use super::test_cluster::TestCluster;
@@ -324,7 +324,7 @@ fn idle_groups_share_their_wake_ups_and_close_their_files() {
         cluster.run_for(due.saturating_since(cluster.now).max(Duration::from_millis(1)));
         wake_ups += 1;
     }
-    // Four checks and one heartbeat a second, and a leader's look at its quorum every ten.
+    // Four checks and one heartbeat per second, and a leader's quorum check every ten seconds.
     assert!(wake_ups <= 50 + 52, "{wake_ups}");
     assert_eq!(cluster.disk(0).calls(), calls);
     assert!(cluster.disk(0).open_files() < 5, "{}", cluster.disk(0).open_files());
@@ -358,7 +358,7 @@ fn publishers_get_429_when_the_queue_is_full() {
     let leader = cluster.leader_of("S");
     cluster.transit().job_time = (0..3).map(|server| (server, Duration::from_secs(6))).collect();
     let (inbox, body) = (cluster.subscribe(leader, "acks"), "x".repeat(1 << 20));
-    // Each waits for the first one, whose id it repeats.
+    // Each publish waits for the first publish, whose id it repeats.
     for _ in 0..140 {
         cluster.publish(leader, "s.a", "acks", &header("Nats-Msg-Id: same"), &body);
     }
@@ -371,7 +371,7 @@ fn publishers_get_429_when_the_queue_is_full() {
     assert_eq!(cluster.take(inbox).len(), 1 + 127);
 }
 
-/// The origin of a source is away for hours, and then made anew.
+/// The origin of a source is down for hours, and is then recreated.
 #[test]
 #[ignore = "long"]
 fn a_source_resumes_behind_its_last_message_and_restarts_with_a_new_origin() {

@@ -1,5 +1,5 @@
-//! Steps that tests of replicated streams share. The stream is `S` with the subjects `s.>`, its
-//! consumer `c`.
+//! Helpers that the tests of replicated streams share. The stream is `S` with the subjects `s.>`,
+//! and its consumer is `c`.
 
 use super::test_cluster::TestCluster;
 use jetstream_api::message::Incoming;
@@ -89,15 +89,15 @@ impl TestCluster {
         self.leader_where(TestCluster::leads_consumer)
     }
 
-    /// Has the leader of a stream (`S`) or a consumer (`S.c`) step down.
+    /// Makes the leader of a stream (`S`) or a consumer (`S.c`) step down.
     pub(crate) fn step_down(&mut self, name: &str) {
         let kind = if name.contains('.') { "CONSUMER" } else { "STREAM" };
         self.api(self.any(), &format!("{kind}.LEADER.STEPDOWN.{name}"), "");
         self.seconds(1);
     }
 
-    /// Sends messages (subject, header lines, payload) at once; returns the replies of the next
-    /// second.
+    /// Sends messages (subject, header lines, payload) at once. Returns the replies that arrive
+    /// within a second.
     pub(crate) fn send_all(&mut self, messages: &[(&str, &str, &str)]) -> Vec<Value> {
         let (server, reply) = (self.any(), format!("reply.{}", self.now.nanos()));
         let inbox = self.subscribe(server, &reply);
@@ -130,7 +130,7 @@ impl TestCluster {
         );
     }
 
-    /// Sends a pull request to a consumer; returns the subscription for what comes.
+    /// Sends a pull request to a consumer. Returns the subscription for the deliveries.
     pub(crate) fn pull(&mut self, consumer: &str, request: Value) -> usize {
         let (server, reply) = (self.servers() - 1, format!("pull.{}", self.now.nanos()));
         let server = if self.is_reachable(server) { server } else { self.any() };
@@ -178,7 +178,7 @@ impl TestCluster {
         panic!("{:?}\n{}", self.common_content(stream), self.log());
     }
 
-    /// Kills all servers, with or without their power, and starts them again.
+    /// Kills all servers, with or without a power loss, and starts them again.
     pub(crate) fn restart_all(&mut self, power: bool) {
         (0..self.servers()).for_each(|server| self.kill(server, power));
         (0..self.servers()).for_each(|server| self.start(server));

@@ -10,8 +10,8 @@ pub(crate) fn name(n: usize) -> String {
     format!("S{n}")
 }
 
-/// Three servers with different numbers of shards, and so many streams with a message and a
-/// consumer each.
+/// Returns three servers with different numbers of shards, and this many streams, each with a
+/// message and a consumer.
 pub(crate) fn with_streams(shards: [usize; 3], streams: usize, replicas: usize) -> TestCluster {
     let profiles = shards.map(|shards| Profile { shards, ..Profile::default() });
     let mut cluster = TestCluster::of(profiles.to_vec(), Default::default(), 0);
@@ -40,7 +40,7 @@ pub(crate) fn assert_all_served(cluster: &mut TestCluster, streams: usize) {
     }
 }
 
-/// A Go server does not read the journal, and `--migrate` warns of one that is there.
+/// A Go server does not read the journal, and `--migrate` warns if a journal exists.
 #[test]
 fn a_clean_stop_leaves_no_journal() {
     let mut cluster = with_streams([2; 3], 8, 3);

@@ -32,9 +32,9 @@ fn publish(cluster: &mut TestCluster, subject: &str, count: usize, bytes: usize)
     }
 }
 
-/// Has the third server return over a link of so many bytes a second, while each of its `streams`
-/// lacks so many `messages` of so many `bytes`. Asserts that the link carries those once, without a
-/// pause and without an election.
+/// Restarts the third server behind a link with this `bandwidth` in bytes per second, while each of
+/// its `streams` lacks `messages` messages of `bytes` bytes. Asserts that the link carries these
+/// messages only once, without a pause and without an election.
 fn assert_sent_once(source: Source, bandwidth: u64, streams: usize, messages: usize, bytes: usize) {
     // Each further leader puts a whole message on the link.
     let servers = if bytes < LARGE_BYTES { 3 } else { 5 };
@@ -44,7 +44,7 @@ fn assert_sent_once(source: Source, bandwidth: u64, streams: usize, messages: us
     names
         .iter()
         .for_each(|name| cluster.add_stream(json!({ "name": name, "num_replicas": servers })));
-    // The balancing of the start ends.
+    // Wait until the leader balancing after startup has ended.
     cluster.seconds(70);
     cluster.take_down(2);
     names.iter().for_each(|name| _ = cluster.leading(name));
@@ -127,14 +127,15 @@ fn a_long_queue_is_sent_once() {
     assert_sent_once(Source::Logs, SLOW, 120, 8, 100_000);
 }
 
-/// Healthy leaders moved to the server whose link was saturated, and their clients waited.
+/// Regression test: healthy leaders moved to the server whose link was saturated, and their clients
+/// waited.
 #[test]
 #[ignore = "long"]
 fn leaders_are_balanced_only_after_the_catch_ups() {
     const CONSUMERS: usize = 8;
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_stream(json!({ "name": "T" }));
-    // The balancing of the start ends.
+    // Wait until the leader balancing after startup has ended.
     cluster.seconds(70);
     add_consumers(&mut cluster, 0..CONSUMERS);
     (0..CONSUMERS).for_each(|number| cluster.hand_over(&name(number), 0));
@@ -154,7 +155,8 @@ fn leaders_are_balanced_only_after_the_catch_ups() {
     cluster.wait_until("the balancing", |cluster| led_by(cluster, 2, CONSUMERS) > 0);
 }
 
-/// The rate applied to the new messages too, so the replica never gained on its leader.
+/// Regression test: the rate limit applied to the new messages too, so the replica never gained on
+/// its leader.
 #[test]
 fn a_catch_up_outruns_writes_above_its_rate() {
     let rate = 10 * MESSAGE_BYTES;

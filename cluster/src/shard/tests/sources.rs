@@ -47,8 +47,9 @@ fn every_retention_is_copied_with_a_provided_consumer_and_without() {
     }
 }
 
-/// The origin's leader once created that consumer by itself, unknown to the other servers. The next
-/// leader then dropped messages of an interest stream that no consumer seemed to need.
+/// Regression test: the origin's leader created the mirror's consumer locally, unknown to the other
+/// servers. The next leader then dropped messages of an interest stream that no consumer seemed to
+/// need.
 #[test]
 #[ignore = "long"]
 fn an_interest_stream_keeps_messages_for_a_mirror_over_changes_of_leader() {
@@ -72,7 +73,8 @@ fn an_interest_stream_keeps_messages_for_a_mirror_over_changes_of_leader() {
     }
 }
 
-/// The origin's leader once dropped the consumer in silence, which takes 3.5 s to notice.
+/// Regression test: the origin's leader dropped the consumer silently, which takes the copy 3.5 s
+/// to notice.
 #[test]
 #[ignore = "long"]
 fn a_copy_goes_on_at_once_when_the_leader_of_its_origin_steps_down() {
@@ -354,7 +356,7 @@ fn a_leader_that_goes_with_messages_in_flight_doubles_and_loses_none() {
         for round in 0..6 {
             cluster.converge();
             for n in round * 4..round * 4 + 4 {
-                // A mirror proposes a gap for each message that its filter passes over.
+                // A mirror proposes a gap for each message that its filter skips.
                 cluster.publish(0, "s.other", "", "", "x");
                 cluster.publish(0, "s.a", "", "", &n.to_string());
             }
@@ -379,8 +381,8 @@ fn a_mirror_takes_a_huge_gap_in_one_entry() {
     assert_eq!(cluster.extent("T"), [2, 1, 100_000_001]);
 }
 
-/// The next leader once started its count of deliveries anew. The source passed over them until the
-/// new count had reached the old one, and then acknowledged them all.
+/// Regression test: the next leader restarted its count of deliveries. The source skipped the
+/// deliveries until the new count had reached the old count, and then acknowledged them all.
 #[test]
 #[ignore = "long"]
 fn a_source_of_a_work_queue_misses_nothing_when_its_consumer_changes_leader_or_is_reset() {
@@ -404,7 +406,7 @@ fn a_committed_request_is_refused_if_the_origin_cannot_search_for_its_start() {
         TestCluster::with_stream(json!({ "retention": "workqueue", "num_replicas": 1 }));
     cluster.fill(0..2);
     cluster.add_stream(json!({ "name": "T", "sources": [{ "name": "S", "opt_start_seq": 99 }] }));
-    // The block leaves the cache.
+    // Wait until the block is evicted from the cache.
     cluster.seconds(30);
 
     let host = cluster.leader_of("S");
@@ -417,7 +419,8 @@ fn a_committed_request_is_refused_if_the_origin_cannot_search_for_its_start() {
     assert_eq!(cluster.content("T"), numbers(0..2), "{}", cluster.log());
 }
 
-/// The durable went on after what the copy had acknowledged before it lost its messages.
+/// Regression test: the durable consumer continued after the messages that the copy had
+/// acknowledged before it lost them.
 #[test]
 #[ignore = "long"]
 fn a_copy_in_memory_gets_again_what_its_origin_still_has() {

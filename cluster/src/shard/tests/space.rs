@@ -1,4 +1,4 @@
-//! Disk and memory follow what the streams hold.
+//! Disk and memory use follow the content of the streams.
 
 use super::inspection::LOGS;
 use super::script::error_code;
@@ -8,15 +8,15 @@ use jetstream_store::file::block_size_for;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 
-/// The most garbage that stays in a last block which is larger.
+/// The maximum garbage that stays in a last block that is larger than this size.
 const LAST_BLOCK_BYTES: u64 = 1 << 20;
-/// The most that a log keeps of the entries which its snapshot covers.
+/// The maximum bytes that a log keeps of the entries which its snapshot covers.
 const LOG_BYTES: u64 = 256 << 10;
-/// For the index, metadata, snapshots and consumer states of one stream or log.
+/// The allowance for the index, metadata, snapshots and consumer states of one stream or log.
 const METADATA_BYTES: u64 = 32 << 10;
-/// For the one damaged journal that a server keeps; no simulation writes more.
+/// The allowance for the one damaged journal that a server keeps. No simulation writes more.
 const DAMAGED_JOURNAL_BYTES: u64 = 16 << 20;
-/// For all else on a server: the journal and the meta group's log.
+/// The allowance for everything else on a server: the journal and the meta group's log.
 const SERVER_BYTES: u64 = 2 << 20;
 
 /// All files and directories below `dir`, with their lengths.
@@ -153,7 +153,7 @@ impl TestCluster {
     }
 }
 
-/// A log that a snapshot had replaced stayed on the disk until the next snapshot.
+/// Regression test: a log that a snapshot had replaced stayed on the disk until the next snapshot.
 #[test]
 #[ignore = "long"]
 fn a_queue_at_rest_keeps_its_waiting_jobs_and_little_else() {
@@ -170,7 +170,7 @@ fn a_queue_at_rest_keeps_its_waiting_jobs_and_little_else() {
     cluster.assert_space_comes_back();
 }
 
-/// The blocks stayed until the next snapshot synced the store.
+/// Regression test: the blocks stayed until the next snapshot synced the store.
 #[test]
 #[ignore = "long"]
 fn a_partial_purge_frees_the_disks_at_once() {
@@ -182,8 +182,8 @@ fn a_partial_purge_frees_the_disks_at_once() {
 }
 
 /// Creates, uses and deletes streams and consumers with new names in each round. Returns the number
-/// of allocations that the servers then hold. Each entry that a table has kept adds at least its
-/// share of a node.
+/// of allocations that the servers then hold. Each entry that a table has leaked adds at least its
+/// share of a tree node.
 fn allocations_after(mut cluster: TestCluster, rounds: usize) -> i64 {
     let replicas = cluster.servers();
     for round in 0..rounds {
@@ -225,7 +225,8 @@ fn deleted_streams_and_consumers_leave_nothing_in_memory() {
     }
 }
 
-/// The room of the writes that the power loss had undone was gone, and the replay found none.
+/// Regression test: the space of the writes that the power loss had undone was taken, so the replay
+/// found no space.
 #[test]
 fn a_single_server_starts_on_a_disk_that_has_filled_since_a_power_loss() {
     let mut cluster = TestCluster::standalone();

@@ -181,7 +181,7 @@ fn an_update_of_a_replicated_consumer_takes_effect_at_once() {
     }
 }
 
-/// The kinds of the advisories that came, sorted: `STREAM.CREATED`.
+/// Returns the sorted kinds of the advisories that have arrived, such as `STREAM.CREATED`.
 pub(crate) fn advisories(cluster: &mut TestCluster, inbox: usize) -> Vec<String> {
     cluster.seconds(1);
     let kind = |subject: &str| subject.split('.').skip(3).take(2).collect::<Vec<_>>().join(".");

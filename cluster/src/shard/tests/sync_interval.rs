@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 
 impl TestCluster {
-    /// Has the stores of `streams` on a server write what they buffer, and its operating system
-    /// write the `chosen` files and directories back to the disk.
+    /// Makes the stores of `streams` on a server flush their buffers, and makes the server's
+    /// operating system write the `chosen` files and directories back to the disk.
     pub(crate) fn write_back(
         &mut self,
         server: usize,
@@ -212,7 +212,7 @@ fn with_overwritten_keys() -> TestCluster {
     cluster.compact_logs();
     (0..20).for_each(|key| drop(cluster.ask(0, &format!("s.{key}"), "new")));
     for server in 0..3 {
-        // With the directories above it, or the power loss could take the whole store.
+        // Include the parent directories, or the power loss could remove the whole store.
         cluster.write_back(server, &["S"], |path| path == "/js" || path.starts_with("/js/A"));
         cluster.kill(server, true);
     }
@@ -220,7 +220,7 @@ fn with_overwritten_keys() -> TestCluster {
     cluster
 }
 
-/// Whether a server has cut its store back, and has not got the new values again.
+/// Returns whether a server has truncated its store, and has not fetched the new values again.
 fn lacks_keys(cluster: &TestCluster, server: usize) -> bool {
     let engine = cluster.running(server).engine();
     let stream = engine.hosted("A", "S").and_then(|id| engine.stream(id));

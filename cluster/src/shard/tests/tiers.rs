@@ -101,7 +101,8 @@ fn flood(cluster: &mut TestCluster, subjects: &[&str], unit: usize) -> Vec<u64> 
     codes
 }
 
-/// A stream whose `max_bytes` was the account's quota got 10002 instead of discarding old messages.
+/// Regression test: a stream whose `max_bytes` was the account's quota got error 10002 instead of
+/// discarding old messages.
 #[test]
 #[ignore = "long"]
 fn streams_that_discard_old_messages_can_share_out_the_whole_quota() {
@@ -138,7 +139,8 @@ fn streams_that_discard_old_messages_can_share_out_the_whole_quota() {
     }
 }
 
-/// Such a message was acknowledged, and then discarded together with all older messages.
+/// Regression test: such a message was acknowledged, and then discarded together with all older
+/// messages.
 #[test]
 fn a_message_above_both_the_quota_and_max_bytes_displaces_nothing() {
     const QUOTA: i64 = 100_000;
@@ -369,7 +371,7 @@ fn a_consumer_cannot_be_scaled_into_a_full_tier() {
     }
 }
 
-/// Servers report their usage a few times a second, and a burst is over before that.
+/// Servers report their usage a few times per second, and a burst ends before the next report.
 #[test]
 #[ignore = "long"]
 fn a_burst_into_replicated_streams_stays_within_the_limit_of_the_account() {

@@ -12,8 +12,9 @@ fn stream_replicas() -> [Value; 2] {
     [json!({ "name": "T", "mirror": origin }), json!({ "name": "T", "sources": [origin] })]
 }
 
-/// A follower applied the request, was elected, and replied without a reset. The copy took what the
-/// consumer had delivered for stored, and acknowledged it.
+/// Regression test: a follower applied the request, was elected, and replied without a reset. The
+/// copy assumed that the messages which the consumer had delivered were stored, and acknowledged
+/// them.
 #[test]
 #[ignore = "long"]
 fn a_copy_of_a_work_queue_misses_nothing_when_its_request_meets_an_election() {
@@ -101,8 +102,8 @@ fn a_new_replica_of_an_emptied_stream_resumes_its_source_exactly() {
     assert_eq!(cluster.content("T"), numbers(5..8));
 }
 
-/// The replica had the last entry of its catch-up, and so did not ask again for the positions that
-/// came with it.
+/// Regression test: the replica had the last entry of its catch-up, and so did not ask again for
+/// the positions that came with that entry.
 #[test]
 #[ignore = "long"]
 fn a_replica_that_is_killed_at_the_end_of_its_catch_up_resumes_its_source_exactly() {
@@ -211,7 +212,7 @@ fn a_backup_has_the_consumers_of_other_servers_or_fails() {
             assert_eq!(cluster.consume(&name, n + 1), numbers(0..n + 1));
             cluster.fetch(&name, 1);
         }
-        // With those the backup is a tar archive.
+        // With old servers, the backup is a tar archive.
         cluster.old_servers = old_servers;
         cluster.seconds(11);
         let (backup, chunks) = back_up(&mut cluster);
@@ -258,7 +259,7 @@ fn last_per_subject_skips_superseded_values_after_any_interruption() {
     }
 }
 
-/// A backup cut every position to the stream's last message.
+/// Regression test: a backup lowered every consumer position to the stream's last message.
 #[test]
 #[ignore = "long"]
 fn a_start_beyond_the_end_of_the_stream_survives_a_backup() {
@@ -284,7 +285,7 @@ fn a_start_beyond_the_end_of_the_stream_survives_a_backup() {
     }
 }
 
-/// The removals that the leader had proposed or put off ended with its log.
+/// Regression test: the removals that the leader had proposed or deferred were lost with its log.
 #[test]
 #[ignore = "long"]
 fn acknowledged_jobs_leave_a_work_queue_that_scales_down_or_moves() {
@@ -324,7 +325,8 @@ fn a_new_replica_has_durable_metadata() {
     }
 }
 
-/// A message above a lowered `max_msg_size` stayed in the stream, and made its restore fail.
+/// Regression test: a message above a lowered `max_msg_size` stayed in the stream, and made its
+/// restore fail.
 #[test]
 #[ignore = "long"]
 fn a_backup_is_restored_whichever_limit_of_its_stream_was_lowered() {

@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// Publishes messages without waiting for each; the payload is the number, from which `subject`
-/// makes a subject.
+/// Publishes messages without waiting for each acknowledgement. The payload is the message's
+/// number, from which `subject` derives the subject.
 pub(crate) fn flood(cluster: &mut TestCluster, count: usize, subject: impl Fn(usize) -> String) {
     let leader = cluster.leading("S");
     (0..count).for_each(|n| cluster.publish(leader, &subject(n), "", "", &n.to_string()));

@@ -11,7 +11,7 @@ use crate::Effects;
 use crate::types::PeerId;
 
 impl World {
-    /// Makes the members those that are wanted, one at a time, as the meta layer would.
+    /// Changes the members to the wanted servers, one at a time, as the meta layer would.
     pub(super) fn administrate(&mut self) -> Result<(), String> {
         self.after(Duration::from_millis(40), SimEvent::Administration);
         for at in 0..SERVERS {
@@ -21,7 +21,8 @@ impl World {
                     self.start(at)?;
                 }
             } else if !self.wanted.contains(&at) && self.is_free(at) {
-                // Removed for good: a later member of this name starts with nothing.
+                // The server is removed permanently. A later member of this name starts with an
+                // empty disk.
                 self.stop(at, false);
                 let disk = disk(&self.options, self.random.next());
                 let server = &mut self.servers[at];
@@ -60,9 +61,9 @@ impl World {
         self.carry_out(leader, effects)
     }
 
-    /// Whether a server can go without anyone waiting for it: no log names it as a member, and no
-    /// damaged member wants to hear from it. Without a meta layer, an operator would have to say
-    /// that it is gone.
+    /// Returns whether a server can be retired without any member waiting for it: no log names it
+    /// as a member, and no damaged member needs its reply. Without a meta layer, an operator would
+    /// have to declare the server gone.
     fn is_free(&self, at: usize) -> bool {
         let members = &self.members.1.peers;
         let waits = |server: &Server| match &server.running {
@@ -84,8 +85,8 @@ impl World {
         !self.managed && running.any(|it| it.raft.members().peers.contains(&self.servers[at].id))
     }
 
-    /// Whether a new server must wait, because `_meta_` is still being founded by others, or
-    /// another new server has not joined it yet.
+    /// Returns whether a new server must wait, because other servers are still forming `_meta_`, or
+    /// another new server has not joined yet.
     fn must_wait_to_join(&self, at: usize) -> bool {
         let (committed, members) = &self.members;
         let is_too_early = committed.0 == 0 && !members.peers.contains(&self.servers[at].id);

@@ -14,16 +14,16 @@ use jetstream_util::time::Time;
 #[derive(Clone, Copy)]
 pub(super) enum DamagePattern {
     Alone,
-    /// The leader goes too, and only a damaged member and one that lags behind are left.
+    /// The leader fails too, and only a damaged member and a lagging member are left.
     WithLeader,
-    /// The damaged member finds itself on the side of a leader of the past.
+    /// The damaged member ends up in the same partition as a former leader.
     WithFormerLeader(usize),
-    /// Like `WithLeader`, after this member has been cut off. The damaged one has lost its log's
-    /// end, and gets some of it again from old messages.
+    /// Like `WithLeader`, after this member has been cut off. The damaged member has lost the end
+    /// of its log, and gets some of those entries again from old messages.
     WithLateEntries(usize),
     /// A group of two has gained a third member while its follower was cut off. The leader loses
-    /// its disk and the new member is cut off: the follower takes the leader's empty vote for
-    /// everybody's.
+    /// its disk and the new member is cut off. The follower then believes that it has the votes of
+    /// all members when it gets the leader's empty vote.
     WithUnknownMember {
         leader: usize,
         newcomer: usize,
@@ -69,7 +69,7 @@ impl World {
             Fault::Kill => self.crash(at, false, 300),
             Fault::Pause => self.servers[at].paused_until = end,
             Fault::SlowSyncs => {
-                // A leader goes while its last entries are still on their way to one disk.
+                // The leader fails while its last entries are still being written to one disk.
                 if let Some(leader) = self.leader().filter(|leader| *leader != at) {
                     self.servers[at].stuck_syncs = 1;
                     let soon = self.now + Duration::from_millis(700);
@@ -202,7 +202,7 @@ impl World {
         };
         self.harm(at, harm);
 
-        // Some of the entries that are still on their way to it arrive when it runs again.
+        // Some of the entries that are still in transit to the member arrive after its restart.
         let last_seen = std::mem::take(&mut self.servers[at].last_seen);
         let late = match pattern {
             DamagePattern::WithFormerLeader(_) => 0,
@@ -230,8 +230,9 @@ impl World {
         }
     }
 
-    /// Changes who is to be a member. Now and then the leader is left with new ones only: were they
-    /// added together, they would be a majority that has nobody in common with the old one.
+    /// Changes the set of wanted members. Occasionally all members except the leader are replaced
+    /// by new members. If these were added together, they would form a majority that has no member
+    /// in common with the old majority.
     fn change_wanted(&mut self, at: usize) {
         let fewest = if self.managed { 1 } else { 2 };
         let Some(leader) = self.leader().filter(|_| self.random.below(3) == 0) else {

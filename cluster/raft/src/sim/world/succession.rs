@@ -13,8 +13,9 @@ use crate::sim::disk::DiskDamage;
 enum Scenario {
     /// The former leader's disk is still busy with its last entries when they are replaced.
     LateSync,
-    /// The former leader leads again, gives its old entries to a majority and is gone before they
-    /// have an entry of its new term. The one in between, with an entry of its own, comes back.
+    /// The former leader leads again, sends its old entries to a majority, and fails before that
+    /// majority has an entry of its new term. Then the intermediate leader, which has an entry of
+    /// its own, comes back.
     OldTerms,
     /// A voter forgets its vote and meets the former leader.
     ForgottenVote,
@@ -38,15 +39,15 @@ impl World {
             _ => return self.plan_late_entries(former),
         };
         if scenario == Scenario::LateSync {
-            // By then it syncs entries that nobody else has.
+            // By then, the former leader is syncing entries that no other member has.
             self.after(Duration::from_millis(50), SimEvent::SlowDisk(former));
         }
         self.isolate(former, self.now + Duration::from_secs(1));
         self.succession = Some(Succession { scenario, former, successor: None });
     }
 
-    /// A member lags behind, another one loses the end of its log and hears old messages, and the
-    /// leader is gone.
+    /// Schedules a scenario in which one member lags behind, another member loses the end of its
+    /// log and receives old messages, and the leader is gone.
     fn plan_late_entries(&mut self, leader: usize) {
         let members = &self.members.1.peers;
         let others: Vec<usize> = (0..SERVERS)
@@ -104,7 +105,7 @@ impl World {
             && it.raft.leader() == Some(self.servers[former].id)
     }
 
-    /// Cuts the former leader off once more, and the one in between comes back.
+    /// Cuts the former leader off again, and brings the intermediate leader back.
     pub(super) fn end_succession(&mut self) {
         if let Some(Succession { former, .. }) = self.succession.take() {
             self.network.heal();

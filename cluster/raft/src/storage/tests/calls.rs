@@ -1,4 +1,4 @@
-//! What a short log asks of the disk. A server has one for each replica of a consumer.
+//! The disk calls that a short log makes. A server has such a log for each replica of a consumer.
 
 use jetstream_api::config::StreamConfig;
 use jetstream_store::Store;
@@ -22,7 +22,8 @@ fn append_after(index: u64, data: &'static str) -> LogWrite {
     LogWrite::Append(entry(Position::new(1, index), 1, data))
 }
 
-/// Counts the calls of `work`: all of them, and those that change or sync something.
+/// Counts the disk calls of `work`. Returns the number of all calls, and the number of calls that
+/// change or sync something.
 fn count<T>(disk: &SimDisk, work: impl FnOnce() -> T) -> (u64, u64) {
     let (all, changes) = (disk.accesses(), disk.calls());
     work();

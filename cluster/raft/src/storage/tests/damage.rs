@@ -1,4 +1,5 @@
-//! Damaged is not short: whatever bit flips, the member has everything, or says that it has not.
+//! A damaged log must not look like a short log: whichever bit flips, the member either has all its
+//! data, or reports damage.
 
 use std::io;
 
@@ -53,7 +54,7 @@ fn a_flipped_bit_anywhere_is_made_good_or_admitted() {
             assert!(damaged.flip_bit(&path, offset, (offset % 8) as u8));
             let context = format!("{} at {offset}", path.display());
             let (mut log, found) = GroupLog::open(options(&damaged, GROUP), at(1)).expect(&context);
-            // A vote is never forgotten, and the members are never others.
+            // A vote is never forgotten, and the members never change.
             assert!(found.hard_state.term >= whole.hard_state.term, "{context}: {found:?}");
             if found.hard_state.term == whole.hard_state.term {
                 assert_eq!(found.hard_state, whole.hard_state, "{context}");
@@ -63,7 +64,8 @@ fn a_flipped_bit_anywhere_is_made_good_or_admitted() {
                 assert!(!is_sound(&found), "{context}: {found:?}");
                 admitted += 1;
             }
-            // It stays so until the engine says otherwise, whatever is synced meanwhile.
+            // The log stays damaged until the engine declares it sound, whatever is synced
+            // meanwhile.
             if !is_sound(&found) {
                 let next = LogWrite::Append(entry(found.log.last(), 1, "next"));
                 assert!(write(&mut log, &[next], at(1)), "{context}");
@@ -107,7 +109,7 @@ fn a_member_without_term_and_vote_says_how_far_its_log_had_come() {
     assert_eq!(found.condition, Condition::Damaged(lost));
 }
 
-/// The Go server once wrote such snapshots.
+/// Old Go servers wrote such snapshots.
 #[test]
 fn a_snapshot_of_nothing_is_removed_and_does_no_harm() {
     let disk = SimDisk::new(1);
@@ -146,8 +148,8 @@ fn entries_behind_a_gap_after_the_snapshot_are_cut_off_and_that_is_damage() {
     assert!(write(&mut log, &[next], at(1)));
 }
 
-/// A log that was compacted cannot begin without its snapshot. That is noticed without a mark, as
-/// in a directory of a Go server, and noted before the entries go.
+/// A compacted log cannot be used without its snapshot. The loss is detected even without a mark,
+/// as in a Go server's directory, and is recorded before the entries are removed.
 #[test]
 fn a_log_whose_snapshot_is_lost_is_damage_also_after_a_crash_while_it_is_opened() {
     let disk = SimDisk::new(1);
@@ -189,7 +191,7 @@ fn an_empty_directory_of_a_known_member_is_damage() {
 fn a_later_term_by_a_go_server_beats_the_old_mark() {
     let disk = SimDisk::new(1);
     grown(&disk);
-    // It cut the log and went on in term 3; our own files stay as they were.
+    // The Go server truncated the log and continued in term 3. Our own files stay as they were.
     let plain = |name: &str| dir(GROUP).join(name);
     let ours =
         ["mark.idx", "checked.idx"].map(|name| (name, disk.read(&plain(name)).expect("there")));

@@ -50,7 +50,8 @@ fn second_entry(_: usize) -> Vec<LogWrite> {
     vec![LogWrite::Append(entry(Position::new(1, 1), 1, "second"))]
 }
 
-/// Gives each log one write and runs all jobs together; which logs have it durably.
+/// Gives each log its writes and runs all jobs together. Returns, for each log, whether its writes
+/// are durable.
 fn write_together(logs: &mut [GroupLog], write: impl Fn(usize) -> Vec<LogWrite>) -> Vec<bool> {
     let mut jobs = Vec::new();
     for (number, log) in logs.iter_mut().enumerate() {
@@ -118,7 +119,8 @@ fn run_maintenance(log: &mut GroupLog) {
     log.finish(job);
 }
 
-/// Every log once synced its own files each second, which left 1,000 groups a fifth of their rate.
+/// Regression test: every log synced its own files each second, which cut the throughput of 1,000
+/// groups to a fifth.
 #[test]
 fn the_mark_covers_the_journal_without_a_sync_of_the_log() {
     for is_journal_lost in [false, true] {
@@ -151,7 +153,7 @@ fn a_group_that_cannot_be_opened_gets_its_entries_all_the_same() {
     let disk = SimDisk::new(1);
     write_together(&mut with_logs(&disk, &None, NAMES).1, second_entry);
     disk.power_loss();
-    // Nobody has the key.
+    // The log has a key file, but no key is configured.
     let key = dir(NAMES[1]).join("meta.key");
     disk.open(&key, jetstream_disk::OpenMode::Create).expect("made");
     let server = start(&disk, &None).expect("started");
@@ -176,7 +178,7 @@ fn without_a_journal_each_log_syncs_its_own_files() {
     }
 }
 
-/// A log that was opened again after a full disk once lacked entries that it had confirmed.
+/// Regression test: a log that was reopened after a full disk lacked entries that it had confirmed.
 #[test]
 fn a_log_that_failed_for_a_full_disk_has_all_that_it_confirmed() {
     let disk = SimDisk::new(1);
@@ -195,8 +197,9 @@ fn a_log_that_failed_for_a_full_disk_has_all_that_it_confirmed() {
     }
 }
 
-/// Steps of all logs, some together and some alone: entries that are cut and written anew must not
-/// come back from the journal in place of those that were confirmed since.
+/// Returns a step for all logs; some steps run together and some alone. Entries that were truncated
+/// and rewritten must not come back from the journal in place of the entries that were confirmed
+/// since.
 fn step(number: usize) -> (bool, Vec<LogWrite>) {
     let append = |previous: (u64, u64), term, data| {
         LogWrite::Append(entry(Position::new(previous.0, previous.1), term, data))
@@ -214,7 +217,7 @@ fn step(number: usize) -> (bool, Vec<LogWrite>) {
     }
 }
 
-/// What each step has left when it is durable.
+/// The end of the log after each step is durable.
 const ENDS: [Position; 8] = [
     Position::new(1, 2),
     Position::new(1, 4),
@@ -270,7 +273,7 @@ fn crash_everywhere(keys: Option<Keys>) {
         disk.set_fault(call, Fault::Crash);
         let durable = run(&disk, &keys);
         disk.power_loss();
-        // The replay may be cut short as well.
+        // The replay may be interrupted as well.
         disk.set_fault(disk.calls() + call % 40, Fault::Crash);
         let mut server = start(&disk, &keys);
         if disk.is_crashed() {
@@ -284,9 +287,8 @@ fn crash_everywhere(keys: Option<Keys>) {
             let Some(last) = durable.checked_sub(1) else { continue };
             let context = format!("crash at {call} of {calls}, {name} after {durable} steps");
             let end = found.log.last();
-            // What was confirmed is there. After a cut without new entries, the old ones may come
-            // back.
-            // The step that was cut short may have been a cut.
+            // All confirmed entries are present. After a truncation without new entries, the old
+            // entries may come back. The interrupted step may have been a truncation.
             assert!(end >= ENDS[last] || ENDS.get(durable) == Some(&end), "{context}: {end:?}");
             assert_eq!(found.condition, Condition::Sound, "{context}");
             let term = [1, 1, 2, 2, 2, 3, 3, 3][last];
@@ -332,8 +334,8 @@ fn set_len(disk: &SimDisk, path: &Path, len: u64) {
     file.set_len(len).expect("resized");
 }
 
-/// Recent entries that only one file has, the journal or the log's block; that file, and where its
-/// content ends.
+/// Returns a disk with recent entries that exist in only one file, the journal or the log's block.
+/// Also returns that file, and where its content ends.
 fn only_copy(keys: &Option<Keys>, in_journal: bool) -> (SimDisk, PathBuf, u64) {
     let (disk, block) = (recent_entries(keys, in_journal), dir(GROUP).join("msgs/1.blk"));
     if in_journal {
@@ -344,7 +346,7 @@ fn only_copy(keys: &Option<Keys>, in_journal: bool) -> (SimDisk, PathBuf, u64) {
     (disk, path, len)
 }
 
-/// A Go server reads no journal, and once missed acknowledged messages after a kill.
+/// Regression test: a Go server reads no journal, and missed acknowledged messages after a kill.
 #[test]
 fn after_a_kill_the_log_has_its_entries_and_its_vote_without_the_journal() {
     for keys in with_and_without_keys() {
@@ -355,7 +357,8 @@ fn after_a_kill_the_log_has_its_entries_and_its_vote_without_the_journal() {
     }
 }
 
-/// Such a log once passed for a short one, and helped to elect a leader without these entries.
+/// Covers a past bug: such a log was mistaken for a short log, and helped to elect a leader without
+/// these entries.
 fn flip_each_byte(in_journal: bool) {
     for keys in with_and_without_keys() {
         let (disk, path, len) = only_copy(&keys, in_journal);
@@ -436,7 +439,7 @@ fn offline_recovery_moves_the_journal_into_the_logs() {
     }
 }
 
-/// The logs behind the link were passed over, and the journal that was damaged was let go.
+/// Regression test: the logs behind the link were skipped, and the damaged journal was discarded.
 #[test]
 fn logs_behind_a_broken_link_do_not_count_as_marked() {
     let disk = SimDisk::new(1);

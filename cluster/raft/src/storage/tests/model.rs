@@ -1,9 +1,10 @@
-//! A crash at every call of a workload leaves what a prefix of its writes has left.
+//! A crash at any disk call of a workload leaves the result of some prefix of the workload's
+//! writes.
 
 use super::*;
 use jetstream_disk::Fault;
 
-/// What writes leave, without files.
+/// A model of the result of writes, without files.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Model {
     hard_state: HardState,
@@ -30,8 +31,8 @@ impl Model {
     }
 }
 
-/// A member's life in batches: a leader's entries, another leader that cuts them, snapshots, and a
-/// leader's snapshot beyond the log's end.
+/// Returns the batches of writes in a member's life: a leader's entries, another leader that
+/// truncates them, snapshots, and a leader's snapshot beyond the log's end.
 fn workload() -> Vec<Vec<LogWrite>> {
     let voted = |term, number| {
         LogWrite::HardState(HardState { term: Term(term), vote: Some(peer(number)) })
@@ -52,11 +53,12 @@ fn workload() -> Vec<Vec<LogWrite>> {
     ]
 }
 
-/// Checks what is found against some prefix of the writes, at least the durable ones.
+/// Checks that the recovered state matches some prefix of the writes that includes all durable
+/// writes.
 fn check(found: &Recovered, states: &[Model], durable: usize, context: &str) {
     let synced = &states[durable];
     let explains = |state: &Model| {
-        // The start and the run of terms tell every position.
+        // The start and the runs of terms determine every position.
         let is_prefix = |positions: &[Position]| {
             let mut log = LogSummary::new(state.start);
             let mut previous = state.start;
@@ -77,8 +79,8 @@ fn check(found: &Recovered, states: &[Model], durable: usize, context: &str) {
     assert!(votes.into_iter().any(|vote| vote == found.hard_state), "{context}: {found:?}");
 }
 
-/// Runs the workload until the disk crashes; how many writes were durable, and the state after
-/// each.
+/// Runs the workload until the disk crashes. Returns how many writes were durable, and the state
+/// after each write.
 fn run(disk: &SimDisk, open: &dyn Fn() -> LogOptions) -> (usize, Vec<Model>) {
     let mut states = vec![Model::default()];
     let mut durable = 0;
@@ -114,7 +116,7 @@ fn crash_everywhere(keys: Option<Keys>) {
             GroupLog::open(options_on(&disk), at(1)).unwrap_or_else(|e| panic!("{context}: {e}"));
         check(&found, &states, durable, &context);
         assert_eq!(found.condition, Condition::Sound, "{context}");
-        // It goes on from there.
+        // The log accepts further entries.
         let next = LogWrite::Append(entry(found.log.last(), 9, "next"));
         assert!(write(&mut log, &[next], at(1)), "{context}");
         let (_, again) = GroupLog::open(options_on(&disk), at(2)).expect(&context);

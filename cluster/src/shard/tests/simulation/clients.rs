@@ -164,8 +164,8 @@ impl Clients {
         self.requests.push((request, cluster.now));
     }
 
-    /// One round: takes the replies, repeats what has none, and with `produces` begins something
-    /// new.
+    /// Runs one round: takes the replies, repeats the unanswered requests and, if `produces` is
+    /// set, sends new requests.
     pub(super) fn act(
         &mut self,
         cluster: &mut TestCluster,
@@ -345,7 +345,8 @@ impl Clients {
         }
     }
 
-    /// Panics if something acknowledged is lost or doubled. An error says what has not settled yet.
+    /// Panics if an acknowledged message is lost or duplicated. An error says what has not settled
+    /// yet.
     pub(super) fn check_end(&mut self, cluster: &mut TestCluster) -> Result<(), String> {
         if let Some(id) = self.unanswered.keys().next() {
             return Err(format!("{id} has no acknowledgement"));

@@ -1,8 +1,8 @@
-//! Times to live while one server's clock is far ahead, with the usual faults.
-//! `SEEDS=200..300` chooses the seeds.
+//! Message TTLs while one server's clock is far ahead, with the usual faults. `SEEDS=200..300`
+//! chooses the seeds.
 //!
-//! Whoever has led, the replicas end equal. What has expired by all clocks is gone, and what has
-//! expired by none is there.
+//! Whichever servers have led, the replicas are equal at the end. A message that has expired by all
+//! clocks is gone, and a message that has expired by no clock is present.
 
 use super::faults::Faults;
 use super::{Coverage, ROUND, ROUNDS, explaining, settings};
@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 const SKEW: Duration = Duration::from_secs(100);
-/// The time to live that no clock sees the end of.
+/// A TTL that does not expire by any server's clock.
 const LONG: &str = "1h";
 
 fn run(seed: u64, coverage: &mut Coverage) {

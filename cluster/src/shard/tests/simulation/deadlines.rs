@@ -1,8 +1,8 @@
 //! Keys that expire and schedules that fall due, with writes aimed at those deadlines, clocks that
 //! differ, and the usual faults. `SEEDS=200..300` chooses the seeds.
 //!
-//! Strong reads must show that no value goes before its time, and that none returns. A schedule
-//! that has replaced a due one must be there at the end.
+//! Strong reads must show that no value expires early, and that no expired value returns. A
+//! schedule that has replaced a due schedule must exist at the end.
 
 use super::faults::Faults;
 use super::{Coverage, ROUND, ROUNDS, explaining, settings};
@@ -39,10 +39,10 @@ struct Key {
 #[derive(Clone, Copy)]
 enum Request {
     Put(usize),
-    /// With what was known when it was sent.
+    /// A get, with what was known of the key when the get was sent.
     Get(usize, Key),
     Schedule,
-    /// With the number of the request whose schedule it replaces.
+    /// The replacement of a schedule, with the number of the request that created the schedule.
     Replace(usize),
 }
 
@@ -85,7 +85,7 @@ impl Clients {
         }
     }
 
-    /// A time close to when the timer runs for what was sent at `sent`.
+    /// Returns a time close to when the timer runs for a message that was sent at `sent`.
     fn near_deadline(&mut self, sent: Timestamp) -> Timestamp {
         sent.saturating_add(LIFETIME - ROUND + self.random.duration(TIMER_LAG))
     }
@@ -198,7 +198,7 @@ fn run(seed: u64, coverage: &mut Coverage) {
 
 #[test]
 fn no_timer_removes_a_newer_write_and_no_expired_value_returns() {
-    // In the last two, two leaders acknowledge the same schedule.
+    // In the last two seeds, two leaders acknowledge the same schedule.
     let usual = (0..4).chain([5_200_123, 5_200_155]);
     let (count, coverage) = super::run_seeds(usual, run);
     assert!(count < 4 || (coverage[EXPIRED] > 20 && coverage[REPLACED] > 20));

@@ -1,8 +1,8 @@
-//! What goes wrong in a run. Each seed uses a random few of the faults: with all at once nothing
-//! would progress.
+//! The faults of a run. Each seed uses a random subset of the faults, because with all faults at
+//! once nothing would make progress.
 //!
-//! Only one server, the unlucky one, ever loses what it has synced: the promise holds while a
-//! majority keeps its disks.
+//! Only one server, the *unlucky* server, ever loses data that it has synced, because durability is
+//! guaranteed only while a majority keeps its disks.
 
 use super::{Coverage, recovery};
 use crate::shard::tests::test_cluster::{Profile, TestCluster};
@@ -35,7 +35,8 @@ enum Fault {
 }
 
 impl Fault {
-    /// Whether it stops and starts all servers itself, so that no other fault may be under way.
+    /// Returns whether the fault stops and starts all servers itself, so that no other fault may be
+    /// in progress.
     fn is_exclusive(self) -> bool {
         matches!(self, Fault::RepeatedOutage | Fault::DamagedLogTail | Fault::KillWithoutJournal)
     }
@@ -102,7 +103,8 @@ pub(super) struct Faults {
     unlucky: usize,
     /// Only the unlucky server ever stops, so a stream in memory must survive.
     spares_memory: bool,
-    /// The servers have a `sync_interval`, and only the unlucky one ever loses power.
+    /// Whether the servers have a `sync_interval`. In that case, only the unlucky server ever loses
+    /// power.
     syncs_late: bool,
     /// Faults that last, with their servers and their ends.
     lasting: Vec<(Timestamp, Fault, usize)>,
@@ -172,7 +174,7 @@ impl Faults {
         transit.delay = Duration::from_millis([1, 5, 25][self.random.below(3) as usize]);
         transit.job_time = (0..self.servers).map(|server| (server, USUAL_JOB)).collect();
         if cluster.profiles[0].is_like_go {
-            // It confirms an entry without waiting for a sync.
+            // A Go server confirms an entry without waiting for a sync.
             cluster.transit().job_time.remove(&0);
         }
     }
@@ -257,7 +259,7 @@ impl Faults {
             Fault::SlowDisk => {
                 cluster.transit().job_time.insert(server, Duration::from_millis(600));
             }
-            // The first server's journal still has room to give back.
+            // The first server's journal still has space that it can release.
             Fault::FullDisk if server == 0 => cluster.disk(server).fill_up(),
             Fault::FullDisk => cluster.synced_disk(server).fill_up(),
             Fault::WipedDisk => cluster.wipe(server),
@@ -297,7 +299,8 @@ impl Faults {
             Fault::PowerLossInAWrite => cluster.disk(server).clear_faults(),
             _ => {}
         }
-        // A server that lost its power with all others starts when its own fault is over too.
+        // A server that lost power together with all others starts only when its own fault is over
+        // too.
         for server in 0..self.servers {
             let is_held = self.lasting.iter().any(|(.., other)| *other == server);
             if !cluster.runs(server) && !is_held {
@@ -310,7 +313,7 @@ impl Faults {
         }
     }
 
-    /// An error unless the streams that faults have created are complete.
+    /// Returns an error unless the streams that faults have created are complete.
     pub(super) fn check_end(&self, cluster: &mut TestCluster) -> Result<(), String> {
         self.fresh_streams.check_end(cluster)
     }

@@ -1,5 +1,5 @@
-//! Groups that are idle most of the time, with strong reads, under the same faults. Some seeds
-//! acknowledge before they sync, where only one server ever loses power. `SEEDS=200..300`
+//! Groups that are idle most of the time, with strong reads, under the usual faults. Some seeds
+//! acknowledge before they sync; in those seeds, only one server ever loses power. `SEEDS=200..300`
 //! chooses the seeds.
 //!
 //! No read may miss a message that was acknowledged or read before it began. After healing, and
@@ -40,7 +40,7 @@ impl Register {
         }
     }
 
-    /// Checks the replies so far; returns how many had a floor.
+    /// Checks the replies so far. Returns the number of reads that had to reach a minimum sequence.
     fn check(&mut self, cluster: &mut TestCluster) -> u64 {
         let mut reads = 0;
         for (to, reply) in self.inboxes.iter().flat_map(|inbox| cluster.take_routed(*inbox)) {

@@ -1,5 +1,5 @@
-//! Progress *during* a fault that leaves a sound majority, with the real timers. `SEEDS`
-//! chooses the seeds.
+//! Progress *during* a fault that leaves a healthy majority, with the real timers. `SEEDS` chooses
+//! the seeds.
 
 use super::run_seeds;
 use crate::shard::Settings;
@@ -13,8 +13,8 @@ const GROUPS: [&str; 3] = ["", "S", "S.c"];
 /// The seconds for which a fault may stop clients.
 const MAX_PAUSE: u64 = 10;
 
-/// Three servers, of which the first leads the stream. The seed chooses the other leaders, and
-/// whether the groups are quiescent. Every fifth has a `sync_interval`.
+/// Returns three servers, of which the first leads the stream. The seed chooses the other leaders,
+/// and whether the groups are quiescent. Every fifth seed has a `sync_interval`.
 fn prepare(seed: u64) -> TestCluster {
     let mut random = Random::new(seed);
     let mut cluster = TestCluster::with(3, Settings::default(), seed << 16);
@@ -81,7 +81,7 @@ fn work_goes_on_at_every_server_while_one_route_is_broken() {
         cluster.seconds(MAX_PAUSE);
         assert_progress(&mut cluster);
 
-        // The first leader once refused for five minutes to take the leadership back.
+        // The first leader used to refuse for five minutes to take the leadership back.
         cluster.transit().cuts.clear();
         cluster.seconds(MAX_PAUSE);
         cluster.transit().cuts.insert((1, 2));

@@ -1,6 +1,6 @@
-//! Whole servers from one seed: real engines and stores on simulated disks, clients whose histories
-//! are checked, and a random few of the faults. First safety under faults, then progress after
-//! healing.
+//! Simulates whole servers from one seed: real engines and stores on simulated disks, clients whose
+//! histories are checked, and a random subset of the faults. A run first checks safety under
+//! faults, and then progress after the faults have ended.
 //!
 //! `SEEDS=200..300` chooses the seeds. A failure prints its seed, the end of the servers' logs (all
 //! of them with `SIMULATION_LOG=1`), and their groups.
@@ -79,7 +79,7 @@ fn settings(random: &mut Random) -> Settings {
     Settings { raft, compaction, scrub, ..Settings::default() }
 }
 
-/// An error while a stream or consumer changes its peers.
+/// Returns an error while a stream or consumer is changing its peers.
 fn check_peers(cluster: &TestCluster) -> Result<(), String> {
     cluster.meta_leader().ok_or("no meta leader")?;
     let mut groups = cluster.assignments().all().flat_map(|stream| {
@@ -114,8 +114,8 @@ fn describe(cluster: &TestCluster) -> String {
     lines.join("\n")
 }
 
-/// A log that failed for a full disk came back without entries that it had confirmed through the
-/// journal. Another server lost its disk, and with it the only other copy.
+/// Regression test: a log that failed on a full disk came back without entries that it had
+/// confirmed through the journal. Another server lost its disk, and with it the only other copy.
 #[test]
 #[ignore = "long"]
 fn seeds_with_a_full_and_a_wiped_disk_lose_nothing() {
@@ -124,7 +124,7 @@ fn seeds_with_a_full_and_a_wiped_disk_lose_nothing() {
     }
 }
 
-/// A store's totals once kept counting the blocks that a failed truncation had removed.
+/// Regression test: a store's totals kept counting the blocks that a failed truncation had removed.
 #[test]
 #[ignore = "long"]
 fn a_seed_whose_disk_fails_in_a_truncation_loses_nothing() {

@@ -1,8 +1,8 @@
 //! Streams with a `sync_interval` under steady work, whose servers lose power with any subset of
 //! their files written back. `SEEDS=200..300` chooses the seeds.
 //!
-//! After each cut the replicas must be equal, and have all that is older than the interval. No
-//! sequence stands for two messages, and every consumer and copy gets the
+//! After each power cut, the replicas must be equal, and must have all messages that are older than
+//! the interval. No sequence is used for two messages, and every consumer and copy gets the
 //! messages that are published next.
 
 use super::{Coverage, ROUND, explaining, settings};
@@ -17,7 +17,7 @@ use std::time::Duration;
 const STREAMS: [&str; 4] = ["KV", "LOG", "QUEUE", "COPY"];
 /// Each consumer with its stream and its replicas; 0 for those of the stream.
 const CONSUMERS: [(&str, &str, u64); 3] = [("a", "LOG", 0), ("b", "LOG", 1), ("c", "QUEUE", 0)];
-/// The interval of one second, and the time that a sync takes.
+/// The sync interval of one second, plus the time that a sync takes.
 const AT_RISK: Duration = Duration::from_millis(1_300);
 const KEYS: u64 = 20;
 const LOST: &str = "lost messages";
@@ -63,8 +63,8 @@ impl Clients {
         }
     }
 
-    /// An error unless every acknowledged message is stored, copied and delivered. Returns how many
-    /// rounds `LOG` lacks.
+    /// Returns an error unless every acknowledged message is stored, copied and delivered.
+    /// Otherwise returns how many rounds `LOG` lacks.
     fn check(&self, cluster: &mut TestCluster) -> Result<u64, String> {
         let mut rounds = |stream| -> Result<BTreeSet<u64>, String> {
             let content = cluster.common_content(stream)?;
@@ -125,7 +125,7 @@ fn run(seed: u64, coverage: &mut Coverage) {
     let mut cluster = TestCluster::with(3, settings(&mut random), seed << 16);
     let replicas = if seed % 4 == 3 { 1 } else { 3 };
     create_assets(&mut cluster, replicas, &mut random);
-    // A new directory that is lost takes what was written back into it along.
+    // If a new directory is lost, the files that were written back into it are lost too.
     (0..3).for_each(|server| cluster.write_back(server, &[], |_| seed % 8 != 6));
     cluster.transit().delay = Duration::from_millis(3);
     cluster.transit().job_time = (0..3).map(|server| (server, Duration::from_millis(4))).collect();

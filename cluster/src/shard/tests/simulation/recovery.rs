@@ -1,4 +1,4 @@
-//! Faults that strike while servers recover from an earlier one.
+//! Faults that strike while servers recover from an earlier fault.
 //!
 //! They hit all servers, because an intact replica would hide the loss by repairing it. Clients
 //! pause meanwhile, because their next write would sync the files that recovery has left unsynced.
@@ -47,7 +47,7 @@ impl FreshStreams {
     pub(super) fn add(&mut self, cluster: &mut TestCluster) {
         let name = format!("FRESH{}", self.acknowledged.len());
         let acknowledged = self.acknowledged.entry(name.clone()).or_default();
-        // So small a limit means blocks of 32 kB.
+        // A limit this small results in blocks of 32 kB.
         let config =
             json!({ "name": name, "num_replicas": 3, "max_bytes": 120_000, "discard": "new" });
         let (reply, payload) = (format!("acks.{name}"), "x".repeat(17_000));
@@ -70,7 +70,7 @@ impl FreshStreams {
         }
     }
 
-    /// An error unless all replicas have every acknowledged message.
+    /// Returns an error unless all replicas have every acknowledged message.
     pub(super) fn check_end(&self, cluster: &mut TestCluster) -> Result<(), String> {
         for (name, acknowledged) in self.acknowledged.iter().filter(|(_, acks)| !acks.is_empty()) {
             let stored = cluster.common_content(name)?;
@@ -84,7 +84,7 @@ impl FreshStreams {
     }
 }
 
-/// Ends and starts all servers two or three times in a row. Some starts find a full disk, and some
+/// Kills and starts all servers two or three times in a row. Some starts find a full disk, and some
 /// crash at a random disk call.
 pub(super) fn repeat_outages(cluster: &mut TestCluster, random: &mut Random) {
     let last = 1 + random.below(2);
@@ -120,7 +120,7 @@ pub(super) fn repeat_outages(cluster: &mut TestCluster, random: &mut Random) {
     }
 }
 
-/// Lets time pass, and ends each server whose disk has reached its [`Fault::Crash`].
+/// Advances the time, and kills each server whose disk has reached its [`Fault::Crash`].
 fn run_until_crashes(cluster: &mut TestCluster, duration: Duration) {
     let until = cluster.now.saturating_add(duration);
     while cluster.now < until {
@@ -133,8 +133,9 @@ fn run_until_crashes(cluster: &mut TestCluster, duration: Duration) {
     }
 }
 
-/// Cuts the power everywhere, and flips a bit near the end of the journal or of each log of the
-/// server `damaged`. It returns first, with `lagging`. The caller starts the other servers.
+/// Cuts the power of all servers, and flips a bit near the end of the journal or of each log of the
+/// server `damaged`. That server starts first, together with `lagging`. The caller starts the other
+/// servers.
 pub(super) fn damage_log_tail(
     cluster: &mut TestCluster,
     damaged: usize,
@@ -178,7 +179,7 @@ fn children(disk: &SimDisk, dir: &Path) -> Vec<PathBuf> {
     disk.list(dir).unwrap_or_default().iter().map(|entry| dir.join(&entry.name)).collect()
 }
 
-/// Logs were once opened without the entries that only the journal had.
+/// Regression test: logs were opened without the entries that only the journal had.
 #[test]
 #[ignore = "long"]
 fn a_server_does_not_start_before_it_has_room_to_replay_its_journal() {

@@ -1,5 +1,5 @@
-//! Workloads that notice a replica which is read during its replay, or which replays to another
-//! state. `SEEDS=200..300` chooses the seeds.
+//! Workloads that detect a replica which is read during its replay, or whose replay results in a
+//! different state. `SEEDS=200..300` chooses the seeds.
 //!
 //! | Stream | Clients | Checked |
 //! |---|---|---|
@@ -181,7 +181,8 @@ struct OrderPerKey {
     inboxes: Inboxes,
     /// By subject: the sequence that the client is working on, and where to acknowledge it.
     working: BTreeMap<String, (u64, String)>,
-    /// Sequences whose acknowledgement was sent. It may be lost, so they may come again.
+    /// The sequences whose acknowledgement was sent. An acknowledgement may be lost, so these
+    /// messages may be redelivered.
     done: BTreeSet<u64>,
 }
 
@@ -292,14 +293,16 @@ fn run(seed: u64, coverage: &mut Coverage) -> bool {
     outcome.is_ok()
 }
 
-/// A catch-up skipped a key's replaced value, and a key list began before the new one was applied.
+/// Regression test: a catch-up skipped a key's replaced value, and a key list began before the new
+/// value was applied.
 #[test]
 #[ignore = "long"]
 fn a_key_list_after_a_catch_up_has_every_key() {
     assert!(run(184, &mut Coverage::new()));
 }
 
-/// A store kept its totals when a reset failed; a killed replica kept what an update had removed.
+/// Regression test: a store kept its totals when a reset failed, and a killed replica kept messages
+/// that an update had removed.
 #[test]
 #[ignore = "long"]
 fn seeds_with_a_failed_reset_and_with_two_lowered_limits_end_equal() {

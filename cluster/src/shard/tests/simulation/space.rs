@@ -1,5 +1,6 @@
-//! Many bytes pass through streams in which a few messages stay, under the usual faults: stores and
-//! logs far exceed their bounds unless space comes back. `SEEDS=200..300` chooses the seeds.
+//! Many bytes pass through streams that retain only a few messages, under the usual faults. Stores
+//! and logs far exceed their bounds unless their space is reclaimed. `SEEDS=200..300` chooses the
+//! seeds.
 //!
 //! Odd seeds have a `sync_interval`. Each seed ends with a kill of all servers just after snapshots
 //! have replaced whole logs, which must lose nothing.
@@ -18,7 +19,7 @@ const PASSED: &str = "large messages";
 fn create_assets(cluster: &mut TestCluster, interval: &str) {
     let configs = [json!({ "max_msgs_per_subject": 1 }), json!({ "retention": "workqueue" })];
     for (name, config) in STREAMS.into_iter().zip(configs) {
-        // So small a limit means blocks of 32 kB.
+        // A limit this small results in blocks of 32 kB.
         let limits = json!({ "max_bytes": 120_000, "discard": "new" });
         let names = json!({ "name": name, "subjects": [format!("{name}.*")] });
         cluster.add_stream(merged(merged(names, limits), config));
@@ -32,7 +33,8 @@ fn create_assets(cluster: &mut TestCluster, interval: &str) {
     assert!(cluster.try_consumer("QUEUE", worker)["error"].is_null());
 }
 
-/// Entries that followed such a snapshot stayed in a temporary file until the next sync.
+/// Covers a past bug: entries that followed such a snapshot stayed in a temporary file until the
+/// next sync.
 fn kill_after_snapshots_of_whole_logs(cluster: &mut TestCluster, random: &mut Random) {
     let first_entry = |cluster: &TestCluster, server| {
         let log = cluster.cluster_of(server).groups.log(cluster.group_id(server, "S")?)?;
@@ -40,7 +42,7 @@ fn kill_after_snapshots_of_whole_logs(cluster: &mut TestCluster, random: &mut Ra
     };
     let leader = cluster.leading("S");
     let before = cluster.raft_of(leader, "S").expect("a member").last().index.0;
-    // Only a long log goes as a whole.
+    // Only a long log is removed as a whole.
     let mut large = String::new();
     random.append_name(300_000, &mut large);
     assert_eq!(cluster.send("s.a", "", &large)["error"], Value::Null);
@@ -87,7 +89,7 @@ fn run(seed: u64, coverage: &mut Coverage) {
         faults.heal(cluster);
         cluster.unsubscribe(worker);
         cluster.converge();
-        // Before the kill, because a start frees space too.
+        // Check before the kill, because startup frees space too.
         cluster.assert_bounded_at_rest();
         kill_after_snapshots_of_whole_logs(cluster, &mut random);
 

@@ -1,7 +1,7 @@
 //! Backups of a stream whose consumers are spread over its servers.
 //!
-//! A backup that ends well has every consumer, and every message that was acknowledged before it
-//! was requested. None of its consumers counts a message as acknowledged that was not delivered.
+//! A successful backup has every consumer, and every message that was acknowledged before the
+//! backup was requested. None of its consumers counts an undelivered message as acknowledged.
 
 use super::Workload;
 use super::clients::{Producer, Requests, Worker};

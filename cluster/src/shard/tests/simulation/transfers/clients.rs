@@ -83,7 +83,8 @@ impl Producer {
         &self.acknowledged
     }
 
-    /// An error if an acknowledged message is not in `stored`. Panics if any is there twice.
+    /// Returns an error if an acknowledged message is not in `stored`. Panics if any message is
+    /// stored twice.
     pub(super) fn check(
         &mut self,
         cluster: &mut TestCluster,
@@ -169,7 +170,7 @@ impl Worker {
     }
 }
 
-/// An error while a stream has messages.
+/// Returns an error while a stream has messages.
 pub(super) fn check_empty(cluster: &mut TestCluster, stream: &str) -> Result<(), String> {
     let left = cluster.common_content(stream)?;
     if left.is_empty() { Ok(()) } else { Err(format!("{stream} keeps {:?}", left.keys())) }

@@ -1,4 +1,4 @@
-//! Data on its way to another place: to mirrors and sources, and into backups.
+//! Simulates the transfer of data to mirrors and sources, and into backups.
 //!
 //! A seed runs one [`Workload`] on five servers. Besides the usual faults, an [`Operator`] changes
 //! the leaders and the replicas of every stream and consumer, down to a single replica.
@@ -50,7 +50,7 @@ fn run<W: Workload>(seed: u64) -> bool {
         faults.begin(&mut cluster);
         for _ in 0..ROUNDS {
             workload.act(&mut cluster, true);
-            // With servers down most of the time, few changes of replicas would reach their end.
+            // If servers were down most of the time, few changes of replicas would complete.
             if seed.is_multiple_of(2) {
                 faults.strike(&mut cluster, &mut Coverage::new());
             }

@@ -1,4 +1,5 @@
-//! Step-downs, scaling and moves of whatever is assigned, and crashes while those are under way.
+//! Step-downs, scaling and moves of all assigned streams and consumers, and crashes during these
+//! operations.
 
 use super::pick;
 use crate::meta::group::Group;
@@ -6,7 +7,8 @@ use crate::shard::tests::test_cluster::TestCluster;
 use jetstream_util::random::Random;
 use serde_json::{Value, json};
 
-/// Each action happens once in so many rounds on average. A seed has some often, others hardly.
+/// Each action happens on average once in its configured number of rounds. Each seed has some
+/// actions often, and others rarely.
 pub(super) struct Operator {
     random: Random,
     step_down_every: u64,

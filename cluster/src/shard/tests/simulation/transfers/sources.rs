@@ -1,8 +1,8 @@
-//! `COPY` mirrors or sources `ORIGIN`; both have any retention. `LATE` has older messages, and
-//! becomes a further source during the run.
+//! `COPY` mirrors or sources `ORIGIN`; both can have any retention policy. `LATE` has older
+//! messages, and becomes an additional source during the run.
 //!
-//! `COPY` stores every acknowledged message once, and resumes soon after the cluster has healed.
-//! An origin that removes what was acknowledged ends empty.
+//! `COPY` stores every acknowledged message once, and resumes soon after the cluster has healed. An
+//! origin that removes acknowledged messages is empty at the end.
 
 use super::clients::{Producer, Worker, check_empty};
 use super::{Workload, pick};
@@ -20,7 +20,7 @@ pub(super) struct Sources {
     random: Random,
     origin: Producer,
     origin_ends_empty: bool,
-    /// With its entry in the sources. `None` for a mirror.
+    /// The producer of `LATE`, with that stream's entry in the sources. `None` for a mirror.
     late: Option<(Producer, Value)>,
     worker: Worker,
     healthy_since: Option<Timestamp>,
