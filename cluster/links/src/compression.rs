@@ -151,7 +151,7 @@ impl AutoLevel {
 pub enum AfterReload {
     /// The connection stays unchanged.
     Keep,
-    /// The connection goes on with the level of the new mode.
+    /// The connection continues with the level of the new mode.
     ChangeLevel,
     /// The connection must be reestablished, so that both sides negotiate again.
     Reconnect,

@@ -17,7 +17,7 @@ pub enum Incoming {
     VoteRequest {
         /// The request.
         request: VoteRequest,
-        /// Where the reply goes.
+        /// The inbox for the reply.
         reply: Inbox,
     },
     /// From [`Raft::vote_inbox`](super::Raft::vote_inbox).
@@ -26,7 +26,7 @@ pub enum Incoming {
     AppendEntry {
         /// The entry, with its bytes as received.
         record: Arc<Record>,
-        /// Where the reply goes.
+        /// The inbox for the reply.
         reply: Option<Inbox>,
         /// The catch-up inbox it arrived on, if any.
         by: Option<Inbox>,
@@ -51,7 +51,7 @@ pub enum Incoming {
     Extension {
         /// The message.
         message: Extension,
-        /// Where a reply goes.
+        /// The inbox for a reply.
         reply: Inbox,
         /// The driver's record of the sender's shard, for the two kinds of extension that name a
         /// shard. Without this record, the group stays awake.
@@ -98,7 +98,7 @@ pub enum Outgoing {
     VoteRequest {
         /// The request.
         request: VoteRequest,
-        /// Where answers go.
+        /// The inbox for the responses.
         reply: Inbox,
     },
     /// To a candidate's inbox.
@@ -114,7 +114,7 @@ pub enum Outgoing {
         to: Option<Inbox>,
         /// The entry.
         record: Arc<Record>,
-        /// Where answers go.
+        /// The inbox for the responses.
         reply: Inbox,
     },
     /// To a leader's inbox.
@@ -134,7 +134,7 @@ pub enum Outgoing {
         to: Option<Inbox>,
         /// The message.
         message: Extension,
-        /// Where replies go.
+        /// The inbox for replies.
         reply: Inbox,
     },
 }

@@ -483,12 +483,12 @@ impl Raft {
         self.rescue.is_some()
     }
 
-    /// Where votes for this member go.
+    /// Returns the inbox on which this member receives votes.
     pub fn vote_inbox(&self) -> &Inbox {
         &self.vote_inbox
     }
 
-    /// Where answers to this member's entries go.
+    /// Returns the inbox on which this member receives the responses to its entries.
     pub fn append_inbox(&self) -> &Inbox {
         &self.append_inbox
     }

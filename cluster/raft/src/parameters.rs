@@ -156,7 +156,8 @@ pub enum Safeguard {
     TruncationVoidsSyncs,
     /// Only entries of the leader's own term are committed by counting.
     OnlyOwnTermCommits,
-    /// The vote of a damaged member counts as empty. Without this rule, it votes like a sound one.
+    /// The vote of a damaged member counts as empty. Without this rule, a damaged member votes like
+    /// a sound member.
     DamagedVotesAreEmpty,
     /// A damaged member votes only after it has heard from all other members, and only for the most
     /// up-to-date log among them.

@@ -299,9 +299,9 @@ pub struct LogRead {
 /// The reply to a [`LogRead`].
 #[derive(Clone, Debug)]
 pub struct LogReadOutcome {
-    /// What was asked for.
+    /// The request.
     pub read: LogRead,
-    /// What was found.
+    /// The result.
     pub found: Found,
 }
 
@@ -316,7 +316,7 @@ pub enum Found {
     Nothing,
 }
 
-/// What the log found when it was opened. The engine starts from this, or from
+/// The state that the log found when it was opened. The engine starts from this state, or from
 /// [`Recovered::nothing`].
 #[derive(Clone, Debug, Default)]
 pub struct Recovered {

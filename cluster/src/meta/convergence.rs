@@ -219,7 +219,7 @@ pub struct Member {
     pub has_messages: bool,
 }
 
-/// What a group's leader knows when it looks for the next step.
+/// The facts from which a group's leader chooses the next step.
 pub struct View<'a> {
     /// The leader itself.
     pub own: PeerId,
@@ -259,7 +259,7 @@ pub enum Kind<'a> {
     Consumer(&'a [PeerId]),
 }
 
-/// What the leader of a migrating group does next.
+/// The next step of the leader of a migrating group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MigrationAction {
     /// The group is as it should be.

@@ -65,7 +65,7 @@ pub struct Desired {
     pub scale_down: bool,
     /// The change is a move, which blocks other changes.
     pub is_move: bool,
-    /// Servers that an operator has removed. The others may go on without them.
+    /// Servers that an operator has removed. The other peers may continue without them.
     pub removed: Vec<PeerId>,
     /// The state before the first of several consecutive changes.
     pub origin: Option<Origin>,

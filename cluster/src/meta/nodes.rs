@@ -240,7 +240,7 @@ impl Node {
     }
 }
 
-/// The servers that are known, with this one.
+/// The known servers, including this server.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Nodes {
     nodes: BTreeMap<PeerId, Node>,

@@ -288,7 +288,8 @@ impl World {
         self.trace = Random::new(self.trace ^ value).next();
     }
 
-    /// A server's own clock. They start at different moments and run at slightly different speeds.
+    /// Returns a server's own clock. The clocks start at different moments and run at slightly
+    /// different speeds.
     fn local(&self, server: usize) -> Time {
         let server = server as u32 + 1;
         Duration::from_secs(u64::from(server)) + self.now * (1000 + server) / 1000

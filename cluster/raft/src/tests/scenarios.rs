@@ -204,7 +204,7 @@ fn followers_without_a_leader_elect_one() {
     let term = group.raft(leader).hard_state().term;
     let gone = id(leader);
     group.stop(leader);
-    // The routes to its server are closed, and it refuses new ones.
+    // The routes to the former leader's server are closed, and that server refuses new routes.
     for at in (0..3).filter(|at| *at != leader) {
         group.step(at, Input::Unreachable(gone));
     }

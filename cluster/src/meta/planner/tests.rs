@@ -148,7 +148,7 @@ fn a_consumer_drops_the_peers_that_its_stream_has_lost() {
             Some(Op::AssignConsumer(next)) => Some(next),
             _ => None,
         };
-    // It is scaling down already, and `c` is not among those that stay.
+    // The consumer is already scaling down, and `c` is not among the peers that stay.
     let shrinking =
         consumer(plan(|planner| planner.retarget('C', &group("abc"), peers("ab"), "C1")));
     let next = remap(&shrinking).expect("a change");

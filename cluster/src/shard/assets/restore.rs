@@ -271,7 +271,7 @@ fn end_restore(
     let mut changes = assigned.map(|found| found.as_changes()).unwrap_or_default();
     if let Some(Change::Stream(first, _)) = changes.first_mut() {
         let first = Arc::make_mut(first);
-        // The other peers wait for this one, so it campaigns at once.
+        // The other peers wait for this server, so it campaigns immediately.
         first.group.preferred = Some(cx.own);
         first.restore_state = None;
     }

@@ -142,7 +142,7 @@ impl TestCluster {
         assert_eq!(acks.iter().filter(|ack| error_code(ack) == 0).count(), count);
     }
 
-    /// Asserts that no server has more than so many bytes below `dir`.
+    /// Asserts that no server has more than `bytes` bytes below `dir`.
     fn assert_holds_at_most(&self, dir: &str, bytes: u64) {
         for server in 0..self.servers() {
             let mut files = entries(self.disk(server), Path::new(dir));

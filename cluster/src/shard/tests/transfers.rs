@@ -41,7 +41,7 @@ fn a_copy_of_a_work_queue_misses_nothing_when_its_request_meets_an_election() {
     }
 }
 
-/// `S` has ten messages. `T` has later ones from `A`, and has lost the first of them.
+/// `S` has ten messages. `T` has newer messages from `A`, and has lost the first of those messages.
 fn with_older_origin(sources: &Value, replicas: usize) -> TestCluster {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.fill(0..10);

@@ -124,7 +124,8 @@ pub(super) enum Fault {
 pub(super) struct Lead {
     pub term: Term,
     pub since: Time,
-    /// The leader serves nobody until it has skipped the sequences that its consumers have passed.
+    /// Whether the leader serves no client until it has skipped the sequences that its consumers
+    /// have passed.
     pub must_skip: bool,
 }
 

@@ -15,7 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 const STREAMS: [&str; 4] = ["KV", "LOG", "QUEUE", "COPY"];
-/// Each consumer with its stream and its replicas; 0 for those of the stream.
+/// Each consumer with its stream and its number of replicas; 0 means as many replicas as the
+/// stream.
 const CONSUMERS: [(&str, &str, u64); 3] = [("a", "LOG", 0), ("b", "LOG", 1), ("c", "QUEUE", 0)];
 /// The sync interval of one second, plus the time that a sync takes.
 const AT_RISK: Duration = Duration::from_millis(1_300);

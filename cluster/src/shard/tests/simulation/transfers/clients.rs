@@ -115,7 +115,7 @@ pub(super) struct Worker {
 }
 
 impl Worker {
-    /// Creates the consumer; with 0 `replicas` it has those of its stream.
+    /// Creates the consumer. With 0 `replicas`, the consumer has as many replicas as its stream.
     pub(super) fn new(
         cluster: &mut TestCluster,
         stream: &str,

@@ -16,7 +16,7 @@ use jetstream_util::random::Random;
 use operator::Operator;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// Streams, their clients, and the checks of what those have seen.
+/// Streams, their clients, and the checks of the clients' observations.
 trait Workload {
     /// Creates the streams and consumers.
     fn start(cluster: &mut TestCluster, random: Random) -> Self;
