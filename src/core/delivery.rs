@@ -1,12 +1,11 @@
 //! The delivery path: from a message and its matches to bytes staged for every destination.
 //!
-//! One [`Fanout`] per delivering thread. It finds the matches through a cache of its own (valid
-//! while the account's sublist has not changed), picks members of queue groups, and stages; no lock
-//! is taken per message. It takes messages of any origin, and decides
-//! which of them go to which kind of connection.
+//! Each delivering thread has one [`Fanout`]. The fanout finds the matches through its own cache
+//! (valid while the account's sublist is unchanged), picks members of queue groups, and stages the
+//! output, without taking a lock per message. It accepts messages of any origin, and decides which
+//! messages go to which kind of connection.
 //!
-//! Its tests need the kinds of connections, and are therefore one layer up, in
-//! `connections/tests.rs`.
+//! The tests need the connection types, and are therefore one layer up, in `connections/tests.rs`.
 
 mod acknowledgements;
 mod admission;
@@ -49,24 +48,25 @@ use queues::{QueueLookups, device_with_room};
 use std::sync::Arc;
 use subjects::Listener;
 
-/// Payloads above this are staged as slices of the read block instead of being copied.
-/// Up to here one contiguous chunk makes fewer and larger writes than slices would.
+/// Payloads above this are staged as slices of the read block instead of being copied. Up to this
+/// size, one contiguous chunk results in fewer and larger writes than slices would.
 pub const SHARE_ABOVE_BYTES: usize = 8 * 1024;
 /// Entries of a reactor's match cache; a power of two.
 const CACHE_ENTRIES: usize = 4096;
-/// A thread empties its match caches when it has put this much into them: one result can have all
-/// subscriptions of an account.
+/// A thread clears its match caches after adding this many bytes to them, because one result can
+/// contain all subscriptions of an account.
 const CACHE_BYTES: usize = 64 * 1024 * 1024;
-/// Longer subjects stay out of the sublist's cache, which every change of a wildcard subscription
-/// reads completely.
+/// Longer subjects are not stored in the sublist's cache, because every change of a wildcard
+/// subscription scans that whole cache.
 const MAX_SHARED_SUBJECT_BYTES: usize = 256;
-/// The slots that are searched for stale entries whenever a lookup meets one; a power of two.
+/// The number of slots that are searched for stale entries whenever a lookup finds a stale entry; a
+/// power of two.
 const SWEPT_SLOTS: usize = 32;
 /// How often a thread empties its match caches.
 const CACHE_LIFETIME_MS: u64 = 60_000;
-/// So many matching subscriptions count as one unit of [work](Stager::charge).
+/// This many matching subscriptions count as one unit of [work](Stager::charge).
 const SLOTS_PER_WORK: usize = 4;
-/// Serving a receiver counts as so many [`steps`].
+/// Serving a receiver counts as this many [`steps`].
 const STEPS_PER_RECEIVER: usize = 4;
 
 /// The kind of connection or internal client that a message comes from or goes to.
@@ -105,11 +105,11 @@ pub struct Origin<'a> {
     pub kind: Kind,
     /// The id of the connection.
     pub id: u64,
-    /// Why the message was sent.
+    /// The reason why the message was sent.
     pub cause: Cause,
     /// How the message has entered the account in which it is being delivered.
     pub via: Via,
-    /// Whether it wants its own messages back.
+    /// Whether the publisher receives its own messages.
     pub echo: bool,
     /// For a leafnode: this server is the spoke on that link.
     pub spoke: bool,
@@ -117,16 +117,17 @@ pub struct Origin<'a> {
     pub cluster: &'a [u8],
     /// The queue groups chosen by the server that sent it; only for links.
     pub queues: &'a [&'a [u8]],
-    /// How often it was passed on for `queues`. Only a route or a dialed hub may say so: a tenant's
-    /// leafnode could hide its messages from streams and plain subscribers.
+    /// How many times the message was forwarded for `queues`. Only a route or a hub that this
+    /// server dialed may set this count, because a tenant's leafnode could use it to hide its
+    /// messages from streams and plain subscribers.
     pub detours: Detours,
-    /// It is a routed reply whose prefix this server has stripped: all queue groups are eligible,
-    /// whichever the sender chose, and it may cross one more route or gateway.
+    /// The message is a routed reply whose prefix this server has stripped. All queue groups are
+    /// eligible, whichever the sender chose, and the message may cross one more route or gateway.
     pub redirected: bool,
-    /// A mapping has changed its subject, so the sender could not know of the queue groups.
+    /// A mapping has changed the subject, so the sender could not know which queue groups match.
     pub mapped: bool,
     /// For a delivery: the sender may not publish on the shown subject, because a leafnode's
-    /// permissions or an import on the way do not cover that subject.
+    /// permissions or an import along the path do not cover that subject.
     pub shows_forbidden: bool,
     /// The client that sent it, if any; services of other accounts receive its details.
     pub client: Option<&'a Arc<ClientShared>>,
@@ -174,14 +175,14 @@ impl Origin<'_> {
 
 /// A message being delivered.
 pub struct Message<'a> {
-    /// The subject that finds its receivers.
+    /// The subject that is matched against subscriptions.
     pub routed: RoutedSubject<'a>,
     /// For a JetStream delivery: the subject of the stored message, if that differs.
     pub shown: Option<ShownSubject<'a>>,
     /// Reply subject, or empty.
     pub reply: &'a [u8],
-    /// The reply subject to send to other servers of the cluster, if it differs. They remember
-    /// its route, so it must not follow the message into another account.
+    /// The reply subject to send to other servers of the cluster, if it differs. Those servers
+    /// remember its route, so this subject must not follow the message into another account.
     pub far_reply: Option<&'a [u8]>,
     /// Bytes of headers at the start of the payload.
     pub header_len: usize,
@@ -190,7 +191,8 @@ pub struct Message<'a> {
     pub digits: Option<SizeDigits<'a>>,
     /// Headers, body, CR LF.
     pub payload_crlf: &'a [u8],
-    /// `[reply ][header digits ]digits CRLF payload CRLF` in one piece, when the input has it so.
+    /// `[reply ][header digits ]digits CRLF payload CRLF` as one slice, if these parts are
+    /// contiguous in the input.
     pub tail: Option<&'a [u8]>,
 }
 
@@ -214,7 +216,8 @@ impl<'a> From<&parser::link::Message<'a>> for SizeDigits<'a> {
 }
 
 impl<'a> Message<'a> {
-    /// Appends the size fields of `HMSG`, or without `with_headers` the one of `MSG`.
+    /// Appends the two size fields of `HMSG` or, if `with_headers` is false, the size field of
+    /// `MSG`.
     #[inline]
     pub fn write_sizes(&self, out: &mut Vec<u8>, with_headers: bool) {
         match (self.digits, with_headers) {
@@ -270,7 +273,7 @@ pub type Share<'a> = &'a mut dyn FnMut() -> Bytes;
 /// The result of a delivery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Delivered {
-    /// Whether anyone got it.
+    /// Whether any receiver got the message.
     pub any: bool,
 }
 
@@ -280,8 +283,8 @@ pub struct Delivered {
 #[derive(Clone, Copy, Default)]
 struct SlotTags {
     cached: u32,
-    /// The tag of the last subject that found the slot taken. A subject evicts another only when it
-    /// comes twice, so that scattered subjects do not pay for storing results.
+    /// The tag of the last subject that found the slot occupied. A subject evicts another subject
+    /// only on its second lookup, so that rarely repeated subjects do not pay for storing results.
     candidate: u32,
 }
 
@@ -300,8 +303,8 @@ pub struct CachedMatch {
 }
 
 impl CachedMatch {
-    /// Whether it is the result for that subject, and the account's subscriptions have not changed
-    /// since.
+    /// Returns whether this entry is the result for `subject`, and the account's subscriptions have
+    /// not changed since it was cached.
     #[inline]
     pub fn is_for(&self, account: &Account, subject: &[u8]) -> bool {
         self.generation == account.sublist().generation()
@@ -309,7 +312,8 @@ impl CachedMatch {
             && self.subject == subject
     }
 
-    /// Whether the entry is the account's, whose subscriptions have changed since.
+    /// Returns whether this entry belongs to the account, and the account's subscriptions have
+    /// changed since it was cached.
     fn is_stale_in(&self, account: &Account) -> bool {
         self.account == account.id && self.generation != account.sublist().generation()
     }
@@ -332,25 +336,26 @@ pub struct Fanout {
     slot_tags: Vec<SlotTags>,
     cache: Vec<Option<Arc<CachedMatch>>>,
     inboxes: replies::InboxCache,
-    /// The slot at which [`Fanout::sweep`] goes on.
+    /// The slot at which [`Fanout::sweep`] continues.
     next_swept: usize,
     /// When the caches are next emptied, in the server's ticks.
     caches_expire: u64,
-    /// What was put into the caches since they were emptied, including replaced entries.
+    /// The bytes added to the caches since they were last cleared, including replaced entries.
     cached_bytes: usize,
     random: u64,
     scratch: Matches<Arc<Subscription>>,
     /// The services of other accounts that the message has come through.
     hops: Vec<imports::Hop>,
-    /// The number of further account crossings after its first service import.
+    /// The number of further account crossings after the message's first service import.
     crossings: u32,
-    /// Drop messages for destinations that are nearly full, instead of holding the publisher back.
+    /// Drop messages for destinations that are nearly full, instead of applying backpressure to the
+    /// publisher.
     pub drop_when_gated: bool,
     /// Trace what is delivered; set for each read batch.
     pub trace: bool,
     /// The trace of the message being delivered, if it is traced.
     pub tracer: Option<Box<Tracer>>,
-    /// What MQTT connections have got of the message being delivered.
+    /// The bytes of the current message that were converted for each MQTT connection.
     pub conversions: Conversions,
     /// Deliveries by this thread in the publishers' accounts, since the last `take_traffic`.
     traffic: TrafficBatch,
@@ -358,7 +363,7 @@ pub struct Fanout {
     /// counted.
     elsewhere: TrafficBatch,
     forwarded: ForwardedTraffic,
-    /// A full inbox has refused a message of a route or gateway since this was last taken.
+    /// A full inbox has refused a message from a route or gateway since this flag was last reset.
     dropped_from_links: bool,
 }
 
@@ -387,7 +392,7 @@ impl Fanout {
         }
     }
 
-    /// A random number, not fit for secrets.
+    /// Returns a random number that is not cryptographically secure.
     fn random_number(&mut self) -> u64 {
         // xorshift64*
         self.random ^= self.random >> 12;
@@ -396,7 +401,7 @@ impl Fanout {
         self.random.wrapping_mul(0x2545_f491_4f6c_dd1d)
     }
 
-    /// 32 random bits, not fit for secrets.
+    /// Returns 32 random bits that are not cryptographically secure.
     pub fn random_bits(&mut self) -> u32 {
         (self.random_number() >> 32) as u32
     }
@@ -440,7 +445,8 @@ impl Fanout {
             _ => {}
         }
 
-        // Read before matching: a change that comes after makes the entry stale, never wrong.
+        // Read the generation before matching, so that a later change makes the entry stale, never
+        // wrong.
         let generation = account.sublist().generation();
         let matches = if subject.len() <= MAX_SHARED_SUBJECT_BYTES {
             account.sublist().match_hashed(hash, subject)
@@ -486,8 +492,9 @@ impl Fanout {
         self.cached_bytes += bytes;
     }
 
-    /// Drops the account's stale entries from the next slots of both caches. A subject that is never
-    /// used again, such as an inbox, would keep its subscriptions and their closed connections.
+    /// Drops the account's stale entries from the next slots of both caches. A subject that is
+    /// never used again, such as an inbox, would otherwise keep its subscriptions and their closed
+    /// connections in memory.
     fn sweep(&mut self, account: &Account) {
         let slots = self.next_swept..self.next_swept + SWEPT_SLOTS;
         self.next_swept = slots.end % CACHE_ENTRIES;
@@ -517,7 +524,7 @@ impl Fanout {
         self.cached_bytes = 0;
     }
 
-    /// Delivers to everyone who matches in the account.
+    /// Delivers the message to all matching subscriptions in the account.
     pub fn deliver(
         &mut self,
         stager: &mut Stager,
@@ -535,8 +542,8 @@ impl Fanout {
         }
     }
 
-    /// Delivers to everyone who matches in the account, past the caches: for a subject that
-    /// [`Fanout::matches`] did not find worth caching.
+    /// Delivers the message to all matching subscriptions in the account, bypassing the caches.
+    /// Used for a subject that [`Fanout::matches`] did not find worth caching.
     pub fn deliver_uncached(
         &mut self,
         stager: &mut Stager,
@@ -549,7 +556,8 @@ impl Fanout {
         let mut scratch = std::mem::take(&mut self.scratch);
         account.sublist().match_hashed_into(hash, message.routed_by(), &mut scratch);
         let delivered = self.deliver_to(stager, account, &scratch, origin, message, share);
-        // Clearing also lets go of subscriptions that may end meanwhile.
+        // Clearing also releases the references to subscriptions, which may end before the next
+        // use.
         scratch.clear();
         self.scratch = scratch;
         delivered
@@ -588,7 +596,8 @@ impl Fanout {
         message: &Message<'_>,
         share: Share<'_>,
     ) -> Delivered {
-        // Receivers that do not take the message stage nothing, and a gateway matches the reply.
+        // Charge explicitly: receivers that refuse the message stage nothing but still cost time,
+        // and a gateway matches the reply subject.
         stager.charge(matched.slots() / SLOTS_PER_WORK + message.reply.len());
         steps::add(matched.fan_out() * STEPS_PER_RECEIVER);
         if self.hops.is_empty() {
@@ -648,7 +657,7 @@ impl Fanout {
                     }
                 }
                 Destination::Shadow(shadow) if shadow.link().is_some() => {
-                    // What came through a service import is not exported again.
+                    // A message that came through a service import is not exported again.
                     if self.hops.is_empty() && takes(&origin.source(), &target(sub), false) {
                         add_link(&mut links, sub, None, origin);
                     }
@@ -695,7 +704,7 @@ impl Fanout {
     }
 
     /// Delivers the message to one member of a queue group. Returns whether a member takes it.
-    #[allow(clippy::too_many_arguments)] // One hot function: a struct would only be taken apart.
+    #[allow(clippy::too_many_arguments)] // One hot function: a struct would only be destructured.
     fn serve_queue_group<'m>(
         &mut self,
         stager: &mut Stager,
@@ -719,7 +728,7 @@ impl Fanout {
         let members = group.members();
         let exports = self.hops.is_empty();
         let start = self.pick(members.len());
-        // A client of this server is taken without comparing the members.
+        // If the chosen member is a local client, use it without comparing the members.
         let mut refused = None;
         if let Some(first) = members.get(start)
             && let Destination::Client(client) = &first.to
@@ -784,7 +793,7 @@ impl Fanout {
     }
 
     /// Stages the message for a client of MQTT, in its own protocol.
-    #[expect(clippy::too_many_arguments)] // As for other clients.
+    #[expect(clippy::too_many_arguments)] // The same arguments as for other clients.
     #[inline]
     fn serve_mqtt(
         &mut self,
@@ -867,7 +876,7 @@ impl Fanout {
     }
 
     /// Stages the message for a client, unless the subscription does not take it.
-    #[allow(clippy::too_many_arguments)] // One hot function: a struct would only be taken apart.
+    #[allow(clippy::too_many_arguments)] // One hot function: a struct would only be destructured.
     #[inline]
     fn serve_client(
         &mut self,
@@ -884,7 +893,7 @@ impl Fanout {
 
     /// Stages the message for a client. Without `COUNTS`, the caller counts the delivery on the
     /// subscription, which must have no limit.
-    #[allow(clippy::too_many_arguments)] // Those of `serve_client`.
+    #[allow(clippy::too_many_arguments)] // The same arguments as `serve_client`.
     #[inline]
     fn serve_client_as<const COUNTS: bool>(
         &mut self,
@@ -932,7 +941,7 @@ impl Fanout {
     }
 
     /// The part of [`Fanout::serve_client_as`] that follows the decision to deliver.
-    #[allow(clippy::too_many_arguments)] // Those of `serve_client`.
+    #[allow(clippy::too_many_arguments)] // The same arguments as `serve_client`.
     #[inline(always)]
     fn stage_for_client<const COUNTS: bool>(
         &mut self,
@@ -975,7 +984,7 @@ impl Fanout {
 
     /// Like `serve_client_as` for a message that is traced or [shows a forbidden
     /// subject](Origin::shows_forbidden).
-    #[allow(clippy::too_many_arguments)] // Those of the function it stands for.
+    #[allow(clippy::too_many_arguments)] // The same arguments as the function that it replaces.
     #[cold]
     fn serve_client_specially<const COUNTS: bool>(
         &mut self,
@@ -998,7 +1007,7 @@ impl Fanout {
 
     /// Like `serve_client` for a traced message: records the outcome, and stages nothing if the
     /// message is trace-only.
-    #[allow(clippy::too_many_arguments)] // Those of the function it stands for.
+    #[allow(clippy::too_many_arguments)] // The same arguments as the function that it replaces.
     #[cold]
     fn serve_client_traced(
         &mut self,
@@ -1034,7 +1043,7 @@ impl Fanout {
         undelivered.is_none()
     }
 
-    /// Removes a subscription that has had all its messages.
+    /// Removes a subscription that has reached its message limit.
     #[cold]
     fn end_subscription(&self, account: &Account, sub: &Arc<Subscription>, client: &ClientShared) {
         if sub.close() {

@@ -13,8 +13,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-/// Publishes events in the system account. No method waits, and none builds an event that nobody
-/// has subscribed to.
+/// Publishes events in the system account. No method blocks, and no method builds an event that
+/// nobody has subscribed to.
 pub trait Events: Send + Sync {
     /// A client has logged in, or a reload has checked its login again.
     fn connected(&self, client: &ClientShared, account: &Account);
@@ -31,8 +31,8 @@ pub trait Events: Send + Sync {
     /// The number of an account's connections has changed.
     fn connections_changed(&self, account: &Account);
 
-    /// A leafnode is connected: the Go server sends other clusters all interest of its account from
-    /// then on.
+    /// A leafnode has connected. From then on, the Go server sends all interest of the leafnode's
+    /// account to other clusters.
     fn leafnode_connected(&self, account: &Account);
 
     /// The latency of a service was measured.
@@ -46,7 +46,7 @@ pub trait Events: Send + Sync {
     fn next_seq(&self) -> u64;
 }
 
-/// The `server` block of everything that is published.
+/// The `server` block of every published event and reply.
 #[derive(Clone, Debug, Serialize)]
 pub struct ServerInfo {
     name: String,
@@ -78,7 +78,7 @@ const FLAG_BINARY_SNAPSHOT: u64 = 2;
 const FLAG_ACCOUNT_TRAFFIC: u64 = 4;
 
 impl ServerInfo {
-    /// The block of message number `seq`.
+    /// Creates the block for the message with sequence number `seq`.
     pub fn stamp(server: &ServerCore, seq: u64) -> ServerInfo {
         let info = server.info();
         let options = server.options();
@@ -109,7 +109,7 @@ impl ServerInfo {
     }
 }
 
-/// The known feature flags as they are in force; unknown ones are not shown.
+/// Returns the effective values of the known feature flags; unknown flags are not shown.
 pub fn feature_flags(o: &Options) -> BTreeMap<&'static str, bool> {
     let in_force = |(name, default): &(&'static str, bool)| {
         (*name, o.feature_flags.get(*name).copied().unwrap_or(*default))

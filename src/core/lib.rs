@@ -1,5 +1,5 @@
-//! What every kind of connection shares: accounts, logins, subscriptions and the delivery of
-//! messages.
+//! The parts that all kinds of connections share: accounts, logins, subscriptions and message
+//! delivery.
 //!
 //! Start with [`delivery`], which takes a published message to the subscriptions of an [`account`].
 //! [`server`] has the state that all threads share.

@@ -10,9 +10,9 @@ use smallvec::SmallVec;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU32, Ordering};
 
-/// The most tokens of a client's or leafnode's subscription with wildcards; also the highest value
-/// of `max_subscription_tokens`. Each token takes a node of the trie, and one match may visit all
-/// nodes.
+/// The maximum number of tokens in a client's or leafnode's subscription with wildcards; also the
+/// highest value of `max_subscription_tokens`. Each token takes a node of the trie, and one match
+/// may visit all nodes.
 const MAX_WILDCARD_TOKENS: usize = 255;
 
 /// Whether a subject has wildcards, and more tokens than a tenant may subscribe to.
@@ -36,7 +36,7 @@ pub enum Destination {
     Shadow(Box<Shadow>),
     /// A service of another account.
     Service(Arc<ServiceImport>),
-    /// The responses that this account's services owe to other accounts.
+    /// The pending responses from this account's services to other accounts.
     Responses(Arc<Responses>),
 }
 
@@ -51,7 +51,7 @@ pub struct Shadow {
 }
 
 impl Shadow {
-    /// The leafnode that has subscribed, if it is one.
+    /// Returns the link of the subscriber, if the subscriber is a leafnode.
     pub fn link(&self) -> Option<&Arc<Link>> {
         self.parent.link()
     }
@@ -59,8 +59,8 @@ impl Shadow {
 
 /// One subscription, shared by the sublist, its connection and the caches of all reactors.
 pub struct Subscription {
-    /// Subject, queue group and sid, concatenated; the sid has a blank on both sides.
-    /// A short one is inline, which saves a cache miss when a subject is compared.
+    /// Subject, queue group and sid, concatenated; the sid has a space on both sides. A short text
+    /// is stored inline, which saves a cache miss when a subject is compared.
     text: SmallVec<[u8; 24]>,
     subject_len: u32,
     /// Length of the queue group plus one; zero without one.
@@ -71,8 +71,8 @@ pub struct Subscription {
     /// Deliveries after which the subscription ends; zero means never.
     max: AtomicI64,
     closed: AtomicBool,
-    /// The weight that it is counted with in the account's interest, plus one; [`ENDED`] once it
-    /// has ended.
+    /// The weight with which the subscription is counted in the account's interest, plus one;
+    /// [`ENDED`] once the subscription has ended.
     counted: AtomicU32,
 }
 
@@ -80,7 +80,7 @@ pub struct Subscription {
 const ENDED: u32 = u32::MAX;
 
 impl Subscription {
-    /// A subscription for `to`. `sid` is the client's name for it.
+    /// Creates a subscription that delivers to `to`. `sid` is the client's id for the subscription.
     pub fn new(subject: &[u8], queue: Option<&[u8]>, sid: &[u8], to: Destination) -> Subscription {
         let q = queue.unwrap_or_default();
         let mut text = SmallVec::with_capacity(subject.len() + q.len() + sid.len() + 2);
@@ -101,7 +101,8 @@ impl Subscription {
         }
     }
 
-    /// The connection to another server that its messages go out on, if they do.
+    /// Returns the link on which the subscription's messages are sent, if the subscriber is another
+    /// server.
     #[inline]
     pub fn link(&self) -> Option<&Arc<Link>> {
         match &self.to {
@@ -111,7 +112,7 @@ impl Subscription {
         }
     }
 
-    /// Whether a stream of this server stores its messages.
+    /// Returns whether a stream on this server stores the subscription's messages.
     pub(crate) fn is_of_stream(&self) -> bool {
         matches!(&self.to, Destination::Internal(endpoint) if endpoint.stores())
     }
@@ -121,13 +122,14 @@ impl Subscription {
         self.subject_len as usize + self.queue_len.saturating_sub(1) as usize
     }
 
-    /// The client's id of the subscription with a blank on both sides, as it stands in `MSG`.
+    /// Returns the client's id of the subscription with a space on both sides, as it appears in
+    /// `MSG`.
     #[inline]
     pub fn framed_sid(&self) -> &[u8] {
         &self.text[self.sid_start()..]
     }
 
-    /// Whether so much is queued for its receiver that JetStream's consumers wait for it.
+    /// Returns whether the receiver's queue is so full that JetStream consumers must wait.
     ///
     /// That applies to receivers that cannot slow a consumer down themselves: a stream, an MQTT
     /// device, and a link, which other accounts share. A NATS client has pull requests and flow
@@ -137,7 +139,8 @@ impl Subscription {
             Destination::Internal(endpoint) => endpoint.is_backed_up(),
             Destination::Mqtt(receiver) => receiver.is_backed_up(),
             Destination::Shadow(shadow) => shadow.parent.is_backed_up(),
-            // The same limit holds clients back. With a lower one, they would starve consumers.
+            // Use the same limit that stalls clients. With a lower limit, clients would starve
+            // consumers.
             Destination::Link(remote) => remote.link.egress.is_gated(),
             Destination::Client(_) | Destination::Service(_) | Destination::Responses(_) => false,
         }
@@ -165,13 +168,13 @@ impl Subscription {
         self.max.store(max, Ordering::Relaxed);
     }
 
-    /// Counts one delivery; returns the count with it.
+    /// Counts one delivery, and returns the new count.
     #[inline]
     pub fn count(&self) -> i64 {
         self.delivered.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Counts deliveries that were made before.
+    /// Adds deliveries that were already made to the count.
     pub fn count_many(&self, messages: i64) {
         self.delivered.fetch_add(messages, Ordering::Relaxed);
     }
@@ -182,10 +185,10 @@ impl Subscription {
         !self.closed.swap(true, Ordering::Relaxed)
     }
 
-    /// Sets the weight that it is counted with in the account's interest; `None` ends it
-    /// permanently. Returns the previous weight, or `None` if it has already ended: different
-    /// threads may count its start and its end in either order. Call it under the account's
-    /// interest lock.
+    /// Sets the weight with which the subscription is counted in the account's interest; `None`
+    /// ends the counting permanently. Returns the previous weight, or `None` if the counting has
+    /// already ended, because different threads may count the start and the end in either order.
+    /// The caller must hold the account's interest lock.
     pub(crate) fn set_counted(&self, weight: Option<u32>) -> Option<u32> {
         let before = self.counted.load(Ordering::Relaxed);
         if before == ENDED {
@@ -196,7 +199,7 @@ impl Subscription {
         Some(before.saturating_sub(1))
     }
 
-    /// Whether it has ended.
+    /// Returns whether the subscription has ended.
     #[inline]
     pub fn is_closed(&self) -> bool {
         self.closed.load(Ordering::Relaxed)

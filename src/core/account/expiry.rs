@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 
 /// The minimum interval between scans of the tables, however short the response thresholds are.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(10);
-/// The pause after a scan is so many times its duration, because reactors wait for the lock
-/// of a table meanwhile.
+/// The pause after a scan, as a multiple of the scan's duration. Reactors have to wait for a
+/// table's lock during the scan.
 const PAUSE_PER_SCAN: u32 = 10;
-/// The longest such pause: the process may have been suspended during the scan.
+/// The upper limit of the pause, because the process may have been suspended during the scan.
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
-/// The time for the checks of ended subscriptions between two scans.
+/// The time limit for checking ended subscriptions between two scans.
 const MAX_CHECK_TIME: Duration = Duration::from_secs(2);
 /// The most ended subscriptions queued for checking. Beyond that, their responses simply time out.
 const MAX_ENDED_INTEREST: usize = 1024;

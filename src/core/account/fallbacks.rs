@@ -1,4 +1,5 @@
-//! The subscriptions that take pull requests and acknowledgements for consumers without a leader.
+//! The subscriptions that receive pull requests and acknowledgements for consumers without a
+//! leader.
 
 use crate::subscription::Subscription;
 use parking_lot::RwLock;
@@ -6,8 +7,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 /// An internal subscription for each [address](jetstream_api::consumer::subjects::address) of the
-/// consumers that a cluster has assigned in an account. They are in no sublist, and routes and
-/// gateways do not know of them.
+/// consumers that a cluster has assigned in an account. These subscriptions are not in a sublist,
+/// and are not announced to routes or gateways.
 #[derive(Default)]
 pub struct Fallbacks(RwLock<HashMap<Box<[u8]>, Arc<Subscription>>>);
 

@@ -1,4 +1,4 @@
-//! Routes replies to other clusters before the interest in them has propagated.
+//! Routes replies to other clusters before the interest in the reply subjects has propagated.
 //!
 //! A request that arrives through a gateway may have a routed reply subject, whose prefix names the
 //! requesting server. The responder sees only the plain reply subject; the account remembers the
@@ -25,7 +25,8 @@ const CROSSES_WITHIN: Duration = Duration::from_secs(2);
 const MAX_REPLIES: usize = 1 << 16;
 /// The length of the longest routed reply subject, and request subject, that is remembered.
 const MAX_REPLY_BYTES: usize = 512;
-/// The largest table that is searched for the replies of a wildcard inbox that has ended.
+/// The maximum table size at which the table is searched for matching replies when a wildcard inbox
+/// subscription ends.
 const MAX_SEARCHED: usize = 1024;
 
 /// The return route of one reply.
@@ -35,12 +36,12 @@ pub struct GatewayReply {
     pub subject: Arc<[u8]>,
     /// The connection to the cluster.
     pub link: Arc<Link>,
-    /// The subject of the request, whose subscribers are the responders. `None` if nobody's
-    /// messages may be left to the other side.
+    /// The subject of the request, whose subscribers are the responders. If `None`, no publisher's
+    /// messages may take this route without known interest.
     pub request: Option<Arc<[u8]>>,
     until: Instant,
-    /// The requester has unsubscribed. The route stays, because that news may be older than the
-    /// request, which comes on another connection.
+    /// The requester has unsubscribed. The route is kept, because the unsubscribe arrives on
+    /// another connection and may be older than the request.
     has_left: bool,
 }
 
@@ -74,7 +75,7 @@ fn expire_before_growth<T>(table: &mut HashMap<Box<[u8]>, T>, until: impl Fn(&T)
 
     let now = Instant::now();
     table.retain(|_, entry| until(entry) > now);
-    // Room for as many again keeps this scan rare.
+    // Leave room for the table to double, so that this scan is rare.
     table.reserve(table.len());
 }
 
@@ -110,7 +111,8 @@ impl GatewayReplyMap {
             && self.get(subject).is_some_and(|it| !it.has_left && !it.link.egress.is_closed())
     }
 
-    /// Records the end of a subscription. If it is that of a requester, its interest had arrived.
+    /// Records the end of a subscription. If it belonged to a requester, the requester's interest
+    /// must have arrived earlier.
     pub(super) fn unsubscribed(&self, subscription: &Subscription) {
         let Some(link) = subscription.link().filter(|_| self.any()) else { return };
         let subject = subscription.subject();
@@ -157,8 +159,8 @@ impl GatewayReplyMap {
 
 impl Account {
     /// Strips the routing prefix from a reply subject, if it has one, and remembers the route.
-    /// Returns the subject that applications see, and the full one for other servers of this
-    /// cluster. `request` is the subject of the message, which a route or gateway has brought.
+    /// Returns the subject that applications see, and the full subject for other servers of this
+    /// cluster. `request` is the subject of the message, which arrived over a route or gateway.
     /// `to_cluster` finds a gateway by cluster hash.
     pub fn take_gateway_reply<'a>(
         &self,

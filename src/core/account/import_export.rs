@@ -30,9 +30,10 @@ pub const DEFAULT_RESPONSE_THRESHOLD: Duration = Duration::from_secs(120);
 pub struct ExportAuth {
     /// The accounts that may import; empty for all.
     pub accounts: Vec<String>,
-    /// Token of the subject that must be the importing account's name, counted from 1; 0 for none.
+    /// The position, counted from 1, of the subject token that must be the importing account's
+    /// name; 0 for none.
     pub token_position: u64,
-    /// An activation is needed.
+    /// Importing requires an activation token.
     pub token_required: bool,
     /// Revoked activations: the importing account (or `*`), and the issue time in seconds up to
     /// which they are revoked.
@@ -40,9 +41,9 @@ pub struct ExportAuth {
 }
 
 impl ExportAuth {
-    /// Whether that account may import `subject`. `exact` means that it is the export's own
-    /// subject, which has no account name at the token position. `activated` is called only if an
-    /// activation is required.
+    /// Returns whether the importing account may import `subject`. `exact` means that `subject` is
+    /// the export's own subject, which has no account name at the token position. `activated` is
+    /// called only if an activation is required.
     pub fn admit(
         &self,
         importer: &str,
@@ -66,7 +67,7 @@ impl ExportAuth {
 pub struct StreamExport {
     /// The subject exported.
     pub subject: String,
-    /// Who may import it.
+    /// The rules for which accounts may import the stream.
     pub terms: ExportAuth,
 }
 
@@ -75,15 +76,15 @@ pub struct StreamExport {
 pub struct ServiceExport {
     /// The subject exported.
     pub subject: String,
-    /// How many messages it answers with.
+    /// Whether the service responds with one message or several.
     pub response_type: ResponseType,
-    /// How long a reply, or the next part of one, is waited for.
+    /// How long to wait for a response, or for its next part.
     pub response_threshold: Duration,
-    /// Where measurements of its latency go.
+    /// Where latency measurements of the service are published.
     pub latency: Option<ServiceLatency>,
-    /// Message traces go on into this account.
+    /// Message traces continue into this account.
     pub allow_trace: bool,
-    /// Who may use it.
+    /// The rules for which accounts may import the service.
     pub terms: ExportAuth,
 }
 
@@ -95,7 +96,7 @@ const API: &str = "$JS.API.>";
 pub struct Wanted<T> {
     /// The stream or service import.
     pub import: T,
-    /// The activation that came with it, a JWT; or empty.
+    /// The import's activation token (a JWT), or empty.
     pub token: String,
     /// The server added this import, so it needs no authorization.
     pub automatic: bool,
@@ -107,7 +108,7 @@ impl<T> Wanted<T> {
         Wanted { import, token: String::new(), automatic: false }
     }
 
-    /// An import of the server itself.
+    /// Creates an import that the server adds automatically.
     fn automatic(import: T) -> Wanted<T> {
         Wanted { import, token: String::new(), automatic: true }
     }
@@ -242,8 +243,9 @@ impl Definition {
         }
     }
 
-    /// On a server without JetStream, lets requests to its API reach the servers that have it: they
-    /// go into the system account, with a header that says whose they are.
+    /// On a server without JetStream, forwards JetStream API requests to the servers that have
+    /// JetStream. The requests are imported into the system account, with a header that names the
+    /// requesting account.
     pub(super) fn add_jetstream_api(&mut self, account: &str, system: &str) {
         if account == system && !self.service_exports.iter().any(|export| export.subject == API) {
             self.service_exports.push(system_export(API, ResponseType::Singleton, 0));
@@ -262,7 +264,7 @@ impl Definition {
         }
     }
 
-    /// Takes back what [`Definition::add_jetstream_api`] has added.
+    /// Removes the export and import that [`Definition::add_jetstream_api`] added.
     pub(super) fn remove_jetstream_api(&mut self) {
         if std::mem::take(&mut self.has_automatic_api_export) {
             self.service_exports.retain(|export| export.subject != API);
@@ -277,7 +279,8 @@ impl Definition {
         reuse(&mut self.service_exports, &before.service_exports, |e| &e.subject);
     }
 
-    /// Returns the stream export that covers `subject`, and whether its subject is exactly that.
+    /// Returns the stream export that covers `subject`, and whether the export's subject equals
+    /// `subject`.
     pub fn stream_export(&self, subject: &str) -> Option<(&Arc<StreamExport>, bool)> {
         choose(&self.stream_exports, subject, self.exported_streams())
     }
@@ -288,14 +291,15 @@ impl Definition {
         self.exported.streams.get_or_init(|| subjects().collect())
     }
 
-    /// Returns the service export that covers `subject`, and whether its subject is exactly that.
+    /// Returns the service export that covers `subject`, and whether the export's subject equals
+    /// `subject`.
     pub fn service_export(&self, subject: &str) -> Option<(&Arc<ServiceExport>, bool)> {
         let subjects = || self.service_exports.iter().map(|export| &export.subject);
         let index = self.exported.services.get_or_init(|| subjects().collect());
         choose(&self.service_exports, subject, index)
     }
 
-    /// The accounts that it imports from.
+    /// Returns the accounts that this account imports from.
     pub fn exporters(&self) -> impl Iterator<Item = &str> {
         let streams = self.stream_imports.iter().map(|w| w.import.account.as_str());
         streams.chain(self.service_imports.iter().map(|w| w.import.account.as_str()))
@@ -323,7 +327,8 @@ fn reuse<T: PartialEq>(exports: &mut [Arc<T>], before: &[Arc<T>], of: fn(&T) -> 
     }
 }
 
-/// The last export of exactly that subject, or else the first that covers it.
+/// Returns the last export with exactly this subject, or else the first export that covers the
+/// subject.
 fn choose<'a, T>(
     exports: &'a [Arc<T>],
     subject: &str,

@@ -3,8 +3,8 @@
 //! A *stream import* has no subscription of its own: every subscription in the importing account
 //! that could match it gets a shadow in the exporting account, see
 //! [`StreamImport::shadow_subject`]. A *service import* is a subscription in the importing account
-//! whose messages go on to the exporting one. Which imports an account has is decided in
-//! [`super::resolve_imports`].
+//! whose messages are forwarded to the exporting account. Which imports an account has is decided
+//! in [`super::resolve_imports`].
 
 use super::Account;
 use super::import_export::ServiceExport;
@@ -21,7 +21,7 @@ use parser::compat::quote::quote_bytes;
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Weak};
 
-/// A service of another account, as a subscription of the importing one.
+/// A service of another account, implemented as a subscription in the importing account.
 pub struct ServiceImport {
     /// The name of the importing account.
     pub importer_name: String,
@@ -29,7 +29,7 @@ pub struct ServiceImport {
     importer: Weak<Account>,
     /// The account that exports the service.
     pub exporter: Arc<Account>,
-    /// The export that allows it.
+    /// The export that allows this import.
     pub export: Arc<ServiceExport>,
     /// The import as configured.
     pub wanted: WantedService,
@@ -40,7 +40,7 @@ pub struct ServiceImport {
     target: SubjectRewrite,
     /// The service receives full details of the requesting connection.
     pub share: bool,
-    /// The server has added it: it leads to a service of the system account.
+    /// The server added this import, which leads to a service of the system account.
     pub automatic: bool,
 }
 
@@ -201,7 +201,7 @@ impl StreamImport {
         self.target.of(subject)
     }
 
-    /// Whether the import keeps a message on `subject` from a subscription of the importer.
+    /// Returns whether a message on `subject` must be withheld from a subscription of the importer.
     ///
     /// An import of `>` or `$JS.>` also matches the commands that the exporter sends to its own
     /// JetStream. Clients and streams may observe those commands, but the importer's JetStream must
@@ -275,7 +275,8 @@ pub fn shadows<'a>(
 /// The subscriptions of leafnodes and internal clients in an account, and their shadows in the
 /// exporting accounts. Client connections manage their own shadows.
 ///
-/// Sublists are locked under its lock: a subscription must not end while its shadows are made.
+/// Sublists are locked while this struct's lock is held, because a subscription must not end while
+/// its shadows are being created.
 #[derive(Default)]
 pub(super) struct Shadowed {
     subscriptions: Vec<Weak<Subscription>>,
@@ -284,7 +285,8 @@ pub(super) struct Shadowed {
 }
 
 impl Shadowed {
-    /// Makes the shadows of a new subscription. They are renewed with the account's imports.
+    /// Creates the shadows of a new subscription. The shadows are renewed when the account's
+    /// imports change.
     pub(super) fn add(&mut self, account: &Arc<Account>, subscription: &Arc<Subscription>) {
         if self.subscriptions.len() == self.subscriptions.capacity() {
             // Drop ended subscriptions before growing the vector.

@@ -1,6 +1,6 @@
 //! The single entry point for adding and removing an account's subscriptions.
 //!
-//! Links to other servers follow an account's interest. Once the first one does
+//! Links to other servers follow an account's interest. Once the first link does
 //! ([`Account::follow`]), subscriptions are counted in a [`Tally`], which each link reads at its
 //! own pace. An account without followers pays only for one flag check. The subscriptions from
 //! before the first follower are counted in steps, as the followers read, so that no turn of a
@@ -16,8 +16,8 @@ use slab::Slab;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-/// The most ordinary subscriptions that are counted while the interest lock is held once: about a
-/// millisecond of work.
+/// The maximum number of ordinary subscriptions to count per acquisition of the interest lock:
+/// about a millisecond of work.
 const COUNT_STEP: usize = 4096;
 /// The most scan steps of the sublist in one turn; enough to find [`COUNT_STEP`] subscriptions in a
 /// full table.
@@ -35,7 +35,8 @@ pub(super) struct Interest {
     /// Set by the first follower and never cleared; subscriptions are counted from then on.
     is_followed: AtomicBool,
     state: Mutex<InterestState>,
-    /// Subscriptions that gateways have added and removed. Each is removed once, by its connection.
+    /// The numbers of subscriptions that gateways have added and removed. Each subscription is
+    /// removed exactly once, by its connection.
     gateway_inserts: AtomicU64,
     gateway_removes: AtomicU64,
 }
@@ -56,8 +57,8 @@ impl InterestState {
     /// Counts some of the subscriptions from before the first follower. Returns whether more
     /// remain.
     ///
-    /// Counting a subscription twice, or after its end, changes nothing, so the scan may repeat
-    /// itself.
+    /// Counting a subscription twice, or after it has ended, changes nothing, so the scan may visit
+    /// a subscription more than once.
     fn count_existing(&mut self, sublist: &Sublist<Arc<Subscription>>) -> bool {
         for _ in 0..SCAN_STEPS {
             let is_short = self.uncounted.len() < COUNT_STEP;
@@ -125,7 +126,7 @@ fn part(subscription: &Subscription) -> Option<Part> {
     }
 }
 
-/// Counts the subscriptions of one connection, if that is a gateway.
+/// Adds the subscriptions of one connection to `counter`, if the connection is a gateway.
 fn count_of_gateway(counter: &AtomicU64, subscriptions: &[Arc<Subscription>]) {
     if subscriptions.first().and_then(|s| s.link()).is_some_and(|link| link.kind == Kind::Gateway) {
         counter.fetch_add(subscriptions.len() as u64, Ordering::Relaxed);
@@ -148,7 +149,8 @@ impl Interest {
             news |= state.count(subscription, ended);
         }
         if news {
-            // Under the lock: the next subscriber finds no idle follower, and relies on this call.
+            // Wake while holding the lock: the next subscriber will find no idle follower, and
+            // relies on this call.
             state.wake_idle();
         }
     }
@@ -221,7 +223,8 @@ impl Account {
         self.interest.changed([subscription], false);
     }
 
-    /// Lets a leafnode's subscriptions also get the streams that the account imports, now or later.
+    /// Creates shadows, so that a leafnode's subscriptions also receive the streams that the
+    /// account imports, now or later.
     pub fn add_shadows(self: &Arc<Self>, subscriptions: &[Arc<Subscription>]) {
         let mut shadowed = self.shadowed.lock();
         for subscription in subscriptions {
@@ -235,14 +238,17 @@ impl Account {
         super::imports::remove_shadows(subscriptions.iter().flat_map(|s| shadowed.take(s)));
     }
 
-    /// Ends a subscription for the other servers only. It still gets what they have sent already.
+    /// Withdraws a subscription's interest from other servers. The subscription still receives the
+    /// messages that those servers have already sent.
     pub fn retract(&self, subscription: &Arc<Subscription>) {
         self.interest.changed([subscription], true);
     }
 
-    /// Begins or ends, for the other servers only, a subscription that is in no sublist.
+    /// Announces to other servers, or withdraws, the interest of a subscription that is not in a
+    /// sublist.
     pub fn set_announced(&self, subscription: &Arc<Subscription>, is_announced: bool) {
-        // Also before the first follower, whose scan would not find it.
+        // Count the subscription even if there is no follower yet, because the first follower's
+        // scan would not find it.
         let mut state = self.interest.state.lock();
         if state.count(subscription, !is_announced) {
             state.wake_idle();
@@ -256,7 +262,7 @@ impl Account {
         count_of_gateway(&self.interest.gateway_removes, std::slice::from_ref(subscription));
         self.interest.changed([subscription], true);
         if subscription.is_of_stream() {
-            // A shard ends hundreds of these in a turn, each with a call of its own.
+            // A shard ends hundreds of these subscriptions in one turn, each in a separate call.
             self.interest_ended_later(subscription.subject());
         } else {
             self.interest_ended([subscription.subject()]);
@@ -307,7 +313,8 @@ impl Account {
         notify: impl FnMut(Change<'_, Arc<Subscription>>) -> bool,
     ) -> bool {
         let mut state = self.interest.state.lock();
-        // No follower becomes idle before everything is counted, so none has to be woken for it.
+        // No follower becomes idle before everything is counted, so counting never has to wake a
+        // follower.
         let is_counting = state.count_existing(&self.sublist);
         let InterestState { tally, followers, idle, .. } = &mut *state;
         let Some((reader, _)) = followers.get(follower.0) else { return false };
@@ -430,7 +437,8 @@ mod tests {
             account.subscribe(&subscription(&account, &format!("{n}.{long}"))).expect("a subject");
         }
 
-        // The first follower has them counted, and the second finds them all in the tally.
+        // The first follower triggers the counting, and the second finds all subscriptions in the
+        // tally.
         for max in [usize::MAX, 4096] {
             let follower = account.follow(Arc::new(|| {}));
             let mut total = 0;
@@ -486,7 +494,7 @@ mod tests {
             counted += change.counts.own as usize;
             true
         }) {}
-        // The account's own one, for replies, is the one more.
+        // The extra subscription is the account's own subscription for replies.
         assert_eq!(counted, kept.len() + 1);
     }
 

@@ -15,7 +15,7 @@ use std::time::Instant;
 const REASONS: usize = Intervention::ALL.len();
 /// An account logs each reason at most this often.
 const LOG_INTERVAL_SECONDS: u32 = 60;
-/// The bytes of a subject that the log shows.
+/// The maximum number of subject bytes in a log line.
 const MAX_LOGGED_BYTES: usize = 256;
 
 /// The counters of a server, which all its accounts share.

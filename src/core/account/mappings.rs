@@ -35,7 +35,8 @@ impl Mappings {
         Ok(Some(Mappings { list, cluster: cluster.to_owned() }))
     }
 
-    /// These mappings for a server in `cluster`; `None` if they are that already.
+    /// Returns these mappings for a server in `cluster`, or `None` if they already apply to that
+    /// cluster.
     pub(super) fn in_cluster(&self, cluster: &str) -> Option<Mappings> {
         (self.cluster != cluster)
             .then(|| Mappings { list: self.list.clone(), cluster: cluster.to_owned() })
@@ -66,7 +67,7 @@ impl Mappings {
         Some(mappings)
     }
 
-    /// Appends to `out` what a subject is mapped to.
+    /// Appends the mapped subject to `out`.
     pub fn map_into(
         &self,
         subject: &[u8],
@@ -120,7 +121,7 @@ impl DomainMappings {
         *self.added.write() = Some(Added { system_account, to_system, to_others });
     }
 
-    /// The mappings of an account with those that are added; configured ones come first.
+    /// Returns an account's configured mappings, followed by the domain mappings.
     pub(super) fn complete(&self, account: &str, mappings: Option<Mappings>) -> Option<Mappings> {
         if let Some(domain) = self.defaults.get(account).filter(|domain| !domain.is_empty()) {
             return DOMAIN_SUBJECTS.iter().fold(mappings, |mappings, (suffix, inside)| {

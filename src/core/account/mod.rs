@@ -53,7 +53,7 @@ use trust::Trust;
 
 use parking_lot::{Mutex, RwLock};
 
-/// Name of the account that connections belong to unless they are told otherwise.
+/// The name of the account that connections belong to by default.
 pub const GLOBAL_ACCOUNT: &str = "$G";
 /// Name of the default system account.
 pub const SYSTEM_ACCOUNT: &str = "$SYS";
@@ -136,8 +136,8 @@ impl TrafficBatch {
     }
 }
 
-/// What an account has exchanged with other servers, by kind of connection. Messages to several of
-/// them count several times.
+/// An account's traffic with other servers, by kind of connection. A message sent to several
+/// servers is counted once for each server.
 #[derive(Default)]
 pub struct LinkTraffic {
     /// Over routes.
@@ -168,14 +168,14 @@ pub struct Account {
     /// The account's subscriptions. Changed only by the methods of [`interest`].
     sublist: Sublist<Arc<Subscription>>,
     interest: interest::Interest,
-    /// Leafnode connections that are bound to it.
+    /// The number of leafnode connections that are bound to the account.
     pub leafnodes: AtomicUsize,
     /// The account's connection counts on other servers.
     pub remote_connections: RemoteConnections,
     /// The return routes of replies to other clusters.
     pub gateway_replies: GatewayReplyMap,
-    /// The account's first claims are in force, but JetStream is still opening its streams: logins
-    /// wait.
+    /// The account's first claims are in effect, but JetStream is still opening the account's
+    /// streams, so logins must wait.
     pub is_opening: std::sync::atomic::AtomicBool,
     limits: Mutex<AccountLimits>,
     updated: Mutex<SystemTime>,
@@ -187,36 +187,36 @@ pub struct Account {
     pub working_memory: Arc<WorkingMemory>,
     /// The steps that one lookup of the receivers of all owned pull requests takes.
     pub(crate) pull_lookup_steps: Meter,
-    /// The subscriptions that take the messages for consumers without a leader.
+    /// The subscriptions that receive the messages for consumers without a leader.
     pub fallbacks: Fallbacks,
     /// The account's message and byte counters.
     pub traffic: Traffic,
-    /// Counters of what it exchanges with other servers. A delivering thread holds them until it
-    /// has added its sum.
+    /// The counters of traffic with other servers. A delivering thread keeps a reference until it
+    /// has added its totals.
     pub link_traffic: Arc<LinkTraffic>,
-    /// The account's slow consumers since the start.
+    /// The number of slow consumers in the account since startup.
     pub slow_consumers: AtomicI64,
-    /// Ids of the client connections in it.
+    /// The ids of the account's client connections.
     clients: Mutex<HashSet<u64>>,
     /// The account's trace destination, for messages with an external trace header.
     trace_destination: Mutex<AccountDestination>,
     /// The account's exports and imports.
     definition: RwLock<Arc<Definition>>,
-    /// The user-related part of its claims; `None` outside operator mode, or until claims are
-    /// loaded.
+    /// The user-related part of the account's claims; `None` outside operator mode, or until claims
+    /// are loaded.
     trust: RwLock<Option<Arc<Trust>>>,
     /// The account has expired or was deleted.
     expired: AtomicBool,
-    /// An import of its definition could not be made.
+    /// At least one import in the account's definition could not be resolved.
     has_unlinked_imports: AtomicBool,
     has_stream_imports: AtomicBool,
-    /// Streams of other accounts.
+    /// The streams imported from other accounts.
     stream_imports: RwLock<Arc<[Arc<StreamImport>]>>,
     /// The subscriptions that implement its service imports.
     service_imports: RwLock<Arc<[Arc<Subscription>]>>,
-    /// The responses that its services owe to other accounts; created on first use.
+    /// The pending responses from this account's services to other accounts; created on first use.
     responses: OnceLock<Arc<Responses>>,
-    /// The responses that it awaits from services of other accounts.
+    /// The responses that this account awaits from services of other accounts.
     reply_index: ReplyIndex,
     expiry: Arc<Expiry>,
     /// The sink for latency measurements of its services.
@@ -299,7 +299,7 @@ impl Account {
         *self.own_cid.get_or_init(next)
     }
 
-    /// The human-readable name from its claims, or else its name.
+    /// Returns the human-readable name from the account's claims, or else the account name.
     pub fn name_tag(&self) -> String {
         match self.trust() {
             Some(trust) if !trust.name.is_empty() => trust.name.clone(),
@@ -315,28 +315,28 @@ impl Account {
         }
     }
 
-    /// The user-related part of its claims.
+    /// Returns the user-related part of the account's claims.
     pub fn trust(&self) -> Option<Arc<Trust>> {
         self.trust.read().clone()
     }
 
-    /// Replaces the user-related part of its claims.
+    /// Replaces the user-related part of the account's claims.
     pub fn set_trust(&self, trust: Trust) {
         self.rate_limits.set_account_limit(RateLimit::of_tags(&trust.tags).0);
         *self.trust.write() = Some(Arc::new(trust));
     }
 
-    /// Forgets its claims.
+    /// Clears the account's claims.
     pub fn clear_trust(&self) {
         *self.trust.write() = None;
     }
 
-    /// Whether it has expired or was deleted.
+    /// Returns whether the account has expired or was deleted.
     pub fn is_expired(&self) -> bool {
         self.expired.load(Ordering::Relaxed)
     }
 
-    /// Marks it as expired, or as valid again.
+    /// Marks the account as expired, or as valid again.
     pub fn set_expired(&self, expired: bool) {
         self.expired.store(expired, Ordering::Relaxed);
     }
@@ -368,7 +368,7 @@ impl Account {
         self.clients.lock().remove(&cid);
     }
 
-    /// Limits of its connections.
+    /// Returns the limits of the account's connections.
     pub fn limits(&self) -> AccountLimits {
         *self.limits.lock()
     }
@@ -388,7 +388,7 @@ impl Account {
         *self.trace_destination.lock() = destination;
     }
 
-    /// When it was last updated.
+    /// Returns the time of the account's last update.
     pub fn updated(&self) -> SystemTime {
         *self.updated.lock()
     }
@@ -410,12 +410,12 @@ impl Account {
         *current = Arc::new(definition);
     }
 
-    /// Whether its subscriptions get messages of streams of other accounts.
+    /// Returns whether the account imports streams from other accounts.
     pub fn has_stream_imports(&self) -> bool {
         self.has_stream_imports.load(Ordering::Relaxed)
     }
 
-    /// Streams of other accounts that its subscriptions get messages of.
+    /// Returns the streams that the account imports from other accounts.
     pub fn stream_imports(&self) -> Arc<[Arc<StreamImport>]> {
         self.stream_imports.read().clone()
     }
@@ -479,21 +479,21 @@ impl Account {
         ids
     }
 
-    /// Returns the table of responses that its services owe. The first call creates it and
-    /// subscribes to the responses, with a subject prefix derived from `random`.
+    /// Returns the table of pending responses from the account's services. The first call creates
+    /// the table and subscribes to the responses, with a subject prefix derived from `random`.
     pub fn responses(&self, random: u64) -> &Arc<Responses> {
         self.responses.get_or_init(|| {
             let responses = Arc::new(Responses::new(random, self.expiry.clone()));
             let to = Destination::Responses(responses.clone());
             let subscription = self.own_subscription(&responses.subject(), to);
-            // The subject is valid, and only a full index refuses one.
+            // The subject is valid, so the insert can fail only if the sublist is full.
             let inserted = self.subscribe(&Arc::new(subscription));
             debug_assert!(inserted.is_ok());
             responses
         })
     }
 
-    /// Returns the table of owed responses, if it has been created.
+    /// Returns the table of pending responses, if it has been created.
     pub fn existing_responses(&self) -> Option<&Responses> {
         self.responses.get().map(|responses| &**responses)
     }
@@ -536,17 +536,17 @@ impl Account {
         usize::try_from(self.limits().max_leafnodes).map_or(true, |max| count < max)
     }
 
-    /// Whether a client or a leafnode is in it.
+    /// Returns whether the account has a client or leafnode connection.
     pub fn is_used(&self) -> bool {
         self.client_count() > 0 || self.leafnodes.load(Ordering::Relaxed) > 0
     }
 
-    /// Client connections registered.
+    /// Returns the number of registered client connections.
     pub fn client_count(&self) -> usize {
         self.clients.lock().len()
     }
 }
 
-/// The account has as many connections as it may have.
+/// The account has reached its connection limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TooManyConnections;

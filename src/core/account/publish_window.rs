@@ -1,12 +1,14 @@
-//! How much this server's clients and push consumers may send to a stream ahead of its leader
-//! (docs/cluster-reference.md).
+//! Limits how much this server's clients and push consumers may send to a stream before the
+//! stream's leader grants more credit (docs/cluster-reference.md).
 
 use parking_lot::Mutex;
 use std::time::{Duration, Instant};
 
-/// Enough for a full pipe, while several servers together stay below what a stream queues.
+/// Large enough for full throughput, and small enough that several servers together do not overflow
+/// a stream's queue.
 const WINDOW_BYTES: u64 = 16 << 20;
-/// Without a grant for this long the window limits nobody: the leader is gone, or a Go server.
+/// The window stops limiting publishers after this long without a grant, because the leader is then
+/// either gone or a Go server.
 const EXPIRY: Duration = Duration::from_secs(3);
 
 /// The large payloads that were sent to a stream, and for which its leader has not granted credit.
@@ -30,7 +32,7 @@ impl PublishWindow {
 
     pub(super) fn grant(&self, bytes: u64, now: Instant) {
         let mut state = self.0.lock();
-        // What was sent to a former leader is never granted.
+        // Credit for bytes that were sent to a former leader will never be granted.
         let in_flight = if state.has_expired(now) { 0 } else { state.in_flight };
         *state = WindowState { in_flight: in_flight.saturating_sub(bytes), granted_at: now };
     }

@@ -17,7 +17,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
-/// Unused budget of this long may be spent at once.
+/// The burst size: unused budget accumulates for at most this long.
 const BURST_NANOS: u64 = NANOS_PER_SECOND;
 
 /// The budget of one account, user or stream.
@@ -64,7 +64,8 @@ impl Limiter {
         Duration::from_nanos(for_message.max(for_bytes))
     }
 
-    /// Whether it has its whole budget, and so is as good as a new one.
+    /// Returns whether the limiter has its full budget, and is therefore equivalent to a new
+    /// limiter.
     fn is_rested(&self, now: Instant) -> bool {
         let times = [&self.messages_spent_until, &self.bytes_spent_until];
         times.iter().all(|until| until.load(Ordering::Relaxed) <= self.nanos(now))
@@ -91,8 +92,8 @@ pub struct RateLimitInfo {
 /// All limiters of an account.
 #[derive(Default)]
 pub struct RateLimits {
-    /// Changes whenever the limit of the account or of a stream does; 0 as long as there never was
-    /// one.
+    /// Changes whenever the limit of the account or of a stream changes; 0 if no limit was ever
+    /// set.
     generation: AtomicU64,
     account: Mutex<Option<Arc<Limiter>>>,
     users: Mutex<Users>,
@@ -100,8 +101,8 @@ pub struct RateLimits {
     windows: StreamTable<PublishWindow>,
 }
 
-/// The limiters of users. One outlives its connections until its budget is full again, so
-/// reconnecting gains nothing.
+/// The limiters of users. A limiter outlives the user's connections until its budget is full again,
+/// so reconnecting does not reset the limit.
 #[derive(Default)]
 struct Users {
     limiters: HashMap<(String, RateLimit), Arc<Limiter>>,
@@ -121,7 +122,8 @@ impl RateLimits {
         self.account.lock().clone()
     }
 
-    /// Sets the limit of the account as a whole. An unchanged limit keeps what is spent.
+    /// Sets the limit of the account as a whole. If the limit is unchanged, the spent budget is
+    /// kept.
     pub fn set_account_limit(&self, limit: RateLimit) {
         let mut limiter = self.account.lock();
         if limiter.as_ref().map(|limiter| limiter.limit).unwrap_or_default() != limit {
@@ -166,7 +168,7 @@ impl RateLimits {
         self.generation.fetch_add(1, Ordering::Release);
     }
 
-    /// Adds credit to the window of a stream with these subjects, or opens one.
+    /// Adds credit to the window of a stream with these subjects, or creates the window.
     pub fn grant_credit(&self, name: &str, subjects: &Arc<[String]>, bytes: u64, now: Instant) {
         match self.windows.get(name) {
             Some((window, _)) => window.grant(bytes, now),
@@ -196,7 +198,8 @@ mod tests {
         };
         assert_eq!([(); 12].map(|()| wait(1, 0)), [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 100, 200]);
         assert_eq!(wait(1, 300), 0);
-        // A long rest saves no more than a second, and a large message waits for its own bytes.
+        // A long idle period accumulates at most one second of budget, and a large message waits
+        // for its own bytes.
         assert_eq!(wait(3000, 60_000), 2000);
         assert!(wait(usize::MAX, 60_000) > 2000);
     }

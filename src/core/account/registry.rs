@@ -29,10 +29,11 @@ pub struct Accounts {
     interventions: Arc<Interventions>,
     domain: Arc<DomainMappings>,
     cache: bool,
-    /// This server has no JetStream, and others in its cluster or domain may have. It changes
+    /// This server has no JetStream, and others in its cluster or domain may have. The flag changes
     /// only under `changing`.
     forwards_jetstream: AtomicBool,
-    /// Held while accounts are changed and linked: the only lock under which others are taken.
+    /// Held while accounts are changed and linked. This is the only lock under which other locks
+    /// are taken.
     changing: Mutex<()>,
     /// Called whenever accounts are added or removed.
     on_change: OnceLock<Box<dyn Fn() + Send + Sync>>,
@@ -46,7 +47,7 @@ pub struct Changes {
     pub affected: Vec<Arc<Account>>,
     /// Accounts that were removed; their connections must be closed.
     pub removed: Vec<Arc<Account>>,
-    /// Imports that could not be made.
+    /// Imports that could not be resolved.
     pub unlinked: Vec<Unlinked>,
 }
 
@@ -74,7 +75,7 @@ impl Accounts {
             Arc::new(made)
         };
 
-        // Of several entries of one name the last is meant, but there is only one `$G`.
+        // If several entries have the same name, the last entry wins, but there is only one `$G`.
         for account in &o.accounts {
             by_name.entry(account.name.clone()).or_insert_with(|| empty(&account.name));
         }
@@ -288,7 +289,7 @@ impl Accounts {
         link(account, &|name| self.get(name), activations, paths)
     }
 
-    /// The account of that name, which is made if there is none.
+    /// Returns the account with this name, and creates the account if it does not exist.
     pub fn get_or_make(&self, name: &str) -> Arc<Account> {
         if let Some(account) = self.get(name) {
             return account;
@@ -373,7 +374,7 @@ impl Accounts {
         }
     }
 
-    /// The account of connections that are in no other.
+    /// Returns the global account, which holds the connections that belong to no other account.
     pub fn global(&self) -> &Arc<Account> {
         &self.global
     }
@@ -434,7 +435,8 @@ mod tests {
         assert_eq!(accounts.internal_user(), None);
     }
 
-    /// The replies that a removed account owed kept it, and those who asked it, in memory.
+    /// Regression test: the pending responses of a removed account kept that account and the
+    /// requesting accounts in memory.
     #[test]
     fn an_account_that_is_removed_owes_nothing_any_more() {
         use crate::account::import_export::{

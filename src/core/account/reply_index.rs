@@ -18,8 +18,8 @@ use std::time::{Duration, Instant};
 /// The maximum number of responses checked inline when a subscription ends. With more, the expiry
 /// thread checks them, so that no connection is delayed.
 const MAX_EXAMINED_PER_TURN: usize = 256;
-/// The expiry thread also takes over after this time: each check is a match, and a connection ends
-/// all its subscriptions at once.
+/// The expiry thread also takes over after this much time, because each check is a sublist match,
+/// and a closing connection ends all its subscriptions at once.
 const MAX_INLINE_TIME: Duration = Duration::from_millis(10);
 /// The maximum number of responses that the expiry thread checks under one lock.
 const STEP: usize = 4096;
@@ -143,7 +143,8 @@ impl Account {
         if subject.starts_with(REPLY_PREFIX) {
             return;
         }
-        // After the deadline, one response is enough to tell whether the thread has work.
+        // After the deadline, finding one response is enough to know that the expiry thread has
+        // work.
         let limit = if Instant::now() < deadline { MAX_EXAMINED_PER_TURN } else { 1 };
         let (found, more) = self.reply_index.matching(subject, None, limit);
         if more.is_some() || !self.forget_without_interest(found, deadline) {

@@ -1,8 +1,8 @@
-//! Connecting what accounts import with what others export.
+//! Resolves the imports of accounts against the exports of other accounts.
 //!
 //! [`link`] rebuilds the imports of one account from its definition. Unchanged imports are kept, so
-//! that connections unaffected by a change lose no messages. An import that is not possible, or no
-//! longer, is left out and reported.
+//! that connections unaffected by a change lose no messages. An import that cannot be resolved, or
+//! has become invalid, is left out and reported.
 //!
 //! Only one thread links at a time: see `Accounts::changing`.
 
@@ -44,18 +44,18 @@ impl ShareKind {
     }
 }
 
-/// An import that could not be made.
+/// An import that could not be resolved.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Unlinked {
-    /// The account that was to import.
+    /// The importing account.
     pub importer: String,
-    /// The account it was to import from.
+    /// The exporting account.
     pub exporter: String,
     /// Stream or service.
     pub kind: ShareKind,
     /// The subject in the exporting account.
     pub subject: String,
-    /// Why the import failed.
+    /// The reason why the import failed.
     pub reason: String,
     /// The exporting account is not known.
     pub missing: bool,
@@ -95,7 +95,7 @@ impl Activations for NoActivations {
 /// The result of linking one account.
 #[derive(Default)]
 pub(crate) struct Linked {
-    /// The imports that could not be made.
+    /// The imports that could not be resolved.
     pub unlinked: Vec<Unlinked>,
     /// The account's stream imports changed, so shadow subscriptions must be renewed.
     pub streams_changed: bool,
@@ -126,7 +126,7 @@ impl Paths {
     }
 }
 
-/// The imports that were made so far of the account that is being linked.
+/// The imports resolved so far for the account that is being linked.
 struct ResolvedImports<T> {
     imports: Vec<Arc<T>>,
     /// The imports, indexed by their `to` subject.
@@ -155,7 +155,7 @@ impl<T> ResolvedImports<T> {
     }
 }
 
-/// Makes the imports of an account. `find` finds accounts by name.
+/// Resolves the imports of an account. `find` looks up accounts by name.
 pub(super) fn link(
     account: &Arc<Account>,
     find: &dyn Fn(&str) -> Option<Arc<Account>>,
@@ -200,7 +200,7 @@ pub(super) fn link(
     linked
 }
 
-/// Describes an import that failed for that reason; without one, the exporting account is missing.
+/// Describes a failed import. If no reason is given, the exporting account is missing.
 fn unlinked(
     account: &Account,
     kind: ShareKind,
@@ -385,7 +385,7 @@ fn link_services(
     for (old, kept) in before.iter().zip(kept) {
         if !kept {
             old.close();
-            // It was inserted when it was created, and nothing else removes it.
+            // The subscription was inserted when it was created, and nothing else removes it.
             account.unsubscribe(old);
         }
     }

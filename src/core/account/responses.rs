@@ -1,4 +1,4 @@
-//! The responses that an account's services still owe to other accounts.
+//! The pending responses from an account's services to other accounts.
 //!
 //! A request that crosses into the account gets a reply subject `_R_.<6>.<6>`. The first part is
 //! fixed per account, so one subscription receives all responses; this table maps each to its
@@ -18,30 +18,31 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Instant;
 
-/// Random characters of each part of a reply subject.
+/// The number of random characters in each part of a reply subject.
 const PART_LEN: usize = 6;
-/// What all reply subjects begin with.
+/// The common prefix of all reply subjects.
 pub const REPLY_PREFIX: &[u8] = b"_R_.";
 /// The longest chain of service imports or responses. Each hop is a nested delivery, so tenants
 /// must not control the recursion depth.
 pub(crate) const MAX_HOPS: usize = 64;
-/// The maximum number of responses that one account may owe; otherwise unanswered requests would
-/// pile up until they expire. A request is not delivered if its account already awaits more
-/// responses than the table has room left, so that some room always remains for other accounts.
+/// The maximum number of responses that one account may have pending; otherwise unanswered requests
+/// would pile up until they expire. A request is not delivered if its account already awaits more
+/// responses than the table has free entries, so that some room always remains for other accounts.
 const MAX_RESPONSES: usize = 1 << 20;
-/// The most [bytes](Response::bytes) of all responses that one account awaits. With usual inboxes,
-/// [`MAX_RESPONSES`] is reached first.
+/// The maximum total [bytes](Response::bytes) of the responses that one account awaits. With
+/// typical inboxes, [`MAX_RESPONSES`] is reached first.
 const MAX_AWAITED_BYTES: usize = 32 * 1024 * 1024;
 /// The maximum number of responses shown to monitoring; copying more would lock reactors out of the
 /// table for too long.
 const MAX_SHOWN: usize = 1 << 16;
 
-/// Where the sender of a request is known to have the right to publish.
+/// The subjects on which the sender of a request is known to have publish permission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PublishRight {
     /// No right is known.
     Unknown,
-    /// The sender may publish to its reply subject, but perhaps not where a mapping leads.
+    /// The sender may publish to its reply subject, but perhaps not to the subject that a mapping
+    /// turns it into.
     ReplySubject,
     /// The sender has no publish permissions that restrict it.
     AnySubject,
@@ -63,7 +64,7 @@ pub struct Response {
     pub imported: Option<Arc<[u8]>>,
     /// The service receives full details of the requestor.
     pub share: bool,
-    /// Where the requester could have published the response itself.
+    /// The subjects on which the requester could have published the response itself.
     pub right: PublishRight,
     /// The latency measurement, if this request was sampled.
     pub tracked: Option<Arc<Tracked>>,
@@ -95,7 +96,8 @@ impl Response {
         }
     }
 
-    /// Turns it into an entry for the traces of a request, of which each server may send one.
+    /// Converts the entry into an entry for the traces of a request. Each server may send one
+    /// trace.
     #[must_use]
     pub fn of_traces(self) -> Response {
         Response { of_traces: true, ..self }
@@ -117,7 +119,7 @@ impl Response {
         }
     }
 
-    /// The memory whose size the requestor chooses.
+    /// Returns the size in bytes of the data whose length the requestor controls.
     pub(super) fn bytes(&self) -> usize {
         self.reply.len() + self.tracked.as_ref().map_or(0, |tracked| header_bytes(tracked.header()))
     }
@@ -149,7 +151,7 @@ fn push_digits(out: &mut Vec<u8>, random: u64) {
 }
 
 impl Responses {
-    /// An empty table; `random` makes the account's part of the reply subjects.
+    /// Creates an empty table. The account's part of the reply subjects is derived from `random`.
     pub fn new(random: u64, expiry: Arc<Expiry>) -> Responses {
         let mut prefix = REPLY_PREFIX.to_vec();
         push_digits(&mut prefix, random);
@@ -157,18 +159,18 @@ impl Responses {
         Responses { prefix, max: MAX_RESPONSES, expiry, waiting: Mutex::default() }
     }
 
-    /// What all reply subjects of this table begin with; it ends with a dot.
+    /// Returns the prefix of all reply subjects of this table, including the trailing dot.
     pub(crate) fn prefix(&self) -> &[u8] {
         &self.prefix
     }
 
-    /// The subject that all answers match.
+    /// Returns the wildcard subject that matches all responses.
     pub fn subject(&self) -> Vec<u8> {
         [self.prefix.as_slice(), b">"].concat()
     }
 
     /// Registers a pending response. Returns its reply subject, or `None` if too many responses are
-    /// owed.
+    /// pending.
     pub fn expect(&self, response: Response, random: u64) -> Option<Vec<u8>> {
         let mut subject = self.prefix.clone();
         push_digits(&mut subject, random);
@@ -177,7 +179,8 @@ impl Responses {
         }
         let deadline = response.deadline();
 
-        // Index it first: any thread that finds it in the table may remove it from both places.
+        // Index the response first, because any thread that finds it in the table may remove it
+        // from both the table and the index.
         let requestor = response.requestor.clone();
         let reply = response.reply.clone();
         requestor.reply_index.add(&response, &subject);
@@ -258,8 +261,9 @@ impl Responses {
         next
     }
 
-    /// Removes the multi-part responses that are owed to `requestor`, unless their import
-    /// `remains`. Each part renews such a response, so it would outlive a withdrawn import.
+    /// Removes the pending multi-part responses to `requestor`, unless `remains` returns `true` for
+    /// their import. Each part restarts the timeout of such a response, so the response would
+    /// otherwise outlive a withdrawn import.
     pub(super) fn end_multi_part(&self, requestor: &Account, remains: impl Fn(&[u8]) -> bool) {
         let ends = |response: &Response| {
             response.requestor.id == requestor.id
@@ -305,7 +309,8 @@ impl Account {
             return self.sublist().has_interest(subject);
         };
 
-        // A leafnode can name one response as the reply subject of the next, without end.
+        // A leafnode can use one response's subject as the reply subject of the next, and so build
+        // an unbounded chain.
         let mut next = responses.destination(subject);
         for _ in 0..MAX_HOPS {
             let Some((requestor, reply)) = next else { return false };
@@ -383,7 +388,7 @@ mod tests {
         assert_eq!(requestor.reply_index.len(), 2);
         assert!(table.forget(&two).is_some() && table.forget(&two).is_none());
         assert_eq!(requestor.reply_index.len(), 1);
-        // Of two requests under one subject the later one counts.
+        // If two requests get the same subject, the later request replaces the earlier one.
         assert_eq!(expect(b"c", 3), three);
         assert_eq!((requestor.reply_index.len(), table.len()), (1, 1));
         assert_eq!(table.expire(now + Duration::from_secs(10)), None);
@@ -393,7 +398,8 @@ mod tests {
         assert_eq!((requestor.reply_index.len(), table.len()), (0, 0));
     }
 
-    /// An account that asked without end took the service away from all others.
+    /// Regression test: an account that kept sending requests made the service unavailable to all
+    /// other accounts.
     #[test]
     fn an_account_that_waits_for_very_many_answers_leaves_room_for_others() {
         let (greedy, other, responder) = (account(), account(), account());
@@ -488,7 +494,8 @@ mod tests {
         }
     }
 
-    /// Each response of a chain took a stack frame, and 50,000 of them aborted the server.
+    /// Regression test: each response in a chain used a stack frame, and 50,000 responses aborted
+    /// the server.
     #[test]
     fn interest_is_followed_through_no_more_responses_than_a_delivery() {
         let account = account();

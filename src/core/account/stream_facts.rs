@@ -1,4 +1,4 @@
-//! What delivery needs to know about the configurations of an account's streams.
+//! The facts about an account's stream configurations that message delivery needs.
 //!
 //! JetStream reports every change, on a single server and on all JetStream servers of a cluster.
 
@@ -8,7 +8,7 @@ use jetstream_api::config::StreamConfig;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// See the module.
+/// The facts about an account's streams that message delivery needs.
 #[derive(Default)]
 pub struct StreamFacts {
     /// All streams, each with the result of [`StreamFacts::has_other_subjects`].
@@ -39,14 +39,15 @@ impl StreamFacts {
         self.streams.of_subject(subject).is_some()
     }
 
-    /// Whether the stream that listens on `subject` also stores messages under subjects that it does
-    /// not listen on: those of its sources, or the results of a transform that other subjects bypass.
+    /// Returns whether the stream that listens on `subject` also stores messages under subjects
+    /// that it does not listen on: the subjects of its sources, or the results of a transform that
+    /// other subjects bypass.
     pub(crate) fn has_other_subjects(&self, subject: &[u8]) -> bool {
         self.streams.of_subject(subject).is_some_and(|has_others| *has_others)
     }
 
     /// Whether the stream of MQTT's QoS 1 and 2 messages is known to have no sources. A server that
-    /// uses the JetStream of other servers does not know.
+    /// uses the JetStream of other servers does not have this information.
     pub fn mqtt_has_no_sources(&self) -> bool {
         self.mqtt_has_no_sources.load(Ordering::Relaxed)
     }

@@ -1,4 +1,4 @@
-//! A value for some of an account's streams, which publishers find by subject.
+//! Associates values with some of an account's streams, for publishers to look up by subject.
 
 use ::sublist::gsl::GenericSublist;
 use parking_lot::RwLock;
@@ -8,10 +8,12 @@ use std::sync::Arc;
 /// A stream's value and its subjects.
 type TableEntry<T> = (Arc<T>, Arc<[String]>);
 
-/// Allocates nothing while it is empty, as it is in most accounts.
+/// A table of values by stream. It allocates nothing while it is empty, which is the case in most
+/// accounts.
 pub(super) struct StreamTable<T>(RwLock<Option<Box<Streams<T>>>>);
 
-/// `by_subject` has exactly the subjects of `by_name`. They are valid, so changing it cannot fail.
+/// `by_subject` contains exactly the subjects of `by_name`. The subjects are valid, so changing
+/// `by_subject` cannot fail.
 struct Streams<T> {
     by_name: HashMap<Arc<str>, TableEntry<T>>,
     by_subject: GenericSublist<Arc<str>>,

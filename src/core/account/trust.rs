@@ -22,7 +22,7 @@ pub struct Trust {
     pub name: String,
     /// Tags.
     pub tags: Vec<String>,
-    /// The keys that sign for it.
+    /// The account's signing keys.
     pub signing_keys: SigningKeys,
     /// Revoked users, each with the issue time up to which its JWTs are revoked.
     pub revocations: BTreeMap<String, i64>,
@@ -39,7 +39,8 @@ pub struct Trust {
 }
 
 impl Trust {
-    /// Whether a key signs for the account, and with which scope.
+    /// Returns `None` if `key` is not a signing key of the account, or else the key's optional
+    /// scope.
     #[must_use]
     pub fn signer(&self, key: &str) -> Option<Option<&Scope>> {
         self.signing_keys.get(key).map(Option::as_ref)

@@ -1,4 +1,4 @@
-//! Which connections are delegated to an authorization service.
+//! Determines which logins are delegated to an authorization service (auth callout).
 
 use super::permissions::Permissions;
 use super::{ConnectOptions, User};
@@ -11,12 +11,12 @@ use nats_base::config::options::auth::{AuthCallout, ConnectionType};
 use nats_base::jwt::account::ExternalAuthorization;
 use std::sync::Arc;
 
-/// Which authorization service decides about a connection.
+/// The authorization service that accepts or rejects a connection.
 #[derive(Clone)]
 pub enum Policy {
-    /// The service of the configuration.
+    /// The service named in the server configuration.
     Configured(Arc<AuthCallout>),
-    /// The service that the claims of the user's account name.
+    /// The service named in the claims of the user's account.
     Account(Arc<Account>, ExternalAuthorization),
 }
 
@@ -24,7 +24,7 @@ pub enum Policy {
 pub struct CalloutTarget {
     /// The service to ask.
     pub policy: Policy,
-    /// The name of the single user that is configured, if the login is about it.
+    /// The name of the single configured user, if the login is for that user.
     pub single_user: Option<String>,
     /// What kind of connection it is.
     pub kind: ConnectionType,
@@ -35,9 +35,10 @@ pub struct CalloutTarget {
 }
 
 impl Policy {
-    /// Whether the service decides about a connection. `user` is the user that the server
-    /// authenticated or, if that failed, the one that the connection claims to be. `account` is
-    /// that user's account; `None` if authentication failed or it is the global account.
+    /// Returns whether the login is delegated to the service. `user` is the user that the server
+    /// authenticated or, if authentication failed, the user that the connection claims to be.
+    /// `account` is that user's account, or `None` if authentication failed or the account is the
+    /// global account.
     #[must_use]
     pub fn delegates(&self, user: &str, account: Option<&str>) -> bool {
         match self {
@@ -52,7 +53,7 @@ impl Policy {
         }
     }
 
-    /// The account of the service, unless it is gone.
+    /// Returns the service's account, if it still exists.
     #[must_use]
     pub fn account(&self, server: &ServerCore) -> Option<Arc<Account>> {
         match self {
@@ -61,7 +62,7 @@ impl Policy {
         }
     }
 
-    /// The key that requests are sealed for, if they are.
+    /// Returns the key for which requests are encrypted, or an empty string without encryption.
     #[must_use]
     pub fn xkey(&self) -> &str {
         match self {
@@ -76,9 +77,9 @@ impl Policy {
 pub struct Presented {
     /// The connection's CONNECT options.
     pub options: ConnectOptions,
-    /// The challenge in its INFO.
+    /// The nonce in the INFO that the connection was sent.
     pub nonce: String,
-    /// The user that it claims to be.
+    /// The user that the connection claims to be.
     pub user: String,
     /// The user's name from its JWT.
     pub name_tag: String,
@@ -86,7 +87,7 @@ pub struct Presented {
     pub tags: Vec<String>,
 }
 
-/// A connection about which a service is to be asked.
+/// A request to ask an authorization service about a connection.
 pub struct CalloutRequest {
     /// The connection.
     pub client: Arc<ClientShared>,
@@ -98,19 +99,21 @@ pub struct CalloutRequest {
 
 /// The result of an auth callout.
 pub enum Outcome {
-    /// Admitted as that user. The name, unless empty, replaces the connection's user name.
+    /// The connection is admitted as this user. The name, unless empty, replaces the connection's
+    /// user name.
     Granted(Arc<User>, String),
     /// Refused; the details are in the log.
     Refused(ClosedState),
 }
 
-/// Where requests are published.
+/// The subject on which callout requests are published.
 pub const SUBJECT: &str = jetstream_api::reserved::AUTH_CALLOUT;
-/// Where the service responds.
+/// The subjects on which the service responds.
 const RESPONSES: &str = "$SYS._INBOX.>";
 
-/// Returns the permissions of a user whom a service admits to the service's own account. The
-/// requests carry the credentials of other users, and a forged response would refuse their logins.
+/// Returns the permissions of a user whom a service admits to the service's own account. They hide
+/// the callout subjects, because the requests carry the credentials of other users, and a forged
+/// response could reject those users' logins.
 pub fn hide_callouts(permissions: Option<&Permissions>) -> Arc<Permissions> {
     let mut own = match permissions {
         Some(permissions) => permissions.clone(),

@@ -1,15 +1,15 @@
 //! The CONNECT options and their decoding.
 //!
-//! A CONNECT is decoded *into* the connection's current options: what it does not mention stays as
-//! it was. Names match in any case, unknown ones are ignored, `null` changes nothing, the last of
-//! several duplicates wins, and a wrong type or trailing bytes are an error.
+//! A CONNECT is decoded *into* the connection's current options, so omitted fields keep their
+//! values. Field names are case-insensitive, unknown fields are ignored, `null` changes nothing,
+//! the last of several duplicates wins, and a wrong type or trailing bytes are an error.
 
 use data_encoding::BASE64URL_NOPAD;
 use parser::compat::json_read;
 use parser::compat::json_read::{INT, JsonError, Kind, Value};
 use serde::Deserialize;
 
-/// What a client may say in CONNECT.
+/// The options that a client may send in CONNECT.
 #[derive(Clone, Debug)]
 pub struct ConnectOptions {
     /// Answer every operation with `+OK`.
@@ -40,13 +40,13 @@ pub struct ConnectOptions {
     pub version: Box<str>,
     /// 1 if asynchronous INFO is understood.
     pub protocol: i64,
-    /// Refused when not empty.
+    /// The CONNECT is refused if this field is not empty.
     pub account: String,
-    /// Refused when set.
+    /// The CONNECT is refused if this field is set.
     pub new_account: bool,
     /// Headers are understood.
     pub headers: bool,
-    /// Wants a status message when a request reaches nobody.
+    /// The client wants a status message when a request has no responders.
     pub no_responders: bool,
     /// A trusted proxy's signature of the nonce.
     pub proxy_sig: String,
@@ -158,8 +158,9 @@ impl ConnectOptions {
         }
     }
 
-    /// The user JWT as monitoring may show it. A bearer token is a secret and is hidden, and so is
-    /// anything that is not a user JWT, since tokens of other services are sent in this field too.
+    /// Returns the user JWT as monitoring may show it. A bearer token is a secret and is hidden.
+    /// Anything that is not a user JWT is hidden too, because tokens of other services are also
+    /// sent in this field.
     pub fn shown_jwt(&self) -> &str {
         if needs_signature(&self.jwt) { &self.jwt } else { "" }
     }

@@ -1,4 +1,4 @@
-//! Logins that a program which embeds the server decides; see docs/embedding.md.
+//! Custom authentication by a program that embeds the server; see docs/embedding.md.
 
 use super::{Attempt, Configured, ConnectOptions, Decision, Denial, Permissions, User};
 use crate::account::GLOBAL_ACCOUNT;
@@ -8,28 +8,29 @@ use std::net::IpAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-/// What a connection presents.
+/// The credentials and details that a connection presents.
 #[non_exhaustive]
 pub struct LoginRequest<'a> {
-    /// The connection's CONNECT, with user, password, token, nkey and signature. Nothing of it is
-    /// verified.
+    /// The connection's CONNECT, with user, password, token, nkey and signature. None of these
+    /// fields has been verified.
     pub connect: &'a ConnectOptions,
-    /// The challenge in its INFO.
+    /// The nonce in the INFO that the connection was sent.
     pub nonce: &'a str,
-    /// How it is connected.
+    /// The connection type.
     pub kind: ConnectionType,
-    /// The connection's address; `None` in the process and on the Unix socket.
+    /// The connection's address; `None` for in-process and Unix socket connections.
     pub address: Option<IpAddr>,
-    /// The names in its TLS certificate, if it presented one.
+    /// The names in the connection's TLS certificate, if it presented one.
     pub certificate: Option<&'a Peer>,
 }
 
-/// What an admitted connection may do. The default is everything, in the global account.
+/// The account and permissions of an admitted connection. The default is unrestricted access to the
+/// global account.
 #[derive(Clone, Debug, Default)]
 pub struct Grant {
     /// A configured account.
     pub account: Option<String>,
-    /// What it may publish and subscribe to.
+    /// The subjects that the connection may publish and subscribe to.
     pub permissions: Option<Configured>,
 }
 
@@ -44,7 +45,7 @@ pub(super) fn decide(custom: &CustomAuthenticator, attempt: &Attempt<'_>) -> Dec
         address: Some(attempt.address).filter(|address| !address.is_unspecified()),
         certificate: attempt.peer,
     };
-    // A peer chooses the input, and must not be able to end a reactor with it.
+    // The peer controls the input, and must not be able to crash a reactor by causing a panic.
     let user = match catch_unwind(AssertUnwindSafe(|| custom(&request))) {
         Ok(None) => return Decision::Denied(Denial::plain()),
         Ok(Some(grant)) => user_of(&grant, attempt),

@@ -1,8 +1,8 @@
 //! Permission checks at delivery: filters out denied subjects that a wildcard subscription would
 //! match, and tracks the reply subjects that the connection may respond to.
 //!
-//! Any thread may deliver to a connection, so a filter is behind a lock; connections without such
-//! permissions have none, and a flag says so (see `ClientShared`).
+//! Any thread may deliver to a connection, so the filter is behind a lock. Connections without such
+//! permissions have no filter, which a flag in `ClientShared` indicates.
 
 use super::permission_cache::PermissionCache;
 use super::permissions::Permissions;
@@ -17,16 +17,17 @@ const DENIED_CACHED: usize = 256;
 const PRUNE_DELIVERIES: u32 = 4096;
 /// Reply grants are also pruned after this interval.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(1);
-/// Reply subjects tracked for one connection. Requests that are never answered would otherwise
-/// pile up for as long as their grants last; beyond this bound a request cannot be answered.
+/// The maximum number of reply subjects tracked for one connection. Requests that are never
+/// answered would otherwise pile up for as long as their grants last; beyond this bound a request
+/// cannot be answered.
 const MAX_REPLIES: usize = 1 << 20;
-/// The bytes of the reply subjects tracked for one connection.
+/// The maximum total bytes of the reply subjects tracked for one connection.
 const MAX_REPLY_BYTES: usize = 16 * 1024 * 1024;
 
 /// A reply subject that may be published to.
 struct AllowedReply {
     since: Instant,
-    /// Negative while responses to earlier requests are left.
+    /// The number of responses sent. Negative while earlier requests still have unused grants.
     uses: i64,
 }
 
@@ -43,8 +44,8 @@ pub struct DeliveryFilter {
     permissions: Arc<Permissions>,
     /// Set once a subscription can match denied messages.
     denied: Option<PermissionCache>,
-    /// With `read_permissions`: a subject must also be allowed. Consumers deliver messages to a
-    /// subscription under other subjects than its own.
+    /// Set with `read_permissions`: the message's subject must also be allowed, because consumers
+    /// deliver messages under subjects other than the subscription's subject.
     checks_allowed: bool,
     replies: HashMap<Box<[u8]>, AllowedReply>,
     /// The bytes of the keys of `replies`.
@@ -120,7 +121,8 @@ impl DeliveryFilter {
     pub fn delivered(&mut self, reply: &[u8], now: Instant) {
         if self.permissions.responses().is_none()
             || self.permissions.may_publish(reply)
-            // As in the Go server, a grant that is still good is used once instead of renewed.
+            // As in the Go server, a grant that is still valid is used once instead of being
+            // renewed.
             || self.takes_reply(reply, now)
         {
             return;
@@ -137,8 +139,8 @@ impl DeliveryFilter {
         }
     }
 
-    /// Like [`DeliveryFilter::delivered`], but adds to a grant that is still good. An MQTT client
-    /// names one Response Topic in all its requests, and a leafnode serves many requesters.
+    /// Like [`DeliveryFilter::delivered`], but adds to a grant that is still valid. An MQTT client
+    /// uses the same Response Topic in all its requests, and a leafnode serves many requesters.
     pub fn add_grant(&mut self, reply: &[u8], now: Instant) {
         if let Some(limits) = self.permissions.responses()
             && let Some(grant) = self.replies.get_mut(reply)
@@ -151,7 +153,8 @@ impl DeliveryFilter {
         }
     }
 
-    /// Whether the connection may publish to that subject because it is a reply; uses the grant.
+    /// Returns whether a reply grant allows the connection to publish to `subject`, and counts one
+    /// use of the grant.
     pub fn takes_reply(&mut self, subject: &[u8], now: Instant) -> bool {
         let Some(limits) = self.permissions.responses() else { return false };
         let Some(reply) = self.replies.get_mut(subject) else { return false };

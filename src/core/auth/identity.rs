@@ -8,13 +8,14 @@ use std::fmt;
 /// The part of a CONNECT that a login checks. The other parts prove nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Credential {
-    /// The port has no login.
+    /// The port requires no authentication.
     None,
     /// The single token.
     Token,
-    /// The user name, by a password. A certificate or an OIDC token fills the name in.
+    /// The user name, verified by a password. With a certificate or an OIDC token, the server fills
+    /// in the name.
     UserName,
-    /// The nkey, by a signature.
+    /// The nkey, verified by a signature.
     Nkey,
     /// The user JWT.
     Jwt,
@@ -38,7 +39,8 @@ pub enum Identity {
 }
 
 impl Identity {
-    /// The identity of a connection that was admitted as `user`, for the `checked` credential.
+    /// Returns the identity of a connection that was admitted as `user` based on the `checked`
+    /// credential.
     pub(super) fn proven(
         checked: Credential,
         options: &ConnectOptions,
@@ -53,7 +55,7 @@ impl Identity {
             Credential::Jwt => {
                 user.map_or(Identity::Anonymous, |user| Identity::Jwt(user.name.as_str().into()))
             }
-            // Only the service can judge a name, but the server can check a key.
+            // Only the service can verify a user name, but the server can verify a key's signature.
             Credential::External => {
                 let has_signed = |key: &str| verify_signature(key, nonce, &options.sig).is_ok();
                 let ConnectOptions { nkey, user, auth_token, .. } = options;
@@ -99,7 +101,7 @@ impl Identity {
     }
 }
 
-/// The form within the text of a log line, such as `User "ann"`.
+/// Formats the identity for the text of a log line, such as `User "ann"`.
 impl fmt::Display for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = match self {

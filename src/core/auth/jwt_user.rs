@@ -31,19 +31,19 @@ pub struct JwtUser {
     pub scope: Option<Scope>,
     /// The issue time, in seconds since the epoch.
     pub issued_at: i64,
-    /// It is a bearer token, which needs no signature.
+    /// The token is a bearer token, which needs no signature.
     pub bearer: bool,
-    /// The token says nothing of permissions: they are the account's default ones.
+    /// The token specifies no permissions, so the account's default permissions apply.
     pub default_permissions: bool,
-    /// Subscriptions; -1 for no limit.
+    /// The maximum number of subscriptions; -1 for no limit.
     pub max_subscriptions: i64,
-    /// Bytes of a message; -1 for no limit.
+    /// The maximum message size in bytes; -1 for no limit.
     pub max_payload: i64,
     /// The time from the login until the user expires.
     pub valid_for: Option<Duration>,
 }
 
-/// Why an unknown or expired account was not loaded.
+/// The reason why an unknown or expired account was not loaded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AccountFetchError {
     /// The account has expired, and its claims have not changed. Its users are then checked against
@@ -70,12 +70,13 @@ pub trait AccountFetcher: Send + Sync {
     /// stopping.
     fn fetch(&self, account: String, done: Done) -> bool;
 
-    /// Has other servers asked soon for claims that this one has missed. Does not wait.
+    /// Schedules a request to other servers for the claims that this server has missed. Does not
+    /// block.
     fn synchronise(&self);
 }
 
-/// Decides about an attempt in operator mode. `trusted_proxy` means that a trusted proxy vouches
-/// for the connection.
+/// Authenticates a login attempt in operator mode. `trusted_proxy` means that a trusted proxy
+/// vouches for the connection.
 pub(crate) fn decide(
     operators: &Operators,
     attempt: &mut Attempt<'_>,
@@ -156,8 +157,8 @@ pub(crate) fn decide(
         return Err(Denial { error: Some(text), ..Denial::plain() });
     };
 
-    // The service is asked about users of the account only: whoever is refused here never reaches
-    // it.
+    // The service is asked only about valid users of the account. A login that is refused here
+    // never reaches the service.
     if let Some(external) = &trust.external {
         attempt.callout_target = Some(CalloutTarget {
             policy: Policy::Account(account.clone(), external.clone()),
@@ -229,7 +230,7 @@ pub fn connection_types(claims: &UserClaims) -> (ConnectionTypes, Vec<String>) {
     (types, unknown)
 }
 
-/// Creates the user of verified claims. Fails if its permissions exceed a limit.
+/// Creates the user from verified claims. Fails if the user's permissions exceed a limit.
 pub fn user_of(
     claims: UserClaims,
     account: Arc<Account>,
@@ -259,7 +260,7 @@ pub fn user_of(
 
     let (connection_types, _) = connection_types(&claims);
     let proxy_required = claims.user.proxy_required;
-    // An authorization service signs for accounts that it has no key of.
+    // An authorization service signs users for accounts whose keys it does not hold.
     let own = claims.account() == claims.base.issuer;
     let issuer = if own { account.name.clone() } else { claims.base.issuer };
     let token = JwtUser {
@@ -284,7 +285,8 @@ pub fn clamp(limit: i64) -> i64 {
     limit.clamp(i64::from(i32::MIN), i64::from(i32::MAX))
 }
 
-/// Permissions of claims as those of a configuration; `None` if they say nothing.
+/// Converts the permissions in claims to the configuration's form. Returns `None` if the claims
+/// specify none.
 #[must_use]
 pub fn permissions(claimed: &Claimed) -> Option<Configured> {
     if claimed.is_empty() {

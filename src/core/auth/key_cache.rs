@@ -1,8 +1,8 @@
 //! The keys of an OpenID Connect provider, and the thread that fetches them.
 //!
 //! Logins only read the cache. The thread renews it at the configured interval, and when a login
-//! names an unknown key. It ends when the cache is dropped. Keys stay in use while the provider is
-//! unreachable.
+//! names an unknown key. The thread ends when the cache is dropped. Keys stay in use while the
+//! provider is unreachable.
 
 use nats_base::config::options::oidc::{KeyLocation, KeySource, is_secure_url};
 use nats_base::http::client::Request;
@@ -16,14 +16,14 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError, SyncSender};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-/// Pause after each fetch: anybody can send tokens with unknown keys, and must not make us flood
-/// the provider.
+/// The pause after each fetch. Anybody can send tokens with unknown keys, and that must not make
+/// the server flood the provider.
 const MIN_INTERVAL: Duration = Duration::from_secs(1);
-/// A failed fetch is repeated after this time at the latest.
+/// A failed fetch is retried after at most this time.
 const RETRY_AFTER: Duration = Duration::from_secs(10);
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_DOCUMENT_BYTES: usize = 1 << 20;
-/// Logins that wait for the next fetch; further ones are refused.
+/// The maximum number of logins that wait for the next fetch; further logins are refused.
 const MAX_WAITING: usize = 4096;
 
 /// Called when a fetch has ended, successfully or not.
@@ -43,7 +43,8 @@ struct KeyCacheState {
 }
 
 impl KeyCache {
-    /// A cache that has the keys of a file, and no others before [`KeyCache::start`].
+    /// Creates a cache. Keys from a file are available immediately; other keys are fetched only
+    /// after [`KeyCache::start`].
     pub fn new(source: KeySource) -> KeyCache {
         let state = KeyCacheState::default();
         if let KeyLocation::File(_, keys) = &source.location {
@@ -67,7 +68,7 @@ impl KeyCache {
         self.state.failed_fetches.load(Ordering::Relaxed)
     }
 
-    /// Starts the thread unless it runs.
+    /// Starts the thread unless it is already running.
     pub fn start(&self, log: &Arc<Logger>) -> &SyncSender<Waiter> {
         self.waiters.get_or_init(|| {
             let (sender, waiters) = mpsc::sync_channel(MAX_WAITING);

@@ -1,8 +1,8 @@
 //! A login: authenticates a connection's credentials and yields its user.
 //!
 //! Every connection that logs in owns a [`Login`], whatever its protocol. Most logins are decided
-//! at once. Otherwise the connection is not read ([`LoginStep::Waits`]) until the result arrives
-//! through its reactor: of a password hash ([`Login::password_checked`]), an account fetch
+//! immediately. Otherwise the connection is not read ([`LoginStep::Waits`]) until its reactor
+//! receives the result of a password hash ([`Login::password_checked`]), an account fetch
 //! ([`Login::account_fetched`]) or an auth callout ([`Login::callout_replied`]).
 //!
 //! Routes and gateways use the simple case ([`Login::begin_simple`]): one configured user, and no
@@ -25,7 +25,7 @@ use nats_base::config::text::{quote, quote_list};
 use nats_base::nkey::{self, KeyType};
 use std::sync::Arc;
 
-/// What made a connection authenticate.
+/// The event that caused a connection to authenticate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LoginTrigger {
     /// The connection's first CONNECT.
@@ -45,15 +45,15 @@ enum LoginPhase {
     Awaited,
     /// The connection's password is being compared with a hash.
     Hashing(Box<Hashing>),
-    /// The account of its user, or the keys of its token's issuer, are being fetched.
+    /// The user's account, or the keys of the token's issuer, are being fetched.
     Fetching(LoginTrigger),
-    /// An authorization service is being asked. The server itself would have let it into that
-    /// account.
+    /// An authorization service is being asked. The account is the one to which the server itself
+    /// would have admitted the connection.
     CallingOut(LoginTrigger, Option<Arc<Account>>),
-    /// It was let in or refused.
+    /// The connection was admitted or refused.
     Decided,
-    /// A route or gateway was compared with these credentials, or its password is being hashed for
-    /// that.
+    /// A route or gateway was checked against these credentials, or its password is being hashed
+    /// for that check.
     Simple { configured: Box<(String, Secret)>, is_hashing: bool },
 }
 
@@ -77,12 +77,13 @@ struct Compared {
 pub enum LoginStep {
     /// Stop reading the connection until the pending result arrives.
     Waits,
-    /// The connection is let in, as that user.
+    /// The connection is admitted as this user.
     Granted(LoginTrigger, Option<Arc<User>>),
-    /// The server refuses it. The event is published in that account, or else in the connection's
-    /// own.
+    /// The server refuses the connection. The event is published in the given account, or else in
+    /// the connection's own account.
     Refused(Denial, Option<Arc<Account>>),
-    /// An authorization service refuses it. It tried to get into that account, if that is known.
+    /// An authorization service refuses the connection. The account, if known, is the one that the
+    /// connection tried to join.
     RefusedByService(Denial, Option<Arc<Account>>),
 }
 
@@ -90,7 +91,7 @@ pub enum LoginStep {
 pub struct Login {
     /// The CONNECT options, including any credentials that the server filled in.
     pub options: Box<ConnectOptions>,
-    /// The challenge that it was sent, empty if there was none.
+    /// The nonce that the connection was sent, or empty.
     nonce: Box<str>,
     phase: LoginPhase,
     /// The authenticated user; kept only if it has a token.
@@ -99,8 +100,8 @@ pub struct Login {
     checked: Credential,
     /// The identity that the last successful attempt has proven.
     authenticated: Option<Identity>,
-    /// User, password or nkey are those of the user without credentials or of a certificate, and
-    /// were not presented.
+    /// The server filled in the user, password or nkey from `no_auth_user` or from a certificate;
+    /// the client did not send them.
     identity_filled_in: bool,
     compared: Option<Box<Compared>>,
 }
@@ -166,12 +167,13 @@ impl Login {
         self.authenticated.clone().unwrap_or_else(|| Identity::claimed(&self.options))
     }
 
-    /// Copies [`Login::identity`] to where other threads read it. Nothing else sets that user.
+    /// Publishes [`Login::identity`] in the details that other threads read. No other code sets the
+    /// user there.
     pub fn report_identity(&self, client: &ClientShared) {
         client.update_details(|details| self.identity().name().clone_into(&mut details.user));
     }
 
-    /// Records that the connection is admitted for the `checked` credential.
+    /// Records that the connection was admitted based on the `checked` credential.
     pub fn authenticate(&mut self, client: &ClientShared, checked: Credential) {
         let user = self.user.as_deref();
         self.authenticated = Some(Identity::proven(checked, &self.options, &self.nonce, user));
@@ -198,7 +200,7 @@ impl Login {
     /// result arrives.
     pub fn configuration_changed(&mut self) -> bool {
         if let LoginPhase::Hashing(hashing) = &mut self.phase {
-            // The password is being compared with what was configured before.
+            // The password is being compared with a hash from the previous configuration.
             hashing.outdated = true;
         }
         self.waits()
@@ -214,14 +216,14 @@ impl Login {
         self.begin(client, LoginTrigger::Reload)
     }
 
-    /// Logs in with what the connection presents.
+    /// Starts a login with the credentials that the connection presents.
     pub fn begin(&mut self, client: &Arc<ClientShared>, trigger: LoginTrigger) -> LoginStep {
         self.decide(client, trigger, None)
     }
 
-    /// Logs a route or gateway in. `by_certificate` is the verdict of its certificate, where that
-    /// counts instead of a password. The caller runs a slow check on another thread, and then calls
-    /// [`Login::end_simple`].
+    /// Starts the login of a route or gateway. `by_certificate` is the result of the certificate
+    /// check, if the certificate is used instead of a password. The caller runs a slow check on
+    /// another thread, and then calls [`Login::end_simple`].
     pub fn begin_simple(
         &mut self,
         (user, pass): (&str, &str),
@@ -243,8 +245,8 @@ impl Login {
         }
     }
 
-    /// Whether a route's login holds under the credentials of a new configuration. A changed hash
-    /// is not checked: the peer can simply connect again.
+    /// Returns whether a route's login is still valid with the credentials of a new configuration.
+    /// A changed hash is not checked, because the peer can simply reconnect.
     pub fn holds_with(&self, (user, secret): (&str, &Secret)) -> bool {
         let LoginPhase::Simple { configured, .. } = &self.phase else { return true };
         (configured.0 == user && configured.1 == *secret)
@@ -373,7 +375,7 @@ impl Login {
         Some(self.decided(client, hashing.trigger, result, hashing.callout_target))
     }
 
-    /// Takes the server's own decision, which an auth callout may have to confirm or override.
+    /// Handles the server's own decision, which an auth callout may have to confirm or override.
     fn decided(
         &mut self,
         client: &Arc<ClientShared>,

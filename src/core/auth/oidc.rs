@@ -1,8 +1,8 @@
 //! Logins with tokens of OpenID Connect providers (docs/extensions.md).
 //!
-//! A token is judged here if it names a configured issuer; any other credentials are left to the
-//! other methods. A signature is checked on the reactor, like those of nkeys. Only fetching keys
-//! waits.
+//! A token is verified here if it names a configured issuer; any other credentials are left to the
+//! other methods. Signatures are checked on the reactor, like nkey signatures. A login waits only
+//! while keys are fetched.
 
 use super::jwt_user::JwtUser;
 use super::key_cache::KeyCache;
@@ -30,7 +30,8 @@ pub struct Providers {
     providers: Vec<Provider>,
     /// `default_permissions` by account, for rules without permissions.
     defaults: HashMap<String, Arc<Configured>>,
-    /// Accounts that only a rule can name, not a claim: their users control the server.
+    /// Accounts that can be named only by a rule, not by a claim, because their users control the
+    /// server.
     privileged: HashSet<String>,
     counters: Arc<Counters>,
 }
@@ -119,8 +120,9 @@ impl Providers {
         })
     }
 
-    /// Decides about a client whose token or password is a token of one of the providers; `None`
-    /// for any other attempt. `lacks_proxy` says that it should have come through a trusted proxy.
+    /// Evaluates a login whose token or password was issued by one of the providers. Returns `None`
+    /// for any other attempt. `lacks_proxy` means that the connection should have come through a
+    /// trusted proxy, but did not.
     pub(super) fn decide(&self, attempt: &mut Attempt<'_>, lacks_proxy: bool) -> Option<Decision> {
         let is_leaf = matches!(attempt.kind, ConnectionType::Leafnode | ConnectionType::LeafnodeWs);
         if self.is_empty() || is_leaf {

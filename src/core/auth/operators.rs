@@ -13,11 +13,12 @@ pub struct Operators {
     pub strict: BTreeSet<String>,
     /// The only accounts whose users may connect; empty for all.
     pub pinned: BTreeSet<String>,
-    /// The user token of connections without one; empty for none.
+    /// The user JWT for connections that present none, or empty.
     pub default_sentinel: String,
-    /// The first operator's own key, if it is strict: it issues no accounts.
+    /// The first operator's identity key, if that operator is strict. The key may then not issue
+    /// accounts.
     pub strict_identity: Option<String>,
-    /// The first operator's keys: they may ask for accounts to be deleted.
+    /// The first operator's keys, which may request the deletion of accounts.
     pub deleters: BTreeSet<String>,
 }
 

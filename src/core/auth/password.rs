@@ -2,7 +2,7 @@
 //!
 //! A configured secret is either plain text, compared in constant time, or a bcrypt hash. Checking
 //! a hash takes tens of milliseconds by design, so it is never done by a reactor: [`Check`] says
-//! which of the two it is, and [`super::pool`] does the slow one.
+//! whether a hash is needed, and [`super::pool`] computes the hash.
 
 use nats_base::config::secret::Secret;
 use nats_base::process::banner::is_bcrypt;
@@ -14,12 +14,12 @@ const MIN_HASH_LEN: usize = 59;
 /// The costs that are accepted.
 const COSTS: std::ops::RangeInclusive<u32> = 4..=31;
 
-/// The outcome of a comparison, or what is left to do for it.
+/// The result of a comparison, or the hash check that is still needed.
 #[derive(Debug)]
 pub enum Check {
-    /// Known at once.
+    /// The result is known immediately.
     Done(bool),
-    /// Takes a hash function: see [`Hashed::verify`].
+    /// The comparison requires a hash; see [`Hashed::verify`].
     Slow(Hashed),
 }
 
@@ -36,15 +36,15 @@ impl Hashed {
         &self.hash
     }
 
-    /// Whether the secret is the one that was hashed. Takes as long as the hash's cost asks for. A
-    /// stored hash that is not well-formed matches nothing.
+    /// Returns whether the presented secret matches the hash. The duration depends on the hash's
+    /// cost factor. A malformed hash matches nothing.
     pub fn verify(&self) -> bool {
         let hash = self.hash.expose();
         if hash.len() < MIN_HASH_LEN || !cost(hash).is_some_and(|cost| COSTS.contains(&cost)) {
             return false;
         }
         let Some(hash) = hash.get(..HASH_LEN) else { return false };
-        // An error means that the hash is damaged.
+        // An error means that the hash is malformed.
         bcrypt::verify(self.presented.expose(), hash).unwrap_or(false)
     }
 }

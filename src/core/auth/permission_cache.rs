@@ -9,12 +9,12 @@ const MAX_DROPPED_PER_TURN: usize = 33;
 struct CachedVerdict {
     hash: u64,
     subject_len: usize,
-    /// Subject and queue group, one behind the other.
+    /// The subject and the queue group, concatenated.
     key: Box<[u8]>,
     verdict: bool,
 }
 
-/// Verdicts by subject and queue group (empty for none). Holds at most its bound.
+/// A bounded cache of verdicts by subject and queue group (empty for none).
 pub struct PermissionCache {
     table: HashTable<CachedVerdict>,
     hasher: RandomState,
@@ -27,7 +27,7 @@ impl PermissionCache {
         PermissionCache { table: HashTable::new(), hasher: RandomState::new(), bound }
     }
 
-    /// The verdict on a subject and queue group: a known one, or what `validate` says.
+    /// Returns the cached verdict for a subject and queue group, or else the result of `validate`.
     #[inline]
     pub fn get(&mut self, subject: &[u8], queue: &[u8], validate: impl FnOnce() -> bool) -> bool {
         let hash = if queue.is_empty() {
@@ -53,7 +53,8 @@ impl PermissionCache {
         self.table.insert_unique(hash, entry, |e| e.hash);
         if self.table.len() > self.bound {
             let mut dropped = 0;
-            // The hashes are keyed at random, so the first ones of the table are arbitrary ones.
+            // The hash keys are random, so the first entries of the table are an arbitrary
+            // selection.
             self.table.retain(|e| {
                 let drop = dropped < MAX_DROPPED_PER_TURN && e.hash != hash;
                 dropped += usize::from(drop);
@@ -68,7 +69,7 @@ impl PermissionCache {
         self.table.len()
     }
 
-    /// Whether none is known.
+    /// Returns whether the cache is empty.
     pub fn is_empty(&self) -> bool {
         self.table.is_empty()
     }

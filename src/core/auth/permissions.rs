@@ -3,15 +3,15 @@
 //! [`Permissions`] are compiled once per user and shared by its connections; they hold no state.
 //! Rules that are easy to get wrong:
 //!
-//! * A denial wins over an allowance.
-//! * An empty list of subjects to publish to allows nothing, an empty list of subjects to subscribe
-//!   to allows everything; loading the configuration has already turned lists that are *written*
-//!   empty into none.
-//! * A subscription is allowed if one entry covers all that it can match: `foo.*` does not allow
-//!   `foo.>`.
-//! * A subscription is denied if an entry matches it token by token, its own wildcards being
-//!   ordinary tokens: `foo.*` denies `foo.>`. What a subscription covers beyond a denied subject is
-//!   filtered when messages are delivered, see [`super::delivery_filter`].
+//! * A deny entry wins over an allow entry.
+//! * An empty allow list for publishing allows nothing, but an empty allow list for subscribing
+//!   allows everything. The configuration loader has already turned lists that are *written* empty
+//!   into `None`.
+//! * A subscription is allowed if one entry covers every subject that the subscription can match:
+//!   `foo.*` does not allow `foo.>`.
+//! * A subscription is denied if an entry matches it token by token, with the subscription's
+//!   wildcards treated as ordinary tokens: `foo.*` denies `foo.>`. If a wider subscription is
+//!   allowed, denied messages are filtered out at delivery; see [`super::delivery_filter`].
 
 use ::sublist::permission_list::{Entry, List, MAX_STEPS, check_entries};
 use ::sublist::subject::{
@@ -26,13 +26,13 @@ use std::borrow::Cow;
 use std::collections::HashSet;
 use std::sync::Arc;
 
-/// Comparing a subject with so many bytes of an entry counts as one of the [`steps`].
+/// Comparing a subject with this many bytes of an entry counts as one of the [`steps`].
 const BYTES_PER_STEP: usize = 8;
-/// The [`steps`] after which a filter, or a request with many, counts as denied. Each
-/// wildcard can search a whole deny list.
+/// The number of [`steps`] after which a filter, or a request with many filters, is treated as
+/// denied. Each wildcard can cause a search of a whole deny list.
 pub(super) const MAX_READ_STEPS: usize = 1_000_000;
 
-/// An entry of a list: a subject, for subscriptions perhaps with a queue group.
+/// An entry of a permission list: a subject and, for subscriptions, an optional queue group.
 struct PermissionEntry {
     subject: Box<[u8]>,
     queue: Option<Box<[u8]>>,
@@ -79,13 +79,14 @@ impl Entries {
         if queue.is_empty() || matches.queues().is_empty() {
             return plain;
         }
-        // Entries with a group restrict the groups, but only where one matches.
+        // Entries with a queue group restrict the allowed groups, but only if such an entry
+        // matches.
         let mut groups =
             matches.queues().iter().filter(|group| queue_matches(queue, group.name())).peekable();
         groups.peek().is_some() && (plain || groups.any(|group| group.members().iter().any(covers)))
     }
 
-    /// Whether a plain entry matches, or one with that queue group (empty for none).
+    /// Returns whether a plain entry matches, or an entry with this queue group (empty for none).
     fn deny(&self, subject: &[u8], queue: &[u8]) -> bool {
         let mut matches = Matches::new();
         self.0.match_into(subject, &mut matches);
@@ -95,7 +96,7 @@ impl Entries {
     }
 }
 
-/// Whether a queue group is the one of an entry, which may have wildcards.
+/// Returns whether a queue group matches an entry's queue group, which may contain wildcards.
 fn queue_matches(queue: &[u8], entry: &[u8]) -> bool {
     queue == entry || (subject_has_wildcard(entry) && is_subset_match(queue, entry))
 }
@@ -121,7 +122,7 @@ pub struct Permissions {
     excess: Option<&'static str>,
 }
 
-/// The subjects that JetStream and what is built on it use.
+/// The subjects used by JetStream and by the features built on it.
 const JETSTREAM: [&str; 5] = ["$JSC.>", "$NRG.>", "$JS.API.>", "$KV.>", "$OBJ.>"];
 
 /// Stored and retained MQTT messages; the topic follows the second token.
@@ -135,7 +136,8 @@ impl Permissions {
         &self.configured
     }
 
-    /// Which subjects of JetStream are denied as a whole: for publishing, and for subscribing.
+    /// Returns the JetStream subjects that are denied entirely: first for publishing, then for
+    /// subscribing.
     pub fn denied_jetstream(&self) -> [Vec<&'static str>; 2] {
         [&self.configured.publish, &self.configured.subscribe].map(|permission| {
             let denied = permission.iter().flat_map(|permission| &permission.deny);
@@ -171,7 +173,8 @@ impl Permissions {
         (permissions, errors)
     }
 
-    /// Also denies publishing to a subject. Compiling the lists again could take long.
+    /// Additionally denies publishing to a subject, without recompiling the lists, which could be
+    /// slow.
     pub fn deny_publish(&mut self, subject: &'static str) {
         if !self.added_denials.contains(&subject) {
             self.added_denials.push(subject);
@@ -186,8 +189,8 @@ impl Permissions {
         self.configured.subscribe.get_or_insert_default().deny.push(subject.to_owned());
     }
 
-    /// Compiles the permissions of a JWT, which a tenant writes. If a list exceeds a limit, they
-    /// allow nothing and have an [`excess`](Permissions::excess).
+    /// Compiles the permissions of a JWT, which a tenant writes. If a list exceeds a limit, the
+    /// permissions allow nothing and have an [`excess`](Permissions::excess).
     pub fn of_claims(claimed: &Configured) -> Permissions {
         let Err(excess) = check_limits(claimed) else { return Permissions::compile(claimed).0 };
 
@@ -196,7 +199,8 @@ impl Permissions {
         Permissions { excess: Some(excess), ..Permissions::compile(&nothing).0 }
     }
 
-    /// What a list of the claims has too much of. Their users are refused.
+    /// Returns the description of the limit that a list in the claims exceeds, if any. Users with
+    /// such claims are refused.
     pub fn excess(&self) -> Option<&'static str> {
         self.excess
     }
@@ -220,8 +224,8 @@ impl Permissions {
                 let subject = match split(text) {
                     Ok((subject, queue)) => {
                         if queue.is_some() {
-                            // The subject stays denied: what was meant to be denied must not
-                            // become allowed.
+                            // The subject stays denied, so that an invalid deny entry never allows
+                            // what it was meant to deny.
                             errors.push(format!(
                                 "queue qualifier is not valid for publish deny subject {}",
                                 quote(text)
@@ -276,7 +280,7 @@ impl Permissions {
             || !self.added_denials.is_empty()
     }
 
-    /// Whether a subject may be published to, as far as the lists say.
+    /// Returns whether the allow and deny lists permit publishing to a subject.
     pub fn may_publish(&self, subject: &[u8]) -> bool {
         self.publish_allow.as_ref().is_none_or(|allow| allow.has_plain(subject))
             && self.publish_deny.as_ref().is_none_or(|deny| !deny.has_plain(subject))
@@ -290,7 +294,8 @@ impl Permissions {
     }
 
     /// Whether a client may get every stored message that a filter matches. Unlike a subscription,
-    /// a filter must not reach into what is denied: nothing screens the replies to a direct get.
+    /// a filter must not overlap denied subjects, because the replies to a direct get are not
+    /// filtered.
     pub fn may_read(&self, filter: &[u8]) -> bool {
         let widest = &*widest_reading(filter);
         is_valid_subject(filter)
@@ -299,8 +304,8 @@ impl Permissions {
             && self.may_read_mqtt_copies(widest)
     }
 
-    /// MQTT keeps copies of messages under subjects of its own. Whether the user may read the
-    /// topics of all those that a subject or filter matches.
+    /// Returns whether the user may read the topics of all MQTT message copies that a subject or
+    /// filter matches. MQTT keeps such copies under its own subjects.
     pub fn may_read_mqtt_copies(&self, filter: &[u8]) -> bool {
         let names_mqtt = filter.starts_with(b"$MQTT.");
         if !names_mqtt && !filter.starts_with(b"*.") {
@@ -329,15 +334,15 @@ impl Permissions {
         self.subscribe_allow.is_some() || self.subscribe_deny.is_some()
     }
 
-    /// Whether the list of denied subjects matches a subject and queue group (empty for none):
-    /// asked of subscriptions, and of messages on their way to one.
+    /// Returns whether the deny list matches a subject and queue group (empty for none). This check
+    /// applies both to subscriptions and to messages that are being delivered.
     pub fn denies(&self, subject: &[u8], queue: &[u8]) -> bool {
         self.subscribe_deny.as_ref().is_some_and(|deny| deny.deny(subject, queue))
             || self.hidden.iter().any(|hidden| is_subset_match(subject, hidden.as_bytes()))
     }
 
-    /// Whether a subscription that was accepted can still match denied messages, or it would take
-    /// long to rule that out.
+    /// Returns whether an accepted subscription can still match denied messages. Also returns
+    /// `true` if ruling that out would take too long.
     pub fn reaches_denied(&self, subject: &[u8], has_queue: bool) -> bool {
         (has_queue || subject_has_wildcard(subject))
             && (self.denied_subjects.may_overlap(subject, MAX_STEPS, |_| true)
@@ -350,8 +355,8 @@ impl Permissions {
     }
 }
 
-/// The filter with a wildcard for each token that contains a wildcard character. A subscription
-/// takes `*z` literally, but a transform takes it for `*`.
+/// Returns the filter with a wildcard in place of each token that contains a wildcard character. A
+/// subscription treats `*z` as a literal, but a transform treats it as `*`.
 fn widest_reading(filter: &[u8]) -> Cow<'_, [u8]> {
     if memchr::memchr2(b'*', b'>', filter).is_none() {
         return Cow::Borrowed(filter);
@@ -367,8 +372,8 @@ fn widest_reading(filter: &[u8]) -> Cow<'_, [u8]> {
     Cow::Owned(tokens.join(&b'.'))
 }
 
-/// Checks each list, read as [`Permissions::compile`] reads it. The error says what one has too much
-/// of.
+/// Checks the limits of each list, parsed as [`Permissions::compile`] parses it. The error names
+/// the limit that a list exceeds.
 fn check_limits(claimed: &Configured) -> Result<(), &'static str> {
     fn entry((subject, queue): (&str, Option<&str>)) -> Entry {
         Entry { subject: subject.as_bytes().into(), queue: queue.map(|it| it.as_bytes().into()) }
@@ -389,7 +394,7 @@ fn check_limits(claimed: &Configured) -> Result<(), &'static str> {
     Ok(())
 }
 
-/// The entries of a list without repetitions, each of which every match would copy.
+/// Returns the entries of a list without duplicates, because every match would copy each duplicate.
 fn distinct(texts: &[String]) -> impl Iterator<Item = &String> {
     let mut seen = HashSet::new();
     texts.iter().filter(move |&text| seen.insert(text.trim()))

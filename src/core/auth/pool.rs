@@ -5,7 +5,7 @@
 //!
 //! Any client or peer can trigger a hash, which takes 100 ms or more. So client addresses are
 //! served round robin, a closed connection's job is dropped, and the job of a client that has hung
-//! up runs only when no other waits (see [`Turns`]).
+//! up runs only when no other job is waiting (see [`Turns`]).
 
 use super::password::Hashed;
 use crate::peers::ClientShared;
@@ -31,11 +31,12 @@ struct AuthJob {
 /// The queued jobs, served round robin by client address.
 ///
 /// Within one address, the newest connection is served first. Clients give up after a few seconds,
-/// so in first-come order all of them could be too late.
+/// so in FIFO order every client could time out.
 struct Turns<J> {
-    /// Never empty for an address of `order`, unless its jobs were taken back.
+    /// The jobs by address. An address in `order` has at least one job, unless its jobs were
+    /// removed.
     waiting: HashMap<IpAddr, BTreeMap<u64, J>>,
-    /// Each address of `waiting` once.
+    /// Each address in `waiting`, exactly once.
     order: VecDeque<IpAddr>,
     /// Jobs of clients that have hung up.
     deferred: BTreeMap<u64, J>,
@@ -90,7 +91,7 @@ impl<J> Turns<J> {
         jobs.and_then(|jobs| jobs.remove(&id)).or_else(|| self.deferred.remove(&id))
     }
 
-    /// Lets a job wait until there is no other.
+    /// Defers a job until no other job is waiting.
     fn defer(&mut self, address: IpAddr, id: u64) {
         if let Some(job) = self.remove(address, id) {
             self.deferred.insert(id, job);
@@ -100,8 +101,8 @@ impl<J> Turns<J> {
 
 struct JobQueue<J> {
     clients: Turns<J>,
-    /// Routes and gateways get every other turn, so that a flood of clients cannot keep a cluster
-    /// apart.
+    /// Routes and gateways get every other turn, so that a flood of clients cannot prevent a
+    /// cluster from forming.
     peers: Turns<J>,
     is_turn_of_peers: bool,
     ended: bool,
@@ -129,7 +130,7 @@ impl<J> JobQueue<J> {
     }
 }
 
-/// The pool. Without a thread until it is started.
+/// The pool of hashing threads. It has no threads until it is started.
 #[derive(Default)]
 pub struct HashPool {
     queue: Mutex<JobQueue<AuthJob>>,
@@ -140,7 +141,7 @@ impl HashPool {
     /// Starts the threads.
     ///
     /// # Errors
-    /// When the system refuses a thread.
+    /// Returns an error if a thread cannot be spawned.
     pub fn start(self: &Arc<Self>) -> io::Result<()> {
         for number in 0..THREADS {
             let pool = self.clone();
@@ -191,7 +192,7 @@ impl HashPool {
         self.queue.lock().clients.defer(client.peer().ip(), client.cid);
     }
 
-    /// The connection has ended: its password is not checked, unless that is under way.
+    /// Cancels the password check of a closed connection, unless the check is already running.
     pub fn forget(&self, address: IpAddr, id: u64) {
         let mut queue = self.queue.lock();
         queue.clients.remove(address, id);

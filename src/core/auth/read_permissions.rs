@@ -1,10 +1,10 @@
-//! Which requests to JetStream a user's permissions allow, beyond the subject of the request
+//! Checks JetStream requests against a user's permissions, beyond the subject of the request
 //! (docs/extensions.md).
 //!
-//! The check runs where the client is connected, and the stream may be on another server, also a Go
-//! server. So it knows nothing of the stream: a request that names no subjects reads `>`. And it
-//! refuses JSON that two servers could read differently: repeated keys, keys that are not in lower
-//! case, and several values in one body.
+//! The check runs where the client is connected, and the stream may be on another server, possibly
+//! a Go server. The check therefore knows nothing about the stream, and assumes that a request
+//! without subjects reads `>`. The check also refuses JSON that two servers could parse
+//! differently: repeated keys, keys that are not in lower case, and several values in one body.
 
 use super::permissions::{MAX_READ_STEPS, Permissions};
 use ::sublist::steps;
@@ -20,17 +20,17 @@ use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use std::collections::BTreeMap;
 
-/// Longer requests are refused unread, because reading them holds up a reactor.
+/// Longer requests are refused without being parsed, because parsing them would stall a reactor.
 const MAX_BODY_BYTES: usize = jetstream_api::limits::MAX_REQUEST_BYTES;
 /// The API's `err_code` for a bad request, the closest one that clients know.
 const BAD_REQUEST: u16 = 10003;
 const EVERYTHING: &str = ">";
 const INTO_THE_API: &str = "no right to send messages on to the JetStream API";
 
-/// Why a message may not be published.
+/// The reason why a message may not be published.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal {
-    /// For the client and the log.
+    /// The error text for the client and the log.
     pub text: String,
     /// The client expects a status in a header, not the API's JSON.
     pub is_direct_get: bool,
@@ -64,10 +64,10 @@ pub struct Published<'a> {
 }
 
 /// Checks a message of a user with permissions. `checks_reads` is the option `read_permissions`;
-/// the right to publish to a dead-letter subject is checked without it, too.
+/// the permission to publish to a dead-letter subject is checked even without that option.
 ///
 /// # Errors
-/// Returns what the user may not do.
+/// Returns a refusal that describes the forbidden action.
 #[inline]
 pub fn check(
     permissions: &Permissions,
@@ -90,8 +90,9 @@ pub fn check(
     }
 }
 
-/// A schedule copies the last message of its source. The stream's server may split a malformed
-/// block in another way, so the field's name must not occur anywhere else.
+/// Checks the source of a message schedule. A schedule copies the last message of its source. The
+/// stream's server may split a malformed header block differently, so the field's name must not
+/// occur anywhere else.
 fn check_schedule(permissions: &Permissions, header: &[u8]) -> Result<(), String> {
     let name = headers::SCHEDULE_SOURCE;
     let Some(first) = memmem::find(header, name.as_bytes()) else { return Ok(()) };
@@ -104,9 +105,9 @@ fn check_schedule(permissions: &Permissions, header: &[u8]) -> Result<(), String
     }
 }
 
-/// For a get of a key's revision, which names only a sequence: the body to check and send in its
-/// place, which is confined to the subjects of the bucket. The name `KV_<bucket>` alone proves
-/// nothing, because a stream of that name can store any subject.
+/// Returns a replacement body for a request that gets a key's revision by sequence only. The
+/// replacement is checked and sent instead, and is confined to the subjects of the bucket. The name
+/// `KV_<bucket>` alone proves nothing, because a stream of that name can store any subject.
 #[inline]
 pub fn confine_to_bucket(permissions: &Permissions, subject: &[u8], body: &[u8]) -> Option<String> {
     #[derive(Deserialize)]
@@ -123,7 +124,7 @@ pub fn confine_to_bucket(permissions: &Permissions, subject: &[u8], body: &[u8])
     })
 }
 
-/// What follows `$JS.API.` or `$JS.<domain>.API.`.
+/// Returns the part of the subject after `$JS.API.` or `$JS.<domain>.API.`.
 #[inline]
 fn api_call(subject: &[u8]) -> Option<&[u8]> {
     let subject = subject.strip_prefix(b"$JS.")?;
@@ -151,7 +152,8 @@ enum Reads<'a> {
 impl<'a> Reads<'a> {
     /// `call` is the [`api_call`] of `subject`.
     fn of(subject: &[u8], call: &'a [u8]) -> Reads<'a> {
-        // Streams and consumers serve these themselves, so they are no `Call`.
+        // Streams and consumers serve these requests themselves, so the requests have no `Call`
+        // variant.
         if let Some(rest) = call.strip_prefix(b"DIRECT.GET.") {
             let last = rest.splitn(2, |byte| *byte == b'.').nth(1);
             return last.map_or(Reads::Get { is_direct: true }, Reads::Subject);
@@ -169,12 +171,13 @@ impl<'a> Reads<'a> {
             None if subject.starts_with(b"$JS.ACK.") || subject.starts_with(b"$JS.FC.") => {
                 Reads::Nothing
             }
-            // A newer server may serve it.
+            // A newer server may support this unknown call.
             None => Reads::Everything,
         }
     }
 
-    /// Classifies a call. There is no wildcard arm, so that the compiler asks about each new call.
+    /// Classifies a call. There is no wildcard arm, so that the compiler forces a decision for each
+    /// new call.
     fn of_call(call: Call<'_>) -> Reads<'a> {
         match call {
             Call::ConsumerCreate { .. } | Call::ConsumerDurableCreate { .. } => Reads::Consumer,
@@ -272,7 +275,8 @@ pub fn check_imported(
         .map_err(|text| Refusal { text, is_direct_get: false })
 }
 
-/// The server publishes dead letters for whoever configures the consumer.
+/// Checks the dead-letter subject, because the server publishes dead letters on behalf of the user
+/// who configures the consumer.
 fn check_dead_letter_subject(
     body: &[u8],
     may_publish: impl Fn(&[u8]) -> bool,
@@ -282,8 +286,8 @@ fn check_dead_letter_subject(
         return Ok(());
     }
     check_length(body)?;
-    // Only this server acts on the setting, so its own reading counts; what it cannot read, it
-    // refuses.
+    // Only this server implementation acts on the setting, so its own parser is authoritative, and
+    // a request that this parser cannot decode is refused later.
     let request = decode::<CreateConsumerRequest>(body, &CREATE_CONSUMER_REQUEST, false);
     match request.as_ref().ok().and_then(|r| r.config.metadata.get(DEAD_LETTER_SUBJECT)) {
         Some(subject) if !may_publish(subject.as_bytes()) => {
@@ -310,8 +314,8 @@ fn ambiguous() -> String {
     "request is not plain JSON with unique keys in lower case".to_owned()
 }
 
-/// The keys of an object that are not looked at. A server may read `Filter_Subject` as
-/// `filter_subject`.
+/// The keys of an object that the check does not otherwise inspect. They matter because a server
+/// may read `Filter_Subject` as `filter_subject`.
 #[derive(Deserialize, Default)]
 struct OtherKeys(BTreeMap<String, IgnoredAny>);
 
@@ -322,7 +326,7 @@ impl OtherKeys {
     }
 }
 
-/// The subjects that are named, or everything where none is.
+/// Returns the named subjects, or `>` if no subject is named.
 fn named(one: Option<String>, several: Option<Vec<String>>) -> Vec<String> {
     let mut subjects = several.unwrap_or_default();
     subjects.extend(one.filter(|subject| !subject.is_empty()));
@@ -375,8 +379,8 @@ impl GetRequest {
         let by_position =
             self.seq.unwrap_or(0) != 0 || self.batch.unwrap_or(0) != 0 || self.start_time.is_some();
         let has_multi = self.multi_last.as_ref().is_some_and(|all| !all.is_empty());
-        // Of the three ways to name subjects, a server that is given several may pick any. So there
-        // must be one, and one that applies to the way in which messages are found.
+        // There are three ways to name subjects, and a server that is given several may pick any.
+        // So the request must use exactly one, which must apply to the request's lookup mode.
         match (is_set(&self.last_by_subj), is_set(&self.next_by_subj), has_multi) {
             (true, false, false) if !by_position => Ok(named(self.last_by_subj, None)),
             (false, true, false) => Ok(named(self.next_by_subj, None)),
@@ -400,7 +404,7 @@ struct StreamRequest {
 struct Source {
     filter_subject: Option<String>,
     subject_transforms: Option<Vec<Transform>>,
-    /// An existing consumer, whose filters count in place of these.
+    /// An existing consumer, whose filters apply instead of the filters here.
     consumer: Option<IgnoredAny>,
     external: Option<External>,
     #[serde(flatten)]
@@ -423,7 +427,8 @@ struct Transform {
 }
 
 impl StreamRequest {
-    /// What the stream copies from others, and what it passes on under other subjects.
+    /// Returns the subjects that the stream copies from other streams, and those that it transforms
+    /// or republishes.
     fn subjects(self) -> Result<Vec<String>, String> {
         self.other.check()?;
         let mut subjects = Vec::new();
@@ -448,8 +453,8 @@ impl StreamRequest {
             subjects.extend(named(source.filter_subject, Some(filters)));
         }
 
-        // The first token must be literal, or else it could become `$JS`. So could what follows a
-        // gateway's routing prefix.
+        // The first token must be literal, or else it could become `$JS`. The same applies to the
+        // token after a gateway's routing prefix.
         let may_reach_api = |dest: &str| {
             let first = dest.split('.').next().unwrap_or_default();
             matches!(first, "" | "_GR_")
@@ -460,8 +465,8 @@ impl StreamRequest {
             return Err(INTO_THE_API.to_owned());
         }
 
-        // The stream's subjects do not bound these: consumers deliver into a stream under other
-        // subjects.
+        // The stream's subjects do not limit what a transform sees, because consumers deliver into
+        // a stream under other subjects.
         for transform in self.subject_transform.into_iter().chain(self.republish) {
             transform.other.check()?;
             subjects.push(transform.src.unwrap_or_default());
@@ -475,7 +480,8 @@ mod tests {
     use super::*;
     use nats_base::config::options::auth::{Permissions as Configured, SubjectPermission};
 
-    /// May read `ok.>` but for `ok.deep.secret`, and publish anything but `locked`.
+    /// Returns permissions to read `ok.>` except `ok.deep.secret`, and to publish to anything
+    /// except `locked`.
     fn permissions() -> Permissions {
         let lists = |allow: &str, deny: &str| {
             Some(SubjectPermission { allow: Some(vec![allow.into()]), deny: vec![deny.into()] })

@@ -153,7 +153,7 @@ fn users_are_found_by_name() {
             // A user without a password logs in with an empty one.
             (r#"{"user":"empty"}"#, "ok empty"),
             (r#"{"user":"empty","pass":"x"}"#, FAIL),
-            // An nkey is not looked at when there are only users.
+            // An nkey is ignored if only users are configured.
             (r#"{"nkey":"UX","user":"a","pass":"1"}"#, "ok a"),
             ("{}", FAIL),
         ],
@@ -187,7 +187,7 @@ fn nkeys_sign_the_nonce() {
         (json(&known, &url(&stale)), bad("Signature not verified")),
         (json(&known, &url(&good[..63])), bad("Signature not verified")),
         (json(&other, &url(&foreign)), FAIL.to_owned()),
-        // With an nkey in CONNECT, user and password do not count.
+        // With an nkey in CONNECT, user and password are ignored.
         (r#"{"nkey":"UNKNOWN","user":"u","pass":"p"}"#.to_owned(), FAIL.to_owned()),
         (r#"{"user":"u","pass":"p"}"#.to_owned(), "ok u".to_owned()),
         ("{}".to_owned(), FAIL.to_owned()),
@@ -229,7 +229,7 @@ fn clients_without_credentials_become_the_user_for_them() {
             ("{}", "ok guest"),
             (r#"{"name":"app"}"#, "ok guest"),
             (r#"{"user":"a","pass":"1"}"#, "ok a"),
-            // Any credential at all is judged.
+            // If the client sends any credential, that credential is verified.
             (r#"{"user":"guest"}"#, FAIL),
             (r#"{"user":"guest","pass":"g"}"#, "ok guest"),
             (r#"{"user":"a"}"#, FAIL),
@@ -269,7 +269,7 @@ fn clients_without_credentials_may_become_an_nkey_user() {
     assert!(!a.may_skip_connect(ConnectionType::Standard), "only users may skip CONNECT");
     assert_eq!(outcome(&a, "{}"), format!("ok {key}"));
     assert_eq!(outcome(&a, r#"{"user":"u","pass":"p"}"#), "ok u");
-    // Named explicitly, no signature is asked for either.
+    // No signature is required either if the client names the nkey explicitly.
     assert_eq!(outcome(&a, &format!(r#"{{"nkey":"{key}"}}"#)), format!("ok {key}"));
 }
 
@@ -353,7 +353,7 @@ fn users_may_be_restricted_to_trusted_proxies() {
     assert_eq!(outcome(&a, r#"{"user":"s","pass":"p"}"#), required);
     let signed = format!(r#"{{"user":"s","pass":"p","proxy_sig":"{trusted}"}}"#);
     assert_eq!(outcome(&a, &signed), "ok");
-    // A signature counts for nothing where no proxy is trusted.
+    // A proxy signature is ignored if no proxy is trusted.
     let none = authenticator(&Options { users: vec![user("v", "q")], ..Options::default() });
     assert_eq!(outcome(&none, &format!("{{{v},\"proxy_sig\":\"{trusted}\"}}")), "ok v");
 }
@@ -420,14 +420,15 @@ fn certificates_name_users_where_they_are_mapped() {
     let table: &[(Option<&Peer>, &str, &str, bool)] = &[
         (Some(&email), "{}", "ok me@example.com", false),
         (Some(&email), r#"{"user":"other"}"#, "ok me@example.com", true),
-        // A user with a password needs it all the same.
+        // A user with a password must still send the password.
         (Some(&dns), "{}", FAIL, false),
         (Some(&dns), r#"{"pass":"p"}"#, "ok host.example.com", false),
         (Some(&subject), "{}", "ok guest", false),
         (Some(&same), "{}", "ok CN=www,OU=b,OU=a,O=nats", false),
         (Some(&reordered), "{}", "ok CN=www,OU=b,OU=a,O=nats", false),
         (Some(&unknown), "{}", FAIL, false),
-        // Without a name in a certificate there is no user, not even the one without credentials.
+        // If the certificate has no name, no user matches, not even the user for clients without
+        // credentials.
         (Some(&Peer::default()), "{}", FAIL, false),
         (None, "{}", FAIL, false),
         (None, r#"{"user":"guest"}"#, FAIL, false),
@@ -462,9 +463,9 @@ fn a_subject_is_the_user_whose_name_has_its_parts() {
     let repeated = subject(&[&[(OU, "night")], &[(CN, "71")], &[(OU, "crew")], &[(CN, "ada")]]);
     let joined = subject(&[&[(C, "NO")], &[(ST, "Troms"), (L, "Harstad")], &[(CN, "gate")]]);
 
-    // The subject, the users, and which of them it is.
+    // The certificate's subject, the configured users, and the index of the matching user.
     let table: &[(&[u8], &[&str], Option<usize>)] = &[
-        // The order of the certificate counts most.
+        // A name in the same order as in the certificate has priority.
         (&pump, &[no_domain, regrouped, as_issued], Some(2)),
         (&pump, &[other_domain, regrouped], Some(1)),
         (&pump, &[other_domain, no_domain], Some(1)),
@@ -545,13 +546,14 @@ fn users_known_by_certificate_on_one_port_need_it_on_the_other() {
         assert_eq!(outcome(&o, r#"{"user":"c"}"#), needed);
         assert_eq!(outcome(&o, r#"{"user":"c","pass":"wrong"}"#), needed);
         assert_eq!(outcome(&o, r#"{"user":"p","pass":"x"}"#), "ok p");
-        // Who needs no credentials may be named as well.
+        // The user for clients without credentials may also be named explicitly.
         o.no_auth_user = "guest".to_owned();
         for json in ["{}", r#"{"user":"guest"}"#] {
             assert_eq!(outcome(&o, json), "ok guest");
         }
         assert_eq!(outcome(&o, r#"{"user":"c"}"#), needed);
-        // No certificate leads to a user who may not come to the port that looks at them.
+        // A certificate cannot identify a user who may not connect to the port that maps
+        // certificates.
         let mut types = ConnectionTypes::default();
         types.insert(kind);
         o.users[0].allowed_connection_types = types;

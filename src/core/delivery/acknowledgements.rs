@@ -1,8 +1,8 @@
-//! Where the acknowledgement of another account's message goes.
+//! Determines where the acknowledgement of another account's message is sent.
 //!
 //! The sender chooses the reply subject, and the receiver publishes there in its own account. So a
 //! stream's acknowledgement must reach only the publisher's account, and a subscriber's
-//! acknowledgement of a delivery must reach no other consumer than the sender.
+//! acknowledgement of a delivery must reach only the consumer that sent the delivery.
 
 use super::subjects::ACK_PREFIX;
 use super::{Kind, Message};
@@ -15,7 +15,7 @@ use jetstream_api::intervention::Intervention;
 use jetstream_api::reserved::Sender;
 use std::sync::Arc;
 
-/// The reply subject that a part of the server gets with a message of a stream import.
+/// The reply subject that an internal client receives with a message from a stream import.
 pub(super) enum Acknowledged {
     /// The publisher's reply subject.
     Unchanged,
@@ -29,8 +29,9 @@ pub(super) enum Acknowledged {
 ///
 /// If the importer exports the reply subject as a stream, the subject may be an inbox of the
 /// exporter, or an event of the importer that the exporter wants to forge. So the stream does not
-/// publish there. The replacement is `<prefix of responses><id of the exporter>.<reply subject>`. It
-/// needs no entry in the table of responses, which messages without an acknowledgement would fill.
+/// publish there. The replacement is `<prefix of responses><id of the exporter>.<reply subject>`.
+/// The replacement needs no entry in the table of responses; messages that are never acknowledged
+/// would fill that table.
 pub(super) fn acknowledged(shadow: &Shadow, message: &Message<'_>, random: u64) -> Acknowledged {
     let (importer, exporter, reply) = (&shadow.importer, &shadow.import.exporter, message.reply);
     let is_acknowledged =
@@ -83,13 +84,13 @@ pub(super) fn imports_service(importer: &Account, exporter: &Account, subject: &
     })
 }
 
-/// Whether `reply` is the reply subject of a delivery from `sender`, and a service of `account` that
-/// answered it would acknowledge a message of a consumer that is not in the sender's account.
+/// Returns whether `reply` is the reply subject of a delivery from `sender`, and a response from a
+/// service of `account` would acknowledge a message of a consumer outside the sender's account.
 pub(super) fn reaches_other_consumer(account: &Account, sender: &Account, reply: &[u8]) -> bool {
     if !reply.starts_with(ACK_PREFIX) || account.id == sender.id {
         return false;
     }
-    // The fallback stands for a consumer that has no leader at the moment.
+    // The fallback represents a consumer that has no leader at the moment.
     if reaches_consumer_leader(account, reply)
         || address(reply).is_some_and(|address| account.fallbacks.get(address).is_some())
     {
@@ -112,14 +113,16 @@ pub(super) fn reaches_other_consumer(account: &Account, sender: &Account, reply:
     })
 }
 
-/// Whether an answer to `reply` is an acknowledgement for a consumer that runs on this server, or in
-/// its cluster or super-cluster. One on a leafnode does not count, even if it has the same domain.
+/// Returns whether a response to `reply` is an acknowledgement for a consumer on this server, or in
+/// its cluster or super-cluster. A consumer on a leafnode does not count, even if the leafnode has
+/// the same domain.
 pub fn reaches_consumer_leader(account: &Account, reply: &[u8]) -> bool {
     let Some(address) = address(reply) else { return false };
     let mut matches: Matches<Arc<Subscription>> = Matches::new();
     account.sublist().match_into(reply, &mut matches);
 
-    // The interest of another server may also be that of a client, or of a leafnode behind a gateway.
+    // The interest of another server may also come from a client, or from a leafnode behind a
+    // gateway.
     let is_assigned = || {
         let is_known = |address: &[u8]| account.fallbacks.get(address).is_some();
         is_known(address) || ack_address_of_v2(reply).is_some_and(|it| is_known(it.as_bytes()))

@@ -1,8 +1,9 @@
 //! Applies the [admission table](jetstream_api::admission) to messages, and carries its facts over links.
 //!
 //! A link has no field for those facts, so they travel as marks at the end of the message's queue
-//! groups. A mark only lowers a message's rights, so any peer may set one. A mark is a name that
-//! occurs twice. A real group is named only once, so no subscriber can cause a mark.
+//! groups. A mark only lowers a message's rights, so any peer may set a mark. A mark is a queue
+//! group name that occurs twice. A real group is named only once, so no subscriber can cause a
+//! mark.
 
 use super::acknowledgements::imports_service;
 use super::{Kind, Message, Origin};
@@ -68,7 +69,8 @@ impl Origin<'_> {
             Cause::Answer if is_inbox(without_route(message.routed_by())) => None,
             Cause::Answer => Some(ANSWER_MARK),
             Cause::Copy => Some(COPY_MARK),
-            // A delivery is recognised by its form. For the others, the subject has been checked.
+            // A delivery is recognised by its form. For the other causes, the subject has been
+            // checked.
             Cause::Delivery
             | Cause::Publish
             | Cause::Event
@@ -99,7 +101,7 @@ pub(crate) fn is_admitted(
     message: &Message<'_>,
 ) -> bool {
     let subject = message.routed_by();
-    // Whatever its cause, a message in the form of a delivery has a subject that nothing has checked.
+    // Regardless of its cause, a message in the form of a delivery has an unchecked subject.
     let is_admitted = receiver.admits(origin.cause, origin.via, subject)
         && (receiver.reads_shown_subject() || !message.is_delivery());
     if !is_admitted {
@@ -121,10 +123,10 @@ pub(crate) fn may_enter(account: &Account, origin: &Origin<'_>, message: &Messag
         .is_none_or(|receiver| is_admitted(receiver, account, origin, message))
 }
 
-/// Returns the right of a request's sender, which the response on `reply` inherits.
+/// Returns the publish right of a request's sender, which the response on `reply` inherits.
 pub(super) fn publish_right(origin: &Origin<'_>, reply: &[u8]) -> PublishRight {
     if is_inbox(reply) {
-        // The right makes no difference there, and the check takes a lock.
+        // The right makes no difference for an inbox, and the check takes a lock.
         return PublishRight::Unknown;
     }
     match origin.client {

@@ -1,4 +1,4 @@
-//! How much of one message was converted for each MQTT connection.
+//! Tracks how many bytes of one message were converted for each MQTT connection.
 //!
 //! Every matching subscription gets its own topic and properties, which cannot be shared like a
 //! payload. MQTT lets a server send one copy for overlapping subscriptions (3.3.4 in version 5), so
@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-/// What is converted of one message for one connection, before further copies are left out.
+/// The maximum bytes of one message to convert for one connection; further copies are omitted.
 const MAX_BYTES: usize = 256 * 1024;
 /// Smaller conversions cost no more than any delivery, and are not counted.
 const MIN_COUNTED_BYTES: usize = 256;

@@ -6,12 +6,12 @@ use crate::peers::{ClientShared, Traits};
 use crate::subscription::Subscription;
 use eventloop::Stager;
 
-/// A request with a longer reply subject asks for the round-trip time of a client that has none:
-/// services are measured with it.
+/// A request with a longer reply subject triggers a round-trip time measurement for a client that
+/// has none yet, because service latency tracking needs that time.
 const MEASURED_REPLY_BYTES: usize = 15;
 
-/// Appends the message to the client's stage. Returns its size as the client gets it, which is
-/// without headers if the client takes none.
+/// Appends the message to the client's stage. Returns the size that the client receives, which
+/// excludes the headers if the client does not support headers.
 #[inline(always)]
 pub(super) fn stage_message(
     stager: &mut Stager,

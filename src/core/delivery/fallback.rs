@@ -1,7 +1,8 @@
-//! Pull requests and acknowledgements that find their consumer without a leader.
+//! Handles pull requests and acknowledgements for a consumer that has no leader.
 //!
-//! JetStream holds them, and publishes them again for the next leader. Only one server may do so:
-//! the client's, or the one that got the message for a subscription that has ended meanwhile.
+//! JetStream holds these messages, and republishes them for the next leader. Only one server may do
+//! so: the client's server, or the server that received the message for a subscription that has
+//! since ended.
 
 use super::{Fanout, Kind, Message, Origin, Share};
 use crate::account::Account;
@@ -49,7 +50,8 @@ impl Fanout {
     }
 }
 
-/// Whether a route or a gateway, as `link` says, sends this server messages for a subscription.
+/// Returns whether a route or gateway (`link` gives the kind) sends this server messages for the
+/// subscription.
 fn is_announced_to(link: Kind, subscription: &Subscription) -> bool {
     match &subscription.to {
         Destination::Internal(endpoint) => !endpoint.is_everywhere(),

@@ -37,9 +37,9 @@ const REQUEST_INFO: &[u8] = b"Nats-Request-Info";
 /// The suffix of a fast batch publish's reply subject, which encodes the batch operation.
 const FAST_BATCH_SUFFIX: &[u8] = b".$FI";
 
-/// The most account crossings of one message after its first service import. Accounts that each
-/// import a service from two others would otherwise double the work with every layer, on the
-/// publisher's reactor.
+/// The maximum number of account crossings of one message after its first service import. Accounts
+/// that each import a service from two others would otherwise double the work with every layer, on
+/// the publisher's reactor.
 const MAX_CROSSINGS: u32 = 1024;
 
 /// A service that the message being delivered has come through.
@@ -65,7 +65,8 @@ impl Fanout {
         message: &Message<'_>,
         share: Share<'_>,
     ) -> bool {
-        // An acknowledgement takes the place of a stream import, which leads into no further import.
+        // An acknowledgement replaces a stream import, so like a stream import it does not cross
+        // any further import.
         if self.hops.last().is_some_and(|hop| hop.export.is_none()) {
             return false;
         }
@@ -109,7 +110,7 @@ impl Fanout {
         message: &Message<'_>,
         share: Share<'_>,
     ) -> bool {
-        // What came through a service import is not exported again.
+        // A message that came through a service import is not exported again.
         if !self.hops.is_empty() {
             return false;
         }
@@ -255,7 +256,8 @@ impl Fanout {
                 {
                     response.failed(MissingReply::NoDelivery);
                 }
-                // Unlike a stream, a service that is not asked has no responder.
+                // Unlike with a stream import, a request that is not forwarded to the service
+                // counts as having no responder.
                 return false;
             }
             Traced::Goes { owned, untraced, responses } => (Some(owned), untraced, responses),
@@ -321,7 +323,8 @@ impl Fanout {
         any
     }
 
-    /// Sends an error in the form of the JetStream API. Returns whether anyone got the error.
+    /// Sends an error in the form of the JetStream API. Returns whether any subscriber received the
+    /// error.
     #[cold]
     fn refuse_request(
         &mut self,
@@ -465,7 +468,8 @@ impl Fanout {
         }
 
         // The response may have a reply subject itself, which is then mapped in the other
-        // direction. A delivery stays as it is: the requestor may have pulled it.
+        // direction. A JetStream delivery keeps its reply subject, because the requestor may have
+        // pulled the message.
         let keeps_reply = message.reply.is_empty() || message.reply.starts_with(ACK_PREFIX);
         let expected = if keeps_reply {
             None
@@ -520,7 +524,7 @@ impl Fanout {
         message: &Message<'_>,
         share: Share<'_>,
     ) -> bool {
-        // Subscribers can see the subject, and could use it to pass their own permissions.
+        // Subscribers can see the subject, and could use it to bypass their own permissions.
         let is_own_answer = origin.kind == Kind::JetStream
             && origin.cause == Cause::Answer
             && origin.via == Via::Own;
@@ -536,7 +540,8 @@ impl Fanout {
     }
 
     /// Applies the mappings of the account that a request or a response enters. Returns `None` if
-    /// the subject stays. A dropped message gets an empty subject, which matches no subscription.
+    /// the subject is unchanged. A dropped message gets an empty subject, which matches no
+    /// subscription.
     fn mapped(&mut self, account: &Account, subject: &[u8]) -> Option<Vec<u8>> {
         let mut mapped = Vec::new();
         match account.mappings()?.map_into(subject, || self.random_bits(), &mut mapped) {
@@ -598,7 +603,8 @@ impl Fanout {
     /// original requestor.
     fn request_info(&self, import: &ServiceImport, origin: &Origin<'_>) -> ClientInfo {
         let Some(client) = origin.client else {
-            // What the server sends, also on behalf of an MQTT client, has only an account.
+            // A message that the server sends, even on behalf of an MQTT client, has only an
+            // account to report.
             let Some(mut info) = self.hops.last().and_then(|last| last.info.clone()) else {
                 return ClientInfo::in_account(&import.importer_name);
             };
@@ -646,7 +652,8 @@ pub(super) fn through_stream_import<'a, 'o>(
         return None;
     }
 
-    // A stream may record the responses on inboxes, also if the import copies them to other subjects.
+    // A stream may record the responses on inboxes, even if the import copies them to other
+    // subjects.
     let is_recorded = origin.cause == Cause::Answer
         && shadow.parent.is_of_stream()
         && is_inbox(message.routed_by());
@@ -666,12 +673,12 @@ pub(super) fn is_wider_than(subject: &[u8], imported: &[u8]) -> bool {
 
 /// The effect of tracing on a request to another account.
 enum Traced {
-    /// It is not traced.
+    /// The request is not traced.
     Not,
-    /// It is traced up to here, and not delivered.
+    /// The request is traced up to this point, and not delivered.
     Stops,
-    /// It continues with a changed header. `untraced` holds the tracer if the trace ends here, and
-    /// `responses` is the subject that other servers send their traces to.
+    /// The request continues with a changed header. `untraced` holds the tracer if the trace ends
+    /// here, and `responses` is the subject that other servers send their traces to.
     Goes { owned: OwnedMessage, untraced: Option<Box<Tracer>>, responses: Option<Vec<u8>> },
 }
 

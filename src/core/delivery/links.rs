@@ -1,5 +1,5 @@
-//! The part of a delivery that goes to other servers: each connection gets a message once,
-//! with the queue groups that were chosen for it.
+//! The part of a delivery that goes to other servers: each link gets one copy of a message, with
+//! the queue groups that were chosen for that link.
 
 use super::imports::through_stream_import;
 use super::owned::confine_trace;
@@ -22,8 +22,8 @@ pub(super) struct LinkTarget<'m> {
     link: &'m Arc<Link>,
     /// Set for a leafnode of another account, which imports the message as a stream.
     shadow: Option<&'m Shadow>,
-    /// A subscription behind the link that matches. For a message that [shows a forbidden
-    /// subject](Origin::shows_forbidden), it is a literal one if there is one.
+    /// A matching subscription behind the link. For a message that [shows a forbidden
+    /// subject](Origin::shows_forbidden), a literal subscription is preferred.
     subscription: Option<&'m Subscription>,
     queues: SmallVec<[&'m [u8]; 2]>,
 }
@@ -34,8 +34,7 @@ pub(super) type LinkTargets<'m> = SmallVec<[LinkTarget<'m>; 2]>;
 /// thread may serve thousands of accounts between two hand-overs.
 const MAX_SUMS: usize = 8;
 
-/// What one thread has sent to other servers and not yet added to the counters that all threads
-/// share.
+/// The traffic that one thread has sent to other servers and not yet added to the shared counters.
 #[derive(Default)]
 pub(super) struct ForwardedTraffic {
     /// For the server's counters.
@@ -76,7 +75,7 @@ pub(super) fn shadow_of(subscription: &Subscription) -> Option<&Shadow> {
     }
 }
 
-/// Adds the connection of a subscription to those that get the message.
+/// Adds a subscription's link to the targets of the message.
 #[inline]
 pub(super) fn add_link<'m>(
     targets: &mut LinkTargets<'m>,
@@ -105,12 +104,13 @@ pub(super) fn add_link<'m>(
     }
 }
 
-/// The subject to which the other server has subscribed, also if an import has renamed it here.
+/// Returns the subject to which the other server has subscribed, even if an import has renamed the
+/// subject here.
 fn filter_of(subscription: &Subscription) -> &[u8] {
     shadow_of(subscription).map_or(subscription, |shadow| &shadow.parent).subject()
 }
 
-/// Adds a connection whose interest may still be on its way, unless it gets the message already.
+/// Adds a link whose interest may not have arrived yet, unless the link is already a target.
 pub(super) fn add_expected_link<'m>(
     targets: &mut LinkTargets<'m>,
     link: &'m Arc<Link>,
@@ -173,7 +173,7 @@ impl LinkTarget<'_> {
 }
 
 impl Fanout {
-    /// Adds what was sent to other servers since the last call to the counters of the accounts.
+    /// Adds the traffic sent to other servers since the last call to the counters of the accounts.
     #[inline]
     pub fn count_forwarded(&mut self) {
         self.forwarded.add_to_accounts();
@@ -256,8 +256,8 @@ impl Fanout {
         self.forward_to(stager, account, origin, message, (target.link, &target.queues), share)
     }
 
-    /// Sends a message of a stream to a leafnode of the account that imports it, under the subject
-    /// there.
+    /// Sends a message of an exported stream to a leafnode of the importing account, under the
+    /// subject that the message has in that account.
     #[cold]
     fn forward_imported(
         &mut self,

@@ -7,7 +7,8 @@ use jetstream_api::admission::Cause;
 
 /// The reply of a stream whose queue is full.
 const TOO_MANY_HEADER: &[u8] = b"NATS/1.0 429 Too Many Requests\r\n\r\n";
-/// Unlike the stream's own reply it names no stream, because only the shard knows the name.
+/// Unlike the stream's own reply, this reply names no stream, because only the shard knows the
+/// name.
 const TOO_MANY_BODY: &[u8] =
     br#"{"error":{"code":429,"err_code":10167,"description":"too many requests"},"stream":"","seq":0}"#;
 

@@ -48,11 +48,11 @@ impl OwnedMessage {
     }
 }
 
-/// Calls `deliver` with a message that enters `account`, its trace disabled unless
-/// `allow_trace`.
+/// Calls `deliver` with a message that enters `account`, with its trace disabled unless
+/// `allow_trace` is set.
 ///
-/// The next server would publish a trace to the message's destination, in whichever account the
-/// message is by then.
+/// Otherwise the next server would publish a trace to the message's trace destination, in whichever
+/// account the message is by then.
 pub(super) fn confine_trace<R>(
     account: &Account,
     allow_trace: bool,

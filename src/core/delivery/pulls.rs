@@ -11,9 +11,9 @@ use jetstream_api::consumer::pull_tag::PULL_OWNER;
 use std::sync::Arc;
 
 impl Fanout {
-    /// Shows a message to the owner of the subscription's pull requests, and then stages what the
-    /// client must get.
-    #[allow(clippy::too_many_arguments)] // Those of `serve_client`.
+    /// Passes a message to the owner of the subscription's pull requests, and then stages the
+    /// output for the client.
+    #[allow(clippy::too_many_arguments)] // The same arguments as `serve_client`.
     #[inline(never)]
     pub(super) fn serve_pull_owner<const COUNTS: bool>(
         &mut self,

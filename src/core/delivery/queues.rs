@@ -1,7 +1,8 @@
-//! What the choice of queue members looks up for one message.
+//! The lookups that are needed to choose queue members for one message.
 //!
-//! A tenant controls the number of groups, the weights of its leafnodes and the names in a line. So
-//! nothing that takes as long as one of these may be repeated for each group or slot.
+//! A tenant controls the number of groups, the weights of its leafnodes and the number of names in
+//! a protocol line. So work that is proportional to any of these must not be repeated for each
+//! group or slot.
 
 use super::Message;
 use super::links::{shadow_of, target};
@@ -18,21 +19,23 @@ use std::sync::Arc;
 
 /// Up to this many chosen groups are searched without an index.
 const MAX_SEARCHED_NAMES: usize = 32;
-/// So many slots of a group are searched for an MQTT client with room. Each takes a lock.
+/// The maximum number of a group's slots that are searched for an MQTT client with room in its
+/// window. Each check takes a lock.
 const MAX_SEARCHED_DEVICES: usize = 128;
 /// A check of a link's permissions that takes more [`steps`] is not repeated for the same message.
-/// Remembering a cheaper one would cost more than it saves.
+/// Remembering the result of a cheaper check would cost more than it saves.
 const MAX_REPEATED_STEPS: usize = 32;
-/// So many bytes of subjects and queue names count as one step.
+/// This many bytes of subjects and queue names count as one step.
 const BYTES_PER_STEP: usize = 16;
 
 /// The id of a link, and the address of the stream import that gives the message its subject there.
 type LinkAndImport = (u64, Option<usize>);
 
-/// What the permissions of one link say about the message.
+/// The result of checking one link's permissions for the message.
 struct Verdict {
     groups: Groups,
-    /// Whether `groups` has the group of a member, by its address. A member can have many slots.
+    /// Whether `groups` contains a member's group, keyed by the member's address. A member can have
+    /// many slots.
     members: BTreeMap<usize, bool>,
 }
 
@@ -43,7 +46,7 @@ pub(super) struct QueueLookups<'a> {
     chosen_index: OnceCell<BTreeSet<&'a [u8]>>,
     /// The ids of the links among `plain`.
     plain_links: OnceCell<BTreeSet<u64>>,
-    /// The verdicts that were costly.
+    /// The cached verdicts that were expensive to compute.
     verdicts: OnceCell<RefCell<BTreeMap<LinkAndImport, Verdict>>>,
 }
 
@@ -70,7 +73,8 @@ impl<'a> QueueLookups<'a> {
         self.chosen_index.get_or_init(|| self.chosen.iter().copied().collect()).contains(group)
     }
 
-    /// Whether a member is a link to which a message may not be passed on for its groups only.
+    /// Returns whether the member is a link to which the message must not be forwarded solely for
+    /// its queue groups.
     pub(super) fn bars_detour(&self, member: &Subscription, detours: Detours) -> bool {
         member.link().is_some_and(|link| {
             detours.is_exhausted() || (!link.takes_detours() && self.has_plain(link.id))
@@ -83,9 +87,9 @@ impl<'a> QueueLookups<'a> {
         self.plain_links.get_or_init(|| links.collect()).contains(&id)
     }
 
-    /// Like [`target`] for a member of a queue group; one that must not get the message is marked so
-    /// that it is not chosen. `exports` is whether the message may go to accounts that import it as
-    /// a stream.
+    /// Like [`target`] for a member of a queue group; a member that must not get the message is
+    /// marked, so that it is not chosen. `exports` is whether the message may go to accounts that
+    /// import it as a stream.
     #[inline]
     pub(super) fn member<'m>(
         &self,
@@ -94,7 +98,7 @@ impl<'a> QueueLookups<'a> {
         exports: bool,
     ) -> Target<'m> {
         let denied = subscription.link().is_some_and(|link| {
-            // The subscriptions of a closed link may take a moment to go.
+            // The subscriptions of a closed link are not removed immediately.
             link.egress.is_closed()
                 || (!exports && shadow_of(subscription).is_some())
                 || (link.filter.is_active() && !self.permits(link, subscription, message))

@@ -1,7 +1,7 @@
 //! Delivery to reply inboxes from the server's own threads, without writing to anything that those
 //! threads share.
 //!
-//! Every acknowledgement of a stream has a subject of its own, so the match cache never has it, and
+//! Every publish acknowledgement has a unique subject, so it always misses the match cache, and
 //! matching takes the sublist's read lock. This cache keeps one result for a whole inbox instead
 //! ([`sublist::inbox_of`]), until the account's subscriptions change.
 //!
@@ -20,17 +20,18 @@ use std::sync::Arc;
 /// One thread's match results by inbox.
 #[derive(Default)]
 pub(super) struct InboxCache {
-    /// By the hash of the inbox; empty until the first reply.
+    /// Indexed by the hash of the inbox; empty until the first reply.
     slots: Vec<Option<Box<ReplyEntry>>>,
     /// The slots that may have uncounted deliveries.
     uncounted: Vec<usize>,
-    /// The slot of the last reply. Most replies follow one to the same inbox, and need no hash
-    /// then.
+    /// The slot of the last reply. Most replies go to the same inbox as the previous reply, and
+    /// then need no hash.
     last: usize,
 }
 
 impl InboxCache {
-    /// Drops all entries. The slots stay, because a delivery under way returns its entry to one.
+    /// Drops all entries. The slots are kept, because a delivery in progress returns its entry to a
+    /// slot.
     pub(super) fn clear(&mut self) {
         self.slots.fill_with(|| None);
     }
@@ -50,11 +51,12 @@ struct ReplyEntry {
     account: u32,
     generation: u64,
     inbox: Vec<u8>,
-    /// Whether `matches` holds for all subjects of the inbox. If not, it is empty and each subject
-    /// is matched alone.
+    /// Whether `matches` applies to all subjects of the inbox. If not, `matches` is empty and each
+    /// subject is matched separately.
     is_uniform: bool,
     matches: Matches<Arc<Subscription>>,
-    /// Deliveries to the only subscription of `matches` that its count lacks.
+    /// Deliveries to the only subscription in `matches` that are not yet included in that
+    /// subscription's count.
     uncounted: i64,
 }
 
@@ -71,7 +73,8 @@ impl ReplyEntry {
 
     fn renew(&mut self, account: &Account, inbox: &[u8], subject: &[u8]) {
         self.count();
-        // Read before matching: a change that comes after makes the entry stale, never wrong.
+        // Read the generation before matching, so that a later change makes the entry stale, never
+        // wrong.
         self.generation = account.sublist().generation();
         self.account = account.id;
         inbox.clone_into(&mut self.inbox);
@@ -124,7 +127,7 @@ impl Fanout {
             self.deliver(stager, account, origin, message, share)
         } else if let ([only], []) = (entry.matches.plain(), entry.matches.queues())
             && let Destination::Client(client) = &only.to
-            // A subscription that ends after so many messages needs its exact count.
+            // A subscription with a message limit needs an exact count.
             && only.max() == 0
             && !account.gateway_replies.any()
             && self.tracer.is_none()
@@ -154,8 +157,8 @@ impl Fanout {
         }
     }
 
-    /// Whether an earlier delivery to `subject`, or to its inbox, has shown that it has a
-    /// subscriber here or on another server. It takes no lock; false means unknown.
+    /// Returns whether an earlier delivery to `subject`, or to its inbox, has shown that the
+    /// subject has a subscriber on this or another server. Takes no lock; `false` means unknown.
     pub fn knows_listener(&self, account: &Account, subject: &[u8]) -> bool {
         self.cached_matches(account, subject).is_some_and(|matches| {
             // For the response of a service, the requester's subscriptions in another account
@@ -166,8 +169,8 @@ impl Fanout {
         })
     }
 
-    /// Whether a subscription that matches `subject`, or every member of a queue group,
-    /// passes `test`, also behind one service import.
+    /// Returns whether `test` holds for a plain subscription that matches `subject`, or for every
+    /// member of a matching queue group. One service import is followed.
     pub fn any_receiver(
         &self,
         account: &Account,

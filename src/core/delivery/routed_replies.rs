@@ -1,11 +1,13 @@
-//! Messages on the reply subject of a recent request from another cluster.
+//! Routes messages that are published on the reply subject of a recent request from another
+//! cluster.
 //!
-//! The requester's server passes a message with a routing prefix on to all clusters, this one
-//! included. So a message either takes that route alone, or is delivered as usual: both would
-//! duplicate it.
+//! The requester's server forwards a message with a routing prefix to all clusters, including this
+//! one. So a message either takes only that route, or is delivered as usual. Doing both would
+//! duplicate the message.
 //!
-//! Invariant: a requester may name any subject, so the route takes nothing from other publishers'
-//! receivers. For their messages, its link is only one more destination.
+//! Invariant: a requester may name any reply subject, so the route must not divert other
+//! publishers' messages from their receivers. For those messages, the route's link is only one more
+//! destination.
 
 use super::{Fanout, Kind, Message, Origin, Share};
 use crate::account::Account;
@@ -103,8 +105,9 @@ fn any_of(matches: &Matches<Arc<Subscription>>, test: impl Fn(&Subscription) -> 
     })
 }
 
-/// Service imports take nothing from a gateway, responses are not passed back, and streams need
-/// their messages in order.
+/// Returns whether the subscription belongs to a server component. Such subscriptions need local
+/// delivery: service imports accept nothing from a gateway, responses are not passed back, and
+/// streams need their messages in order.
 fn is_part_of_server(sub: &Subscription) -> bool {
     matches!(sub.to, Destination::Internal(_) | Destination::Service(_) | Destination::Responses(_))
 }
@@ -115,7 +118,7 @@ fn is_of_publisher(sub: &Subscription, origin: &Origin<'_>, has_crossed: bool) -
     match &sub.to {
         Destination::Client(client) => client.cid == origin.id,
         Destination::Mqtt(receiver) => receiver.client().is_some_and(|it| it.cid == origin.id),
-        // One internal client may answer what another has received.
+        // One internal client may respond to a request that another internal client received.
         Destination::Internal(_) => !origin.kind.is_connection(),
         Destination::Shadow(_) | Destination::Service(_) | Destination::Responses(_) => has_crossed,
         // The responder's own server adds the prefix.

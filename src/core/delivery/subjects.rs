@@ -1,10 +1,11 @@
 //! The two subjects of a JetStream delivery.
 //!
 //! Permissions, exports and imports check only the routed subject, and the sender is free to choose
-//! the shown subject. One rule keeps a sender from forging a publish that way. Where a delivery passes
-//! a leafnode's permissions or imports that do not cover the shown subject, the delivery is
-//! [marked](Origin::shows_forbidden). A receiver that listens on the shown subject gets a marked
-//! delivery as a publish on the routed subject. All other receivers get the delivery unchanged.
+//! the shown subject. The following rule prevents a sender from forging a publish that way. If a
+//! delivery passes a leafnode's permissions or imports that do not cover the shown subject, the
+//! delivery is [marked](Origin::shows_forbidden). A receiver that listens on the shown subject gets
+//! a marked delivery as a publish on the routed subject. All other receivers get the delivery
+//! unchanged.
 
 use super::imports::is_wider_than;
 use super::{Message, Origin};
@@ -14,15 +15,15 @@ use crate::subscription::Destination;
 use ::sublist::subject::{match_literal, subject_has_wildcard, subjects_overlap};
 use jetstream_api::intervention::Intervention;
 
-/// What the reply subject of a delivery begins with.
+/// The prefix of a delivery's reply subject.
 pub(super) const ACK_PREFIX: &[u8] = b"$JS.ACK.";
 
 /// The subject that subscriptions match, and that permissions and imports have checked.
 #[derive(Clone, Copy, Debug)]
 pub struct RoutedSubject<'a>(pub &'a [u8]);
 
-/// The subject of a stored message that a consumer delivers. It is content: nothing has checked
-/// that the sender may publish to it.
+/// The subject of a stored message that a consumer delivers. This subject is untrusted content:
+/// nothing has checked that the sender may publish to it.
 #[derive(Clone, Copy, Debug)]
 pub struct ShownSubject<'a>(pub &'a [u8]);
 
@@ -46,7 +47,7 @@ impl<'a> Message<'a> {
         Message { routed: RoutedSubject(subject), ..*self }
     }
 
-    /// Whether it is a consumer's delivery, or claims to be one.
+    /// Returns whether the message is a consumer's delivery, or claims to be one.
     #[inline]
     pub fn is_delivery(&self) -> bool {
         self.shown.is_some() || self.reply.starts_with(ACK_PREFIX)
@@ -76,8 +77,9 @@ impl<'a> Message<'a> {
         if origin.shows_forbidden { self.conceal(listener, account) } else { None }
     }
 
-    /// Like [`Message::concealed_from`], for a part of this server. A stream stores no delivery under
-    /// a wildcard, whoever has sent the delivery, because its delete marker would remove other subjects.
+    /// Like [`Message::concealed_from`], for an internal client. A stream never stores a delivery
+    /// under a wildcard subject, regardless of the sender, because that message's delete marker
+    /// would remove other subjects.
     #[inline]
     pub(super) fn concealed_from_endpoint(
         &self,
@@ -147,6 +149,6 @@ fn covers(imported: &[u8], subject: &[u8]) -> bool {
 pub(super) enum Listener<'a> {
     /// A subscriber with this subject, on this server or on another.
     Filter(&'a [u8]),
-    /// A part of this server.
+    /// An internal client.
     Internal(&'a Endpoint),
 }

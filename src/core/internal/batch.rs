@@ -16,11 +16,11 @@ use std::sync::Arc;
 
 /// The header that identifies the requestor to a service.
 const REQUEST_INFO: &[u8] = b"Nats-Request-Info";
-/// What a message occupies besides its bytes, for the bounds of queues.
+/// The per-message overhead that counts towards queue limits.
 const ITEM_BYTES: usize = 64;
 /// A buffer that grew larger than this is not kept for the next batch.
 const KEPT_BYTES: usize = 256 * 1024;
-/// No index.
+/// Marks an absent index.
 const NONE: u32 = u32::MAX;
 
 #[derive(Clone, Copy)]
@@ -48,7 +48,7 @@ pub struct Batch {
     frozen: Bytes,
     items: Vec<Item>,
     shared: Vec<Bytes>,
-    /// Subscriptions with the number of messages for each; the same one may come several times.
+    /// Subscriptions with the number of messages for each; a subscription may appear several times.
     subscriptions: Vec<(Arc<Subscription>, i64)>,
     /// See [`Batch::account`].
     account: Option<u32>,
@@ -67,15 +67,15 @@ pub struct Received<'a> {
     pub subscription: &'a Arc<Subscription>,
     /// The kind of connection or internal client that sent it.
     pub kind: Kind,
-    /// The client connection that sent it, if it was one of this server.
+    /// The client connection that sent the message, if the client is connected to this server.
     pub client: Option<&'a Arc<ClientShared>>,
     /// The subject; for a consumer's delivery, the subject that the delivery shows.
     pub subject: &'a [u8],
     /// Reply subject, or empty.
     pub reply: &'a [u8],
-    /// Header with its version line and end, or empty.
+    /// The header block, including its version line and terminator, or empty.
     pub header: &'a [u8],
-    /// What follows the header.
+    /// The payload after the header.
     pub body: &'a [u8],
     /// The handle for reporting the storage result, if the message is traced.
     pub trace: Option<&'a Storage>,
@@ -125,8 +125,8 @@ impl<'a> Received<'a> {
         if self.via == Via::ServiceImport { self.claimed_request_info() } else { None }
     }
 
-    /// The requestor's details as JSON, whoever has written them. Only the system account's can be
-    /// trusted.
+    /// Returns the requestor's details as JSON, regardless of who wrote the header. The details can
+    /// be trusted only in the system account.
     pub fn claimed_request_info(&self) -> Option<&'a [u8]> {
         headers::get(self.header, REQUEST_INFO)
     }
@@ -145,8 +145,8 @@ fn length(n: usize) -> u32 {
 }
 
 impl Batch {
-    /// A sealed batch with a copy of one message, without its trace. It belongs to no inbox, so
-    /// keeping it holds no publisher back.
+    /// A sealed batch with a copy of one message, without its trace. The batch belongs to no inbox,
+    /// so keeping it causes no backpressure.
     pub fn copy_of(message: &Received<'_>) -> Batch {
         let item = Item {
             start: 0,
@@ -226,7 +226,8 @@ impl Batch {
         }
     }
 
-    /// Most messages of a batch are for one subscription: only the last one is compared.
+    /// Returns the index of a subscription in the batch. Only the last entry is compared, because
+    /// most messages of a batch are for the same subscription.
     #[inline]
     fn subscription_index(&mut self, subscription: &Arc<Subscription>) -> u32 {
         match self.subscriptions.last_mut() {
@@ -270,8 +271,8 @@ impl Batch {
         self.data.len() + self.frozen.len() + self.shared_bytes + self.items.len() * ITEM_BYTES
     }
 
-    /// The part of [`Batch::bytes`] from senders that a full inbox does not pause: all but clients
-    /// and leafnodes.
+    /// The part of [`Batch::bytes`] from senders that a full inbox does not pause: all senders
+    /// except clients and leafnodes.
     pub(super) fn unpaused_bytes(&self) -> usize {
         self.unpaused_bytes
     }

@@ -23,10 +23,10 @@ pub struct Client {
     router: Option<Arc<dyn Router>>,
 }
 
-/// Chooses an inbox for each message, for a part of this server that has several.
+/// Chooses an inbox for each message, for a server component that has several inboxes.
 pub trait Router: Send + Sync {
-    /// The inbox for a message of that subject. It runs on the publisher's thread and must not
-    /// wait.
+    /// Returns the inbox for a message with this subject. Runs on the publisher's thread and must
+    /// not block.
     fn inbox(&self, account: &Account, subject: &[u8]) -> &Arc<Inbox>;
 }
 
@@ -44,7 +44,8 @@ pub struct Endpoint {
 pub struct SubscribeOptions {
     /// Decides which messages the subscription accepts.
     pub receiver: Receiver,
-    /// Returns `true` for matching subjects that it does not serve, so that they get no responders.
+    /// Returns `true` for matching subjects that the subscription does not serve, so that requests
+    /// on them fail with "no responders".
     pub refuses: Option<fn(&[u8]) -> bool>,
     /// Every server of the cluster has the same subscription for its own clients, so it is not sent
     /// to routes.
@@ -52,7 +53,8 @@ pub struct SubscribeOptions {
 }
 
 impl SubscribeOptions {
-    /// The options of a receiver that serves all matching subjects, and that other servers know.
+    /// Returns the options for a receiver that serves all matching subjects and is announced to
+    /// other servers.
     pub fn of(receiver: Receiver) -> SubscribeOptions {
         SubscribeOptions { receiver, refuses: None, is_everywhere: false }
     }
@@ -85,7 +87,7 @@ impl Interest {
         self.endpoint().tag
     }
 
-    /// Ends the subscription. What is queued already still arrives.
+    /// Ends the subscription. Messages that are already queued are still delivered.
     pub fn end(self) {
         self.suspend();
     }
@@ -136,9 +138,9 @@ impl Client {
         Client { id, kind, sender: Sender::OnBehalf, account, inbox, router: None }
     }
 
-    /// A client of a part of this server that has several inboxes, each with a client of the same
-    /// `id`: none of them gets what another one sends. Messages arrive in `inbox`, unless their
-    /// subscription is routed.
+    /// Creates a client for a server component that has several inboxes. All clients of the
+    /// component share one `id`, so they do not receive each other's messages. Messages arrive in
+    /// `inbox`, unless their subscription is routed.
     pub fn with_router(
         id: u64,
         kind: Kind,
@@ -149,22 +151,23 @@ impl Client {
         Arc::new(Client { router: Some(router), ..Client::on_behalf(id, kind, account, inbox) })
     }
 
-    /// What it counts as when it publishes to an internal subject outside the system account.
+    /// Returns the sender class that applies when the client publishes to an internal subject
+    /// outside the system account.
     pub(super) fn sender(&self) -> Sender {
         self.sender
     }
 
-    /// The client's id, of the series of connection ids.
+    /// Returns the client's id, which comes from the same sequence as connection ids.
     pub fn id(&self) -> u64 {
         self.id
     }
 
-    /// The account it is in.
+    /// Returns the client's account.
     pub fn account(&self) -> &Arc<Account> {
         &self.account
     }
 
-    /// Where its messages arrive.
+    /// Returns the inbox in which the client's messages arrive.
     pub fn inbox(&self) -> &Arc<Inbox> {
         &self.inbox
     }
@@ -194,7 +197,7 @@ impl Client {
         Arc::new(Subscription::new(b"$JS.>", None, tag.to_string().as_bytes(), to))
     }
 
-    /// Makes a subscription for [`Account::set_announced`], of which only leafnodes are told.
+    /// Creates a subscription for [`Account::set_announced`] that is announced only to leafnodes.
     pub fn leafnode_interest(self: &Arc<Client>, subject: &[u8]) -> Arc<Subscription> {
         let options =
             SubscribeOptions { is_everywhere: true, ..SubscribeOptions::of(Receiver::Command) };
@@ -230,10 +233,11 @@ impl Endpoint {
         self.options.is_everywhere
     }
 
-    /// Whether it belongs to a stream whose shard has not kept up with senders that are not paused.
+    /// Returns whether the subscription belongs to a stream whose shard has fallen behind the
+    /// senders that cannot be paused.
     pub(crate) fn is_backed_up(&self) -> bool {
         let Client { inbox, account, .. } = &*self.client;
-        // Another account may keep the inbox full for ever.
+        // Another account may keep the inbox full indefinitely.
         self.stores()
             && inbox.unpaused_bytes() > INBOX_HOLD_BYTES
             && inbox.pending_bytes_of(account) > 0
@@ -244,8 +248,8 @@ impl Endpoint {
         self.options.receiver == Receiver::Stream
     }
 
-    /// Whether a message that the stream stored under the subject that a delivery shows could replace
-    /// or imitate a legitimate message.
+    /// Returns whether storing a delivery under its shown subject could replace or imitate a
+    /// legitimate message of the stream.
     pub(crate) fn could_mistake(
         &self,
         ShownSubject(shown): ShownSubject<'_>,
@@ -282,7 +286,8 @@ impl Endpoint {
     ) -> Result<(), NotTaken> {
         let client = &self.client;
         let own = !origin.echo && origin.id == client.id;
-        // The publisher's own server has served it; it is here for another subscriber.
+        // The publisher's own server has already served this subscription; the message was
+        // forwarded here for another subscriber.
         if self.options.is_everywhere && matches!(origin.kind, Kind::Router | Kind::Gateway) {
             return Err(NotTaken::Unwanted);
         }

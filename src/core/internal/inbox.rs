@@ -14,19 +14,19 @@ use std::time::{Duration, Instant};
 
 /// Connections that fill an inbox beyond this size are paused.
 pub const INBOX_HOLD_BYTES: usize = 8 * 1024 * 1024;
-/// Accounts take turns at a shard, so its full inbox does not pause one that has no more than this
-/// in it.
+/// A shard serves accounts round robin, so a full shard inbox does not pause an account that has at
+/// most this many bytes queued.
 const LIGHT_ACCOUNT_BYTES: usize = 256 * 1024;
-/// Beyond this size it pauses all, because there may be many such accounts.
+/// Beyond this size the inbox pauses all accounts, because there may be many light accounts.
 const INBOX_HOLD_ALL_BYTES: usize = 4 * INBOX_HOLD_BYTES;
 /// All paused connections resume when the inbox has drained to this size.
 const INBOX_RESUME_BYTES: usize = 4 * 1024 * 1024;
 /// When senders that are not paused have queued this much, an inbox refuses messages for streams
-/// from routes and gateways. It is the Go server's limit for the queue of a stream, and leaves room
-/// for acknowledgements, requests and the server's own threads during such a flood.
+/// from routes and gateways. The value is the Go server's limit for the queue of a stream, and
+/// leaves room for acknowledgements, requests and the server's own threads during such a flood.
 pub const INBOX_REFUSE_LINKS_BYTES: usize = 128 * 1024 * 1024;
-/// The limit of such publishes for an account that has no more than [`INBOX_HOLD_BYTES`] queued:
-/// the flood is another's.
+/// The corresponding limit for an account that has at most [`INBOX_HOLD_BYTES`] queued, and is
+/// therefore not causing the flood.
 const INBOX_REFUSE_BYSTANDERS_BYTES: usize = 192 * 1024 * 1024;
 /// When senders that are not paused have queued this much, an inbox refuses all their messages.
 pub const INBOX_REFUSE_BYTES: usize = 256 * 1024 * 1024;
@@ -38,26 +38,27 @@ struct InboxState {
     batches: VecDeque<Box<Batch>>,
     /// The bytes that are queued, or taken but not yet settled.
     pending_bytes: usize,
-    /// In the inbox of a shard: those bytes by the id of the account, for batches that have only
-    /// one.
+    /// In a shard's inbox: the pending bytes by account id, for batches that belong to a single
+    /// account.
     pending_by_account: HashMap<u32, usize, ahash::RandomState>,
     /// The bytes of all batches that were ever settled.
     settled_bytes: u64,
-    /// The paused connections, each with the value of `settled_bytes` at which its own messages are
-    /// done. It resumes then at the latest: senders that are not paused may keep the inbox full for
-    /// ever.
+    /// The paused connections, each with the value of `settled_bytes` at which its own messages
+    /// have been processed. A connection resumes then at the latest, because senders that are not
+    /// paused may keep the inbox full indefinitely.
     waiters: VecDeque<(u64, Waiter)>,
     /// Watches whose interest changed; each is here at most once.
     changed: Vec<Arc<Watch>>,
     woken: bool,
     closed: bool,
     /// One of several owners is working and checks the inbox again before it leaves, so no other
-    /// needs waking.
+    /// owner has to be woken.
     attended: bool,
     /// The sleeping owners. The last one to fall asleep is woken first, because its stack and data
     /// are still in the CPU caches.
     asleep: Vec<Arc<Condvar>>,
-    /// An owner was woken and has not run yet. It counts as attending, so that no other is woken.
+    /// An owner was woken and has not run yet. That owner counts as attending, so that no other
+    /// owner is woken.
     called: bool,
     /// When to wake the owner that handles deadlines.
     deadline: Option<Instant>,
@@ -67,22 +68,22 @@ struct InboxState {
 }
 
 impl InboxState {
-    /// Whether an owner that takes turns has something to do.
+    /// Returns whether there is work for one of the inbox's several owners.
     fn has_work(&self) -> bool {
         self.woken || (!self.deferred && !self.batches.is_empty())
     }
 }
 
-/// Why an internal client does not get a message.
+/// The reason why an internal client does not get a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NotTaken {
-    /// The subscription or the inbox has ended, or the message is not meant for it.
+    /// The subscription or the inbox has ended, or the message is not meant for the subscription.
     Unwanted,
-    /// The inbox is full, and the sender is not paused instead.
+    /// The inbox is full, and the sender cannot be paused.
     InboxFull,
 }
 
-/// Why a wait for messages ended.
+/// The reason why a wait for messages ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wake {
     /// There are messages.
@@ -95,12 +96,12 @@ pub enum Wake {
     Closed,
 }
 
-/// Why a wait for a turn ended.
+/// The reason why a wait for a turn ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Turn {
     /// The caller is the attending owner.
     Taken,
-    /// The caller was not needed for as long as it would wait.
+    /// No work arrived for the caller within its maximum idle time.
     Idle,
     /// The inbox is closed, and everything in it was taken.
     Closed,
@@ -117,8 +118,9 @@ pub struct Inbox {
     closed: AtomicBool,
     /// A copy of the value in `state`, readable without the lock.
     pending_bytes: AtomicUsize,
-    /// The part of `pending_bytes` from senders that are not paused. Only that counts towards
-    /// refusing them: thousands of clients with one read each must not lock routes out.
+    /// The part of `pending_bytes` from senders that are not paused. Only this part counts towards
+    /// refusing those senders, so that thousands of clients with one read each cannot lock out
+    /// routes.
     unpaused_bytes: AtomicUsize,
     refused: AtomicU64,
     /// See [`Inbox::with_priority`].
@@ -136,10 +138,10 @@ impl Inbox {
         Arc::default()
     }
 
-    /// An empty inbox with a second one for messages that must always be read
-    /// ([`Inbox::priority`]). The second has bounds of its own, so a full first one neither refuses
-    /// its messages nor pauses their connections. It wakes the owners of the first, and closes with
-    /// it.
+    /// Creates an empty inbox with a second, priority inbox for messages that must always be read
+    /// ([`Inbox::priority`]). The priority inbox has its own limits, so a full main inbox neither
+    /// refuses priority messages nor pauses their connections. The priority inbox wakes the owners
+    /// of the main inbox, and closes with the main inbox.
     pub fn with_priority() -> Arc<Inbox> {
         Arc::new_cyclic(|main| {
             let priority =
@@ -148,13 +150,15 @@ impl Inbox {
         })
     }
 
-    /// The inbox for messages that must always be read; this one if it has no other.
+    /// Returns the inbox for messages that must always be read, or this inbox if there is no
+    /// priority inbox.
     pub fn priority(self: &Arc<Inbox>) -> &Arc<Inbox> {
         self.priority.as_ref().unwrap_or(self)
     }
 
-    /// Checks whether it accepts a message from that kind of sender; `stores` says that it is for a
-    /// stream. It refuses a sender that it pauses only after it is closed.
+    /// Checks whether the inbox accepts a message from this kind of sender. `stores` means that the
+    /// message is for a stream. A sender that can be paused is refused only after the inbox is
+    /// closed.
     #[inline]
     pub(crate) fn takes(
         &self,
@@ -195,8 +199,8 @@ impl Inbox {
         self.unpaused_bytes.load(Ordering::Relaxed)
     }
 
-    /// In the inbox of a shard, the part of [`Inbox::pending_bytes`] that is known to be an
-    /// account's.
+    /// Returns the part of [`Inbox::pending_bytes`] that is known to belong to an account. Only a
+    /// shard's inbox tracks this.
     pub fn pending_bytes_of(&self, account: &Account) -> usize {
         self.state.lock().pending_by_account.get(&account.id).copied().unwrap_or(0)
     }
@@ -206,7 +210,7 @@ impl Inbox {
         self.state.lock().batches.iter().map(|batch| batch.len()).sum()
     }
 
-    /// Messages that were refused because it was full.
+    /// Returns the number of messages that were refused because the inbox was full.
     pub fn refused(&self) -> u64 {
         self.refused.load(Ordering::Relaxed)
     }
@@ -263,7 +267,7 @@ impl Inbox {
             if state.closed && !has_some {
                 return Turn::Closed;
             }
-            // Checked last, because the owner may have been called just as its time ran out.
+            // Checked last, because the owner may have been woken just as its timeout expired.
             if timed_out {
                 return Turn::Idle;
             }
@@ -407,7 +411,7 @@ impl Inbox {
         self.notify(state);
     }
 
-    /// Wakes an owner that waits, unless one attends.
+    /// Wakes a waiting owner, unless an owner is already attending.
     fn notify(&self, mut state: MutexGuard<'_, InboxState>) {
         if state.attended || !state.has_work() {
             return;
@@ -422,7 +426,7 @@ impl Inbox {
         };
     }
 
-    /// Wakes all owners who take turns.
+    /// Wakes all owners that are waiting for a turn.
     fn wake_all(mut state: MutexGuard<'_, InboxState>) {
         let asleep = std::mem::take(&mut state.asleep);
         drop(state);
@@ -451,18 +455,19 @@ impl Inbox {
         }
     }
 
-    /// Whether it was closed.
+    /// Returns whether the inbox is closed.
     pub fn is_closed(&self) -> bool {
         self.closed.load(Ordering::Relaxed)
     }
 
     /// Watches the interest in a literal subject of an account: plain subscriptions, or those of
-    /// one queue group. The current state is the first change; changes arrive by
-    /// [`Inbox::take_changed`], the latest one alone when there are several. For a deliver subject
-    /// of MQTT, a gap in the interest is always reported: the session has another connection now.
+    /// one queue group. Changes are read with [`Inbox::take_changed`]. The current state is
+    /// reported as the first change, and of several changes only the latest is reported. For an
+    /// MQTT deliver subject, a gap in the interest is always reported, because it means that the
+    /// session has a new connection.
     ///
     /// # Errors
-    /// When the subject has wildcards.
+    /// Returns an error if the subject has wildcards.
     pub fn watch(
         self: &Arc<Inbox>,
         account: &Account,
@@ -579,7 +584,7 @@ pub struct Watch {
     has_interest: AtomicBool,
     /// A deliver subject of MQTT has been without interest since the last report.
     has_gap: AtomicBool,
-    /// It is in its inbox's list of changed watches.
+    /// The watch is in its inbox's list of changed watches.
     queued: AtomicBool,
 }
 

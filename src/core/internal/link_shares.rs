@@ -2,20 +2,22 @@
 //!
 //! A link is one queue for many accounts and their RAFT groups, and a consumer can fill it without
 //! any client's effort. A low limit on the queue itself would let publishers starve all consumers.
-//! So an account may add [`SHARE_BYTES`] while the link writes what was queued before.
+//! So each account may add [`SHARE_BYTES`] while the link writes the bytes that were already
+//! queued.
 
 use std::collections::BTreeMap;
 
-/// A link with more bytes queued is congested. It is also what an account may add then.
+/// A link with more than this many bytes queued is congested. An account may then add the same
+/// amount.
 pub(super) const SHARE_BYTES: usize = 2 << 20;
-/// Nothing reports a closed link here, so shares are forgotten when there are this many.
+/// Closed links are not reported to this module, so shares are discarded when there are this many.
 const MAX_SHARES: usize = 1024;
 
 /// The state of a link's output, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct OutputLevel {
     pub pending: usize,
-    /// Since the link's start, wrapping.
+    /// The bytes written since the link was opened; wraps around.
     pub written: usize,
 }
 
@@ -25,7 +27,7 @@ struct OutputShare {
     used_bytes: usize,
 }
 
-/// The shares that one thread's deliveries have, by the ids of account and link.
+/// The shares of one thread's deliveries, by account id and link id.
 #[derive(Debug, Default)]
 pub(super) struct LinkShares(BTreeMap<(u32, u64), OutputShare>);
 
@@ -50,8 +52,8 @@ impl LinkShares {
         self.0.remove(&(account, link));
     }
 
-    /// Counts a message against all shares of its account. Counting too much leaves no link idle:
-    /// a congested one has enough to write.
+    /// Counts a message against all shares of its account. Overcounting cannot leave a link idle,
+    /// because a congested link has enough to write.
     #[inline]
     pub(super) fn charge(&mut self, account: u32, bytes: usize) {
         if self.0.is_empty() {

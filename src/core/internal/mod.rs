@@ -3,21 +3,22 @@
 //!
 //! Each component is a thread with one [`Inbox`]. It subscribes as an internal [`Client`] in any
 //! number of accounts, with its own tag for each subscription. The delivering thread copies
-//! matching messages into a [`Batch`], which reaches the inbox at the end of the read batch, for
-//! one lock and at most one wake-up. The component publishes through its [`Publisher`], a delivery
-//! context like a reactor's: messages are staged, and handed over before the thread waits again.
+//! matching messages into a [`Batch`], which reaches the inbox at the end of the read batch, at the
+//! cost of one lock and at most one wake-up. The component publishes through its [`Publisher`], a
+//! delivery context like a reactor's: messages are staged, and handed over before the thread waits
+//! again.
 //!
 //! All queues are bounded. A full inbox pauses the clients and leafnodes that filled it until its
-//! owner has caught up ([`INBOX_HOLD_BYTES`]); that of a JetStream shard spares the accounts that
-//! have little in it. The server's own threads cannot wait, since they might deadlock: their
+//! owner has caught up ([`INBOX_HOLD_BYTES`]); a JetStream shard's inbox does not pause accounts
+//! that have little queued. The server's own threads cannot wait, since they might deadlock: their
 //! messages are accepted up to [`INBOX_REFUSE_BYTES`] and dropped beyond that, as if there were no
 //! subscription. The protocols between them retry unanswered requests. Routes and gateways carry
-//! all accounts and RAFT, so only a priority inbox pauses them; other inboxes treat them like those
-//! threads, but refuse messages for streams from [`INBOX_REFUSE_LINKS_BYTES`] on.
+//! all accounts and RAFT, so only a priority inbox pauses them; other inboxes treat them like the
+//! server's own threads, but refuse their messages for streams above [`INBOX_REFUSE_LINKS_BYTES`].
 //!
-//! Invariants: messages of one publisher arrive in the order in which it sent them; what was taken
-//! before [`Inbox::close`] can still be received; an inbox's lock is never held while another is
-//! taken.
+//! Invariants: messages of one publisher arrive in the order in which it sent them; messages that
+//! were accepted before [`Inbox::close`] can still be received; an inbox's lock is never held while
+//! another lock is taken.
 
 mod batch;
 mod client;

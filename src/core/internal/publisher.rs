@@ -16,7 +16,7 @@ use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// The largest payload that is put in the buffer that is kept for the next message.
+/// The largest payload that is written to the reusable buffer.
 const KEPT_BYTES: usize = SHARE_ABOVE_BYTES * 16;
 
 /// A message that an internal client publishes.
@@ -26,9 +26,9 @@ pub struct Outgoing<'a> {
     pub subject: &'a [u8],
     /// Reply subject, or empty.
     pub reply: &'a [u8],
-    /// Header with its version line and end, or empty.
+    /// The header block, including its version line and terminator, or empty.
     pub header: &'a [u8],
-    /// What follows the header.
+    /// The payload after the header.
     pub body: &'a [u8],
 }
 
@@ -70,7 +70,7 @@ impl Publisher {
         &self.server
     }
 
-    /// A random number, not fit for secrets.
+    /// Returns a random number that is not cryptographically secure.
     pub fn random_bits(&mut self) -> u32 {
         self.fanout.random_bits()
     }
@@ -133,8 +133,8 @@ impl Publisher {
         given: Option<&Bytes>,
     ) -> bool {
         let Outgoing { subject, reply, header, body } = *message;
-        // These come from requests, files and other servers' replies, not from a control line, and
-        // a subscriber may be in another account.
+        // Validate the subjects: they come from requests, files and other servers' replies, not
+        // from a parsed control line, and a subscriber may be in another account.
         let routed = route.unwrap_or(subject);
         if ![subject, reply, route.unwrap_or_default()].into_iter().all(has_no_separator) {
             account.intervene(Intervention::LinkLimit, routed);
@@ -198,7 +198,7 @@ impl Publisher {
         delivered.any
     }
 
-    /// Counts the deliveries of a message, and hands over if much is staged.
+    /// Counts the deliveries of a message, and hands over if a lot of output is staged.
     #[inline]
     fn finish_message(&mut self, account: &Arc<Account>) {
         let (batch, elsewhere) = self.fanout.take_traffic();
@@ -219,7 +219,7 @@ impl Publisher {
     }
 
     /// Whether deliveries to `subject` must wait, because too much is queued for a receiver or on
-    /// the way to it.
+    /// the link to that receiver.
     pub fn is_backed_up(&self, account: &Account, subject: &[u8]) -> bool {
         self.fanout.any_receiver(account, subject, |receiver| {
             receiver.is_backed_up()
@@ -227,8 +227,9 @@ impl Publisher {
         })
     }
 
-    /// Whether `bytes` more for `subject` would bring a link close to being closed as a slow
-    /// consumer. The caller must then drop the message, which this function has recorded.
+    /// Returns whether sending `bytes` more to `subject` would bring a link close to being closed
+    /// as a slow consumer. If so, this function records a drop, and the caller must drop the
+    /// message.
     pub fn would_overrun_link(&self, account: &Account, subject: &[u8], bytes: usize) -> bool {
         let limit =
             || usize::try_from(self.server.options().max_pending / 8 * 7).unwrap_or(usize::MAX);
@@ -289,8 +290,8 @@ impl Publisher {
         }
     }
 
-    /// Takes the connections that had much output pending after a hand-over. A sender of bulk data
-    /// should let them drain.
+    /// Takes the connections that had a lot of output pending after a hand-over. A sender of bulk
+    /// data should let them drain.
     pub fn take_heavy(&mut self) -> Vec<Arc<Egress>> {
         std::mem::take(&mut self.heavy)
     }

@@ -37,7 +37,7 @@ impl Context {
         self.publisher.server()
     }
 
-    /// Hands over what was published, and waits for messages, until the deadline.
+    /// Hands over the published messages, and then waits for incoming messages until the deadline.
     pub fn wait(&mut self, deadline: Option<Instant>) -> Wake {
         self.publisher.hand_over();
         if !self.batches.is_empty() {
@@ -88,7 +88,7 @@ impl<T> CommandQueue<T> {
         &self.inbox
     }
 
-    /// Whether no command waits.
+    /// Returns whether no command is queued.
     pub fn is_empty(&self) -> bool {
         self.commands.lock().is_empty()
     }
@@ -114,8 +114,8 @@ pub fn spawn(
     spawn_owner(server, name, inbox, move || run(Context::new(context_server, own)))
 }
 
-/// Starts one of several threads that own an inbox together; see [`Inbox::wait_for_turn`]. It is
-/// waited for at shutdown.
+/// Starts one of several threads that own an inbox together; see [`Inbox::wait_for_turn`]. The
+/// server joins the thread at shutdown.
 ///
 /// # Errors
 /// The system cannot create a thread.

@@ -1,16 +1,17 @@
-//! The work that one thread does for many accounts, as `system`, `mqtt` and `callout` do. A tenant
-//! controls how much there is and what each piece costs.
+//! Fair scheduling for a thread that works for many accounts, such as `system`, `mqtt` and
+//! `callout`. Tenants control both the amount of work and the cost of each item.
 //!
-//! Each account has a queue, and a debt: the time that its work has taken, and that its replies
-//! take at a fixed rate. The account whose debt ends first is served next, and one with more than
-//! [`MAX_DEBT`] waits.
+//! Each account has a queue and a debt. The debt is the time that the account's work has taken,
+//! plus the time that sending its replies takes at a fixed rate. The account whose debt ends first
+//! is served next, and an account with more than [`MAX_DEBT`] has to wait.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
-/// What a piece of work takes besides its texts.
+/// The memory overhead of a work item, in addition to its strings.
 const ITEM_BYTES: usize = 1024;
-/// 8 MB of replies a second. They share the system account's route with RAFT.
+/// Allows 8 MB of replies per second, because the replies share the system account's route with
+/// RAFT.
 const NANOS_PER_BYTE: u64 = 125;
 /// How far an account may be ahead of its rate.
 const MAX_DEBT: Duration = Duration::from_secs(1);
@@ -20,9 +21,10 @@ const MAX_DEBT: Duration = Duration::from_secs(1);
 pub struct TenantQueues<T> {
     /// By the id of the account.
     tenants: HashMap<u32, Tenant<T>>,
-    /// Invariant: has `debt_ends` and the id of exactly the accounts with work.
+    /// Invariant: contains `debt_ends` and the id of exactly those accounts that have queued work.
     order: BTreeSet<(Instant, u32)>,
-    /// What may wait for one account. The rest is dropped: pausing the inbox would stop all.
+    /// The maximum queued bytes per account. Further work is dropped, because pausing the inbox
+    /// would stop all accounts.
     max_bytes: usize,
 }
 
@@ -50,7 +52,8 @@ impl<T> TenantQueues<T> {
         has_room
     }
 
-    /// Queues work that must not be dropped. It takes no room, so the caller must bound it.
+    /// Queues work that must not be dropped. The work does not count towards the limit, so the
+    /// caller must bound it.
     pub fn push_uncounted(&mut self, account: u32, work: T, now: Instant) {
         self.enqueue(account, work, 0, now);
     }
@@ -58,7 +61,7 @@ impl<T> TenantQueues<T> {
     fn enqueue(&mut self, account: u32, work: T, bytes: usize, now: Instant) {
         if self.tenants.len() == self.tenants.capacity() {
             self.tenants.retain(|_, tenant| !tenant.queue.is_empty() || tenant.debt_ends > now);
-            // Room for as many again keeps this scan rare.
+            // Leave room for the table to double, so that this scan is rare.
             self.tenants.reserve(self.tenants.len());
         }
         let new = || Tenant { queue: VecDeque::new(), queued_bytes: 0, debt_ends: now };
@@ -68,7 +71,7 @@ impl<T> TenantQueues<T> {
         self.order.insert((tenant.debt_ends, account));
     }
 
-    /// How long after `now` work is due; `None` if there is none.
+    /// Returns the time from `now` until work is due, or `None` if no work is queued.
     pub fn due_in(&self, now: Instant) -> Option<Duration> {
         let (debt_ends, _) = self.order.first()?;
         Some(debt_ends.saturating_duration_since(now + MAX_DEBT))

@@ -42,7 +42,7 @@ fn publish(fanout: &mut Fanout, stager: &mut Stager, account: &Account, body: &B
     fanout.deliver(stager, account, &Origin::client(7, true), &message, &mut share).any
 }
 
-/// Everything that is in an inbox, as subject, reply, header, body and tag.
+/// Returns all messages in an inbox, as subject, reply, header, body and tag.
 fn received(inbox: &Inbox) -> Vec<(String, String, String, String, u64)> {
     let mut batches = VecDeque::new();
     let mut all = Vec::new();
@@ -197,7 +197,8 @@ fn a_full_inbox_says_so_and_refuses_only_what_cannot_wait() {
         assert!(stager.has_full_sinks());
         stager.take_full_sinks();
     }
-    // What connections have queued does not count against threads.
+    // The bytes that connections have queued do not count towards the limit for the server's
+    // threads.
     let (own, message) = (thread.origin(Cause::Request), Message::plain(b"orders.new", &large));
     for _ in 0..INBOX_REFUSE_BYTES.div_ceil(large.len()) {
         fanout.deliver(&mut stager, account, &own, &message, &mut || large.clone());
@@ -335,13 +336,13 @@ fn owners_who_take_turns_miss_nothing() {
     assert_eq!(inbox.wait_for_turn(None), Turn::Taken);
     inbox.take(&mut batches);
     assert_eq!(mail.take(), [1]);
-    // What comes during a turn is looked at before it ends.
+    // Work that arrives during a turn is handled before the turn ends.
     mail.send(2).expect("is taken");
     assert!(!inbox.leave());
     inbox.take(&mut batches);
     assert_eq!(mail.take(), [2]);
     assert!(inbox.leave());
-    // Or it is the next one's, as is what is left to do.
+    // Otherwise the next owner gets that work, along with any unfinished work.
     mail.send(3).expect("is taken");
     assert_eq!(inbox.wait_for_turn(None), Turn::Taken);
     inbox.end_turn(false);
@@ -364,8 +365,8 @@ fn an_idle_owner_stops_waiting_and_leaves_later_work_to_others() {
     assert_eq!(inbox.wait_for_turn(Some(Duration::ZERO)), Turn::Taken);
 }
 
-/// Owners were woken in the order in which they had fallen asleep, so that what came one at a time
-/// went through all of their caches.
+/// Regression test: owners were woken in the order in which they had fallen asleep, so messages
+/// that arrived one at a time passed through the CPU caches of all owners.
 #[test]
 fn the_owner_who_fell_asleep_last_takes_the_next_turn() {
     const OWNERS: usize = 3;
@@ -404,7 +405,8 @@ fn the_owner_who_fell_asleep_last_takes_the_next_turn() {
     });
 }
 
-/// An owner that fell asleep while another one took the last messages of a closed inbox slept on.
+/// Regression test: an owner that fell asleep while another owner took the last messages of a
+/// closed inbox was never woken.
 #[test]
 fn who_sleeps_ends_when_the_last_turn_of_a_closed_inbox_is_passed_on() {
     let inbox = Inbox::new();
@@ -486,8 +488,8 @@ fn replies_to_one_inbox_are_matched_once_until_subscriptions_change() {
     assert_eq!(reply_to_all(), 1);
 }
 
-/// While 65,536 answers waited for the disk, a shard read nothing: not even the heartbeats of its
-/// RAFT groups.
+/// Regression test: while 65,536 replies waited for the disk, a shard read nothing, not even the
+/// heartbeats of its RAFT groups.
 #[test]
 fn priority_messages_are_read_while_the_others_are_deferred() {
     let server = server();
@@ -557,7 +559,7 @@ fn a_flood_over_a_route_is_refused_before_the_publishes_of_other_accounts() {
     assert!(inbox.takes(Kind::Router, &bystander, true).is_ok());
 }
 
-/// Each thread kept up to 8,192 closed connections, so memory rose for hours.
+/// Regression test: each thread kept up to 8,192 closed connections, so memory use rose for hours.
 #[test]
 #[ignore = "long"]
 fn the_match_caches_let_go_of_ended_subscriptions() {

@@ -24,7 +24,7 @@ use std::time::{Instant, SystemTime};
 
 const TYPE: &str = "io.nats.server.metric.v1.service_latency";
 
-/// A request that is measured, until its reply comes.
+/// A sampled request that is waiting for its response.
 pub struct Tracked {
     requestor: Option<Arc<ClientShared>>,
     share: bool,
@@ -33,14 +33,14 @@ pub struct Tracked {
     since: Instant,
 }
 
-/// Why there is no reply to measure.
+/// The reason why there is no response to measure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MissingReply {
     /// The request has no reply subject.
     NoReply,
     /// The requestor has unsubscribed from the reply subject.
     InterestLost,
-    /// Nobody got the request.
+    /// No subscriber received the request.
     NoDelivery,
     /// The reply took too long.
     Timeout,
@@ -135,7 +135,7 @@ enum Responder {
     Elsewhere(serde_json::Value),
 }
 
-/// What is published about one request. Times are in nanoseconds.
+/// The latency metric that is published for one request. Times are in nanoseconds.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Measurement {
     #[serde(rename = "type")]
@@ -169,7 +169,7 @@ impl Measurement {
     }
 }
 
-/// A measurement and where it goes.
+/// A measurement and its destination.
 pub struct LatencyReport {
     /// The account of the service.
     pub account: Arc<Account>,
@@ -179,12 +179,12 @@ pub struct LatencyReport {
 }
 
 impl LatencyReport {
-    /// The bytes of the texts that clients have chosen.
+    /// Returns the total size of the strings that clients control.
     pub fn text_bytes(&self) -> usize {
         self.measurement.text_bytes()
     }
 
-    /// The event, under that id.
+    /// Serialises the measurement as an event with this id.
     pub fn into_json(self, id: String) -> Vec<u8> {
         let event = Measurement { id, ..self.measurement };
         // Plain structures in memory always serialise.
@@ -242,8 +242,8 @@ impl Results {
         }
     }
 
-    /// If another server is measuring the request that a local client responds to, sends it this
-    /// server's half.
+    /// If another server is measuring the request that a local client responds to, sends this
+    /// server's half of the measurement to that server.
     #[cold]
     pub fn responses(&self, account: &Account, reply: &[u8], responder: &ClientShared) {
         if let Some(system) = self.system.get().and_then(Weak::upgrade)

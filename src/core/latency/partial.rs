@@ -1,4 +1,5 @@
-//! Services whose requestor and responder are on different servers: each of them measures a part.
+//! Latency tracking when the requestor and the responder are on different servers. Each server
+//! measures one half.
 //!
 //! The responder's server times the service itself and reports to the requestor's server, which
 //! knows the total time.
@@ -13,16 +14,18 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-/// The most cross-server requests measured at a time; further ones are not measured.
+/// The maximum number of cross-server requests that are measured at a time; further requests are
+/// not measured.
 const MAX_REQUESTS: usize = 1 << 14;
-/// No server makes a longer reply subject for a measured request, but a leafnode may send any.
+/// No server generates a longer reply subject for a measured request, but a leafnode may send any
+/// subject.
 const MAX_REPLY_BYTES: usize = 128;
 /// Replies that take longer are not measured.
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// The shortest time between two scans of a full table for entries that have timed out.
 const SCAN_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What one of the two servers has measured.
+/// The half of a measurement that one of the two servers has taken.
 pub enum PartialLatency {
     /// The requestor's side: the time until the response, and the request's reply subject.
     Ours(LatencyReport, Vec<u8>),
@@ -31,7 +34,7 @@ pub enum PartialLatency {
 }
 
 impl PartialLatency {
-    /// The bytes of the texts that clients have chosen.
+    /// Returns the total size of the strings that clients control.
     pub fn text_bytes(&self) -> usize {
         match self {
             PartialLatency::Ours(report, _) => report.text_bytes(),
@@ -49,8 +52,8 @@ pub struct SentMeasurement {
 }
 
 impl SentMeasurement {
-    /// The subject to send it to, built from the other server's name hash, which precedes `.T` in
-    /// the reply subject.
+    /// Returns the subject for sending the measurement, built from the other server's name hash,
+    /// which precedes `.T` in the reply subject.
     pub fn subject(&self) -> Vec<u8> {
         let name = self.req_id.rsplit('.').nth(1).unwrap_or_default();
         format!("$SYS.LATENCY.M2.{name}").into_bytes()
@@ -124,7 +127,7 @@ enum Known {
     Theirs(ReceivedMeasurement),
 }
 
-/// Halves that wait for the other one, by reply subject.
+/// Partial measurements that wait for their other half, by reply subject.
 #[derive(Default)]
 pub struct PartialLatencies(OpenMeasurements<Known>);
 

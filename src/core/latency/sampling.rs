@@ -1,5 +1,5 @@
-//! Which requests are measured: by chance, or because headers of a tracing system ask
-//! for it.
+//! Decides which requests are measured: a random sample, and those whose tracing headers request
+//! sampling.
 
 use crate::message_trace::trigger::is_sampled;
 use std::collections::BTreeMap;
@@ -18,10 +18,10 @@ const B3: &str = "B3";
 const TRACE_PARENT: &str = "Traceparent";
 const TRACE_STATE: &str = "Tracestate";
 
-/// The most [bytes](header_bytes) of headers that a measurement keeps. The W3C allows half as much
-/// baggage.
+/// The maximum [bytes](header_bytes) of headers that a measurement keeps. This is twice the W3C
+/// limit for baggage.
 const MAX_HEADER_BYTES: usize = 16 * 1024;
-/// What a value of a header takes besides its text.
+/// The memory overhead of a header value, in addition to its text.
 const VALUE_BYTES: usize = 128;
 
 /// The memory that headers take.
@@ -31,8 +31,8 @@ pub(crate) fn header_bytes(header: &HeaderMap) -> usize {
 }
 
 /// Decides whether a request is measured, and returns the headers that triggered it. `percent` is 0
-/// if only headers decide; `random` is below 100. As in the Go server, one percent too many is
-/// sampled.
+/// if only headers decide; `random` is below 100. As in the Go server, the actual sampling rate is
+/// one percentage point higher than configured.
 pub(crate) fn sample(percent: u8, random: u64, header: &[u8]) -> Option<HeaderMap> {
     if percent >= 100 || (percent > 0 && random <= u64::from(percent)) {
         return Some(HeaderMap::new());
@@ -41,7 +41,7 @@ pub(crate) fn sample(percent: u8, random: u64, header: &[u8]) -> Option<HeaderMa
     Some(if header_bytes(&shown) <= MAX_HEADER_BYTES { shown } else { HeaderMap::new() })
 }
 
-/// The headers that ask for a measurement, if they do.
+/// Returns the tracing headers that request a measurement, if any.
 fn asked_for(all: &HeaderMap) -> Option<HeaderMap> {
     let first = |name: &str| all.get(name)?.first().map(String::as_str);
     let copy = |names: &[&str]| -> Option<HeaderMap> {
@@ -88,8 +88,8 @@ fn is_uber_sampled(id: &str) -> bool {
         && u8::from_str_radix(flags, 16).is_ok_and(|flags| flags & 1 == 1)
 }
 
-/// The headers of a message under their canonical names: capital letters at the start and behind
-/// hyphens. Nothing if one of them is not well-formed.
+/// Returns the headers of a message under their canonical names, with capital letters at the start
+/// and after hyphens. Returns `None` if a header is malformed.
 fn canonical(header: &[u8]) -> Option<HeaderMap> {
     let mut joined: Vec<Vec<u8>> = Vec::new();
     let mut ended = false;
@@ -132,7 +132,7 @@ fn canonical_name(name: &[u8]) -> Option<String> {
         return None;
     }
     if name.contains(&b' ') {
-        // Such a name is none of those looked for, whatever its case.
+        // Such a name cannot be one of the tracing headers, whatever its case.
         return Some(String::from_utf8_lossy(name).into_owned());
     }
     let mut capital = true;
@@ -161,7 +161,7 @@ mod tests {
         assert!(measured(100, 99) && measured(1, 1) && measured(1, 0) && !measured(1, 2));
         assert!(measured(50, 50) && !measured(50, 51));
         assert!(!measured(0, 0), "only headers decide");
-        // Who is not picked may still ask.
+        // A request that is not sampled randomly can still request sampling with a header.
         assert!(sample(1, 99, b"NATS/1.0\r\nX-B3-Sampled: 1\r\n\r\n").is_some());
         let picked = sample(100, 0, b"NATS/1.0\r\nX-B3-Sampled: 1\r\n\r\n").unwrap();
         assert!(picked.is_empty(), "headers that did not decide are not shown");
@@ -212,7 +212,7 @@ mod tests {
             format!("Traceparent: {parent}-00"),
             format!("Traceparent: {parent}-81"),
             format!("Traceparent: {parent}-1"),
-            // The first one that is there decides.
+            // The first tracing header that is present decides.
             format!("Uber-Trace-Id: {trace}:0\r\nX-B3-Sampled: 1"),
         ];
         for line in no {

@@ -45,11 +45,11 @@ pub(crate) struct Event {
     pub detail: Detail,
 }
 
-/// What can happen to a message.
+/// The kinds of trace events.
 #[derive(Clone, Debug, Serialize)]
 #[serde(untagged)]
 pub(crate) enum Detail {
-    /// It arrived at this server.
+    /// The message arrived at this server.
     Ingress {
         kind: u8,
         cid: u64,
@@ -62,11 +62,11 @@ pub(crate) enum Detail {
     },
     /// The message's subject was mapped.
     SubjectMapping { to: String },
-    /// It crossed into an account that imports a stream.
+    /// The message crossed into an account that imports a stream.
     StreamExport { acc: String, to: String },
-    /// It crossed into an account that has a service.
+    /// The message crossed into an account that exports a service.
     ServiceImport { acc: String, from: String, to: String },
-    /// It reached a stream.
+    /// The message reached a stream.
     JetStream {
         stream: String,
         #[serde(skip_serializing_if = "String::is_empty")]
@@ -76,7 +76,7 @@ pub(crate) enum Detail {
         #[serde(skip_serializing_if = "String::is_empty")]
         error: String,
     },
-    /// It was delivered or forwarded, or that failed.
+    /// The message was delivered or forwarded, or the attempt failed.
     Egress {
         kind: u8,
         cid: u64,

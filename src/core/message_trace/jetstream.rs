@@ -70,7 +70,7 @@ impl Storage {
         self.only
     }
 
-    /// Which event of the trace is this stream's.
+    /// Returns the index of this stream's event in the trace.
     pub(super) fn event(&self) -> usize {
         self.event
     }

@@ -35,11 +35,11 @@ pub const DESTINATION: &str = "Nats-Trace-Dest";
 pub(crate) const HOP: &str = "Nats-Trace-Hop";
 /// The value of the destination header that stops further tracing.
 pub const DISABLED: &str = "trace disabled";
-/// The JSON of the events that a trace has for subscriptions and imports: enough for over a
-/// thousand. Further ones are only counted.
+/// The maximum JSON size of a trace's events for subscriptions and imports, which is enough for
+/// over a thousand events. Further events are only counted.
 const MAX_EVENT_BYTES: usize = 256 * 1024;
-/// No trace is sent to a link with more pending output. A small message can have a large trace, and
-/// its publisher on another server is not held back.
+/// No trace is sent to a link with more pending output than this. A small message can have a large
+/// trace, and its publisher on another server gets no backpressure.
 const MAX_LINK_PENDING_BYTES: usize = 8 * 1024 * 1024;
 
 /// Returns the header block with tracing disabled, if it names a destination.
@@ -53,24 +53,24 @@ pub fn disabled_in(header: &[u8]) -> Option<Vec<u8>> {
 /// An account's trace destination, for messages with an external trace header.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AccountDestination {
-    /// The subject; empty if it wants none.
+    /// The subject; empty if the account wants no traces.
     pub subject: String,
     /// The percentage of such messages that are traced.
     pub sampling: u8,
 }
 
 impl AccountDestination {
-    /// Whether a message is sampled; `random` is below 100. As in the Go server, one percent too
-    /// many is sampled.
+    /// Whether a message is sampled; `random` is below 100. As in the Go server, the actual
+    /// sampling rate is one percentage point higher than configured.
     pub fn samples(&self, random: u64) -> bool {
         matches!(self.sampling, 0 | 100..) || random <= u64::from(self.sampling)
     }
 }
 
-/// Why a message was not delivered to a subscription.
+/// The reason why a message was not delivered to a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Undelivered {
-    /// It was the publisher's own.
+    /// The subscription belongs to the publisher, which has disabled echo.
     NoEcho,
     /// The subscriber's permissions deny it.
     Denied,
@@ -101,16 +101,16 @@ impl Undelivered {
 
 /// The result of checking a message's trace headers.
 pub enum Begun {
-    /// It is not traced.
+    /// The message is not traced.
     Untraced,
-    /// It is not traced, and its header must be changed so that later servers do not trace it
-    /// either.
+    /// The message is not traced, and its header must be changed so that later servers do not trace
+    /// it either.
     Disabled,
-    /// It is neither delivered nor traced.
+    /// The message is neither delivered nor traced.
     Dropped,
     /// The publisher may not publish to this trace destination; the message is dropped.
     Forbidden(String),
-    /// It is traced.
+    /// The message is traced.
     Traced(Box<Tracer>),
 }
 
@@ -139,18 +139,18 @@ pub struct Tracer {
     encoding: Encoding,
     request: TracedRequest,
     events: Vec<Event>,
-    /// What is left of [`MAX_EVENT_BYTES`].
+    /// The unused part of [`MAX_EVENT_BYTES`].
     room_bytes: usize,
     /// The number of events that had no room.
     omitted_events: usize,
-    /// The subject of the subscription in the exporter's account, while the message is in one that
-    /// imports it.
+    /// The subject of the subscription in the exporter's account, while the message is being
+    /// delivered in an importing account.
     imported: Option<String>,
     /// The hop id of this server, such as `1.2`; empty on the first server.
     hop: String,
     /// The number of servers that it was forwarded to from here.
     hops: u32,
-    /// What is known of the streams that store the message.
+    /// The state of the reports from the streams that store the message.
     storing: Option<Arc<Storing>>,
 }
 
@@ -234,14 +234,15 @@ impl Tracer {
         &self.account
     }
 
-    /// About how much memory it takes.
+    /// Returns the approximate memory use of the tracer.
     pub fn bytes(&self) -> usize {
         // Plain structures in memory always serialise.
         let events = json_write::to_vec(&self.events).map_or(0, |json| json.len());
         size_of::<Tracer>() + self.destination.len() + header_bytes(&self.request.header) + events
     }
 
-    /// Records an event of which one message can have any number, if there is room for it.
+    /// Records an event of a kind that can occur any number of times per message, if the size limit
+    /// allows.
     fn record(&mut self, detail: impl FnOnce(&Tracer) -> Detail) {
         if self.room_bytes == 0 {
             self.omitted_events += 1;
@@ -371,8 +372,8 @@ impl Tracer {
         }
     }
 
-    /// Ends the delivery. Returns the tracer, unless streams still have to report; then the last of
-    /// them gets it.
+    /// Ends the delivery. Returns the tracer, unless streams still have to report; in that case the
+    /// last stream to report gets the tracer.
     pub fn delivered(mut self: Box<Tracer>) -> Option<Box<Tracer>> {
         match self.storing.take() {
             None => Some(self),
@@ -401,7 +402,8 @@ impl Tracer {
         Some(Trace { account: self.account, destination: self.destination, header, body })
     }
 
-    /// Whether the destination has a receiver, and none behind a congested link.
+    /// Returns whether the destination has at least one receiver, and no receiver is behind a
+    /// congested link.
     fn is_deliverable(&self) -> bool {
         let mut matches: Matches<Arc<Subscription>> = Matches::new();
         self.account.sublist().match_into(self.destination.as_bytes(), &mut matches);

@@ -3,7 +3,7 @@
 use super::{DESTINATION, DISABLED, HeaderMap};
 use parser::headers;
 
-/// The header of the W3C's trace context, in any case.
+/// The name of the W3C trace context header, which is matched case-insensitively.
 const TRACE_PARENT: &[u8] = b"traceparent";
 
 /// The headers of a message that asks to be traced.

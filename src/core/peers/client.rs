@@ -50,7 +50,7 @@ pub struct Details {
 }
 
 impl Details {
-    /// Changes what is known of the user JWT.
+    /// Updates the stored details of the user JWT.
     pub fn update_token(&mut self, change: impl FnOnce(&mut UserToken)) {
         let mut token = self.token.take().map_or_else(UserToken::default, |token| *token);
         change(&mut token);
@@ -82,7 +82,7 @@ impl Traits {
         self.0 & TAKES_HEADERS != 0
     }
 
-    /// Messages on denied subjects are to be held back.
+    /// Messages on denied subjects must be filtered out.
     pub fn holds_denied(self) -> bool {
         self.0 & HOLDS_DENIED != 0
     }
@@ -102,7 +102,7 @@ impl Traits {
         self.0 & KNOWS_RTT != 0
     }
 
-    /// Reply subjects of delivered messages are to be noted.
+    /// The reply subjects of delivered messages must be recorded.
     pub fn tracks_replies(self) -> bool {
         self.0 & TRACKS_REPLIES != 0
     }
@@ -141,9 +141,9 @@ pub struct ClientShared {
     tls: OnceLock<Box<TlsState>>,
     /// The connection's output.
     pub egress: Arc<Egress>,
-    /// Which reactor owns it.
+    /// The index of the reactor that owns the connection.
     pub reactor: usize,
-    /// How it is connected.
+    /// The connection type.
     pub kind: ConnectionType,
     /// The server.
     pub server: Arc<ServerCore>,
@@ -163,8 +163,8 @@ pub struct ClientShared {
     /// PINGs without a reply.
     pings_outstanding: AtomicI64,
     subscriptions: Mutex<Subscriptions>,
-    /// Subscriptions in accounts whose streams its own imports, by the address of the
-    /// subscription they belong to.
+    /// The shadow subscriptions in the accounts from which the connection's account imports
+    /// streams, keyed by the address of the parent subscription.
     shadows: Mutex<Option<Box<Shadows>>>,
     /// The permission checks at delivery; `None` for most connections, see [`Traits`].
     delivery_filter: Mutex<Option<Box<DeliveryFilter>>>,
@@ -256,7 +256,7 @@ impl ClientShared {
         matches!(self.kind, ConnectionType::Websocket | ConnectionType::MqttWs)
     }
 
-    /// Whether it understands the protocol of NATS.
+    /// Returns whether the connection uses the NATS protocol rather than MQTT.
     pub fn speaks_nats(&self) -> bool {
         !matches!(self.kind, ConnectionType::Mqtt | ConnectionType::MqttWs)
     }
@@ -328,20 +328,20 @@ impl ClientShared {
         self.set_trait(TAKES_HEADERS, on);
     }
 
-    /// Whether it gets asynchronous INFO: its CONNECT asked for that, and it has been sent its
-    /// first PONG.
+    /// Returns whether the client gets asynchronous INFO. This requires that its CONNECT asked for
+    /// it, and that the client has been sent its first PONG.
     pub fn takes_async_info(&self) -> bool {
         self.traits.load(Ordering::Relaxed) & TAKES_ASYNC_INFO != 0
     }
 
-    /// From now on it gets asynchronous INFO.
+    /// Enables asynchronous INFO for the client.
     pub fn set_takes_async_info(&self) {
         self.set_trait(TAKES_ASYNC_INFO, true);
     }
 
     /// Replaces the permissions that deliveries are checked against. Requests that were received
-    /// before can still be answered, if the permissions allow answers at all.
-    /// With `checks_reads`, only messages reach it whose subjects it may subscribe to.
+    /// before can still be answered, if the permissions allow answers at all. With `checks_reads`,
+    /// the client receives only messages whose subjects it may subscribe to.
     pub fn set_permissions(&self, permissions: Option<&Arc<Permissions>>, checks_reads: bool) {
         let tracks = permissions.is_some_and(|p| p.responses().is_some());
         let holds = checks_reads || (permissions.is_some() && self.traits().holds_denied());
@@ -358,19 +358,19 @@ impl ClientShared {
         self.set_trait(TRACKS_REPLIES, tracks);
     }
 
-    /// Frees the permissions of a connection that has ended. Deliveries under way that would have
-    /// been checked do not reach it any more.
+    /// Frees the permissions of a closed connection. In-flight deliveries that would have been
+    /// checked against them are dropped.
     pub fn forget_permissions(&self) {
         self.set_trait(HAS_ENDED, true);
         *self.delivery_filter.lock() = None;
     }
 
-    /// What its user may do; `None` is everything.
+    /// Returns the user's permissions; `None` means unrestricted.
     pub fn permissions(&self) -> Option<Arc<Permissions>> {
         Some(self.delivery_filter.lock().as_ref()?.permissions().clone())
     }
 
-    /// From now on, messages on denied subjects are held back.
+    /// Starts filtering out messages on denied subjects.
     pub fn hold_denied(&self) {
         if let Some(delivery_filter) = &mut *self.delivery_filter.lock() {
             delivery_filter.hold_denied();
@@ -403,7 +403,8 @@ impl ClientShared {
         }
     }
 
-    /// Whether the subject is one of a reply that may be published to; uses the grant.
+    /// Returns whether a reply grant allows the client to publish to `subject`, and counts one use
+    /// of the grant.
     #[cold]
     pub fn takes_reply(&self, subject: &[u8]) -> bool {
         let mut filter = self.delivery_filter.lock();
@@ -425,7 +426,7 @@ impl ClientShared {
         self.last_activity.store(at, Ordering::Relaxed);
     }
 
-    /// When something last came from the client, or a message went to it.
+    /// Returns when the client last sent data or was sent a message.
     pub fn last_activity(&self) -> SystemTime {
         let received = self.last_activity.load(Ordering::Relaxed);
         UNIX_EPOCH + Duration::from_nanos(received.max(self.egress.last_delivery()))
@@ -572,8 +573,8 @@ impl ClientShared {
         shadows.get_or_insert_default().by_sub.entry(address(of)).or_default().push(shadow);
     }
 
-    /// Removes the shadows of a subscription whose import is none of these; returns the imports of
-    /// those that stay.
+    /// Removes the shadows of a subscription whose import is not in the given list. Returns the
+    /// imports of the remaining shadows.
     pub fn retain_shadows(
         &self,
         of: &Arc<Subscription>,
@@ -642,7 +643,7 @@ impl ClientShared {
         f(&mut self.label.lock());
     }
 
-    /// Asks the owning reactor to close the connection; the first reason counts.
+    /// Asks the owning reactor to close the connection; the first reason given is kept.
     pub fn want_end(&self, reason: ClosedState) {
         self.wanted_end.lock().get_or_insert(reason);
     }
@@ -652,7 +653,7 @@ impl ClientShared {
         *self.wanted_end.lock()
     }
 
-    /// Logs a line behind the connection's label.
+    /// Logs a line, prefixed with the connection's label.
     pub fn at_level(&self, level: Level, message: fmt::Arguments<'_>) {
         if level != Level::Debug || self.server.log.debug_enabled() {
             self.log(level, "", message);
@@ -674,8 +675,8 @@ impl ClientShared {
         self.server.log.about(level, &about, format_args!("{label} - {message}"));
     }
 
-    /// Logs a warning unless one of that kind was logged lately. `format` names the
-    /// kind: the text with its variable parts left out.
+    /// Logs a warning unless a warning of the same kind was logged recently. `format` identifies
+    /// the kind: it is the text without its variable parts.
     pub fn limited_warn(&self, format: &str, message: fmt::Arguments<'_>) {
         let label = self.label.lock();
         let key = label.limited_key(format);

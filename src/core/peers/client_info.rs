@@ -123,7 +123,8 @@ impl ClientInfo {
         self.cluster.clone_from(&info.cluster);
     }
 
-    /// Adds the other clusters, nearest first. A stream goes there if the client's cannot take it.
+    /// Adds the other clusters, nearest first. A stream is placed in one of them if the client's
+    /// cluster cannot host it.
     pub fn add_alternates(&mut self, client: &ClientShared) {
         self.alts = client.server.links.nearest_clusters();
     }
@@ -133,7 +134,7 @@ impl ClientInfo {
         account.clone_into(&mut self.svc);
     }
 
-    /// The bytes of the texts that the client has chosen.
+    /// Returns the total size of the strings that the client controls.
     pub fn text_bytes(&self) -> usize {
         let texts = [&self.user, &self.name, &self.lang, &self.ver, &self.client_id];
         texts.into_iter().map(String::len).sum::<usize>() + self.token.text_bytes()

@@ -2,8 +2,8 @@
 //!
 //! A [`ClosedClient`] holds copies of what is shown and nothing else of the connection, so that
 //! permissions, subscriptions and queues are freed when the connection ends. [`ClosedClients`] is
-//! bounded in number (`max_closed_clients`) and in bytes: names, tokens and subscriptions are as
-//! long as clients make them.
+//! bounded in number (`max_closed_clients`) and in bytes, because clients control the size of
+//! names, tokens and subscriptions.
 
 use crate::peers::client::{ClientShared, Details};
 use crate::peers::token::UserToken;
@@ -16,8 +16,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
-/// Bytes that all closed connections take together: 10,000 with a token of 2 KiB and some
-/// subscriptions each fit.
+/// The memory limit for all closed connections together. It is enough for 10,000 connections that
+/// each have a 2 KiB token and some subscriptions.
 const MAX_BYTES: usize = 32 * 1024 * 1024;
 
 /// A connection that has ended.
@@ -37,7 +37,7 @@ pub struct ClosedClient {
     pub stop: SystemTime,
     /// When the last message went either way.
     pub last_activity: SystemTime,
-    /// Why it ended.
+    /// The reason why the connection was closed.
     pub reason: ClosedState,
     /// The last round-trip time, zero if none was measured.
     pub rtt: Duration,
@@ -47,11 +47,12 @@ pub struct ClosedClient {
     pub delivered: (i64, i64),
     /// Bytes of output that were still pending.
     pub pending_bytes: usize,
-    /// How often a publisher was held back for it.
+    /// How often a publisher was stalled because of this connection.
     pub stalls: i64,
     /// The connection's CONNECT details and identity.
     pub details: Details,
-    /// Version, cipher suite and whether the handshake came first, where it spoke TLS.
+    /// The TLS version, the cipher suite, and whether the handshake came first, if the connection
+    /// used TLS.
     pub tls: Option<(&'static str, String, bool)>,
     /// The key of the trusted proxy that vouched for it.
     pub proxy_key: Option<Box<str>>,
@@ -100,7 +101,7 @@ impl ClosedClient {
         self.subscriptions.iter()
     }
 
-    /// The memory it takes without its subscriptions.
+    /// Returns the entry's memory use, excluding its subscriptions.
     fn own_bytes(&self) -> usize {
         let d = &self.details;
         let texts: [&str; 6] = [&d.name, &d.lang, &d.version, &d.user, &d.account, &d.mqtt_client];
@@ -110,7 +111,7 @@ impl ClosedClient {
     }
 }
 
-/// What monitoring shows of a subscription.
+/// The fields of a subscription that monitoring shows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ShownSubscription<'a> {
     /// The subject.
@@ -126,7 +127,7 @@ pub struct ShownSubscription<'a> {
 }
 
 impl<'a> ShownSubscription<'a> {
-    /// What is shown of a subscription.
+    /// Returns the fields of a subscription that monitoring shows.
     pub fn of(subscription: &'a Subscription) -> ShownSubscription<'a> {
         ShownSubscription {
             subject: subscription.subject(),
@@ -138,10 +139,10 @@ impl<'a> ShownSubscription<'a> {
     }
 }
 
-/// The subscriptions of a closed connection, in two pieces of memory.
+/// The subscriptions of a closed connection, packed into two allocations.
 #[derive(Debug, Default)]
 struct ClosedSubscriptions {
-    /// Subject, queue group and id of each, one behind the other.
+    /// The subject, queue group and id of each subscription, concatenated.
     texts: Box<[u8]>,
     entries: Box<[PackedClient]>,
 }
@@ -162,7 +163,7 @@ impl ClosedSubscriptions {
         let mut texts = Vec::with_capacity(bytes);
         let mut put = |text: &[u8]| {
             texts.extend_from_slice(text);
-            // Each comes from one protocol line, so its length fits.
+            // Each text comes from one protocol line, so its length fits.
             text.len() as u32
         };
         let entries = shown.map(|s| PackedClient {
@@ -201,8 +202,8 @@ impl ClosedSubscriptions {
 
 /// The last closed connections, oldest first.
 ///
-/// Invariants: `bytes` is what the entries take; the first `without_subscriptions` entries have
-/// given up theirs.
+/// Invariants: `bytes` is the memory use of the entries; the first `without_subscriptions` entries
+/// have dropped their subscriptions.
 pub struct ClosedClients {
     entries: VecDeque<Arc<ClosedClient>>,
     capacity: usize,
@@ -351,7 +352,8 @@ mod tests {
         assert!(last >= 2, "the last ones have their subscriptions");
         assert_eq!(clients.iter().filter(listed).count(), last);
         assert!(clients.iter().all(|c| c.subscription_count == 500));
-        // One that does not fit at all, and more connections than bytes.
+        // Add a connection that exceeds the limit by itself, and then more connections than fit
+        // into the byte limit.
         clients.push(client(50, 10_000));
         check(&clients);
         for cid in 51..1_000 {

@@ -1,4 +1,5 @@
-//! Which messages may go out on a link. Its reactor replaces the rules; every publisher reads them.
+//! The rules for which messages may be sent on a link. The link's reactor replaces the rules, and
+//! every publisher reads them.
 
 use cluster_links::gateways::optimistic::Refusals;
 use cluster_links::leafnodes::rules::{Groups, Subjects, is_mqtt};
@@ -14,9 +15,9 @@ pub enum Rules {
     None,
     /// The `export` permissions of the cluster.
     Route(Permissions),
-    /// What the user of a leafnode may subscribe to, and what either side denies.
+    /// The subscribe permissions of the leafnode's user, and the subjects that either side denies.
     Leaf(Subjects),
-    /// What a cluster in optimistic mode has refused.
+    /// The accounts and subjects that a cluster in optimistic mode has refused.
     Gateway(Refusals),
 }
 
@@ -40,7 +41,7 @@ impl Filter {
         self.active.store(active, Ordering::Relaxed);
     }
 
-    /// Whether the rules can keep any message back.
+    /// Returns whether the rules can block any message.
     #[inline]
     pub fn is_active(&self) -> bool {
         self.active.load(Ordering::Relaxed)
@@ -74,7 +75,8 @@ impl Filter {
         }
     }
 
-    /// Reads or changes what a cluster in optimistic mode has refused; nothing for other links.
+    /// Calls `call` with the refusals of a cluster in optimistic mode. Returns `None` for other
+    /// links.
     pub fn with_refusals<R>(&self, call: impl FnOnce(&mut Refusals) -> R) -> Option<R> {
         match &mut *self.rules.write() {
             Rules::Gateway(refusals) => Some(call(refusals)),

@@ -1,4 +1,4 @@
-//! A link to another server, as any thread delivers messages to it.
+//! The part of a link to another server that any thread uses to deliver messages.
 
 use super::compression::CompressionLevel;
 use super::filter::Filter;
@@ -30,11 +30,11 @@ pub(crate) type HubAccounts = Arc<Mutex<BTreeMap<String, String>>>;
 pub struct Shown {
     /// The other end of the socket.
     pub peer: SocketAddr,
-    /// The id of the server there.
+    /// The id of the remote server.
     pub server_id: String,
     /// The name of the server at the other end.
     pub server_name: String,
-    /// The account that the connection is for, if it is for one.
+    /// The account that the connection is dedicated to, if any.
     pub account: String,
     /// The cluster at the other end of a gateway connection.
     pub cluster: String,
@@ -47,7 +47,7 @@ pub struct Shown {
     pub accepted: bool,
     /// The leafnode is isolated: it is not sent the interest of other leafnodes.
     pub isolated: bool,
-    /// When it began.
+    /// When the connection was opened.
     pub start: SystemTime,
     /// The result of the TLS handshake.
     pub tls: Option<TlsState>,
@@ -142,7 +142,7 @@ impl SharedHealth {
         self.0.load(Ordering::Relaxed) == Health::Suspect as u8
     }
 
-    /// Whether the peer has sent input in each of the last seconds.
+    /// Returns whether the peer has sent input in each of the last few seconds.
     pub(crate) fn is_steady(&self) -> bool {
         self.0.load(Ordering::Relaxed) == Health::Steady as u8
     }
@@ -165,11 +165,11 @@ pub struct Link {
     pub headers: bool,
     /// The peer supports message tracing.
     pub traces: bool,
-    /// A route for one account, whose name is left out.
+    /// The route is dedicated to one account, so its protocol lines omit the account name.
     pub one_account: bool,
     /// A route whose peer understands the names of leaf clusters.
     pub takes_origins: bool,
-    /// The peer announces `link_extensions`: it is our server, 0.2 or later.
+    /// The peer announces `link_extensions`: it runs this implementation, version 0.2 or later.
     pub has_extensions: bool,
     /// This server is the hub on a leafnode connection.
     pub hub: bool,
@@ -190,14 +190,15 @@ pub struct Link {
     pub peer: Option<Arc<ClientShared>>,
     /// For a leafnode with response permissions: the reply subjects that it may respond to.
     pub responses: Option<Mutex<delivery_filter::DeliveryFilter>>,
-    /// For a hub that gives this server response permissions: the reply subjects of its requests.
+    /// For a hub that gives this server response permissions: the reply subjects of the hub's
+    /// requests.
     pub responses_to_hub: Option<Mutex<delivery_filter::DeliveryFilter>>,
     /// For monitoring.
     pub shown: Shown,
 }
 
-/// Whether `read_permissions` keeps a consumer's delivery, or MQTT's copy of a message, from a
-/// leafnode. The link's filter sees only the subject that a message is routed by.
+/// Whether `read_permissions` forbids sending a consumer's delivery, or MQTT's copy of a message,
+/// to a leafnode. The link's filter sees only the subject that a message is routed by.
 fn is_unreadable(peer: &ClientShared, message: &Message<'_>) -> bool {
     if !peer.traits().holds_denied() {
         return false;
@@ -226,16 +227,16 @@ impl Link {
         !self.hub && !self.shown.accepted
     }
 
-    /// Whether the peer heeds this server's mark that a message is for queue groups only; see
+    /// Whether the peer honours this server's mark that a message is for queue groups only; see
     /// [`Origin::detours`].
     pub fn takes_detours(&self) -> bool {
         let is_own_spoke = self.kind == Kind::Leaf && self.hub && self.shown.accepted;
         self.has_extensions && (self.kind == Kind::Router || is_own_spoke)
     }
 
-    /// Whether this stores QoS 2 state of an MQTT session whose record may not cross this leafnode
-    /// connection. Its subject names no domain: the other side would store it too, and use it for
-    /// its own client of that id.
+    /// Returns whether the message stores QoS 2 state of an MQTT session whose record may not cross
+    /// this leafnode connection. The message's subject names no domain, so the other side would
+    /// store the state too, and use it for its own client with the same id.
     fn keeps_session_state(&self, message: &Message<'_>) -> bool {
         let prefixes = [mqtt::STAGED_PREFIX, mqtt::RELEASE_PREFIX];
         if !prefixes.iter().any(|prefix| message.routed_by().starts_with(prefix.as_bytes())) {
@@ -247,8 +248,8 @@ impl Link {
         !self.filter.sends(&[], mqtt_records(&domain).as_bytes())
     }
 
-    /// A request whose `Nats-Request-Info` names a local account, with the name that
-    /// the account has on the hub; nothing for other messages.
+    /// Rewrites a request whose `Nats-Request-Info` names a local account, so that the header has
+    /// the account's name on the hub. Returns `None` for other messages.
     fn with_remote_account(
         &self,
         account: &Account,
@@ -321,19 +322,20 @@ impl Link {
         self.stage(stager, account, origin, message, queues, share)
     }
 
-    /// Whether the hub permits a response on this subject; uses the grant.
+    /// Returns whether the hub permits a response on this subject, and counts one use of the grant.
     fn takes_response(&self, subject: &[u8]) -> bool {
         let Some(grants) = &self.responses_to_hub else { return false };
         grants.lock().takes_reply(without_route(subject), Instant::now())
     }
 
-    /// Whether this reply subject may get a routing prefix. Behind one, the imports of a Go server
-    /// do not recognize a delivery: they show the wrong subject, and lose the acknowledgement.
+    /// Whether this reply subject may get a routing prefix. With such a prefix, the imports of a Go
+    /// server do not recognize a delivery: they show the wrong subject, and lose the
+    /// acknowledgement.
     fn may_prefix(&self, reply: &[u8]) -> bool {
         self.has_extensions || !(reply.starts_with(b"$JS.ACK.") || reply.starts_with(b"$JS.FC."))
     }
 
-    /// Does the work of [`Link::send`] for a message that is to go out as it is.
+    /// Implements [`Link::send`] for a message that is sent unchanged.
     fn stage(
         &self,
         stager: &mut Stager,

@@ -1,4 +1,4 @@
-//! What the server at the other end of a link accepts without closing the link.
+//! The size limits that the server at the other end of a link accepts without closing the link.
 
 use crate::account::Account;
 use crate::server::ServerCore;
@@ -15,7 +15,7 @@ use std::time::Instant;
 /// The bytes of a refused subject that the log shows.
 const MAX_LOGGED_BYTES: usize = 64;
 
-/// The limits of one link. What exceeds them is logged and not sent.
+/// The limits of one link. Anything that exceeds them is logged and not sent.
 pub struct LinkLimits {
     max_line: usize,
     max_payload: AtomicUsize,
@@ -24,8 +24,8 @@ pub struct LinkLimits {
 }
 
 impl LinkLimits {
-    /// The limits of a peer that accepts any payload. Peers do not announce their line limit, so it
-    /// is taken to be the default, or this server's if that is lower.
+    /// The limits of a peer that accepts any payload. Peers do not announce their line limit, so
+    /// the limit is assumed to be the default, or this server's limit if that is lower.
     pub fn new(server: &ServerCore) -> LinkLimits {
         let own = u32::try_from(server.options().max_control_line).unwrap_or(u32::MAX);
         LinkLimits {
@@ -43,7 +43,8 @@ impl LinkLimits {
         self.max_payload.store(bytes, Ordering::Relaxed);
     }
 
-    /// The line of a message of `account`, if the peer accepts it.
+    /// Returns the checked protocol line for a message of `account`, if the peer accepts the
+    /// message.
     #[inline(always)]
     pub fn check_message<'a>(
         &self,

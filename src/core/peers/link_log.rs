@@ -9,8 +9,8 @@ use parser::redact::redact_connect;
 use std::fmt;
 use std::sync::Arc;
 
-/// Notices up to this length are charged to no account: thousands of its leafnodes may connect at
-/// once. Only a peer's text makes one longer.
+/// Notices up to this length are not charged to an account's log budget, because thousands of the
+/// account's leafnodes may connect at once. Only text supplied by a peer makes a notice longer.
 const MAX_FREE_NOTICE_BYTES: usize = 512;
 
 /// Writes lines with the label of a link, from any thread.
@@ -18,7 +18,7 @@ const MAX_FREE_NOTICE_BYTES: usize = 512;
 pub struct LinkLog {
     server: Arc<ServerCore>,
     label: ConnectionLabel,
-    /// The account whose budget the lines take, if the peer is a tenant.
+    /// The account whose log budget is charged for the lines, if the peer is a tenant.
     account: Option<Arc<str>>,
 }
 
@@ -38,7 +38,7 @@ impl LinkLog {
         self.for_account(self.account.as_deref(), level, message);
     }
 
-    /// Writes a line, within the budget of the account that has caused it, if one has.
+    /// Writes a line, within the log budget of the account that caused it, if any.
     pub fn for_account(&self, account: Option<&str>, level: Level, message: fmt::Arguments<'_>) {
         let log = &self.server.log;
         if let Some(account) = account

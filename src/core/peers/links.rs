@@ -38,8 +38,8 @@ impl Links {
         }
     }
 
-    /// Publishes the health of a registered link, from its reactor. Returns whether a suspicion has
-    /// begun or ended.
+    /// Publishes the health of a registered link, from its reactor. Returns whether the link has
+    /// become suspect or has stopped being suspect.
     pub fn set_health(&self, link: &Link, health: Health) -> bool {
         let was_suspect = link.health.is_suspect();
         link.health.set(health);
@@ -56,7 +56,7 @@ impl Links {
         self.suspect_count.load(Ordering::Relaxed) > 0
     }
 
-    /// The servers that this one has routes to.
+    /// Returns the servers to which this server has routes.
     ///
     /// A route is stalling if one connection is suspect while another is steady, as on a path that
     /// drops large packets. Neither the server's death nor a partition has that effect.
@@ -68,7 +68,8 @@ impl Links {
         }
 
         let route = |pool: Vec<&Link>| {
-            // Without a connection of its own, the system account shares one with other accounts.
+            // Without a dedicated connection, the system account shares a connection with other
+            // accounts.
             let pinned = pool.iter().find(|link| link.shown.account == system_account);
             let is_shared_and_responsive =
                 |link: &&Link| link.shown.account.is_empty() && !link.health.is_suspect();
@@ -87,8 +88,8 @@ impl Links {
         by_server.into_values().filter_map(route).collect()
     }
 
-    /// Whether another process has joined the cluster under the name of a route's server since that
-    /// route was opened, and responds.
+    /// Returns whether a responsive process has joined the cluster under the name of the route's
+    /// server since the route was opened.
     pub fn has_successor(&self, route: &Link) -> bool {
         self.of_kind(Kind::Router).iter().any(|other| {
             other.id > route.id
@@ -117,8 +118,8 @@ impl Links {
         self.in_use.lock().values().filter(|link| link.kind == kind).cloned().collect()
     }
 
-    /// The clusters that this server has dialled a gateway of, the one with the shortest round trip
-    /// first.
+    /// Returns the clusters to which this server has an outbound gateway, ordered by round-trip
+    /// time, shortest first.
     pub fn nearest_clusters(&self) -> Vec<String> {
         let mut gateways = self.of_kind(Kind::Gateway);
         gateways.retain(|link| !link.shown.accepted);

@@ -16,7 +16,7 @@ pub trait MqttReceiver: Any + Send + Sync {
     /// The connection that the subscription belongs to, if it belongs to one.
     fn client(&self) -> Option<&Arc<ClientShared>>;
 
-    /// Whether the client itself has asked for the subscription's subject.
+    /// Returns whether the MQTT client itself subscribed to this subscription's subject.
     fn is_live(&self) -> bool;
 
     /// Whether the subscription's consumer must wait for the device to read.
@@ -26,7 +26,7 @@ pub trait MqttReceiver: Any + Send + Sync {
     fn is_full(&self) -> bool;
 
     /// Delivers a message. Returns whether it was taken.
-    #[expect(clippy::too_many_arguments)] // Those of all destinations.
+    #[expect(clippy::too_many_arguments)] // The same arguments as for all destinations.
     fn serve(
         &self,
         fanout: &mut Fanout,
@@ -42,39 +42,41 @@ pub trait MqttReceiver: Any + Send + Sync {
 /// The header with the QoS and the flags of a PUBLISH.
 pub const PUBLISH: &[u8] = b"Nmqtt-Pub";
 
-/// The beginning of every message that a server has made of a PUBLISH.
+/// The start of every message that a server has converted from a PUBLISH.
 pub const START: &[u8] = b"NATS/1.0\r\nNmqtt-Pub:";
 
 /// The stream of the messages with QoS 1 and 2.
 pub const MESSAGES_STREAM: &str = "$MQTT_msgs";
 
-/// Before the subject of a message in the stream `$MQTT_msgs`.
+/// The subject prefix of messages in the stream `$MQTT_msgs`.
 pub const MESSAGES_PREFIX: &str = "$MQTT.msgs.";
 
-/// Before the client id in the subject of a QoS 2 message that is staged until its PUBREL.
+/// The subject prefix, followed by the client id, of a QoS 2 message that is staged until its
+/// PUBREL.
 pub const STAGED_PREFIX: &str = "$MQTT.qos2.in.";
 
-/// Before the hash of the client id in the subject of a PUBREL that is stored until its PUBCOMP.
+/// The subject prefix, followed by the hash of the client id, of a PUBREL that is stored until its
+/// PUBCOMP.
 pub const RELEASE_PREFIX: &str = "$MQTT.out.pubrel.";
 
 /// The header of a staged message or a stored PUBREL that names the JetStream domain of its
-/// session, if that has one.
+/// session, if the session has a domain.
 pub const DOMAIN: &[u8] = b"Nmqtt-Domain";
 
 /// The header of a stored request that has come through a service import. Its Response Topic is
 /// that of another account.
 pub const IMPORTED: &[u8] = b"Nmqtt-Imported";
 
-/// How a client has published a message.
+/// The QoS and retain flag with which a client published a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Published {
     /// The QoS that it was published with.
     pub qos: QoS,
-    /// It was published to be retained.
+    /// The retain flag was set.
     pub retain: bool,
 }
 
-/// How a message was published, if it comes from a client of MQTT.
+/// Returns the QoS and retain flag of a message, if an MQTT client published it.
 #[inline]
 pub fn published(header: &[u8]) -> Option<Published> {
     let value = match header.strip_prefix(START) {

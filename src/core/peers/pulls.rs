@@ -21,9 +21,10 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-/// The open requests of one connection. Further requests have no owner.
+/// The maximum number of open requests of one connection. Further requests have no owner.
 const MAX_OPEN_REQUESTS: usize = 8_192;
-/// An inbox's entries in the tables of [`OwnedPulls`], which are partly empty.
+/// The memory use of one inbox's entries in the tables of [`OwnedPulls`], allowing for unused
+/// capacity.
 const ENTRY_BYTES: usize = 96;
 /// The [`steps`] that an account's repeated lookups may take in each [`RECEIVERS_INTERVAL`]: enough
 /// for about 5,000 ordinary subscriptions. An account that needs more gets a longer interval.
@@ -42,8 +43,8 @@ pub struct OwnedPulls {
     epoch: Instant,
     /// By the address of the subscription.
     inboxes: AHashMap<usize, Box<PullInbox>>,
-    /// The addresses of the subscriptions whose first request has found no room. A later owner
-    /// could not attribute their messages.
+    /// The addresses of the subscriptions whose first request was not admitted for lack of room. An
+    /// owner that was created later could not attribute their messages to requests.
     unowned: AHashSet<usize>,
     /// The `scheduled` time and the address of each inbox that has such a time.
     schedule: BTreeSet<(Duration, usize)>,
@@ -51,13 +52,13 @@ pub struct OwnedPulls {
     cost: Cost,
     memory: Charge,
     lookup_steps: Charge,
-    /// The id of the account that has the two charges.
+    /// The id of the account that is charged for the memory and the lookups.
     charged_account: Option<u32>,
     /// The reactor's tick for which the connection's timer is armed.
     pub timer_tick: Option<u64>,
 }
 
-/// What inboxes hold, and what one lookup of their receivers takes.
+/// The resources that inboxes hold, and the cost of one lookup of their receivers.
 #[derive(Clone, Copy, Default)]
 struct Cost {
     requests: usize,
@@ -72,13 +73,14 @@ pub struct PullInbox {
     /// The state of the subscription's pull requests.
     pub owner: PullOwner,
     receivers: Receivers,
-    /// The leader that `receivers` has last named.
+    /// The most recent leader that `receivers` has named.
     last_leader: Option<Leader>,
     /// When `receivers` is looked up next.
     lookup_due: Duration,
     /// The connection's interval between lookups when the inbox was last due.
     lookup_interval: Duration,
-    /// No later than the deadline, if requests are open and the inbox is not being served.
+    /// The inbox's time in the schedule, which is no later than its deadline. Set if requests are
+    /// open and the inbox is not being served.
     scheduled: Option<Duration>,
     /// The inbox's part of the connection's cost.
     charged: Cost,
@@ -87,9 +89,9 @@ pub struct PullInbox {
 /// The subscriptions through which a pull request leaves for its consumer.
 #[derive(Default)]
 pub struct Receivers {
-    /// The subscriptions to exactly the request's subject, as a consumer's leader makes them.
+    /// The subscriptions to exactly the request's subject, such as a consumer's leader creates.
     leaders: SmallVec<[Weak<Subscription>; 1]>,
-    /// The wildcards of other servers, such as that for a hub's domain.
+    /// The wildcard subscriptions of other servers, such as the subscription for a hub's domain.
     links: SmallVec<[Weak<Subscription>; 2]>,
     /// The server of the consumer's leader, if exactly one server of this cluster has subscribed.
     leader: Option<Leader>,
@@ -122,7 +124,7 @@ impl OwnedPulls {
         }
     }
 
-    /// The time of the owners.
+    /// Returns the current time on the owners' clock.
     pub fn now(&self) -> Duration {
         self.epoch.elapsed()
     }
@@ -206,7 +208,8 @@ impl OwnedPulls {
         let result = change(inbox, self.epoch.elapsed());
 
         let cost = inbox.cost();
-        // A deadline that has moved back keeps its entry, so deliveries do not change the schedule.
+        // A deadline that has moved later keeps its entry, so deliveries do not change the
+        // schedule.
         if cost.requests > 0 {
             let deadline = inbox.deadline();
             if inbox.scheduled.is_none_or(|at| deadline < at) {
@@ -291,7 +294,8 @@ impl PullInbox {
 }
 
 impl Leader {
-    /// Returns `None` if the subscription may be passed on for a server outside this cluster.
+    /// Returns `None` if the subscription may have been forwarded on behalf of a server outside
+    /// this cluster.
     fn of(subscription: &Subscription) -> Option<Leader> {
         let Destination::Link(remote) = &subscription.to else { return Some(Leader::ThisServer) };
         if remote.link.kind != Kind::Router || !subscription.origin().is_empty() {
@@ -321,7 +325,7 @@ impl Receivers {
                     self.leaders.push(Arc::downgrade(found));
                 }
                 Destination::Internal(_) => self.is_local |= found.subject() == b"$JS.API.>",
-                // A subscription to everything is that of an observer.
+                // A subscription to `>` is assumed to belong to an observer.
                 Destination::Link(_) if found.subject() != b">" => {
                     self.links.push(Arc::downgrade(found));
                 }
@@ -345,7 +349,8 @@ impl Receivers {
             some.iter().any(|one| !others.iter().any(|other| other.ptr_eq(one)))
         };
 
-        // A further wildcard beside all earlier wildcards is that of an observer.
+        // A new wildcard that appears while all earlier wildcards remain is assumed to belong to an
+        // observer.
         let may_be_lost = has_leader || before.is_empty() || has_other(before, now);
         if may_be_lost && has_other(now, before) {
             Some(ReceiverChange::Appeared)

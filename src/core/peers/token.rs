@@ -10,7 +10,7 @@ pub struct ShownToken {
     /// The JWT itself, unless it is a bearer token.
     #[serde(skip_serializing_if = "is_default")]
     pub jwt: String,
-    /// Who signed it.
+    /// The key that signed the JWT.
     #[serde(skip_serializing_if = "is_default")]
     pub issuer_key: String,
     /// The human-readable name.
@@ -31,7 +31,7 @@ pub struct UserToken {
 }
 
 impl UserToken {
-    /// The memory it takes.
+    /// Returns the token's memory use.
     pub(super) fn bytes(&self) -> usize {
         size_of::<UserToken>() + self.shown.text_bytes()
     }

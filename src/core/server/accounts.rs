@@ -12,7 +12,7 @@ use parser::compat::quote::quoted;
 use std::sync::Arc;
 
 impl ServerCore {
-    /// The account of connections that are in no other.
+    /// Returns the global account, which holds the connections that belong to no other account.
     pub fn global_account(&self) -> &Arc<Account> {
         self.accounts.global()
     }
@@ -32,12 +32,14 @@ impl ServerCore {
         self.accounts.system().is_some_and(|system| system.id == account.id)
     }
 
-    /// What a client of this account counts as when it uses an internal subject.
+    /// Returns the sender class that applies when a client of this account uses an internal
+    /// subject.
     pub fn client_sender(&self, account: &Account) -> Sender {
         if self.is_system_account(account) { Sender::SystemClient } else { Sender::Client }
     }
 
-    /// Whether an authorization service listens in the account. Only servers may ask it.
+    /// Whether an authorization service listens in the account. Only servers may send requests to
+    /// that service.
     pub fn has_callout_service(&self, account: &Account) -> bool {
         self.authenticator().callout_account() == Some(account.name.as_str())
             || account.trust().is_some_and(|trust| trust.external.is_some())
@@ -104,8 +106,8 @@ impl ServerCore {
         self.hooks.accounts.get().is_some_and(|fetcher| fetcher.fetch(account, done))
     }
 
-    /// Fetches the claims that were pushed while a link, which has just opened, was missing. A hub
-    /// does not for its leafnodes: they may be thousands, and come and go.
+    /// Fetches the claims that were pushed before a newly opened link existed. A hub does not do
+    /// this for its leafnodes, because there may be thousands that reconnect frequently.
     pub fn synchronise_claims(&self, link: &Link) {
         let Some(fetcher) = self.hooks.accounts.get() else { return };
         let is_system = self.accounts.system().is_some_and(|it| it.name == link.shown.account);

@@ -1,4 +1,4 @@
-//! The open and the closed client connections, and closing those that are beyond a limit.
+//! Tracks the open and closed client connections, and closes connections that exceed a limit.
 
 use super::{Notice, ServerCore};
 use crate::account::Account;
@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 /// The error for a connection whose account has more connections than it may have.
 pub const TOO_MANY_CONNECTIONS: &str = "maximum account active connections exceeded";
 
-/// Connections copied from the registry while it is locked once.
+/// The number of connections that are copied from the registry per acquisition of its lock.
 const CLIENTS_AT_A_TIME: usize = 1024;
 
 impl ServerCore {
@@ -58,8 +58,9 @@ impl ServerCore {
         self.closed.lock().push(closed);
     }
 
-    /// The open client connections, by id. They are taken a few at a time, so that a connection
-    /// that opens or closes never waits for all of them; one that does so meanwhile may be missing.
+    /// Returns the open client connections, ordered by id. They are copied in small batches, so
+    /// that an opening or closing connection never waits for the whole copy. A connection that
+    /// opens or closes during the copy may be missing.
     pub fn clients(&self) -> Vec<Arc<ClientShared>> {
         let mut all: Vec<Arc<ClientShared>> = Vec::new();
         loop {
@@ -95,8 +96,8 @@ impl ServerCore {
         client.notify(Notice::Close(reason));
     }
 
-    /// Closes as many connections, chosen at random, as there are beyond the limit. Returns how
-    /// many.
+    /// Closes randomly chosen connections until the limit is met. Returns the number of closed
+    /// connections.
     pub fn close_over_limit(&self, limit: usize) -> usize {
         let mut clients = self.clients();
         let over = clients.len().saturating_sub(limit);
@@ -108,7 +109,7 @@ impl ServerCore {
     }
 
     /// Closes the newest connections of an account that exceed its cluster-wide limits. Other
-    /// servers do the same, so more than necessary may be closed; those reconnect.
+    /// servers do the same, so more than necessary may be closed; those clients reconnect.
     pub fn expel_over_limit(&self, account: &Account) {
         let limits = account.limits();
         let elsewhere = account.remote_connections.total();

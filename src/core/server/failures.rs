@@ -1,7 +1,7 @@
 //! The refused logins, connections and commands of a server, for `/varz` and the list of problems.
 //!
 //! Only a failure or an auth callout takes the lock. The counters are bounded by the accounts and
-//! the fixed reasons; a client chooses no key.
+//! the fixed reasons; a client cannot choose a key.
 
 use crate::account::Interventions;
 use jetstream_api::failure::{Counters, Failure, exemptions};
@@ -59,7 +59,8 @@ impl Failures {
         counts.by_account.entry(account.to_owned()).or_default().add(Failure::CalloutUnanswered, 1);
     }
 
-    /// Counts an answer of the authorization service in `account`, also one that refuses the login.
+    /// Counts an answer of the authorization service in `account`, including an answer that refuses
+    /// the login.
     pub fn count_answered_callout(&self, account: &str) {
         if let Some(counters) = self.0.lock().by_account.get_mut(account) {
             counters.add_successes(Failure::CalloutUnanswered, 1);
@@ -72,7 +73,7 @@ impl Failures {
     }
 
     /// Counts a closed connection, unless its reason is exempt. Without `has_connect`, a violation
-    /// is that of a port scanner or a health check, which speaks another protocol.
+    /// is assumed to come from a port scanner or a health check, which speaks another protocol.
     pub(super) fn count_closed(&self, reason: ClosedState, has_connect: bool) {
         let is_probe = !has_connect
             && matches!(
@@ -89,7 +90,7 @@ impl Failures {
         Some(self.0.lock().refused_connections).filter(|it| *it != RefusedConnections::default())
     }
 
-    /// Ends the problems of connection limits, because the limits may have changed.
+    /// Clears the problems about connection limits, because the limits may have changed.
     pub fn forget_limits(&self) {
         for counters in self.0.lock().by_account.values_mut() {
             counters.forget(Failure::ConnectionLimit);
@@ -120,7 +121,8 @@ impl Failures {
     }
 }
 
-/// Returns why connections that end in this state are not counted, or `None` if they are counted.
+/// Returns the reason why connections that end in this state are not counted, or `None` if they are
+/// counted.
 fn exemption_of(state: ClosedState) -> Option<&'static str> {
     use ClosedState::*;
     Some(match state {
@@ -172,7 +174,7 @@ mod tests {
         for (state, expected) in [
             (ClosedState::ProtocolViolation, 0),
             (ClosedState::AuthenticationViolation, 0),
-            // A CONNECT with a large JWT ends like this.
+            // A CONNECT with a large JWT causes this state.
             (ClosedState::MaxControlLineExceeded, 1),
         ] {
             let problems = problems_after(|failures, _| failures.count_closed(state, false));

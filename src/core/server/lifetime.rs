@@ -1,4 +1,4 @@
-//! The server's threads, and whether it runs, drains or stops.
+//! The server's threads, and its state: running, in lame duck mode, or stopping.
 
 use crate::internal::Inbox;
 use parking_lot::{Condvar, Mutex};
@@ -34,7 +34,7 @@ impl Lifetime {
     /// Makes shutdown wait for a thread.
     pub fn add_thread(&self, thread: JoinHandle<()>) {
         let mut threads = self.threads.lock();
-        // A handle keeps the stack of a thread that has ended.
+        // A join handle keeps the stack of a finished thread allocated.
         threads.retain(|thread| !thread.is_finished());
         threads.push(thread);
     }
@@ -66,7 +66,7 @@ impl Lifetime {
         }
     }
 
-    /// Sleeps; `true` if shutdown began meanwhile.
+    /// Sleeps for `time`. Returns `true` if shutdown began in the meantime.
     pub fn sleep_unless_stopped(&self, time: Duration) -> bool {
         let until = Instant::now() + time;
         let mut stopped = self.stopped.lock();
@@ -78,7 +78,8 @@ impl Lifetime {
         true
     }
 
-    /// Enters lame duck mode. Returns `false` if the server is in it already, or shuts down.
+    /// Enters lame duck mode. Returns `false` if the server is already in that mode, or is shutting
+    /// down.
     pub fn begin_lame_duck(&self) -> bool {
         !self.is_shutting_down() && !self.lame_duck.swap(true, Ordering::SeqCst)
     }
@@ -101,8 +102,8 @@ impl Lifetime {
         }
     }
 
-    /// Waits for all threads to end, also for those that they start meanwhile: a shard's last
-    /// thread closes its stores.
+    /// Waits for all threads to end, including threads that are started in the meantime, because a
+    /// shard's last thread closes the shard's stores.
     pub fn join_threads(&self) {
         loop {
             let Some(thread) = self.threads.lock().pop() else { return };

@@ -2,8 +2,8 @@
 //! threads.
 //!
 //! Each layer has a struct like this one, which adds its own state and owns the one below:
-//! `Server`, `ServerServices`, `ServerConnections`, [`ServerCore`]. The core reaches upwards only
-//! through its [`Hooks`]. Locks here are taken one at a time, never under another, and never per
+//! `Server`, `ServerServices`, `ServerConnections`, [`ServerCore`]. The core calls higher layers
+//! only through its [`Hooks`]. Locks here are taken one at a time, never nested, and never per
 //! message.
 
 mod accounts;
@@ -43,7 +43,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
-/// What the layers above do for the core. Each is set once, when its part starts.
+/// The callbacks that higher layers provide to the core. Each hook is set once, when its component
+/// starts.
 #[derive(Default)]
 pub struct Hooks {
     /// Carries notices to connections.
@@ -66,7 +67,7 @@ pub struct ServerCore {
     pub hasher: RandomState,
     /// Counters.
     pub stats: Stats,
-    /// When the server was made.
+    /// When the server was created.
     pub start: SystemTime,
     /// The start time on the monotonic clock.
     pub started: Instant,
@@ -76,7 +77,7 @@ pub struct ServerCore {
     pub hash_pool: Arc<HashPool>,
     /// Threads, lame duck mode and shutdown.
     pub lifetime: Lifetime,
-    /// What the layers above do for this one.
+    /// The callbacks that higher layers provide.
     pub hooks: Hooks,
     options: RwLock<Arc<Options>>,
     /// When the options were loaded.
@@ -102,8 +103,8 @@ fn random_bytes<const N: usize>() -> Result<[u8; N], String> {
 }
 
 impl ServerCore {
-    /// The core of a server that does not listen yet. The options have their defaults and are
-    /// validated.
+    /// Creates the core of a server that is not listening yet. The options must be validated and
+    /// have their defaults applied.
     ///
     /// # Errors
     /// Returns a message for the operator if the accounts are inconsistent or the system provides
@@ -191,7 +192,7 @@ impl ServerCore {
         self.settings.read().clone()
     }
 
-    /// The INFO that new connections get, without what is particular to them.
+    /// Returns the INFO for new connections, without the per-connection fields.
     pub fn info(&self) -> Arc<Info> {
         self.info.read().clone()
     }
@@ -204,12 +205,12 @@ impl ServerCore {
         *info = Arc::new(changed);
     }
 
-    /// Decides who may connect.
+    /// Returns the current authenticator.
     pub fn authenticator(&self) -> Arc<Authenticator> {
         self.authenticator.read().clone()
     }
 
-    /// Where clients connect to.
+    /// Returns the address of the client listener.
     pub fn address(&self) -> Option<SocketAddr> {
         self.address.get().copied()
     }
@@ -282,7 +283,7 @@ impl ServerCore {
         let _ = self.ticks_from.set(Instant::now());
     }
 
-    /// The time as the reactors' clocks have it, in milliseconds.
+    /// Returns the current time on the reactors' clocks, in milliseconds.
     pub fn ticks(&self) -> u64 {
         let since = self.ticks_from.get().map_or(Duration::ZERO, Instant::elapsed);
         u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
@@ -299,14 +300,14 @@ impl ServerCore {
         ((u128::from(bits) * u128::from(n)) >> 64) as u64
     }
 
-    /// Random letters and digits, not fit for secrets.
+    /// Returns random letters and digits that are not cryptographically secure.
     pub fn random_text(&self, length: usize) -> String {
         let digit = || char::from(base62::digit(self.random_below(62)));
         std::iter::repeat_with(digit).take(length).collect()
     }
 
-    /// A challenge for a connection to sign. Without randomness from the system it is empty, which
-    /// no signature matches.
+    /// Returns a nonce for a connection to sign. If the system provides no randomness, the nonce is
+    /// empty, and no signature matches it.
     pub fn nonce(&self) -> String {
         let mut bytes = [0; NONCE_SEED_BYTES];
         match getrandom::fill(&mut bytes) {

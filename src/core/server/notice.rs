@@ -1,11 +1,11 @@
-//! What other threads send to one connection.
+//! Notices that other threads send to one connection.
 
 use crate::auth::callout::Outcome;
 use crate::auth::jwt_user::Fetched;
 use eventloop::Token;
 use nats_base::closed::ClosedState;
 
-/// Something that a connection handles on its own reactor.
+/// An event that a connection handles on its own reactor.
 pub enum Notice {
     /// Close the connection.
     Close(ClosedState),
@@ -21,12 +21,13 @@ pub enum Notice {
     CalloutReplied(Box<Outcome>),
     /// The connection's account has changed.
     AccountChanged,
-    /// A status has made the connection's pull requests due for a repetition.
+    /// A status message requires the connection's pull requests to be resent.
     PullsInterrupted,
 }
 
 /// Carries notices to reactors.
 pub trait Notices: Send + Sync {
-    /// Queues a notice for the connection `token` of that reactor. One that has ended gets nothing.
+    /// Queues a notice for the connection `token` of that reactor. The notice is dropped if the
+    /// connection has closed.
     fn send(&self, reactor: usize, token: Token, notice: Notice);
 }

@@ -1,4 +1,4 @@
-//! What the connections need of the options, in the form in which they use it.
+//! The options that connections need, converted to the form in which they are used.
 
 use nats_base::config::options::Options;
 use nats_base::config::options::auth::ConnectionType;
@@ -20,9 +20,9 @@ pub struct Settings {
     pub max_payload: i64,
     /// Bytes pending above which a client is a slow consumer.
     pub max_pending_bytes: usize,
-    /// Subscriptions of a connection, negative for no limit.
+    /// The maximum number of subscriptions per connection, negative for no limit.
     pub max_subscriptions: i64,
-    /// Tokens of a subscription's subject, 0 for no limit.
+    /// The maximum number of tokens in a subscription's subject, 0 for no limit.
     pub max_subscription_tokens: usize,
     /// How many clients may be connected.
     pub max_connections: usize,
@@ -30,7 +30,7 @@ pub struct Settings {
     pub ping_interval_ms: u64,
     /// The ping interval of WebSocket clients, in milliseconds.
     websocket_ping_interval_ms: u64,
-    /// PINGs that may be unanswered.
+    /// The maximum number of unanswered PINGs.
     pub ping_max: i64,
     /// Write deadline in milliseconds.
     pub write_deadline_ms: u64,
@@ -46,7 +46,7 @@ pub struct Settings {
     pub trace_headers: bool,
     /// Client connections begin with a PROXY protocol header.
     pub proxy_protocol: bool,
-    /// Clients may do without TLS although it is configured.
+    /// Clients may connect without TLS although TLS is configured.
     pub allow_non_tls: bool,
     /// Time a client has for the TLS handshake, in milliseconds.
     pub tls_timeout_ms: u64,
@@ -54,7 +54,7 @@ pub struct Settings {
     mqtt_tls_timeout_ms: u64,
     /// The TLS handshake timeout of the HTTP gateway, in milliseconds.
     http_tls_timeout_ms: u64,
-    /// Reading from streams needs the right to subscribe.
+    /// Reading from streams requires subscribe permission.
     pub read_permissions: bool,
     /// The server can have routes, gateways or leafnode connections.
     pub has_links: bool,
@@ -66,7 +66,7 @@ pub fn millis(d: Duration) -> u64 {
 }
 
 impl Settings {
-    /// From options whose defaults are applied.
+    /// Derives the settings from options whose defaults are applied.
     pub fn from_options(o: &Options) -> Settings {
         let or = |own: Duration, general| millis(if own.is_zero() { general } else { own });
         Settings {

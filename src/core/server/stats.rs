@@ -32,7 +32,7 @@ impl KindCounters {
     }
 }
 
-/// Counters since the start.
+/// The server's counters since startup.
 #[derive(Default)]
 pub struct Stats {
     /// Messages and bytes of clients.
@@ -47,11 +47,12 @@ pub struct Stats {
     pub slow_consumers: KindCounters,
     /// Connections that did not answer PINGs.
     pub stale_connections: KindCounters,
-    /// Times a producer was held back for a slow consumer.
+    /// The number of times that a producer was stalled because of a slow consumer.
     pub stalled: AtomicI64,
     /// Logins that failed because the issuing account is not one of the pinned ones.
     pub pinned_account_fails: AtomicU64,
-    /// Requests to JetStream that were refused for what they would read or make the server publish.
+    /// JetStream requests that were refused because they would read, or make the server publish to,
+    /// a forbidden subject.
     pub read_violations: AtomicU64,
     /// Times a message waited for a rate limit.
     pub rate_limit_delays: AtomicU64,

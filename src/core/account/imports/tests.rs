@@ -1,4 +1,4 @@
-//! Subjects of imports on both sides.
+//! Tests how imports map subjects between the importing and the exporting account.
 
 use super::*;
 use crate::account::Accounts;
@@ -36,7 +36,7 @@ fn text(bytes: Vec<u8>) -> String {
 
 #[test]
 fn messages_of_a_stream_have_the_subject_of_the_import() {
-    // subject, prefix, to, published there, delivered here
+    // subject, prefix, to, subject published by the exporter, subject delivered to the importer
     for (subject, prefix, to, published, delivered) in [
         ("foo", "", "", "foo", "foo"),
         ("foo", "", "bar.baz", "foo", "bar.baz"),
@@ -55,7 +55,7 @@ fn messages_of_a_stream_have_the_subject_of_the_import() {
 
 #[test]
 fn subscriptions_have_a_shadow_where_the_stream_has_something_for_them() {
-    // subject, prefix, to, subscribed here, subscribed there
+    // subject, prefix, to, subscription in the importer, shadow in the exporter
     for (subject, prefix, to, here, there) in [
         ("foo", "", "", "foo", Some("foo")),
         ("foo", "", "bar", "bar", Some("foo")),
@@ -71,7 +71,7 @@ fn subscriptions_have_a_shadow_where_the_stream_has_something_for_them() {
         ("foo.>", "pre", "", "foo.x", None),
         ("foo.*.*", "", "bar.$2.$1", "bar.y.*", Some("foo.*.y")),
         ("foo.*.*", "", "bar.$2.$1", "bar.y.x", Some("foo.x.y")),
-        // Both reach beyond the other: what they have in common is subscribed to.
+        // Neither subject contains the other, so the shadow subscribes to their intersection.
         ("*.new", "", "", "orders.*", Some("orders.new")),
         ("*.*.a", "", "", "x.*.*", Some("x.*.a")),
         ("*.a.>", "", "", "x.>", Some("x.a.>")),

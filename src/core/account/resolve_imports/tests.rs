@@ -1,4 +1,4 @@
-//! Imports that come, stay and go when accounts change.
+//! Tests how imports are added, kept and removed when accounts change.
 
 use super::*;
 use crate::account::Accounts;
@@ -25,7 +25,7 @@ fn service(account: &str, subject: &str, to: &str) -> wanted::ServiceImport {
     }
 }
 
-/// A exports the stream `s.>` and the service `q.>`, B imports of both.
+/// A exports the stream `s.>` and the service `q.>`, and B imports from both exports.
 fn options() -> Options {
     let mut a = AccountOptions::new("A");
     a.stream_exports = vec![Exported { subject: "s.>".to_owned(), ..Default::default() }];
@@ -33,7 +33,7 @@ fn options() -> Options {
     let mut b = AccountOptions::new("B");
     b.stream_imports = vec![stream("A", "s.1"), stream("A", "s.2")];
     b.service_imports = vec![service("A", "q.1", "one"), service("A", "q.2", "two")];
-    // Without a system account there are no imports but these.
+    // Without a system account, these are the only imports.
     Options { accounts: vec![a, b], no_system_account: true, ..Options::with_defaults() }
 }
 
@@ -103,7 +103,7 @@ fn accounts_come_and_go_with_the_configuration() {
     assert!(accounts.get("$G").is_some() && accounts.get("$SYS").is_some());
 }
 
-/// What is wrong with the imports of A, B and C.
+/// Returns the error, if any, in the imports of the accounts A, B and C.
 fn wrong(edit: impl FnOnce(&mut [AccountOptions])) -> Option<String> {
     let mut o = Options {
         accounts: ["A", "B", "C"].map(AccountOptions::new).to_vec(),
@@ -186,8 +186,9 @@ fn terms_say_who_may_import() {
     }
 }
 
-/// Thousands of imports were compared with thousands of exports, and with those of the account that
-/// exports. Logins to accounts not loaded yet waited for that.
+/// Regression test: thousands of imports were compared with thousands of exports, and with the
+/// imports of the exporting account. Logins to accounts that were not yet loaded had to wait for
+/// those comparisons.
 #[test]
 #[ignore = "long"]
 fn imports_are_linked_without_comparing_pairs() {
@@ -215,7 +216,7 @@ fn imports_are_linked_without_comparing_pairs() {
     };
     let (compared, (accounts, changes)) = work_counter::of(|| {
         let accounts = Accounts::new(&o, 1).unwrap();
-        // Again, with all of them there.
+        // Configure again, now that all imports exist.
         let changes = accounts.configure(&o).unwrap();
         (accounts, changes)
     });

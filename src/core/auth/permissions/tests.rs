@@ -92,7 +92,7 @@ fn subscribing_follows_allow_then_deny_with_queue_groups() {
         (&["foo v1.>"], &[], "foo", "v1.a.b", true),
         (&["foo v1.>"], &[], "foo", "v2.a", false),
         (&["foo.* q"], &[], "foo.bar", "q", true),
-        // One entry has to cover all that the subscription can match.
+        // A single entry must cover every subject that the subscription can match.
         (&["foo.bar"], &[], "foo.*", "", false),
         (&["foo.>"], &[], "foo.*", "", true),
         (&["foo.>"], &[], "foo.>", "", true),
@@ -107,7 +107,7 @@ fn subscribing_follows_allow_then_deny_with_queue_groups() {
         (&["foo.* q"], &[], "foo.>", "q", false),
         (&["foo.* q", "foo.> q"], &[], "foo.>", "q", true),
         (&["foo.* q", ">"], &[], "foo.>", "q", true),
-        // In group p it would get what only group q may get.
+        // In group p, the subscription would receive messages that only group q may receive.
         (&["foo.* q", ">"], &[], "foo.>", "p", false),
         // Denials.
         (&[], &["foo"], "foo", "", false),
@@ -251,7 +251,7 @@ fn an_empty_list_of_subscriptions_allows_everything() {
     assert!(Permissions::compile(&configured).0.may_subscribe(b"foo.>", b"q"));
 }
 
-/// A leafnode could join queue groups that its user could not join as a client.
+/// Regression test: a leafnode could join queue groups that its user could not join as a client.
 #[test]
 fn a_leafnode_may_subscribe_to_and_get_what_a_client_may() {
     let entries = [">", "w.>", "w.*", "w.a", "w.a mine", "w.* mine", "w.> v.*", "x mine"];
