@@ -19,8 +19,8 @@ mod tests;
 pub mod websocket;
 pub mod worker;
 
-/// Runs a check of permissions, and counts it towards the connection's turn on its reactor. With
-/// costly lists, a short command takes long.
+/// Runs a permission check, and counts its cost towards the connection's turn on its reactor. With
+/// expensive permission lists, even a short command can take a long time.
 #[inline]
 fn in_turn<R>(io: &mut eventloop::Io<'_>, check: impl FnOnce() -> R) -> R {
     let (spent, result) = ::sublist::steps::of(check);

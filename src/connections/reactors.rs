@@ -14,7 +14,7 @@ pub struct Reactors {
     senders: OnceLock<Vec<Sender<ReactorMessage>>>,
     /// How long passes of each reactor took, in nanoseconds.
     passes: Vec<Histogram>,
-    /// Since when each reactor is in its current pass.
+    /// The start time of each reactor's current pass.
     progress: Vec<Progress>,
     /// The number of connections on each reactor.
     loads: Vec<AtomicUsize>,
@@ -42,7 +42,8 @@ impl Reactors {
         self.loads.len()
     }
 
-    /// Picks the reactor with the fewest connections for a new one, and counts it there.
+    /// Picks the reactor with the fewest connections for a new connection, and increments that
+    /// reactor's count.
     pub fn choose(&self) -> usize {
         let least = self.loads.iter().enumerate().min_by_key(|(_, l)| l.load(Ordering::Relaxed));
         let index = least.map_or(0, |(index, _)| index);
@@ -50,7 +51,7 @@ impl Reactors {
         index
     }
 
-    /// Uncounts a connection of that reactor that has closed or was never established.
+    /// Decrements a reactor's count for a connection that has closed or was never established.
     pub fn release(&self, index: usize) {
         self.loads[index].fetch_sub(1, Ordering::Relaxed);
     }
@@ -81,7 +82,7 @@ impl Reactors {
         }
     }
 
-    /// The index of a reactor that does not finish its pass.
+    /// Returns the index of a reactor that is stuck in a pass, if any.
     pub fn stuck(&self, now: Instant) -> Option<usize> {
         self.progress.iter().position(|progress| progress.is_stuck(now))
     }

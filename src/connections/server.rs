@@ -71,14 +71,15 @@ pub struct Reloaded {
     pub untrusted_proxies: Vec<String>,
 }
 
-/// What JetStream has to know of the leafnode connections that this server dials.
+/// An event of a dialed leafnode connection that JetStream needs to know about.
 pub enum HubEvent {
-    /// The system account is connected; whether the hub's JetStream domain is this server's too.
+    /// The system account is connected. The flag says whether the hub has the same JetStream domain
+    /// as this server.
     SharesDomain(bool),
     /// The hub has the same domain, but is not extended because streams would be lost.
     ExtensionRefused,
-    /// The remote of an account with `jetstream_cluster_migrate` is down. Leaders leave after this
-    /// delay.
+    /// The remote of an account with `jetstream_cluster_migrate` is down. Leadership is transferred
+    /// away after this delay.
     Down(String, std::time::Duration),
     /// The account's remote is connected again, or no longer configured.
     Up(String),
@@ -221,7 +222,7 @@ impl ServerConnections {
         self.tls.read().clone()
     }
 
-    /// TLS for clients that connect in that way.
+    /// Returns the TLS configuration for clients of this connection type.
     pub fn tls_for(&self, kind: ConnectionType) -> Option<Arc<ServerTls>> {
         match kind {
             ConnectionType::Mqtt => self.mqtt.as_ref()?.tls(),
@@ -309,7 +310,8 @@ impl ServerConnections {
         parser::encode::info_line(out, &json);
     }
 
-    /// The `connect_urls` for WebSocket clients; empty until another server has some.
+    /// The `connect_urls` for WebSocket clients; empty until another server announces WebSocket
+    /// URLs.
     pub fn websocket_urls(&self) -> Vec<String> {
         let others = match self.cluster() {
             Some(_) if !self.core().options().cluster.no_advertise => {
@@ -324,7 +326,7 @@ impl ServerConnections {
         own.into_iter().chain(others).collect()
     }
 
-    /// Where clients reach the other servers of the cluster over WebSocket.
+    /// Returns the WebSocket URLs of the other servers in the cluster.
     pub fn websocket_urls_of_others(&self) -> Vec<String> {
         let peers = self.cluster().map(|cluster| cluster.peers()).unwrap_or_default();
         let mut urls: Vec<String> =
@@ -359,7 +361,8 @@ impl ServerConnections {
         let (done, all_done) = mpsc::channel();
         self.reactors.notify_all(|| ReactorMessage::Barrier(done.clone()));
         drop(done);
-        // Each reactor drops its end when it is done. One that has stopped never takes the message.
+        // Each reactor drops its sender when it is done. A reactor that has stopped never takes the
+        // message.
         let look_again = std::time::Duration::from_millis(100);
         while all_done.recv_timeout(look_again) != Err(mpsc::RecvTimeoutError::Disconnected)
             && !self.core().lifetime.is_shutting_down()

@@ -1,5 +1,5 @@
-//! All kinds of connections on one reactor, without sockets: the test plays the peers, and sets the
-//! time.
+//! Tests all kinds of connections on one reactor, without sockets. Each test acts as the peers and
+//! controls the time.
 
 use super::links::{self, Cluster, Gateways, Leafnodes};
 use super::server::*;
@@ -165,7 +165,7 @@ fn a_websocket_client_gets_frames_after_its_upgrade() {
     assert!(!rig.is_open(plain));
 }
 
-/// What follows an accepted CONNECT needs JetStream: see the tests of `mqtt::sessions`.
+/// Everything after an accepted CONNECT needs JetStream; see the tests of `mqtt::sessions`.
 #[test]
 fn an_mqtt_client_is_refused_with_the_reason_that_its_connect_deserves() {
     let mut rig =
@@ -242,7 +242,7 @@ fn a_leafnode_exchanges_interest_and_messages_and_gets_none_of_its_own_back() {
     assert_eq!(rig.ask(leaf, ""), "LMSG a 4\r\ndown\r\n");
 }
 
-/// A service that answered such a message acknowledged a job of the hub.
+/// Regression test: a service that responded to such a message acknowledged a job of the hub.
 #[test]
 fn a_leafnode_names_the_ack_subject_of_a_consumer_here_only_with_permission() {
     let mut rig = Rig::new(
@@ -287,7 +287,8 @@ fn a_leafnode_names_the_ack_subject_of_a_consumer_here_only_with_permission() {
     }
 }
 
-/// The empty status of a pull deleted the stream that its reply subject named.
+/// Regression test: the empty status reply to a pull request deleted the stream that the request's
+/// reply subject named.
 #[test]
 fn no_answer_reaches_the_api_under_any_name() {
     let mut rig = Rig::new(
@@ -375,7 +376,7 @@ fn a_leafnode_that_is_a_user_cannot_ask_the_authorization_service() {
     }
 }
 
-/// A leader on another server, also a Go server, checks the interest in it.
+/// A consumer leader on another server, including a Go server, checks the interest in the inbox.
 #[test]
 fn an_imported_pull_names_its_inbox() {
     let mut rig = Rig::new(
@@ -398,7 +399,7 @@ fn an_imported_pull_names_its_inbox() {
     assert!(request.contains(r#""reply":"inbox.1""#), "{request}");
 }
 
-/// Who gets a message, and how it is written for each.
+/// Tests who receives a message, and how the message is encoded for each receiver.
 mod delivery {
     use super::*;
 
@@ -450,7 +451,8 @@ mod delivery {
     }
 }
 
-/// A routed reply subject once took everybody's messages on that subject from their receivers.
+/// Regression tests: a routed reply subject diverted all messages on that subject from their
+/// receivers.
 mod routed_replies {
     use super::*;
 
@@ -537,7 +539,7 @@ mod routed_replies {
     }
 }
 
-/// What a tenant can put into the trie and the match caches.
+/// Tests the limits on what a tenant can put into the trie and the match caches.
 mod matching {
     use super::*;
     use nats_core::delivery::Fanout;
@@ -577,8 +579,7 @@ mod matching {
     }
 }
 
-/// What a shard avoids for each message, because other shards would do the same to the same cache
-/// line.
+/// Tests that a shard avoids per-message writes to cache lines that other shards also write.
 mod shards {
     use super::*;
 
@@ -603,8 +604,8 @@ mod shards {
         assert_eq!(counted(), [4, 7]);
     }
 
-    /// A pull consumer asks before each delivery. Only a local client's wildcard inbox was known
-    /// without a lock.
+    /// A pull consumer checks for a listener before each delivery. Previously, only a local
+    /// client's wildcard inbox could be checked without a lock.
     #[test]
     fn a_requester_is_known_to_listen_from_its_first_reply_until_it_unsubscribes() {
         let mut rig = Rig::new("cluster { name: C, port: 1 }");
@@ -629,7 +630,7 @@ mod shards {
     }
 }
 
-/// Who is paused, and who is refused, when an internal client falls behind.
+/// Tests which senders are paused and which are refused when an internal client falls behind.
 mod full_inboxes {
     use super::*;
     use bytes::Bytes;
@@ -684,8 +685,8 @@ mod full_inboxes {
         rig.ask(connection, "PING\r\n").contains("PONG\r\n")
     }
 
-    /// A route that fed a congested shard was not read, so the RAFT answers that the shard waited
-    /// for never came.
+    /// Regression test: a route that fed a congested shard was not read, so the RAFT responses that
+    /// the shard waited for never arrived.
     #[test]
     fn a_congested_shard_pauses_clients_and_leafnodes_but_no_route_or_gateway() {
         let (mut rig, inbox) = rig_with_shard(

@@ -1,4 +1,5 @@
-//! What runs on a reactor: the connections of all kinds, and the thread's delivery context.
+//! The service that runs on a reactor: the connections of all kinds, and the thread's delivery
+//! context.
 
 use crate::client::{Client, TIMER_PULLS};
 use crate::http;
@@ -37,7 +38,7 @@ const TIMED_INPUT_BYTES: usize = 4 * 1024;
 /// Input that takes this long to process is logged.
 const SLOW_INPUT: Duration = Duration::from_secs(2);
 
-/// What other threads send to a reactor.
+/// The messages that other threads send to a reactor.
 pub enum ReactorMessage {
     /// Take over a socket that was accepted or dialed.
     Adopt(ConnectionOrigin, TcpStream, SocketAddr),
@@ -67,7 +68,7 @@ pub enum ReactorMessage {
     LameDuck,
     /// Stop accepting gateways, and close the inbound ones.
     CloseInboundGateways,
-    /// Close everything and end.
+    /// Close all connections and stop the reactor.
     Shutdown,
 }
 
@@ -83,7 +84,7 @@ pub enum Connection {
     Opening(Box<PreConnect>),
     /// A server of the same cluster.
     Route(Box<Route>),
-    /// A leafnode, or the server that this one is a leafnode of.
+    /// A leafnode, or a hub of which this server is a leafnode.
     Leaf(Box<Leaf>),
     /// A server of another cluster.
     Gateway(Box<Gateway>),
@@ -149,11 +150,11 @@ impl Connection {
 
 /// Where a new connection comes from. A link was either dialed by this server or (`None`) accepted.
 pub enum ConnectionOrigin {
-    /// One of the listeners for clients has accepted it.
+    /// A client, accepted by one of the client listeners.
     Client(Listener),
     /// A server of the same cluster.
     Route(Option<Box<Dialed>>),
-    /// A leafnode, or the server that this one is a leafnode of.
+    /// A leafnode, or a hub of which this server is a leafnode.
     Leaf(Option<Box<DialedLeaf>>),
     /// A server of another cluster.
     Gateway(Option<Box<DialedGateway>>),
@@ -283,8 +284,8 @@ impl Worker {
         }
     }
 
-    /// The output limits of a new connection, and what creates its state machine. `None` if the
-    /// server takes no such connection any more.
+    /// Returns the output limits of a new connection, and the function that creates its state
+    /// machine. Returns `None` if the server no longer accepts such connections.
     pub(super) fn prepare(
         &self,
         origin: ConnectionOrigin,
@@ -473,8 +474,8 @@ impl Service for Worker {
                 taken
             }
         };
-        // Not at the end of the pass: a publisher that has its PONG must find its messages in its
-        // account's counters.
+        // Count now instead of at the end of the pass: a publisher that has received its PONG must
+        // find its messages in its account's counters.
         self.fanout.count_forwarded();
         taken
     }
@@ -531,7 +532,7 @@ impl Service for Worker {
             Connection::Client(c) => c.hung_up(io, left, gone),
             Connection::Mqtt(connection) => connection.hung_up(io, left),
             Connection::Http(connection) => connection.client().hung_up(io, left, gone),
-            // Only logins pause a connection, and this one has not come to its login.
+            // Only logins pause a connection, and this connection has not reached its login yet.
             Connection::Opening(_) => {}
             Connection::Route(_) | Connection::Leaf(_) | Connection::Gateway(_) => {}
         }
@@ -583,14 +584,14 @@ impl Service for Worker {
     }
 
     fn holds_producer(&self, conn: &Connection) -> bool {
-        // Connections to other servers carry everybody's traffic.
+        // Connections to other servers carry the traffic of many clients.
         !self.fanout.drop_when_gated
             && !matches!(conn, Connection::Route(_) | Connection::Leaf(_) | Connection::Gateway(_))
     }
 
     fn is_shared(&self, conn: &Connection) -> bool {
-        // `Inbox::takes` bounds what these bring. A leafnode has one account, and is paused like a
-        // client.
+        // `Inbox::takes` bounds the input of routes and gateways. A leafnode has one account, and
+        // is paused like a client.
         matches!(conn, Connection::Route(_) | Connection::Gateway(_))
     }
 

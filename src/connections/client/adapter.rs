@@ -26,9 +26,9 @@ pub(crate) enum LoginState {
     Closing(ClosedState),
 }
 
-/// Why a subscription was refused. Each variant holds a message for the log.
+/// The reason why a subscription was refused. Each variant holds a message for the log.
 pub(crate) enum SubscribeError {
-    /// The user's permissions or the limit on a subject's tokens forbid it.
+    /// The user's permissions, or the limit on a subject's tokens, forbid the subscription.
     Forbidden(String),
     /// The subscription limit is reached, or the subject is invalid.
     Failed(String),
@@ -95,7 +95,7 @@ impl Client {
         !self.is_reserved_reply(message.reply) && self.check_request(message).is_ok()
     }
 
-    /// Whether only `allow_responses` can let the client's user publish to `subject`.
+    /// Returns whether the client's user can publish to `subject` only through `allow_responses`.
     pub(crate) fn needs_grant(&self, subject: &[u8]) -> bool {
         self.permissions.as_ref().is_some_and(|check| {
             check.permissions.responses().is_some() && !check.permissions.may_publish(subject)

@@ -1,5 +1,5 @@
-//! Applies a change of its account to a connection: limits, imports, permissions, and whether it
-//! stays connected.
+//! Applies an account change to a connection: updates its limits, imports and permissions, and
+//! decides whether it stays connected.
 
 use super::{Client, PublishCheck, TIMER_EXPIRY, TIMER_SUBSCRIPTIONS};
 use crate::client::login::SUBSCRIPTIONS_CLOSE_MS;

@@ -23,7 +23,8 @@ impl Client {
         let server = self.shared.server.clone();
         let settings = server.settings();
         self.shared.set_rtt(self.accepted.elapsed());
-        // Between 100 and 120 percent, so that connections made at once are not pinged at once.
+        // Between 100 and 120 percent, so that connections that were opened together are not all
+        // pinged together.
         let base = settings.ping_interval_of(self.shared.kind).min(FIRST_PING_MS);
         self.arm_ping(io, base + server.random_below(base / 5 + 1));
 
@@ -42,9 +43,9 @@ impl Client {
 
         if !first {
             self.drop_subscriptions();
-            // Drop the response permissions that it gained as the previous user.
+            // Drop the response permissions that the connection gained as the previous user.
             self.shared.set_permissions(None, false);
-            // As at accept, a full account is no error here.
+            // As when the connection was accepted, a full account is not an error here.
             let _ = self.enter_account(server.global_account().clone());
         }
 
@@ -85,7 +86,8 @@ impl Client {
         }
     }
 
-    /// Handles a notice from another thread. A result that the login waits for resumes it.
+    /// Handles a notice from another thread. If the notice is the result that the login waits for,
+    /// the login resumes.
     pub fn notice(&mut self, io: &mut Io<'_>, notice: Notice) {
         let step = match notice {
             Notice::Close(reason) => return self.close(io, reason),
@@ -136,7 +138,7 @@ impl Client {
             && self.enter_account(user.account.clone()).is_err()
         {
             self.shared.server.stats.failures.count_over_limit(Some(&user.account.name));
-            // Report it with the credentials that it sent and the account that is full.
+            // Report the connection with the credentials that it sent, and with the full account.
             self.login.forget_user();
             self.shared.update_details(|d| d.token = None);
             self.report_jwt();
@@ -165,8 +167,8 @@ impl Client {
         }
     }
 
-    /// Moves the connection to another account. If that is full, the connection is registered with
-    /// neither account but is attributed to the new one.
+    /// Moves the connection to another account. If that account is full, the connection is
+    /// registered with neither account but is attributed to the new one.
     fn enter_account(
         &mut self,
         account: Arc<Account>,
@@ -312,11 +314,12 @@ impl Client {
     }
 }
 
-/// The limits of the account, lowered to those of the user's JWT. They hold on every port.
+/// The limits of the account, lowered to those of the user's JWT. The limits apply on every port.
 pub(crate) fn limits_of(login: &Login, account: &Account) -> AccountLimits {
     let mut limits = account.limits();
     if let Some(token) = login.user().and_then(|user| user.token.as_ref()) {
-        // The user of an auth callout has had the limits of its scope since its admission.
+        // For a user from an auth callout, the limits of its scope were already applied at
+        // admission.
         let own = !login.options.jwt.is_empty();
         let trust = account.trust().filter(|_| own);
         let current = trust.and_then(|trust| {

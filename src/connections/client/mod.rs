@@ -72,7 +72,7 @@ const RTT_REFRESH: Duration = Duration::from_secs(3600);
 /// A connection that was stalled this long in total during one read is logged.
 const STALL_REPORTED: Duration = Duration::from_millis(5);
 
-/// Why a publish was refused; the client has been sent the error.
+/// The reason why a publish was refused. The client has already been sent the error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Refused {
     /// The message's subject is not allowed.
@@ -81,11 +81,11 @@ enum Refused {
     Reply,
 }
 
-/// What a connection with permissions checks before it publishes.
+/// The permission checks that apply when a connection publishes.
 struct PublishCheck {
     permissions: Arc<Permissions>,
     verdicts: PermissionCache,
-    /// Requests to JetStream need the right to subscribe to what they read.
+    /// JetStream requests require subscribe permission for the subjects that they read.
     checks_reads: bool,
 }
 
@@ -101,7 +101,7 @@ pub struct Client {
     limits: Limits,
     login: Login,
     max_subscriptions: i64,
-    /// Tick of the next PING, unless activity puts it off.
+    /// Tick of the next PING, unless activity postpones it.
     ping_due: u64,
     /// Tick of the last PUB, SUB, UNSUB or PING.
     last_inbound: u64,
@@ -128,7 +128,7 @@ pub struct Client {
     slow_consumer: bool,
     /// Credentials that the browser sent with the upgrade to WebSocket.
     cookies: Option<Box<Cookies>>,
-    /// Set until the connection takes commands.
+    /// Set until the connection is ready to accept commands.
     opening: Option<Box<PreConnect>>,
     reason: Option<ClosedState>,
 }
@@ -246,7 +246,7 @@ impl Client {
         self.login.options.protocol >= 1 && self.shared.had_first_pong()
     }
 
-    /// Closes the connection; the first reason counts.
+    /// Closes the connection. The first reason given is kept.
     pub fn close(&mut self, io: &mut Io<'_>, reason: ClosedState) {
         let first = self.reason.is_none();
         let reason = *self.reason.get_or_insert(reason);
@@ -364,7 +364,7 @@ impl Client {
         }
 
         self.count_traffic(fanout, &own, batch, io.stager.wall_nanos);
-        // PING and PONG are no activity: they come from idle clients too.
+        // PING and PONG do not count as activity, because idle clients send them too.
         if std::mem::take(&mut self.active) {
             self.shared.touch(io.stager.wall_nanos);
         }
@@ -724,7 +724,7 @@ impl Client {
     // ---- PUB ----
 
     /// Publishes under the subject that the account's mappings give.
-    #[expect(clippy::too_many_arguments)] // Those of `publish`, and the mappings.
+    #[expect(clippy::too_many_arguments)] // The arguments of `publish`, plus the mappings.
     #[cold]
     fn publish_mapped(
         &mut self,
@@ -944,7 +944,8 @@ impl Client {
         !Sender::Client.may_use_reply(reply) && self.refuses(reply, Sender::may_use_reply)
     }
 
-    /// Decides about a subject that ordinary clients may not use: those of the system account can.
+    /// Returns whether to refuse a subject that ordinary clients may not use. Clients of the system
+    /// account may be allowed to use it.
     #[cold]
     fn refuses(&self, subject: &[u8], allows: fn(Sender, &[u8]) -> bool) -> bool {
         let is_refused = !allows(self.shared.server.client_sender(&self.account), subject);
@@ -1114,7 +1115,7 @@ impl Client {
     }
 }
 
-/// The smaller of two limits of which a negative one means unlimited.
+/// Returns the smaller of two limits, where a negative limit means unlimited.
 fn effective_limit(a: i64, b: i64) -> i64 {
     match (a < 0, b < 0) {
         (true, _) => b,
@@ -1123,8 +1124,9 @@ fn effective_limit(a: i64, b: i64) -> i64 {
     }
 }
 
-/// What follows the subject id in `MSG`, if the input has it in one piece exactly as it is sent:
-/// reply, sizes, line end, payload, line end, each separated by one blank.
+/// Returns the part of `MSG` after the subscription id, if the input contains that part
+/// contiguously and exactly as it is sent: reply, sizes, line end, payload, line end, with single
+/// spaces as separators.
 fn tail<'a>(input: &'a [u8], p: &Pub<'a>) -> Option<&'a [u8]> {
     let header_digits = if p.header_len > 0 { p.hdr_digits } else { &[] };
     let payload = p.payload_start..p.payload_start + p.payload_crlf.len();

@@ -1,5 +1,5 @@
-//! From the accepted socket to the first command: INFO, the PROXY protocol header and the TLS
-//! handshake, in the order that the configuration asks for.
+//! The stages between accepting the socket and the first command: INFO, the PROXY protocol header
+//! and the TLS handshake, in the configured order.
 //!
 //! Each [`PreConnectPhase`] ends with input from the peer or at its deadline. No commands are
 //! handled until the last stage ends; input beyond one stage is left for the next.
@@ -30,7 +30,7 @@ const TLS_HANDSHAKE: u8 = 0x16;
 
 /// What a connection waits for.
 enum PreConnectPhase {
-    /// A byte of a TLS handshake; INFO is sent if none comes.
+    /// A byte of a TLS handshake; INFO is sent if none arrives in time.
     FirstByte,
     /// The PROXY protocol header.
     Proxy {
@@ -44,7 +44,7 @@ enum PreConnectPhase {
     Handshake,
 }
 
-/// A connection on its way to the first command.
+/// The state of a connection before its first command.
 pub(super) struct PreConnect {
     stage: PreConnectPhase,
     /// Tick at which the stage ends.
@@ -59,7 +59,7 @@ pub(super) struct PreConnect {
 
 /// Converts a timeout to reactor ticks, which are milliseconds.
 pub(crate) fn ticks(time: Duration) -> u64 {
-    // At least one: a stage without time would never see its bytes.
+    // At least one tick, because a stage with a zero timeout would never see its input.
     millis(time).max(1)
 }
 
@@ -134,7 +134,7 @@ impl Client {
         }
     }
 
-    /// Goes on to what comes after the first byte or the PROXY protocol header.
+    /// Advances to the stage after the first byte or after the PROXY protocol header.
     fn next_stage(&mut self, settings: &Settings, io: &mut Io<'_>) {
         let Some(opening) = &mut self.opening else { return };
         if std::mem::take(&mut opening.proxied) {

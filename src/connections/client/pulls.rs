@@ -22,11 +22,12 @@ use parser::encode;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The subscriptions that one timer serves, if its turn lasts that long. The others follow in the
-/// next tick.
+/// The maximum number of subscriptions that one timer event serves, if its turn lasts that long.
+/// The remaining subscriptions are served in the next tick.
 const MAX_SERVED: usize = 1_024;
-/// The most [steps](::sublist::steps) for one lookup of a request's receivers; an ordinary lookup takes
-/// a few dozen. Lookups are repeated while the client is idle, so a costly request has no owner.
+/// The maximum number of [steps](::sublist::steps) for one lookup of a request's receivers; an
+/// ordinary lookup takes a few dozen. Lookups are repeated while the client is idle, so a costly
+/// request has no owner.
 const MAX_LOOKUP_STEPS: usize = 512;
 
 impl Client {
@@ -143,8 +144,8 @@ impl Client {
         }
     }
 
-    /// The subscription of this connection that matches a reply subject, unless several do. The
-    /// others would get the statuses that the owner withholds.
+    /// Returns the subscription of this connection that matches a reply subject, or `None` if
+    /// several match. The other subscriptions would receive the statuses that the owner withholds.
     fn only_own_subscription(&self, reply: &[u8]) -> Option<Arc<Subscription>> {
         let mut matches = Matches::new();
         self.account.sublist().match_into(reply, &mut matches);
@@ -201,7 +202,8 @@ impl Client {
         }
     }
 
-    /// Publishes a request in the client's name. Returns whether anybody has taken the request.
+    /// Publishes a request on behalf of the client. Returns whether any subscriber received the
+    /// request.
     fn send_pull(&self, fanout: &mut Fanout, io: &mut Io<'_>, pull: PublishedPull<'_>) -> bool {
         let owned = OwnedMessage::new(pull.header, pull.body);
         let origin = Origin {

@@ -1,4 +1,4 @@
-//! Refusing requests to JetStream that read what the user may not subscribe to.
+//! Refuses JetStream requests that would read subjects to which the user may not subscribe.
 
 use super::Client;
 use eventloop::Io;

@@ -50,7 +50,7 @@ impl Client {
             return self.auth_violation(io, &Denial::of(reason));
         }
         if self.login.user().is_some_and(|user| user.is_oidc) {
-            // Its token is judged again, by the new rules.
+            // The client's token is verified again under the new rules.
             let step = self.login.renew(&self.shared);
             return self.resume(io, step);
         }
@@ -71,7 +71,8 @@ impl Client {
         self.resume(io, step);
     }
 
-    /// Whether the user is configured in another account now, or not at all although users are.
+    /// Returns whether the user is now configured in another account, or is missing from a
+    /// non-empty list of users.
     fn user_has_moved(&self) -> bool {
         let authenticator = self.shared.server.authenticator();
         if !authenticator.has_users() {
@@ -97,7 +98,8 @@ impl Client {
             return self.close(io, ClosedState::ClientClosed);
         }
 
-        // The user of an auth callout dates from the login, and the defaults may have changed since.
+        // The user from an auth callout was created at login, and the default permissions may have
+        // changed since.
         let by_default =
             user.filter(|user| user.token.as_ref().is_some_and(|it| it.default_permissions));
         let permissions = match by_default.zip(self.account.trust()) {

@@ -29,7 +29,7 @@ pub(super) struct Throttle {
     stream: Option<(Vec<u8>, Option<Arc<Limiter>>)>,
     /// The time of the read that is being processed.
     now: Instant,
-    /// The message at the front of the input, if it waits.
+    /// The message at the front of the input, if it is being delayed.
     waiting: Option<ThrottledMessage>,
     /// The connection was paused since the last PING was due.
     was_paused: bool,
@@ -118,14 +118,14 @@ impl Client {
         if let Some((last, limiter)) = &mut throttle.stream
             && last != subject
         {
-            // Of the destinations of a weighted mapping, the first one counts.
+            // For a weighted mapping, the first destination is used.
             let mut mapped = Vec::new();
             let stored =
                 match self.account.mappings().map(|m| m.map_into(subject, || 0, &mut mapped)) {
                     None | Some(Mapped::Unchanged) => subject,
                     Some(Mapped::Changed | Mapped::Dropped) => &mapped,
                 };
-            // A user who may not publish to a stream must not use up its budget.
+            // A user who may not publish to a stream must not use up the stream's budget.
             let may_publish =
                 self.permissions.as_ref().is_none_or(|check| check.permissions.may_publish(stored));
             *limiter = self.account.rate_limits.of_subject(stored).filter(|_| may_publish);
@@ -137,7 +137,7 @@ impl Client {
         let now = throttle.now;
         let mut requested = 0;
         if let Some(waiting) = throttle.waiting.take() {
-            // A limit that was changed or removed is not waited for any longer.
+            // Stop waiting for a limit that was changed or removed.
             let holds = limiters.iter().flatten().any(|own| Arc::ptr_eq(own, &waiting.limiter));
             if holds && waiting.until > now {
                 pause(io, waiting.until - now);
@@ -167,8 +167,8 @@ impl Client {
         true
     }
 
-    /// Charges a published payload to the window of its stream, and pauses the connection if that
-    /// is full.
+    /// Charges a published payload to the window of its stream, and pauses the connection if the
+    /// window is full.
     #[cold]
     pub(super) fn use_credit(&mut self, io: &mut Io<'_>, subject: &[u8], bytes: usize) {
         if bytes >= MIN_CREDITED_BYTES
@@ -189,8 +189,8 @@ impl Client {
         self.full_window.is_some()
     }
 
-    /// Whether a rate limit has paused the connection since the last call. Its PONGs then wait
-    /// behind its messages, so their absence does not make it stale.
+    /// Whether a rate limit has paused the connection since the last call. The client's PONGs are
+    /// then queued behind its messages, so missing PONGs do not make the connection stale.
     pub(crate) fn take_was_throttled(&mut self) -> bool {
         let was_rate_limited = self.throttle.as_mut().is_some_and(|throttle| {
             std::mem::replace(&mut throttle.was_paused, false) || throttle.waiting.is_some()

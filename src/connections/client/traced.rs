@@ -28,7 +28,7 @@ fn ingress_of<'a>(
 impl Client {
     /// Publishes a message with headers that may ask for a trace. `original` is its subject before
     /// the account's mappings.
-    #[expect(clippy::too_many_arguments)] // Those of `publish`, and the subject.
+    #[expect(clippy::too_many_arguments)] // The arguments of `publish`, plus the original subject.
     #[cold]
     pub(super) fn publish_traced(
         &mut self,

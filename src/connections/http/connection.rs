@@ -1,9 +1,9 @@
 //! A connection to the HTTP gateway. It serves one request at a time: head, login, body, commands,
 //! response.
 //!
-//! The client may pause the connection, for a login or a rate limit. The reactor only comes back to
-//! a paused connection that has input left, so the last byte of a request stays in the input
-//! meanwhile.
+//! The [`Client`] may pause the connection, for a login or a rate limit. The reactor returns to a
+//! paused connection only if it has input left, so the last byte of a request stays in the input
+//! during the pause.
 
 use super::request::{Action, Credentials, Failure, Head, is_trusted_host};
 use super::responder::{Awaited, Encoder, Responder};
@@ -40,20 +40,22 @@ const HEARTBEAT_MS: u64 = 15_000;
 /// How long a client that is still sending has to read an error, before the socket is closed and
 /// reset.
 const LINGER_MS: u64 = 2_000;
-/// The layer cannot wake the connection. Where something follows a response at once (a pipelined
-/// request, the end of the connection), the connection polls, at intervals that double up to this.
+/// The layer cannot wake the connection. If something must directly follow a response (a pipelined
+/// request, or closing the connection), the connection polls, at intervals that double up to this
+/// limit.
 const MAX_POLL_MS: u64 = 500;
 
 enum RequestPhase {
-    /// The head is awaited; this many bytes of it have been searched for its end.
+    /// Waiting for the request head. Holds the number of bytes that were already searched for the
+    /// end of the head.
     Head(usize),
     /// The client logs in, and the body is read.
     Body(Box<Head>, Vec<u8>),
     /// Commands that the `Client` has not consumed yet, and the reply timeout in milliseconds.
     Commands(Bytes, u64),
-    /// The response is awaited.
+    /// Waiting for the response.
     Response,
-    /// The response goes on until the connection ends.
+    /// The response is an event stream, which continues until the connection closes.
     Events,
     /// An error was sent, and input is dropped.
     Lingering,
@@ -71,7 +73,7 @@ pub struct Connection {
     /// The credentials of the current login.
     credentials: Option<Credentials>,
     subscription: Option<Arc<Subscription>>,
-    /// Counts requests; it is also the id of their subscriptions.
+    /// The number of requests, which also serves as the subscription id of the current request.
     requests: u64,
     keep_alive: bool,
     wants_events: bool,
@@ -178,7 +180,7 @@ impl Connection {
     ) -> Result<bool, Failure> {
         match &mut self.stage {
             RequestPhase::Head(searched) => {
-                // A head that comes byte by byte is not parsed again for each of them.
+                // Avoid parsing the head again for each byte when it arrives byte by byte.
                 let new = rest.get(*searched..).unwrap_or_default();
                 *searched = rest.len();
                 if !new.contains(&b'\n') && rest.len() < super::request::MAX_HEAD_BYTES {
@@ -246,8 +248,9 @@ impl Connection {
         {
             return Err(Failure::new(403, "origin not allowed"));
         }
-        // A page that points its own name at this server (DNS rebinding) sends no origin with a GET.
-        // It has no valid credentials, and no certificate of this server has its name.
+        // A page that points its own name at this server (DNS rebinding) sends no origin with a
+        // GET. Such a page has no valid credentials, and no certificate of this server contains its
+        // host name.
         let has_login = head.credentials != Credentials::default()
             && server.authenticator().needs_login(ConnectionType::Http);
         if !has_login
@@ -284,7 +287,7 @@ impl Connection {
         Ok(())
     }
 
-    /// The request is complete: subscribes for it, and prepares its commands.
+    /// Serves a complete request: creates its subscription and prepares its commands.
     fn serve(&mut self, io: &mut Io<'_>, head: &Head, body: &[u8]) -> Result<(), Failure> {
         let mut commands = Vec::new();
         let awaited = match &head.action {

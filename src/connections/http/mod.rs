@@ -7,7 +7,7 @@
 //!
 //! * [`request`]: parses an HTTP request into an action;
 //! * [`connection`]: hands the action to the client as CONNECT, SUB and PUB;
-//! * [`responder`]: a layer that turns what the client is sent into the HTTP response.
+//! * [`responder`]: a layer that turns the client's NATS output into the HTTP response.
 
 pub(crate) mod connection;
 pub mod request;

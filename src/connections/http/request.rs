@@ -1,8 +1,8 @@
-//! Requests to the HTTP gateway (RFC 9112): the head, what it asks for, and the body.
+//! Parses requests to the HTTP gateway (RFC 9112): the head, the requested action, and the body.
 //!
-//! Whatever is taken from a request is checked here, because it is written into the NATS protocol:
-//! no subject, queue group or header can hold a blank or a line end that would begin another
-//! command.
+//! Every value from a request is validated here, because the value is written into the NATS
+//! protocol. No subject, queue group or header may contain a space or a line end that would inject
+//! another command.
 
 use ::sublist::subject::{is_valid_publish_subject, is_valid_subject};
 use data_encoding::BASE64;
@@ -24,7 +24,7 @@ const PRIVATE_DOMAINS: [&str; 4] = [".localhost", ".local", ".internal", ".svc"]
 const MAX_SUBJECT_BYTES: usize = 1024;
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_TIMEOUT: Duration = Duration::from_secs(300);
-/// Headers of messages that do not begin with `Nats-` have this before their names in HTTP.
+/// The prefix that a message header gets in HTTP if its name does not begin with `Nats-`.
 pub const HEADER_PREFIX: &str = "Nats-Header-";
 
 /// An error response.
@@ -32,7 +32,7 @@ pub const HEADER_PREFIX: &str = "Nats-Header-";
 pub struct Failure {
     /// The HTTP status.
     pub status: u16,
-    /// What is wrong.
+    /// The error description.
     pub text: String,
 }
 
@@ -87,16 +87,17 @@ pub enum Action {
 /// The credentials of a request; all empty for an anonymous one.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Credentials {
-    /// The name of `Basic`.
+    /// The user name of `Basic` authentication.
     pub user: String,
-    /// The password of `Basic`.
+    /// The password of `Basic` authentication.
     pub password: String,
     /// The token of `Bearer`, or the parameter `access_token`.
     pub token: String,
 }
 
-/// Returns whether nobody outside the operator's network can point the name in a `Host` header at
-/// this server, or the operator has listed the name in `allowed_origins`.
+/// Returns whether the name in a `Host` header is trusted: either nobody outside the operator's
+/// network can point the name at this server, or the operator has listed the name in
+/// `allowed_origins`.
 pub fn is_trusted_host(host: &str, allowed_origins: &[String]) -> bool {
     fn name_of(address: &str) -> &str {
         let name = split_host_port(address).map_or(address, |(name, _)| name);
@@ -125,7 +126,7 @@ pub struct Head {
     pub header: Vec<u8>,
     /// How long to wait for a reply.
     pub timeout: Duration,
-    /// What the reply subject begins with.
+    /// The prefix of the reply subject.
     pub inbox_prefix: String,
     /// The connection serves another request afterwards.
     pub keep_alive: bool,
@@ -256,8 +257,9 @@ fn action(method: &str, path: &str, query: &Query) -> Result<Action, Failure> {
     })
 }
 
-/// The revision that a write requires (RFC 9110, section 13.1). A stream can check only that one
-/// condition, and ignoring another would overwrite what the client meant to keep.
+/// Returns the revision that a write requires (RFC 9110, section 13.1). A stream can check only
+/// that one condition, and ignoring another condition would overwrite what the client meant to
+/// keep.
 fn expected_revision(
     if_match: Option<&str>,
     if_none_match: Option<&str>,
@@ -296,8 +298,9 @@ fn credentials(authorization: Option<&str>, access_token: &str) -> Result<Creden
     }
 }
 
-/// The fields that begin with `Nats-`. HTTP does not keep the case of names, while NATS compares
-/// it: so names that came in lower case are written as NATS does, `Nats-Msg-Id`.
+/// Builds the message header from the fields that begin with `Nats-`. HTTP does not preserve the
+/// case of names, but NATS names are case-sensitive. So names that arrive in lower case are
+/// capitalized in the NATS style, such as `Nats-Msg-Id`.
 fn message_header(fields: &[httparse::Header<'_>]) -> Vec<u8> {
     let mut block = Vec::new();
     for field in fields.iter().filter(|field| strip_prefix(field.name, "Nats-").is_some()) {
@@ -308,7 +311,7 @@ fn message_header(fields: &[httparse::Header<'_>]) -> Vec<u8> {
     block
 }
 
-/// What follows a prefix that may be written in any case.
+/// Returns the rest of `name` after a case-insensitive prefix.
 pub(super) fn strip_prefix<'a>(name: &'a str, prefix: &str) -> Option<&'a str> {
     let (start, rest) = name.split_at_checked(prefix.len())?;
     start.eq_ignore_ascii_case(prefix).then_some(rest)
@@ -330,7 +333,7 @@ fn body(length: Option<&str>, encoding: Option<&str>) -> Result<Body, Failure> {
             digits.parse().map(Body::Length).or_else(|_| bad("invalid Content-Length"))
         }
         (None, Some(name)) if name.eq_ignore_ascii_case("chunked") => Ok(Body::ChunkSize),
-        // A proxy in front may have read such a request differently.
+        // A proxy in front of the server may have interpreted such a request differently.
         _ => bad("invalid Content-Length or Transfer-Encoding"),
     }
 }

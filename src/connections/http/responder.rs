@@ -2,8 +2,8 @@
 //!
 //! The [`Responder`] is an engine: its connection tells it which request is being served, and its
 //! [`Encoder`] layer gives it the connection's output in the NATS protocol. The connection ends
-//! each request's commands with a PING. The PONG says that the server has raised all errors about
-//! them.
+//! each request's commands with a PING. The PONG confirms that the server has sent all errors about
+//! those commands.
 
 use super::request::{Failure, HEADER_PREFIX, strip_prefix};
 use data_encoding::BASE64;
@@ -22,7 +22,7 @@ const NOT_JETSTREAM: &str = "not a reply of JetStream";
 /// What a request waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Awaited {
-    /// Nothing is published yet: only an error can come.
+    /// Nothing has been published yet, so only an error can arrive.
     Commands,
     /// The PONG.
     Published,
@@ -34,7 +34,7 @@ pub enum Awaited {
     DirectGet,
     /// The reply to a message get.
     MessageGet,
-    /// Messages without end; `true` once the response's head is written.
+    /// An unbounded stream of messages; `true` once the response's head is written.
     Events(bool),
 }
 
@@ -44,7 +44,8 @@ pub struct Responder {
     /// `None` once the request is answered.
     awaited: Option<Awaited>,
     awaits_pong: bool,
-    /// The subscription of this request; others may still get late messages.
+    /// The subscription id of this request. Subscriptions of earlier requests may still get late
+    /// messages.
     sid: u64,
     keep_alive: bool,
     /// The web page that may read the response.
@@ -90,8 +91,8 @@ impl Responder {
         self.respond(204, fields.as_bytes(), b"");
     }
 
-    /// Answers with an error, unless the request is answered. With `closes` the connection ends
-    /// after it.
+    /// Responds with an error, unless the request is already answered. If `closes` is set, the
+    /// connection closes after the response.
     pub fn fail(&mut self, failure: &Failure, closes: bool) {
         self.keep_alive &= !closes;
         let json = json!({"error": {"code": failure.status, "description": failure.text}});
@@ -113,8 +114,8 @@ impl Responder {
         }
     }
 
-    /// Answers a request whose reply has not come. A publish is confirmed by its PONG, however
-    /// late.
+    /// Responds to a request whose reply has timed out. A publish does not time out: its PONG
+    /// confirms it, however late.
     pub fn time_out(&mut self) {
         if matches!(
             self.awaited,
@@ -330,8 +331,8 @@ impl Responder {
     }
 }
 
-/// A message as an event shows it. It allocates nothing for each header field, because a message
-/// may have a hundred thousand.
+/// A message in the form of a server-sent event. Nothing is allocated per header field, because a
+/// message may have a hundred thousand fields.
 struct Event<'a> {
     subject: &'a [u8],
     reply: &'a [u8],
@@ -389,7 +390,8 @@ fn etag(revision: u64) -> String {
     format!("ETag: \"{revision}\"\r\n")
 }
 
-/// The sequence at which a stream has stored a publish, or its refusal. `None` for any other reply.
+/// Parses a publish acknowledgement into the stored sequence or the stream's error. Returns `None`
+/// for any other reply.
 fn acknowledgement(json: &[u8]) -> Option<Result<u64, Failure>> {
     #[derive(Deserialize)]
     struct PubAck {

@@ -16,10 +16,10 @@ use std::time::Duration;
 /// The default connect timeout.
 pub(crate) const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Why [`dial`] made no connection.
+/// The reason why [`dial`] failed.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum DialError {
-    /// The address is no `host:port`.
+    /// The address is not of the form `host:port`.
     #[error(transparent)]
     Address(#[from] AddressError),
     /// The name does not resolve.
@@ -46,7 +46,8 @@ pub(crate) fn dial(
     connect_to_any(resolve(address, |_| false)?, random, timeout).map_err(DialError::Connect)
 }
 
-/// Returns the addresses of a `host:port`; for a host name, without those for which `is_own` holds.
+/// Returns the addresses of a `host:port`. For a host name, the addresses for which `is_own`
+/// returns `true` are omitted.
 ///
 /// # Errors
 /// The name does not resolve to another server.
@@ -87,7 +88,7 @@ pub(crate) fn connect_to_any(
     Err(failure)
 }
 
-/// Whether an attempt is worth more than a line at debug level. `again` marks a reconnect.
+/// Returns whether a failed attempt should be logged above debug level. `again` marks a reconnect.
 pub(crate) fn is_reported(options: &Options, attempt: u32, again: bool) -> bool {
     let every = if again { options.reconnect_error_reports } else { options.connect_error_reports };
     attempt == 1 || attempt.is_multiple_of(u32::try_from(every).unwrap_or(1).max(1))
@@ -170,7 +171,7 @@ mod tests {
             resolve(&address, |_| is_own)
                 .map(|found| connect_to_any(found, random, DIAL_TIMEOUT).unwrap().1)
         };
-        // Wherever the turn begins, all addresses of the name are tried.
+        // All addresses of the name are tried, whichever address comes first.
         for random in 0..4 {
             assert_eq!(reached("localhost", random, false), Ok(at));
         }

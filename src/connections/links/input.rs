@@ -9,12 +9,12 @@ use nats_core::account::TrafficBatch;
 use nats_core::delivery::{self, Fanout};
 use parser::link::{Message, Op};
 
-/// What each kind of link does with the commands of its peer.
+/// The command handlers of each kind of link.
 pub(super) trait LinkInput {
     /// The state that the loop keeps up to date.
     fn parts(&mut self) -> (&mut LinkState, &mut RemoteInterest, &mut AccountTraffic);
 
-    /// Delivers a message, which lies in `input`.
+    /// Delivers a message that is located in `input`.
     fn message(
         &mut self,
         fanout: &mut Fanout,
@@ -26,11 +26,12 @@ pub(super) trait LinkInput {
     /// Handles a command other than a message or a PING.
     fn operation(&mut self, io: &mut Io<'_>, op: Op<'_>);
 
-    /// Whether the rest of the input has to wait, as for a login.
+    /// Returns whether the rest of the input has to wait, for example for a login.
     fn waits(&self, io: &Io<'_>) -> bool;
 }
 
-/// Parses and handles the commands in the received bytes. Also returns the messages among them.
+/// Parses and handles the commands in the received bytes. Also returns the traffic counts of the
+/// messages.
 #[inline]
 pub(super) fn read(
     link: &mut impl LinkInput,
@@ -93,8 +94,8 @@ pub(super) fn read(
     (Taken { used: pos, wanted: state.parser.wanted(), more, secure: false }, received)
 }
 
-/// Prepares a message that lies in `input` for delivery. `split_reply` returns the reply subject
-/// that subscribers see, and the one for other servers if that differs.
+/// Prepares a message that is located in `input` for delivery. `split_reply` returns the reply
+/// subject that subscribers see, and the one for other servers if that differs.
 #[inline(always)]
 pub(super) fn for_delivery<'a>(
     input: &'a [u8],
@@ -123,7 +124,7 @@ pub(super) fn for_delivery<'a>(
 
 /// Splits a `$JS.ACK.…@subject` reply into the reply proper and the subject shown to subscribers.
 pub(super) fn shown_subject(reply: &[u8]) -> Option<(&[u8], &[u8])> {
-    // Behind a gateway, the reply of a consumer that is new has the way back in front.
+    // Across a gateway, the reply subject of a new consumer has a routing prefix.
     let ack = routed_reply(reply).map_or(reply, |far| far.subject);
     if !ack.starts_with(b"$JS.ACK.") {
         return None;

@@ -1,15 +1,15 @@
 //! Sending local interest to a peer.
 //!
-//! A connection follows the accounts whose interest it sends. The first change wakes it; later ones
-//! do not, until it has read them. It sends a bounded number of changes at a time and continues
-//! when the output has drained, so hundreds of thousands of subscriptions neither fill the output
-//! queue nor block the reactor.
+//! A connection follows the accounts whose interest it sends. The first change wakes the
+//! connection; further changes cause no wake-up until the connection has read them. The connection
+//! sends a bounded number of changes at a time and continues when the output has drained, so
+//! hundreds of thousands of subscriptions neither fill the output queue nor block the reactor.
 //!
 //! A message must not overtake earlier subscriptions, or the reply to a request would find no
 //! interest. Publishers write to the link directly, so waking the connection also raises a fence in
 //! its egress queue ([`Egress::raise_fence`]), and [`InterestSender::notify`] releases their
 //! messages after the interest. Messages pass between two batches only after they have waited for
-//! [`MAX_HELD_ROUNDS`] of them.
+//! [`MAX_HELD_ROUNDS`] batches.
 
 use super::state::{LinkState, TIMER_SEND_INTEREST};
 use crate::server::ServerConnections;
@@ -29,7 +29,7 @@ use parser::link::encode::InterestLine;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-/// The maximum number of subscriptions sent in one batch. Long ones count as several
+/// The maximum number of subscriptions sent in one batch. Long subjects count as several
 /// ([`::sublist::tally::cost`]), so that a batch has at most about 1 MiB of subjects.
 const AT_A_TIME: usize = 4096;
 /// No more interest is sent while the connection has more pending output than this.
@@ -37,8 +37,8 @@ const PENDING_BYTES: usize = 1024 * 1024;
 
 /// Retry delay when too much output is pending.
 const RESEND_MS: u64 = 5;
-/// Batches of interest that messages wait for. Beyond them, churn or a slow peer would hold
-/// messages without bound.
+/// The maximum number of interest batches that messages wait for. Without this limit, subscription
+/// churn or a slow peer would delay messages indefinitely.
 const MAX_HELD_ROUNDS: u32 = 32;
 
 /// A subscription as the engines see it.
@@ -141,8 +141,8 @@ impl InterestSender {
         true
     }
 
-    /// Follows those of the server's accounts that are wanted, and no others. Calls `begins` for
-    /// each that is new.
+    /// Follows exactly those of the server's accounts that are wanted. Calls `begins` for each
+    /// newly followed account.
     pub(crate) fn follow_all(
         &mut self,
         server: &ServerCore,

@@ -1,4 +1,4 @@
-//! Connecting through an HTTP proxy: leafnodes in networks without another way out.
+//! Connects through an HTTP proxy, for leafnodes in networks without direct outbound access.
 
 use super::dial::dial;
 use data_encoding::BASE64;

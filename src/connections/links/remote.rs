@@ -25,15 +25,15 @@ const FETCH_AGAIN: Duration = Duration::from_secs(1);
 /// The maximum number of subscriptions of a closed link that its reactor removes itself: a few
 /// milliseconds of work.
 const MAX_FORGOTTEN_IN_A_TURN: usize = 8192;
-/// The most wildcard subscriptions in a batch. Each is compared with every cached subject, and a
-/// turn cannot end within a batch.
+/// The maximum number of wildcard subscriptions in a batch. Each subscription is compared with
+/// every cached subject, and a turn cannot end within a batch.
 const MAX_BATCHED_WILDCARDS: usize = 32;
 
 /// An account that the peer has named.
 struct Known {
     name: Box<str>,
     /// `None` while the account does not exist here. The peer's subscriptions take effect as soon
-    /// as it does.
+    /// as the account exists.
     account: Option<Arc<Account>>,
     /// When the last fetch of the account was started.
     fetched: Option<Instant>,
@@ -75,7 +75,8 @@ fn key(entry: &HashedSubscription, ignores_origins: bool) -> SubscriptionKey<'_>
     (entry.0, origin, entry.1.subject(), entry.1.queue())
 }
 
-/// Imports are applied where a message enters the cluster, so only leafnodes get imported streams.
+/// Returns whether the subscriber is a leafnode. Imports are applied where a message enters the
+/// cluster, so only leafnodes get imported streams.
 fn is_leafnode(subscription: &Arc<Subscription>) -> bool {
     subscription.link().is_some_and(|link| link.kind == Kind::Leaf)
 }
@@ -112,7 +113,8 @@ impl RemoteInterest {
             return at;
         }
         let name = std::str::from_utf8(name).unwrap_or_default();
-        // Peers subscribe in accounts that exist somewhere; there are as many as the cluster has.
+        // Peers subscribe only in accounts that exist on some server, so the cluster's accounts
+        // bound this table.
         let next = self.accounts.len() as AccountAt;
         *self.by_name.entry(name.into()).or_insert_with(|| {
             let account = server.account(name);
@@ -162,8 +164,8 @@ impl RemoteInterest {
         self.table.len()
     }
 
-    /// Returns the peer's weight for a subscription: 0 if it has none, 1 for a plain one. Only for
-    /// connections that carry one account.
+    /// Returns the peer's weight for a subscription: 0 if it has none, 1 for a plain subscription.
+    /// Only for connections that carry one account.
     pub(crate) fn weight(&self, subject: &[u8], queue: Option<&[u8]>, origin: &[u8]) -> u32 {
         let ignores = self.ignores_origins;
         let wanted: SubscriptionKey<'_> = (0, self.origin(origin), subject, queue);
@@ -307,9 +309,9 @@ impl RemoteInterest {
         self.end(at, &gone);
     }
 
-    /// Removes everything; the connection has ended. Many subscriptions are removed by a thread of
-    /// their own, so that the other connections of the reactor do not wait. Messages are not sent
-    /// to a closed link meanwhile.
+    /// Removes all subscriptions after the connection has closed. A large number of subscriptions
+    /// is removed on a separate thread, so that the reactor's other connections do not wait. No
+    /// messages are sent to the closed link in the meantime.
     pub(crate) fn forget_all(&mut self) {
         if self.table.len() <= MAX_FORGOTTEN_IN_A_TURN {
             return self.forget(|_| true);
@@ -347,7 +349,7 @@ impl RemoteInterest {
         if let Some(account) = self.account_at(at) {
             account.unsubscribe_many(gone);
             if gone.first().is_some_and(is_leafnode) {
-                // In parts, because subscribers of the account wait for the same lock.
+                // Remove in chunks, because subscribers of the account wait for the same lock.
                 gone.chunks(1024).for_each(|some| account.remove_shadows(some));
             }
         }

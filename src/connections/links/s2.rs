@@ -1,5 +1,5 @@
-//! The layer of compression between a connection's socket and its protocol: routes and leafnodes
-//! that have agreed on it exchange S2 frames.
+//! The compression layer between a connection's socket and its protocol. Routes and leafnodes that
+//! have negotiated compression exchange S2 frames.
 //!
 //! Each flush is encoded as complete blocks, so that no output is held back. Input is decompressed
 //! one block at a time, as fast as the protocol consumes it. Compressors are thread-local, and an
@@ -26,8 +26,9 @@ thread_local! {
     static ENCODER: RefCell<Encoder> = RefCell::new(Encoder::new());
 }
 
-/// How many more bytes a connection may decompress. A few hundred bytes can stand for megabytes, so
-/// a peer gets little before its login. The protocol and the layer share it, on one thread.
+/// How many more bytes a connection may decompress. A few hundred bytes can expand to megabytes, so
+/// a peer gets a small budget before its login. The protocol and the layer share the budget, on one
+/// thread.
 #[derive(Clone)]
 pub struct InputBudget(Arc<AtomicU64>);
 
@@ -37,7 +38,7 @@ impl InputBudget {
         InputBudget(Arc::new(AtomicU64::new(u64::MAX)))
     }
 
-    /// Replaces the bytes that are left.
+    /// Sets the remaining budget.
     pub fn set(&self, bytes: u64) {
         self.0.store(bytes, Ordering::Relaxed);
     }
@@ -90,7 +91,7 @@ impl Compression {
         Compression { budget, ..self }
     }
 
-    /// Unpacks the next chunk; `false` if it is not complete.
+    /// Decompresses the next chunk. Returns `false` if the chunk is incomplete.
     fn unpack(&mut self) -> Result<bool, String> {
         let rest = self.input.get(self.at..).unwrap_or_default();
         let mut budget = self.budget.0.load(Ordering::Relaxed);
@@ -182,7 +183,8 @@ impl Layer for Compression {
     }
 
     /// Leafnodes that are near their hub send uncompressed blocks by default. After the stream
-    /// identifier each of those stands alone, so a request need not wake the link's reactor.
+    /// identifier, each such block is self-contained, so a request need not wake the link's
+    /// reactor.
     fn framer(&self) -> Option<Framer> {
         let frame: Framer = |chunks, _| {
             std::mem::take(chunks).into_iter().for_each(|chunk| send_plain(chunk, chunks));
@@ -206,7 +208,7 @@ fn pack(block: &[u8], mode: Mode) -> Option<Vec<u8>> {
     (packed.len() < block.len() - block.len() / 32).then_some(packed)
 }
 
-/// Puts a header before a chunk, which is not copied.
+/// Prepends a frame header to a chunk, without copying the chunk.
 fn send_plain(chunk: Chunk, out: &mut Staged) {
     if chunk.len() <= BLOCK_BYTES {
         if !chunk.is_empty() {

@@ -117,20 +117,20 @@ pub struct LinkState {
     pub peer: SocketAddr,
     kind: Kind,
     pub(super) parser: Parser,
-    /// What the peer may send at present.
+    /// The parser rules that currently apply to the peer's input.
     pub rules: Rules,
     /// Writes the connection's lines to the log.
     pub log: LinkLog,
     /// The host and port that were dialed, as the configuration or a peer names them.
     pub host: Option<String>,
     heartbeat: Heartbeat,
-    /// Absent if the operator has chosen how long the peer may be silent.
+    /// `None` if the operator has configured how long the peer may be silent.
     watchdog: Option<Watchdog>,
     /// The reactor's tick of the latest input that the watchdog knows of.
     input_at: u64,
-    /// All input that was parsed so far.
+    /// The total number of input bytes parsed so far.
     pub(super) parsed_bytes: u64,
-    /// The heartbeat's clock: that of the reactor is too coarse for round-trip times.
+    /// The start of the heartbeat's clock. The reactor's clock is too coarse for round-trip times.
     started: Instant,
     /// The peer is stale after this long without a response.
     stale_after: Duration,
@@ -140,7 +140,7 @@ pub struct LinkState {
     is_slow: bool,
     /// The level of compression, if there is any.
     pub level: Option<compression::CompressionLevel>,
-    /// What may be decompressed until the link is registered.
+    /// Limits how many bytes may be decompressed until the link is registered.
     pub input_budget: InputBudget,
     /// Output was pending when the last PING was sent, so the PONG overstates the round-trip time.
     pinged_busy: bool,
@@ -191,8 +191,9 @@ impl LinkState {
         let rules = Rules::new(syntax, link_control_line_limit(line));
         let share = server.core().random_below(1000) as f64 / 1000.0;
 
-        // An idle route is probed too: each connection of a pool would otherwise lose its own
-        // seconds of messages. Leafnodes are many, and their traffic may be metered.
+        // An idle route is probed too, because each connection of a pool would otherwise separately
+        // lose seconds of messages. Idle leafnodes are not probed: there are many, and their
+        // traffic may be metered.
         let has_defaults = (interval, max) == (PING_INTERVAL, PING_MAX);
         let watchdog = has_defaults.then(|| Watchdog::new(kind == Kind::Router));
         let interval = match kind {
@@ -266,7 +267,7 @@ impl LinkState {
         self.log.at_level(level, message);
     }
 
-    /// Logs an error that an account can cause at will, within its budget.
+    /// Logs an error that an account can trigger at will, within the account's log budget.
     pub fn account_error(&self, account: &Account, message: fmt::Arguments<'_>) {
         self.log.for_account(Some(account.trace_label().as_str()), Level::Error, message);
     }
@@ -350,12 +351,13 @@ impl LinkState {
     // ---- the handshake ----
 
     /// Arms the handshake timer of a route or gateway. `login` is the configured timeout for an
-    /// accepted peer; a dialed one becomes stale like any peer that does not respond.
+    /// accepted peer; a dialed peer becomes stale like any peer that does not respond.
     pub fn limit_handshake(&self, io: &mut Io<'_>, login: Option<Duration>) {
         io.arm(TIMER_HANDSHAKE, millis(login.map_or(self.stale_after.min(HANDSHAKE), login_time)));
     }
 
-    /// Describes the connection to other threads, without anything that its kind negotiates.
+    /// Creates the [`Link`] that other threads see, without the settings that each kind of link
+    /// negotiates.
     pub fn new_link(&self, io: &Io<'_>, shown: Shown) -> Link {
         Link {
             log: self.log.clone(),
@@ -382,7 +384,7 @@ impl LinkState {
         }
     }
 
-    /// Handles an expired timer that all kinds of link have.
+    /// Handles the expiry of a timer that is common to all kinds of link.
     pub fn timer(&mut self, io: &mut Io<'_>, kind: u8) {
         match kind {
             TIMER_HANDSHAKE if self.link.is_none() => self.handshake_overdue(io),
@@ -402,7 +404,7 @@ impl LinkState {
         self.link = Some(link.clone());
         self.input_budget.set(u64::MAX);
         self.start_pings(io);
-        // After the first ping, whose round trip chooses the level of compression.
+        // Start after the first ping, whose round-trip time determines the compression level.
         io.arm(TIMER_WATCHDOG, millis(2 * watchdog::INTERVAL));
     }
 
@@ -517,7 +519,7 @@ impl LinkState {
         self.link.as_ref().is_some_and(|link| link.health.is_suspect())
     }
 
-    /// Publishes the link's health, and logs the beginning and the end of a suspicion.
+    /// Publishes the link's health, and logs when the link becomes suspect or recovers.
     fn set_health(&self, health: Health) {
         let Some(link) = &self.link else { return };
         if !self.server.core().links.set_health(link, health) {
@@ -637,7 +639,7 @@ impl LinkState {
         self.close(io, reason);
     }
 
-    /// Closes the connection; the first reason counts.
+    /// Closes the connection. The first reason given is kept.
     pub fn close(&mut self, io: &mut Io<'_>, reason: ClosedState) {
         let reason = *self.reason.get_or_insert(reason);
         io.close(!reason.skips_flush());
@@ -692,7 +694,8 @@ impl LinkState {
                 self.log_tls_failure(&Failure::session(error, *greeted).text);
                 ClosedState::TlsHandshakeError
             }
-            // A leafnode that waits for an INFO gives up on a hub with `handshake_first` like this.
+            // This happens when a leafnode that waits for an INFO gives up on a hub with
+            // `handshake_first`.
             Cause::Eof if matches!(self.kind, Kind::Leaf) && self.is_in_tls_handshake() => {
                 self.log_tls_failure("EOF");
                 ClosedState::ClientClosed

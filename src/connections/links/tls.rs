@@ -107,7 +107,8 @@ impl LinkTls {
         let staples = accepting.staples();
         if staples {
             log_warn!(server.core().log, "{kind} TLS: {NO_STAPLE_WHEN_DIALING}");
-            // This stands in for the peer's staple, which covers only its own certificate.
+            // This check replaces the peer's staple, which would cover only the peer's own
+            // certificate.
             let ocsp_peer = Some(OcspPeerOptions {
                 verify: true,
                 checks_issuers: false,
@@ -141,7 +142,7 @@ impl LinkTls {
         self.verifies_status
     }
 
-    /// Whether the key of a peer is one of the pinned ones, if any are.
+    /// Returns whether the peer's key is pinned, or no keys are pinned.
     pub fn accepts_key(&self, state: &TlsState) -> bool {
         state.check_pins(&self.pinned).is_ok()
     }

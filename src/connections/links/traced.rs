@@ -20,7 +20,7 @@ impl LinkState {
     /// Delivers a message that may request a trace. `original` is its subject before the account's
     /// mappings, and `may_publish` returns whether the peer may use a subject as the trace
     /// destination.
-    #[expect(clippy::too_many_arguments)] // Those of a delivery, and three about the trace.
+    #[expect(clippy::too_many_arguments)] // The arguments of a delivery, plus three for the trace.
     #[cold]
     pub fn deliver_traced(
         &self,

@@ -24,7 +24,8 @@ pub(crate) mod code {
     pub(crate) const NO_MESSAGE: u16 = 10037;
     /// There is no message of that sequence.
     pub(crate) const SEQUENCE_NOT_FOUND: u16 = 10043;
-    /// The message could not be deleted. Only the description says whether it is gone.
+    /// The message could not be deleted. Only the description says whether the message was already
+    /// gone.
     pub(super) const DELETE_FAILED: u16 = 10057;
     /// There is another stream of that name.
     pub(crate) const STREAM_NAME_IN_USE: u16 = 10058;
@@ -35,7 +36,7 @@ pub(crate) mod code {
     /// The expected last sequence is wrong while a cluster is storing another message of the
     /// subject.
     pub(crate) const WRONG_LAST_SEQUENCE_PENDING: u16 = 10164;
-    /// A limit of the stream or a failed write. Only the description says which.
+    /// A stream limit was reached, or a write failed. Only the description distinguishes the two.
     pub(super) const STORE_FAILED: u16 = 10077;
 }
 
@@ -158,7 +159,8 @@ pub(crate) fn delete_message(stream: &str, sequence: u64) -> Request {
     request("MD", format!("STREAM.MSG.DELETE.{stream}"), body)
 }
 
-/// The header of a message that must follow this sequence on its subject; 0 for the first.
+/// Returns the header for a message that may be stored only if `sequence` is the last sequence of
+/// its subject; 0 for the first message.
 pub(crate) fn expect_last(sequence: u64) -> Vec<u8> {
     format!("NATS/1.0\r\nNats-Expected-Last-Subject-Sequence:{sequence}\r\n\r\n").into()
 }
@@ -200,7 +202,7 @@ pub(crate) struct ApiError {
     pub description: String,
 }
 
-/// Why a request failed.
+/// The reason why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Failure {
     /// JetStream returned an error.
@@ -217,7 +219,8 @@ impl Failure {
         matches!(self, Failure::Refused(error) if error.err_code == code)
     }
 
-    /// Whether a message was refused because the stream has one of its subject.
+    /// Returns whether a message was refused because the stream already has a message with its
+    /// subject.
     pub(crate) fn is_subject_taken(&self) -> bool {
         self.is_caused_by(code::STORE_FAILED, MAX_MESSAGES_PER_SUBJECT)
     }
@@ -231,7 +234,7 @@ impl Failure {
             || self.is_caused_by(code::DELETE_FAILED, STORE_EOF)
     }
 
-    /// Whether the same request may succeed in a moment.
+    /// Returns whether a retry of the same request may succeed shortly.
     pub(crate) fn is_transient(&self) -> bool {
         self.is(code::UNAVAILABLE)
             || self.is(code::TOO_MANY_REQUESTS)
@@ -244,8 +247,8 @@ impl Failure {
     }
 }
 
-/// Whether the response to a publish says that the message is stored. It is not parsed, because
-/// JetStream's thread asks this for every message.
+/// Whether the response to a publish says that the message is stored. The response is not parsed,
+/// because JetStream's thread calls this function for every message.
 pub(crate) fn is_stored(response: &[u8]) -> bool {
     let has = |key: &[u8]| memchr::memmem::find(response, key).is_some();
     has(b"\"seq\":") && !has(b"\"error\":")
@@ -320,7 +323,7 @@ pub(crate) struct ApiResponse {
     pub message: Option<StoredMessage>,
     /// The configuration of a stream or consumer.
     pub config: Option<serde_json::Value>,
-    /// Whether somebody listens to a consumer.
+    /// Whether a client is subscribed to the consumer's deliver subject.
     pub push_bound: bool,
     /// The ack floor of a consumer.
     pub ack_floor: Option<AckFloor>,

@@ -54,7 +54,8 @@ const MAX_TAKEOVER_CHECKS: u8 = 100;
 
 /// Timeout for the CONNECT packet, which also applies when no authentication is required.
 const CONNECT_MS: u64 = 60_000;
-/// Packets may be larger than the largest payload by this much: a topic and its properties.
+/// A packet may exceed the maximum payload by this many bytes, to leave room for a topic and
+/// properties.
 const ROOM_BYTES: usize = 128 * 1024;
 /// The number of topic aliases that a client may use.
 pub(super) const TOPIC_ALIASES: u16 = 64;
@@ -111,7 +112,7 @@ enum MqttPhase {
     Closing,
 }
 
-/// The last reads of a connection whose session another one takes over.
+/// The state of the final reads of a connection whose session is being taken over.
 struct Draining {
     /// Whether bytes have arrived since the last check.
     has_input: bool,
@@ -121,7 +122,8 @@ struct Draining {
 /// The contents of the client's CONNECT, and values derived from them.
 pub(super) struct ClientProfile {
     pub version: Version,
-    /// Another broker: all its subscriptions are No Local and Retain As Published.
+    /// The client is a bridge to another broker, so all its subscriptions are No Local and Retain
+    /// As Published.
     pub is_bridge: bool,
     pub client_id: Box<str>,
     pub hash: IdHash,
@@ -174,8 +176,8 @@ pub struct Connection {
     pub(super) has_releases: bool,
     /// At least one subscription has the No Local option.
     pub(super) has_no_local: bool,
-    /// Live messages of finished SUBSCRIBEs are held back behind retained ones that wait for the
-    /// window.
+    /// Live messages of finished SUBSCRIBEs are held back behind retained messages that wait for
+    /// the window.
     pub(super) holds_live: bool,
     /// A snapshot of retained messages is loaded, and its end is not reported yet.
     pub(super) has_snapshots: bool,
@@ -247,8 +249,9 @@ impl Connection {
         let subscriptions = self.shared().subscription_count();
         act(&mut self.client, io);
 
-        // New permissions end only the live subscription of a filter, and its consumers would keep
-        // delivering. When the device returns, its session is restored without that filter.
+        // New permissions end only the live subscription of a filter, while the filter's consumers
+        // would keep delivering. When the device reconnects, its session is restored without that
+        // filter.
         if self.has_consumers
             && self.client.login_state() == LoginState::LoggedIn
             && self.shared().subscription_count() < subscriptions
@@ -536,7 +539,7 @@ impl Connection {
 
     fn request_session(&mut self, io: &mut Io<'_>) {
         if !self.will_within_rate(io) {
-            // The timer that ends the pause leads here again.
+            // This function is called again when the timer ends the pause.
             return;
         }
 
@@ -704,17 +707,19 @@ impl Connection {
         self.client.close(io, ClosedState::ClientClosed);
     }
 
-    /// Closes the connection because another one has its client id, after handling the packets that
-    /// have arrived. A device that publishes, disconnects and connects at once has sent them first,
-    /// but another reactor may read its CONNECT sooner.
+    /// Closes the connection because another connection has the same client id, after handling the
+    /// packets that have already arrived. A device that publishes, disconnects and immediately
+    /// reconnects has sent those packets first, but another reactor may read the new CONNECT
+    /// sooner.
     pub fn close_for_takeover(&mut self, io: &mut Io<'_>) {
-        // The first check may come before the reactor has polled again, so it proves no silence.
+        // The first check may come before the reactor has polled again, so it does not prove that
+        // the client is silent.
         self.draining.get_or_insert(Draining { has_input: true, checks: 0 });
         io.arm(TIMER_TAKEOVER, TAKEOVER_SILENCE_MS);
     }
 
     fn takeover_timer(&mut self, io: &mut Io<'_>) {
-        // A connection that waits for JetStream is not read, which is no silence.
+        // A connection that waits for JetStream is not being read, which does not count as silence.
         let is_unread = self.stage == MqttPhase::Open && self.is_waiting();
         if let Some(draining) = &mut self.draining
             && (std::mem::take(&mut draining.has_input) || is_unread)
@@ -805,8 +810,8 @@ impl Connection {
         }
     }
 
-    /// Fails the connection if a request was lost, also if later ones are confirmed: a client sends
-    /// a packet again only after it has reconnected.
+    /// Fails the connection if a request was lost, even if later requests were confirmed, because a
+    /// client resends a packet only after it has reconnected.
     fn confirmations_timer(&mut self, io: &mut Io<'_>) {
         let (Some(session), Some(awaited)) = (&self.session, self.awaited.take()) else { return };
         if session.oldest_unconfirmed() == Some(awaited) {
@@ -863,7 +868,8 @@ impl Connection {
             // it.
             if !(replaced && session.version == Version::V311) {
                 leave.will = self.send_will(context, io);
-                // The session engine takes the will for published once this connection has left.
+                // Once this connection has left, the session engine assumes that the will was
+                // published.
                 io.hand_over_others();
             }
         }
@@ -875,8 +881,8 @@ impl Connection {
 
         if let Some(session) = session.filter(|session| session.has_deliveries()) {
             // NAK the unacknowledged messages. The subscriptions are gone, so JetStream keeps them
-            // until the client is back, or gives them to another member of the group. A session
-            // that ends takes its own consumers along. A resumed session depends on the NAKs if a Go
+            // until the client reconnects, or gives them to another member of the group. A session
+            // that ends deletes its own consumers. A resumed session depends on the NAKs if a Go
             // server leads its consumers, or if its next connection has subscribed already.
             let acks = session.deliveries().give_back();
             for ack in acks.into_iter().filter(|ack| !leave.ends || is_shared_ack(ack)) {
@@ -886,7 +892,7 @@ impl Connection {
         }
 
         if let Some(peer) = peer {
-            // After the will, which registers the session if it is retained.
+            // Do this after publishing the will, because a retained will registers the session.
             peer.names.replies.publishers.remove(shared.cid);
             let work = Work::Leave(leave);
             let command = Command { connection: shared.cid, session: peer.hash, work };

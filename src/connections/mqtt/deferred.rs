@@ -1,7 +1,9 @@
-//! PUBLISH packets that have their ids and their places in the window, and wait until the
-//! [held ids](super::held_ids) are stored. One write serves all that have come before it begins.
+//! PUBLISH packets that have a packet id and a slot in the window, but must wait until the [held
+//! ids](super::held_ids) are stored. One write covers all packets that were queued before the write
+//! began.
 //!
-//! Invariants: packets leave in the order in which they came; one write is in flight at most.
+//! Invariants: packets are sent in the order in which they were queued; at most one write is in
+//! flight.
 
 use super::deliveries::{AccountQueues, QueuedBytes, QueuedPublish};
 use parser::mqtt::{PacketId, QoS};
@@ -13,7 +15,7 @@ pub(super) struct Deferred {
     /// Each packet with the write that it waits for.
     queue: VecDeque<(u64, PacketId, QueuedPublish)>,
     bytes: QueuedBytes,
-    /// The last write that a packet has asked for.
+    /// The number of the last write that a queued packet needs.
     needed: u64,
     /// The last write for which the reactor was woken.
     announced: u64,
@@ -43,7 +45,7 @@ impl Deferred {
         self.queue.iter().map(|(_, _, packet)| packet)
     }
 
-    /// Queues a packet. One with QoS 1 waits only for those before it.
+    /// Queues a packet. A QoS 1 packet waits only for the packets ahead of it.
     pub(super) fn push(&mut self, id: PacketId, packet: QueuedPublish) {
         if packet.qos == QoS::ExactlyOnce {
             self.needed = self.begun + 1;
@@ -65,7 +67,7 @@ impl Deferred {
         }
     }
 
-    /// Returns `true` once for each write, when it can begin.
+    /// Returns `true` once for each write, at the time when the write can begin.
     pub(super) fn take_due_write(&mut self) -> bool {
         let is_due = self.needed > self.announced && !self.is_writing();
         if is_due {

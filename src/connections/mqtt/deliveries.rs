@@ -1,17 +1,19 @@
-//! What a session has sent and its client has not acknowledged yet.
+//! Tracks the packets that a session has sent and its client has not acknowledged yet.
 //!
-//! An engine without sockets: JetStream's thread offers messages, and the connection's reactor
-//! reports the client's acknowledgements. It lives as long as the connection. Messages still
-//! unacknowledged at the end are returned to JetStream, which redelivers them when the client is
-//! back.
+//! This is an engine without sockets: JetStream's thread offers messages, and the connection's
+//! reactor reports the client's acknowledgements. The engine lives as long as the connection.
+//! Messages still unacknowledged at the end are returned to JetStream, which redelivers them when
+//! the client reconnects.
 //!
 //! A message prefers a packet id that is derived from its consumer and stream sequence, and takes
-//! the next free one if that is in use. With QoS 2 a client recognises a duplicate by its id, so a
-//! resumable session stores these ids before it sends the packets. Its driver asks
-//! [`Deliveries::take_due_write`] after [`Deliveries::wait`] and [`Deliveries::take_waiting`].
+//! the next free id if the preferred id is in use. With QoS 2 a client recognises a duplicate by
+//! its id, so a resumable session stores these ids before it sends the packets. The engine's driver
+//! calls [`Deliveries::take_due_write`] after [`Deliveries::wait`] and
+//! [`Deliveries::take_waiting`].
 //!
-//! Invariants: an id belongs to one message at a time, with QoS 1 until each copy has its PUBACK,
-//! and with QoS 2 until its PUBCOMP on whatever connection; queued packets are sent in order.
+//! Invariants: a packet id belongs to one message at a time. With QoS 1 the id is in use until each
+//! copy has its PUBACK, and with QoS 2 until its PUBCOMP, even on a later connection. Queued
+//! packets are sent in order.
 
 use super::deferred::Deferred;
 use super::held_ids::{AckFloors, HeldIds};
@@ -30,15 +32,15 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// Size limit of the queued packets. A message beyond it is dropped, and JetStream redelivers it
 /// after `ack_wait`.
 const MAX_WAITING_BYTES: usize = 16 * 1024 * 1024;
-/// Size limit of the queued packets while the queues of the account's connections hold
-/// [`MAX_ACCOUNT_BYTES`]. Each connection has a copy of its own, and keeps it for as long as the
-/// client acknowledges nothing.
+/// The size limit of one connection's queued packets once the queues of all the account's
+/// connections hold [`MAX_ACCOUNT_BYTES`]. Each connection has its own copy of a message, and keeps
+/// that copy for as long as the client acknowledges nothing.
 const ASSURED_WAITING_BYTES: usize = 256 * 1024;
 const MAX_ACCOUNT_BYTES: usize = 64 * 1024 * 1024;
-/// About what a queued packet takes besides its bytes: its entries and its ack subject.
+/// The approximate memory overhead of a queued packet: its table entries and its ack subject.
 const WAITING_OVERHEAD_BYTES: usize = 256;
-/// A resumable session gets no message while so many PUBCOMPs are missing. The window of 3.1.1 does
-/// not count their ids, but every write has them.
+/// A resumable session gets no messages while this many PUBCOMPs are outstanding. The MQTT 3.1.1
+/// window does not count those ids, but every write of the held ids includes them.
 const MAX_RELEASING: usize = 8_192;
 
 /// Identifies a JetStream delivery by consumer and stream sequence.
@@ -105,7 +107,7 @@ pub struct QueuedPublish {
     pub expires_at: Option<u64>,
     /// The offset of the expiry interval in `packet`, if it has one.
     pub expiry_at: Option<usize>,
-    /// For a retained message of a session that can be resumed: which one it is.
+    /// Identifies the message, if it is a retained message for a resumable session.
     pub retained: Option<MessageId>,
     /// The subject that `allow_responses` lets the client publish to once the packet is sent.
     pub grant: Option<Box<[u8]>>,
@@ -116,7 +118,8 @@ impl QueuedPublish {
         self.packet.len() + self.grant.as_ref().map_or(0, |it| it.len()) + WAITING_OVERHEAD_BYTES
     }
 
-    /// The message in a packet from this source; `None` for a retained one without a snapshot.
+    /// Returns the id of the packet's message, given its source. Returns `None` for a retained
+    /// message without a snapshot.
     fn message(&self, source: Option<DeliveryId>) -> Option<DeliveryId> {
         source.or(self.retained.map(DeliveryId::of_retained))
     }
@@ -142,7 +145,8 @@ impl QueuedPublish {
 #[derive(Clone, Default)]
 pub struct AccountQueues(Arc<AtomicUsize>);
 
-/// The bytes of one connection's queue. They count for its account until this is dropped.
+/// The size of one connection's queue. The bytes count towards the account's total until this value
+/// is dropped.
 #[derive(Default)]
 pub(super) struct QueuedBytes {
     own: usize,
@@ -180,11 +184,11 @@ impl Drop for QueuedBytes {
 /// What the caller must do with an offered message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Offer {
-    /// Send it with this id.
+    /// Send the message with this id.
     Send(PacketId),
-    /// It cannot be sent yet: pass the packet to [`Deliveries::wait`].
+    /// The message cannot be sent yet; pass the packet to [`Deliveries::wait`].
     Wait,
-    /// Nothing: the client already has it, or it is already queued.
+    /// Do nothing, because the client already has the message or the message is already queued.
     Known,
 }
 
@@ -195,10 +199,10 @@ pub struct Deliveries {
     /// The number of entries in `sent` whose subscription has ended.
     abandoned: usize,
     releasing: BTreeMap<PacketId, Releasing>,
-    /// The QoS 2 messages in `sent` and `releasing`, if the session is resumable, and those of
-    /// earlier connections.
+    /// The QoS 2 messages in `sent` and `releasing`, if the session is resumable, and the held ids
+    /// of earlier connections.
     held: HeldIds,
-    /// An id has left `held` since the last write began.
+    /// An id was removed from `held` since the last write began.
     has_freed: bool,
     deferred: Deferred,
     owed: OwedPubacks,
@@ -208,7 +212,7 @@ pub struct Deliveries {
     displaced: BTreeMap<DeliveryId, PacketId>,
     pub(super) pubrels: PubrelQueue,
     pub(super) retained: Tracker,
-    /// Retained messages have no source.
+    /// The packets that wait for room in the window. Retained messages have no source.
     waiting: VecDeque<(Option<DeliveryId>, QueuedPublish)>,
     /// The ack subject of each source in `waiting`.
     waiting_acks: BTreeMap<DeliveryId, Box<[u8]>>,
@@ -218,7 +222,7 @@ pub struct Deliveries {
     grants: Vec<Box<[u8]>>,
     waiting_bytes: QueuedBytes,
     pub(super) shared: SharedQueue,
-    /// The most unacknowledged packets that the client accepts.
+    /// The maximum number of unacknowledged packets that the client accepts.
     limit: usize,
     /// MQTT 5 rules: a packet counts until its final acknowledgement, and is sent only once per
     /// connection.
@@ -274,7 +278,7 @@ impl Deliveries {
             || self.deferred.is_full()
     }
 
-    /// Whether the window has room that no queued packet waits for.
+    /// Returns whether the window has room, and no queued packet is waiting for that room.
     pub(super) fn has_room(&self) -> bool {
         !self.is_full() && self.waiting.is_empty() && self.shared.is_empty()
     }
@@ -313,7 +317,7 @@ impl Deliveries {
     }
 
     /// The QoS to send a message with. A SUBSCRIBE may have changed `granted` since an earlier
-    /// attempt, but only a stored id may have QoS 2, and only a PUBREL frees it.
+    /// attempt, but a packet may have QoS 2 only with a stored id, and only a PUBREL frees that id.
     pub(super) fn qos_for(&self, message: DeliveryId, granted: QoS) -> QoS {
         let has_it = |id: &PacketId| self.sent.get(id).is_some_and(|it| it.source == Some(message));
         if self.held.id_of(message).is_some() {
@@ -328,7 +332,7 @@ impl Deliveries {
         }
     }
 
-    /// Enters an id that `sent` or `releasing` has got into `used` and `displaced`.
+    /// Records in `used` and `displaced` an id that was added to `sent` or `releasing`.
     fn index(&mut self, id: PacketId, source: Option<DeliveryId>) {
         self.used.insert(id);
         if let Some(source) = source.filter(|source| source.first_id() != id.get()) {
@@ -365,7 +369,8 @@ impl Deliveries {
     /// Decides what to do with a message that JetStream delivers for the `deliveries`th time, with
     /// the ack subject `ack`.
     pub fn offer(&mut self, source: DeliveryId, qos: QoS, deliveries: u64, ack: &[u8]) -> Offer {
-        // A kill can reset the count of a message that the client has got.
+        // A server crash can reset the delivery count of a message that the client has already
+        // received.
         if deliveries > 1 || self.held.id_of(source).is_some() {
             let ids = self.possible_ids(source);
             for id in ids.into_iter().flatten() {
@@ -434,13 +439,14 @@ impl Deliveries {
         self.check_invariants();
     }
 
-    /// The id for a message that has to wait only for the held ids to be stored.
+    /// Returns the id for a message that has to wait only until the held ids are stored.
     fn id_to_defer(&self, source: DeliveryId, qos: QoS) -> Option<PacketId> {
         if self.must_defer(qos) && self.has_room() { self.id_for(Some(source)) } else { None }
     }
 
-    /// Queues a packet after [`Offer::Wait`]. No acknowledgement may come between the two calls: it
-    /// could be the last. Returns its id if it waits only for the held ids to be stored.
+    /// Queues a packet after [`Offer::Wait`]. No acknowledgement may be handled between the two
+    /// calls, because it could be the last one, and nothing would then send the queued packet.
+    /// Returns the packet's id if the packet waits only for the held ids to be stored.
     pub fn wait(
         &mut self,
         source: DeliveryId,
@@ -479,7 +485,7 @@ impl Deliveries {
             && let Some(id) = self.held.id_of(DeliveryId::of_retained(message))
             && self.releasing.get(&id).is_some_and(|it| it.source.is_some())
         {
-            // A server that got the PUBREC was killed before it stored its progress.
+            // The server that got the PUBREC crashed before it stored its progress.
             self.retained.settle(message);
             return true;
         }
@@ -505,12 +511,14 @@ impl Deliveries {
         self.begin_releases(gone)
     }
 
-    /// The ids of earlier connections for which neither the message nor a PUBREL has come.
+    /// Returns the held ids of earlier connections for which neither the message nor a PUBREL has
+    /// been delivered.
     pub(super) fn unclaimed(&self) -> Vec<(DeliveryId, PacketId)> {
         self.held.iter().filter(|(message, id)| !self.is_claimed(*message, *id)).collect()
     }
 
-    /// Returns the unclaimed ids to send a PUBREL for, because their messages cannot come again.
+    /// Returns the unclaimed ids that need a PUBREL, because their messages can no longer be
+    /// redelivered.
     pub(super) fn release_unclaimed(&mut self, floors: &AckFloors) -> Vec<PacketId> {
         let mut gone = self.unclaimed();
         gone.retain(|(it, _)| floors.get(&it.consumer).is_some_and(|floor| it.sequence <= *floor));
@@ -531,7 +539,8 @@ impl Deliveries {
         held.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// Returns `true` once for each call of [`Deliveries::begin_write`] that must follow.
+    /// Returns `true` once for each due write. The caller must then call
+    /// [`Deliveries::begin_write`].
     pub fn take_due_write(&mut self) -> bool {
         self.deferred.take_due_write()
     }
@@ -543,12 +552,14 @@ impl Deliveries {
         self.held.encode()
     }
 
-    /// Lets [`Deliveries::take_waiting`], which must follow, send the packets of the stored ids.
+    /// Confirms the write, so that the packets of the stored ids can be sent. The caller must then
+    /// call [`Deliveries::take_waiting`].
     pub fn confirm_write(&mut self) {
         self.deferred.confirm_write();
     }
 
-    /// The held ids to store at the end of the connection, if some of the stored ones are free.
+    /// Returns the held ids to store when the connection ends, if some of the stored ids have been
+    /// freed.
     pub(super) fn last_write(&self) -> Option<Vec<u8>> {
         (self.has_freed && !self.deferred.is_writing()).then(|| self.held.encode())
     }
@@ -564,14 +575,15 @@ impl Deliveries {
         std::mem::take(&mut self.expired)
     }
 
-    /// Returns the [grants](QueuedPublish::grant) of what [`Deliveries::take_waiting`] has appended.
+    /// Returns the [grants](QueuedPublish::grant) of the packets that [`Deliveries::take_waiting`]
+    /// has appended.
     pub(super) fn take_grants(&mut self) -> Vec<Box<[u8]>> {
         std::mem::take(&mut self.grants)
     }
 
-    /// Appends the queued packets that can now be sent. Hand them over and call again until it
-    /// returns `false`; until then, new messages queue behind them. `now` is in milliseconds since
-    /// the epoch.
+    /// Appends the queued packets that can now be sent. The caller must hand the packets over and
+    /// call this function again until it returns `false`; until then, new messages are queued
+    /// behind them. `now` is in milliseconds since the epoch.
     pub fn take_waiting(&mut self, out: &mut Vec<u8>, now: u64) -> bool {
         let before = out.len();
         while let Some((id, packet)) = self.deferred.pop() {
@@ -617,8 +629,9 @@ impl Deliveries {
         self.catching_up
     }
 
-    /// Puts the packet to send next at the front of `waiting`, and returns the id for it. Both
-    /// queues are of one stream, and the older message goes first, so that neither starves.
+    /// Moves the next packet to send to the front of `waiting`, and returns the id for it. Both
+    /// queues hold messages of the same stream, and the older message goes first, so that neither
+    /// queue starves.
     fn prepare_next(&mut self) -> Option<PacketId> {
         let own = self.waiting.front().map(|(source, _)| source.map_or(0, |it| it.sequence));
         let shared = self.shared.oldest().filter(|it| own.is_none_or(|own| it.sequence < own));
@@ -646,8 +659,8 @@ impl Deliveries {
         Some(sent)
     }
 
-    /// Handles a PUBACK. Returns the JetStream ack subject, which may be empty, or `None` if it
-    /// ends no delivery.
+    /// Handles a PUBACK. Returns the JetStream ack subject, which may be empty, or `None` if the
+    /// PUBACK does not end a delivery.
     pub fn acked(&mut self, id: PacketId) -> Option<Box<[u8]>> {
         if self.owed.settle(id) {
             self.unindex(id, None);
@@ -679,8 +692,9 @@ impl Deliveries {
         Some(sent.ack)
     }
 
-    /// Whether a PUBREC needs no PUBREL of its own, because one is under way or the message is
-    /// still to be resent. One that overtook the message would make the client take it twice.
+    /// Returns whether a PUBREC needs no PUBREL of its own, because a PUBREL is already in progress
+    /// or the message has yet to be resent. A PUBREL that overtook the resent message would make
+    /// the client accept the message twice.
     pub(super) fn ignores_pubrec(&self, id: PacketId) -> bool {
         match self.sent.get(&id) {
             Some(sent) => sent.is_deferred,
@@ -692,16 +706,17 @@ impl Deliveries {
     pub fn received(&mut self, id: PacketId) -> Option<Box<[u8]>> {
         let message = self.message_of(id);
         let ack = self.take_sent(id).map(|sent| sent.ack);
-        // An unknown id may be from the client's last connection, which had at most one window.
+        // An unknown id may be from the client's previous connection, which had at most one window
+        // of ids.
         if ack.is_some() || self.releasing.len() < self.limit {
             self.begin_release(id, message);
         }
         ack
     }
 
-    /// Takes a stored PUBREL that JetStream delivers with the ack subject `ack`. `message` is the
-    /// one that it names. Returns `false` if it must be acknowledged and not sent: it has outlasted
-    /// its PUBCOMP, and would release a later delivery.
+    /// Handles a stored PUBREL that JetStream delivers with the ack subject `ack`. `message` is the
+    /// message that the PUBREL names. Returns `false` if the PUBREL must be acknowledged and not
+    /// sent, because its PUBCOMP has already arrived and it would release a later delivery.
     pub(super) fn offer_pubrel(
         &mut self,
         id: PacketId,
@@ -739,14 +754,16 @@ impl Deliveries {
         self.begin_release(id, Some(message));
     }
 
-    /// Handles a PUBCOMP. Returns the JetStream ack subject, or `None` if that ends no release.
+    /// Handles a PUBCOMP. Returns the JetStream ack subject, or `None` if the PUBCOMP does not end
+    /// a release.
     pub fn completed(&mut self, id: PacketId) -> Option<Box<[u8]>> {
         if self.pubrels.contains(id) {
             // The repeated PUBREL would release the next message with this id.
             return None;
         }
         let releasing = self.releasing.remove(&id)?;
-        // A PUBREL that names no message may have been for another one than the held id has.
+        // A PUBREL that names no message may have been for a message other than the one that the
+        // held id belongs to.
         if releasing.source.is_some() {
             self.has_freed |= self.held.remove(id);
         }
@@ -822,7 +839,7 @@ mod tests {
 
     const FOO: u64 = 100;
     const BAR: u64 = 9_000;
-    /// It matters only to a resumable session.
+    /// The QoS matters only to a resumable session.
     const QOS: QoS = QoS::ExactlyOnce;
 
     fn at(consumer: u64, sequence: u64) -> DeliveryId {
@@ -868,7 +885,8 @@ mod tests {
         );
     }
 
-    /// The second PUBACK acknowledged the next message with that id, which the client had not read.
+    /// Regression test: the second PUBACK acknowledged the next message with the same id, which the
+    /// client had not read.
     #[test]
     fn an_id_is_in_use_until_each_copy_of_its_packet_is_acknowledged() {
         let qos = QoS::AtLeastOnce;
@@ -1066,7 +1084,7 @@ mod tests {
         out
     }
 
-    /// The next connection of a session.
+    /// Returns the state of a session's next connection.
     fn resumed(former: &Deliveries) -> Deliveries {
         let mut next = Deliveries::new(4, false).resumable(true);
         next.resume(former.held.clone());
@@ -1100,7 +1118,7 @@ mod tests {
         assert_eq!(out, [2, 0, 103, 1, 0, 104]);
         assert_eq!(flush(&mut deliveries), [2, 0, 105]);
 
-        // A SUBSCRIBE changes the QoS of no message that is under way.
+        // A SUBSCRIBE does not change the QoS of a message that is in flight.
         assert_eq!(deliveries.qos_for(at(FOO, 1), QOS), QoS::AtLeastOnce);
         assert_eq!(resumed(&deliveries).qos_for(at(FOO, 2), QoS::AtLeastOnce), QOS);
     }
@@ -1184,7 +1202,8 @@ mod tests {
         }
     }
 
-    /// A client reserved nearly all ids, and a shard scanned them for each delivery.
+    /// Regression test: a client reserved nearly all ids, and a shard scanned them for each
+    /// delivery.
     #[test]
     fn unsolicited_pubrecs_reserve_no_more_than_a_window() {
         let mut deliveries = Deliveries::new(10, false);

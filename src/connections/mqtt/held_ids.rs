@@ -1,11 +1,11 @@
 //! The packet ids that the client of a resumable session may hold, each with its message.
 //!
-//! A client holds the id of a QoS 2 message until its PUBREL, also over connections, and discards
-//! any PUBLISH with that id meanwhile [MQTT-4.3.3-2]. So the ids are stored beside the session's
-//! record, where the Go server does not look.
+//! A client holds the id of a QoS 2 message until its PUBREL, even across connections, and until
+//! then discards any PUBLISH with that id [MQTT-4.3.3-2]. So the ids are stored beside the
+//! session's record, in a place that the Go server does not read.
 //!
-//! Invariant: the stored ids include all that the client holds. An id is stored before its PUBLISH
-//! is sent, and left out only after its PUBCOMP.
+//! Invariant: the stored ids include all ids that the client holds. An id is stored before its
+//! PUBLISH is sent, and removed only after its PUBCOMP.
 //!
 //! ```text
 //! version                                      one byte; the rest are varints
@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 
 const VERSION: u8 = 1;
 
-/// By [`DeliveryId::consumer`], the sequence up to which no message is delivered again.
+/// For each [`DeliveryId::consumer`], the sequence up to which no message will be redelivered.
 pub(super) type AckFloors = BTreeMap<u64, u64>;
 
 /// The held ids that a resumed session has loaded.
@@ -31,7 +31,7 @@ pub struct StoredIds {
     pub(super) sequence: u64,
 }
 
-/// Pairs of a packet id and a message. Neither occurs twice.
+/// Pairs of a packet id and a message. No id and no message occurs twice.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct HeldIds {
     messages: BTreeMap<PacketId, DeliveryId>,
@@ -61,7 +61,8 @@ impl HeldIds {
         self.ids.range(DeliveryId::all_of(consumer)).map(|(message, id)| (*message, *id))
     }
 
-    /// Adds a pair. Returns `false`, and changes nothing, if the message or the id is in one.
+    /// Adds a pair. Returns `false`, and changes nothing, if the message or the id is already in a
+    /// pair.
     pub(super) fn insert(&mut self, message: DeliveryId, id: PacketId) -> bool {
         let is_new = self.id_of(message).is_none() && self.message_of(id).is_none();
         if is_new {
@@ -97,7 +98,7 @@ impl HeldIds {
         out
     }
 
-    /// Returns `None` for bytes that no server has written.
+    /// Decodes stored ids. Returns `None` for bytes that no server would have written.
     pub(super) fn decode(bytes: &[u8]) -> Option<HeldIds> {
         let mut rest: &[u8] = bytes.strip_prefix(&[VERSION])?;
         let mut held = HeldIds::default();

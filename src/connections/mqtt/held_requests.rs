@@ -1,7 +1,7 @@
-//! A connection's requests to JetStream that found no responder, as between two leaders of a
-//! stream. Nobody has received them, so a repetition stores nothing twice.
+//! A connection's JetStream requests that found no responder, for example during a leader election
+//! of the stream. Nobody has received these requests, so a retry cannot store anything twice.
 //!
-//! Invariant: requests leave in the order in which they came.
+//! Invariant: requests are sent in the order in which they were queued.
 
 use std::collections::VecDeque;
 
@@ -14,7 +14,8 @@ pub(super) struct HeldRequest {
     pub header_len: usize,
 }
 
-/// The held requests of one connection. It handles no packets meanwhile, which bounds them.
+/// The held requests of one connection. The connection handles no packets while it has held
+/// requests, which bounds their number.
 pub(super) struct HeldRequests {
     queue: VecDeque<HeldRequest>,
     /// The tick at which the connection gives up.
@@ -38,7 +39,7 @@ impl HeldRequests {
         self.queue.push_back(request);
     }
 
-    /// Sends requests until `send` returns that one has found no responder.
+    /// Sends the held requests in order, until `send` reports that a request found no responder.
     pub(super) fn retry(
         &mut self,
         now: u64,

@@ -1,4 +1,4 @@
-//! [`Deliveries`] between models of JetStream and of a client that holds packet ids.
+//! Tests [`Deliveries`] against models of JetStream and of a client that holds packet ids.
 //!
 //! All messages prefer the same few ids. JetStream delivers in any order and any number of times,
 //! messages disappear, connections break, and the server is killed. One seed is one run.
@@ -19,9 +19,9 @@ const SEQUENCES: [u64; 8] = [1, 2, 3, 4, 65_536, 65_537, 65_538, 131_071];
 struct Message {
     name: DeliveryId,
     qos: QoS,
-    /// It was purged or replaced.
+    /// The message was purged or replaced.
     is_gone: bool,
-    /// How often the client has taken it for a new message.
+    /// How often the client has accepted the message as new.
     taken: usize,
 }
 
@@ -30,7 +30,7 @@ enum ToClient {
     Pubrel(PacketId),
 }
 
-/// What ends with a connection.
+/// The state that is lost when a connection ends.
 #[derive(Default)]
 struct Connection {
     deliveries: Deliveries,
@@ -45,7 +45,7 @@ struct Connection {
     to_server: VecDeque<(u8, PacketId)>,
 }
 
-/// What JetStream has.
+/// The state that JetStream has stored.
 #[derive(Default)]
 struct Stored {
     /// The unacknowledged messages of the consumers.
@@ -132,7 +132,7 @@ impl World {
             write = write.or(deliveries.last_write());
         }
 
-        // What is under way arrives, or does not.
+        // Each in-flight write either arrives or is lost.
         if self.below(2) == 0
             && let Some(ids) = write
         {
@@ -162,7 +162,7 @@ impl World {
         if !self.stored.pending.contains(&at) {
             return;
         }
-        // A kill can reset the count of deliveries.
+        // A server crash can reset the delivery count.
         let count = if self.connection.offered.insert(at) { 1 + self.random.below(2) } else { 2 };
         let (name, packet, ack) = (self.messages[at].name, self.packet(at), [at as u8]);
         let connection = &mut self.connection;
@@ -226,7 +226,7 @@ impl World {
     fn store_pubrel(&mut self) -> bool {
         let Some((id, at)) = self.stored.arriving.pop_front() else { return false };
         self.stored.pubrels.insert(self.random.id().into_bytes(), (id, at));
-        // The connection acknowledges the message, if it hears of this.
+        // The connection acknowledges the message, if it learns that the PUBREL is stored.
         if self.below(2) == 0 {
             self.stored.pending.remove(&at);
         }
@@ -293,7 +293,7 @@ impl World {
         if self.messages[at].qos == QoS::AtLeastOnce {
             return PUBACK;
         }
-        // A kill loses the progress of a snapshot.
+        // A server crash loses the progress of a snapshot.
         let may_repeat = self.was_killed && self.is_retained(at);
         assert!(may_repeat || self.messages[at].taken == 1, "seed {seed}: {at} came twice");
         self.holds.insert(id, at);
@@ -380,8 +380,9 @@ impl World {
     }
 }
 
-/// Ids were derived, and a collision was resolved in the memory of one connection. The next one
-/// gave a held id to whichever message came first, and the client discarded that.
+/// Regression test: ids were derived from messages, and a collision was resolved only in the memory
+/// of one connection. The next connection gave a held id to whichever message came first, and the
+/// client discarded that message.
 #[test]
 fn a_client_that_holds_ids_gets_each_message_exactly_once() {
     for seed in jetstream_util::seeds::chosen(0..200) {

@@ -1,7 +1,8 @@
 //! How a connection resumes, stores and releases the [held ids](super::held_ids) of its session.
 //!
-//! A kill leaves ids in the stream whose messages are complete. Nothing tells them from ids that
-//! the client holds of messages that are gone, so both stay in use until a PUBREL is answered.
+//! A server crash leaves ids in the stream whose deliveries are already complete. Such ids cannot
+//! be distinguished from ids that the client still holds for deleted messages, so both kinds stay
+//! in use until the client answers a PUBREL.
 
 use super::api::{self, ApiResponse, Failure};
 use super::connection::{Connection, ReactorContext, TIMER_IDS, TIMER_UNCLAIMED};
@@ -16,8 +17,8 @@ use eventloop::Io;
 use parser::mqtt::packet_type;
 use std::collections::BTreeSet;
 
-/// So many unclaimed ids are not worth a request. A kill leaves one to each idle session, and
-/// thousands of those resume at once.
+/// Up to this many unclaimed ids are not worth a request. A server crash leaves one such id in each
+/// idle session, and thousands of those sessions resume at once.
 const TOLERATED_UNCLAIMED: usize = 32;
 /// The time for redeliveries and stored PUBRELs to claim their ids.
 const FIRST_CHECK_MS: u64 = 2_000;
@@ -112,7 +113,8 @@ impl Connection {
         }
     }
 
-    /// Spares the next connection the ids that have become free. This write may be lost.
+    /// Stores the held ids one last time, so that the next connection does not load ids that have
+    /// become free. This write may be lost.
     pub(super) fn store_last_ids(&self, context: &mut ReactorContext<'_>, io: &mut Io<'_>) {
         let (Some(session), Some(writer)) = (&self.session, &self.id_writer) else { return };
         let sequence = writer.sequence();
@@ -121,7 +123,7 @@ impl Connection {
         send(context, io, self.client.account(), &subject, b"", &api::expect_last(sequence), &body);
     }
 
-    /// Asks whether the messages of unclaimed ids can still come.
+    /// Asks whether the messages of unclaimed ids can still be redelivered.
     pub(super) fn check_unclaimed(&self) {
         let Some(session) = &self.session else { return };
         let unclaimed = session.deliveries().unclaimed();
@@ -131,7 +133,7 @@ impl Connection {
         }
     }
 
-    /// Sends a PUBREL for each unclaimed id whose message cannot come any more.
+    /// Sends a PUBREL for each unclaimed id whose message can no longer be redelivered.
     pub(super) fn release_unclaimed(&self, io: &mut Io<'_>, floors: &AckFloors) {
         let Some(session) = &self.session else { return };
         let released = session.deliveries().release_unclaimed(floors);

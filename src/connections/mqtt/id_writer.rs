@@ -1,9 +1,10 @@
 //! The writes of one connection's [held ids](super::held_ids), as an engine without sockets.
 //!
-//! Every write expects the sequence of the one before it. Of two connections that both believe to
-//! have the session, only one can therefore give out ids; the other one fails. It also makes it safe
-//! to repeat a request, which may have been lost with a leader. After a wrong sequence the stored
-//! ids are loaded: they may be those of an attempt whose response was lost, or have been purged.
+//! Every write expects the sequence of the previous write. If two connections both believe that
+//! they own the session, only one of them can therefore assign ids, and the other fails. The
+//! expected sequence also makes it safe to retry a request that may have been lost in a leader
+//! change. After a wrong-sequence error the stored ids are loaded, because they may come from an
+//! attempt whose response was lost, or may have been purged.
 //!
 //! Invariants: no write replaces ids that this connection does not know; only an acknowledgement
 //! ends a write, because a loaded message need not be durable.
@@ -11,9 +12,9 @@
 use super::api::{ApiResponse, Failure, code};
 use super::publish::RETRY_MS;
 
-/// A request is repeated if it has had no response for this long.
+/// A request is retried if it has had no response for this long.
 const REPEAT_MS: u64 = 1_000;
-/// The least time that a write gets: enough to miss a leader and to elect another one.
+/// The minimum timeout of a write: long enough to detect a failed leader and elect another one.
 const MIN_TIMEOUT_MS: u64 = 15_000;
 
 /// Stores the held ids. After [`IdWriter::begin`] and each [`WriteStep::Send`], the driver sends
@@ -21,7 +22,7 @@ const MIN_TIMEOUT_MS: u64 = 15_000;
 pub(super) struct IdWriter {
     /// The stream sequence of the stored ids, or 0.
     sequence: u64,
-    /// The number of the current request, which its repetitions share.
+    /// The number of the current request, which its retries share.
     number: u16,
     write: Option<Box<Write>>,
 }
@@ -48,7 +49,7 @@ pub(super) enum IdRequest<'a> {
 pub(super) enum WriteStep {
     Nothing,
     Send,
-    /// Call [`IdWriter::tick`] after so many milliseconds.
+    /// Call [`IdWriter::tick`] after this many milliseconds.
     Wait(u64),
     Stored,
     Failed(String),
@@ -89,7 +90,7 @@ impl IdWriter {
         wait
     }
 
-    /// Handles the timer, which may be that of an earlier request.
+    /// Handles the timer, which may have been armed for an earlier request.
     pub(super) fn tick(&self, now: u64) -> WriteStep {
         match &self.write {
             None => WriteStep::Nothing,
@@ -203,7 +204,8 @@ mod tests {
 
     #[test]
     fn a_write_outlasts_any_lost_requests_and_responses_but_replaces_no_unknown_ids() {
-        // The first write, a later one, one after a purge, and two after another connection's.
+        // The cases: the first write, a later write, a write after a purge, and two writes after
+        // another connection has written.
         let cases = [(0, 0, true), (5, 5, true), (5, 0, true), (5, 6, false), (0, 6, false)];
         for (known, actual, succeeds) in cases {
             for faults in 0..4_u64.pow(5) {

@@ -1,12 +1,13 @@
-//! What waits for an account's turn on the `mqtt` thread.
+//! The inputs that wait for an account's turn on the `mqtt` thread.
 //!
-//! Invariant: a message is judged by its subject and size alone. Its body is parsed in the turn.
+//! Invariant: a message is classified by its subject and size alone. Its body is parsed only during
+//! the account's turn.
 
 use super::names::IdHash;
 use super::replies::Replies;
 use super::sessions::{Command, Sessions, Takeover};
 
-/// More than a publish acknowledgement or a [`Takeover`] takes.
+/// An upper bound on the size of a publish acknowledgement or a [`Takeover`].
 const MAX_NOTICE_BYTES: usize = 4096;
 
 /// An input of an account's [`Sessions`].
@@ -15,7 +16,7 @@ pub(super) enum Input {
     Message(MessageKind, Box<[u8]>),
 }
 
-/// What a message on `$MQTT.JSA.>` is.
+/// The kinds of messages on `$MQTT.JSA.>`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MessageKind {
     /// JetStream's response to the request of this number.
@@ -44,7 +45,8 @@ impl MessageKind {
             };
         }
 
-        // Other servers cannot sign. Their messages do no more than a CONNECT with that client id.
+        // Other servers cannot sign these subjects. That is safe, because their messages have no
+        // more effect than a CONNECT with that client id.
         let mut tokens = std::str::from_utf8(subject).ok()?.split('.').skip(2);
         let (server, kind, session) = (tokens.next()?, tokens.next()?, tokens.next()?);
         let session = IdHash::parse(session.as_bytes())?;
@@ -79,7 +81,8 @@ impl Input {
 mod tests {
     use super::*;
 
-    /// One account kept the thread parsing large messages that it had never asked for.
+    /// Regression test: one account kept the thread busy parsing large messages that the thread had
+    /// never requested.
     #[test]
     fn only_a_response_to_an_own_request_may_be_large() {
         let (replies, hash) = (Replies::new("OWN"), IdHash::of("id"));

@@ -61,7 +61,7 @@ impl Connection {
         is_new
     }
 
-    /// Handles the stream's refusal of a message whose packet id a leftover has.
+    /// Handles the stream's refusal of a message whose packet id is taken by a leftover message.
     pub(super) fn leftover_refused(
         &mut self,
         context: &mut ReactorContext<'_>,

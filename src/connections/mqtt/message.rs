@@ -52,7 +52,8 @@ pub struct MessageProperties<'a> {
     /// Whether to write the response topic as a header. Live messages carry it as the reply subject
     /// instead.
     pub response_topic: bool,
-    /// The hash of the publisher's client id if it has a No Local subscription, else empty.
+    /// The hash of the publisher's client id if the publisher has a No Local subscription, else
+    /// empty.
     pub publisher: &'a [u8],
     /// Properties that are headers already, each with its line end.
     pub lines: &'a [u8],
@@ -114,7 +115,7 @@ fn put_domain(out: &mut Vec<u8>, domain: &str) {
     }
 }
 
-/// Whether the header names another domain than this one.
+/// Returns whether the header names a domain other than `domain`.
 pub(crate) fn is_of_another_domain(header: &[u8], domain: &str) -> bool {
     headers::get(header, DOMAIN).is_some_and(|named| named != domain.as_bytes())
 }
@@ -178,7 +179,7 @@ fn decode_text(encoded: &str) -> Option<String> {
     String::from_utf8(BASE64.decode(encoded.as_bytes()).ok()?).ok().filter(|it| is_mqtt_string(it))
 }
 
-/// The fields that are text, as they were given to [`put_text`].
+/// Returns the text fields, decoded to the values that were passed to [`put_text`].
 fn text_fields(header: &[u8]) -> impl Iterator<Item = (&[u8], Cow<'_, str>)> {
     headers::fields(header).filter_map(|(name, value)| {
         let text = std::str::from_utf8(value).ok()?;
@@ -340,7 +341,7 @@ mod tests {
         String::from_utf8(bytes.to_vec()).unwrap()
     }
 
-    /// The properties of a PUBLISH packet that has these.
+    /// Calls `check` with the parsed properties of a PUBLISH packet that contains `properties`.
     fn with_properties(properties: &[Property<'_>], check: impl FnOnce(Properties<'_>)) {
         let mut body = b"\0\x01t".to_vec();
         put_properties(&mut body, properties);

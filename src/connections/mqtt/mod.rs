@@ -12,7 +12,7 @@
 //! * [`record`], [`message`], [`retained`]: the stored formats, compatible with the Go server;
 //! * [`api`], [`names`]: JetStream requests, and the names of streams, consumers and subjects;
 //! * [`replies`]: the signed subjects on which JetStream replies;
-//! * [`source`]: which deliveries of JetStream a session takes;
+//! * [`source`]: decides which JetStream deliveries a session accepts;
 //! * [`sparkplug`]: births and deaths of Sparkplug B.
 
 pub(crate) mod api;

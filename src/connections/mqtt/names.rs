@@ -1,5 +1,5 @@
-//! What sessions, streams and subjects of MQTT are called in NATS. All names are the Go server's,
-//! so that both implementations use the same streams and consumers.
+//! The NATS names of MQTT sessions, streams and subjects. All names match the Go server's, so that
+//! both implementations use the same streams and consumers.
 
 pub use nats_core::peers::mqtt::MESSAGES_PREFIX;
 
@@ -30,8 +30,8 @@ pub const RETAINED_PREFIX: &str = "$MQTT.rmsgs.";
 /// The prefix of consumers' deliver subjects.
 pub const DELIVERY_PREFIX: &str = "$MQTT.sub.";
 
-/// What follows the hash in the subject of a session's held packet ids. It is no token of its own,
-/// so that leafnodes keep the ids where they keep the record.
+/// The suffix after the hash in the subject of a session's held packet ids. The suffix is not a
+/// separate token, so that leafnodes store the ids in the same place as the session record.
 pub(super) const HELD_IDS_SUFFIX: &str = "-ids";
 
 /// The longest client id that is used verbatim in subjects.
@@ -58,7 +58,8 @@ impl IdHash {
         bytes.iter().all(u8::is_ascii_alphanumeric).then_some(IdHash(bytes))
     }
 
-    /// The unique id in the name of a consumer, if that is one of the session's own subscriptions.
+    /// Returns the unique id in a consumer's name, if the consumer belongs to one of the session's
+    /// own subscriptions.
     pub(super) fn consumer_id(self, name: &str) -> Option<&str> {
         let (session, id) = name.split_once('_')?;
         (session.as_bytes() == self.as_bytes()).then_some(id)

@@ -1,13 +1,14 @@
 //! The PUBACKs that a client still owes for messages that it has acknowledged.
 //!
-//! In MQTT 3.1.1 a packet is resent on the same connection, and a client acknowledges each copy. The
-//! id must not go to another message before the last of those PUBACKs, which would acknowledge that
-//! one unseen. Some clients answer all copies with one PUBACK, so the oldest ids are given up.
+//! In MQTT 3.1.1 a packet is resent on the same connection, and a client acknowledges each copy.
+//! The id must not go to another message before the last of those PUBACKs, which would otherwise
+//! acknowledge the new message before the client has seen it. Some clients answer all copies with
+//! one PUBACK, so the oldest ids are eventually released.
 
 use parser::mqtt::PacketId;
 use std::collections::BTreeMap;
 
-/// The ids of one generation. Two of them leave half of all ids to other messages.
+/// The number of ids in one generation. Two generations leave half of all ids for other messages.
 pub(super) const GENERATION: usize = 16_384;
 
 /// The number of missing PUBACKs by packet id; see the module.
@@ -22,7 +23,7 @@ impl OwedPubacks {
         self.newer.contains_key(&id) || self.older.contains_key(&id)
     }
 
-    /// Expects `count` PUBACKs, at least one. Returns the ids that are given up to make room.
+    /// Expects `count` PUBACKs, at least one. Returns the ids that are released to make room.
     pub(super) fn insert(&mut self, id: PacketId, count: u32) -> Vec<PacketId> {
         self.newer.insert(id, count);
         if self.newer.len() < GENERATION {

@@ -1,5 +1,5 @@
-//! The packet ids that are in use on a connection. Its client decides how many there are, and a
-//! shard looks for a free one for every delivery, so that must take no scan.
+//! The packet ids that are in use on a connection. The client controls how many are in use, and a
+//! shard looks for a free id for every delivery, so the search must not need a scan.
 
 use parser::mqtt::PacketId;
 use std::collections::BTreeMap;
@@ -36,7 +36,7 @@ impl PacketIds {
         }
     }
 
-    /// The first free id from `start` on. The lowest id follows the highest.
+    /// Returns the first free id from `start` on, wrapping around after the highest id.
     pub(super) fn next_free(&self, start: u16) -> Option<PacketId> {
         let from = |id: u16| match self.run_of(id) {
             Some((_, last)) => last.checked_add(1),

@@ -1,17 +1,19 @@
 //! Retained messages with QoS 1 or 2 that a session has not acknowledged yet [MQTT-4.4.0-1].
 //!
-//! No consumer delivers them, so the session's record has their state. A SUBSCRIBE stores a
-//! [`Snapshot`] for each filter that matches any, and the last acknowledgement removes it. A
-//! connection that ends sooner stores its [`Progress`], and the next one sends the rest.
+//! No consumer delivers these messages, so their state is kept in the session's record. A SUBSCRIBE
+//! stores a [`Snapshot`] for each filter that matches retained messages, and the last
+//! acknowledgement removes the snapshot. A connection that ends before then stores its
+//! [`Progress`], and the next connection sends the rest.
 //!
-//! Invariant: a lost write repeats messages, and loses none.
+//! Invariant: a lost write causes duplicates, but never loses a message.
 
 use parser::mqtt::PacketId;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
-/// The acknowledgements that a record holds. A resumed session gets further messages again.
+/// The maximum number of acknowledgements in a record. A resumed session receives any further
+/// acknowledged messages again.
 const MAX_ACKED: usize = 8_192;
 
 /// The id of a [`Snapshot`], and the stream sequence of one of its messages.
@@ -26,7 +28,7 @@ pub struct Snapshot {
     pub last: u64,
 }
 
-/// How far a client has got with its snapshots.
+/// A client's progress through its snapshots.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Progress {
@@ -40,11 +42,11 @@ pub struct Progress {
 pub struct PendingRetained {
     /// The unfinished snapshots, by filter.
     pub snapshots: BTreeMap<String, Snapshot>,
-    /// What the last connection has left.
+    /// The progress that the last connection stored.
     pub progress: Progress,
 }
 
-/// What a connection has reported, until it is stored.
+/// The changes that a connection has reported and that are not stored yet.
 #[derive(Default)]
 pub(super) struct Update {
     /// The ids of finished snapshots.
@@ -53,7 +55,7 @@ pub(super) struct Update {
 }
 
 impl PendingRetained {
-    /// Drops what no server would have stored for a session with these subscriptions.
+    /// Drops the state that no server would have stored for a session with these subscriptions.
     pub(super) fn limit_to(&mut self, subscriptions: &BTreeMap<String, u8>) {
         self.snapshots.retain(|filter, _| subscriptions.contains_key(filter));
         self.progress.acked.truncate(MAX_ACKED);
@@ -90,12 +92,12 @@ fn messages_of(snapshot: u64) -> RangeInclusive<MessageId> {
 }
 
 impl Tracker {
-    /// Goes on where the previous connection has ended.
+    /// Continues from the progress of the previous connection.
     pub(super) fn resume(progress: Progress) -> Tracker {
         Tracker { acked: progress.acked.into_iter().collect(), ..Tracker::default() }
     }
 
-    /// What the next connection must know, if there is anything.
+    /// Returns the progress that the next connection needs, if there is any.
     pub(super) fn progress(&self) -> Option<Progress> {
         let progress = Progress { acked: self.acked.iter().copied().collect() };
         (progress != Progress::default()).then_some(progress)
@@ -162,7 +164,7 @@ impl Tracker {
         !self.loaded.is_empty()
     }
 
-    /// The ids of the snapshots of which there is progress.
+    /// Returns the ids of the snapshots that have acknowledged messages.
     pub(super) fn snapshots(&self) -> BTreeSet<u64> {
         self.acked.iter().map(|message| message.0).collect()
     }

@@ -48,7 +48,7 @@ use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::time::Instant;
 
-/// How often a request that found no responder is sent again.
+/// The retry interval of a request that found no responder.
 pub(super) const RETRY_MS: u64 = 50;
 
 /// The topic that was published to last, and its subjects.
@@ -218,8 +218,8 @@ pub(super) struct Staged {
     checks_pubrels: bool,
 }
 
-/// PUBREL packets of one client that are handled at a time. Each takes requests to the JetStream
-/// API, whose queue all accounts share.
+/// The maximum number of one client's PUBREL packets that are handled at a time. Each needs
+/// requests to the JetStream API, whose queue all accounts share.
 const MAX_PUBRELS: usize = 64;
 
 impl Staged {
@@ -238,7 +238,8 @@ struct Publication<'a> {
     reply: &'a [u8],
     /// The `Nats-Msg-Id` that deduplicates its stored copy.
     message_id: Option<String>,
-    /// An earlier connection has delivered it to live subscribers; it only needs to be stored.
+    /// An earlier connection has delivered the message to live subscribers, so the message only
+    /// needs to be stored.
     is_delivered: bool,
 }
 
@@ -270,7 +271,7 @@ pub(super) fn ack_name(packet: u8) -> &'static str {
     }
 }
 
-/// Publishes what is in `context.message`.
+/// Publishes the contents of `context.message`.
 fn emit(
     context: &mut ReactorContext<'_>,
     io: &mut Io<'_>,
@@ -518,7 +519,7 @@ impl Connection {
         true
     }
 
-    /// Sends a request to JetStream, or holds it until somebody receives it.
+    /// Sends a request to JetStream, or holds the request for a retry if there is no responder.
     fn request(
         &mut self,
         context: &mut ReactorContext<'_>,
@@ -546,7 +547,8 @@ impl Connection {
         self.held.get_or_insert_with(|| Box::new(HeldRequests::until(deadline))).push(request);
     }
 
-    /// Sends the held requests again. The connection fails if nobody receives them in time.
+    /// Retries the held requests. The connection fails if they find no responder before the
+    /// deadline.
     pub(super) fn retry_held(&mut self, context: &mut ReactorContext<'_>, io: &mut Io<'_>) {
         let Some(held) = self.held.as_mut().filter(|_| !io.is_closing()) else { return };
         let account = self.client.account();
@@ -689,14 +691,16 @@ impl Connection {
             return self.too_large(io, size);
         }
 
-        // Whoever has the session by then releases the message, so its author is checked here.
+        // The connection that owns the session at the PUBREL releases the message, so the
+        // publisher's permissions must be checked here.
         let response = message::response_topic(&header);
         let response = response.as_deref().and_then(|topic| to_subject(topic).ok());
         let reply = response.as_deref().unwrap_or_default().as_bytes();
         let body = packet.payload;
         let checked = read_permissions::Published { subject, reply, header: &header, body };
         if !in_turn(io, || self.client.may_send(checked)) {
-            // An earlier attempt may be staged. Only a PUBREL removes it, and none follows a refusal.
+            // An earlier attempt may be staged. Only a PUBREL removes it, and the client sends no
+            // PUBREL after a refusal.
             let reason = if packet.dup { 0 } else { Reason::NotAuthorized as u8 };
             return self.acknowledge(io, packet_type::PUBREC, id, reason);
         }
@@ -786,7 +790,7 @@ impl Connection {
             return self.ids_replied(context, io, id, response);
         }
         if what == RETAINED && id == 0 {
-            // With QoS 0, the client would not send it again.
+            // With QoS 0, the client would not resend the message.
             if let Err(failure) = response {
                 let account = &self.client.account().name;
                 log_error!(
@@ -818,7 +822,8 @@ impl Connection {
                     self.unstage(context, io, id);
                 }
             }
-            // A copy that stayed would be released in place of the next message with this id.
+            // A copy that was not deleted would be released in place of the next message with this
+            // id.
             (UNSTAGED, Ok(_)) => self.complete(io, id, 0),
             (UNSTAGED, Err(failure)) if failure.is_gone() => self.complete(io, id, 0),
             (RELEASING, Ok(response)) if response.seq.is_some() => {
@@ -855,8 +860,8 @@ impl Connection {
         let response = message::response_topic(&header);
         let response = response.as_deref().and_then(|topic| to_subject(topic).ok());
         let hash = self.session.as_ref().map(|session| session.hash.to_string());
-        // The streams of other domains get the message too, and may know this client id and
-        // sequence.
+        // The streams of other domains get the message too, and may already have seen this client
+        // id and sequence.
         let time: String = staged.time.chars().filter(char::is_ascii_digit).collect();
         let publication = Publication {
             published,
@@ -910,7 +915,8 @@ impl Connection {
                 session.client.delivered_response_topic(&reply);
             }
             if is_write_due {
-                // After this turn, so that one write serves all acknowledgements of a read.
+                // Store the ids after this turn, so that one write covers all acknowledgements of a
+                // read.
                 notify(&session, Event::StoreIds);
             }
             if !has_sent {
@@ -991,7 +997,7 @@ impl Connection {
     }
 
     /// Asks JetStream to confirm the `acks` of queued PUBREL packets, and sends the packets that
-    /// wait for nothing.
+    /// need no confirmation.
     pub(super) fn send_pubrels(
         &mut self,
         context: &mut ReactorContext<'_>,
@@ -1002,7 +1008,8 @@ impl Connection {
         for (id, ack) in acks {
             let reply = self.reply_subject(ACKED, 0, id.get());
             if !send(context, io, self.client.account(), &ack, &reply, b"", b"") {
-                // The consumer is gone: between two leaders, the acknowledgement would be held.
+                // The consumer was deleted: during a leader election, the acknowledgement would
+                // have been held instead.
                 session.deliveries().pubrels.confirm(id);
             }
         }
@@ -1017,7 +1024,7 @@ impl Connection {
         }
     }
 
-    /// Repeats the acknowledgements that are not confirmed, as after the death of a leader.
+    /// Resends the acknowledgements that are not confirmed, for example after a leader has failed.
     pub(super) fn check_pubrels(&mut self, context: &mut ReactorContext<'_>, io: &mut Io<'_>) {
         self.staged.checks_pubrels = false;
         let Some(session) = &self.session else { return };

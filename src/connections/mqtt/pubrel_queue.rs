@@ -1,17 +1,18 @@
 //! PUBREL packets that wait until JetStream has confirmed the acknowledgement of their messages.
 //!
-//! A client forgets a packet id at its PUBREL, and would take a later redelivery for a new message.
-//! The stored PUBREL names its message's ack subject, so that any server can go on from there.
+//! A client forgets a packet id at its PUBREL, and would treat a later redelivery as a new message.
+//! The stored PUBREL names its message's ack subject, so that any server can continue from there.
 //!
-//! Invariant: the packets leave in the order in which they came, and an id is queued once.
+//! Invariant: the packets are sent in the order in which they were queued, and an id is queued only
+//! once.
 
 use parser::mqtt::PacketId;
 use std::collections::{BTreeMap, VecDeque};
 
 /// The interval of [`PubrelQueue::overdue`].
 pub(super) const CHECK_MS: u64 = 500;
-/// Several elections. A consumer that was deleted never confirms, and a client may keep its message
-/// from the application until the PUBREL.
+/// The maximum number of checks, which spans several elections. A deleted consumer never confirms,
+/// and a client may withhold the message from its application until the PUBREL.
 const MAX_CHECKS: u8 = 30;
 
 struct Unconfirmed {
@@ -23,7 +24,7 @@ struct Unconfirmed {
 #[derive(Default)]
 pub(super) struct PubrelQueue {
     order: VecDeque<PacketId>,
-    /// `None` for a packet that waits only for earlier ones.
+    /// `None` for a packet that waits only for earlier packets.
     by_id: BTreeMap<PacketId, Option<Unconfirmed>>,
 }
 
@@ -36,8 +37,8 @@ impl PubrelQueue {
         self.by_id.contains_key(&id)
     }
 
-    /// Queues a packet, with the ack subject of its message if that is known. Returns whether it
-    /// is new.
+    /// Queues a packet, with the ack subject of its message if that is known. Returns whether the
+    /// packet was not queued yet.
     pub(super) fn push(&mut self, id: PacketId, ack: Option<&[u8]>) -> bool {
         let is_new = !self.by_id.contains_key(&id);
         if is_new {
@@ -62,7 +63,8 @@ impl PubrelQueue {
         self.order.pop_front()
     }
 
-    /// Returns the acknowledgements to repeat, and gives up those that were repeated in vain.
+    /// Returns the acknowledgements to resend, and stops waiting for those that have reached the
+    /// retry limit.
     pub(super) fn overdue(&mut self) -> Vec<(PacketId, Box<[u8]>)> {
         let mut overdue = Vec::new();
         for (id, slot) in &mut self.by_id {

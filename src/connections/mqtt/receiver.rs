@@ -38,10 +38,10 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 const ACK_PREFIX: &[u8] = b"$JS.ACK.";
 
-/// A device's consumers wait while it has more unwritten bytes. Each of its filters has a consumer
-/// with a window of its own, which counts only messages.
+/// A device's consumers wait while the device has more unwritten bytes than this. Each of its
+/// filters has a consumer with its own window, which counts only messages, not bytes.
 const MAX_UNWRITTEN_BYTES: usize = 2 * 1024 * 1024;
-/// So many bytes of subjects and headers count as one unit of [work](Stager::charge).
+/// This many bytes of subjects and headers count as one unit of [work](Stager::charge).
 const CONVERTED_BYTES_PER_WORK: usize = 32;
 
 /// Request kind: a QoS 1 message is stored. The kind is the first byte of the reply subject's last
@@ -126,7 +126,8 @@ impl Filter {
         self.identifier.load(Ordering::Relaxed)
     }
 
-    /// Whether a stored message is not for this subscription of the session, although it matches.
+    /// Returns whether a stored message that matches the filter must still be withheld from this
+    /// subscription.
     fn excludes(&self, session: &Session, subject: &[u8], header: &[u8]) -> bool {
         (self.reserved && subject.first() == Some(&b'$'))
             || (self.has(NO_LOCAL) && message::is_published_by(header, session.hash.as_bytes()))
@@ -268,8 +269,8 @@ impl Outgoing<'_> {
     }
 }
 
-/// The Response Topic in a header, unless it is reserved. Any publisher can write the header, past
-/// the check of its reply subject.
+/// Returns the Response Topic in a header, unless the topic is reserved. Any publisher can write
+/// the header, and so bypass the check of its reply subject.
 fn checked_response_topic(header: &[u8]) -> Option<Cow<'_, str>> {
     message::response_topic(header).filter(|topic| {
         to_subject(topic).is_ok_and(|it| Sender::Client.may_use_reply(it.as_bytes()))
@@ -277,7 +278,7 @@ fn checked_response_topic(header: &[u8]) -> Option<Cow<'_, str>> {
 }
 
 /// The subject that `allow_responses` lets the receiver of a stored message publish to. The
-/// importer of a service must not choose one in the exporter's account.
+/// importer of a service must not be able to choose a subject in the exporter's account.
 fn stored_grant(session: &Session, header: &[u8]) -> Option<Box<[u8]>> {
     if !session.tracks_replies() || parser::headers::get(header, IMPORTED).is_some() {
         return None;
@@ -375,7 +376,7 @@ impl MqttReceiver for Receiver {
 }
 
 impl Receiver {
-    /// The receiver of a subscription, if that is one of MQTT.
+    /// Returns the receiver of a subscription, if it is an MQTT subscription.
     pub(crate) fn of(sub: &Subscription) -> Option<&Receiver> {
         let Destination::Mqtt(receiver) = &sub.to else { return None };
         (&**receiver as &dyn Any).downcast_ref()
@@ -402,15 +403,15 @@ fn queue_pubrel(session: &Session, id: PacketId, header: &[u8], reply: &[u8]) ->
     true
 }
 
-/// Has the connection's reactor take the next step.
+/// Sends an event to the connection's reactor, which performs the next step.
 pub(super) fn notify(session: &Session, event: Event) {
     let client = &session.client;
     let message = worker::ReactorMessage::Mqtt(client.token(), Box::new(event));
     session.reactors.send_to(client.reactor, message);
 }
 
-/// Whether the account's sessions are known to get no stored copy of another account's messages,
-/// neither from a source nor through a stream import.
+/// Returns whether the account's sessions are known never to get a stored copy of another account's
+/// message, either from a stream source or through a stream import.
 fn stores_only_own_messages(account: &Account) -> bool {
     let imports_copies = |import: &Arc<StreamImport>| subjects_overlap(&import.to, b"$MQTT.msgs.>");
     account.stream_facts.mqtt_has_no_sources()
@@ -418,7 +419,7 @@ fn stores_only_own_messages(account: &Account) -> bool {
 }
 
 /// Delivers a live message with QoS 0.
-#[expect(clippy::too_many_arguments)] // Those of all destinations.
+#[expect(clippy::too_many_arguments)] // The same arguments as for all destinations.
 #[inline]
 fn live(
     session: &Session,
@@ -660,7 +661,7 @@ impl Consumed<'_> {
         let is_denied = client.traits().holds_denied()
             && !client.passes_filter(subject, group.unwrap_or_default());
         if is_denied && group.is_some() {
-            // Another member may be allowed to take it.
+            // Another member of the group may be allowed to receive the message.
             return false;
         }
         let unwanted = qos == QoS::AtMostOnce
@@ -775,7 +776,7 @@ fn respond(
     let Some((what, digits)) = last.split_first() else { return };
     let (_, payload) = parts(message);
 
-    // These two steps are also due if the publisher has disconnected.
+    // These two steps are needed even if the publisher has disconnected.
     if matches!(*what, RETAINED | CLEARED | RELEASED_RETAINED | RELEASED_CLEARED) {
         retained_writes.confirm(message.routed_by());
     }

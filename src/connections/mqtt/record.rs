@@ -16,18 +16,18 @@ use parser::line::has_no_separator;
 use serde::{Deserialize, Deserializer, Serialize};
 use std::collections::BTreeMap;
 
-/// The beginning of the names of shared subscriptions' consumers.
+/// The name prefix of the consumers of shared subscriptions.
 pub(super) const SHARED_CONSUMER_PREFIX: &str = "share_";
 
-/// The consumers of one session. A filter that ends in `/#` has two.
+/// The maximum number of consumers of one session. A filter that ends in `/#` needs two.
 pub(super) const MAX_CONSUMERS: usize = 1_024;
-/// The consumers that a loaded record may name. A Go server grants more than [`MAX_CONSUMERS`] if
-/// `max_ack_pending` is below 64.
+/// The maximum number of consumers that a loaded record may name. A Go server grants more than
+/// [`MAX_CONSUMERS`] if `max_ack_pending` is below 64.
 const MAX_LOADED_CONSUMERS: usize = 4 * MAX_CONSUMERS;
-/// The filters that a session's record may hold. Every change loads and stores the whole record, on
-/// the one thread that serves the sessions of all accounts.
+/// The maximum total size of the filters in a session's record. Every change loads and stores the
+/// whole record, on the one thread that serves the sessions of all accounts.
 pub(super) const MAX_FILTER_BYTES: usize = 1 << 20;
-/// What a filter counts besides its text.
+/// The overhead that is counted for each filter, in addition to its text.
 pub(super) const FILTER_OVERHEAD_BYTES: usize = 32;
 /// The length of the unique ids in the name and the deliver subject of a consumer.
 pub(super) const UNIQUE_ID_LEN: usize = 22;
@@ -58,12 +58,13 @@ pub struct Record {
     /// Whether the session ends with its connection.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub clean: bool,
-    /// Other servers may take the connection for lost when the origin has long been out of reach,
-    /// because the origin then closes it. A Go server would not, and drops this field.
+    /// Other servers may consider the connection lost once the origin has been unreachable for a
+    /// long time, because the origin then closes the connection. A Go server would not close it,
+    /// and drops this field.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub watched: bool,
-    /// The session can be resumed, and its origin answers a request for a takeover. A Go server
-    /// would not, and drops this field.
+    /// The session can be resumed, and its origin answers takeover requests. A Go server would not
+    /// answer, and drops this field.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub yields: bool,
     /// Subscriptions: filter (as a subject) and QoS.
@@ -78,12 +79,12 @@ pub struct Record {
     /// The retained messages that are not acknowledged. A Go server drops this field.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub retained: PendingRetained,
-    /// What MQTT 5 adds.
+    /// The additional state of MQTT 5.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub mqtt5: Mqtt5,
 }
 
-/// What a session has in MQTT 5 only.
+/// The session state that exists only in MQTT 5.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Mqtt5 {
@@ -93,14 +94,15 @@ pub struct Mqtt5 {
     /// When the session expires, in seconds since the epoch; set only while the client is offline.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires_at: Option<i64>,
-    /// The server in [`Record::origin`] may hold a will, which is to be settled before a takeover.
+    /// The server in [`Record::origin`] may hold a will, which must be published or discarded
+    /// before a takeover.
     #[serde(skip_serializing_if = "is_default")]
     pub has_will: bool,
     /// The options of the session's subscriptions, by filter.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub options: BTreeMap<String, StoredOptions>,
-    /// The QoS of its shared subscriptions, by [`subscription_key`]. A Go server would take them
-    /// for plain ones in [`Record::subs`].
+    /// The QoS of the session's shared subscriptions, by [`subscription_key`]. If they were in
+    /// [`Record::subs`], a Go server would treat them as plain subscriptions.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub shared: BTreeMap<String, u8>,
 }
@@ -136,7 +138,7 @@ pub struct StoredOptions {
     /// The client does not receive its own messages.
     #[serde(skip_serializing_if = "is_default")]
     pub no_local: bool,
-    /// Messages keep the flag with which they were published.
+    /// Messages keep the retain flag with which they were published.
     #[serde(skip_serializing_if = "is_default")]
     pub retain_as_published: bool,
     /// The subscription identifier sent with every message.
@@ -223,8 +225,8 @@ impl ConsumerSettings {
     }
 }
 
-/// Builds the consumer of the subscription `sid` anew from its unique ids and its settings. Returns
-/// `None` if no server would have given a consumer of this session these names.
+/// Builds the consumer of the subscription `sid` again from its unique ids and its settings.
+/// Returns `None` if no server would have given a consumer of this session these names.
 fn rebuild(session: IdHash, sid: &str, stored: &ConsumerConfig) -> Option<ConsumerConfig> {
     let ids = [
         session.consumer_id(&stored.durable_name)?,
@@ -242,7 +244,7 @@ fn rebuild(session: IdHash, sid: &str, stored: &ConsumerConfig) -> Option<Consum
     Some(ConsumerConfig { num_replicas: stored.num_replicas, ..config })
 }
 
-/// Whether a filter names subjects of MQTT itself, to which no device may subscribe.
+/// Returns whether a filter names internal MQTT subjects, to which no device may subscribe.
 pub(super) fn is_internal(filter: &str) -> bool {
     filter.starts_with(PREFIX)
 }
@@ -275,7 +277,7 @@ impl Record {
         Ok(record)
     }
 
-    /// The session that a record claims to be of.
+    /// Returns the session to which a record claims to belong.
     pub(super) fn session_of(json: &[u8]) -> Result<IdHash, String> {
         Record::parse(json).map(|record| IdHash::of(&record.id))
     }
@@ -298,8 +300,8 @@ impl Record {
             return Err("the session has too many consumers".to_owned());
         }
 
-        // A filter that is only too long may be a Go server's, and works without leaving this
-        // server.
+        // A filter whose only fault is its length may have been stored by a Go server, and still
+        // works within this server.
         let shared =
             self.mqtt5.shared_subscriptions().flat_map(|(group, filter, _)| [group, filter]);
         let names = self.subs.keys().map(String::as_str).chain(shared);
@@ -309,7 +311,7 @@ impl Record {
         Ok(())
     }
 
-    /// What the filters count against [`MAX_FILTER_BYTES`].
+    /// Returns the size of the filters, as counted against [`MAX_FILTER_BYTES`].
     pub(super) fn filter_bytes(&self) -> usize {
         let keys = self.subs.keys().chain(self.mqtt5.shared.keys());
         keys.map(|key| key.len() + FILTER_OVERHEAD_BYTES).sum()
@@ -376,7 +378,7 @@ mod tests {
         }
     }
 
-    /// The server created and deleted whatever consumer a record described.
+    /// Regression test: the server created and deleted whatever consumer a record described.
     #[test]
     fn a_forged_record_has_only_what_a_subscribe_could_have_stored() {
         let hash = IdHash::of("sub");

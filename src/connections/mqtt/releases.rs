@@ -1,8 +1,8 @@
-//! Remembers which QoS 2 messages were released lately.
+//! Remembers which QoS 2 messages were released recently.
 //!
 //! A client that loses its connection between PUBREL and PUBCOMP repeats the PUBREL, and the
-//! message may still be staged. A message id keeps it from being stored twice; this keeps it from
-//! reaching live subscribers twice.
+//! message may still be staged. A message id prevents the message from being stored twice; this
+//! module prevents it from reaching live subscribers twice.
 
 use super::api::StoredMessage;
 use ahash::RandomState;
@@ -21,7 +21,8 @@ pub(super) struct Releases {
 }
 
 impl Releases {
-    /// Records the release of a staged message. Returns whether it is the first.
+    /// Records the release of a staged message. Returns whether this is the message's first
+    /// release.
     pub(super) fn is_first(&self, account: u32, staged: &StoredMessage) -> bool {
         let key = self.hasher.hash_one((account, &staged.subject, staged.seq, &staged.time));
         let [newer, older] = &mut *self.generations.lock();

@@ -1,9 +1,10 @@
 //! The subjects on which JetStream replies to the MQTT requests of one account.
 //!
 //! Such a subject says which connection, packet and kind of request a reply is for, so it ends in a
-//! signature. Whoever sees one request learns nothing about the subject of another.
+//! signature. Seeing one request reveals nothing about the reply subject of another request.
 //!
-//! Invariant: each account has its own key and its own connections. No table has those of two.
+//! Invariant: each account has its own key and its own connections. No table contains connections
+//! of two accounts.
 
 use super::session::Publishers;
 use smallvec::SmallVec;
@@ -19,7 +20,7 @@ pub(super) type ReplySubject = SmallVec<[u8; 64]>;
 pub(crate) struct Replies {
     /// `$MQTT.JSA.<server>.`
     prefix: String,
-    /// A SipHash key from the operating system. The server's other generators can be predicted.
+    /// A SipHash key from the operating system. The server's other generators are predictable.
     key: RandomState,
     removals: AtomicU64,
     /// The account's connections that await replies.
@@ -27,7 +28,7 @@ pub(crate) struct Replies {
 }
 
 impl Replies {
-    /// Draws a new key. `server` is the hash of the server's name.
+    /// Creates the state with a new random key. `server` is the hash of the server's name.
     pub(super) fn new(server: &str) -> Replies {
         Replies {
             prefix: format!("$MQTT.JSA.{server}."),
@@ -73,7 +74,8 @@ impl Replies {
 mod tests {
     use super::*;
 
-    /// One account guessed the subjects of another, and had that one's devices publish for it.
+    /// Regression test: one account guessed the reply subjects of another account, and made that
+    /// account's devices publish on its behalf.
     #[test]
     fn a_reply_subject_holds_only_unchanged_and_in_its_own_account() {
         let (own, other) = (Replies::new("SERVER00"), Replies::new("SERVER00"));

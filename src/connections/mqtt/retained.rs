@@ -28,7 +28,7 @@ pub fn is_retained(header: &[u8]) -> bool {
     headers::get(header, FLAGS).is_some()
 }
 
-/// What is to be stored besides the payload.
+/// The metadata that is stored with the payload.
 pub struct NewRetained<'a> {
     /// The topic that the message was published on.
     pub topic: &'a str,
@@ -43,7 +43,7 @@ pub struct NewRetained<'a> {
 }
 
 impl NewRetained<'_> {
-    /// Appends the header. A message without payload removes what was retained.
+    /// Appends the header. A message without payload removes the retained message.
     pub fn put_header(&self, out: &mut Vec<u8>, removes: bool) {
         let flags = b"13579"[usize::from(self.qos as u8).min(2)];
         let (removed, present) = ([b'-', flags], [flags]);

@@ -1,8 +1,9 @@
-//! The retained messages that an account's devices have published on this server, and JetStream has
-//! not confirmed yet.
+//! The retained messages that an account's devices have published on this server, and that
+//! JetStream has not confirmed yet.
 //!
 //! A request for a retained message can overtake its write. A new subscription would then get
-//! neither the live message nor the retained one, so it waits for the writes that began before it.
+//! neither the live message nor the retained message, so a subscription waits for the writes that
+//! began before it.
 
 use ahash::RandomState;
 use parking_lot::Mutex;
@@ -10,9 +11,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// A write whose reply takes longer is not waited for any more: the reply may be lost.
+/// The maximum wait for a write's reply, because the reply may be lost.
 const MAX_WAIT: Duration = Duration::from_secs(2);
-/// Beyond this many unconfirmed writes the oldest is forgotten. The later ones are behind it.
+/// Beyond this many unconfirmed writes, the oldest write is forgotten. Subscriptions still wait for
+/// the later writes, which are queued behind it.
 const MAX_WRITES: usize = 16_384;
 
 /// A place in the order of an account's writes.
@@ -55,7 +57,7 @@ impl RetainedWrites {
         self.0.lock().last
     }
 
-    /// Whether `id` and all earlier writes are confirmed or given up.
+    /// Whether `id` and all earlier writes are confirmed or abandoned.
     pub(super) fn have_ended(&self, id: WriteId, now: Instant) -> bool {
         let mut writes = self.0.lock();
         writes.forget_old(now);

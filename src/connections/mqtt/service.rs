@@ -49,15 +49,18 @@ const ACK_WAIT: Duration = Duration::from_secs(30);
 const MAX_ACK_PENDING: u16 = 1024;
 const API_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// When the accounts are first searched for stored sessions, and the longest interval after that.
+/// The delay before the first search for accounts with stored sessions, and the longest interval
+/// between later searches.
 const FIRST_SEARCH_MS: u64 = 10_000;
 const MAX_SEARCH_INTERVAL_MS: u64 = 15 * 60 * 1000;
-/// The first search if a restart ends the consumers: a leafnode may publish before any client.
+/// The delay before the first search if a restart loses the consumers. It is short, because a
+/// leafnode may publish before any client connects.
 const URGENT_SEARCH_MS: u64 = 100;
 
 /// How long the thread serves accounts before it looks for new messages, commands and timers.
 const TURN: Duration = Duration::from_millis(2);
-/// The messages that may wait for one account. One response may list 100,000 retained subjects.
+/// The maximum bytes of queued messages per account. One response may list 100,000 retained
+/// subjects.
 const MAX_QUEUED_BYTES: usize = 128 * 1024 * 1024;
 
 /// A task for the `mqtt` thread.
@@ -88,7 +91,7 @@ pub struct MqttService {
     pub reactors: Arc<Reactors>,
     /// The hash of the server's name.
     pub server_hash: String,
-    /// QoS 2 messages that were released lately.
+    /// QoS 2 messages that were released recently.
     pub(super) releases: Releases,
     /// How long JetStream may take to answer, in milliseconds.
     pub api_timeout_ms: u64,
@@ -161,7 +164,7 @@ impl MqttService {
         Ok(())
     }
 
-    /// Whether the thread has been at one piece of work for too long.
+    /// Returns whether the thread has spent too long on one piece of work.
     pub fn is_stuck(&self, now: Instant) -> bool {
         self.progress.is_stuck(now)
     }
@@ -180,7 +183,7 @@ impl MqttService {
         let _ = self.mail.send(Task::Consumers(consumers));
     }
 
-    /// Has the thread recheck retained messages after user permissions changed.
+    /// Asks the thread to recheck retained messages after user permissions have changed.
     pub fn review(&self) {
         // This fails only if the thread has stopped, and then it sends no more retained messages.
         let _ = self.mail.send(Task::Review);
@@ -224,7 +227,8 @@ impl MqttService {
         names.entry(account.id).or_insert_with(make).clone()
     }
 
-    /// Returns the count of what an account's connections have queued behind their windows.
+    /// Returns the counter of the bytes that an account's connections have queued behind their
+    /// windows.
     pub(crate) fn queues(&self, account: &Account) -> AccountQueues {
         self.queues.lock().entry(account.id).or_default().clone()
     }
@@ -254,8 +258,9 @@ fn domain_token(o: &Options, account: &str) -> String {
     if domain.is_empty() { domain } else { domain + "." }
 }
 
-/// The replicas of the streams that hold sessions: as configured, else one for each server of the
-/// cluster, three at most. One route may name many servers, so those that are connected count too.
+/// Returns the replica count of the session streams: the configured count, or else one for each
+/// server of the cluster, up to three. One configured route may resolve to many servers, so the
+/// connected servers are counted too.
 fn stream_replicas(o: &Options, server: &ServerCore) -> usize {
     match usize::try_from(o.mqtt.stream_replicas) {
         Ok(configured @ 1..) => configured,
@@ -382,7 +387,7 @@ impl Driver {
                     Task::Command(account, command) => {
                         let server = self.context.server().clone();
                         if let Some(entry) = self.entry(&account) {
-                            // The cluster may have grown since a search has opened the account.
+                            // The cluster may have grown since a search opened the account.
                             if !std::mem::replace(&mut entry.has_had_client, true) {
                                 entry.update_replicas(&server);
                             }
@@ -425,7 +430,7 @@ impl Driver {
                 && self.accounts.values().all(|entry| entry.sessions.is_idle())
             {
                 self.context.publisher.hand_over();
-                // The shutdown may have gone on already.
+                // The shutdown may already have stopped waiting.
                 let _ = idle.try_send(());
             }
         }
@@ -449,8 +454,9 @@ impl Driver {
         }
     }
 
-    /// Has the accounts with a stream of sessions swept: their clients may never come back to this
-    /// server. The intervals double, because streams appear only when they have a leader.
+    /// Starts sweeps for the accounts that have a stream of sessions, because their clients may
+    /// never reconnect to this server. The interval doubles each time, because streams become
+    /// visible only once they have a leader.
     fn search_accounts(&mut self, now: u64) {
         self.search_at = now + (now - self.from).min(MAX_SEARCH_INTERVAL_MS);
         let server = self.context.server().clone();
@@ -509,7 +515,7 @@ impl Driver {
         let own = format!("$MQTT.JSA.{}", service.server_hash);
         let mut interests = Vec::new();
         for subject in [format!("{own}.*.*"), "$MQTT.JSA.*.SP.*.*".to_owned()] {
-            // The subjects are valid, and only a full index refuses one.
+            // The subjects are valid, so subscribing can fail only if the sublist is full.
             interests.push(client.subscribe(subject.as_bytes(), None, 0).ok()?);
         }
 
@@ -633,7 +639,7 @@ impl Driver {
                         let message = Outgoing { subject, reply, header, body: payload };
                         self.context.publisher.publish(&entry.client, Cause::Publish, &message);
                     }
-                    // Before the next connection of the client is told to go on.
+                    // Hand the will over before the client's next connection is allowed to proceed.
                     self.context.publisher.hand_over();
                 }
                 Effect::Takeover(to, hash, message) => {

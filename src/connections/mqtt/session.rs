@@ -11,8 +11,8 @@ use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 
-/// Size limit for live messages held back for a new subscription. Beyond it, they overtake its
-/// retained messages.
+/// Size limit for live messages held back for a new subscription. Beyond this limit, live messages
+/// overtake the subscription's retained messages.
 const MAX_HELD_BYTES: usize = 1024 * 1024;
 
 /// Live messages held back until the retained messages of new subscriptions are sent.
@@ -24,8 +24,9 @@ struct Held {
     retained: BTreeSet<Box<[u8]>>,
 }
 
-/// The requests that JetStream has to confirm, by number. One may get several replies, from the
-/// streams on both sides of a leafnode, and the client may have used its packet id again by then.
+/// The requests that JetStream has to confirm, by number. A request may get several replies, from
+/// the streams on both sides of a leafnode, and the client may have used its packet id again by
+/// then.
 #[derive(Default)]
 struct Requests {
     last: u32,
@@ -46,11 +47,11 @@ pub(crate) struct Session {
     pub max_packet_bytes: usize,
     /// The session outlasts the connection.
     is_resumable: bool,
-    /// The most unacknowledged packets that the client accepts.
+    /// The maximum number of unacknowledged packets that the client accepts.
     limit: AtomicU16,
     /// The unacknowledged packets. Allocated on first use: most sessions are idle or use QoS 0.
     deliveries: Mutex<Option<Box<Deliveries>>>,
-    /// What the account's connections have queued behind their windows.
+    /// The bytes that the account's connections have queued behind their windows.
     queues: AccountQueues,
     /// Packets for new subscriptions whose retained messages are not sent yet.
     held: Mutex<Option<Box<Held>>>,
@@ -107,7 +108,7 @@ impl Session {
         self.deliveries.lock().is_some()
     }
 
-    /// Whether so much waits for its packet ids to be stored that consumers should pause.
+    /// Returns whether so many packets wait for their ids to be stored that consumers should pause.
     pub(crate) fn is_backed_up(&self) -> bool {
         self.is_resumable && self.deliveries.lock().as_ref().is_some_and(|it| it.is_backed_up())
     }
@@ -142,7 +143,8 @@ impl Session {
             Some(held) if held.packets.len() < MAX_HELD_BYTES => {
                 let before = held.packets.len();
                 put(&mut held.packets);
-                // Only the packets bound the subjects, and one that is too large is not written.
+                // The number of subjects is bounded only through the size of the packets, and an
+                // oversized packet is not written.
                 if held.packets.len() > before {
                     held.retained.extend(retained.map(Box::<[u8]>::from));
                 }
@@ -158,8 +160,8 @@ impl Session {
         held.as_ref().is_some_and(|held| held.retained.contains(subject))
     }
 
-    /// Appends the held packets. Hand them over and call again until it returns `false`, which ends
-    /// the holding.
+    /// Appends the held packets. The caller must hand the packets over and call this function again
+    /// until it returns `false`, which ends the holding.
     pub(crate) fn take_held(&self, out: &mut Vec<u8>) -> bool {
         let mut held = self.held.lock();
         let Some(waiting) = held.as_mut().filter(|held| !held.packets.is_empty()) else {
@@ -179,7 +181,7 @@ impl Session {
         number
     }
 
-    /// Records a reply to the request of this number. Returns whether it is the first.
+    /// Records a reply to the request of this number. Returns whether this is the first reply.
     pub(crate) fn confirm(&self, number: u32) -> bool {
         self.requests.lock().unconfirmed.remove(&number)
     }
@@ -187,7 +189,7 @@ impl Session {
     /// Returns the number of the oldest request that is not confirmed.
     pub(crate) fn oldest_unconfirmed(&self) -> Option<u32> {
         let requests = self.requests.lock();
-        // Numbers above the last one are from before they wrapped around.
+        // Numbers above `last` were assigned before the counter wrapped around.
         let mut older = requests.unconfirmed.range(requests.last.wrapping_add(1)..);
         older.next().or(requests.unconfirmed.first()).copied()
     }

@@ -1,18 +1,19 @@
 //! Messages of shared subscriptions that wait for room in one member's window.
 //!
 //! The group's consumer may be on any server, and knows nothing of windows. While a message waits
-//! here, its `ack_wait` runs and it takes a part of the group's `max_ack_pending`. So the queue is
-//! soon returned with NAKs, and the consumer distributes it anew.
+//! here, its `ack_wait` runs and it counts towards the group's `max_ack_pending`. So the queued
+//! messages are soon returned with NAKs, and the consumer distributes them again.
 //!
 //! Invariants: a message is sent or returned within a quarter of `ack_wait`, and never both; the
-//! oldest is sent first, so that a returned one keeps its turn.
+//! oldest message is sent first, so that a returned message keeps its position.
 
 use super::deliveries::{AccountQueues, DeliveryId, QueuedBytes, QueuedPublish};
 use std::collections::BTreeMap;
 
 /// How long a message may wait in a small queue.
 const WAIT_MS: u64 = 1_000;
-/// A large queue waits longer, so that about so much is delivered again if all members are busy.
+/// A large queue waits longer, so that redeliveries are limited to about this rate if all members
+/// are busy.
 const RETURNED_BYTES_PER_MS: u64 = 512;
 
 /// The time between two calls of [`SharedQueue::check`].
@@ -23,7 +24,7 @@ pub(super) fn check_interval_ms(ack_wait_ms: u64) -> u64 {
 struct Entry {
     ack: Box<[u8]>,
     packet: QueuedPublish,
-    /// The value of [`SharedQueue::clock_ms`] when it came.
+    /// The value of [`SharedQueue::clock_ms`] when the message was queued.
     since_ms: u64,
 }
 
@@ -51,7 +52,8 @@ impl SharedQueue {
     }
 
     /// Queues a message, in place of an earlier delivery of it. If the queue is full, the message
-    /// is dropped and comes again after `ack_wait`: a NAK would bring it back at once.
+    /// is dropped and redelivered after `ack_wait`. No NAK is sent, because it would cause an
+    /// immediate redelivery.
     pub(super) fn push(&mut self, source: DeliveryId, ack: &[u8], packet: QueuedPublish) {
         self.remove(source);
         if self.is_empty() || self.bytes.has_room_for(packet.bytes()) {
@@ -84,8 +86,8 @@ impl SharedQueue {
         });
     }
 
-    /// Returns `true` once for each call of [`SharedQueue::check`] that must be scheduled. Ask after
-    /// a push and after a check.
+    /// Returns `true` once for each call of [`SharedQueue::check`] that must be scheduled. Call
+    /// this function after a push and after a check.
     pub(super) fn take_due_check(&mut self) -> bool {
         !self.is_empty() && !std::mem::replace(&mut self.is_check_scheduled, true)
     }
@@ -100,7 +102,8 @@ impl SharedQueue {
         let limit_ms = by_size_ms.max(WAIT_MS).min(ack_wait_ms / 4);
         let next_check_ms = self.clock_ms + interval_ms;
         if self.entries.values().any(|entry| next_check_ms - entry.since_ms > limit_ms) {
-            // The later ones too, which would otherwise overtake it.
+            // Return the later messages too, because they would otherwise overtake the overdue
+            // message.
             self.give_back()
         } else {
             std::mem::take(&mut self.ended)
@@ -178,8 +181,9 @@ mod tests {
         assert_eq!(deliveries.give_back().concat(), [1, 2, 3, 4, 5]);
     }
 
-    /// Jobs were redelivered to one member while they were queued for another, and both got them.
-    /// The consumer here ignores the windows, as it does for members on other servers.
+    /// Regression test: jobs were redelivered to one member while they were queued for another, and
+    /// both got them. The consumer here ignores the windows, as it does for members on other
+    /// servers.
     #[test]
     fn a_group_with_a_backlog_longer_than_ack_wait_handles_each_job_once() {
         const JOBS: u8 = 200;

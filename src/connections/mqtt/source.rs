@@ -1,8 +1,9 @@
-//! Which deliveries a session takes from JetStream.
+//! Decides which JetStream deliveries a session accepts.
 //!
-//! The server publishes on the reply subject of a delivery with its own rights, and others can send
-//! to a deliver subject too. Invariant: a session acknowledges only to its own consumers, and gets
-//! only what its filters match, whatever consumer has the name in its record.
+//! The server publishes on the reply subject of a delivery with its own permissions, and other
+//! publishers can send to a deliver subject too. Invariant: a session acknowledges only to its own
+//! consumers, and gets only what its filters match, whichever consumer has the name that its record
+//! contains.
 
 use super::deliveries::DeliveryId;
 use super::names::{IdHash, MESSAGES, RELEASES};
@@ -10,7 +11,7 @@ use super::subscribe::hash;
 use ::sublist::subject::match_literal;
 use jetstream_api::consumer::subjects::{AckInfo, acked_names};
 
-/// Longer than the ack subject of any session's consumer.
+/// An upper bound on the length of the ack subject of any session's consumer.
 const MAX_ACK_BYTES: usize = 512;
 
 /// A consumer that a subscription gets its messages from.
@@ -27,8 +28,8 @@ impl Source {
         Source { name: name.into(), filter: filter.into(), hash: hash(name) }
     }
 
-    /// Reads the ack subject of a message with this stored subject. Returns `None` unless the
-    /// consumer can have delivered it.
+    /// Parses the ack subject of a message with this stored subject. Returns `None` unless this
+    /// consumer could have delivered the message.
     pub(super) fn delivered(&self, subject: &[u8], ack: &[u8]) -> Option<AckInfo> {
         let is_own = consumer_of(MESSAGES, ack)? == self.name.as_bytes()
             && match_literal(subject, self.filter.as_bytes());
@@ -41,8 +42,8 @@ pub(super) fn is_own_pubrel(session: IdHash, ack: &[u8]) -> bool {
     consumer_of(RELEASES, ack).is_some_and(|name| name == session.release_consumer().as_bytes())
 }
 
-/// The delivery that the ack subject in the header of a stored PUBREL is for. Returns `None` unless
-/// that is a message of the session.
+/// Returns the delivery that the ack subject in a stored PUBREL's header refers to, or `None` if
+/// the delivery does not belong to the session.
 pub(super) fn own_delivery(session: IdHash, ack: &[u8]) -> Option<DeliveryId> {
     if ack.len() > MAX_ACK_BYTES || !ack.iter().all(u8::is_ascii_graphic) {
         return None;

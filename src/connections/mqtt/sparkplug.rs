@@ -44,8 +44,8 @@ fn parse(subject: &[u8], is_kept: bool) -> Option<Certificate> {
     }
 }
 
-/// The payload of a death with `now` (milliseconds since the epoch) as its time. A payload that is
-/// no Protocol Buffers message stays as it is.
+/// Returns the payload of a death message with its timestamp set to `now` (milliseconds since the
+/// epoch). A payload that is not a Protocol Buffers message is returned unchanged.
 pub(crate) fn with_time(payload: &[u8], now: u64) -> Vec<u8> {
     /// The Protocol Buffers key of field 1 as a varint.
     const TIMESTAMP: u64 = 1 << 3;

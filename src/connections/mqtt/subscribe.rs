@@ -44,10 +44,10 @@ const WRITES_CHECK_MS: u64 = 2;
 const SHARED: &str = "$share/";
 /// A sample deliver subject, for permission checks.
 const ANY_DELIVERY: &[u8] = b"$MQTT.sub.any";
-/// The code of 3.1.1 for a filter that is refused.
+/// The MQTT 3.1.1 return code for a refused filter.
 const REFUSED: u8 = 0x80;
-/// The filters of one SUBSCRIBE that are served, all in one turn of the reactor; the rest is
-/// refused.
+/// The maximum number of filters of one SUBSCRIBE, which are all handled in one turn of the
+/// reactor. Further filters are refused.
 const MAX_FILTERS: usize = 4_096;
 
 /// A filter of the SUBSCRIBE that was sent to the session engine.
@@ -81,7 +81,7 @@ pub(super) struct Subscribing {
 }
 
 impl Subscribing {
-    /// Whether packet handling is suspended meanwhile.
+    /// Returns whether packet handling is suspended while this request is in progress.
     pub(super) fn holds_packets(&self) -> bool {
         !self.has_reply || self.is_awaited
     }
@@ -455,7 +455,7 @@ impl Connection {
         self.report_snapshots();
     }
 
-    /// Has the snapshots whose messages are all acknowledged removed from the session's record.
+    /// Asks the session engine to remove fully acknowledged snapshots from the session's record.
     pub(super) fn report_snapshots(&mut self) {
         let Some(session) = self.session.as_ref().filter(|_| self.has_snapshots) else { return };
         let mut deliveries = session.deliveries();
@@ -467,7 +467,7 @@ impl Connection {
         }
     }
 
-    /// Asks for more retained messages, when the client has taken most of those that it has.
+    /// Asks for more retained messages once the client has read most of the previous ones.
     pub(super) fn more_retained(&mut self, io: &mut Io<'_>) {
         let (Some(session), Some(subscribing)) = (&self.session, &mut self.subscribing) else {
             return;
@@ -495,7 +495,7 @@ impl Connection {
     fn finish_subscribing(&mut self, io: &mut Io<'_>) {
         let Some(subscribing) = self.subscribing.take() else { return };
         let Some(session) = self.session.clone() else { return };
-        // What is staged so far comes first.
+        // Output that is already staged must be sent first.
         io.hand_over_now();
         self.holds_live |= session.has_waiting_retained();
         while !self.holds_live && session.take_held(io.reply()) {
@@ -580,8 +580,8 @@ impl Connection {
         }
     }
 
-    /// Ends the deliveries of these filters' consumers. It visits all subscriptions, so call it
-    /// once for a packet.
+    /// Ends the deliveries of these filters' consumers. This function visits all subscriptions, so
+    /// call it only once per packet.
     fn end_consumers<'a>(&mut self, filters: impl Iterator<Item = &'a Arc<Filter>>) {
         let filters: HashSet<_> = filters.map(Arc::as_ptr).collect();
         if !self.has_consumers || filters.is_empty() {
@@ -592,7 +592,8 @@ impl Connection {
                 && filters.contains(&Arc::as_ptr(of))
             {
                 if sub.queue().is_some() {
-                    // The group's consumer stays, and awaits the PUBACKs of what the client has.
+                    // The group's consumer remains, and awaits the PUBACKs for the messages that
+                    // the client has received.
                     session.deliveries().shared.leave(consumer.hash);
                 } else {
                     session.deliveries().abandon(consumer.hash);
@@ -602,7 +603,7 @@ impl Connection {
         }
     }
 
-    /// Ends the live subscriptions of a filter, and returns it if there were any.
+    /// Ends the live subscriptions of a filter, and returns the filter if it had any.
     fn end_filter(&mut self, parsed: &Parsed) -> Option<Arc<Filter>> {
         let mut found = None;
         for (sid, _) in parsed.parts() {
@@ -791,7 +792,7 @@ mod tests {
     use super::hash;
 
     /// aHash does not promise equal results across its versions or processor features. A build that
-    /// fails here resends QoS 2 messages under other packet ids than its peers do.
+    /// fails this test would resend QoS 2 messages under different packet ids than its peers.
     #[test]
     fn hashes_are_those_of_the_first_release() {
         assert_eq!(hash("k1i3jIye_q2yhEKKkbFKBCgOE6b3cbl"), 0x3227_dd9d_88fb_29dc);

@@ -8,7 +8,7 @@ use nats_base::http::head::Headers;
 use nats_base::runbook;
 use std::sync::OnceLock;
 
-/// What a binary without the console says in its place.
+/// The text that a binary without the console serves instead.
 pub const NOT_BUILT: &str = "This binary was built without the console. Use a released \
     package or image, or install Node.js and run: cargo build --release --features console";
 

@@ -1,5 +1,6 @@
-//! permessage-deflate (RFC 7692) without context takeover: every message begins anew, so that no
-//! connection keeps a compressor or a window. The working memory belongs to the thread.
+//! permessage-deflate (RFC 7692) without context takeover: every message is compressed
+//! independently, so that no connection keeps a compressor or a window. The working memory belongs
+//! to the thread.
 
 use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress, Status};
 use std::cell::RefCell;
@@ -48,7 +49,7 @@ pub(crate) fn compress<'a>(pieces: impl Iterator<Item = &'a [u8]>, out: &mut Vec
     out.truncate(out.len().saturating_sub(TAIL.len()));
 }
 
-/// Why a compressed message cannot be inflated.
+/// The reason why a compressed message cannot be inflated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum InflateError {
     /// The message exceeds the size limit.
@@ -71,7 +72,8 @@ pub(crate) struct Inflating {
 }
 
 impl Inflating {
-    /// `message` is all of its payload; it may be `limit` bytes long when inflated.
+    /// Starts inflating a message. `message` is the complete compressed payload, which may inflate
+    /// to at most `limit` bytes.
     pub(crate) fn new(mut message: Vec<u8>, limit: u64) -> Inflating {
         message.extend_from_slice(&END);
         let kept = INFLATERS.with_borrow_mut(Vec::pop);
@@ -92,7 +94,7 @@ impl Inflating {
     }
 
     /// Inflates as much as fits into `out`, and returns the number of bytes written. Reads at most
-    /// `budget` bytes of input, and subtracts them from it.
+    /// `budget` bytes of input, and subtracts the bytes read from `budget`.
     ///
     /// # Errors
     /// The message is corrupt or too long. All bytes before the error were returned by earlier

@@ -1,4 +1,4 @@
-//! The client's side of a WebSocket connection: leafnodes reach a hub that way.
+//! The client side of a WebSocket connection, which leafnodes use to reach a hub.
 //!
 //! [`Dialing`] is the connection's layer from the first byte on. It sends the HTTP upgrade request,
 //! reads the response, and then exchanges frames, including any that arrived together with the
@@ -178,7 +178,8 @@ mod tests {
     const HEAD: &str = "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\n\
                         Connection: Upgrade\r\nSec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n";
 
-    /// Gives the reply in pieces of that size; returns what the protocol gets.
+    /// Feeds the response in pieces of `size` bytes, and returns the bytes that the protocol
+    /// receives.
     fn read(layer: &mut Dialing, response: &[u8], size: usize) -> Result<Vec<u8>, String> {
         let mut all = Vec::new();
         for piece in response.chunks(size) {

@@ -17,15 +17,15 @@ use std::ops::Range;
 
 /// Largest payload of a frame that browsers are sent.
 const BROWSER_FRAME_BYTES: usize = 4096;
-/// A flush of this much or less is not worth compressing.
+/// A flush of at most this many bytes is not worth compressing.
 const PLAIN_BYTES: usize = 64;
 /// Slices of a shared payload of at least this size are referenced instead of copied.
 const REFERENCE_BYTES: usize = 1024;
-/// Pongs that may wait for the socket. Beyond that only the last ping is answered, which is all
-/// that RFC 6455 asks for.
+/// The maximum bytes of pongs that may wait for the socket. Beyond that only the last ping is
+/// answered, which is all that RFC 6455 requires.
 const PONG_BYTES: usize = 4096;
-/// Compressed bytes that are inflated in one turn. Empty deflate blocks cost 3 µs a byte and
-/// produce no output, so the size of the read buffer does not bound the work.
+/// The maximum number of compressed bytes that are inflated in one turn. Empty deflate blocks cost
+/// 3 µs a byte and produce no output, so the size of the read buffer does not bound the work.
 const INFLATE_BYTES: usize = 2048;
 /// The Go server bounds a compressed message by this multiple of the largest payload.
 const MESSAGE_PAYLOADS: u64 = 8;
@@ -50,15 +50,16 @@ pub struct Framing {
 }
 
 impl Framing {
-    /// How large a compressed message may be where payloads may have `max_payload` bytes.
+    /// Returns the size limit of a compressed message, given a payload limit of `max_payload`
+    /// bytes.
     pub fn message_limit(max_payload: i64) -> u64 {
         let payload = u64::try_from(max_payload).ok().filter(|bytes| *bytes > 0);
         let limit = payload.unwrap_or(DEFAULT_PAYLOAD_BYTES).saturating_mul(MESSAGE_PAYLOADS);
         limit.min(MAX_MESSAGE_BYTES)
     }
 
-    /// The function that frames output, if any thread can afford to run it: nothing is masked or
-    /// compressed.
+    /// Returns the function that frames output, if framing is cheap enough for any thread: that is,
+    /// if nothing is masked or compressed.
     pub fn framer(&self) -> Option<Framer> {
         let framer: Framer = if self.browser { frame_for_browser } else { frame_whole };
         (!self.masks && !self.deflate).then_some(framer)
@@ -133,7 +134,7 @@ impl Frames {
         Some([a, b, c, d])
     }
 
-    /// Makes one masked message of a flush.
+    /// Encodes the chunks of a flush as one masked message.
     fn encode_masked(&mut self, chunks: &mut Staged, recycle: &mut dyn FnMut(Vec<u8>)) {
         let total: usize = chunks.iter().map(Chunk::len).sum();
         let mut payload = Vec::with_capacity(total);
@@ -150,7 +151,7 @@ impl Frames {
         chunks.push(Chunk::Owned(frame));
     }
 
-    /// Deals with an event whose payload, if it has any, is at `bytes[at..]`.
+    /// Handles an event whose payload, if it has any, is at `bytes[at..]`.
     fn step(&mut self, event: Event, bytes: &[u8], at: usize) -> Result<EventOutcome, Fault> {
         match event {
             Event::Data { len, compressed: false, .. } => Ok(EventOutcome::Payload(len)),
@@ -272,7 +273,7 @@ impl Frames {
     }
 }
 
-/// Why a connection cannot go on.
+/// The reason why a connection cannot continue.
 enum Fault {
     Frame(Violation),
     Message(InflateError),
@@ -364,13 +365,13 @@ fn random_seed() -> u64 {
     u64::from_le_bytes(seed) | 1
 }
 
-/// Makes one uncompressed message of the chunks.
+/// Frames the chunks as one uncompressed message.
 fn frame_whole(chunks: &mut Staged, _: &mut dyn FnMut(Vec<u8>)) {
     let header = Header::new(FINAL | BINARY, chunks.iter().map(Chunk::len).sum(), None);
     chunks.insert(0, Chunk::copied(header.as_bytes()));
 }
 
-/// Makes uncompressed messages of at most [`BROWSER_FRAME_BYTES`] of the chunks.
+/// Frames the chunks as uncompressed messages of at most [`BROWSER_FRAME_BYTES`].
 fn frame_for_browser(chunks: &mut Staged, recycle: &mut dyn FnMut(Vec<u8>)) {
     let total: usize = chunks.iter().map(Chunk::len).sum();
     if total <= BROWSER_FRAME_BYTES {

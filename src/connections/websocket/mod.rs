@@ -53,7 +53,7 @@ pub struct WebsocketPort {
     is_local: bool,
     handshake_timeout: Duration,
     tls: RwLock<Option<Arc<ServerTls>>>,
-    /// Largest compressed message; changes with the largest payload.
+    /// The size limit of a compressed message, which follows the maximum payload.
     max_message_bytes: AtomicU64,
 }
 

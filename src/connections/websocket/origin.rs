@@ -16,7 +16,7 @@ struct WebOrigin {
 }
 
 impl WebOrigin {
-    /// `host` may have a port; without one it is that of the scheme.
+    /// `host` may include a port; otherwise the scheme's default port applies.
     fn new(scheme: &str, host: &str) -> Result<WebOrigin, String> {
         let default = if scheme == "https" { "443" } else { "80" };
         let (host, port) = match split_host_port(host) {
@@ -86,7 +86,8 @@ impl Origins {
 mod tests {
     use super::*;
 
-    /// Same origin asked for, list, origin, host of the request, TLS, refusal.
+    /// A test case: `same_origin`, the allowed origins, the origin, the request's host, TLS, and
+    /// the expected refusal.
     type Row<'a> = (bool, &'a [&'a str], &'a str, &'a str, bool, Option<&'a str>);
 
     fn origins(same_origin: bool, allowed: &[&str]) -> Origins {

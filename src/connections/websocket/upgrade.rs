@@ -15,7 +15,7 @@ use std::net::IpAddr;
 
 /// The maximum number of headers in a request.
 pub(super) const MAX_HEADERS: usize = 128;
-/// What RFC 6455 adds to the client's key.
+/// The GUID that RFC 6455 appends to the client's key.
 const ACCEPT_GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 const KEY_BYTES: usize = 16;
 const DEFLATE: &str = "permessage-deflate";
@@ -45,7 +45,7 @@ pub enum Protocol {
 pub(crate) struct Refusal {
     /// Status code and phrase.
     pub status: &'static str,
-    /// Why, for the log.
+    /// The reason, for the log.
     pub reason: String,
 }
 
@@ -124,7 +124,7 @@ pub struct Upgrade {
     pub cookies: Option<Box<Cookies>>,
 }
 
-/// What a listener accepts.
+/// The rules for which upgrade requests a listener accepts.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Rules {
     /// The listener does TLS.
@@ -132,8 +132,8 @@ pub(crate) struct Rules {
     origins: Origins,
     compression: bool,
     mqtt: bool,
-    /// `--console` has opened the port. It has no TLS, so leafnodes and MQTT clients could use it
-    /// to get around the certificates that their own ports ask for.
+    /// `--console` has opened the port. The port has no TLS, so leafnodes and MQTT clients could
+    /// use it to bypass the certificates that their own ports require.
     only_nats: bool,
     /// Names of cookies: of the user JWT, the user, the password, the token.
     cookies: [String; 4],

@@ -36,7 +36,7 @@ use std::collections::HashSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-/// The most unknown accounts for which one peer is sent `A-`.
+/// The maximum number of unknown accounts for which one peer is sent `A-`.
 const MAX_REFUSED: usize = 4096;
 
 /// A placeholder for all subscriptions that a cluster in optimistic mode may have. Gateways send no
@@ -53,7 +53,7 @@ const ANYTHING: Interest<'static> = Interest {
 
 /// The state machine of one inbound or outbound gateway connection.
 pub struct Gateway {
-    /// What all kinds of link share.
+    /// The state that all kinds of link have in common.
     pub link_state: LinkState,
     gateways: Arc<Gateways>,
     dialed: Option<Box<DialedGateway>>,
@@ -73,7 +73,7 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// A connection that was accepted, or dialed.
+    /// Creates the state of an accepted or dialed connection.
     pub fn new(
         server: Arc<ServerConnections>,
         gateways: Arc<Gateways>,

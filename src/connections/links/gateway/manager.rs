@@ -70,7 +70,7 @@ impl GatewayTls {
     /// Returns a message for the operator if TLS cannot be set up.
     pub fn new(server: &ServerConnections, options: &Options) -> Result<GatewayTls, String> {
         let configured = &options.gateway;
-        // `own` also dials the discovered clusters, so no configured host name stands for them.
+        // `own` is also used to dial discovered clusters, so no configured host name applies to it.
         let own = configured.tls.as_ref();
         let own = own.map(|tls| LinkTls::new(server, "Gateway", tls, options, &[])).transpose()?;
         let mut remotes = HashMap::new();
@@ -262,7 +262,7 @@ impl Gateways {
         let others = state.engine.others().filter(|(_, urls)| !urls.is_empty());
         others
             .map(|(name, gateway_urls)| Info {
-                // A server without gateway support takes this id for a server that it need not
+                // A server without gateway support interprets this id as a server that it need not
                 // connect to.
                 server_id: format!("GW{own}"),
                 gateway: name.clone(),

@@ -18,8 +18,8 @@ pub fn credentials(content: &str) -> Option<(&str, &str)> {
     Some((next()?, next()?))
 }
 
-/// Logs what limits the traffic of a new remote, since JetStream fails silently where its subjects
-/// are denied. A file that cannot be used is reported when the remote is dialed.
+/// Logs the restrictions on the traffic of a new remote, because JetStream fails silently if its
+/// subjects are denied. A file that cannot be used is reported when the remote is dialed.
 pub(super) fn log_restrictions(server: &ServerCore, remote: &RemoteLeafOptions) {
     let is_system = remote.local_account == server.system_account_name();
     for (direction, denied) in [("export", &remote.deny_exports), ("import", &remote.deny_imports)]

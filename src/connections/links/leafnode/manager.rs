@@ -30,7 +30,7 @@ const MARK_LENGTH: usize = 22;
 
 /// The port for leafnodes.
 pub struct Acceptor {
-    /// Where it listens.
+    /// The listen address.
     pub address: SocketAddr,
     /// The advertised host.
     pub host: String,
@@ -329,7 +329,8 @@ impl Leafnodes {
         is_replaced
     }
 
-    /// Where leafnodes can connect: here, and to other servers of the cluster.
+    /// Returns the URLs at which leafnodes can connect to this server and to other servers of the
+    /// cluster.
     pub fn urls(&self, server: &ServerConnections) -> Vec<String> {
         let own = self.acceptor.as_ref().map(Acceptor::url);
         let own = own.filter(|_| !server.core().options().leafnode.no_advertise);
@@ -401,10 +402,10 @@ impl Leafnodes {
         }
     }
 
-    /// Returns a remote that is to be dialed, and tells JetStream that it is down.
+    /// Returns a remote that is to be dialed, and tells JetStream that the remote is down.
     fn begin_dial(&self, server: &ServerConnections, remote_id: usize) -> Option<Arc<Remote>> {
-        // Held until JetStream is told. A reload that came in between would withdraw the event
-        // before it is sent, and this server would never lead for the account again.
+        // Hold the lock until JetStream is notified. Otherwise a concurrent reload would withdraw
+        // the event before it is sent, and this server would never lead for the account again.
         let remotes = self.remotes.read();
         let remote = remotes.iter().find(|remote| remote.id == remote_id)?;
         if remote.options.jetstream_cluster_migrate {

@@ -5,7 +5,8 @@
 //! sublists ([`RemoteInterest`]), local interest is sent to the peer ([`InterestSender`]), and
 //! messages are delivered straight from the read buffer, with no lock per message.
 //!
-//! A route is never held back for a slow client: it carries everybody's traffic.
+//! A route is never stalled for a slow client, because the route carries the traffic of all
+//! clients.
 
 use super::manager::{Cluster, Dialed, TRACES_SINCE, mode, thresholds};
 use crate::links::gateway::manager::ReplyRoute;
@@ -51,7 +52,7 @@ struct Established {
 
 /// The state machine of one accepted or dialed route.
 pub struct Route {
-    /// What all kinds of link share.
+    /// The state that all kinds of link have in common.
     pub link_state: LinkState,
     cluster: Arc<Cluster>,
     dialed: Option<Box<Dialed>>,
@@ -64,7 +65,7 @@ pub struct Route {
 }
 
 impl Route {
-    /// A connection that was accepted, or dialed.
+    /// Creates the state of an accepted or dialed connection.
     pub fn new(
         server: Arc<ServerConnections>,
         cluster: Arc<Cluster>,
@@ -347,7 +348,7 @@ impl Route {
         self.link_state.ended(cause);
         self.cluster.closed(&self.link_state.server, self.id());
         if let Some(dialed) = &self.dialed {
-            // The TLS handshake has failed, so the engine has not heard of this connection.
+            // The TLS handshake has failed, so the engine does not know this connection.
             self.cluster
                 .with(&self.link_state.server, |routes, now| routes.dial_failed(&dialed.dial, now));
         }

@@ -102,7 +102,7 @@ pub(crate) fn lists(permission: Option<&SubjectPermission>) -> Option<SubjectLis
     })
 }
 
-/// Where clients can connect to this server.
+/// Returns the URLs at which clients can connect to this server.
 fn own_connect_urls(server: &ServerCore, options: &Options) -> Vec<String> {
     if options.no_client_port {
         return Vec::new();
@@ -322,7 +322,7 @@ impl Cluster {
         }
 
         let options = server.core().options();
-        // Held to the end, so that the INFO of clients is made from the latest list.
+        // Hold the lock to the end, so that the INFO for clients is built from the latest list.
         let mut known = self.peer_urls.lock();
         let mut urls: [BTreeSet<String>; 2] = Default::default();
         for peer in self.peers().into_iter().filter(|_| !options.cluster.no_advertise) {
@@ -496,8 +496,8 @@ fn dial_route(server: &Arc<ServerConnections>, wanted: Dial, endpoint: &Endpoint
             let attempt = wanted.attempt;
             let text =
                 format_args!("Error trying to connect to route (attempt {attempt}): {error}");
-            // Every server is meant to be among its own routes. The name may get more addresses
-            // later.
+            // It is normal for a server to be listed in its own routes. The name may resolve to
+            // more addresses later.
             let reported = error != DialError::OnlyItself
                 && is_reported(&server.core().options(), attempt, wanted.again);
             server.core().log.at_level(if reported { Level::Error } else { Level::Debug }, text);

@@ -6,13 +6,13 @@
 use crate::mqtt::record::MAX_CONSUMERS;
 use jetstream_api::config::ConsumerConfig;
 
-/// The sum of `max_ack_pending` up to which consumers get what is configured. The Go server refuses
-/// more.
+/// The total `max_ack_pending` up to which consumers get the configured value. The Go server
+/// refuses consumers beyond this total.
 const FULL_ACK_PENDING: u16 = u16::MAX;
 /// The `max_ack_pending` of the consumers beyond that sum.
 const REDUCED_ACK_PENDING: u16 = 32;
 
-/// What a session has left.
+/// The remaining budget of a session.
 pub(super) struct ConsumerBudget {
     consumers: usize,
     ack_pending: u16,

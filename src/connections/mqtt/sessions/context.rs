@@ -8,10 +8,11 @@ use std::collections::{HashMap, HashSet, VecDeque};
 /// The maximum number of requests in flight. JetStream drops requests that overflow its own queue.
 pub const MAX_REQUESTED: usize = 256;
 
-/// How long the marker of a removed retained message stays. Streams that source the retained
-/// messages must copy it first, or they keep the message for good.
+/// How long the marker of a removed retained message is kept. Streams that source the retained
+/// messages must copy the marker first, or they keep the message permanently.
 pub(super) const MARKER_MS: u64 = 1_000;
-/// The maximum number of markers that wait for their deletion. Beyond that, the oldest goes early.
+/// The maximum number of markers that wait for their deletion. Beyond that, the oldest marker is
+/// deleted early.
 pub(super) const MAX_MARKERS: usize = 65_536;
 
 /// What a request is for.
@@ -67,9 +68,9 @@ pub(super) struct SessionContext {
     requested: HashMap<u64, PendingRequest, RandomState>,
     /// The deadline and id of each request in flight, in request order.
     deadlines: VecDeque<(u64, u64)>,
-    /// No request is late before this time: the timeout starts again whenever JetStream answers the
-    /// oldest request. On a slow disk, [`MAX_REQUESTED`] new consumers take longer than one
-    /// timeout.
+    /// No request times out before this time, because the timeout restarts whenever JetStream
+    /// answers the oldest request. On a slow disk, [`MAX_REQUESTED`] new consumers take longer than
+    /// one timeout.
     patient_until: u64,
     /// Requests that wait for their turn.
     backlog: VecDeque<(u64, Request)>,
@@ -118,7 +119,8 @@ impl SessionContext {
         u64::from(self.random.bits())
     }
 
-    /// Asks JetStream. The reply goes to the session's flow, or to the streams if there is none.
+    /// Sends a request to JetStream. The reply goes to the session's flow or, without a session, to
+    /// the setup of the streams.
     pub(super) fn ask(&mut self, session: Option<IdHash>, purpose: Purpose, request: Request) {
         self.last_id += 1;
         let id = self.last_id;
@@ -164,7 +166,8 @@ impl SessionContext {
         late.into_iter().chain(self.markers.front().map(|(at, _)| *at)).min()
     }
 
-    /// Has a removal marker, or an expired retained message, deleted after [`MARKER_MS`].
+    /// Schedules the deletion of a removal marker, or of an expired retained message, after
+    /// [`MARKER_MS`].
     pub(super) fn delete_marker_later(&mut self, sequence: u64) {
         if self.marked.insert(sequence) {
             self.markers.push_back((self.now + MARKER_MS, sequence));
@@ -182,8 +185,8 @@ impl SessionContext {
         }
     }
 
-    /// Gives up the pending deletions: in a stream that is created again, their sequences belong to
-    /// other messages.
+    /// Cancels the pending deletions, because in a recreated stream their sequences belong to other
+    /// messages.
     pub(super) fn forget_markers(&mut self) {
         self.markers.clear();
         self.marked.clear();

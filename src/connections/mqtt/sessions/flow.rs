@@ -26,8 +26,9 @@ use jetstream_api::config::DeliverPolicy;
 use jetstream_util::time::DateTime;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How often a CONNECT starts again because the record changed under it, as it does when the server
-/// of the previous connection stores the session's expiry or ends it.
+/// The maximum number of times that a CONNECT restarts because the record changed concurrently.
+/// That happens when the server of the previous connection stores the session's expiry or ends the
+/// session.
 const MAX_CONFLICTS: u8 = 8;
 
 /// The progress of a job.
@@ -39,7 +40,7 @@ enum JobPhase {
     Loaded,
     /// Waiting for [`Takeover::Done`].
     TakingOver,
-    /// Consumers are created, and what is not needed any more is removed.
+    /// The consumers are created, and the state that is no longer needed is removed.
     Prepared,
     Saved,
     /// The held packet ids of a resumed session are requested.
@@ -70,7 +71,7 @@ pub(super) struct Flow {
     /// Whether [`Flow::step`] can do something.
     is_ready: bool,
     failure: Option<String>,
-    /// Why a consumer could not be created, if a later attempt may succeed.
+    /// The reason why a consumer could not be created, if a later attempt may succeed.
     outage: Option<Failure>,
     record: Option<Record>,
     /// The sequence of the record that was loaded or stored last.
@@ -93,7 +94,7 @@ pub(super) struct Flow {
     groups: GroupNames,
 }
 
-/// The sids and subjects of a filter: it may have a second one for the level above.
+/// Returns the sids and subjects of a filter. A filter may have a second pair for the parent level.
 fn parts(filter: &str) -> Vec<(String, String)> {
     let above = level_above(filter).map(|(sid, subject)| (sid, subject.to_owned()));
     [(filter.to_owned(), filter.to_owned())].into_iter().chain(above).collect()
@@ -121,7 +122,8 @@ fn may_hold_ids(record: &Record) -> bool {
     record.pubrel.is_some() || record.subs.values().any(|qos| *qos == 2)
 }
 
-/// Whether a record was refused because another one was stored since it was loaded.
+/// Returns whether a record was refused because another record was stored after this job loaded its
+/// copy.
 fn is_conflict(failure: &Failure) -> bool {
     failure.is(code::WRONG_LAST_SEQUENCE) || failure.is(code::WRONG_LAST_SEQUENCE_PENDING)
 }
@@ -163,7 +165,8 @@ impl Flow {
         self.is_ready = true;
     }
 
-    /// The server of the previous connection has closed it, or is not waited for any longer.
+    /// Continues after the server of the previous connection has closed that connection, or after
+    /// the wait has timed out.
     pub(super) fn took_over(&mut self) {
         if self.stage == JobPhase::TakingOver {
             self.load_again();
@@ -171,8 +174,9 @@ impl Flow {
         }
     }
 
-    /// Another server has stored the record with this sequence. A CONNECT that has stored its own
-    /// meets no conflict any more, and has no connection yet that could be superseded.
+    /// Handles the news that another server has stored the record with this sequence. A CONNECT
+    /// that has already stored its own record would see no further conflict, and has no connection
+    /// yet that could be superseded, so it fails here.
     pub(super) fn noticed(&mut self, sequence: u64) {
         if self.stage == JobPhase::LoadingIds && sequence > self.sequence {
             self.fail("a remote connection has the same client ID".to_owned());
@@ -200,8 +204,8 @@ impl Flow {
         }
     }
 
-    /// Wakes a flow that waits for its connection to take retained messages, to see whether it
-    /// still should.
+    /// Wakes a flow that waits for its connection to take retained messages, so that the flow
+    /// checks whether it should keep waiting.
     pub(super) fn interrupt_retained(&mut self) {
         self.is_ready |= self.stage == JobPhase::Retaining;
     }
@@ -339,8 +343,8 @@ impl Flow {
         };
         let sequence = message.seq;
         let ids = HeldIds::decode(&message.payload()).unwrap_or_else(|| {
-            // The session resumes like one of a Go server. A refusal would last until a clean
-            // start, which discards all its messages.
+            // Resume the session like a session of a Go server, which has no held ids. A refusal
+            // would last until a clean start, which discards all the session's messages.
             let text = format!("Ignoring invalid packet ids at sequence {sequence} of {SESSIONS}");
             context.effect(Effect::Log(super::Level::Warn, text));
             HeldIds::default()
@@ -371,7 +375,8 @@ impl Flow {
         } else {
             match &self.job.work {
                 Task::Connect(connect) => self.connect(&connect.clone(), session, context),
-                // There is a step for each retained message, too many to copy the filters for.
+                // There is one step for each retained message, so copying the filters in every step
+                // would be too expensive.
                 Task::Subscribe(_) if self.stage == JobPhase::Retaining => {
                     self.retain(session, context)
                 }
@@ -521,8 +526,8 @@ impl Flow {
                 FlowStep::Continue
             }
             JobPhase::Saved if self.record.as_ref().is_some_and(may_hold_ids) => {
-                // The record has followed the previous connection's last write into the stream, so
-                // that can be read by now.
+                // The record was written to the stream after the previous connection's last write
+                // of held ids, so those ids can be read by now.
                 let subject = self.hash.held_ids_subject(&context.settings.session_domain);
                 self.ask(context, Purpose::LoadIds, api::load_last(SESSIONS, &subject));
                 self.stage = JobPhase::LoadingIds;
@@ -561,8 +566,9 @@ impl Flow {
                         // The consumer may have expired while the client was offline.
                         self.need(context, None, String::new(), consumer.clone(), stream);
                     } else if consumer.mem_storage && (expires || context.settings.replicas <= 1) {
-                        // The server may have restarted. A cluster restores its consumers itself.
-                        // One that `restore` has created cannot be updated to this deliver policy.
+                        // The server may have restarted. A cluster restores its consumers itself. A
+                        // consumer that `restore` has created cannot be updated to this deliver
+                        // policy.
                         self.verify(context, None, String::new(), consumer.clone(), stream);
                     }
                 }
@@ -657,7 +663,7 @@ impl Flow {
 
     // ---- SUBSCRIBE ----
 
-    /// Requests the creation of a consumer; an existing one is reused.
+    /// Requests the creation of a consumer; an existing consumer is reused.
     fn need(
         &mut self,
         context: &mut SessionContext,
@@ -679,7 +685,8 @@ impl Flow {
         (first == at).then_some(at)
     }
 
-    /// Takes the needed consumers. A repeated one has the result of its one request.
+    /// Takes the needed consumers. A consumer that is needed several times shares the result of its
+    /// single request.
     fn take_needed(&mut self) -> Vec<Needed> {
         let requested = std::mem::take(&mut self.requested);
         let mut all: Vec<Needed> = Vec::new();
@@ -741,7 +748,8 @@ impl Flow {
                 FlowStep::Continue
             }
             JobPhase::Prepared => {
-                // The consumers exist by now, and get what is published after these lookups.
+                // The consumers exist by now, and will receive the messages that are published
+                // after these lookups.
                 while let Some((purpose, request)) = self.retaining.next_lookup(self.open) {
                     self.ask(context, purpose, request);
                 }
@@ -759,7 +767,7 @@ impl Flow {
                 if subscribe.recorded {
                     session.sequence = self.sequence;
                 }
-                // Clients take a refused filter as final, but subscribe again when they reconnect.
+                // Clients treat a refused filter as final, but subscribe again when they reconnect.
                 if let Some(failure) = self.outage.take() {
                     let text = format!("unable to add a consumer for a subscription: {failure}");
                     context.notify(connection, Outcome::Failed(text));
@@ -892,7 +900,8 @@ impl Flow {
         let before = record.clone();
         let needed = self.take_needed();
 
-        // A filter is refused if any of its consumers is. QoS 2 also needs the PUBREL consumer.
+        // A filter is refused if any of its consumers is refused. QoS 2 also needs the PUBREL
+        // consumer.
         let release_refused = needed.iter().find(|needed| needed.filter.is_none());
         let release_refused = release_refused.and_then(|needed| needed.refused.clone());
         for needed in &needed {
@@ -957,7 +966,8 @@ impl Flow {
         changed
     }
 
-    /// Gives the filters that match retained messages new snapshots, in place of former ones.
+    /// Creates new snapshots for the filters that match retained messages, replacing any earlier
+    /// snapshots.
     fn record_snapshots(
         &mut self,
         record: &mut Record,
@@ -979,8 +989,8 @@ impl Flow {
         }
     }
 
-    /// Applies what the connection has reported of its retained messages to the loaded record.
-    /// Returns whether that has changed.
+    /// Applies the connection's reported progress on retained messages to the loaded record.
+    /// Returns whether the record has changed.
     fn apply_retained(&mut self, session: &Session, context: &SessionContext) -> bool {
         if self.has_moved(context) {
             return false;
@@ -991,7 +1001,8 @@ impl Flow {
         }
     }
 
-    /// Serves [`Task::SaveRetained`]. After a failure, the next connection repeats messages.
+    /// Serves [`Task::SaveRetained`]. After a failure, the next connection receives some messages
+    /// again.
     fn save_retained(&mut self, session: &mut Session, context: &mut SessionContext) -> FlowStep {
         if self.stage == JobPhase::Saved {
             session.sequence = self.sequence;
@@ -1085,7 +1096,7 @@ impl Flow {
             return FlowStep::Done;
         };
 
-        // What the record does not name has ended.
+        // A consumer or snapshot that the record does not name has ended.
         self.floors = wanted.iter().map(|consumer| (*consumer, u64::MAX)).collect();
         for snapshot in record.retained.snapshots.values() {
             self.floors.remove(&snapshot.id);
@@ -1121,7 +1132,8 @@ impl Flow {
         }
 
         // The streams still have the backlog, but also messages that only other sessions have not
-        // acknowledged. QoS 2 must not repeat those, and a group must agree on its configuration.
+        // acknowledged. QoS 2 must not repeat those messages, and the members of a group must agree
+        // on the consumer's configuration.
         let mut lost: Vec<(&ConsumerConfig, &'static str, bool)> = Vec::new();
         for (filter, qos) in &record.subs {
             let own = parts(filter).into_iter().filter_map(|(sid, _)| record.cons.get(&sid));
@@ -1129,7 +1141,7 @@ impl Flow {
         }
         lost.extend(record.pubrel.iter().map(|config| (config, RELEASES, true)));
         let shared = self.groups.rename(shared_consumers(&record, context.settings.consumers));
-        // After a failed lookup, the next member that connects restores them.
+        // After a failed lookup, the next member that connects restores the shared consumers.
         if self.failure.is_none() {
             lost.extend(shared.iter().map(|config| (config, MESSAGES, false)));
         }
@@ -1148,7 +1160,7 @@ impl Flow {
         FlowStep::Continue
     }
 
-    /// Serves [`Task::Adopt`]: goes on as if the connection had ended on this server.
+    /// Serves [`Task::Adopt`]: continues as if the connection had ended on this server.
     fn adopt(&mut self, sequence: u64, context: &SessionContext) -> FlowStep {
         let is_same = self.sequence == sequence;
         let Some(record) = self.record.as_mut().filter(|_| is_same) else { return FlowStep::Done };
@@ -1219,8 +1231,9 @@ impl Flow {
             return FlowStep::Done;
         }
 
-        // Only the record names the consumers, so it goes last, and stays for the next sweep after
-        // a failure. One that a client could still resume goes at once.
+        // Only the record names the consumers, so the record is deleted last, and remains for the
+        // next sweep after a failure. A record that a client could still resume is deleted
+        // immediately.
         if self.stage == JobPhase::Loaded {
             self.clear(&record, context);
             if record.clean || record.mqtt5.is_expired(context.now) {

@@ -1,10 +1,12 @@
 //! Finds the names of shared subscriptions' consumers in a JetStream domain.
 //!
 //! Deliver and ack subjects cross leafnode connections, so a new consumer's name ends with the hash
-//! of its stream's domain. Version 0.1.0 used the plain name, and such a consumer has a backlog.
+//! of its stream's domain. Version 0.1.0 used the plain name, and such a consumer may have a
+//! backlog.
 //!
-//! Invariant: the plain name is used only if that consumer exists and the other does not. So all
-//! servers choose alike, also at the same moment. A failed lookup chooses nothing.
+//! Invariant: the plain name is used only if the consumer with the plain name exists and the
+//! consumer with the domain suffix does not. So all servers make the same choice, even
+//! concurrently. After a failed lookup, no name is chosen.
 
 use super::{ApiResponse, ConsumerConfig, Failure, IdHash};
 use crate::mqtt::api::{self, Request, code};
@@ -16,10 +18,10 @@ pub(super) fn plain_name(name: &str) -> &str {
     name.split_once('-').map_or(name, |(plain, _)| plain)
 }
 
-/// What the requests in flight look up.
+/// The subject of the lookups in flight.
 #[derive(Clone, Copy)]
 enum Lookup {
-    /// Mappings may lead to the streams of another domain than the configured one.
+    /// The domain of the stream. Mappings may lead to a domain other than the configured one.
     Domain,
     WithDomain,
     Plain,
@@ -30,7 +32,7 @@ enum Lookup {
 pub(super) struct GroupNames {
     /// The plain names, each with its current lookup.
     lookups: Vec<(String, Lookup)>,
-    /// What follows the plain name; empty without a domain.
+    /// The suffix after the plain name; empty without a domain.
     suffix: String,
     /// The plain names that stay in use.
     kept: BTreeSet<String>,
@@ -48,7 +50,7 @@ impl GroupNames {
         self.has_begun().then(|| api::stream_info(MESSAGES))
     }
 
-    /// Takes the response to request number `at`, and returns the requests that follow from it.
+    /// Handles the response to request number `at`, and returns the requests that follow from it.
     pub(super) fn replied(
         &mut self,
         at: usize,
@@ -79,7 +81,7 @@ impl GroupNames {
         requests
     }
 
-    /// Gives consumers with plain names the names that were found.
+    /// Replaces the plain names of consumers with the names that the lookups have determined.
     pub(super) fn rename(&self, mut consumers: Vec<ConsumerConfig>) -> Vec<ConsumerConfig> {
         for config in consumers.iter_mut().filter(|it| !self.kept.contains(&it.durable_name)) {
             config.durable_name.push_str(&self.suffix);

@@ -153,8 +153,9 @@ impl Sessions {
                 let text = format!("Unable to transfer what an older server has stored: {text}");
                 self.context.effect(Effect::Log(Level::Warn, text.clone()));
                 if is_copying {
-                    // The limit of the last step would remove what is not copied, and a copy that
-                    // is made later would replace what clients have retained meanwhile.
+                    // Fail the setup: the limit set in the last step would remove messages that are
+                    // not copied yet, and a later copy would replace messages that clients have
+                    // retained in the meantime.
                     return self.fail_setup(&text);
                 }
             }

@@ -1,6 +1,6 @@
 //! The sessions of one account on this server.
 //!
-//! An engine without sockets and threads. Its driver dispatches [`Command`]s of connections
+//! This is an engine without sockets and threads. Its driver dispatches [`Command`]s of connections
 //! ([`Sessions::command`]), answers of JetStream ([`Sessions::replied`]) and the time
 //! ([`Sessions::tick`], at [`Sessions::next_deadline`]), and carries out the [`Effect`]s
 //! ([`Sessions::poll_effect`]) after each call.
@@ -54,11 +54,12 @@ use timers::Timers;
 const JAIL_MS: u64 = 1_000;
 /// How long a new connection waits for the old one of the same client id to leave.
 const EVICTION_MS: u64 = 5_000;
-/// The memory for the delayed wills of an account. A will that does not fit is published at once.
+/// The memory limit for the delayed wills of an account. A will that does not fit is published
+/// immediately.
 const MAX_WILL_BYTES: u64 = 32 << 20;
-/// About what a delayed will takes besides its messages: its session and its timer.
+/// The approximate memory overhead of a delayed will, for its session and its timer.
 const WILL_OVERHEAD_BYTES: usize = 256;
-/// What is logged for a connection whose session a client on another server takes.
+/// The log text for a connection whose session is taken over by a client on another server.
 const REMOTE_TAKEOVER: &str =
     "Closing because a remote connection has started with the same client ID";
 
@@ -88,15 +89,15 @@ pub struct Settings {
 /// Where the streams of an account's sessions are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hosting {
-    /// On this server, which is in no cluster. Its restart ends the consumers in memory.
+    /// On this server, which is in no cluster. A restart loses the consumers with memory storage.
     Alone,
     /// In the JetStream cluster of which this server is a member.
     Cluster,
-    /// On other servers, which may be out of reach for long while clients stay connected.
+    /// On other servers, which may be unreachable for a long time while clients stay connected.
     Elsewhere,
 }
 
-/// What a connection asks for.
+/// A request from a connection.
 #[derive(Clone, Debug)]
 pub struct Command {
     /// The id of the requesting connection.
@@ -122,8 +123,8 @@ pub enum Work {
     TookRetained,
     /// The client has acknowledged all messages of the snapshots with these ids. Not answered.
     AckedRetained(Vec<u64>),
-    /// The connection asks which messages can still come from the consumers with these hashes, or
-    /// the snapshots with these ids. Answered by [`Outcome::AckFloors`].
+    /// The connection asks which messages can still be delivered by the consumers with these
+    /// hashes, or the snapshots with these ids. Answered by [`Outcome::AckFloors`].
     AckFloors(BTreeSet<u64>),
     /// The connection has ended. Not answered.
     Leave(Leave),
@@ -140,7 +141,7 @@ pub struct Connect {
     pub ends: bool,
     /// The expiry interval in seconds of a session that outlives its connection; `None` for never.
     pub expiry: Option<u32>,
-    /// The client has a will that a takeover does not simply discard, which is so in MQTT 5.
+    /// The client has a will that a takeover does not simply discard, as is the case in MQTT 5.
     pub has_will: bool,
 }
 
@@ -149,10 +150,11 @@ pub struct Connect {
 pub struct Subscribe {
     /// The requested filters.
     pub filters: Vec<RequestedFilter>,
-    /// Whether the record must be updated. It need not be if the session ends with its connection
-    /// and has no consumers, or if a resumed one asks only for retained messages.
+    /// Whether the record must be updated. No update is needed if the session ends with its
+    /// connection and has no consumers, or if a resumed session asks only for retained messages.
     pub recorded: bool,
-    /// Unacknowledged messages that the client takes. Its new consumers deliver no more than that.
+    /// The maximum number of unacknowledged messages that the client accepts. Its new consumers
+    /// deliver no more than that.
     pub receive_maximum: u16,
 }
 
@@ -186,7 +188,7 @@ pub struct Leave {
     pub has_disconnected: bool,
     /// The will to publish unless the client comes back in time.
     pub will: Option<DelayedWill>,
-    /// How far the client has got with its retained messages, if it has not finished.
+    /// The client's progress through its retained messages, if it has not finished.
     pub retained: Option<Progress>,
 }
 
@@ -221,7 +223,7 @@ pub enum Outcome {
         present: bool,
         /// The subscriptions of the resumed session.
         restored: Vec<Restored>,
-        /// The retained messages that it has not acknowledged.
+        /// The retained messages that the client has not acknowledged.
         retained: PendingRetained,
         /// The packet ids that its client may hold.
         ids: StoredIds,
@@ -246,9 +248,9 @@ pub enum Outcome {
     Retained {
         /// The filter's number, the subject, and the message.
         messages: Vec<(usize, String, Retained)>,
-        /// No more follow.
+        /// This is the last batch.
         done: bool,
-        /// Some could not be loaded.
+        /// Some messages could not be loaded.
         has_failed: bool,
     },
     /// Whether there was a subscription, for each filter in order.
@@ -275,7 +277,7 @@ pub struct Restored {
 /// The result of subscribing to one filter.
 #[derive(Clone, Debug, Default)]
 pub struct Granted {
-    /// Why the filter was refused, if it was.
+    /// The reason why the filter was refused, if it was.
     pub refused: Option<String>,
     /// The filter's consumers, including those that already existed.
     pub consumers: Vec<Consumer>,
@@ -320,8 +322,8 @@ pub enum Effect {
     Ask(u64, Request),
     /// Send an outcome to a connection.
     Tell(u64, Outcome),
-    /// Close a connection because another one has taken its client id. The text is logged for the
-    /// old connection if the new one is on another server.
+    /// Close a connection because another connection has taken over its client id. The text is
+    /// logged for the old connection if the new connection is on another server.
     Expel(u64, Option<String>),
     /// Log that a connection replaces another one.
     NotifyReplaced {
@@ -396,15 +398,17 @@ enum Task {
         has_consumers: bool,
         has_staged: bool,
     },
-    /// Start the expiry interval of an offline session, or record that it has none any more.
+    /// Start the expiry interval of an offline session, or record that the session no longer
+    /// expires.
     Rest {
         expiry: Option<u32>,
     },
-    /// End the session or start its expiry, if the record of a lost connection is still this one.
+    /// End the session or start its expiry, if the record of a lost connection still has this
+    /// sequence.
     Adopt {
         sequence: u64,
     },
-    /// Create the consumers in memory again. `since` is when the record was stored.
+    /// Recreate the consumers with memory storage. `since` is when the record was stored.
     Restore {
         since: Option<DateTime>,
     },
@@ -428,11 +432,11 @@ enum Due {
     Expiry(IdHash),
     /// A will is to be published.
     Will(IdHash),
-    /// A new connection does not wait for the old one any longer.
+    /// A new connection's wait for the old connection has timed out.
     Eviction(IdHash, u64),
-    /// A new connection does not wait for the server of the old one any longer.
+    /// A new connection's wait for the server of the old connection has timed out.
     Takeover(IdHash),
-    /// The periodic sweeps are to run.
+    /// The periodic sweeps are due.
     Sweep,
 }
 
@@ -620,7 +624,8 @@ impl Sessions {
             // The new connection decides what becomes of the session.
             session.evicted();
             if leave.has_disconnected {
-                // One client has reconnected quickly; no two compete for the id.
+                // The same client has reconnected quickly; this is not a case of two clients
+                // competing for the id.
                 self.flappers.remove(&hash);
             }
             self.delay_will(hash, &leave);
@@ -696,7 +701,7 @@ impl Sessions {
     }
 
     /// The sequence in a publish acknowledgement, unless it is from another domain: the streams on
-    /// the other side of a leafnode reply too, and count differently.
+    /// the other side of a leafnode reply too, with unrelated sequences.
     fn stored_sequence(&self, json: &[u8]) -> Option<u64> {
         let response = ApiResponse::read(json).ok()?;
         let domain = self.context.settings.session_domain.trim_end_matches('.');
@@ -905,7 +910,8 @@ enum FlowStep {
     Continue,
     /// The flow has done its work.
     Done,
-    /// The first connection has to leave for the second one, or for one on another server.
+    /// The first connection must leave in favour of the second, or of a connection on another
+    /// server.
     Evict(u64, Option<u64>),
     /// The flow waits for [`Takeover::Done`].
     TakesOver,

@@ -15,8 +15,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// The maximum number of requests in flight for one SUBSCRIBE.
 const MAX_OPEN: usize = 64;
-/// A list is requested only while fewer requests are in flight: each may name all retained
-/// messages.
+/// A subject list is requested only while fewer than this many requests are in flight, because each
+/// list may name all retained messages.
 const MAX_OPEN_FOR_LIST: usize = 4;
 /// The size at which a batch of messages is passed to the connection.
 const BATCH_BYTES: usize = 64 * 1024;
@@ -65,7 +65,7 @@ pub(super) struct RetainedMessages {
 }
 
 impl RetainedMessages {
-    /// Has the last message of a filter looked up, for its snapshot.
+    /// Schedules the lookup of a filter's last message, for the filter's snapshot.
     pub(super) fn look_up_last(&mut self, at: usize, filter: &str) {
         self.lookups.extend(stored_filters(filter).map(|stored| (at, stored)));
     }

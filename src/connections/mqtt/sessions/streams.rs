@@ -12,7 +12,7 @@ use jetstream_api::config::{DiscardPolicy, RetentionPolicy, StorageType, StreamC
 pub(super) enum Streams {
     /// Not looked up yet.
     Unknown,
-    /// This many replies are awaited; the first failure, if there was one.
+    /// Waiting for this many replies. Also holds the first failure, if any.
     Requested(usize, Option<String>),
     /// The streams exist, and the data of older servers is being migrated to them.
     Migrating,
@@ -92,7 +92,7 @@ impl Sessions {
         }
     }
 
-    /// Begins to sweep the streams without waiting for a client, if they all exist.
+    /// Starts sweeping the streams without waiting for a client, if all streams exist.
     pub fn wake(&mut self, now: u64) {
         self.context.now = now;
         if matches!(self.streams, Streams::Unknown) && !self.is_stopping {
@@ -157,7 +157,7 @@ impl Sessions {
         match failure.take() {
             None => self.migrate(),
             Some(_) if was_waking => {
-                // A client that has come meanwhile starts the lookup again.
+                // A client that has connected in the meantime restarts the lookup.
                 self.streams = Streams::Unknown;
                 self.older.clear();
                 self.advance_all();
@@ -166,9 +166,9 @@ impl Sessions {
         }
     }
 
-    /// Refuses the clients that wait for the streams. The next one tries again.
+    /// Refuses the clients that wait for the streams. The next client triggers another attempt.
     pub(super) fn fail_setup(&mut self, text: &str) {
-        // The next lookup plans these anew.
+        // The next lookup plans these steps again.
         self.older.retain(|(step, _)| !step.is_of_retained());
         self.streams = Streams::Unknown;
         for session in self.sessions.values_mut() {

@@ -1,9 +1,10 @@
-//! Background sweeps over an account's streams. Connections, timers and half-done jobs are lost
-//! with their server, so sweeps end the sessions, consumers and retained messages that those would
-//! have ended. The first one also creates the consumers that a restart has lost.
+//! Background sweeps over an account's streams. Connections, timers and unfinished jobs are lost
+//! when their server stops, so sweeps remove the sessions, consumers and retained messages that the
+//! lost work would have removed. The first sweep also recreates the consumers that a restart has
+//! lost.
 //!
 //! Invariant: sweeps have one request in flight, and at most [`MAX_JOBS`] running jobs. A response
-//! brings one message, one info or one page of names.
+//! contains one message, one info or one page of names.
 
 use super::context::Purpose;
 use super::flow::shared_consumers;
@@ -18,13 +19,16 @@ use crate::mqtt::retained::Retained;
 use jetstream_util::time::DateTime;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// The most sessions that a sweep works on at a time; low, so that clients come first.
+/// The maximum number of sessions that a sweep works on at a time. It is low, so that clients have
+/// priority.
 pub(super) const MAX_JOBS: usize = 16;
 /// The interval of the periodic sweeps; long, because they read whole streams.
 pub(super) const INTERVAL_MS: u64 = 15 * 60 * 1000;
-/// A server that is out of reach at so many sweeps in a row has lost its connections.
+/// A server that is unreachable in this many consecutive sweeps is assumed to have lost its
+/// connections.
 const ABSENCES: u8 = 3;
-/// The servers that are watched. Clients can write any origin into a record.
+/// The maximum number of watched servers. A limit is needed because clients can write any origin
+/// into a record.
 const MAX_ORIGINS: usize = 1_024;
 
 /// Returns whether a user (first argument) may publish to a subject (second).
@@ -57,21 +61,23 @@ struct Findings {
 /// The state of an account's sweeps.
 #[derive(Default)]
 pub(super) struct Sweeps {
-    /// The first one is running.
+    /// The queued passes. The first pass is running.
     passes: VecDeque<Pass>,
     awaits_response: bool,
     /// The sessions that were given jobs.
     working: Vec<IdHash>,
-    /// No client connects yet: what it published would not be kept for the lost consumers.
+    /// Clients must wait, because the messages that they published would not be kept for the lost
+    /// consumers.
     pub holds_clients: bool,
-    /// The other servers that have connections, each with how often in a row it was out of reach.
+    /// The other servers that have connections, each with the number of consecutive sweeps in which
+    /// it was unreachable.
     absences: BTreeMap<IdHash, u8>,
     /// The last [`ConsumerSweep::suspects`].
     suspects: BTreeSet<String>,
 }
 
 impl Sessions {
-    /// Queues the sweep that repairs what a restart has left.
+    /// Queues the sweep that repairs the state after a restart.
     pub(super) fn queue_first_sweep(&mut self) {
         if self.is_stopping {
             return;
@@ -87,7 +93,8 @@ impl Sessions {
     pub(super) fn sweep_periodically(&mut self) {
         self.due.set(Due::Sweep, self.context.now.saturating_add(INTERVAL_MS));
         if self.has_streams() && self.sweeps.passes.is_empty() && !self.is_stopping {
-            // The walk begins at once, and so ends before the records of a server that returns.
+            // The walk begins immediately, so its range ends before any record that a returning
+            // server writes.
             for server in self.sweeps.absences.keys() {
                 self.context.effect(Effect::Probe(*server));
             }
@@ -101,7 +108,7 @@ impl Sessions {
         self.sweep();
     }
 
-    /// Takes the result of an [`Effect::Probe`].
+    /// Handles the result of an [`Effect::Probe`].
     pub fn probed(&mut self, server: IdHash, is_reachable: bool) {
         if let Some(count) = self.sweeps.absences.get_mut(&server) {
             *count = if is_reachable { 0 } else { count.saturating_add(1) };
@@ -118,7 +125,7 @@ impl Sessions {
         }
     }
 
-    /// Gives up all sweeps, because the server stops.
+    /// Cancels all sweeps, because the server is stopping.
     pub(super) fn end_sweeps(&mut self) {
         self.sweeps.passes.clear();
         self.admit_clients();
@@ -180,7 +187,7 @@ impl Sessions {
                     && expires_at(&message.header(), &message)
                         .is_some_and(|at| at <= self.context.now)
                 {
-                    // By sequence, which spares a newer message of the topic.
+                    // Delete by sequence, so that a newer message on the same topic is kept.
                     self.context.delete_marker_later(message.seq);
                 }
             }
@@ -216,7 +223,8 @@ impl Sessions {
             }
             Some(Pass::Consumers(consumers)) => {
                 self.sweeps.suspects = consumers.suspects;
-                // However long this sweep has taken, a SUBSCRIBE gets the whole interval.
+                // Restart the interval, so that a SUBSCRIBE has the whole interval to finish,
+                // however long this sweep took.
                 self.due.set(Due::Sweep, self.context.now.saturating_add(INTERVAL_MS));
             }
             _ => {}
@@ -248,7 +256,7 @@ impl Sessions {
         let token = rest.and_then(|rest| rest.strip_prefix(settings.session_domain.as_str()));
         let owner = token.and_then(|token| token.strip_suffix(HELD_IDS_SUFFIX));
         if let Some(hash) = owner.and_then(|owner| IdHash::parse(owner.as_bytes())) {
-            // A Go server or version 0.1.0 leaves them behind when it ends their session.
+            // A Go server, or version 0.1.0, leaves held ids behind when it ends their session.
             if !findings.is_first && !self.sessions.contains_key(&hash) {
                 self.start_jobs(hash, vec![Task::DropIds { sequence: message.seq }]);
             }
@@ -258,7 +266,7 @@ impl Sessions {
         let hash = token.and_then(|token| IdHash::parse(token.as_bytes()));
         findings.owners.has_foreign |= hash.is_none();
 
-        // Of the record of another domain, only the shared subscriptions count.
+        // In a record of another domain, only the shared subscriptions matter.
         let session = hash.unwrap_or_else(|| IdHash::of(""));
         let Ok(record) = Record::decode(&message.payload(), session) else { return };
         let is_expired = record.mqtt5.is_expired(self.context.now);
@@ -309,7 +317,7 @@ impl Sessions {
         if findings.origins.len() < MAX_ORIGINS {
             findings.origins.insert(origin, absences);
         }
-        // Only a periodic sweep has just probed it.
+        // Only a periodic sweep has just probed the server.
         absences >= ABSENCES && !findings.is_first
     }
 }

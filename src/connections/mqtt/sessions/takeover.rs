@@ -1,13 +1,13 @@
-//! What two servers tell each other when a client moves from one to the other.
+//! The messages that two servers exchange when a client moves from one server to the other.
 //!
 //! The old server has an MQTT 5 will. It must cancel it, or publish it before the new connection
 //! publishes anything: a retained "offline" must not replace the new "online". So the new server
-//! sends a [`Takeover::Request`] and delays its CONNACK until [`Takeover::Done`]. If that does not
-//! come in time, it stores the session's record anyway, and the old server drops the will when it
-//! sees that.
+//! sends a [`Takeover::Request`] and delays its CONNACK until [`Takeover::Done`]. If that reply
+//! does not arrive in time, the new server stores the session's record anyway, and the old server
+//! drops the will when it sees the new record.
 //!
-//! A session with consumers waits in the same way. They resend what is unacknowledged when their
-//! interest returns, so the subscriptions of the two connections must not overlap.
+//! A session with consumers waits in the same way. The consumers resend unacknowledged messages
+//! when their interest returns, so the subscriptions of the two connections must not overlap.
 
 use super::IdHash;
 use serde::{Deserialize, Serialize};
@@ -20,10 +20,10 @@ pub enum Takeover {
     Request {
         /// The hash of the new server.
         server: String,
-        /// The session goes on, which cancels a delayed will.
+        /// The session is resumed, which cancels a delayed will.
         resumes: bool,
     },
-    /// The connection has ended, and no will follows any more.
+    /// The connection has ended, and no will is published after this message.
     Done,
 }
 
@@ -31,8 +31,8 @@ impl Takeover {
     /// The token that marks these messages.
     pub const KIND: &str = "TO";
 
-    /// The subject for a server; `None` if that is no hash, since clients can forge records and
-    /// requests.
+    /// Returns the subject for a server, or `None` if `server` is not a valid hash. The check is
+    /// needed because clients can forge records and requests.
     pub fn subject(server: &str, session: IdHash) -> Option<String> {
         let server = IdHash::parse(server.as_bytes())?;
         Some(format!("$MQTT.JSA.{server}.{}.{session}", Takeover::KIND))

@@ -1,4 +1,4 @@
-//! Sessions beside a model of JetStream that has the streams, and nothing else.
+//! Tests the sessions engine against a model of JetStream that contains only the MQTT streams.
 
 use super::*;
 use crate::mqtt::deliveries::DeliveryId;
@@ -10,27 +10,27 @@ use parser::mqtt::PacketId;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// When the model says that a record was stored.
+/// The time at which the model claims that records were stored.
 const RECORD_TIME: &str = "2020-01-01T00:00:00Z";
 
-/// One message a subject: subject, sequence, header and payload.
+/// One message per subject: subject, sequence, header and payload.
 type Messages = BTreeMap<String, (u64, Vec<u8>, Vec<u8>)>;
 
-/// JetStream, as far as sessions ask it.
+/// A model of the parts of JetStream that sessions use.
 #[derive(Default)]
 struct Streams {
     messages: BTreeMap<String, Messages>,
     sequence: u64,
     consumers: BTreeMap<String, Value>,
-    /// Requests so far: their subjects.
+    /// The subjects of all requests so far.
     requested: Vec<String>,
-    /// Subjects of requests that are refused begin so.
+    /// Requests whose subject has this prefix are refused.
     refuses: Option<&'static str>,
     /// Those requests are refused for lack of a leader.
     is_unavailable: bool,
     /// Retained messages that an older server has stored under one subject.
     older: BTreeMap<u64, String>,
-    /// Somebody listens to the consumers.
+    /// The consumers have a subscriber.
     is_bound: bool,
 }
 
@@ -217,7 +217,8 @@ fn settings() -> Settings {
     }
 }
 
-/// Sessions with the JetStream that answers them, and what connections were told.
+/// A sessions engine, the JetStream model that answers it, and the outcomes that were sent to
+/// connections.
 struct World {
     sessions: Sessions,
     streams: Streams,
@@ -230,7 +231,7 @@ struct World {
     log: Vec<String>,
     takeovers: Vec<Takeover>,
     reaches_others: bool,
-    /// The requests that arrive before the server is killed.
+    /// The number of requests that still arrive before the server is killed.
     requests_left: usize,
 }
 
@@ -296,7 +297,7 @@ impl World {
         self.run();
     }
 
-    /// Starts a server on the same streams, without a client. Returns the former one.
+    /// Starts a server on the same streams, without a client. Returns the previous server's engine.
     fn replace_server(&mut self, settings: Settings) -> Sessions {
         let former = std::mem::replace(&mut self.sessions, Sessions::new(settings, 2));
         self.requests_left = usize::MAX;
@@ -337,7 +338,7 @@ impl World {
         self.command(connection, client_id, Work::Subscribe(subscribe));
     }
 
-    /// What was told since the last call.
+    /// Returns the outcomes that were sent since the last call.
     fn told(&mut self) -> Vec<(u64, Outcome)> {
         std::mem::take(&mut self.told)
     }
@@ -401,7 +402,8 @@ fn a_clean_session_takes_its_consumers_with_it() {
     assert!(world.streams.consumers.is_empty() && world.streams.record("sub").is_none());
 }
 
-/// A session trusted its record, and received nothing after an expiry, a restart or a deletion.
+/// Regression test: a session trusted its record, and received nothing after its consumer was lost
+/// to an expiry, a restart or a deletion.
 #[test]
 fn lost_consumers_are_created_again() {
     for (memory, inactive_threshold) in [(false, 1), (true, 0), (false, 0)] {
@@ -451,7 +453,8 @@ fn an_outage_during_a_subscribe_ends_the_connection() {
     assert_eq!(world.streams.consumers.len(), 1);
 }
 
-/// A full account refused the record, and the consumers kept every later message for good.
+/// Regression test: a full account refused the record, and the consumers kept every later message
+/// permanently.
 #[test]
 fn a_refused_request_leaves_no_consumer_without_a_session() {
     for refused in [
@@ -487,7 +490,7 @@ fn the_newer_connection_wins_once_the_older_one_has_left() {
     assert!(world.told().is_empty(), "the old one is still there");
     world.leave(1, "sub", Leave::default());
     assert!(world.present().0);
-    // It comes back at once, and is sent away after a while.
+    // The replaced client reconnects immediately, and is rejected after a delay.
     world.connect(3, "sub", false);
     assert!(world.told().is_empty());
     world.pass(999);
@@ -496,7 +499,7 @@ fn the_newer_connection_wins_once_the_older_one_has_left() {
     assert!(matches!(world.told()[..], [(3, Outcome::Flapping)]));
     world.connect(4, "sub", false);
     assert_eq!(world.expelled, [1, 2]);
-    // One that does not leave is not waited for forever.
+    // The wait for a connection that does not leave has a timeout.
     world.pass(5_000);
     assert!(world.present().0);
 }
@@ -572,7 +575,7 @@ fn unacknowledged_retained_messages_outlast_every_end_of_a_connection() {
                 let request = Takeover::Request { server: "SERVER01".to_owned(), resumes: true };
                 world.sessions.takeover(IdHash::of("sub"), request, world.now);
                 world.run();
-                // The record and the two barriers, but no later job.
+                // Let the record and the two barriers through, but no later job.
                 world.requests_left = 3;
                 world.leave(1, "sub", leave);
                 assert_eq!(world.takeovers, [Takeover::Done]);
@@ -623,8 +626,8 @@ fn retained_messages_come_in_parts_until_the_last() {
     assert!(world.log.iter().any(|line| line.contains("invalid retained message flags")));
 }
 
-/// A marker was deleted as soon as it was stored or read, sometimes before a sourcing stream had
-/// copied it.
+/// Regression test: a marker was deleted as soon as it was stored or read, sometimes before a
+/// sourcing stream had copied it.
 #[test]
 fn removal_markers_stay_long_enough_to_be_copied() {
     let mut world = World::new();
@@ -761,8 +764,8 @@ fn late_answers_end_the_wait_and_thousands_wait_their_turn() {
     assert!(text.contains("timeout after 5s: request type \"ML\""), "{text}");
 }
 
-/// With 500 devices at once on a slow disk, subscriptions were refused: their requests timed out in
-/// JetStream's queue, although JetStream was answering the earlier ones.
+/// Regression test: with 500 devices at once on a slow disk, subscriptions were refused: their
+/// requests timed out in JetStream's queue, although JetStream was answering the earlier ones.
 #[test]
 fn requests_do_not_time_out_while_earlier_ones_are_answered() {
     let mut world = World::new();
@@ -1077,7 +1080,8 @@ fn expired_retained_messages_are_deleted_when_read_or_swept() {
     }
 }
 
-/// The consumer expired after an hour offline, with its backlog, however long the session lasted.
+/// Regression test: the consumer and its backlog expired after an hour offline, regardless of the
+/// session's expiry interval.
 #[test]
 fn a_shared_subscription_expires_only_without_members() {
     let expires = |world: &World| {
@@ -1241,7 +1245,7 @@ fn sessions_end_when_their_member_of_the_cluster_stays_out_of_reach() {
         let is_member = hosting == Hosting::Cluster;
         assert_eq!(world.streams.consumers.len(), if is_member { 1 } else { 3 });
 
-        // It was only cut off, and its clients would get nothing any more.
+        // The server was only partitioned away, and its clients would no longer receive anything.
         world.sessions = origin;
         world.sweep(1);
         world.expelled.sort_unstable();
@@ -1279,8 +1283,8 @@ fn consumers_in_memory_are_back_before_any_client_can_publish() {
     }
 }
 
-/// A sweep listed up to 100,000 subjects at once, and started a job for every session that had
-/// ended, however slowly those finished.
+/// Regression test: a sweep listed up to 100,000 subjects at once, and started a job for every
+/// session that had ended, however slowly the jobs finished.
 #[test]
 fn a_sweep_reads_one_message_at_a_time_and_waits_for_its_jobs() {
     let mut world = World::new();
@@ -1312,7 +1316,8 @@ fn a_sweep_reads_one_message_at_a_time_and_waits_for_its_jobs() {
     assert_eq!(world.streams.messages["$MQTT_sess"].len(), 1);
 }
 
-/// Every job that loads a record once passed its consumers and its client id on to JetStream.
+/// Regression test: every job that loads a record passed the record's consumers and client id on to
+/// JetStream unchecked.
 #[test]
 fn no_job_acts_on_what_is_forged_in_a_record() {
     let hash = IdHash::of("sub");

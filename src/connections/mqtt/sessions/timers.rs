@@ -1,5 +1,5 @@
-//! Timers by key. Invariant: a key has at most one, so a client that reconnects again and again
-//! with an expiry interval of years leaves nothing behind.
+//! Timers by key. Invariant: each key has at most one timer, so a client that keeps reconnecting
+//! with an expiry interval of years leaves no timers behind.
 
 use std::collections::{BTreeMap, BTreeSet};
 

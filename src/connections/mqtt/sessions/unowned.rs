@@ -1,8 +1,9 @@
-//! The part of a sweep that looks for consumers which no session has. They would keep every
-//! matching message.
+//! The part of a sweep that looks for consumers that belong to no session. Such consumers would
+//! keep every matching message in the stream.
 //!
-//! Invariant: a consumer is deleted only if nobody listens to it, and its session's record has
-//! lacked it in two sweeps in a row. A SUBSCRIBE creates it before it stores the record.
+//! Invariant: a consumer is deleted only if it has no subscriber, and was missing from its
+//! session's record in two consecutive sweeps. Two sweeps are needed because a SUBSCRIBE creates
+//! the consumer before it stores the record.
 
 use super::groups::plain_name;
 use super::{ApiResponse, Failure, IdHash, Settings};
@@ -14,20 +15,21 @@ use parser::line::has_no_separator;
 use std::collections::{BTreeSet, VecDeque};
 
 /// The inactive threshold of a shared subscription's consumer without members, in nanoseconds. A
-/// sweep misses a member that joins meanwhile, so it deletes nothing, and leaves the next sweeps
-/// an hour to take the threshold back.
+/// sweep can miss a member that joins during the sweep. So a sweep does not delete the consumer,
+/// and later sweeps have an hour to remove the threshold.
 const ABANDONED_THRESHOLD: i64 = 3_600_000_000_000;
-/// The consumers that one sweep leaves for the next to delete.
+/// The maximum number of consumers that one sweep marks for deletion by the next sweep.
 const MAX_SUSPECTS: usize = 16_384;
-/// After so many failed requests, the rest is left for the next sweep.
+/// After this many failed requests, the rest is left for the next sweep.
 const MAX_FAILURES: u8 = 8;
 
-/// What the records of all sessions have shown.
+/// The findings from the records of all sessions.
 #[derive(Default)]
 pub(super) struct Owners {
     /// The plain names of shared subscriptions' consumers.
     pub shared: BTreeSet<String>,
-    /// Some records are those of another domain, whose consumers look like ours.
+    /// Some records belong to another domain, whose consumers cannot be distinguished from this
+    /// domain's.
     pub has_foreign: bool,
     /// A request has failed, so the other fields may be incomplete.
     pub has_failed: bool,
@@ -111,7 +113,7 @@ impl ConsumerSweep {
         Some(api::consumer_names(self.stream, offset))
     }
 
-    /// Takes the response to [`ConsumerSweep::request`].
+    /// Handles the response to [`ConsumerSweep::request`].
     pub(super) fn replied(&mut self, response: Result<ApiResponse, Failure>, settings: &Settings) {
         let is_absent = |it: &Failure| it.is(code::NO_MESSAGE) || it.is(code::CONSUMER_NOT_FOUND);
         self.failures += u8::from(response.as_ref().is_err_and(|failure| !is_absent(failure)));
@@ -151,7 +153,8 @@ impl ConsumerSweep {
         let mut unowned: BTreeSet<String> = self.names.drain(..count).collect();
         match response.map(|it| it.message) {
             Err(failure) if failure.is(code::NO_MESSAGE) => {}
-            // A PUBREL consumer stays with any record: the next SUBSCRIBE may reuse it.
+            // A PUBREL consumer is kept as long as any record exists, because the next SUBSCRIBE
+            // may reuse it.
             Ok(Some(message)) if self.stream == MESSAGES => {
                 let Ok(record) = Record::decode(&message.payload(), hash) else { return };
                 for consumer in record.cons.values() {
@@ -180,7 +183,8 @@ impl ConsumerSweep {
             return (!info.push_bound).then(|| api::delete_consumer(self.stream, name));
         }
 
-        // Version 0.1.0 may have added the plain name to one with a domain, which sorts next.
+        // Version 0.1.0 may have created a consumer with the plain name beside the consumer with
+        // the domain suffix, which sorts next.
         let is_replaced = self.names.front().is_some_and(|next| plain_name(next) == name);
         let is_abandoned = is_replaced || !self.owners.shared.contains(plain_name(name));
         let configured = settings.consumers.inactive_threshold;

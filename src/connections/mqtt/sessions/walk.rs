@@ -1,19 +1,19 @@
-//! Reading a stream one message at a time. A list of its subjects would cost JetStream and the
-//! `mqtt` thread a turn that grows with the stream.
+//! Reads a stream one message at a time. Listing its subjects would block JetStream and the `mqtt`
+//! thread for a time that grows with the stream.
 
 use super::{ApiResponse, Failure};
 use crate::mqtt::api::{self, Request, StoredMessage, code};
 
-/// A walk passes over so many messages that it cannot read, and then gives up.
+/// A walk skips this many unreadable messages, and then gives up.
 const MAX_FAILURES: u8 = 8;
 
-/// One pass over the messages that a stream has at its beginning. Later ones could come faster than
-/// it reads.
+/// One pass over the messages that a stream contains when the pass begins. Later messages are
+/// excluded, because they could arrive faster than the walk reads.
 pub(super) struct Walk {
     stream: &'static str,
-    /// The sequence up to which it has read.
+    /// The sequence up to which the walk has read.
     position: u64,
-    /// Where it ends; `None` until the stream's info has come.
+    /// The sequence at which the walk ends; `None` until the stream's info has arrived.
     last: Option<u64>,
     failures: u8,
 }
@@ -23,7 +23,7 @@ impl Walk {
         Walk { stream, position: 0, last: None, failures: 0 }
     }
 
-    /// Whether it may have missed a message.
+    /// Returns whether the walk may have missed a message.
     pub(super) fn has_failed(&self) -> bool {
         self.failures > 0
     }
@@ -38,7 +38,7 @@ impl Walk {
         }
     }
 
-    /// Takes the response to [`Walk::request`], and returns its message.
+    /// Handles the response to [`Walk::request`], and returns its message.
     pub(super) fn replied(
         &mut self,
         response: Result<ApiResponse, Failure>,

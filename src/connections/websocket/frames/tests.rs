@@ -14,7 +14,7 @@ fn frames(framing: Framing) -> Frames {
     frames
 }
 
-/// What a flush of these chunks is on the wire.
+/// Returns the wire bytes of a flush of these chunks.
 fn sent(frames: &mut Frames, chunks: &[Chunk]) -> Vec<u8> {
     let mut staged: Staged = chunks.iter().map(|c| Chunk::Owned(c.bytes().to_vec())).collect();
     for (at, chunk) in chunks.iter().enumerate() {
@@ -38,8 +38,8 @@ fn deflated(payload: &[u8]) -> Vec<u8> {
     out
 }
 
-/// What the protocol gets of a stream that is read in pieces of `piece` bytes into a buffer of
-/// `room`, and how it ended.
+/// Reads a stream in pieces of `piece` bytes into a buffer of `room` bytes. Returns the bytes that
+/// the protocol receives, and how the stream ended.
 fn received(
     frames: &mut Frames,
     stream: &[u8],

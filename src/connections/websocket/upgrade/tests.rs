@@ -106,7 +106,8 @@ fn compression_needs_both_sides() {
     }
 }
 
-/// An offer of a window of 10 bits was accepted, and the client could not inflate long messages.
+/// Regression test: an offer with a 10-bit window was accepted, and the client could not inflate
+/// long messages.
 #[test]
 fn an_offer_of_compression_is_accepted_only_if_its_window_is_honoured() {
     let on = rules(|o| o.websocket.compression = true);

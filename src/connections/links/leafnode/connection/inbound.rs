@@ -6,7 +6,8 @@ use cluster_links::leafnodes::handshake::{check_cluster_name, check_permissions}
 use nats_core::auth::identity::Credential;
 use nats_core::server::Notice;
 
-/// A server sends one INFO before it logs in. Compressed, thousands cost a stranger a few bytes.
+/// The maximum number of INFOs before the login. A real server sends only one, but with compression
+/// an unauthenticated peer could send thousands in a few bytes.
 const MAX_EARLY_INFOS: u8 = 8;
 
 impl Leaf {
@@ -141,7 +142,7 @@ impl Leaf {
         self.resume(io, step);
     }
 
-    /// Lets the peer into the account if its password is the right one.
+    /// Admits the peer to the account if its password matches.
     pub(super) fn check(&mut self, io: &mut Io<'_>, found: Option<(Secret, Arc<Account>)>) {
         let Some((configured, account)) = found else { return self.denied(io) };
         match password::check(&configured, &self.login.options.pass) {
@@ -155,7 +156,8 @@ impl Leaf {
         }
     }
 
-    /// Handles a notice from another thread. A result that the login waits for resumes it.
+    /// Handles a notice from another thread. If the notice is the result that the login waits for,
+    /// the login resumes.
     pub fn notice(&mut self, io: &mut Io<'_>, notice: Notice) {
         let step = match notice {
             Notice::Close(reason) => return self.link_state.close(io, reason),
@@ -327,7 +329,7 @@ impl Leaf {
     }
 
     /// Whether the peer may publish auth callout requests. A user may not, as on the client port. A
-    /// dialed hub, and a peer with the leafnode block's own credentials, are no users.
+    /// dialed hub, and a peer with the leafnode block's own credentials, do not count as users.
     pub(super) fn may_request_callouts(&self, account: &Account) -> bool {
         !self.login.has_begun() || !self.link_state.server.core().has_callout_service(account)
     }

@@ -38,7 +38,7 @@ impl Leaf {
         }
 
         if is_too_deep(what.subject) {
-            // The link stays: a Go server accepts such a subscription from its clients.
+            // Keep the link open, because a Go server accepts such a subscription from its clients.
             let text = "Subscription ignored: too many tokens";
             return self.shared.limited_warn(text, format_args!("{text}"));
         }
@@ -155,7 +155,8 @@ impl LinkInput for Leaf {
             if !responses.is_some_and(|a| a.lock().takes_reply(plain, Instant::now())) {
                 // A grant can expire here while the response is in transit.
                 let may_be_late = responses.is_some() && established.link.has_extensions;
-                // A well-behaved server may send these, and has other clients too: the link stays.
+                // Keep the link open: a well-behaved server may send these messages, and it has
+                // other clients too.
                 if may_be_late
                     || rules::is_ack_or_response(message.subject)
                     || rules::is_mqtt(message.subject)
@@ -171,8 +172,8 @@ impl LinkInput for Leaf {
         let server = &state.server;
         let account = &established.account;
         let (start, len) = (message.payload_start, message.payload_crlf.len());
-        // A remembered route draws whatever is published on the reply subject, so a spoke needs
-        // all rights to it.
+        // A remembered route attracts every message that is published on the reply subject, so a
+        // spoke needs full permissions for that subject.
         let is_foreign = |subject: &[u8]| {
             !Sender::Leafnode.may_use_reply(subject)
                 || !established.rules.taken.allow_message(subject)
@@ -184,7 +185,7 @@ impl LinkInput for Leaf {
             if is_trusted || !is_foreign(way.subject) {
                 way_back = Some((reply, way.cluster));
             }
-            // Other servers would trust a prefix that a spoke has made up.
+            // Other servers would trust a routing prefix that a spoke has forged.
             (way.subject, is_trusted.then_some(reply))
         });
         let Message { shown, reply, far_reply, .. } = received;
@@ -223,7 +224,8 @@ impl LinkInput for Leaf {
                 || (is_restricted() && subject_has_wildcard(subject)));
         let mut message = if is_mapped { received.routed_to(&mapped) } else { received };
         if !established.trust.allows(server.core(), &established.link, &message) {
-            // The link stays: a wildcard subscription here draws the peer's own RAFT messages.
+            // Keep the link open, because a wildcard subscription on this server attracts the
+            // peer's own RAFT messages.
             return account.intervene(Intervention::ReservedSubject, message.routed_by());
         }
 
@@ -232,8 +234,8 @@ impl LinkInput for Leaf {
             return account.intervene(Intervention::ReservedSubject, to);
         }
 
-        // Whoever answers publishes on the reply subject with its own rights. The deliveries of the
-        // peer's own consumers need no permission for theirs.
+        // A responder publishes on the reply subject with its own permissions. The reply subjects
+        // of deliveries from the peer's own consumers need no permission.
         if self.permissions.is_some()
             && message.is_delivery()
             && !established.rules.taken.allow_message(reply)
@@ -248,7 +250,7 @@ impl LinkInput for Leaf {
         let confined = match self.permissions.as_deref().map_or(Ok(None), check) {
             Ok(confined) => confined,
             Err(refusal) => {
-                // The link stays: its server cannot know this rule, and has other clients too.
+                // Keep the link open: the peer cannot know this rule, and it has other clients too.
                 server.core().stats.read_violations.fetch_add(1, Ordering::Relaxed);
                 let quoted = quote_bytes(subject);
                 let text = &refusal.text;

@@ -71,15 +71,15 @@ use std::time::{Duration, Instant};
 
 /// The timer that ends the wait for a peer which may begin with TLS.
 const TIMER_GREET: u8 = 4;
-/// The JWT of the peer's user expires.
+/// The timer for the expiry of the JWT of the peer's user.
 const TIMER_EXPIRY: u8 = 5;
 
-/// The dialed server's first INFO is overdue.
+/// The timeout for the dialed server's first INFO.
 const TIMER_INFO: u8 = 6;
 /// The default timeout for the first INFO.
 const FIRST_INFO: Duration = Duration::from_secs(1);
 
-/// Grants of `allow_responses` may have ended.
+/// The timer that removes used and expired `allow_responses` grants.
 const TIMER_RESPONSES: u8 = 10;
 
 /// The largest payload that a spoke accepts from the hub that it has dialed, in bytes. The hub is
@@ -146,7 +146,7 @@ struct Bound {
 
 /// The state machine of one accepted or dialed leafnode connection.
 pub struct Leaf {
-    /// What all kinds of link share.
+    /// The state that all kinds of link have in common.
     pub link_state: LinkState,
     leafnodes: Arc<Leafnodes>,
     dialed: Option<Box<DialedLeaf>>,
@@ -169,7 +169,7 @@ pub struct Leaf {
     interest: RemoteInterest,
     traffic: AccountTraffic,
     established: Option<Box<Established>>,
-    /// The reconnect delay, if an error calls for a special one.
+    /// The reconnect delay, if an error requires a non-default delay.
     delay: Option<Delay>,
     /// Set if the connection runs over WebSocket.
     websocket: Option<OverWebsocket>,
@@ -235,7 +235,7 @@ fn own_cluster(server: &ServerConnections) -> String {
 }
 
 impl Leaf {
-    /// A connection that was accepted, or dialed.
+    /// Creates the state of an accepted or dialed connection.
     pub fn new(
         server: Arc<ServerConnections>,
         leafnodes: Arc<Leafnodes>,
@@ -481,8 +481,9 @@ impl Leaf {
             return;
         }
 
-        // A single server that dials has its own JetStream unless it was told to extend; a meta
-        // group would not know it, and it would answer every request a second time.
+        // A single server that dials has its own JetStream unless it was told to extend; otherwise
+        // the meta group would not know that server, and the server would answer every request a
+        // second time.
         let can_share = if options.jetstream.enabled {
             options.is_clustered() || options.may_extend_domain()
         } else {
@@ -514,8 +515,9 @@ impl Leaf {
         let told = rules.told.clone();
         rules.separate_jetstream(is_system, own, domain);
         if self.dialed.is_none() && !is_system {
-            // As in the Go server, the side that dials decides whether it uses this server's API:
-            // it does with an empty `default_js_domain`, which this side need not have.
+            // As in the Go server, the dialing side decides whether it uses this server's JetStream
+            // API. It does so if it has an empty `default_js_domain`, a setting that this side need
+            // not have.
             rules.told = told;
         }
 
@@ -536,7 +538,8 @@ impl Leaf {
         }
     }
 
-    /// Whether the account's MQTT sessions are stored in a JetStream of which the peer is no part.
+    /// Returns whether the account's MQTT sessions are stored in a JetStream that the peer does not
+    /// belong to.
     fn has_own_mqtt_sessions(&self, account: &Account, domain: &str) -> bool {
         let options = self.link_state.server.core().options();
         let own = &options.jetstream.domain;
@@ -625,8 +628,8 @@ impl Leaf {
         interest_sender.follow(&account);
         let mark = self.leafnodes.mark(server.core(), &account);
         let mappings = account.mappings();
-        // Hubs of the same cluster must know that this is a leafnode's interest to keep it
-        // isolated.
+        // Hubs of the same cluster must know that this is a leafnode's interest in order to isolate
+        // the leafnode.
         let origin = if link.cluster.is_empty() && hub {
             UNNAMED_ORIGIN.into()
         } else {
@@ -797,7 +800,8 @@ impl Leaf {
         }
 
         if self.websocket.is_some() {
-            // A reply that is no upgrade has been logged as the layer's error.
+            // A response that refused the WebSocket upgrade has already been logged as the layer's
+            // error.
             if self.dialed.is_some()
                 && self.info.is_none()
                 && !matches!(cause, Cause::Layer(_))

@@ -64,8 +64,8 @@ impl Leaf {
             == permissions.map(Permissions::configured)
     }
 
-    /// Whether the same user would get other rules now. Both sides build theirs at the login, so
-    /// the peer must then reconnect.
+    /// Returns whether the same user would get different rules now. Both sides build their rules at
+    /// login, so the peer must then reconnect.
     pub(super) fn has_stale_rules(&self) -> bool {
         let is_strict = self.link_state.server.core().options().read_permissions;
         if self.permissions.is_some() && is_strict != self.is_strict {

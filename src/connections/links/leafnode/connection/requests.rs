@@ -1,4 +1,4 @@
-//! The requests of a leafnode's user to JetStream, which are checked like a client's: the same
+//! Checks the JetStream requests of a leafnode's user like those of a client, because the same
 //! login works on both ports (docs/extensions.md, "Read permissions").
 
 use cluster_links::gateways::replies::routed_reply;
@@ -6,8 +6,7 @@ use nats_core::auth::permissions::Permissions;
 use nats_core::auth::read_permissions::{Published, Refusal, check, confine_to_bucket};
 use nats_core::delivery::{Message, OwnedMessage, ShownSubject};
 
-/// Checks a message after the account's mappings. Returns the payload to send in place of its own,
-/// if there is one.
+/// Checks a message after the account's mappings. Returns a replacement payload, if one is needed.
 pub(super) fn check_request(
     permissions: &Permissions,
     checks_reads: bool,
@@ -20,7 +19,7 @@ pub(super) fn check_request(
     let body = confined.as_ref().map_or(body, String::as_bytes);
     let published = Published { subject, reply, header, body };
     check(permissions, checks_reads, published)?;
-    // Another kind of server may take the shown subject for the request.
+    // Another server implementation may treat the shown subject as the request's subject.
     if let Some(ShownSubject(subject)) = message.shown {
         check(permissions, checks_reads, Published { subject, ..published })?;
     }

@@ -1,16 +1,16 @@
 //! The dialing side of `allow_responses` for a leafnode's user.
 //!
-//! A hub announces no interest in subjects that the user may not publish to, which include the reply
-//! subjects of its requests. So the hub's INFO has the user's response limits, and the leafnode
-//! takes each such reply subject as the hub's interest for as long as responses are permitted. The
-//! hub still checks every response.
+//! A hub announces no interest in subjects that the user may not publish to, which include the
+//! reply subjects of the hub's requests. So the hub's INFO has the user's response limits, and the
+//! leafnode treats each such reply subject as the hub's interest for as long as responses are
+//! permitted. The hub still checks every response.
 
 use super::*;
 use ::sublist::subject::is_valid_subject;
 use nats_base::config::options::auth::{Permissions as Configured, ResponsePermission};
 use nats_core::auth::delivery_filter::DeliveryFilter;
 
-/// The time between two removals of the interest in used and expired reply subjects.
+/// The interval at which the interest in used and expired reply subjects is removed.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Adds a user's response limits to the INFO that confirms its login.
@@ -39,7 +39,8 @@ fn interest_in<'a>(subject: &'a [u8], origin: &'a [u8]) -> Interest<'a> {
 }
 
 impl Leaf {
-    /// Lets responses to a message of the hub return, if only `allow_responses` permits them.
+    /// Allows responses to a message from the hub to be sent back, if only `allow_responses`
+    /// permits them.
     #[inline]
     pub(super) fn expect_responses(&mut self, io: &mut Io<'_>, message: &link::Message<'_>) {
         let Some(established) = &mut self.established else { return };

@@ -264,8 +264,8 @@ impl Leaf {
         self.limit_payloads(welcome);
     }
 
-    /// Has the hub probed while a dialed connection is suspect, and closes the connection once a
-    /// replacement is found.
+    /// Requests probes of the hub while a dialed connection is suspect, and closes the connection
+    /// once a replacement is found.
     pub(super) fn review_suspicion(&mut self, io: &mut Io<'_>) {
         let Some(dialed) = &self.dialed else { return };
         if self.leafnodes.review(dialed.remote.id, self.link_state.is_suspect()) {
@@ -273,7 +273,7 @@ impl Leaf {
         }
     }
 
-    /// Keeps messages off the link for whose size the dialed server would close it.
+    /// Stops sending messages that are so large that the dialed server would close the link.
     fn limit_payloads(&self, info: &Info) {
         if let Some(established) = &self.established
             && let Some(limit) = cluster_links::leafnodes::handshake::payload_limit(info)

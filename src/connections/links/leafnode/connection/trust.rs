@@ -11,15 +11,16 @@ use nats_core::server::ServerCore;
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-/// How long the result of a search holds. Each one goes through all leafnode connections.
+/// How long the result of a search is cached. Each search scans all leafnode connections.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a peer counted as at the last search, and when that was.
+/// The sender class of the peer at the last search, and the time of that search.
 #[derive(Default)]
 pub(super) struct PeerTrust(Cell<Option<(Sender, Instant)>>);
 
 impl PeerTrust {
-    /// Whether the peer of `link` may send a message, whose reply has lost its routing prefix.
+    /// Returns whether the peer of `link` may send a message. The routing prefix has already been
+    /// removed from the reply subject.
     #[inline]
     pub(super) fn allows(&self, server: &ServerCore, link: &Link, message: &Message<'_>) -> bool {
         let subject = message.routed_by();
