@@ -1,14 +1,15 @@
-//! The egress queue: everything on its way out of one connection, in order.
+//! The egress queue: the ordered pending output of one connection.
 //!
-//! Any thread hands staged chunks over ([`Egress::hand_over`]); whoever finds the queue idle writes
-//! to the socket at once, without the lock held, so that a delivery normally costs one writev and
-//! no wake-up. Only one thread writes at a time; what others hand over meanwhile is queued and
-//! written by it, or, once the socket is full, by the owning reactor when it is writable again.
+//! Any thread can hand over staged chunks ([`Egress::hand_over`]). A thread that finds the queue
+//! idle writes to the socket immediately, without holding the lock, so a delivery normally costs
+//! one writev and no wake-up. Only one thread writes at a time. Chunks that other threads hand over
+//! in the meantime are queued, and are written by the writing thread or, once the socket is full,
+//! by the owning reactor when the socket is writable again.
 //!
 //! Invariants:
-//! - chunks leave in the order in which they were handed over, except that the owner's pass a fence
-//!   ([`Egress::raise_fence`]);
-//! - `pending_bytes` is the sum of what is queued and of what the writer holds;
+//! - chunks leave in the order in which they were handed over, except that the owner's own chunks
+//!   pass a fence ([`Egress::raise_fence`]);
+//! - `pending_bytes` is the sum of the queued bytes and the bytes that the writer holds;
 //! - after [`Egress::close`] nothing is accepted, and the socket is released once the writer is
 //!   done.
 //!
@@ -33,7 +34,7 @@ use std::sync::atomic::{
     AtomicBool, AtomicI64, AtomicU8, AtomicU32, AtomicU64, AtomicUsize, Ordering,
 };
 
-/// Buffers in one writev (the kernel's limit is 1,024).
+/// The maximum number of buffers in one writev (the kernel's limit is 1,024).
 const MAX_SLICES: usize = 64;
 /// Small messages are queued in pieces of this size.
 const QUEUED_BYTES: usize = 4 * 1024;
@@ -47,10 +48,10 @@ pub const HOLD_ABOVE_BYTES: usize = 512 * 1024;
 /// A held producer resumes once the destination has drained to this.
 pub const HOLD_UNTIL_BYTES: usize = 128 * 1024;
 
-/// Bytes on their way out.
+/// A piece of pending output.
 #[derive(Debug)]
 pub enum Chunk {
-    /// Copied and encoded: goes back to a pool once written.
+    /// Copied and encoded bytes. The buffer returns to a pool once it is written.
     Owned(Vec<u8>),
     /// A slice of a read block or of a stored record.
     Shared(Bytes),
@@ -58,7 +59,7 @@ pub enum Chunk {
     Short([u8; SHORT_BYTES], u8),
 }
 
-/// Most bytes of a [`Chunk::Short`].
+/// The maximum length of a [`Chunk::Short`].
 pub const SHORT_BYTES: usize = 22;
 
 impl Chunk {
@@ -119,10 +120,10 @@ pub enum WriteMode {
 pub enum HandOver {
     /// Everything was written.
     Written,
-    /// This much is pending now.
+    /// This many bytes are now pending.
     Pending(usize),
-    /// This much is pending, and only the owner can write it: the caller is the owner and does so
-    /// at its next opportunity, or has left it a note.
+    /// This many bytes are pending, and only the owner can write them. Either the caller is the
+    /// owner and writes them at its next opportunity, or the owner has been sent a note.
     Owner(usize),
     /// This hand-over exceeded the limit of pending bytes: the connection is a slow consumer and
     /// takes no further output. Exactly one caller gets this result.
@@ -149,7 +150,8 @@ pub enum DeadlineCheck {
     },
 }
 
-/// A write deadline had passed, and the batch that was kept went out within the next one.
+/// A connection's recovery: it missed a write deadline, but wrote the overdue batch before the next
+/// deadline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Recovery {
     /// Ticks (milliseconds) from the deadline that had passed to the end of the batch.
@@ -201,7 +203,7 @@ struct Queue {
     broken: Option<io::Error>,
     /// Set from a missed deadline until the owner has taken the recovery.
     kept: Option<Box<OverdueBatch>>,
-    /// Bytes written since the start, wrapping: how far a blocked batch got.
+    /// The total bytes written, wrapping. Used to measure the progress of a blocked batch.
     written: usize,
     /// See [`Egress::total_bytes`].
     total_bytes: u64,
@@ -221,7 +223,7 @@ impl Queue {
     }
 }
 
-/// What was behind the fence of an [`Egress`] at one moment.
+/// A snapshot of the output that was behind the fence of an [`Egress`].
 #[derive(Clone, Copy, Debug)]
 pub struct FenceMark {
     fences: u32,
@@ -248,7 +250,8 @@ pub struct Egress {
     pending: AtomicUsize,
     /// More than three quarters of the limit pending.
     gated: AtomicBool,
-    /// Did not drain while a producer was held back: not waited for until its queue has drained.
+    /// The queue did not drain while a producer was held back, so producers do not wait for it
+    /// until it has drained.
     lagging: AtomicBool,
     /// Whether the queue has a fence; changed under its lock.
     has_fence: AtomicBool,
@@ -275,9 +278,9 @@ pub(crate) struct WriterRole {
 }
 
 impl Egress {
-    /// The output side of `socket`, owned by the reactor behind `owner`. `slot` is unique among the
-    /// open connections of the process and small: threads index their staging tables with it.
-    /// Without a socket, output stays queued until the owner takes it.
+    /// Creates the output side of `socket`, owned by the reactor behind `owner`. `slot` is unique
+    /// among the open connections of the process and small: threads index their staging tables with
+    /// it. Without a socket, output stays queued until the owner takes it.
     pub fn new(
         socket: impl Into<Option<Arc<TcpStream>>>,
         token: Token,
@@ -385,7 +388,7 @@ impl Egress {
         self.write_deadline_ms.store(limits.write_deadline_ms, Ordering::Relaxed);
     }
 
-    /// From now on only the owning reactor writes, or any thread again.
+    /// Sets whether only the owning reactor may write, or any thread.
     pub fn set_mode(&self, mode: WriteMode) {
         self.mode.store(mode as u8, Ordering::Release);
     }
@@ -459,9 +462,9 @@ impl Egress {
         self.write_or_queue(q, staged, bytes, (direct, owned), now, recycle)
     }
 
-    /// Keeps what other connections hand over from now on behind a fence, until the owner has put
-    /// something in front of it with [`Egress::pass_fence`]. The caller must make the owner do
-    /// that.
+    /// Raises a fence: output that other connections hand over from now on is held back until the
+    /// owner has put its own output in front with [`Egress::pass_fence`]. The caller must make sure
+    /// that the owner does so.
     pub fn raise_fence(&self) {
         let mut q = self.queue.lock();
         q.fences = q.fences.wrapping_add(1);
@@ -469,21 +472,22 @@ impl Egress {
         self.has_fence.store(true, Ordering::Release);
     }
 
-    /// Whether a fence stands.
+    /// Returns whether a fence is raised.
     #[inline]
     pub fn is_fenced(&self) -> bool {
         self.has_fence.load(Ordering::Acquire)
     }
 
-    /// Marks the output that is behind the fence now. The owner calls this before it collects what
-    /// goes in front of that output.
+    /// Marks the output that is behind the fence now. The owner calls this before it collects the
+    /// bytes that must be sent ahead of that output.
     pub fn fence_mark(&self) -> FenceMark {
         let q = self.queue.lock();
         FenceMark { fences: q.fences, chunks: q.fenced.as_ref().map_or(0, Vec::len) }
     }
 
-    /// Sends `first`, then what was behind the fence at `mark`. If nobody has raised the fence
-    /// since then, the rest follows and the fence falls. Returns whether it still stands.
+    /// Sends `first`, and then the output that was behind the fence at `mark`. If the fence was not
+    /// raised again since `mark`, the remaining output follows and the fence is removed. Returns
+    /// whether the fence is still raised.
     pub fn pass_fence(&self, first: Vec<u8>, mark: FenceMark, now: u64) -> bool {
         let added = first.len() as u64;
         let direct = self.mode() == WriteMode::Direct;
@@ -542,7 +546,8 @@ impl Egress {
             if rest == 0 {
                 recycle_all(staged, recycle);
             } else {
-                // What was not written goes in front of what others queued meanwhile.
+                // The unwritten bytes go in front of the chunks that other threads queued in the
+                // meantime.
                 let mut skip = written;
                 let mut keep: Staged = SmallVec::new();
                 for c in staged.drain(..) {
@@ -595,7 +600,8 @@ impl Egress {
         HandOver::Pending(pending)
     }
 
-    /// After a write without the lock: go on with what was queued meanwhile, or settle.
+    /// Finishes a write that was made without the lock: continues with the chunks that were queued
+    /// in the meantime, or settles the queue.
     fn finish_write<'a>(
         &'a self,
         mut q: parking_lot::MutexGuard<'a, Queue>,
@@ -675,7 +681,7 @@ impl Egress {
         }
     }
 
-    /// A batch of the `pending` bytes, whose write deadline runs from `now`.
+    /// Creates a batch from the `pending` bytes, with a write deadline that starts at `now`.
     fn blocked(&self, now: u64, pending: usize) -> Box<Blocked> {
         let deadline = now + self.write_deadline_ms.load(Ordering::Relaxed);
         let batch_left = pending.min(DEADLINE_BATCH_BYTES);
@@ -713,7 +719,7 @@ impl Egress {
         let before = q.written;
         let outcome = self.finish_write(q, WriteResult::Done, now, recycle);
 
-        // A batch that is still not out keeps its deadline.
+        // A batch that is still not completely written keeps its deadline.
         if let Some(batch) = batch {
             let mut q = self.queue.lock();
             let written = q.written.wrapping_sub(before);
@@ -730,14 +736,15 @@ impl Egress {
         outcome
     }
 
-    /// Takes what is queued, for a transport that encodes it; the owner calls this in
-    /// [`WriteMode::Owner`]. Stops behind the chunk that reaches `limit` bytes. The bytes stay
+    /// Takes the queued chunks for a transport that encodes them; the owner calls this in
+    /// [`WriteMode::Owner`]. Stops after the chunk that reaches `limit` bytes. The bytes stay
     /// pending until [`Egress::settle`].
     pub fn take(&self, into: &mut Staged, limit: usize) -> usize {
         let mut q = self.queue.lock();
         q.flush_recorded = false;
         if q.writing {
-            // A direct write was under way when the mode changed: its end leaves a note.
+            // A direct write was in progress when the mode changed. That write sends a note when it
+            // ends.
             return 0;
         }
 
@@ -787,7 +794,7 @@ impl Egress {
         }
     }
 
-    /// The transport has written `bytes` of what [`Egress::take`] gave it.
+    /// Records that the transport has written `bytes` of the output from [`Egress::take`].
     pub fn settle(&self, bytes: usize) {
         let mut q = self.queue.lock();
         q.written = q.written.wrapping_add(bytes);
@@ -806,8 +813,8 @@ impl Egress {
         self.wake_waiters(&mut q, pending);
     }
 
-    /// The transport could not write everything: the write deadline runs from now, unless it runs
-    /// already.
+    /// Records that the transport could not write everything. Starts the write deadline, unless it
+    /// is already running.
     pub fn mark_blocked(&self, now: u64) {
         let mut q = self.queue.lock();
         if q.blocked.is_none() && !q.closed {
@@ -850,7 +857,8 @@ impl Egress {
         }
     }
 
-    /// The batch under way is written; tells the owner if it had been kept past its deadline.
+    /// Records that the current batch is written, and notifies the owner if the batch had missed
+    /// its deadline.
     fn recover(&self, q: &mut Queue) {
         if let Some(kept) = &mut q.kept
             && !q.closed
@@ -861,7 +869,7 @@ impl Egress {
         }
     }
 
-    /// How the connection caught up, after [`Note::Recovered`].
+    /// Returns the details of the connection's recovery, after [`Note::Recovered`].
     pub fn take_recovery(&self, now: u64) -> Option<Recovery> {
         let mut q = self.queue.lock();
         let kept = q.kept.take_if(|kept| kept.done)?;
@@ -936,7 +944,7 @@ impl Egress {
         q.close_recorded = true;
     }
 
-    /// Refuses further output, and has the owner take the connection down.
+    /// Refuses further output, and asks the owner to close the connection.
     fn give_up(&self, q: &mut Queue) {
         self.refuse(q);
         if !q.close_recorded {

@@ -1,11 +1,11 @@
-//! Layers between a connection's socket and its state machine that change the bytes on their way:
-//! frames, compression. They are stacked; TLS, where there is any, is below them all.
+//! Layers that transform the bytes between a connection's socket and its state machine, for example
+//! by framing or compression. Layers are stacked; TLS, if used, is below all of them.
 //!
 //! A [`Layer`] is an engine without socket and clock. The reactor that owns the connection drives
-//! it: what was read goes up through the layers in the buffer it was read into, and one flush of
-//! the egress queue goes down through them as chunks, so that payload need not be copied. Only the
-//! owner writes a connection that has layers ([`WriteMode::Owner`](crate::WriteMode::Owner)),
-//! unless it has a [`Framer`].
+//! it: input goes up through the layers in place, in the read buffer, and one flush of the egress
+//! queue goes down through them as chunks, so that payload need not be copied. Only the owner
+//! writes a connection that has layers ([`WriteMode::Owner`](crate::WriteMode::Owner)), unless it
+//! has a [`Framer`].
 //!
 //! TLS is not a [`Layer`]: its handshake may move to another thread, and its working memory belongs
 //! to the reactor. A connection without layers pays one check of an empty option per read and per
@@ -22,15 +22,16 @@ use smallvec::SmallVec;
 use std::io;
 use std::time::{Duration, Instant};
 
-/// Plain bytes that are encoded together.
+/// The number of plain bytes that are encoded together.
 pub(crate) const FLUSH_BYTES: usize = 256 * 1024;
-/// Plain bytes that are encoded for one connection before others get their turn: compressing this
-/// much takes a few milliseconds.
+/// The number of plain bytes that are encoded for one connection before other connections get their
+/// turn: compressing this much takes a few milliseconds.
 pub(crate) const TURN_BYTES: usize = 1024 * 1024;
 /// Encoding that is slower than this counts as more bytes of a turn. The sender of the bytes
 /// decides how well they compress or convert.
 const NANOS_PER_BYTE: u128 = 4;
-/// Encoding fewer plain bytes is not worth reading the clock.
+/// Encoding fewer plain bytes than this is not timed, because reading the clock would cost too
+/// much.
 pub(crate) const TIMED_BYTES: usize = 4 * 1024;
 
 /// The result of decoding received bytes.
@@ -72,8 +73,8 @@ pub trait Layer: Send {
     /// are no longer needed go to `recycle`.
     fn encode(&mut self, chunks: &mut Staged, recycle: &mut dyn FnMut(Vec<u8>));
 
-    /// A [`Framer`] that can stand in for `encode` until the next flush, for a layer that needs no
-    /// state at times.
+    /// Returns a [`Framer`] that can replace `encode` until the next flush, for a layer that is
+    /// sometimes stateless.
     fn framer(&self) -> Option<Framer> {
         None
     }
@@ -106,12 +107,13 @@ pub(crate) enum Flushed {
 pub(crate) struct Layers {
     /// The lowest first.
     stack: SmallVec<[Box<dyn Layer>; 1]>,
-    /// Layers that hold decoded bytes, a bit each.
+    /// A bit mask of the layers that hold decoded bytes.
     unread: u32,
     /// The peer's close or protocol error, reported after all decoded bytes have been passed on.
     end: Option<Result<(), Box<str>>>,
     close_reason: Option<Box<CloseReason>>,
-    /// Encoded chunks that the socket did not take, and how much of the first one it did.
+    /// Encoded chunks that the socket did not accept, and how many bytes of the first chunk it did
+    /// accept.
     waiting: Vec<Chunk>,
     head: usize,
     /// Lets other threads write while the layers have no output.
@@ -120,7 +122,7 @@ pub(crate) struct Layers {
     has_direct_writes: bool,
     /// The connection is closing, so other threads must not write again.
     is_closing: bool,
-    /// The last flush was put off because another thread was writing.
+    /// The last flush was postponed because another thread was writing.
     awaits_writer: bool,
     /// See [`Layers::take_encode_time`].
     encode_time: Duration,
@@ -147,12 +149,13 @@ impl Layers {
     }
 
     /// Whether the layers may have output that the egress queue does not count, because a flush was
-    /// put off.
+    /// postponed.
     pub(crate) fn awaits_writer(&self) -> bool {
         self.awaits_writer
     }
 
-    /// Whether the layers have bytes or an end to return without reading the socket.
+    /// Returns whether the layers can return bytes, or the end of the stream, without reading the
+    /// socket.
     pub(crate) fn has_unread(&self) -> bool {
         self.unread != 0 || self.end.is_some()
     }
@@ -243,7 +246,8 @@ impl Layers {
         let took = began.map_or(Duration::ZERO, |began| began.elapsed());
         self.encode_time += took;
 
-        // Closing bytes follow all other output, and each layer's pass through those below it.
+        // Closing bytes follow all other output, and each layer's closing bytes pass through the
+        // layers below it.
         if plain == 0
             && chunks.is_empty()
             && let Some(close_reason) = self.close_reason.take()
@@ -354,7 +358,8 @@ impl Layers {
     }
 }
 
-/// How many of these chunks `written` bytes cover, and how much of the next one.
+/// Returns how many of these chunks are covered by `written` bytes, and how many bytes of the next
+/// chunk.
 fn written_chunks(chunks: &[Chunk], mut written: usize) -> (usize, usize) {
     for (at, chunk) in chunks.iter().enumerate() {
         if written < chunk.len() {

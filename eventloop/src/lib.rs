@@ -1,4 +1,5 @@
-//! Reactor threads, timers, pooled buffers and egress queues. Knows no NATS verb.
+//! Reactor threads, timers, pooled buffers and egress queues. This crate knows nothing of the NATS
+//! protocol.
 //!
 //! A [`Reactor`] is one thread around one mio poll. It owns connections, each with a state machine
 //! of the application (the type `Conn` of a [`Service`]); it reads into pooled blocks, hands the

@@ -10,10 +10,12 @@ use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-/// The address of a peer that has none. It is not the loopback address, which rules may trust.
+/// The address of a peer that has no IP address. It is not the loopback address, which rules may
+/// trust.
 pub const LOCAL_PEER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
-/// A connection within the process: the end for a reactor, and a blocking end for its peer.
+/// Creates an in-process connection. Returns the end for a reactor, and a blocking end for the
+/// peer.
 ///
 /// # Errors
 /// When the system has no descriptors left.
@@ -30,11 +32,11 @@ pub struct LocalListener {
 }
 
 impl LocalListener {
-    /// Listens at `path`, in place of a socket that a killed process has left there.
+    /// Listens at `path`, replacing a stale socket file that a killed process has left there.
     ///
     /// # Errors
-    /// The system's, such as when another process listens there or the path is another kind of
-    /// file.
+    /// Returns the system's error, for example if another process listens there or the path is
+    /// another kind of file.
     pub fn bind(path: &Path) -> io::Result<LocalListener> {
         let is_stale = fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket())
             && UnixStream::connect(path)
@@ -53,7 +55,7 @@ impl LocalListener {
 
 impl Drop for LocalListener {
     fn drop(&mut self) {
-        // A file that stays is replaced at the next start.
+        // If the removal fails, the file is replaced at the next startup.
         let _ = fs::remove_file(&self.path);
     }
 }

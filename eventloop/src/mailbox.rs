@@ -1,13 +1,13 @@
 //! How other threads reach a reactor: a list of notes and messages, and one wake-up for all of
 //! them.
 //!
-//! Bounds: a connection has at most one outstanding note of each kind (the egress queue sees to
+//! Bounds: a connection has at most one outstanding note of each kind (the egress queue ensures
 //! that), so the notes are bounded by the connections. Application messages are bounded by their
 //! senders (accepted sockets, control commands).
 //!
-//! It also returns buffers: those that other threads staged and the reactor has written go back to
-//! them ([`Mailbox::take_spare`]). Otherwise a thread that stages for another reactor's connections
-//! would allocate for every batch.
+//! The mailbox also returns buffers: buffers that other threads staged and the reactor has written
+//! go back to those threads ([`Mailbox::take_spare`]). Otherwise a thread that stages for another
+//! reactor's connections would allocate for every batch.
 
 use crate::Token;
 use mio::Waker;
@@ -32,7 +32,7 @@ pub enum Note {
     Blocked(Token),
     /// A batch that was kept past its write deadline is written.
     Recovered(Token),
-    /// Another thread has closed the connection's egress; the owner takes it down.
+    /// Another thread has closed the connection's egress; the owner must close the connection.
     Close(Token),
 }
 
@@ -58,13 +58,13 @@ impl Mailbox {
         }
     }
 
-    /// Whether mail has come since the owner last looked.
+    /// Returns whether mail has arrived since the owner last checked.
     pub(crate) fn is_woken(&self) -> bool {
         self.woken.load(Ordering::Acquire)
     }
 
-    /// Keeps a written buffer for the threads that stage for this reactor. Returns it if there are
-    /// enough.
+    /// Keeps a written buffer for the threads that stage for this reactor. Returns the buffer if
+    /// there are enough spares.
     pub(crate) fn keep_spare(&self, buffer: Vec<u8>) -> Option<Vec<u8>> {
         if self.spare_count.load(Ordering::Relaxed) >= SPARES_KEPT
             || buffer.capacity() > SPARE_BYTES
@@ -77,7 +77,8 @@ impl Mailbox {
         None
     }
 
-    /// A buffer that the reactor has written, in place of one that was handed over to it.
+    /// Takes a buffer that the reactor has written, in exchange for a buffer that was handed over
+    /// to the reactor.
     pub(crate) fn take_spare(&self) -> Option<Vec<u8>> {
         if self.spare_count.load(Ordering::Relaxed) == 0 {
             return None;
@@ -104,7 +105,7 @@ impl Mailbox {
     /// Wakes the reactor.
     pub fn wake(&self) {
         if !self.woken.swap(true, Ordering::AcqRel) {
-            // Waking can only fail for want of kernel memory; the reactor then looks at its mail at
+            // Waking can only fail for lack of kernel memory; the reactor then checks its mail at
             // its next event or timer.
             if self.waker.wake().is_err() {
                 self.woken.store(false, Ordering::Release);
@@ -112,7 +113,7 @@ impl Mailbox {
         }
     }
 
-    /// Called by the reactor before it takes its mail: what comes later wakes it again.
+    /// Called by the reactor before it takes its mail, so that later mail wakes the reactor again.
     pub(crate) fn open(&self) {
         self.woken.store(false, Ordering::Release);
     }

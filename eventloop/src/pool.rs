@@ -11,14 +11,15 @@ use std::sync::Arc;
 /// Bytes that one read can take in: large enough that a busy publisher costs one read(2) and one
 /// write(2) per thousand small messages, small enough to stay in a core's second-level cache.
 pub const BLOCK_BYTES: usize = 64 * 1024;
-/// Blocks a pool keeps while they wait for their slices to be written. Past it they are simply
-/// dropped, and freed by whoever drops the last slice.
+/// The maximum number of blocks that a pool keeps while their slices wait to be written. Further
+/// blocks are dropped, and freed with their last slice.
 const BLOCKS_KEPT: usize = 16;
 /// Staging buffers start at this capacity.
 const STAGING_BYTES: usize = 4 * 1024;
-/// Staging buffers a pool keeps; a wide fan-out needs one a destination.
+/// The maximum number of staging buffers that a pool keeps. A wide fan-out needs one per
+/// destination.
 const STAGING_KEPT: usize = 256;
-/// Bytes of capacity the kept staging buffers may add up to.
+/// The maximum total capacity of the kept staging buffers.
 const STAGING_KEPT_BYTES: usize = 8 * 1024 * 1024;
 
 /// A refcounted block of initialised bytes, writable while it is not shared.
@@ -47,7 +48,8 @@ impl Block {
         &self.0
     }
 
-    /// A handle from which slices are taken; while one lives the block is not written to.
+    /// Returns a handle from which slices are taken. The block is not written to while any slice is
+    /// alive.
     pub fn share(&self) -> Bytes {
         Bytes::from_owner(SharedBlock(self.0.clone()))
     }

@@ -1,12 +1,12 @@
-//! Queues inside the process as destinations: what one thread stages for another part of the
-//! application is handed over in batches, like the bytes for a connection.
+//! In-process queues as destinations. The messages that one thread stages for another part of the
+//! application are handed over in batches, like the bytes for a connection.
 //!
 //! A [`Stager`](crate::Stager) collects one batch for each [`BatchSink`] during a read batch, and
-//! hands it over with everything else: one lock and at most one wake-up per batch. When a sink
-//! is full, the connections whose input filled it are not read until it has room again. Unlike for
-//! an egress queue, this wait has no time limit: the owner is a thread of this process, not a peer
+//! hands it over with everything else: one lock and at most one wake-up per batch. When a sink is
+//! full, the connections whose input filled it are not read until it has room again. Unlike for an
+//! egress queue, this wait has no time limit: the owner is a thread of this process, not a peer
 //! that may stay slow forever. Connections that many producers share are exempt, unless the sink
-//! asks for them.
+//! asks to pause them too.
 
 use crate::Token;
 use crate::mailbox::{Mailbox, Note};
@@ -36,7 +36,7 @@ pub trait BatchSink: Send + Sync + 'static {
     }
 }
 
-/// Tells sinks apart without keeping them alive.
+/// Identifies a sink without keeping it alive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SinkId(usize);
 

@@ -1,4 +1,4 @@
-//! Staging: what one thread is about to deliver, collected per destination and handed over at once.
+//! Staging: collects one thread's pending deliveries per destination, and hands them over together.
 //!
 //! No lock is taken while staging. A stage is found through a table indexed by the destination's
 //! slot; its buffer comes from the thread's pool and normally goes back there right after the
@@ -22,17 +22,17 @@ const WIDE_DESTINATIONS: usize = 32;
 /// are flushed over the following passes, so that other work does not wait for thousands of writes.
 const MAX_CONCURRENT_WRITES: usize = 256;
 /// Once this much is staged it is handed over even in the middle of a read batch. It bounds the
-/// memory of a wide fan-out; a smaller budget costs more and smaller writes (128 B to 100
-/// subscribers: 0.26 instead of 0.21 µs of CPU a delivery at 1 MiB).
+/// memory of a wide fan-out; a smaller budget causes more, and smaller, writes (128 B to 100
+/// subscribers: 0.26 instead of 0.21 µs of CPU per delivery at 1 MiB).
 pub const STAGING_BUDGET_BYTES: usize = 4 * 1024 * 1024;
-/// The [work](Stager::charge) between two checks of a turn's clock. A unit is what matching one
-/// byte of a subject may cost, which depends on the account's subscriptions.
+/// The [work](Stager::charge) between two checks of a turn's clock. One unit is the cost of
+/// matching one byte of a subject, which depends on the account's subscriptions.
 pub const WORK_PER_CHECK: usize = 1024;
 
-/// What is staged for one destination.
+/// The output that is staged for one destination.
 pub struct Stage {
     egress: Arc<Egress>,
-    /// Encoded bytes behind the last shared chunk.
+    /// Encoded bytes after the last shared chunk.
     buffer: Vec<u8>,
     chunks: Staged,
     chunk_bytes: usize,
@@ -73,7 +73,7 @@ pub struct Stager {
     staged_bytes: usize,
     /// The work since a turn's clock was last checked.
     pub(crate) work: usize,
-    /// What is staged for queues of this process; a handful of them.
+    /// The batches that are staged for in-process queues; there are only a few.
     batches: Vec<(Arc<dyn BatchSink>, SinkBatch)>,
     /// The sinks that something was staged for since the list was last drained.
     touched_sinks: SmallVec<[SinkId; 4]>,
@@ -199,8 +199,8 @@ impl Stager {
     }
 
     /// Hands everything over. The stage of `last` (the connection that is being read) goes after
-    /// all others, so that its PONG tells that its messages are on their way. `outcome` sees what
-    /// became of each hand-over.
+    /// all others, so that its PONG confirms that its messages were handed over. `outcome` receives
+    /// the result of each hand-over.
     pub fn hand_over(
         &mut self,
         now: u64,
@@ -243,7 +243,8 @@ impl Stager {
 
     fn hand_over_batches(&mut self) {
         if self.mailbox.is_none() {
-            // Only a reactor has connections to hold, and drains the list.
+            // Only a reactor has connections to hold back and drains this list, so other threads
+            // clear it here.
             self.touched_sinks.clear();
         }
         self.staged_bytes = 0;

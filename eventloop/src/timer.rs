@@ -1,8 +1,9 @@
 //! A hierarchical timer wheel: arming is O(1), the next deadline is found from bitmaps.
 //!
-//! Owned by one reactor. Entries are never cancelled: whoever is woken looks at its own state and
-//! decides whether the deadline still holds (and arms again if it moved). The reactor keeps at most
-//! one live entry per connection and timer kind, so the wheel is bounded by the connections.
+//! Each wheel is owned by one reactor. Entries are never cancelled: the woken connection checks its
+//! own state to decide whether the deadline still applies, and rearms the timer if the deadline has
+//! moved. The reactor keeps at most one live entry per connection and timer kind, so the wheel is
+//! bounded by the connections.
 //!
 //! Ticks are milliseconds since the reactor started. Level `n` has 64 slots of `64^n` ticks; a
 //! deadline further away than the top level covers is parked in its last slot and re-sorted when
@@ -56,7 +57,7 @@ impl<T> TimerWheel<T> {
         self.len == 0
     }
 
-    /// Arms `entry` for `tick`; a tick that has passed comes due at the next one.
+    /// Arms `entry` for `tick`. If that tick has passed, the entry expires at the next tick.
     pub fn arm(&mut self, tick: u64, entry: T) {
         self.len += 1;
         self.place(tick.max(self.elapsed + 1), entry);

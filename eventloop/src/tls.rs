@@ -2,17 +2,18 @@
 //!
 //! Only the owner touches a session, so a connection with TLS is in
 //! [`WriteMode::Owner`](crate::WriteMode::Owner). The working memory for encrypted bytes
-//! ([`TlsBuffers`]) belongs to the reactor and is used by one connection at a time: what a
-//! connection keeps between two events is a cut record, plaintext that found no room, and encrypted
-//! bytes that the socket did not take; an idle one keeps none of them.
+//! ([`TlsBuffers`]) belongs to the reactor and is used by one connection at a time: between two
+//! events, a connection keeps only a partial record, plaintext that did not fit in the read buffer,
+//! and encrypted bytes that the socket did not accept. An idle connection keeps none of these.
 //!
 //! Invariants:
 //! - the session holds no plaintext between two calls, and every whole record has been processed;
 //! - the session is always given the bytes that it has not released, from their start, because it
 //!   keeps offsets into them; a failed session is given none;
-//! - plaintext leaves the egress queue only while nothing encrypted waits for the socket, so that
-//!   what waits encrypted is bounded by [`ENCRYPT_BYTES`] and the queue's own limits apply;
-//! - `unsettled` counts the plaintext behind the encrypted bytes that are not written yet.
+//! - plaintext leaves the egress queue only while no encrypted bytes wait for the socket, so that
+//!   the pending encrypted bytes are bounded by [`ENCRYPT_BYTES`] and the queue's own limits apply;
+//! - `unsettled` counts the plaintext that corresponds to the encrypted bytes that are not written
+//!   yet.
 
 use crate::egress::{Egress, Staged};
 use crate::layer::{Flushed, Layers, TURN_BYTES};
@@ -25,16 +26,16 @@ use rustls::unbuffered::{
 use rustls::{CommonState, Error, InvalidMessage};
 use std::io::{self, Read, Write};
 
-/// Bytes of the peer that are looked at together. More than a handshake message may have (64 KiB),
-/// and room for a block's worth of records behind a cut one.
+/// The size of the buffer for the peer's bytes. It exceeds the largest handshake message (64 KiB),
+/// and has room for a block's worth of records after a partial record.
 const INCOMING_BYTES: usize = 160 * 1024;
-/// Plaintext that is encrypted before it is written.
+/// The maximum plaintext that is encrypted before a write.
 const ENCRYPT_BYTES: usize = 128 * 1024;
 /// Shorter chunks are copied together, so that they share records.
 const GATHER_BELOW_BYTES: usize = 4 * 1024;
 /// Plaintext in one record.
 const RECORD_BYTES: usize = 16 * 1024;
-/// More than a record's header, nonce, padding and tag.
+/// An upper bound on the size of a record's header, nonce, padding and tag.
 const RECORD_OVERHEAD_BYTES: usize = 64;
 
 /// A TLS session that has not begun yet.
@@ -59,7 +60,7 @@ impl From<UnbufferedClientConnection> for TlsSession {
     }
 }
 
-/// A side of TLS: both have the same states, of different types.
+/// The client or server side of TLS. Both sides have the same states, but with different types.
 trait Side {
     type Data;
 
@@ -136,7 +137,8 @@ impl TlsBuffers {
     }
 }
 
-/// Plaintext that was decrypted: into the place given, and what did not fit behind it.
+/// The destination of decrypted plaintext: the given buffer, and an overflow for the bytes that do
+/// not fit.
 struct Decrypted<'a> {
     into: &'a mut [u8],
     filled: usize,
@@ -162,7 +164,7 @@ struct Processed {
     result: Result<(), Error>,
 }
 
-/// Processes what the peer sent, as far as it goes; replies are appended to `outgoing`.
+/// Processes as much of the peer's input as possible; replies are appended to `outgoing`.
 fn process<S: Side>(
     side: &mut S,
     incoming: &mut [u8],
@@ -190,7 +192,7 @@ fn process<S: Side>(
                 true
             }
             Ok(ConnectionState::TransmitTlsData(data)) => {
-                // It is in `outgoing`, which is written before anything else.
+                // The data is in `outgoing`, which is written before anything else.
                 data.done();
                 true
             }
@@ -254,7 +256,8 @@ fn encode<D>(mut data: EncodeTlsData<'_, D>, outgoing: &mut Outgoing) {
     outgoing.end += n.unwrap_or(0);
 }
 
-/// Encrypts `plaintext` behind what is in `outgoing`. `false` if the session cannot.
+/// Encrypts `plaintext` and appends the result to `outgoing`. Returns `false` if the session cannot
+/// encrypt.
 fn encrypt<S: Side>(
     side: &mut S,
     incoming: &mut Vec<u8>,
@@ -285,11 +288,12 @@ fn close_notify<S: Side>(side: &mut S, incoming: &mut Vec<u8>, outgoing: &mut Ou
 /// A TLS session over a connection's socket.
 pub(crate) struct Tls {
     session: TlsSession,
-    /// Bytes of the peer that make no whole record yet, or were read before the session began.
+    /// Received bytes that do not form a complete record yet, or that were read before the session
+    /// began.
     incoming: Vec<u8>,
     /// Bytes were read before the session began, and may be a whole record.
     replay: bool,
-    /// Plaintext that found no room, from `taken` on.
+    /// Plaintext that did not fit in the read buffer, from `taken` on.
     plaintext: Vec<u8>,
     taken: usize,
     /// Encrypted bytes that the socket did not take.
@@ -312,14 +316,14 @@ pub(crate) struct Tls {
     dead: bool,
     /// Send `close_notify` once everything is written.
     closing: bool,
-    /// Steps of the handshake may wait, and are made on another thread.
+    /// Handshake steps may block, and run on another thread.
     elsewhere: bool,
 }
 
-/// A TLS session in the middle of its handshake, with bytes of the peer: to be taken a step further
-/// on a thread that may wait, and then handed back to the connection's reactor
-/// ([`Core::resume_handshake`](crate::Core::resume_handshake)). Meanwhile the connection is neither
-/// read nor written; if it ends, the session is dropped when it comes back.
+/// A TLS session in the middle of its handshake, with input from the peer. A thread that may block
+/// runs the next step, and then hands the session back to the connection's reactor
+/// ([`Core::resume_handshake`](crate::Core::resume_handshake)). In the meantime the connection is
+/// neither read nor written. If the connection closes, the session is dropped when it comes back.
 pub struct Handshake {
     tls: Box<Tls>,
 }
@@ -339,8 +343,8 @@ impl Handshake {
         self.tls
     }
 
-    /// Processes what the peer sent, as far as it goes. Waits for as long as the session's verifier
-    /// and resolver do.
+    /// Processes as much of the peer's input as possible. Blocks for as long as the session's
+    /// certificate verifier and resolver block.
     pub fn step(&mut self) {
         self.tls.process_alone();
     }
@@ -352,7 +356,7 @@ pub(crate) struct TlsRead {
     pub plaintext: io::Result<usize>,
     /// Another read may bring more without another event.
     pub more: bool,
-    /// The next step of the handshake is for another thread.
+    /// The next handshake step must run on another thread.
     pub elsewhere: bool,
 }
 
@@ -402,7 +406,7 @@ impl Tls {
         self.incoming = bytes;
     }
 
-    /// What is known of the session.
+    /// Returns the session's state.
     pub(crate) fn session(&self) -> &CommonState {
         match &self.session {
             TlsSession::Server(s) => s,
@@ -417,7 +421,7 @@ impl Tls {
         now
     }
 
-    /// Reads the socket once, and puts the plaintext of what came into `into`.
+    /// Reads the socket once, and writes the decrypted plaintext to `into`.
     pub(crate) fn read(
         &mut self,
         socket: &TcpStream,
@@ -464,7 +468,8 @@ impl Tls {
         let mut more = replay;
         let mut read = 0;
         if !replay {
-            // Records are longer than their plaintext: this much never overflows a block by much.
+            // Records are longer than their plaintext, so reading this much never overflows a block
+            // by much.
             let room = into.len().max(RECORD_BYTES).min(INCOMING_BYTES - before);
             match socket.read(&mut incoming[before..before + room]) {
                 Ok(0) => return TlsRead::of(Ok(0), false),
@@ -506,8 +511,8 @@ impl Tls {
         TlsRead::of(Ok(n), more)
     }
 
-    /// Processes bytes of the peer, which are all there are. Returns how many bytes of plaintext
-    /// are in `into`.
+    /// Processes `incoming`, which must be all unprocessed bytes from the peer. Returns how many
+    /// bytes of plaintext are in `into`.
     fn process(&mut self, incoming: &mut [u8], into: &mut [u8]) -> usize {
         let mut plaintext = Decrypted { into, filled: 0, rest: &mut self.plaintext };
         let done = match &mut self.session {
@@ -542,7 +547,8 @@ impl Tls {
         }
     }
 
-    /// Writes what is encrypted, then encrypts what the egress queue holds, and writes that.
+    /// Writes the pending encrypted bytes, and then encrypts and writes the contents of the egress
+    /// queue.
     pub(crate) fn flush(
         &mut self,
         egress: &Egress,
@@ -556,7 +562,7 @@ impl Tls {
             let before = self.outgoing.start;
             let result = self.write(socket);
             if matches!(result, Flushed::Full) {
-                // The write deadline looks at progress, so what went out counts at once.
+                // The write deadline depends on progress, so count the written bytes immediately.
                 let written = (self.outgoing.start - before).min(self.unsettled);
                 self.unsettled -= written;
                 self.blocked = true;
@@ -616,7 +622,7 @@ impl Tls {
         }
     }
 
-    /// Writes what is encrypted.
+    /// Writes the pending encrypted bytes.
     fn write(&mut self, mut socket: &TcpStream) -> Flushed {
         let out = &mut self.outgoing;
         while out.start < out.end {

@@ -138,7 +138,7 @@ fn threads_that_hand_over_at_once_do_not_mix_or_reorder() {
             });
         }
         s.spawn(|| {
-            // The owner's part, as long as something is left to write.
+            // Act as the owner for as long as there is something left to write.
             while !reader.is_finished() {
                 egress.flush(0, &mut |_| {});
                 std::thread::yield_now();
@@ -295,8 +295,8 @@ fn waiting_for_a_drain_is_refused_where_it_would_be_in_vain() {
     assert!(!egress.wait_for_drain(&mailbox, token), "it is closed");
 }
 
-/// Each small message that waited held a staging buffer of 4 KiB and more: what 10,000 stuck
-/// readers had pending took eight times its size.
+/// Regression test: each small pending message held a staging buffer of at least 4 KiB, so the
+/// pending output of 10,000 stalled readers took eight times its size in memory.
 #[test]
 fn small_messages_that_wait_are_put_together() {
     let (egress, mut peer) = egress(LIMITS);
@@ -329,7 +329,8 @@ fn output_of_others_waits_behind_a_fence_for_what_the_owner_puts_first() {
     egress.raise_fence();
     give(&egress, b"b".to_vec(), 0);
     let mark = egress.fence_mark();
-    // Raised again while the owner collects: what follows has to wait for the next pass.
+    // The fence is raised again while the owner collects its output, so later output has to wait
+    // for the next pass.
     egress.raise_fence();
     give(&egress, b"d".to_vec(), 0);
     assert!(egress.pass_fence(b"a".to_vec(), mark, 0));

@@ -1,4 +1,5 @@
-//! Layers between socket and state machine: stacked, expanding, with a socket that is full.
+//! Tests layers between socket and state machine: stacked layers, expanding layers, and a full
+//! socket.
 
 use eventloop::{
     Cause, Chunk, CloseReason, Core, DeadlineAction, Decoded, Egress, Handshake, Input, Io, Layer,
@@ -13,10 +14,10 @@ use std::time::Duration;
 
 const DEADLINE: Duration = Duration::from_secs(20);
 
-/// A byte on the wire stands for two equal ones.
+/// A layer in which each byte on the wire decodes to two equal bytes.
 #[derive(Default)]
 struct Doubled {
-    /// Bytes that found no room.
+    /// Decoded bytes that did not fit in the buffer.
     rest: Vec<u8>,
     /// The second byte of a pair is still to come.
     odd: bool,
@@ -50,7 +51,8 @@ impl Layer for Doubled {
     fn close(&mut self, _: &CloseReason, _: &mut Staged) {}
 }
 
-/// Each byte is one more above than below. A zero from the peer is its end, a 255 its mistake.
+/// A layer that adds one to each byte when decoding. A zero from the peer ends the stream, and 255
+/// is a protocol error.
 struct Shifted;
 
 impl Layer for Shifted {
@@ -72,13 +74,13 @@ impl Layer for Shifted {
     }
 
     fn close(&mut self, close_reason: &CloseReason, chunks: &mut Staged) {
-        // Two of each, because the layer below drops every second one.
+        // Write each byte twice, because the layer below drops every second byte.
         let text = close_reason.reason.bytes().flat_map(|byte| [byte; 2]);
         chunks.push(Chunk::Owned(text.collect()));
     }
 }
 
-/// Gives back what it gets.
+/// A service that echoes its input.
 struct Echo {
     ends: Sender<String>,
 }
@@ -131,7 +133,8 @@ impl Service for Echo {
     fn pass_ended(&mut self, _: Duration) {}
 }
 
-/// Runs `test` with a connection to the service, and the causes of ends that it saw.
+/// Runs `test` with a connection to the service, and a receiver of the close causes that the
+/// service sees.
 fn with_connection(test: impl FnOnce(StdStream, Receiver<String>)) {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     listener.set_nonblocking(true).unwrap();

@@ -24,7 +24,7 @@ const LIMITS: Limits = Limits { max_pending_bytes: 256 << 20, write_deadline_ms:
 enum Message {
     /// A step of a handshake has been made.
     Stepped(Token, Handshake),
-    /// Says goodbye to all connections, and closes them.
+    /// Sends a goodbye to all connections, and closes them.
     CloseAll,
     /// Resumes all connections.
     Resume,
@@ -38,15 +38,16 @@ struct Seen {
     max_pending: AtomicUsize,
     reads: AtomicUsize,
     pauses: AtomicUsize,
-    /// Steps of handshakes that were made elsewhere.
+    /// The number of handshake steps that ran on another thread.
     steps: AtomicUsize,
-    /// Handshakes that were kept instead.
+    /// Handshakes that were kept without running their step.
     kept: Mutex<Vec<(Token, Handshake)>>,
     full: Arc<Queue<true>>,
     roomy: Arc<Queue<false>>,
 }
 
-/// A queue of the process that is always full, or never. The frames `full` and `roomy` go to these.
+/// An in-process queue that is either always full or never full. The frames `full` and `roomy` go
+/// to these two queues.
 #[derive(Default)]
 struct Queue<const FULL: bool> {
     waiters: Mutex<Vec<Waiter>>,
@@ -152,7 +153,8 @@ impl Service for Frames {
             io.stager.account(4 + len);
             used = end;
         }
-        // On a busy machine the reader can miss a hold, and then nobody waits for it.
+        // On a busy machine the reader can miss the hold's deadline, and then publishers no longer
+        // wait for it.
         if let Some(sink) = self.sink.as_ref().filter(|sink| !sink.is_lagging()) {
             self.seen.max_pending.fetch_max(sink.pending_bytes(), Ordering::Relaxed);
         }
@@ -280,7 +282,8 @@ fn until(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// A certificate of its own authority for localhost, and a client that trusts it.
+/// Returns a server configuration with a self-signed certificate for localhost, and a client
+/// configuration that trusts it.
 fn tls() -> (Arc<ServerConfig>, Arc<ClientConfig>) {
     let made = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
     let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(made.signing_key.serialize_der()));
@@ -350,7 +353,8 @@ fn frames_of_any_size_come_back_whole_over_tls() {
     expect(&mut s, b"hello");
     for size in SIZES {
         let f = frame(&pattern(size));
-        // The client is one thread: more than the sockets hold goes out in pieces.
+        // The client is single-threaded, so data that exceeds the socket buffers must be sent in
+        // pieces.
         let mut got = Vec::new();
         let mut piece = vec![0; 32 * 1024];
         for chunk in f.chunks(32 * 1024) {
@@ -377,7 +381,7 @@ fn tls_peers_that_break_the_protocol_are_closed_alone() {
     bad.write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();
     until("the end is seen", || *server.seen.ends.lock() == ["tls"]);
     let mut rest = Vec::new();
-    // An alert, then the end; a reset is one too.
+    // Expect an alert and then the end of the stream; a reset also counts as the end.
     let _ = bad.read_to_end(&mut rest);
     good.write_all(&frame(b"still here")).unwrap();
     expect(&mut good, &frame(b"still here"));
@@ -462,7 +466,7 @@ fn a_paused_connection_is_not_read_until_it_resumes() {
     expect(&mut paused, &[frame(b"kept"), frame(b"unread")].concat());
 }
 
-/// The end of the connection came first, and what had been kept was dropped.
+/// Regression test: the close of the connection was handled first, and the kept input was dropped.
 #[test]
 fn what_a_paused_peer_sent_before_it_closed_is_used() {
     let server = run(None, true);
@@ -496,13 +500,13 @@ fn handshakes_may_be_made_on_other_threads() {
     let server = run_with(Some(config.clone()), true, Steps::Elsewhere);
     for size in [1, 5_000, 300_000] {
         let mut s = secured(server.address, client.clone());
-        // What follows the handshake at once is not lost.
+        // Data that directly follows the handshake is not lost.
         let f = frame(&pattern(size));
         s.write_all(&f).unwrap();
         expect(&mut s, b"hello");
         expect(&mut s, &f);
     }
-    // The hello of each client, and the end of its handshake.
+    // Each client takes at least two steps: its hello, and the end of its handshake.
     assert!(server.seen.steps.load(Ordering::Relaxed) >= 6);
     let mut garbage = connect(server.address);
     garbage.write_all(b"no TLS at all").unwrap();
@@ -519,7 +523,7 @@ fn a_connection_whose_handshake_is_away_writes_nothing_and_may_end() {
     let _ = waiting.conn.complete_io(&mut waiting.sock);
     until("the step", || server.seen.kept.lock().len() == 1);
     let kept = std::mem::take(&mut *server.seen.kept.lock());
-    // Closing writes nothing in the clear, and what comes back then finds nobody.
+    // Closing writes nothing unencrypted, and the returning handshake finds no connection.
     server.sender.send(Message::CloseAll);
     let mut left = Vec::new();
     waiting.sock.set_nonblocking(false).unwrap();

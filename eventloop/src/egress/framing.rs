@@ -16,8 +16,8 @@ use crate::mailbox::Note;
 use parking_lot::MutexGuard;
 use std::sync::atomic::Ordering;
 
-/// Turns chunks into whole frames, in place. Buffers that it no longer needs go to the second
-/// argument.
+/// Turns chunks into whole frames, in place. Buffers that are no longer needed are passed to the
+/// second argument.
 pub type Framer = fn(&mut Staged, &mut dyn FnMut(Vec<u8>));
 
 /// Frames that a direct write has left for the owner.
@@ -104,7 +104,7 @@ impl Egress {
         self.end_framed_write(Unwritten { chunks, written_bytes })
     }
 
-    /// Ends a direct write, and leaves what remains to the owner.
+    /// Ends a direct write, and leaves the remaining output to the owner.
     fn end_framed_write(&self, rest: Unwritten) -> HandOver {
         let mut q = self.queue.lock();
         q.writing = false;

@@ -13,9 +13,9 @@ use std::os::fd::RawFd;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::time::Duration;
 
-/// Connections accepted in one pass.
+/// The maximum number of connections accepted in one pass.
 const ACCEPTS_PER_PASS: usize = 128;
-/// First pause after a failed accept, doubled up to the last.
+/// The first pause after a failed accept. The pause doubles up to the maximum.
 const ACCEPT_PAUSE_MIN_MS: u64 = 10;
 const ACCEPT_PAUSE_MAX_MS: u64 = 1000;
 
@@ -44,8 +44,8 @@ pub(super) struct Listener {
 }
 
 impl Listener {
-    /// Accepts a connection, unless that would take a second reserved descriptor, from
-    /// `reserved_from` up.
+    /// Accepts a connection, unless that would use a second reserved file descriptor. Descriptors
+    /// from `reserved_from` up are reserved.
     pub(super) fn accept(&mut self, reserved_from: RawFd) -> io::Result<(TcpStream, SocketAddr)> {
         if self.is_short {
             // The system gives the lowest number that is free.
@@ -96,7 +96,7 @@ impl<S: Service> Core<S> {
     }
 
     /// Reserves the file descriptors from `first` up for the rest of the process. While no lower
-    /// one is free, accepting pauses as if there were none at all.
+    /// descriptor is free, accepting pauses as if the process had run out of descriptors.
     pub fn keep_descriptors(&mut self, first: RawFd) {
         self.reserved_from = first;
     }

@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Longest that a connection is held for one destination, in ticks (10 ms a read).
+/// The longest time that a connection is held for one destination, in ticks (10 ms per read).
 const HOLD_TICKS: u64 = 10;
 
 #[derive(Default)]
@@ -22,7 +22,7 @@ pub(super) struct Held {
     /// The number of destinations that have not drained yet.
     outstanding: usize,
     pub(super) until: u64,
-    /// Each destination with what it had pending when the hold began.
+    /// Each destination with its pending bytes at the start of the hold.
     pub(super) destinations: SmallVec<[(Arc<Egress>, usize); 2]>,
 }
 
@@ -95,7 +95,7 @@ impl<S: Service> Core<S> {
         self.release_if_done(token);
     }
 
-    /// Reads the connection again if nothing is waited for any more.
+    /// Resumes reading the connection if it no longer waits for anything.
     fn release_if_done(&mut self, token: Token) {
         let Some(entry) = self.entry(token) else { return };
         let Some(held) = &entry.held else { return };

@@ -7,7 +7,7 @@ use crate::Token;
 use std::io::ErrorKind::{BrokenPipe, ConnectionReset};
 use std::net::Shutdown;
 
-/// How often a closing connection's remaining output is looked at, in ticks.
+/// How often a closing connection's remaining output is checked, in ticks.
 const DRAIN_CHECK_TICKS: u64 = 5;
 /// The longest wait for a closing connection's output. It equals the Go server's default write
 /// deadline, which ends a drain without progress anyway.
@@ -90,7 +90,8 @@ impl<S: Service> Core<S> {
         if error.as_ref().is_some_and(|error| matches!(error.kind(), BrokenPipe | ConnectionReset))
             && entry.conn.as_ref().is_some_and(|conn| service.reads_after_reset(conn))
         {
-            // Nothing more arrives, so reading comes to the end and closes the connection.
+            // Nothing more can arrive, so reading reaches the end of the stream and closes the
+            // connection.
             entry.readable = true;
             entry.read_closed = true;
             entry.write_closed = true;

@@ -1,7 +1,8 @@
 //! Connections without sockets, for tests of state machines and of the reactor itself.
 //!
-//! The caller plays the peer and the poll: it puts bytes in, runs passes, moves the clock and takes
-//! the output. All else is the code that serves sockets. TLS is not available.
+//! The caller acts as the peer and as the poll: it injects bytes, runs passes, advances the clock
+//! and takes the output. Everything else is the same code that serves sockets. TLS is not
+//! available.
 
 use super::{Core, Io, Lists, Reactor, Service};
 use crate::Token;

@@ -48,8 +48,8 @@ use std::os::fd::RawFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// A connection that staged more than this in one read is handed over on its own, so that holding
-/// it back can be decided by what it did; lighter ones share one hand-over a pass.
+/// A connection that staged more than this in one read gets its own hand-over, so that backpressure
+/// can be attributed to that connection. Connections that staged less share one hand-over per pass.
 const OWN_HAND_OVER_BYTES: usize = 16 * 1024;
 /// An idle reactor frees its buffers after this many ticks.
 const TRIM_TICKS: u64 = 5_000;
@@ -110,7 +110,7 @@ struct Entry<C> {
     readable: bool,
     /// See [`Io::input_at`].
     input_at: u64,
-    /// The peer has closed its side: behind the last bytes comes no other event.
+    /// The peer has closed its side, so no further event follows the last bytes.
     read_closed: bool,
     /// The peer takes no output any more.
     write_closed: bool,
@@ -123,7 +123,7 @@ struct Entry<C> {
     tls: Option<Box<Tls>>,
     /// The layers above TLS.
     layers: Option<Box<Layers>>,
-    /// Another thread has the session; nothing is read, and nothing may be written in the clear.
+    /// Another thread has the TLS session. Nothing is read, and nothing may be written unencrypted.
     tls_away: bool,
     /// Armed timers: kind and tick.
     armed: SmallVec<[(u8, u64); 2]>,
@@ -164,8 +164,8 @@ pub struct Core<S: Service> {
     set_time: Option<Duration>,
     now: u64,
     ready: Vec<Token>,
-    /// Connections to flush, a bounded number in each pass. Their egress queues keep each from
-    /// being listed more than about once.
+    /// Connections to flush, a bounded number in each pass. Their egress queues prevent a
+    /// connection from being listed more than about once.
     to_flush: VecDeque<Token>,
     /// The number of entries taken from `to_flush` since the start.
     flushed: u64,
@@ -347,7 +347,8 @@ impl<S: Service> Core<S> {
         }
     }
 
-    /// The common frame of everything a state machine does: call it, then apply what it asked for.
+    /// The common wrapper for every call of a state machine: runs the call, then applies the state
+    /// machine's requests.
     fn run<R>(
         &mut self,
         service: &mut S,
@@ -369,7 +370,8 @@ impl<S: Service> Core<S> {
         let session = entry.tls.as_ref().map(|t| t.session());
         let result = f(service, conn, &mut io, session);
 
-        // Handed over with the output of another connection, its own would stay behind the fence.
+        // If the connection's own output were handed over with another connection's output, it
+        // would stay behind the fence.
         let is_fenced = |io: &Io<'_>| io.stager.destinations() > 0 && io.egress.is_fenced();
         if io.stager.take_meets_fence()
             || io.close.is_some()
@@ -428,7 +430,7 @@ impl<S: Service> Core<S> {
         let Some(entry) = self.entry(token) else { return };
         entry.paused = paused;
         if !paused {
-            // What was kept may hold complete commands.
+            // The kept input may contain complete commands.
             entry.carry_more = !entry.carry.is_empty();
             self.make_ready(token);
         }
@@ -440,7 +442,7 @@ fn wall_nanos() -> u64 {
     u64::try_from(since_epoch.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// The lists that a pass works through, kept for their memory.
+/// The lists that a pass works through, kept to reuse their allocations.
 #[derive(Default)]
 struct Lists {
     notes: Vec<Note>,
@@ -576,7 +578,7 @@ impl<S: Service> Reactor<S> {
         Ok(())
     }
 
-    /// Everything of a pass that follows the poll.
+    /// Runs the part of a pass that follows the poll.
     fn pass(&mut self, service: &mut S, lists: &mut Lists) {
         let core = &mut self.core;
         let Lists { notes, due, ready } = lists;
@@ -627,7 +629,8 @@ impl<S: Service> Reactor<S> {
             core.hold_sink_producers(service);
         }
         core.sink_producers.clear();
-        // What the service staged outside a connection's turn is no connection's doing.
+        // Output that the service staged outside a connection's turn is not attributed to any
+        // connection.
         core.stager.take_touched_sinks().for_each(drop);
         core.flush_own();
     }
@@ -657,7 +660,8 @@ impl<S: Service> Core<S> {
             return;
         }
 
-        // The wheel cancels nothing: a timer that an earlier one replaced is no longer in `armed`.
+        // The wheel cannot cancel timers. A timer that was replaced by an earlier deadline is no
+        // longer in `armed`.
         let Some(entry) = self.entry(token) else { return };
         let Some(at) = entry.armed.iter().position(|a| *a == (kind, tick)) else { return };
         entry.armed.swap_remove(at);

@@ -39,7 +39,7 @@ impl<S: Service> Core<S> {
 
         if carried > BLOCK_BYTES || (wanted > BLOCK_BYTES && !feed_carried) {
             // A payload larger than a block is gathered in a buffer of its own, which grows with
-            // what has really arrived, and is then shared as it is.
+            // the bytes that have actually arrived, and is then shared without copying.
             if !feed_carried {
                 // A payload's length is known; the length of a long line is not.
                 let target = if wanted > carried + 1 { wanted } else { carried + BLOCK_BYTES };
@@ -71,11 +71,11 @@ impl<S: Service> Core<S> {
         let mut block = self.stager.pool.block();
         let room = match block.bytes_mut() {
             Some(b) if carried <= b.len() => b,
-            // A fresh block is never shared, and what is carried is bounded by what was read.
+            // A fresh block is never shared, and the carried bytes never exceed one read.
             _ => return,
         };
         room[..carried].copy_from_slice(&carry);
-        // The freed buffer goes to the allocator: an idle connection holds none.
+        // The buffer is freed instead of pooled, so that an idle connection holds no buffer.
         drop(carry);
 
         let mut n = 0;
@@ -211,7 +211,8 @@ impl<S: Service> Core<S> {
         self.read_result(service, token, read, more)
     }
 
-    /// Interprets a read: the bytes it brought, or nothing to process.
+    /// Interprets the result of a read. Returns the number of bytes, or `None` if there is nothing
+    /// to process.
     fn read_result(
         &mut self,
         service: &mut S,
@@ -228,7 +229,8 @@ impl<S: Service> Core<S> {
                 if more || self.entry(token).is_some_and(|e| e.read_closed) {
                     self.make_ready(token);
                 } else if let Some(entry) = self.entry(token) {
-                    // A short read has emptied the socket: the next bytes make a new event.
+                    // A short read has emptied the socket, so the next bytes will trigger a new
+                    // event.
                     entry.readable = false;
                 }
                 Some(n)
@@ -257,7 +259,7 @@ impl<S: Service> Core<S> {
                         Err(e) => Cause::Read(e),
                     },
                 };
-                // A layer that gave up still has to tell the peer why.
+                // A layer that rejected the input still has to send the reason to the peer.
                 let flush = matches!(cause, Cause::Layer(_));
                 self.begin_close(service, token, cause, flush);
                 None
@@ -279,7 +281,8 @@ impl<S: Service> Core<S> {
             return self.make_ready(token);
         }
 
-        // Input that was left early has not been parsed, so it may already hold a complete command.
+        // Input that the state machine stopped processing early has not been parsed, so it may
+        // already hold a complete command.
         entry.wanted = if taken.more { 0 } else { taken.wanted };
         if !rest.is_empty() {
             let mut carry = Vec::new();
@@ -325,7 +328,7 @@ impl<S: Service> Core<S> {
         if established {
             self.secured(service, token);
         }
-        // The socket may have more, and the session plaintext or an error.
+        // The socket may have more bytes, and the session may have plaintext or an error.
         self.make_ready(token);
     }
 
@@ -336,7 +339,7 @@ impl<S: Service> Core<S> {
                 service.secured(conn, io, session);
             }
         });
-        // What was queued during the handshake can be encrypted now.
+        // The output that was queued during the handshake can be encrypted now.
         self.flush(token);
     }
 }

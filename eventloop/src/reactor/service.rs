@@ -11,10 +11,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Why a connection went down, when the reactor noticed it.
+/// The reason why a connection was closed, as the reactor sees it.
 #[derive(Debug)]
 pub enum Cause {
-    /// The service asked for it.
+    /// The service requested the close.
     Requested,
     /// The peer closed its side.
     Eof,
@@ -47,7 +47,7 @@ pub enum Cause {
 pub enum DeadlineAction {
     /// Close the connection as a slow consumer.
     Close,
-    /// Keep it and start a new deadline.
+    /// Keep the connection and start a new deadline.
     Retry,
 }
 
@@ -60,10 +60,10 @@ pub struct ListenerId(pub u16);
 pub struct Taken {
     /// Bytes used from the front; the rest is carried over.
     pub used: usize,
-    /// Lower bound of the bytes that the carried ones must reach before it is worth calling again.
+    /// The minimum number of carried bytes that must be available before another call is useful.
     pub wanted: usize,
-    /// Set when the input was left early although it holds more commands: it is given again, with
-    /// what has arrived meanwhile, as soon as the connection is not held.
+    /// Set if processing stopped early although the input contains more commands. The rest is
+    /// passed again, together with any new bytes, as soon as the connection is not held.
     pub more: bool,
     /// Set when TLS begins with the bytes that were not used.
     pub secure: bool,
@@ -96,12 +96,12 @@ pub trait Service: Sized {
 
     /// The TLS handshake that [`Io::start_tls`] began has succeeded.
     fn secured(&mut self, conn: &mut Self::Conn, io: &mut Io<'_>, session: &rustls::CommonState);
-    /// A timer of the connection came due. Timers fire at or after the tick they were armed for;
-    /// one that no longer matters is ignored or armed again.
+    /// A timer of the connection has expired. Timers fire at or after the tick that they were armed
+    /// for. The service must ignore or rearm a timer that is no longer relevant.
     fn timer(&mut self, conn: &mut Self::Conn, io: &mut Io<'_>, kind: u8);
     /// The peer has closed its side of a connection that is paused ([`Io::pause`]). `left` is the
-    /// beginning of what it sent and the state machine has not used, as it came from the socket;
-    /// `gone` says that the peer takes no output any more either. May be called again.
+    /// beginning of the peer's unprocessed input, as it came from the socket. `gone` means that the
+    /// peer no longer accepts output either. May be called more than once.
     fn hung_up(&mut self, conn: &mut Self::Conn, io: &mut Io<'_>, left: &[u8], gone: bool) {
         let _ = (conn, io, left, gone);
     }
@@ -138,8 +138,8 @@ pub trait Service: Sized {
         let _ = conn;
         false
     }
-    /// The connection is going down: it gets no more input, and its output is flushed where the
-    /// cause allows. Its subscriptions end here.
+    /// The connection is closing: it gets no more input, and its output is flushed where the cause
+    /// allows. Its subscriptions end here.
     fn closed(&mut self, conn: Self::Conn, io: &mut Io<'_>, cause: Cause);
     /// A message arrived.
     fn message(&mut self, core: &mut Core<Self>, message: Self::Message);
@@ -152,7 +152,7 @@ pub trait Service: Sized {
     fn trim(&mut self) {}
 }
 
-/// How a connection was held back for destinations that were nearly full.
+/// The details of a stall: a connection was held back because its destinations were nearly full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stall {
     /// How long the stall lasted.

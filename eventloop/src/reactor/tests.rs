@@ -1,4 +1,4 @@
-//! The reactor, driven by hand. Its service takes lines as commands.
+//! Tests the reactor without sockets. The test service treats each line as a command.
 
 use super::*;
 use crate::egress::{HOLD_ABOVE_BYTES, Recovery, Staged};
@@ -209,7 +209,7 @@ impl Layer for Unchanged {
     fn close(&mut self, _: &CloseReason, _: &mut Staged) {}
 }
 
-/// Sixteen HTTP event streams once held their reactor for seconds in each pass.
+/// Regression test: sixteen HTTP event streams blocked their reactor for seconds in each pass.
 #[test]
 fn much_output_waits_for_the_next_pass_when_layers_have_used_up_this_one() {
     let mut rig = Rig::new();

@@ -1,5 +1,5 @@
-//! What a connection's state machine gets for one call: its input, and the means to write, pause
-//! and close.
+//! The context that a connection's state machine gets for one call: its input, and the means to
+//! write, pause and close.
 
 use super::KIND_WRITE_DEADLINE;
 use crate::egress::{Egress, Framer, HOLD_ABOVE_BYTES, HandOver, WriteMode};
@@ -15,17 +15,19 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// A connection whose commands take longer than this makes room for others, and goes on in
-/// the next pass: one message can go to thousands of subscribers.
+/// A connection whose commands take longer than this yields to other connections, and continues in
+/// the next pass. One message can go to thousands of subscribers.
 const TURN: Duration = Duration::from_millis(2);
 /// The bytes staged between two checks of the turn's clock.
 const TURN_CHECK_BYTES: usize = 64 * 1024;
-/// The work that every command counts as. Reading the clock costs about as much as a small message.
+/// The work that is charged for every command. Reading the clock costs about as much as a small
+/// message.
 const COMMAND_WORK: usize = WORK_PER_CHECK / 64;
-/// The further work of a command that is no message, such as a login or a subscription.
+/// The additional work that is charged for a command other than a message, such as a login or a
+/// subscription.
 const CONTROL_WORK: usize = WORK_PER_CHECK / 8;
 
-/// Bytes that arrived, behind what was carried over.
+/// The received bytes, preceded by the bytes that were carried over.
 pub struct Input<'a> {
     pub(super) bytes: &'a [u8],
     pub(super) source: InputSource<'a>,
@@ -77,7 +79,7 @@ pub struct Io<'a> {
     pub(super) close: Option<bool>,
     pub(super) arm: SmallVec<[(u8, u64); 2]>,
     pub(super) start_tls: Option<TlsSession>,
-    /// The steps of the handshake are for another thread.
+    /// The handshake steps run on another thread.
     pub(super) tls_elsewhere: bool,
     pub(super) pause: Option<bool>,
     pub(super) hand_over: HandOverLog,
@@ -115,7 +117,7 @@ impl Turn {
 
 #[derive(Default)]
 pub(super) struct HandOverLog {
-    /// The destinations left with much output: each with its pending bytes, and whether it is
+    /// The destinations left with a large backlog: each with its pending bytes, and whether it is
     /// nearly full.
     pub(super) heavy: SmallVec<[(Arc<Egress>, usize, bool); 2]>,
 }
@@ -175,8 +177,8 @@ impl<'a> Io<'a> {
         self.close.is_some()
     }
 
-    /// Puts TLS between the socket and the state machine, from the bytes on that are not used yet.
-    /// What has been staged before goes out in the clear.
+    /// Inserts TLS between the socket and the state machine, starting with the first unused input
+    /// byte. Output that was staged earlier is sent unencrypted.
     pub fn start_tls(&mut self, session: impl Into<TlsSession>) {
         self.hand_over_now();
         self.start_tls = Some(session.into());
@@ -198,8 +200,8 @@ impl<'a> Io<'a> {
         self.is_layered = true;
     }
 
-    /// Puts a layer beneath those there are. All that has been staged and not written yet goes
-    /// through it: the layer has to know which part of that is not for it.
+    /// Adds a layer below the existing layers. All output that was staged and not yet written
+    /// passes through the new layer, which has to know which part to leave unchanged.
     pub fn add_layer_below(&mut self, layer: Box<dyn Layer>) {
         self.hand_over_now();
         self.egress.set_mode(WriteMode::Owner);
@@ -226,8 +228,8 @@ impl<'a> Io<'a> {
         self.start_tls.is_some()
     }
 
-    /// Stops reading the connection after this call: its state machine cannot go on before a
-    /// reply comes from another thread. Bytes that were not used are kept; timers still fire.
+    /// Stops reading the connection after this call: its state machine cannot continue until a
+    /// reply arrives from another thread. Bytes that were not used are kept; timers still fire.
     pub fn pause(&mut self) {
         self.pause = Some(true);
     }
@@ -243,8 +245,9 @@ impl<'a> Io<'a> {
         self.arm.push((kind, self.now + after_ms));
     }
 
-    /// Hands over if much has been staged. Returns whether this connection may go on: not if a
-    /// destination is full, or others have waited long enough. Call it after every message.
+    /// Hands over if a lot of output is staged. Returns whether this connection may continue:
+    /// `false` if a destination is full, or if other connections have waited long enough. Call it
+    /// after every message.
     #[inline]
     pub fn within_budget(&mut self) -> bool {
         let staged = self.stager.staged_bytes();
@@ -259,7 +262,7 @@ impl<'a> Io<'a> {
         self.hand_over.heavy.is_empty() && !self.stager.has_full_sinks()
     }
 
-    /// Like [`Io::within_budget`], after a command that is no message.
+    /// Like [`Io::within_budget`], after a command other than a message.
     pub fn within_budget_after_control(&mut self) -> bool {
         self.stager.charge(CONTROL_WORK);
         self.within_budget()
@@ -305,7 +308,7 @@ mod tests {
         assert!(!turn.is_over(TURN_CHECK_BYTES, &mut 0, after(0)));
         assert!(!turn.is_over(2 * TURN_CHECK_BYTES, &mut 0, after(1)));
         assert!(!turn.is_over(2 * TURN_CHECK_BYTES + 1, &mut 0, || panic!("nor is little more")));
-        // As much again, after it was handed over.
+        // The same amount again, after a hand-over.
         turn.checked_at_bytes = 0;
         assert!(turn.is_over(2 * TURN_CHECK_BYTES, &mut 0, after(2)));
     }

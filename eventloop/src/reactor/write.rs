@@ -7,21 +7,23 @@ use crate::egress::DeadlineCheck;
 use crate::layer::{Flushed, TIMED_BYTES};
 use std::time::Duration;
 
-/// Connections with output of a wide fan-out, or of other threads, that are written to in one pass.
+/// The maximum number of connections that are flushed in one pass for output from a wide fan-out or
+/// from other threads.
 const FLUSHES_PER_PASS: usize = 256;
-/// After layers have encoded for so long in one pass, connections with much output take turns in
-/// the following passes. One message can go to many, and each compresses or converts it anew.
+/// After layers have encoded for this long in one pass, connections with a lot of output take turns
+/// in the following passes. One message can go to many connections, and each compresses or converts
+/// it separately.
 pub(super) const ENCODE_TIME_PER_PASS: Duration = Duration::from_millis(10);
 
 impl<S: Service> Core<S> {
-    /// Writes for the connections of this reactor whose transport only it may use.
+    /// Flushes the connections whose transport only this reactor may use.
     pub(super) fn flush_own(&mut self) {
         while let Some(token) = self.stager.to_flush.pop() {
             self.flush(token);
         }
     }
 
-    /// Writes to connections that wait for it, as many as one pass may take.
+    /// Flushes the connections that are waiting for a flush, up to the limit for one pass.
     pub(super) fn flush_some(&mut self) {
         self.to_flush.extend(self.stager.to_flush_later.drain(..));
         for _ in 0..FLUSHES_PER_PASS {
@@ -31,7 +33,7 @@ impl<S: Service> Core<S> {
         }
     }
 
-    /// Renews the time for encoding, and gives it first to the connections that have waited for it.
+    /// Resets the encoding budget, and spends it first on the connections that have waited for it.
     pub(super) fn encode_some(&mut self) {
         self.encode_time = Duration::ZERO;
         for _ in 0..self.to_encode.len().min(FLUSHES_PER_PASS) {

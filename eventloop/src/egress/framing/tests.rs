@@ -7,7 +7,7 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Puts the length in front, in four bytes.
+/// Prepends the length as four bytes.
 fn frame(chunks: &mut Staged, _: &mut dyn FnMut(Vec<u8>)) {
     let len = u32::try_from(chunks.iter().map(Chunk::len).sum::<usize>()).unwrap();
     if len > 0 {
