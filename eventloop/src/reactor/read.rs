@@ -71,7 +71,8 @@ impl<S: Service> Core<S> {
         let mut block = self.stager.pool.block();
         let room = match block.bytes_mut() {
             Some(b) if carried <= b.len() => b,
-            // A fresh block is never shared, and the carried bytes never exceed one read.
+            // Not reached: a fresh block is never shared, and the carried bytes are bounded by the
+            // size of a read.
             _ => return,
         };
         room[..carried].copy_from_slice(&carry);
