@@ -10,7 +10,7 @@
 //! limit and a payload, each with its line end.
 //!
 //! An error is reported at the byte that causes it, and the outcome never depends on where reads
-//! are cut.
+//! are split.
 //!
 //! Two fast paths, for whole publications and whole PINGs, accept only what is
 //! entirely regular; everything else takes the general path, which alone
@@ -25,8 +25,8 @@ use crate::state::{ClientVerb, State, Walk, common_client_verb, step_client, wal
 /// `max_payload` value that means unlimited.
 pub const UNLIMITED_PAYLOAD: i64 = -1;
 
-/// What the connection may send right now. Passed with every call because a
-/// CONNECT or a reload can change it between two commands.
+/// The limits that currently apply to the connection's input. They are passed with every call,
+/// because a CONNECT or a reload can change them between two commands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     /// Longest argument of a control line in bytes.
@@ -61,8 +61,8 @@ pub enum Op<'a> {
     Unsub {
         /// The client's subscription id.
         sid: &'a [u8],
-        /// Deliveries after which the subscription ends. `None` when absent and
-        /// -1 when invalid; both mean now.
+        /// Deliveries after which the subscription ends. `None` when absent and -1 when invalid;
+        /// both mean that the subscription ends immediately.
         max: Option<i64>,
         /// The raw argument, for traces.
         arg: &'a [u8],
@@ -127,7 +127,7 @@ impl<'a> Pub<'a> {
     }
 }
 
-/// The control line of a publication without a proper payload so far.
+/// The control line of a publication whose payload is still incomplete or unterminated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PubLine<'a> {
     /// The subject, unchecked.
@@ -150,14 +150,14 @@ pub struct PubLine<'a> {
 #[derive(Debug, Clone)]
 pub struct Parser {
     phase: Phase,
-    /// Bytes carried when the last call asked for more. Saturating: only used
-    /// to tell the log where in the read an error was.
+    /// The number of bytes that were carried over when the last call asked for more. The count
+    /// saturates, because it is used only to log the position of an error within a read.
     carried: u32,
     /// Offset in the current buffer where its new bytes begin.
     read_start: u32,
     /// Whether the next call comes with a new buffer.
     rebased: bool,
-    /// Whether the publication at hand was given as [`Op::PubLine`].
+    /// Whether the current publication was already returned as [`Op::PubLine`].
     announced: bool,
 }
 
@@ -166,7 +166,7 @@ const _: () = assert!(size_of::<Parser>() <= 32, "one per idle connection");
 /// The parser's position within a command. Offsets count from `*pos`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    /// At the first byte of a command; a cut verb is walked again.
+    /// At the first byte of a command. A partial verb is parsed again from its start.
     Start,
     /// After a verb that discards everything up to the LF.
     Discard(ClientVerb),
@@ -360,7 +360,7 @@ impl Parser {
             ClientVerb::Connect => Op::Connect(arg),
             ClientVerb::Info => Op::Info(arg),
             ClientVerb::Err => Op::Err(arg),
-            // These never get here: they have no argument.
+            // These verbs never get here, because they have no argument.
             ClientVerb::Ping => Op::Ping,
             ClientVerb::Pong => Op::Pong,
             ClientVerb::Ok => Op::Ok,
@@ -581,7 +581,7 @@ fn unsubscribe(arg: &[u8]) -> Result<Op<'_>, ParseError> {
 fn whole_publication<'a>(buf: &'a [u8], pos: usize, limits: &Limits) -> Option<(Pub<'a>, usize)> {
     const PUB: u32 = u32::from_le_bytes(*b"pub ");
     const HPUB: u32 = u32::from_le_bytes(*b"hpub");
-    // Setting this bit lowers letters and maps no other byte to one.
+    // Setting this bit converts letters to lower case, and maps no other byte to a letter.
     const LOWER: u32 = 0x2020_2020;
 
     let rest = buf.get(pos..)?;
@@ -648,7 +648,8 @@ fn argument_end(buf: &[u8], blank: usize) -> Option<usize> {
     }
 }
 
-/// A publication's line as the fast path saw it, up to where its CR LF belongs.
+/// A publication's control line as parsed by the fast path, up to the expected position of its CR
+/// LF.
 struct RegularLine<'a> {
     subject: &'a [u8],
     reply: &'a [u8],

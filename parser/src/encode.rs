@@ -1,9 +1,8 @@
 //! Building what the server sends: deliveries and the small protocol lines.
 //!
-//! Everything is appended to a buffer the caller owns and reuses, without
-//! formatting machinery; sizes a publisher wrote are echoed digit by digit.
-//! What is passed in must already be fit for a control line: subjects, replies
-//! and subscription ids come from parsed lines and hold no blanks.
+//! Everything is appended to a buffer the caller owns and reuses, without formatting machinery;
+//! sizes a publisher wrote are echoed digit by digit. The arguments must already be valid in a
+//! control line: subjects, replies and subscription ids come from parsed lines and hold no blanks.
 
 use bytes::BufMut;
 
@@ -14,7 +13,7 @@ pub const PONG: &[u8] = b"PONG\r\n";
 /// A ready-made `+OK` line.
 pub const OK: &[u8] = b"+OK\r\n";
 
-/// Most digits a u64 has in decimal.
+/// The maximum number of decimal digits of a u64.
 pub const MAX_DECIMAL_DIGITS: usize = 20;
 
 /// The decimal digits of a number, without leading zeros.

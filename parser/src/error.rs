@@ -9,9 +9,9 @@ use crate::state::State;
 /// Bytes of input shown in the log line of a parse error.
 const SNIPPET_BYTES: usize = 32;
 
-/// Why the bytes of a client connection cannot be accepted. All are the peer's
-/// fault. The text is the line for the log, at error level; that of [`ParseError::AuthRequired`] is
-/// the form without an identity.
+/// The reason why a client connection's input is rejected. All variants are the peer's fault. The
+/// `Display` text is the log line, at error level; for [`ParseError::AuthRequired`] it is the form
+/// without an identity.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParseError {
     /// A byte that does not fit the grammar.
@@ -24,9 +24,9 @@ pub enum ParseError {
         /// The input from that byte on, quoted; see [`snippet`].
         snippet: Box<str>,
     },
-    /// A command other than CONNECT while authentication is pending. The parser
-    /// did not move: when the connection may go on as the `no_auth_user`, call
-    /// it again with `auth_pending` off.
+    /// A command other than CONNECT while authentication is pending. The parser has not advanced.
+    /// If the connection may continue as the `no_auth_user`, call the parser again with
+    /// `auth_pending` off.
     #[error("authentication error")]
     AuthRequired,
     /// The argument of a control line is longer than the limit.
@@ -125,8 +125,8 @@ impl ParseError {
 
 /// The input shown in the log for a wrong byte at `start`: 32 bytes, quoted.
 ///
-/// When fewer remain, the last byte of the buffer is left out; nothing left
-/// gives an empty pair of quotes.
+/// If fewer bytes remain, the last byte of the buffer is omitted. If no byte is left, the result is
+/// an empty pair of quotes.
 #[must_use]
 pub fn snippet(buf: &[u8], start: usize) -> String {
     let rest = buf.get(start..).unwrap_or_default();

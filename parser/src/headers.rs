@@ -6,10 +6,9 @@
 //! CR LF
 //! ```
 //!
-//! A block that a client sends is opaque: nothing checks that it looks like
-//! this. So every function here takes any bytes, finds in them
-//! what it can and leaves the rest alone. Keys are compared with their case
-//! unless a function says otherwise.
+//! A block that a client sends is opaque: nothing checks that it looks like this. So every function
+//! here accepts arbitrary bytes, parses what it can and leaves the rest unchanged. Keys are
+//! case-sensitive unless a function says otherwise.
 //!
 //! Invariant: every reader and every edit splits a block with [`lines`], so only `CR LF` ends a line,
 //! and no edit turns other bytes into a field. A check made before an edit holds after it.
@@ -180,8 +179,8 @@ pub fn set_unique(header: &[u8], key: &[u8], value: &[u8]) -> Vec<u8> {
 /// Removes every field with this key, in any case, and appends one with the new value.
 ///
 /// Servers state a requester's identity this way, so every reader must find the new field and no
-/// other, however malformed the block was. Some client libraries end a line at a bare LF, so that
-/// and a bare CR become spaces. Empty lines and an unfinished last one are dropped.
+/// other, however malformed the block was. Some client libraries end a line at a bare LF, so a bare
+/// LF or CR becomes a space. Empty lines and an unfinished last line are dropped.
 #[must_use]
 pub fn replace(header: &[u8], key: &[u8], value: &[u8]) -> Vec<u8> {
     let is_kept = |line: &Line<'_>| {
@@ -213,8 +212,8 @@ pub fn select(header: &[u8], keys: &[&str]) -> Vec<u8> {
     block
 }
 
-/// Prepares a block for more lines: removes its last line if that is empty or unfinished, and starts
-/// an empty block. The caller ends the block with `CR LF`.
+/// Prepares a block for more lines: removes the last line if it is empty or unfinished, and adds
+/// the version line to an empty block. The caller must end the block with `CR LF`.
 pub fn reopen(header: &mut Vec<u8>) {
     let kept = if header.ends_with(b"\r\n\r\n") {
         header.len() - CR_LF.len()
@@ -229,7 +228,8 @@ pub fn reopen(header: &mut Vec<u8>) {
     }
 }
 
-/// Adds a field at the end, whether or not the key is there already. An empty block is started.
+/// Adds a field at the end, whether or not the key is there already. An empty block first gets the
+/// version line.
 ///
 /// The value cannot break out of its line: it is trimmed, and line ends in it become spaces.
 pub fn append(header: &mut Vec<u8>, key: &[u8], mut value: &[u8]) {
@@ -245,7 +245,7 @@ pub fn append(header: &mut Vec<u8>, key: &[u8], mut value: &[u8]) {
     header.extend_from_slice(b"\r\n\r\n");
 }
 
-/// The bytes of a value, with spaces for the line ends that would end its field.
+/// Returns the bytes of a value, with each CR and LF replaced by a space.
 fn on_one_line(value: &[u8]) -> impl Iterator<Item = u8> {
     value.iter().map(|byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { *byte })
 }
@@ -318,7 +318,7 @@ mod tests {
         String::from_utf8_lossy(bytes.as_ref()).into_owned()
     }
 
-    /// What an edit leaves, if anything.
+    /// Returns the block after an edit, or `None` if the block is then empty.
     fn edited<T>(header: &str, edit: impl FnOnce(&mut Vec<u8>) -> T) -> Option<String> {
         let mut block = header.as_bytes().to_vec();
         edit(&mut block);
@@ -341,7 +341,7 @@ mod tests {
 
     #[test]
     fn lookup_survives_a_key_that_repeats_itself() {
-        // A candidate right behind a failed one must not end the search.
+        // A candidate directly after a failed candidate must not end the search.
         assert_eq!(get(b"NATS/1.0\r\nAA: 1\r\nA: 2\r\n\r\n", b"A"), Some(&b"2"[..]));
     }
 

@@ -153,14 +153,13 @@ pub struct ControlLineTooLong;
 /// Looks for the end of the argument that begins at `start`, of which `scanned`
 /// bytes were already searched, and enforces the control line limit.
 ///
-/// The first byte of an argument belongs to it whatever it is, even a line end.
-/// If a CR follows it anywhere before the LF, the last byte before the LF is
-/// dropped: normally that is the CR itself. Unlike in the
-/// Go server the outcome does not depend on where reads were cut.
+/// The first byte always belongs to the argument, even if it is a line end. If a CR follows that
+/// byte anywhere before the LF, the last byte before the LF is dropped: normally that is the CR
+/// itself. Unlike in the Go server the outcome does not depend on where reads were split.
 ///
 /// # Errors
-/// [`ControlLineTooLong`] when the argument is longer than `limit` bytes, also while
-/// its end is not there yet.
+/// [`ControlLineTooLong`] when the argument is longer than `limit` bytes, even if its end has not
+/// arrived yet.
 #[inline]
 pub fn scan_line(
     buf: &[u8],

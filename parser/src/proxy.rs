@@ -9,8 +9,8 @@
 //!      | signature | ver/cmd | family/transport | length | addresses, extensions
 //! ```
 //!
-//! A connection that begins with neither is a direct one, and its bytes belong to the next layer.
-//! So do the bytes after a header.
+//! A connection that begins with neither header is a direct connection, and its bytes belong to the
+//! next layer. The same applies to the bytes after a header.
 //!
 //! The decoder has the parsers' buffer contract: the caller keeps the unconsumed bytes, at
 //! most 107. Version 2 extensions, up to 64 KiB, are skipped as they arrive. The caller handles
@@ -45,12 +45,12 @@ pub enum Outcome {
     NeedMore,
     /// No PROXY header; nothing was consumed.
     Direct,
-    /// A header, consumed. Without addresses it was a health check by the proxy
-    /// itself, and the socket's own address stands.
+    /// A complete header was consumed. Without addresses it was a health check by the proxy itself,
+    /// and the socket's own address applies.
     Done(Option<Addresses>),
 }
 
-/// Why a PROXY header is not accepted.
+/// The reason why a PROXY header is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProxyError {
     /// Version 2 signature wrong after its first six bytes.
@@ -83,10 +83,10 @@ pub enum ProxyError {
     /// Version 1 address invalid.
     #[error("invalid PROXY protocol header: invalid address")]
     Address,
-    /// Version 1 source port; the reason.
+    /// An invalid source port in version 1. Holds the reason.
     #[error("invalid source port: {0}")]
     SourcePort(String),
-    /// Version 1 destination port; the reason.
+    /// An invalid destination port in version 1. Holds the reason.
     #[error("invalid dest port: {0}")]
     DestinationPort(String),
     /// Version 1 TCP4 with an IPv6 address.
@@ -225,7 +225,7 @@ impl Decoder {
 enum Transition {
     To(Stage),
     Wait,
-    /// Everything present was consumed, the rest is in the stage.
+    /// All available bytes were consumed; the stage says how many remain to be skipped.
     Skipping(Stage),
     Done(Outcome),
 }
@@ -433,8 +433,8 @@ fn skip(
 mod tests {
     use super::*;
 
-    /// What a decoder makes of `bytes`, cut into `pieces`, and how many bytes it
-    /// left for the next layer.
+    /// Decodes input that is split into `pieces`. Returns the result, and how many bytes the
+    /// decoder left for the next layer.
     fn decode_pieces<'a>(
         pieces: impl IntoIterator<Item = &'a [u8]>,
     ) -> (Decoder, Result<Outcome, ProxyError>, usize) {
@@ -456,7 +456,8 @@ mod tests {
         (decoder, outcome, carry.len())
     }
 
-    /// Decodes whole, cut in two anywhere and byte by byte; all must agree.
+    /// Decodes the input whole, split in two at every position, and byte by byte. All results must
+    /// agree.
     fn decode(bytes: &[u8]) -> (Result<Outcome, ProxyError>, usize) {
         let (_, whole, left) = decode_pieces([bytes]);
         for cut in 0..=bytes.len() {

@@ -87,7 +87,7 @@ fn next_prefixed_secret(text: &[u8], from: usize) -> Option<Span> {
         };
         at += key_len;
 
-        // The key goes on up to the first place where it can end.
+        // The key extends to the first position at which a separator follows.
         loop {
             if let Some(span) = value_after_key(text, at) {
                 return Some(span);
@@ -102,7 +102,7 @@ fn next_prefixed_secret(text: &[u8], from: usize) -> Option<Span> {
     None
 }
 
-/// The value of the next key that is one of the exact ones.
+/// Finds the value of the next key that must match exactly.
 fn next_exact_secret(text: &[u8], from: usize) -> Option<Span> {
     (from..text.len()).find_map(|at| {
         let begins_word = match at.checked_sub(1) {
@@ -148,7 +148,7 @@ fn value_after_key(text: &[u8], at: usize) -> Option<Span> {
     Some((start, start + len))
 }
 
-/// How much of the text comes before the quote that ends it.
+/// Returns the length of the text before the closing quote.
 fn quoted_len(text: &[u8]) -> usize {
     let mut escaped = false;
     let ends = |byte: &u8| {

@@ -1,10 +1,9 @@
 //! The states of the text protocol's grammar, one per byte of every verb.
 //!
-//! The numbers appear in the log line of a parse error, so they are part of the
-//! observable behaviour. Verbs are walked letter by letter here
-//! only when a parser's fast dispatch did not recognise them, which keeps two
-//! things exact: an error is found at the very byte that causes it, and mixed
-//! case and cut verbs are accepted.
+//! The numbers appear in the log line of a parse error, so they are part of the observable
+//! behaviour. Verbs are walked letter by letter here only when a parser's fast dispatch did not
+//! recognise them, which keeps two things exact: an error is found at the very byte that causes it,
+//! and verbs in mixed case or split across reads are accepted.
 
 /// A state of the grammar, by its number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,16 +51,16 @@ pub(crate) enum Walk<V> {
     Partial,
     /// A verb and its length in bytes, including the blank after it if the verb requires one.
     Verb(V, usize),
-    /// The byte at `index` fits nowhere from `state`.
+    /// The byte at `index` is not valid in `state`.
     Unexpected { state: State, index: usize },
 }
 
-/// Recognises a common verb from its first four bytes, with the same result as a walk; `None`
-/// leaves it to the walk.
+/// Recognises a common verb from its first four bytes, with the same result as a walk; returns
+/// `None` if the verb must be walked.
 #[inline]
 pub(crate) fn common_client_verb(bytes: &[u8]) -> Option<(ClientVerb, usize)> {
-    // Setting this bit lowers letters and maps no other byte to one; blanks are
-    // compared as they are.
+    // Setting this bit converts letters to lower case, and maps no other byte to a letter. Blanks
+    // are compared unchanged.
     const LOWER: u32 = 0x2020_2020;
     const PUB: u32 = u32::from_le_bytes(*b"pub ");
     const SUB: u32 = u32::from_le_bytes(*b"sub ");

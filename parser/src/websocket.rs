@@ -6,10 +6,10 @@
 //! | FIN RSV opcode | MASK length   | length, 0, 2 or 8 bytes | key, 0 or 4 bytes | payload
 //! ```
 //!
-//! The caller owns the bytes and passes them in as they arrive, cut anywhere; the decoder keeps
-//! only a partial header or control frame. Frame boundaries mean nothing to the protocols above, so
-//! payload is returned as it arrives, and the pass that unmasks it also moves it to the caller's
-//! target offset. Checks, their order and their texts are the Go server's.
+//! The caller owns the bytes and passes them in as they arrive, split at any position; the decoder
+//! keeps only a partial header or control frame. Frame boundaries mean nothing to the protocols
+//! above, so payload is returned as it arrives, and the pass that unmasks it also moves it to the
+//! caller's target offset. Checks, their order and their texts are the Go server's.
 
 mod mask;
 
@@ -40,14 +40,14 @@ pub const MAX_CONTROL_BYTES: usize = 125;
 /// Longest header of a frame.
 pub const MAX_HEADER_BYTES: usize = 14;
 
-/// A close reason that is too long is cut to this length, and gets three dots.
+/// A close reason that is too long is truncated to this length, and three dots are appended.
 const CUT_REASON_BYTES: usize = 120;
 
 /// Close codes (RFC 6455 §7.4.1).
 pub mod close_code {
-    /// The purpose is fulfilled.
+    /// Normal closure.
     pub const NORMAL: u16 = 1000;
-    /// A side goes away.
+    /// The endpoint is going away.
     pub const GOING_AWAY: u16 = 1001;
     /// The peer broke the protocol.
     pub const PROTOCOL_ERROR: u16 = 1002;
@@ -61,7 +61,7 @@ pub mod close_code {
     pub const INTERNAL_ERROR: u16 = 1011;
 }
 
-/// How the peer broke the protocol. The texts go to the log and into the close frame.
+/// A protocol violation by the peer. The texts go to the log and into the close frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Violation {
     /// A bit that no extension uses.
@@ -94,7 +94,7 @@ pub enum Violation {
     /// A length with the highest bit set.
     #[error("invalid 64-bit payload length")]
     Length,
-    /// A close frame with half a code.
+    /// A close frame whose payload has only one byte of the code.
     #[error("close frame payload cannot be 1 byte")]
     CloseTooShort,
     /// A close code that must not be sent.
@@ -152,8 +152,8 @@ pub struct Decoder {
 }
 
 impl Decoder {
-    /// For a peer that masks what it sends if `masked` is set, and may send compressed messages if
-    /// `deflate` is.
+    /// Creates a decoder. `masked` means that the peer masks its frames, and `deflate` that it may
+    /// send compressed messages.
     pub fn new(masked: bool, deflate: bool) -> Decoder {
         Decoder {
             masked,
@@ -327,7 +327,8 @@ impl Decoder {
     }
 }
 
-/// The payload to answer a close frame with: its own, as far as it is valid.
+/// Returns the payload of the response to a close frame: the received payload, as far as it is
+/// valid.
 fn close_response(payload: Vec<u8>) -> Result<Vec<u8>, Violation> {
     let (code, reason) = match payload.as_slice() {
         [] => return Ok(payload),
@@ -343,7 +344,7 @@ fn close_response(payload: Vec<u8>) -> Result<Vec<u8>, Violation> {
     Ok(payload)
 }
 
-/// The payload of a close frame. A reason that is too long for it is cut.
+/// Builds the payload of a close frame. A reason that is too long is truncated.
 pub fn close_payload(code: u16, reason: &str) -> Vec<u8> {
     let mut payload = code.to_be_bytes().to_vec();
     if reason.len() + payload.len() <= MAX_CONTROL_BYTES {

@@ -1,7 +1,7 @@
-//! The client parser, command by command, cut in every possible way.
+//! Tests the client parser, command by command, with the input split in every possible way.
 //!
-//! Every case runs whole, cut in two anywhere, and byte by byte, and must come
-//! to the same commands, to the same error and to it at the same byte.
+//! Every case runs whole, split in two at every position, and byte by byte. All runs must yield the
+//! same commands, and the same error at the same byte.
 
 use parser::client::{Limits, Op, ParseError, Parser, UNLIMITED_PAYLOAD};
 
@@ -13,11 +13,11 @@ const LIMITS: Limits = Limits {
     announce: false,
 };
 
-/// Longest verb with the blank behind it: what may be carried besides arguments
-/// and payloads.
+/// The length of the longest verb with its trailing blank. This much may be carried over in
+/// addition to arguments and payloads.
 const MAX_VERB_LEN: usize = 8;
 
-/// What a script came to.
+/// The result of parsing one input.
 #[derive(Debug, PartialEq, Eq)]
 struct Run {
     /// The commands, as text.
@@ -25,7 +25,7 @@ struct Run {
     error: Option<Failure>,
 }
 
-/// An error, without what depends on where reads were cut.
+/// An error, without the details that depend on where reads were split.
 #[derive(Debug, PartialEq, Eq)]
 struct Failure {
     /// The line for the log, for an unexpected byte without the index and
@@ -83,8 +83,8 @@ fn failure(error: &ParseError) -> Failure {
     Failure { log, wire: error.wire_error() }
 }
 
-/// Feeds a parser the way a connection does and checks its promises. Gives the
-/// run, and at which byte of the input an error came up.
+/// Feeds a parser as a connection does, and checks the parser's guarantees. Returns the run, and
+/// the input offset at which an error occurred.
 fn feed<'a>(pieces: impl IntoIterator<Item = &'a [u8]>, limits: &Limits) -> (Run, Option<usize>) {
     let mut parser = Parser::new();
     let mut carry: Vec<u8> = Vec::new();
@@ -134,8 +134,8 @@ fn run_with(input: &[u8], limits: &Limits) -> Run {
     }
     let (run, at) = feed(input.chunks(1), limits);
     assert_eq!(run, whole, "{} byte by byte", lossy(input));
-    // Byte by byte, an error must come up with the first byte that allows it:
-    // without that byte the input is fine.
+    // When fed byte by byte, an error must occur at the earliest possible byte: the input without
+    // that byte is valid.
     if let Some(at) = at {
         let enough = if whole_at.is_some_and(|whole_at| whole_at < input.len()) {
             input.get(..at)
@@ -353,7 +353,7 @@ fn unexpected_bytes_fail_at_once_with_their_state() {
     ] {
         assert_unexpected(input.as_bytes(), state, at);
     }
-    // Bytes that differ from a letter only in the bit that tells its case.
+    // Bytes that differ from a letter only in the bit that selects its case.
     for input in [&b"\x10UB job 1\r\nx\r\n"[..], b"PUB\x00foo 1\r\nx\r\n", b"\x0bOK\r\n"] {
         let (_, wire) = error_with(input, &LIMITS);
         assert_eq!(wire, Some("Unknown Protocol Operation"), "{}", lossy(input));

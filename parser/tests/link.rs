@@ -1,9 +1,9 @@
-//! The commands between servers: by hand, and as Go servers sent them.
+//! Tests the commands between servers, both handwritten and recorded from Go servers.
 //!
 //! The files in `recorded/` are what two servers of version 2.14.5 sent each other over a route of
 //! a pool, a route for one account, a gateway and a leafnode connection, while clients subscribed
-//! and published; the system account's traffic is left out. Every case runs whole, cut in two
-//! anywhere, and byte by byte, and must come to the same.
+//! and published; the system account's traffic is left out. Every case runs whole, split in two at
+//! every position, and byte by byte, and must yield the same result.
 
 use parser::encode;
 use parser::link::encode::{InterestLine, MAX_LINE_BYTES, MessageLine, connect_line, info_line};
@@ -45,7 +45,8 @@ fn describe(op: &Op<'_>) -> String {
     }
 }
 
-/// Gives the pieces to a parser as a connection does; the commands, and the error that ended them.
+/// Feeds the pieces to a parser as a connection does. Returns the commands, and the error that
+/// ended them.
 fn feed<'a>(
     pieces: impl IntoIterator<Item = &'a [u8]>,
     rules: &Rules,
@@ -228,7 +229,7 @@ fn what_has_to_be_carried_is_bounded() {
     assert_eq!(error.as_deref(), Some("maximum payload exceeded: 17 vs 16"));
 }
 
-/// Writes a command again, as the one who sent it would.
+/// Encodes a command again, as its sender would.
 fn again(op: &Op<'_>, rules: &Rules, out: &mut Vec<u8>) {
     match op {
         Op::Ping => out.extend_from_slice(encode::PING),
@@ -259,7 +260,7 @@ fn again(op: &Op<'_>, rules: &Rules, out: &mut Vec<u8>) {
         }
         Op::Info(json) => {
             let again = Info::decode(json).expect("an INFO").encode();
-            // The space behind it is part of what was parsed.
+            // The trailing space is part of the parsed argument.
             match json.last() {
                 Some(b' ') => encode::info_line(out, &again),
                 _ => info_line(out, &again),
@@ -320,7 +321,8 @@ fn line_of<'a>(
     }
 }
 
-/// Mostly valid fields, also such that look like markers or sizes; some with separators; some long.
+/// Generates fields: mostly valid ones, including some that look like markers or sizes, and some
+/// that have separators or are long.
 fn field() -> impl Strategy<Value = Vec<u8>> {
     let of = |bytes: &'static [u8], len| prop::collection::vec(prop::sample::select(bytes), len);
     prop_oneof![

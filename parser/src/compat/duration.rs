@@ -18,7 +18,7 @@ const SECOND: u64 = 1_000_000_000;
 /// The magnitude of the most negative duration, in nanoseconds.
 const MAX_MAGNITUDE: u64 = 1 << 63;
 
-/// Why a text is no duration.
+/// The reason why a text is not a valid duration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DurationError<'a> {
     /// The text is malformed, or beyond 64 bits of nanoseconds.
@@ -32,7 +32,7 @@ pub enum DurationError<'a> {
     UnknownUnit(&'a [u8], &'a [u8]),
 }
 
-/// The quoting of these errors: every byte that is not plain ASCII becomes `\xNN`.
+/// Quotes a text for these errors: every byte that is not plain ASCII becomes `\xNN`.
 fn quote_ascii(text: &[u8]) -> String {
     let escaped = text.iter().map(|byte| match char::from(*byte) {
         c @ ('"' | '\\') => format!("\\{c}"),
@@ -42,11 +42,11 @@ fn quote_ascii(text: &[u8]) -> String {
     format!("\"{}\"", escaped.collect::<String>())
 }
 
-/// Nanoseconds of a duration such as `-1h2.5s`: signed, one or more numbers each with a unit, or
-/// a bare `0`.
+/// Parses a duration such as `-1h2.5s` into nanoseconds. A duration is an optional sign and one or
+/// more numbers, each with a unit, or a bare `0`.
 ///
 /// # Errors
-/// For anything else, and for what 64 bits cannot hold.
+/// Returns an error for any other text, and for a value that does not fit in 64 bits.
 pub fn parse(text: &[u8]) -> Result<i64, DurationError<'_>> {
     let invalid = DurationError::Invalid(text);
     let (negative, mut rest) = match text {
@@ -92,7 +92,8 @@ pub fn parse(text: &[u8]) -> Result<i64, DurationError<'_>> {
     signed.ok_or(invalid)
 }
 
-/// `0.digits` times `scale`. In floating point, since the Go server's rounding shows in the result.
+/// Returns `0.digits` times `scale`. Uses floating point, because the Go server's rounding is
+/// visible in the result.
 fn fraction_of(scale: u64, digits: &[u8]) -> u64 {
     let mut value = 0;
     let mut divisor = 1.0;
@@ -117,7 +118,7 @@ fn push_digit(value: u64, digit: &u8) -> Option<u64> {
     value.checked_mul(10)?.checked_add(u64::from(digit - b'0'))
 }
 
-/// Displays a duration as [`format()`] writes it; at most the 292 years of 63 bits.
+/// Displays a duration as [`format()`] writes it, capped at the 292 years that fit in 63 bits.
 pub struct GoDuration(pub Duration);
 
 impl fmt::Display for GoDuration {
@@ -126,8 +127,8 @@ impl fmt::Display for GoDuration {
     }
 }
 
-/// The shortest text [`parse`] reads back, with hours, minutes and seconds: `1h0m0s`, `1.5s`,
-/// `2ms`, `0s`.
+/// Returns the shortest text that [`parse`] reads back, with hours, minutes and seconds: `1h0m0s`,
+/// `1.5s`, `2ms`, `0s`.
 pub fn format(nanos: i64) -> String {
     let sign = if nanos < 0 { "-" } else { "" };
     let nanos = nanos.unsigned_abs();
@@ -152,7 +153,7 @@ pub fn format(nanos: i64) -> String {
     }
 }
 
-/// `value / scale` with as many decimals as it takes.
+/// Formats `value / scale` with as many decimals as needed.
 fn decimal(value: u64, scale: u64) -> String {
     let (whole, rest) = (value / scale, value % scale);
     if rest == 0 {

@@ -9,7 +9,7 @@
 use crate::compat::quote::quote;
 use serde::Serialize;
 
-/// Levels of nesting; more is an error.
+/// The maximum nesting depth; deeper nesting is an error.
 const MAX_DEPTH: usize = 10_000;
 
 /// The type of a field.
@@ -57,7 +57,7 @@ pub enum Value {
     Permission(SubjectLists),
 }
 
-/// Subjects that are allowed (all, if there are none) and that are denied.
+/// The allowed subjects (all subjects, if the list is empty) and the denied subjects.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct SubjectLists {
     /// `allow`.
@@ -68,7 +68,7 @@ pub struct SubjectLists {
     pub deny: Vec<String>,
 }
 
-/// Why a text was refused.
+/// The reason why a text was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
 pub struct JsonError {
@@ -82,8 +82,8 @@ impl JsonError {
         JsonError { text, at: None, cut: false }
     }
 
-    /// The number of bytes read, including the wrong one; `None` if the text is valid JSON of the
-    /// wrong type.
+    /// The number of bytes read, including the invalid byte; `None` if the text is valid JSON of
+    /// the wrong type.
     pub fn read(&self) -> Option<usize> {
         self.at
     }
@@ -702,13 +702,13 @@ mod tests {
             let error = format!("json: cannot unmarshal {error}");
             assert_eq!(decoded(json), (Err(error), vec![]), "{json}");
         }
-        // An object is taken without the member that is wrong.
+        // The object is decoded without the member of the wrong type.
         let (result, values) = decoded(r#"{"import":{"allow":5}}"#);
         let error = "json: cannot unmarshal number into Go struct field \
                      SubjectPermission.import.allow of type []string";
         assert_eq!(result, Err(error.to_owned()));
         assert_eq!(values, [(3, Value::Permission(SubjectLists::default()))]);
-        // The elements that are strings are taken.
+        // The elements that are strings are still decoded.
         let (result, values) = decoded(r#"{"urls":[1,"a"]}"#);
         let error =
             "json: cannot unmarshal number into Go struct field ClientOpts.urls of type string";

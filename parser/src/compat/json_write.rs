@@ -127,7 +127,7 @@ impl Formatter for GoFormatter<'_> {
     }
 }
 
-/// Writes part of a string that needs no escape of JSON's own.
+/// Writes a part of a string that needs no standard JSON escapes.
 fn write_fragment<W: ?Sized + io::Write>(out: &mut W, fragment: &str) -> io::Result<()> {
     let bytes = fragment.as_bytes();
     let mut copied = 0;
@@ -155,7 +155,7 @@ fn write_fragment<W: ?Sized + io::Write>(out: &mut W, fragment: &str) -> io::Res
     out.write_all(bytes.get(copied..).unwrap_or_default())
 }
 
-/// Writes the shortest digits; with an exponent below 1e-6 and from 1e21 on.
+/// Writes the shortest representation. An exponent is used below 1e-6 and from 1e21 on.
 fn write_float<W, N>(out: &mut W, magnitude: f64, value: N) -> io::Result<()>
 where
     W: ?Sized + io::Write,

@@ -1,4 +1,4 @@
-//! Quoting of arbitrary bytes for log lines and `-ERR` texts: what `%q` gives.
+//! Quoting of arbitrary bytes for log lines and `-ERR` texts: the same output as Go's `%q`.
 //!
 //! Printable characters stand for themselves; quotes, backslashes and the usual
 //! control characters get their two-character escapes, other control characters
@@ -30,7 +30,7 @@ pub fn quote(text: &str) -> String {
     quote_bytes(text.as_bytes())
 }
 
-/// Like [`quote`], for what may not be UTF-8.
+/// Like [`quote`], for bytes that may not be UTF-8.
 #[must_use]
 pub fn quote_bytes(bytes: &[u8]) -> String {
     Quoted(bytes).to_string()
@@ -51,7 +51,7 @@ pub fn quote_into(out: &mut Vec<u8>, bytes: &[u8]) {
     out.push(b'"');
 }
 
-/// Writes `bytes` escaped as between double quotes, but without them.
+/// Writes `bytes` escaped for use between double quotes, but without the quotes.
 ///
 /// # Errors
 /// When writing to `out` fails.
@@ -67,7 +67,7 @@ pub fn write_escaped(out: &mut impl Write, bytes: &[u8]) -> fmt::Result {
     Ok(())
 }
 
-/// Writes one character escaped as between two of `delimiter`.
+/// Writes one character, escaped for use between two `delimiter` characters.
 ///
 /// # Errors
 /// When writing to `out` fails.

@@ -22,14 +22,14 @@ pub(super) enum Form {
     Origin,
 }
 
-/// Words in front of the names of queue groups: origin, account, subject, `+`, reply.
+/// The maximum number of words before the queue group names: origin, account, subject, `+`, reply.
 const FRONT: usize = 5;
 
 /// The first and the last words of a line.
 struct Words<'a> {
     arg: &'a [u8],
     front: [(usize, usize); FRONT],
-    /// The last but one, and the last.
+    /// The second-to-last word and the last word.
     back: [(usize, usize); 2],
     count: usize,
 }

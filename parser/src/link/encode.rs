@@ -1,8 +1,9 @@
 //! Building the lines sent to other servers. Everything is appended to the caller's buffer.
 //!
 //! Invariant: whatever the fields of a message or of interest contain, this module writes exactly
-//! one command that the peer accepts, or nothing. A link carries all accounts, so a line that one
-//! of them could split or overfill would reach or disconnect the others.
+//! one command that the peer accepts, or nothing. A link carries all accounts, so if one account
+//! could split a line or make it too long, it could inject commands into other accounts or
+//! disconnect them.
 
 use crate::encode::decimal;
 use crate::line::has_no_separator;
@@ -12,10 +13,10 @@ use bytes::BufMut;
 pub const MAX_LINE_BYTES: usize = 64 * 1024;
 /// The part of a line that is kept for sizes or a weight, a reply marker, and their blanks.
 const RESERVED_BYTES: usize = 24;
-/// The largest size that has nine digits, which is what peers read.
+/// The largest size with nine digits, which is the most that peers parse.
 const MAX_NUMBER: u32 = 999_999_999;
 
-/// Why a message or an interest cannot be sent on a link.
+/// The reason why a message or an interest cannot be sent on a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EncodeError {
     /// A subject or name is empty, or contains a blank or a line end.
@@ -56,9 +57,9 @@ fn check_fields<const N: usize>(
 /// The fields of `RS+`, `RS-`, `LS+` and `LS-`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct InterestLine<'a> {
-    /// The leaf cluster, where it is to be named.
+    /// The leaf cluster, if the line must name it.
     pub origin: &'a [u8],
-    /// The account, where the connection does not imply it.
+    /// The account, unless the connection implies it.
     pub account: &'a [u8],
     /// The subject.
     pub subject: &'a [u8],
@@ -99,7 +100,7 @@ impl InterestLine<'_> {
         }
         if let Some(weight) = weight {
             out.put_u8(b' ');
-            // The weights that leafnodes claim add up.
+            // Cap the weight, because the weights that leafnodes claim are summed.
             decimal(out, weight.min(MAX_NUMBER).into());
         }
         out.put_slice(b"\r\n");
@@ -111,9 +112,9 @@ impl InterestLine<'_> {
 pub struct MessageLine<'a> {
     /// The line is for a leafnode connection.
     pub leaf: bool,
-    /// The leaf cluster that the message comes from, where a route is to name it.
+    /// The leaf cluster that the message comes from, if the route must name it.
     pub origin: &'a [u8],
-    /// The account, where the connection does not imply it.
+    /// The account, unless the connection implies it.
     pub account: &'a [u8],
     /// The subject.
     pub subject: &'a [u8],
@@ -165,7 +166,7 @@ impl CheckedLine<'_> {
         out.extend_from_slice(b"\r\n");
     }
 
-    /// Appends the whole message, for a caller that has all that follows the subject in one piece:
+    /// Appends the whole message, for a caller that has everything after the subject in one slice;
     /// see [`crate::line::tail`]. Returns `false` and appends nothing unless `tail` has this line's
     /// reply subject, and exactly the length of the rest.
     #[must_use]

@@ -3,7 +3,7 @@
 use super::LinkKind;
 use crate::state::State;
 
-/// Why the bytes of a peer cannot be accepted.
+/// The reason why a peer's input is rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseError {
     /// A byte that does not fit the grammar.
@@ -32,7 +32,7 @@ pub enum ParseError {
         /// The limit in bytes.
         limit: i64,
     },
-    /// The arguments of a line are not those of its verb; the text for the log.
+    /// The arguments of a line do not fit its verb. Holds the text for the log.
     #[error("{0}")]
     Arguments(Box<str>),
 }

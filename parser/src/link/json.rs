@@ -121,7 +121,7 @@ json_message! {
         git_commit: String = "git_commit" if set,
         /// The toolchain that the server was built with.
         go: String = "go",
-        /// The host on which it listens for this kind of connection.
+        /// The host on which the server listens for this kind of connection.
         host: String = "host",
         /// The port on which the server listens for this kind of connection.
         port: i64 = "port",
@@ -139,7 +139,7 @@ json_message! {
         max_payload: i32 = "max_payload",
         /// Whether the server has JetStream.
         jetstream: bool = "jetstream" if set,
-        /// The address at which other servers reach it.
+        /// The address at which other servers reach the server.
         ip: String = "ip" if set,
         /// The id that the acceptor gave the connection.
         client_id: u64 = "client_id" if set,
@@ -159,7 +159,7 @@ json_message! {
         ws_connect_urls: Vec<String> = "ws_connect_urls" if set,
         /// The server is in lame duck mode.
         ldm: bool = "ldm" if set,
-        /// The mode of compression that it is configured for, or has chosen.
+        /// The mode of compression that the server is configured for, or has chosen.
         compression: String = "compression" if set,
         /// This INFO answers a CONNECT.
         connect_info: bool = "connect_info" if set,
@@ -169,11 +169,11 @@ json_message! {
         acc_is_sys: bool = "acc_is_sys" if set,
         /// The level of JetStream's API.
         api_lvl: i64 = "api_lvl" if set,
-        /// The subjects that it imports from its peers; for a leafnode, those that the leafnode may
-        /// subscribe to.
+        /// The subjects that the server imports from its peers; for a leafnode, those that the
+        /// leafnode may subscribe to.
         import: Option<SubjectLists> = "import" if set,
-        /// The subjects that it exports to its peers; for a leafnode, those that the leafnode may
-        /// publish to.
+        /// The subjects that the server exports to its peers; for a leafnode, those that the
+        /// leafnode may publish to.
         export: Option<SubjectLists> = "export" if set,
         /// The server understands `LS+` and `LMSG` with the name of a leaf cluster.
         lnoc: bool = "lnoc" if set,
@@ -184,7 +184,7 @@ json_message! {
         ln: bool = "ln" if set,
         /// The server answers a CONNECT with an INFO.
         info_on_connect: bool = "info_on_connect" if set,
-        /// The number of connections that it wants to each server of the cluster.
+        /// The number of connections that the server wants to each server of the cluster.
         route_pool_size: i64 = "route_pool_size" if set,
         /// This connection's index in the route pool.
         route_pool_idx: i64 = "route_pool_idx" if set,
@@ -212,11 +212,12 @@ json_message! {
         leafnode_urls: Vec<String> = "leafnode_urls" if set,
         /// The server's public curve key.
         xkey: String = "xkey" if set,
-        /// The server is ours, 0.2 or later. It takes a consumer's reply subjects with a routing
-        /// prefix, also through its imports, and messages that are for queue groups only.
+        /// The server runs this implementation, version 0.2 or later. It accepts a consumer's reply
+        /// subjects with a routing prefix, also through its imports, and it accepts messages that
+        /// are for queue groups only.
         link_extensions: bool = "link_extensions" if set,
-        /// The responses to each request that `allow_responses` permits a leafnode: 0 for none,
-        /// negative for any number. Only our servers send and read this field.
+        /// The number of responses per request that `allow_responses` permits a leafnode: 0 for
+        /// none, negative for any number. Only our servers send and read this field.
         max_responses: i64 = "max_responses" if set,
         /// The time for those responses in nanoseconds; 0 for no limit.
         response_ttl: u64 = "response_ttl" if set,
@@ -292,13 +293,13 @@ json_message! {
         headers: bool = "headers" if set,
         /// Whether its account has JetStream.
         jetstream: bool = "jetstream" if set,
-        /// Subjects whose messages it does not want.
+        /// Subjects whose messages the leafnode does not want.
         deny_pub: Vec<String> = "deny_pub" if set,
         /// The server does not want the interest of other leafnodes.
         isolate: bool = "isolate" if set,
-        /// The mode of compression that it has chosen.
+        /// The compression mode that the leafnode has chosen.
         compress_mode: String = "compress_mode" if set,
-        /// Never sent, unless a gateway has the wrong port.
+        /// Sent only by a gateway that has connected to the wrong port.
         gateway: String = "gateway" if set,
         /// The account that the connection is bound to on its side.
         remote_account: String = "remote_account" if set,

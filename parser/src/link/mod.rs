@@ -55,7 +55,7 @@ impl LinkKind {
 pub struct Rules {
     /// The kind of the connection.
     pub kind: LinkKind,
-    /// A route for one account, whose name its lines leave out.
+    /// The route is dedicated to one account, so its lines omit the account name.
     pub one_account: bool,
     /// The peer names the leaf cluster in `LS-` too. For routes.
     pub origin_in_unsubscribe: bool,
@@ -85,8 +85,8 @@ impl Rules {
     }
 }
 
-/// The header bytes that a message may have on top of a link's payload limit: those of a stored
-/// message (64 KiB), and as many for the fields that its delivery adds.
+/// The header bytes that a message may have in addition to a link's payload limit: 64 KiB for the
+/// headers of a stored message, and another 64 KiB for the fields that its delivery adds.
 const MAX_UNCOUNTED_HEADER_BYTES: usize = 128 * 1024;
 
 /// The bytes of a message that count against a link's payload limit.
@@ -111,7 +111,7 @@ pub enum Op<'a> {
     Subscribe(Interest<'a>),
     /// `RS-` or `LS-`.
     Unsubscribe(Interest<'a>),
-    /// `A+`: the account has interest after all.
+    /// `A+`: the account has interest again.
     AccountInterest(&'a [u8]),
     /// `A-`: the account has no interest at all.
     NoAccountInterest(&'a [u8]),
@@ -179,7 +179,7 @@ pub struct Message<'a> {
     pub arg: &'a [u8],
 }
 
-/// Names of queue groups, as they stand in a line.
+/// The names of queue groups, as they appear in a line.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Queues<'a>(&'a [u8]);
 
@@ -204,13 +204,13 @@ impl<'a> Queues<'a> {
 pub struct Parser {
     /// Bytes needed from `*pos` on to continue.
     wanted: u32,
-    /// Bytes from `*pos` on in which there is no LF.
+    /// The number of bytes from `*pos` on that are known to contain no LF.
     scanned: u32,
     /// Bytes that were carried when the last call asked for more.
     carried: u32,
     /// Where the new bytes begin in the buffer; only used to tell the log where an error was.
     read_start: u32,
-    /// The next call comes with the buffer of the last one.
+    /// The next call continues with the same buffer as the last call.
     same_buffer: bool,
 }
 

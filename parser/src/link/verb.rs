@@ -21,7 +21,7 @@ pub(super) enum Verb {
     Ok,
 }
 
-/// Recognises the frequent verbs; `None` leaves it to the walk.
+/// Recognises the frequent verbs. Returns `None` if the verb must be walked byte by byte.
 #[inline]
 pub(super) fn common_verb(bytes: &[u8]) -> Option<(Verb, usize)> {
     let verb = match bytes.get(..5)? {

@@ -10,7 +10,7 @@ use super::{PacketId, Version};
 pub struct Ack<'a> {
     /// The packet that is acknowledged.
     pub packet_id: PacketId,
-    /// Reason code; 0 in 3.1.1. From 0x80 on the packet was refused.
+    /// The reason code; 0 in 3.1.1. Codes from 0x80 up mean that the packet was refused.
     pub reason: u8,
     /// Properties; none in 3.1.1.
     pub properties: Properties<'a>,
@@ -43,7 +43,7 @@ impl<'a> Ack<'a> {
 /// DISCONNECT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Disconnect<'a> {
-    /// Reason code; 0 in 3.1.1. 4 asks that the will is sent.
+    /// The reason code; 0 in 3.1.1. Code 4 asks the server to send the will.
     pub reason: u8,
     /// Properties; none in 3.1.1.
     pub properties: Properties<'a>,

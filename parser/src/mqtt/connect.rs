@@ -11,7 +11,7 @@ mod connack {
     pub(super) const UNACCEPTABLE_PROTOCOL_VERSION: u8 = 1;
     pub(super) const IDENTIFIER_REJECTED: u8 = 2;
     pub(super) const BAD_USER_NAME_OR_PASSWORD: u8 = 4;
-    /// Not in the standard: the Go server's code for a will with QoS 2 where that is switched off.
+    /// Not in the standard: the Go server's code for a will with QoS 2 if QoS 2 is disabled.
     pub(super) const QOS2_WILL_REJECTED: u8 = 0x10;
 }
 
@@ -173,7 +173,7 @@ fn will_qos(flags: u8, reject_qos2: bool) -> Result<Option<QoS>, PacketError> {
 }
 
 /// Validates a client id. Blanks, dots and wildcards are allowed, unlike in the Go server: users
-/// have such devices.
+/// have devices with such ids.
 fn client_id(id: &[u8], clean: bool, version: Version) -> Result<&str, PacketError> {
     let rejected = |error: PacketError| PacketError {
         reason: Reason::ClientIdentifierNotValid,

@@ -9,7 +9,7 @@ use super::publish::Publish;
 use super::subscribe::{Subscribe, Unsubscribe};
 use super::{Version, packet_type};
 
-/// What a client has sent after its CONNECT.
+/// A packet that a client sends after its CONNECT.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Packet<'a> {
     /// A message.

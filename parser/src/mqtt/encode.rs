@@ -24,7 +24,7 @@ pub fn connack(out: &mut Vec<u8>, session_present: bool, reason: u8, properties:
 }
 
 /// Appends an acknowledgement; `kind` is PUBACK, PUBREC, PUBREL or PUBCOMP. A reason of 0 without
-/// properties is left out, as it is always in 3.1.1.
+/// properties is left out, as it always is in 3.1.1.
 pub fn ack(out: &mut Vec<u8>, kind: u8, id: PacketId, reason: u8, properties: &[Property<'_>]) {
     let flags = if kind == packet_type::PUBREL { 0b0010 } else { 0 };
     out.push(kind | flags);
@@ -193,7 +193,7 @@ fn with_length(out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) {
     insert_length(out, start);
 }
 
-/// Puts the length of everything from `start` on in front of it.
+/// Inserts at `start` the length of everything from `start` on.
 fn insert_length(out: &mut Vec<u8>, start: usize) {
     let len = out.len() - start;
     let end = out.len();
@@ -204,7 +204,8 @@ fn insert_length(out: &mut Vec<u8>, start: usize) {
     }
 }
 
-/// Appends a number of one to four bytes; larger ones do not occur in packets that fit.
+/// Appends a variable-length integer of one to four bytes. Larger numbers do not occur in valid
+/// packets.
 pub fn put_variable(out: &mut Vec<u8>, value: usize) {
     let mut rest = value.min(super::MAX_REMAINING_LENGTH);
     loop {

@@ -97,7 +97,7 @@ pub(super) fn text<'a>(bytes: &'a [u8], field: &str) -> Result<&'a str, PacketEr
     Ok(text)
 }
 
-/// Refuses flags in a packet's first byte that its type does not have.
+/// Rejects flags in a packet's first byte that are not valid for its type.
 pub(super) fn check_flags(first: u8, expected: u8) -> Result<(), PacketError> {
     let flags = first & 0x0f;
     if flags == expected {
@@ -109,7 +109,7 @@ pub(super) fn check_flags(first: u8, expected: u8) -> Result<(), PacketError> {
     )))
 }
 
-/// Refuses a body of another length than a packet of 3.1.1 has.
+/// Rejects a body whose length differs from the packet's fixed length in 3.1.1.
 pub(super) fn check_len(first: u8, body: &[u8], expected: usize) -> Result<(), PacketError> {
     if body.len() == expected {
         return Ok(());
@@ -121,8 +121,8 @@ pub(super) fn check_len(first: u8, body: &[u8], expected: usize) -> Result<(), P
     )))
 }
 
-/// Refuses what follows the last field of a packet of MQTT 5. In 3.1.1 it is ignored, as the
-/// Go server does.
+/// Rejects bytes after the last field of an MQTT 5 packet. In 3.1.1 such bytes are ignored, as in
+/// the Go server.
 pub(super) fn check_end(fields: Fields<'_>, version: Version) -> Result<(), PacketError> {
     if version == Version::V5 && !fields.is_empty() {
         let left = fields.rest().len();

@@ -1,4 +1,4 @@
-//! Where a packet ends.
+//! Finds the boundaries of packets.
 
 /// The largest remaining length that four bytes can encode.
 pub const MAX_REMAINING_LENGTH: usize = 268_435_455;
@@ -10,7 +10,7 @@ pub struct Frame<'a> {
     pub first: u8,
     /// What follows the remaining length.
     pub body: &'a [u8],
-    /// Bytes of the packet in all.
+    /// The total size of the packet in bytes.
     pub len: usize,
 }
 
@@ -27,14 +27,14 @@ pub enum Framing<'a> {
     },
 }
 
-/// Why no packet begins here.
+/// The reason why the bytes do not start a valid packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FrameError {
     /// The remaining length has more than four bytes.
     MalformedLength,
     /// The packet is longer than allowed.
     TooLarge {
-        /// Bytes of the packet in all.
+        /// The total size of the packet in bytes.
         len: usize,
     },
 }
@@ -63,7 +63,8 @@ pub fn frame(bytes: &[u8], max_len: Option<usize>) -> Result<Framing<'_>, FrameE
     }
 }
 
-/// The number at the beginning of `bytes` and how many bytes it takes; `None` if it is cut.
+/// Returns the variable-length integer at the start of `bytes` and its size, or `None` if it is
+/// incomplete.
 fn remaining_length(bytes: &[u8]) -> Option<Result<(usize, usize), FrameError>> {
     let mut value = 0;
     for (at, byte) in bytes.iter().take(4).enumerate() {

@@ -16,7 +16,7 @@ pub enum Property<'a> {
     ResponseTopic(&'a str),
     CorrelationData(&'a [u8]),
     SubscriptionIdentifier(u32),
-    /// Seconds; `u32::MAX` is for ever.
+    /// In seconds; `u32::MAX` means that the session never expires.
     SessionExpiryInterval(u32),
     AssignedClientIdentifier(&'a str),
     /// Seconds.
@@ -193,8 +193,8 @@ impl<'a> Properties<'a> {
     /// The empty list of properties.
     pub const NONE: Properties<'static> = Properties { checked: &[] };
 
-    /// Takes the length and the properties from the front of `fields`. Each may be there once, and
-    /// only in packets that have it.
+    /// Takes the length and the properties from the front of `fields`. A property may occur only
+    /// once, except for user properties, and only in the packet types that allow it.
     pub(super) fn read(
         fields: &mut Fields<'a>,
         packet: PacketTypes,

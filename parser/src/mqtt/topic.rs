@@ -9,7 +9,7 @@ use super::error::{PacketError, Reason};
 use crate::compat::quote::quote;
 use std::borrow::Cow;
 
-/// What stands for a space in a subject or a queue name.
+/// The escape for a space in a subject or a queue name.
 pub const SPACE: &str = "/%20";
 const STAR: &str = "/%2A";
 const GREATER: &str = "/%3E";
@@ -38,7 +38,7 @@ pub fn filter_to_subject(filter: &str) -> Result<Cow<'_, str>, PacketError> {
     convert(filter, Reason::TopicFilterInvalid)
 }
 
-/// The second subject that the subject of a filter `levels/#` needs: `levels`.
+/// Returns the second subject that a filter `levels/#` needs, which is the parent level `levels`.
 #[must_use]
 pub fn level_above(filter_subject: &str) -> Option<&str> {
     filter_subject.strip_suffix(".>").filter(|above| !above.is_empty())

@@ -2,7 +2,8 @@ use super::*;
 
 const KEY: Option<[u8; 4]> = Some([0x11, 0x22, 0x33, 0x44]);
 
-/// What a decoder makes of a stream: payload with the ends of messages, control frames, violation.
+/// The result of decoding a stream: the payload with the message boundaries, the control frames,
+/// and any violation.
 #[derive(Debug, Default, PartialEq)]
 struct Read {
     data: Vec<u8>,
@@ -38,7 +39,7 @@ fn read(mut decoder: Decoder, stream: &[u8], piece: usize) -> Read {
     all
 }
 
-/// Reads a stream cut in all ways, which must not matter.
+/// Reads a stream in pieces of many sizes, and checks that the result is the same.
 fn read_all(decoder: &Decoder, stream: &[u8]) -> Read {
     let whole = read(decoder.clone(), stream, stream.len().max(1));
     for piece in 1..stream.len().min(40) {

@@ -1,4 +1,4 @@
-//! Edits of header blocks, however malformed, against a second parse.
+//! Checks edits of arbitrary, even malformed, header blocks against an independent parser.
 
 mod reparse;
 

@@ -1,5 +1,5 @@
-//! What each edit of a header block must leave, by a parser that shares no code with the edits.
-//! The fuzz target `headers` uses this too.
+//! Checks the result of each edit of a header block with a parser that shares no code with the
+//! edits. The fuzz target `headers` uses this module too.
 
 use parser::headers;
 
