@@ -1,4 +1,4 @@
-//! What matching, subscribing and unsubscribing cost.
+//! Benchmarks of matching, subscribing and unsubscribing.
 //!
 //! `hit` is a subject in the shared result cache, `miss` one that is not. `scattered` spreads
 //! subscriptions over subjects of five tokens with mostly unique ones; misses walk through
@@ -163,7 +163,7 @@ fn miss(c: &mut Criterion) {
 }
 
 /// Several threads find results in the shared cache at the same time. With more threads than
-/// processors, the time for each look is that of the threads in turn.
+/// processors, the time per lookup includes the turns of the other threads.
 fn parallel_hits(c: &mut Criterion) {
     let mut group = c.benchmark_group("hit/parallel");
     let list = eight_words();
@@ -188,8 +188,8 @@ fn parallel_hits(c: &mut Criterion) {
     }
 }
 
-/// Subjects that mostly nobody wants, published where 10,000 subscriptions have wildcards: several
-/// branches are followed, all but a few in vain.
+/// Publishes subjects that mostly have no subscriber, in a list with 10,000 wildcard subscriptions.
+/// Several branches are followed, and most of them yield no match.
 fn nobody(c: &mut Criterion) {
     let mut group = c.benchmark_group("miss/nobody");
     let list = List::with_cache();
@@ -284,7 +284,8 @@ fn change(c: &mut Criterion) {
     }
 }
 
-/// Ten threads match subjects nobody has, while others add and remove without pause.
+/// Ten threads match subjects without subscribers, while other threads continuously add and remove
+/// subscriptions.
 fn contention(c: &mut Criterion) {
     const MATCHERS: usize = 10;
     const CHANGERS: usize = 10;
@@ -311,7 +312,8 @@ fn contention(c: &mut Criterion) {
                     scope.spawn(move || {
                         let mut n = changer;
                         while !stop.load(Ordering::Relaxed) {
-                            // Most are gone after a while; looking for them costs the same.
+                            // Most subscriptions are already removed after a while, but looking for
+                            // them costs the same.
                             let _ = list.remove(&subs[scramble(n) % subs.len()]);
                             n += CHANGERS;
                         }

@@ -84,7 +84,7 @@ fn benches(c: &mut Criterion) {
 
     let subjects = spread_subjects();
     let tree = build(&subjects);
-    // Everything, one branch, one leaf that may be in any branch, and nothing.
+    // The filters match everything, one branch, one leaf that may be in any branch, and nothing.
     for filter in ["meters.>", "meters.m42.*", "meters.*.r4711", "*.*.absent"] {
         group.bench_function(format!("match/filter={filter}/subjects=1m"), |b| {
             b.iter(|| {

@@ -17,12 +17,12 @@ use parking_lot::RwLock;
 use crate::subject::match_literal;
 use crate::subscription::{Matches, Subscriber};
 
-/// Entries above which the cache is reduced.
+/// The number of entries above which the cache is reduced.
 pub const CACHE_MAX: usize = 1024;
-/// Entries that remain after a reduction.
+/// The number of entries that remain after a reduction.
 pub const CACHE_SWEEP: usize = 256;
-/// Bytes of results above which the cache is reduced, to a quarter of them. One wildcard
-/// subscription with a high weight can add megabytes to every result.
+/// The total size of results above which the cache is reduced to a quarter of this size. One
+/// wildcard subscription with a high weight can add megabytes to every result.
 pub(crate) const CACHE_MAX_BYTES: usize = 32 * 1024 * 1024;
 
 const SHARDS: usize = 16;
@@ -41,7 +41,7 @@ pub(crate) struct ResultCache<S> {
     /// The sum of [`Matches::bytes`] over all entries.
     bytes: AtomicUsize,
     reducing: AtomicBool,
-    /// Matches while there are no shards.
+    /// The number of matches made while there are no shards.
     unsharded_misses: AtomicU64,
 }
 

@@ -4,8 +4,10 @@
 //! one cache line, and cache misses dominate a match over many subscriptions. The table stores
 //! neither parent nor token; the caller compares them in each node with an equal edge hash.
 
-/// Invariants: the number of slots is a power of two or zero, at most three quarters are
-/// taken, and between an edge's home slot and its slot none is free.
+/// An open-addressing hash table of edges.
+///
+/// Invariants: the number of slots is a power of two or zero, at most three quarters of the slots
+/// are occupied, and no slot is free between an edge's home slot and its actual slot.
 #[derive(Debug)]
 pub(crate) struct Edges {
     slots: Vec<Slot>,

@@ -1,6 +1,6 @@
 //! Sublist errors.
 
-/// Why a sublist refused a call. The texts are the Go server's.
+/// The reason why a sublist refused a call. The texts are the Go server's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SublistError {
     /// The subject has an empty token or a `>` before the end, or a notification was requested for
@@ -13,7 +13,7 @@ pub enum SublistError {
     /// The listener is registered for this subject and queue group already.
     #[error("sublist: notification already registered")]
     AlreadyRegistered,
-    /// There are 2³² tokens in the trie. Memory runs out long before.
+    /// The trie has 2³² tokens. In practice, memory runs out long before that.
     #[error("sublist: too many tokens")]
     Full,
 }

@@ -8,8 +8,8 @@
 //! nodes live in a table. So the stack does not grow with the filters, which come from API
 //! requests. The time grows with their [`Patterns`].
 //!
-//! Invariant: every node but the root holds a value or leads to one that does, so that a node means
-//! interest. An insert that fails leaves no trace.
+//! Invariant: every node but the root holds a value or leads to one that does, so the existence of
+//! a node implies interest. An insert that fails leaves no trace.
 
 mod patterns;
 mod small_map;
@@ -26,7 +26,7 @@ use crate::subject::{self, FULL_WILDCARD, PARTIAL_WILDCARD};
 const FULL: &[u8] = &[FULL_WILDCARD];
 const PARTIAL: &[u8] = &[PARTIAL_WILDCARD];
 
-/// Why a subject list rejected a call.
+/// The reason why a subject list rejected a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum GenericSublistError {
     /// The subject has an empty token, or one after `>`.
@@ -91,8 +91,8 @@ impl<T> Node<T> {
         }
     }
 
-    /// The children that a token of a literal subject leads to. A subject's own `*` or `>` is no
-    /// wildcard and finds nothing among the literals.
+    /// Returns the children that a token of a literal subject leads to. A `*` or `>` in the subject
+    /// is not a wildcard, and matches no literal child.
     fn matching(&self, token: &[u8]) -> impl Iterator<Item = NodeId> {
         self.partial().into_iter().chain(self.literals.get(token).copied())
     }
@@ -171,7 +171,8 @@ impl<T: Ord> GenericSublist<T> {
         }
         self.count -= 1;
 
-        // A node means interest, so prune those that no longer lead to a value.
+        // The existence of a node implies interest, so prune the nodes that no longer lead to a
+        // value.
         for (above, token) in path.into_iter().rev() {
             let node = &self.nodes[at];
             if node.has_values() || node.fanout() > 0 {
@@ -300,7 +301,7 @@ impl<T: Ord> GenericSublist<T> {
     }
 
     /// Calls `visit` for every node with values whose subject matches. Stops and returns false as
-    /// soon as `visit` returns false. Adds the nodes on its way to `steps`.
+    /// soon as `visit` returns false. Adds the number of visited nodes to `steps`.
     fn match_until(
         &self,
         subject: &[u8],

@@ -8,7 +8,7 @@
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry;
 
-/// The most custom inboxes whose literal subscriptions are counted.
+/// The maximum number of custom inboxes whose literal subscriptions are counted.
 const MAX_CUSTOM: usize = 1_024;
 
 /// The inbox of a reply subject: everything but its last token, without the dot.
@@ -21,12 +21,13 @@ pub fn inbox_of(subject: &[u8]) -> Option<&[u8]> {
 /// Which inboxes have literal subscriptions.
 ///
 /// The default inboxes of all client libraries begin with `_`, and are always known. Any other
-/// subject may be in a custom inbox, but there may be millions of those subjects. So past
-/// [`MAX_CUSTOM`] inboxes all of them count as having literal subscriptions, until none is left.
+/// subject may be in a custom inbox, but there may be millions of those subjects. So beyond
+/// [`MAX_CUSTOM`] inboxes, every custom inbox is assumed to have literal subscriptions, until no
+/// such subscription is left.
 #[derive(Debug, Default)]
 pub(crate) struct LiteralInboxes {
     default: Counts,
-    /// Empty while there are too many.
+    /// The custom inboxes; empty while there are too many to track.
     custom: Counts,
     custom_subscriptions: u64,
 }
@@ -132,8 +133,9 @@ mod tests {
         }
     }
 
-    /// By cached results, the first chunk of a backup went to the client's wildcard subscription
-    /// alone, and a backup went on after its receiver had closed the connection.
+    /// Regression test: because of stale cached results, the first chunk of a backup went only to
+    /// the client's wildcard subscription, and a backup continued after its receiver had closed the
+    /// connection.
     #[test]
     fn cached_results_are_stale_before_a_listener_hears_of_a_change() {
         struct Listener(Weak<Sublist<Arc<Plain>>>, AtomicU64);

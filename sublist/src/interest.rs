@@ -41,10 +41,10 @@ pub(crate) struct Positions {
 }
 
 /// A vector gets an index when it grows beyond this length, and keeps it until it has shrunk to
-/// half of it. While the index exists, it holds every entry.
+/// half of this length. While the index exists, it holds every entry.
 const LENGTH_WITHOUT_INDEX: usize = 32;
 
-/// What adding a subscription did.
+/// The result of adding a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Added {
     /// The first plain subscription, or the first of its queue group.
@@ -55,7 +55,7 @@ pub(crate) enum Added {
     Duplicate,
 }
 
-/// What removing a subscription did.
+/// The result of removing a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Removed {
     /// The last plain subscription, or the last of its queue group, was removed.

@@ -187,8 +187,8 @@ impl<S: Subscriber> Sublist<S> {
         let mut outcome = Ok(());
         while subscribers.peek().is_some() {
             let mut index = self.index.write();
-            // First, because a listener that is told may look at once. Without a cached result it
-            // waits for the lock.
+            // Invalidate first, because a notified listener may match immediately. Without a cached
+            // result, the listener waits for the lock.
             self.cache.clear();
             self.generation.fetch_add(1, Ordering::Release);
 
@@ -302,8 +302,8 @@ impl<S: Subscriber> Sublist<S> {
         found
     }
 
-    /// Whether there is a plain subscription to exactly this subject, which may have wildcards.
-    /// Other subscriptions do not add to its cost.
+    /// Whether there is a plain subscription to exactly this subject, which may have wildcards. The
+    /// cost does not depend on the other subscriptions.
     pub fn has_plain_subscription(&self, subject: &[u8]) -> bool {
         let Some(shape) = subscription_shape(subject) else { return false };
         let index = self.index.read();
@@ -315,9 +315,9 @@ impl<S: Subscriber> Sublist<S> {
         found.is_some_and(|interest| interest.has(None))
     }
 
-    /// How many plain and how many queue subscriptions match a published subject. A cached
-    /// result counts a remote queue subscription as often as its weight, otherwise it counts
-    /// once; zero is zero either way.
+    /// How many plain and how many queue subscriptions match a published subject. A remote queue
+    /// subscription is counted by its weight if the result is cached, and once otherwise. Whether a
+    /// count is zero does not depend on the cache.
     pub fn num_interest(&self, subject: &[u8]) -> (usize, usize) {
         let hash = self.hash(subject);
         let cached = self.cache.peek(hash, subject, |cached| {
@@ -523,8 +523,8 @@ impl<S: Subscriber> Sublist<S> {
                 index.literal_inboxes.add(subscriber.subject(), |inbox| self.hash(inbox));
             }
             if literal && added == Added::First {
-                // A listener may make another thread send at once, which must not use a result from
-                // before.
+                // A listener may make another thread publish immediately, and that thread must not
+                // use a result from before this change.
                 self.generation.fetch_add(1, Ordering::Release);
                 index.watches.changed(subscriber.subject(), subscriber.queue(), true);
             }

@@ -1,31 +1,33 @@
 //! One allow or deny list of a user or a leafnode connection.
 //!
 //! A tenant writes these lists, in a JWT or a CONNECT, and chooses the subjects too. So a long list
-//! is indexed, [`check`] bounds what an index cannot, and searches count their [`steps`].
+//! is indexed, [`check`] limits the costs that an index cannot reduce, and searches count their
+//! [`steps`].
 
 use crate::gsl::{GenericSublist, Patterns};
 use crate::steps;
 use crate::subject::{is_valid_subject, match_literal, num_tokens, subjects_overlap};
 use std::sync::Arc;
 
-/// Up to this many entries are searched without an index, which is faster. Nearly every connection
-/// has a few, for JetStream and MQTT.
+/// Lists of up to this many entries are scanned without an index, which is faster. Nearly every
+/// connection has a few entries, for JetStream and MQTT.
 const MAX_SCANNED: usize = 16;
-/// Comparing so many bytes counts as one step.
+/// Comparing this many bytes counts as one step.
 const BYTES_PER_STEP: usize = 16;
-/// In a search for overlaps, a subject counts once more for each so many bytes.
+/// In a search for overlaps, a subject is counted once more for each multiple of this many bytes.
 const LONG_SUBJECT_BYTES: usize = 256;
 
-/// The most [`Patterns::steps`] of a list. It allows every placement of `*` in nine tokens.
+/// The maximum [`Patterns::steps`] of a list. The limit allows every placement of `*` in nine
+/// tokens.
 pub const MAX_STEPS: usize = 1_024;
-/// The most tokens of a list. Each can take a node of the index.
+/// The maximum number of tokens in a list. Each token can need a node in the index.
 const MAX_TOKENS: usize = 128 * 1_024;
-/// The most bytes of a list's queue names, which are compared one by one.
+/// The maximum total bytes of a list's queue names, which are compared one by one.
 const MAX_QUEUE_BYTES: usize = 16 * 1_024;
 /// The bytes that each queue name counts beyond its length.
 const QUEUE_OVERHEAD_BYTES: usize = 8;
 
-/// A subject, perhaps with a queue group.
+/// A subject with an optional queue group.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Entry {
     /// The subject, which may have wildcards.
@@ -121,7 +123,7 @@ impl List {
         }
     }
 
-    /// Whether a [matching](List::matching) entry `counts`.
+    /// Returns whether `counts` is true for any [matching](List::matching) entry.
     #[inline]
     pub fn any_match(&self, subject: &[u8], counts: impl Fn(&Entry) -> bool) -> bool {
         let mut is_found = false;
@@ -150,7 +152,8 @@ impl List {
         has_plain
     }
 
-    /// Whether an entry that overlaps `filter` `counts`, or `max_steps` are too few to rule it out.
+    /// Returns whether `counts` is true for an entry that overlaps `filter`. Also returns `true` if
+    /// that cannot be ruled out within `max_steps`.
     pub fn may_overlap(
         &self,
         filter: &[u8],
@@ -173,8 +176,8 @@ impl List {
     }
 }
 
-/// Checks that the index of a list is of bounded size, and each search in it of bounded time. The
-/// error says what the list has too much of.
+/// Checks that the index of a list has a bounded size, and that each search takes bounded time. The
+/// error names the limit that the list exceeds.
 pub fn check(texts: &[String]) -> Result<(), &'static str> {
     let entries: Vec<Entry> = texts.iter().map(|text| Entry::new(text)).collect();
     check_entries(&entries)
@@ -223,7 +226,7 @@ mod tests {
         }
     }
 
-    /// Each entry was compared with the whole subject.
+    /// Regression test: each entry was compared with the whole subject.
     #[test]
     fn a_search_takes_no_time_for_each_entry() {
         let list = List::new(&texts(10_000, |n| format!("*.{n}")));

@@ -20,7 +20,7 @@ pub struct SublistStats {
     /// Cache hits per match. Can exceed one, because interest queries count as hits but not as
     /// matches.
     pub cache_hit_rate: f64,
-    /// The most plain subscriptions and queue groups of a cached result.
+    /// The largest number of plain subscriptions and queue groups in a cached result.
     pub max_fanout: u32,
     /// Plain subscriptions and queue groups per cached result.
     pub avg_fanout: f64,
@@ -50,7 +50,7 @@ impl SublistStats {
         stats
     }
 
-    /// Adds the statistics of another sublist. The rates are those of the sums.
+    /// Adds the statistics of another sublist. The rates are recomputed from the sums.
     pub fn add(&mut self, other: &Self) {
         self.num_subscriptions = self.num_subscriptions.saturating_add(other.num_subscriptions);
         self.num_cache = self.num_cache.saturating_add(other.num_cache);

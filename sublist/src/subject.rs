@@ -205,7 +205,8 @@ pub fn match_literal(literal: &[u8], filter: &[u8]) -> bool {
     }
 }
 
-/// Whether everything `subject` can stand for is matched by `filter`; both may hold wildcards.
+/// Returns whether `filter` matches every subject that `subject` matches; both may contain
+/// wildcards.
 ///
 /// Two edge cases follow the Go server exactly: the tokens under the filter's `>` are not checked,
 /// even for emptiness, and a filter token that merely starts with `*` accepts any literal token. An
@@ -323,8 +324,8 @@ fn tokens_overlap<'a, 'b>(
     }
 }
 
-/// A subject that is compared with many others. Each comparison takes time only for the other
-/// subject, however long this one is.
+/// A subject that is compared with many others. The cost of each comparison depends only on the
+/// other subject, however long this subject is.
 pub struct Tokenized<'a> {
     subject: &'a [u8],
     tokens: SmallVec<[&'a [u8]; 16]>,
@@ -454,7 +455,7 @@ mod tests {
             ("up", "*p", false),
             ("pi", "p*", false),
             ("<=", ">=", false),
-            // A published wildcard stands for itself.
+            // A wildcard in a published subject is a literal token.
             ("hall.*", "hall.*", true),
             ("hall.>", "hall.*", true),
             ("hall.*", "hall.lamp", false),
@@ -495,7 +496,7 @@ mod tests {
             ("hall..7", "*.*", false),
             ("hall..7", "hall.*.7", false),
             ("*.*", "hall..7", false),
-            // The corners kept from the Go server.
+            // Edge cases that follow the Go server.
             ("foo..bar", "foo.>", true),
             ("foo.baz", "foo.*bar", true),
             ("foo.*", "foo.*bar", false),
@@ -528,7 +529,7 @@ mod tests {
             ("foo.>", "*.*.*", true),
             (">", "a.b.c", true),
             ("a.*", "b.*", false),
-            // Equal subjects collide whatever they are.
+            // Equal subjects always collide, even if they are invalid.
             ("a..b", "a..b", true),
             ("a..*", "a.b.*", false),
             // Both hold wildcards, so a token that only starts with one may match.

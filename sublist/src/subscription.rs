@@ -112,14 +112,14 @@ pub const MAX_WEIGHT_SLOTS: usize = 1 << 18;
 /// overlapping subjects do not cost quadratic time.
 const GROUPS_WITHOUT_INDEX: usize = 32;
 
-/// What a queue group takes in a result, besides its slots.
+/// The memory overhead of a queue group in a result, in addition to its slots.
 const GROUP_BYTES: usize = 64;
 
 /// Emptied member lists kept by a buffer: enough for the usual number of groups.
 const SPARE_LISTS: usize = 16;
 
-/// The most capacity, in handles, that a reused buffer keeps: a rare large match must not pin its
-/// memory.
+/// The maximum capacity, in handles, that a reused buffer keeps: a rare large match must not pin
+/// its memory.
 const KEPT_CAPACITY: usize = 4096;
 
 impl<S> Default for Matches<S> {

@@ -16,8 +16,8 @@ use std::ops::Bound;
 /// The subject, queue group and origin of an ordinary subscription are together shorter than this.
 const ORDINARY_BYTES: usize = 256;
 
-/// For how many ordinary subscriptions this one counts in a batch. Counting it hashes its names,
-/// and sending it copies them.
+/// Returns how many ordinary subscriptions this subscription is worth in a batch. Counting a
+/// subscription hashes its names, and sending it copies them.
 pub fn cost(subscription: &impl Subscriber) -> usize {
     let queue = subscription.queue().unwrap_or_default();
     1 + (subscription.subject().len() + queue.len() + subscription.origin().len()) / ORDINARY_BYTES
@@ -33,7 +33,7 @@ pub struct Counts {
     pub leafs: u32,
     /// On other servers of the cluster.
     pub routed: u32,
-    /// On servers that this one is a leafnode of, and in other clusters.
+    /// On hubs of which this server is a leafnode, and in other clusters.
     pub above: u32,
 }
 
@@ -58,7 +58,7 @@ impl Counts {
     }
 
     /// The counts capped at 2, which is all that readers need for plain subscriptions: a peer that
-    /// holds one itself only needs to know whether others exist.
+    /// holds such a subscription itself only needs to know whether others exist.
     fn capped(self) -> [u32; 4] {
         [self.own, self.leafs, self.routed, self.above].map(|count| count.min(2))
     }
@@ -120,8 +120,8 @@ impl ReaderState {
 struct Entry<S> {
     like: S,
     counts: Counts,
-    /// The number of readers whose peers know of this entry. It is kept until all of them have read
-    /// its removal.
+    /// The number of readers whose peers know of this entry. The entry is kept until all of them
+    /// have read its removal.
     known_by: u32,
     /// The number of its last change: its key in `order`.
     changed: u64,
@@ -356,7 +356,7 @@ mod tests {
         Arc::new(Sub(subject, None, ""))
     }
 
-    /// Reads everything, for a peer that is told of what counts in all.
+    /// Reads all changes, for a peer that is told about the total count.
     fn read(tally: &mut Tally<Arc<Sub>>, reader: &Reader) -> Vec<(String, u32, bool)> {
         let mut seen = Vec::new();
         while tally.read(reader, 2, |change| {
@@ -377,7 +377,8 @@ mod tests {
         assert!(tally.change(&b, Part::Routed, 0, 1));
         assert_eq!(read(&mut tally, &reader), [("a".into(), 1, false), ("b".into(), 1, false)]);
         assert_eq!(read(&mut tally, &reader), []);
-        // The second of the same kind matters to who has the first one itself, the third to nobody.
+        // A second subscription of the same kind matters to the peer that holds the first, but a
+        // third matters to no reader.
         assert!(tally.change(&plain("a"), Part::Own, 0, 1));
         assert!(!tally.change(&plain("a"), Part::Own, 0, 1));
         assert!(tally.change(&b, Part::Routed, 1, 0));

@@ -35,7 +35,7 @@ const FOLDED: u32 = 1 << 31;
 /// A longer subject is split and hashed once before a match, instead of on each branch. For a short
 /// one, that would cost more than it saves.
 const MAX_RESCANNED_BYTES: usize = 256;
-/// Comparing so many bytes of a token counts as one of the [`steps`].
+/// Comparing this many bytes of a token counts as one of the [`steps`].
 const BYTES_PER_STEP: usize = 64;
 
 /// Invariants: every node but the root has an interest or a child; `literal_children` counts
@@ -115,7 +115,8 @@ impl<S: Subscriber> Trie<S> {
                 break;
             }
 
-            // The subject parts from the `*` tokens folded into this node, so unfold one.
+            // The subject diverges from the `*` tokens that are folded into this node, so unfold
+            // one.
             if node.folded() > 0 {
                 place.node = self.unfold(place.node)?;
                 continue;
@@ -258,8 +259,8 @@ impl<S: Subscriber> Trie<S> {
         }
     }
 
-    /// Whether some subscription begins with tokens that match `prefix` and goes on with a literal
-    /// token.
+    /// Whether some subscription begins with tokens that match `prefix` and continues with a
+    /// literal token.
     pub(crate) fn has_literal_after(&self, hasher: &RandomState, prefix: &[u8]) -> bool {
         if self.nodes.is_empty() {
             return false;
@@ -523,7 +524,7 @@ impl<S> Node<S> {
         if self.below & FOLDED == 0 { 0 } else { self.below & !FOLDED }
     }
 
-    /// Folds so many `*` into this node, which has no child.
+    /// Folds this many `*` tokens into this node, which has no child.
     fn fold(&mut self, partials: u32) {
         self.below = if partials == 0 { NO_CHILD } else { FOLDED | partials };
     }

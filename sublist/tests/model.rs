@@ -1,4 +1,4 @@
-//! The sublist against a naive model: random sequences of changes and questions.
+//! Tests the sublist against a naive model, with random sequences of changes and queries.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -30,14 +30,14 @@ impl Subscription for Sub {
     }
 }
 
-/// Whether a subject may be subscribed to, said once more in the simplest way.
+/// Returns whether a subject may be subscribed to. This is an independent, simple implementation.
 fn is_valid(subject: &str) -> bool {
     let tokens: Vec<_> = subject.split('.').collect();
     let last = tokens.len() - 1;
     tokens.iter().enumerate().all(|(i, t)| !t.is_empty() && (*t != ">" || i == last))
 }
 
-/// Whether a subscription gets what is published on a subject.
+/// Returns whether a subscription's filter matches a published subject.
 fn fits(subject: &[&str], filter: &[&str]) -> bool {
     if subject.iter().any(|t| t.is_empty()) {
         return false;
@@ -57,7 +57,8 @@ struct Model {
 }
 
 impl Model {
-    /// Plain numbers, and group with numbers by weight; all sorted.
+    /// Returns the numbers of the plain subscriptions, and each queue group with its members'
+    /// numbers repeated by weight. All lists are sorted.
     fn expected(&self, selected: impl Fn(&str) -> bool) -> (Vec<usize>, Vec<(String, Vec<usize>)>) {
         let mut plain = Vec::new();
         let mut queues = std::collections::BTreeMap::<String, Vec<usize>>::new();
@@ -111,7 +112,7 @@ fn token() -> impl Strategy<Value = &'static str> {
 }
 
 fn subject() -> impl Strategy<Value = String> {
-    // The trie splits long subjects ahead, and short ones on its way.
+    // The trie splits long subjects before the walk, and short subjects during the walk.
     let long = "c".repeat(260);
     prop::collection::vec(token(), 1..5)
         .prop_map(move |tokens| tokens.join(".").replace("cc", &long))
@@ -141,8 +142,8 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Waves of subscriptions to one subject, large enough that its indexes come and go. They are all
-/// plain, all in one queue group, or spread over many groups.
+/// Waves of subscriptions to one subject, large enough that the subject's indexes are built and
+/// dropped. They are all plain, all in one queue group, or spread over many groups.
 fn waves() -> impl Strategy<Value = Vec<Step>> {
     let subject = prop::sample::select(&["a.b", "a.*"][..]);
     let groups = prop::sample::select(&[0_usize, 1, 48][..]);
@@ -257,7 +258,7 @@ fn run(list: &Sublist<Arc<Sub>>, steps: Vec<Step>) {
         assert_eq!(list.count(), model.subs.len() as u64);
         list.check_invariants();
     }
-    // Every subject still held matches what it should, then everything goes.
+    // Check that every remaining subject matches correctly, and then remove all subscriptions.
     for sub in &model.subs {
         if is_valid_literal_subject(sub.subject.as_bytes()) {
             check_match(list, &model, &sub.subject);
@@ -270,7 +271,7 @@ fn run(list: &Sublist<Arc<Sub>>, steps: Vec<Step>) {
     list.check_invariants();
 }
 
-/// The same cases in every run: new ones are the fuzz target's business.
+/// Runs the same cases every time. Finding new cases is the job of the fuzz target.
 fn fixed_seed() -> ProptestConfig {
     ProptestConfig {
         cases: 384,

@@ -1,4 +1,4 @@
-//! What matching a subject against many filters can cost.
+//! Estimates the worst-case cost of matching a subject against many filters.
 //!
 //! The *pattern* of a filter says which of its tokens are `*`. Of the nodes of a subject list whose
 //! paths have the same pattern, a subject reaches at most one. So the trie of the patterns bounds
@@ -13,13 +13,14 @@ use crate::subject::{subject_has_wildcard, tokens};
 pub struct Patterns {
     /// The number of different patterns.
     pub count: usize,
-    /// The most nodes that the match of one subject visits.
+    /// The maximum number of nodes that matching one subject visits.
     pub steps: usize,
 }
 
 #[derive(Default)]
 struct Node {
-    /// The nodes for any other token and for `*`. Node 0 is the root, and stands for none.
+    /// The nodes for any other token and for `*`. Node 0 is the root, and here means that there is
+    /// no child.
     children: [usize; 2],
     is_end: bool,
 }

@@ -66,7 +66,7 @@ fn literal_and_wildcard_subjects_match() {
         (&["*.fan.7", "hall.*.7", "hall.*.8"], "hall.fan.7", &[0, 1]),
         (&["hall.*", "hall.fan", "*"], "hall.fan", &[0, 1]),
         (&["yard.>", "hall.>", "hall.fan.7"], "hall.fan.7", &[1, 2]),
-        // A wildcard in the subject that is asked for is an ordinary token.
+        // A wildcard in the queried subject is an ordinary token.
         (&["a.b.c", "a.>"], "a.>", &[1]),
         (&["foo"], "foo.bar", &[]),
         (&["foo.*", "foo.bar", "*.*", "*.>"], "foo.*", &[0, 2, 3]),

@@ -49,7 +49,8 @@ fn plain(subject: &str) -> Arc<Sub> {
     Arc::new(Sub { subject: subject.into(), queue: None, weight: AtomicU32::new(1) })
 }
 
-/// Runs a check against a sublist with and one without cache, and looks at both afterwards.
+/// Runs a check against a sublist with and one without cache, and checks the invariants of both
+/// afterwards.
 fn with_and_without_cache(check: impl Fn(&List)) {
     for list in [List::with_cache(), List::without_cache()] {
         check(&list);
@@ -155,7 +156,7 @@ fn wildcard_bytes_inside_tokens_are_inserted_matched_and_removed_as_literals() {
             list.insert(Arc::clone(&sub)).unwrap();
             assert!(plain_matches(list, "foo.bar").is_empty());
             assert_eq!(plain_matches(list, subject), [subject]);
-            // Something that never was there cannot be removed.
+            // A subscription that was never inserted cannot be removed.
             assert_eq!(list.remove(&plain("foo.bar")), Err(SublistError::NotFound));
             assert_eq!(list.count(), 1);
             list.remove(&sub).unwrap();
@@ -483,7 +484,7 @@ fn cache_over_its_maximum_is_reduced() {
     list.check_invariants();
 }
 
-/// One line of a leafnode used to add 2 MiB to each of 1,024 results.
+/// Regression test: one protocol line of a leafnode added 2 MiB to each of 1,024 results.
 #[test]
 fn heavy_weights_do_not_fill_the_cache_beyond_its_bytes() {
     let list = List::with_cache();
@@ -672,7 +673,7 @@ fn remote_queue_subscriptions_take_as_many_slots_as_their_weight() {
             result.queues()[0].members().len()
         };
         assert_eq!((list.count(), slots()), (4, 22));
-        // A remote member that comes while the result is cached has its weight at once.
+        // A remote member that is added while the result is cached gets its weight immediately.
         let late = remote("foo", "bar", 5);
         list.insert(Arc::clone(&late)).unwrap();
         assert_eq!(slots(), 27);
@@ -716,7 +717,7 @@ fn absurd_weights_do_not_exhaust_memory_and_leave_everyone_a_slot() {
 
 #[test]
 fn interest_is_what_a_match_would_find() {
-    // What is inserted, and which subjects of interest it makes.
+    // The inserted subject, the subjects that then have interest, and the subjects that do not.
     let table: [(&str, &[&str], &[&str]); 7] = [
         ("*", &["hall", "yard"], &["hall.fan"]),
         ("*.fan", &["hall.fan", "yard.fan"], &["fan", "hall.lamp", "hall.fan.7"]),
@@ -906,7 +907,8 @@ fn added_statistics_derive_rates_from_the_sums() {
     assert_eq!((total.num_subscriptions, total.num_cache, total.num_matches), (4, 2, 8));
 }
 
-/// A listener and the end where its values arrive. One value is held, more are dropped.
+/// Returns a listener and the receiver of its values. The channel holds one value; further values
+/// are dropped.
 fn listener() -> (Arc<dyn InterestListener>, Receiver<bool>) {
     let (sender, receiver) = sync_channel(1);
     (Arc::new(sender), receiver)
@@ -932,7 +934,7 @@ fn notification_tells_the_state_and_then_first_and_last_interest() {
     list.remove(&subs[2]).unwrap();
     assert_eq!(next(), Some(false));
 
-    // Subjects above and below are other subjects.
+    // Subscriptions to shorter or longer subjects do not trigger the notification.
     list.register_notification(b"test.node", Arc::clone(&watcher)).unwrap();
     assert_eq!(next(), Some(false));
     let deeper = plain("hall.fan.7.rpm");
@@ -946,7 +948,7 @@ fn notification_tells_the_state_and_then_first_and_last_interest() {
     list.remove(&exact).unwrap();
     assert_eq!(next(), Some(false));
 
-    // Registered while there is interest, it starts with true.
+    // A listener that is registered while there is interest first receives `true`.
     list.insert(plain("late")).unwrap();
     list.register_notification(b"late", Arc::clone(&watcher)).unwrap();
     assert_eq!(next(), Some(true));
@@ -1012,7 +1014,7 @@ fn queue_notification_watches_one_group_of_one_subject() {
     list.register_queue_notification(b"some.subject", b"q1", Arc::clone(&one)).unwrap();
     list.register_queue_notification(b"some.subject", b"q2", Arc::clone(&two)).unwrap();
     assert_eq!((told_one.try_recv(), told_two.try_recv()), (Ok(false), Ok(false)));
-    // None of these is that group of that subject.
+    // None of these subscriptions is in the watched group of the watched subject.
     let others = [
         member("some.subject.deeper", "q1"),
         member("some.subject", "q3"),

@@ -6,7 +6,7 @@
 //!
 //! Subjects are bytes. Nothing is assumed about UTF-8 or about tokens being non-empty; only a
 //! subject that holds the byte 127 is refused, because the Go server keeps such subjects out of its
-//! indexes and their visibility in stream state follows from it.
+//! indexes which determines whether they appear in stream state.
 //!
 //! Memory: inner nodes are records in a byte arena, exactly as large as their contents, and link to
 //! each other with 32-bit references; entries cost eight bytes over the value plus what remains of

@@ -42,7 +42,7 @@ fn insert_find_and_update() {
     tree.check_invariants();
 }
 
-/// What the filter rules say, token by token.
+/// A naive, token-by-token implementation of the filter rules.
 fn naive_match(filter: &[u8], subject: &[u8]) -> bool {
     let wanted: Vec<&[u8]> = filter.split(|&b| b == b'.').collect();
     let tokens: Vec<&[u8]> = subject.split(|&b| b == b'.').collect();
@@ -85,7 +85,7 @@ fn filter() -> impl Strategy<Value = Vec<u8>> {
 enum Step {
     Insert(Vec<u8>),
     Delete(Vec<u8>),
-    /// Deletes the n-th subject there is, so that deletes hit.
+    /// Deletes the n-th existing subject, so that deletions find their subject.
     DeleteNth(usize),
     Match(Vec<u8>),
     Shrink,
@@ -545,7 +545,7 @@ fn clear_forgets_everything_and_leaves_a_usable_tree() {
     assert_eq!(tree.find(b"new.entry"), Some(&42));
 }
 
-/// Publishers choose subjects, and each may extend the one before by a byte.
+/// Publishers choose the subjects, and each subject may extend the previous one by a byte.
 #[test]
 #[ignore = "long"]
 fn very_deep_trees_do_not_exhaust_the_stack() {

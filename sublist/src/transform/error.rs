@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// Why a transform cannot be made, or does not apply.
+/// The reason why a transform cannot be created or applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TransformError {
     /// Source, destination or the subject to transform is not a valid subject for its place.
@@ -16,12 +16,12 @@ pub enum TransformError {
     Destination {
         /// The offending token, as the error text shows it; empty if there is none.
         token: String,
-        /// What is wrong with it.
+        /// The fault in that token.
         fault: DestinationFault,
     },
 }
 
-/// What is wrong with the destination of a transform.
+/// A fault in the destination of a transform.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DestinationFault {
     /// An empty token, one after `>`, or white space.

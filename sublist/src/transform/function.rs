@@ -243,8 +243,8 @@ fn arguments(token: &[u8], name: Name) -> Option<Vec<&[u8]>> {
 /// The text between the parentheses of the first `{{name(...)}}` in a token. White space is allowed
 /// around the name and the parentheses. The match is greedy and does not span lines.
 fn argument_text(token: &[u8], name: Name) -> Option<&[u8]> {
-    // A line without a closing `)}}` has none for a later opening either. Searching it again for
-    // each of them would take quadratic time.
+    // If a line has no closing `)}}` for one opening, it has none for a later opening either.
+    // Searching the line again for each opening would take quadratic time.
     let mut unsearched = usize::MAX;
     memchr::memmem::find_iter(token, b"{{").find_map(|start| {
         let rest = trim_whitespace_start(&token[start + 2..]);

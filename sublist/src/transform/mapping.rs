@@ -31,10 +31,10 @@ impl MapDestination {
     }
 }
 
-/// Why a mapping was refused.
+/// The reason why a mapping was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MappingError {
-    /// The source is no valid subject, or a destination is empty.
+    /// The source is not a valid subject, or a destination is empty.
     #[error("invalid subject")]
     InvalidSubject,
     /// The same destination is given twice.
@@ -65,8 +65,8 @@ type Shares = Vec<(u8, SubjectTransform)>;
 
 impl SubjectMapping {
     /// Checks and resolves a mapping. Where the weights of a cluster, or of the destinations for
-    /// all, do not sum up to 100, the remainder stays with the source, unless the source is among
-    /// the destinations itself: then the remainder is dropped.
+    /// all clusters, sum to less than 100, the remaining messages keep the source subject, unless
+    /// the source is among the destinations itself: then the remainder is dropped.
     pub fn new(source: &[u8], destinations: &[MapDestination]) -> Result<Self, MappingError> {
         if !subject::is_valid_subject(source) {
             return Err(MappingError::InvalidSubject);

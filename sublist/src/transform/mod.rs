@@ -27,7 +27,7 @@ pub const MAX_RESULT_BYTES: usize = subject::MAX_SUBJECT_BYTES;
 /// Functions may read this multiple of the longest result. A partition or a split can read a long
 /// token again and again and add next to nothing to the result.
 const MAX_READ_FACTOR: usize = 8;
-/// Bounds the results of imports, which cannot refuse a message.
+/// Bounds the length of an import's result, because an import cannot refuse a message.
 const MAX_STRICT_WILDCARDS: usize = 64;
 
 /// The tokens of one subject, on the stack unless there are many.
@@ -70,8 +70,8 @@ impl SubjectTransform {
         Self::build(source, destination, false)
     }
 
-    /// Makes a transform that can be reversed, as imports need: of the functions only `wildcard`
-    /// is allowed, and every wildcard of the source has to be used.
+    /// Creates a transform that can be reversed, as imports require. `wildcard` is the only allowed
+    /// function, and every wildcard of the source must be used.
     pub fn new_strict(source: &[u8], destination: &[u8]) -> Result<Option<Self>, TransformError> {
         Self::build(source, destination, true)
     }

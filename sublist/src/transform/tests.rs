@@ -176,7 +176,7 @@ fn transforms_of_matching_subjects() {
         ("*.to.*", "$2.from.$1", "oslo.to.rome", "rome.from.oslo"),
         ("*.to.*", "{{wildcard(2)}}.$1", "oslo.to.rome", "rome.oslo"),
         ("*", "at.$0.$-1", "oslo", "at.oslo.oslo"),
-        // Cuts by position. One outside the token leaves it whole.
+        // Splits by position. A position outside the token leaves the token whole.
         ("*", "{{left(1,4)}}", "20311027", "2031"),
         ("*", "{{left(1,1)}}", "20311027", "2"),
         ("*", "{{left(1,9)}}", "20311027", "20311027"),
@@ -192,7 +192,7 @@ fn transforms_of_matching_subjects() {
         ("*", "{{SliceFromRight(1,2)}}", "c0ffee", "c0.ff.ee"),
         ("*", "{{SliceFromRight(1,2)}}", "decaf", "d.ec.af"),
         ("*", "{{SliceFromRight(1,-1)}}", "decaf", "decaf"),
-        // Cuts at a delimiter.
+        // Splits at a delimiter.
         ("*", "{{split(1,/)}}", "/var/log/", "var.log"),
         ("*", "{{split(1,:)}}", "fe80::1:2", "fe80.1.2"),
         ("*", "{{split(1,)}}", "abé", "a.b.é"),
@@ -219,7 +219,7 @@ fn subjects_that_do_not_match_are_refused() {
     assert_eq!(apply("foo.*", "bar.$1", "foo.a.b"), out_of_place);
     assert_eq!(apply("foo.*", "bar.$1", "foo.*"), Err(TransformError::InvalidSubject));
     assert_eq!(apply("foo.*", "bar.$1", "foo..a"), Err(TransformError::InvalidSubject));
-    // From everything to everything, nothing is looked at.
+    // The identity transform from `>` to `>` does not check the subject.
     assert_eq!(apply(">", ">", "foo..*").as_deref(), Ok("foo..*"));
     let text = TransformError::NoMatchingTransform.to_string();
     assert_eq!(text, "no matching transforms available");
@@ -331,7 +331,8 @@ fn mapping(source: &str, destinations: &[(&str, u8, &str)]) -> Result<SubjectMap
     SubjectMapping::new(source.as_bytes(), &destinations).map_err(|error| error.to_string())
 }
 
-/// How many percent of messages on `subject` go where; dropped ones are under `-`.
+/// Returns the percentage of messages on `subject` for each destination. Dropped messages are
+/// counted under `-`.
 fn spread(
     mapping: SubjectMapping,
     cluster: &str,
@@ -429,7 +430,7 @@ fn literal_mapping_at_the_head_partitions_the_empty_key() {
         assert_eq!(mappings.map_into(subject.as_bytes(), "", || 0, &mut out), Mapped::Changed);
         String::from_utf8(out).unwrap()
     };
-    // The hash of nothing is 2166136261.
+    // The hash of the empty key is 2166136261.
     assert_eq!(map("foo.bar"), "x.1");
     assert_eq!(map("foo.baz"), "x.4");
 }
@@ -482,7 +483,7 @@ proptest! {
     }
 }
 
-/// Stored configurations have no length limit. This one took minutes to parse.
+/// Stored configurations have no length limit. This destination used to take minutes to parse.
 #[test]
 fn unclosed_functions_are_parsed_in_linear_time() {
     let destination = "{{split(".repeat(60_000) + &")".repeat(400_000) + "x}}";
