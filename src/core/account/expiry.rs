@@ -15,7 +15,8 @@ const PAUSE_PER_SCAN: u32 = 10;
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 /// The time limit for checking ended subscriptions between two scans.
 const MAX_CHECK_TIME: Duration = Duration::from_secs(2);
-/// The most ended subscriptions queued for checking. Beyond that, their responses simply time out.
+/// The maximum number of ended subscriptions that are queued for checking. The responses of further
+/// subscriptions simply time out.
 const MAX_ENDED_INTEREST: usize = 1024;
 
 #[derive(Default)]

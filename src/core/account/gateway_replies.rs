@@ -21,7 +21,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// The time within which interest is assumed to reach other clusters.
 const CROSSES_WITHIN: Duration = Duration::from_secs(2);
-/// The most routed replies remembered per account; further replies depend on interest alone.
+/// The maximum number of routed replies remembered per account; further replies depend on interest
+/// alone.
 const MAX_REPLIES: usize = 1 << 16;
 /// The length of the longest routed reply subject, and request subject, that is remembered.
 const MAX_REPLY_BYTES: usize = 512;

@@ -19,8 +19,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 /// The maximum number of ordinary subscriptions to count per acquisition of the interest lock:
 /// about a millisecond of work.
 const COUNT_STEP: usize = 4096;
-/// The most scan steps of the sublist in one turn; enough to find [`COUNT_STEP`] subscriptions in a
-/// full table.
+/// The maximum number of sublist scan steps in one turn; enough to find [`COUNT_STEP`]
+/// subscriptions in a full table.
 const SCAN_STEPS: usize = 8;
 
 /// Wakes a link. It must not block or use the account.

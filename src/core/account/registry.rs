@@ -90,7 +90,7 @@ impl Accounts {
         let with_operators = !o.trusted_keys.is_empty() || !o.operators.is_empty();
         let mut internal_user = None;
         let system = match name {
-            // Its claims are fetched when the server starts.
+            // The system account's claims are fetched at startup.
             Some(name) if with_operators => {
                 Some(by_name.entry(name.to_owned()).or_insert_with(|| empty(name)).clone())
             }

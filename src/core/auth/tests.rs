@@ -84,7 +84,7 @@ fn without_configuration_everybody_is_let_in() {
     let a = authenticator(&Options::default());
     assert!(!a.required() && !a.announced() && !a.needs_nonce());
     check(&a, &[("{}", "ok"), (r#"{"user":"x","pass":"y","auth_token":"z"}"#, "ok")]);
-    // A password without a user is no credential.
+    // A password without a user does not enable authentication.
     let lone = authenticator(&Options { password: "p".into(), ..Options::default() });
     assert!(!lone.required());
 }

@@ -27,7 +27,7 @@ impl ServerCore {
         self.system_account().map_or(String::new(), |a| a.name.clone())
     }
 
-    /// Whether that is the system account.
+    /// Returns whether `account` is the system account.
     pub fn is_system_account(&self, account: &Account) -> bool {
         self.accounts.system().is_some_and(|system| system.id == account.id)
     }
