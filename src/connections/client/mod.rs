@@ -1,6 +1,6 @@
 //! A client connection: the state machine between the parser and the delivery path.
 //!
-//! One reactor owns it; other threads see only [`ClientShared`].
+//! One reactor owns the connection; other threads see only [`ClientShared`].
 
 mod adapter;
 pub(crate) mod changes;

@@ -1,7 +1,7 @@
 //! The files of the console (docs/console.md), which the WebSocket port serves below `/console`.
 //!
-//! They are the same for everybody, so they need no login. The application in them connects to this
-//! port as an ordinary client.
+//! The files are the same for every user, so they need no login. The console application connects
+//! to this port as an ordinary client.
 
 use super::upgrade::MAX_HEADERS;
 use nats_base::http::head::Headers;

@@ -134,7 +134,7 @@ impl Sessions {
                 let request = api::create_stream(&config);
                 return self.context.ask(None, Purpose::Stream(at, true), request);
             }
-            // Another server has created it meanwhile.
+            // Another server has created the stream in the meantime.
             Err(failure) if creates && failure.is(code::STREAM_NAME_IN_USE) => None,
             Err(failure) if creates => {
                 Some(format!("create {text} stream for account {account:?}: {failure}"))
