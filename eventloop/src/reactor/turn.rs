@@ -96,7 +96,8 @@ pub(super) struct Turn {
 }
 
 impl Turn {
-    /// Whether it is time for other connections. Resets `work` when it reads the clock.
+    /// Returns whether the connection must yield to other connections. Resets `work` when it reads
+    /// the clock.
     #[inline]
     fn is_over(
         &mut self,
