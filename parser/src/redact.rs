@@ -11,7 +11,7 @@ const REDACTED: &[u8] = b"[REDACTED]";
 /// need not be valid JSON, so this looks for `key : value` and `key = value` anywhere; it is better
 /// to redact too much than too little.
 ///
-/// That includes keys in another case or with escapes, bearer tokens, and the rest of a
+/// The redaction also covers keys in another case or with escapes, bearer tokens, and the rest of a
 /// password after a quote or comma.
 #[must_use]
 pub fn redact_connect(arg: &[u8]) -> Cow<'_, [u8]> {

@@ -101,7 +101,8 @@ pub(crate) enum VerbStep<V> {
     Done(V),
 }
 
-/// One byte of the client grammar's verbs; `None` where it does not fit.
+/// Advances the grammar of client verbs by one byte. Returns `None` if the byte is not valid in
+/// this state.
 pub(crate) fn step_client(state: State, byte: u8) -> Option<VerbStep<ClientVerb>> {
     use ClientVerb::*;
     use VerbStep::*;

@@ -7,9 +7,9 @@ use crate::state::{State, VerbStep, Walk, walk};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verb {
     Message(Form),
-    /// Whether it is `LS+`.
+    /// The flag is `true` for `LS+`, and `false` for `RS+`.
     Subscribe(bool),
-    /// Whether it is `LS-`.
+    /// The flag is `true` for `LS-`, and `false` for `RS-`.
     Unsubscribe(bool),
     AccountInterest,
     NoAccountInterest,
@@ -53,7 +53,7 @@ fn complete(verb: Verb, bytes: &[u8], kind: LinkKind) -> Verb {
     }
 }
 
-/// One byte of the grammar of links; `None` where it does not fit.
+/// Advances the link grammar by one byte. Returns `None` if the byte is not valid in this state.
 fn step(state: State, byte: u8, kind: LinkKind) -> Option<VerbStep<Verb>> {
     use VerbStep::{Done, To};
     let to = |number| Some(To(State::numbered(number)));
