@@ -114,8 +114,8 @@ impl Responder {
         }
     }
 
-    /// Responds to a request whose reply has timed out. A publish does not time out: its PONG
-    /// confirms it, however late.
+    /// Responds to a request whose reply has timed out. A plain publish expects no reply and does
+    /// not time out: its PONG confirms it, however late.
     pub fn time_out(&mut self) {
         if matches!(
             self.awaited,
