@@ -1,10 +1,12 @@
-//! Who decides that a message has passed its stream's `max_age`, or its own time to live.
+//! The rule for which server decides that a message has passed its stream's `max_age` or its own
+//! time to live (TTL).
 //!
-//! Each server has its own clock, and learns of a new age at another time, so a replica that decided
-//! alone could remove what the others keep. Instead the leader's store proposes how far messages have
-//! expired, and all replicas remove them when that entry is committed.
+//! Each server has its own clock and learns of a new `max_age` at a different time, so a replica
+//! that decided alone could remove messages that the other replicas keep. Instead, the leader's
+//! store proposes up to where messages have expired, and all replicas remove the messages when that
+//! entry is committed.
 //!
-//! Invariant: a store that follows a log applies this rule on its own only under a Go leader.
+//! Invariant: a replicated store expires messages on its own only if the leader is a Go server.
 
 use crate::StoreEffect;
 use crate::timewheel::TimeWheel;
@@ -15,9 +17,11 @@ use jetstream_util::time::Timestamp;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// The times to live that one proposal ends, unless more end in the same nanosecond.
+/// The maximum number of TTLs that one proposal expires, unless more TTLs end in the same
+/// nanosecond.
 const TTLS_PER_PROPOSAL: usize = 10_000;
-/// The proposals for due times to live in one pass. The next pass repeats those not applied yet.
+/// The maximum number of TTL proposals in one pass. The next pass repeats proposals that have not
+/// been applied yet.
 const MAX_TTL_PROPOSALS: usize = 25;
 
 /// The messages that have expired by the leader's clock.
@@ -41,15 +45,16 @@ impl Expired {
         Expired { last: last.into(), ttls_until: Some(until) }
     }
 
-    /// Leaves out the messages after `last`.
+    /// Excludes the messages after `last`.
     #[must_use]
     pub fn up_to(self, last: StreamSequence) -> Expired {
         Expired { last: self.last.min(last), ..self }
     }
 }
 
-/// The latest expiry that the [`AgeRule`] applies to, if any. The stream decides about each later
-/// message by itself. For `proposes` see [`Store::set_proposes_expiry`](super::Store::set_proposes_expiry).
+/// Returns the latest expiry time to which the [`AgeRule`] applies, if any. The stream decides
+/// individually about each message that expires later. For `proposes`, see
+/// [`Store::set_proposes_expiry`](super::Store::set_proposes_expiry).
 pub(crate) fn rule_cutoff(has_markers: bool, proposes: bool, now: Timestamp) -> Option<Timestamp> {
     let cutoff = if proposes { now.saturating_sub(MAX_OVERDUE) } else { now };
     (!has_markers).then_some(cutoff)
@@ -58,8 +63,8 @@ pub(crate) fn rule_cutoff(has_markers: bool, proposes: bool, now: Timestamp) -> 
 /// What a store does with messages that are past its `max_age` or their time to live.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum AgeRule {
-    /// The store keeps old messages: the leader decides, or the age may have been raised without
-    /// its knowledge.
+    /// The store keeps old messages, because the leader decides, or because `max_age` may have been
+    /// raised without the store's knowledge.
     #[default]
     Keep,
     /// The store is the leader's, and reports old messages with [`StoreEffect::ProposeExpiry`].
@@ -72,9 +77,9 @@ pub enum AgeRule {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Aged {
     Remove,
-    /// It waits for the log. The pass goes on after this sequence.
+    /// The message stays until the log removes it. The pass continues after this sequence.
     SkipThrough(u64),
-    /// It stays, and so do all later ones.
+    /// The message and all later messages stay.
     Stop,
 }
 
@@ -85,7 +90,7 @@ pub(crate) struct AgeExpiry {
     proposed_through: u64,
     /// The value of `proposed_through` before the current pass.
     reported_through: u64,
-    /// The current pass has left a message.
+    /// Whether the current pass has left an expired message in the store.
     has_left_message: bool,
     /// See [`AgeExpiry::waits_since`].
     waits_since: Option<Timestamp>,
@@ -118,7 +123,8 @@ impl AgeExpiry {
         self.waits_since().filter(|_| rule != before && rule != AgeRule::Keep)
     }
 
-    /// The time since which messages that the last pass has left may be waiting.
+    /// Returns the time since which the expired messages that the last pass left in the store may
+    /// have been waiting.
     pub(crate) fn waits_since(&self) -> Option<Timestamp> {
         self.waits_since
     }
@@ -128,7 +134,7 @@ impl AgeExpiry {
         *self = AgeExpiry::new(self.rule);
     }
 
-    /// Decides about a message that is too old. A pass asks in the order of the sequences.
+    /// Decides what to do with a message that is too old. A pass calls this in sequence order.
     pub(crate) fn decide(&mut self, sequence: u64) -> Aged {
         match self.rule {
             AgeRule::Remove => Aged::Remove,
@@ -165,9 +171,9 @@ impl AgeExpiry {
         (self.rule == AgeRule::Propose && !self.has_aligned).then_some(Timestamp::from_nanos(0))
     }
 
-    /// Applies the rule to the times to live that end by the [`rule_cutoff`], in a store that ends at
-    /// `last`. Returns the entries of `wheel` that the store must remove or leave to the stream, in
-    /// the order of their sequences.
+    /// Applies the rule to the TTLs that end by the [`rule_cutoff`], in a store whose last sequence
+    /// is `last`. Returns, in sequence order, the entries of `wheel` that the store must remove or
+    /// leave to the stream.
     pub(crate) fn decide_ttls(
         &mut self,
         wheel: &TimeWheel,
@@ -190,7 +196,7 @@ impl AgeExpiry {
         due
     }
 
-    /// Returns the times up to which this pass proposes to end times to live.
+    /// Returns the times up to which this pass proposes to expire TTLs.
     fn propose_ttls(
         &mut self,
         wheel: &TimeWheel,
@@ -245,7 +251,8 @@ mod tests {
         assert_eq!(age.decide(1), Aged::Stop);
     }
 
-    /// What a pass at `second` proposes, and the sequences that it removes.
+    /// Runs a pass at `second`. Returns the proposals of the pass and the sequences that it
+    /// removes.
     fn ttl_pass(
         age: &mut AgeExpiry,
         wheel: &TimeWheel,

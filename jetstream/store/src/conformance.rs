@@ -1,8 +1,8 @@
-//! What every message store must do, whatever it keeps messages in.
+//! The behaviour that every message store must have, regardless of its storage type.
 //!
-//! Each function below [`Bench`] takes a maker of empty stores and is one test; every store lists
-//! all of them among its own tests. Where the two stores differ on purpose, the
-//! behaviour is tested beside the store instead.
+//! Each function below [`Bench`] is one test, and takes a factory of empty stores. Every store
+//! lists all of these functions among its own tests. Behaviour in which the two stores differ on
+//! purpose is tested in each store's own module instead.
 
 use crate::deletes::{DeleteBlock, ReplicatedState};
 use crate::error::{StoreError, StoreResult};
@@ -16,7 +16,7 @@ use jetstream_api::types::{MessageTtl, SimpleState, StreamSequence, StreamState}
 use jetstream_util::time::Timestamp;
 use std::time::Duration;
 
-/// Makes an empty store; the maker sets the storage type.
+/// A factory that creates an empty store and sets its storage type.
 pub(crate) type Maker<'a> = &'a dyn Fn(StreamConfig) -> Box<dyn Store>;
 
 /// The moment at which tests start.
@@ -28,7 +28,7 @@ pub(crate) struct Bench {
     pub(crate) now: Timestamp,
 }
 
-/// Randomness that is none.
+/// A random source that produces only zeros.
 pub(crate) struct Zeros;
 
 impl RandomSource for Zeros {
@@ -50,7 +50,7 @@ pub(crate) fn config() -> StreamConfig {
     }
 }
 
-/// The state of every subject that matches `filter`, in the order of their bytes.
+/// Returns the state of every subject that matches `filter`, sorted by subject.
 pub(crate) fn subjects_state(store: &mut dyn Store, filter: &str) -> Vec<(Box<[u8]>, SimpleState)> {
     let totals = store.subjects_totals(filter.as_bytes()).expect("open");
     let state_of = |(subject, messages): (Box<[u8]>, u64)| {
@@ -105,7 +105,7 @@ impl Bench {
         self.now = self.now.saturating_add(time);
     }
 
-    /// Lets time pass, ticking at every deadline on the way.
+    /// Advances the clock, and ticks the store at every deadline on the way.
     pub(crate) fn run(&mut self, time: Duration) {
         let end = self.now.saturating_add(time);
         while let Some(deadline) = self.store.next_deadline().filter(|at| *at <= end) {
@@ -123,7 +123,7 @@ impl Bench {
         self.store.state()
     }
 
-    /// First and last sequence and the number of messages.
+    /// Returns the first sequence, the last sequence and the number of messages.
     pub(crate) fn ends(&mut self) -> (u64, u64, u64) {
         let (state, fast) = (self.store.state(), self.store.fast_state());
         assert_eq!(
@@ -194,7 +194,7 @@ pub(crate) fn stored_message_reads_back(make: Maker<'_>) {
         assert_eq!(found, Ok(None), "{absent}");
     }
     assert_eq!(bench.store.load(sequence(2)), Ok(None));
-    // The message outlives its removal for those who read it before.
+    // A message that was read before its removal stays valid.
     assert_eq!(bench.store.erase(sequence(1), &mut Zeros), Ok(true));
     assert_eq!(message.payload(), b"Hello World");
     assert_eq!(bench.ends(), (2, 1, 0));
@@ -235,7 +235,7 @@ pub(crate) fn discard_new_refuses_but_followers_accept(make: Maker<'_>) {
         config
     };
     let per_subject = Some(StoreError::MaxMessagesPerSubject);
-    // 33 bytes hold one of these messages in either store, and not two.
+    // In both stores, 33 bytes hold one of these messages but not two.
     for (config, expected) in [
         (full(|c| c.max_msgs = 1), Some(StoreError::MaxMessages)),
         (full(|c| c.max_bytes = 33), Some(StoreError::MaxBytes)),
@@ -338,8 +338,9 @@ pub(crate) fn subject_limit_is_enforced_when_set_or_lowered(make: Maker<'_>) {
 
 pub(crate) fn subject_limit_keeps_the_newest(make: Maker<'_>) {
     let mut bench = Bench::new(make, StreamConfig { max_msgs_per_subject: -1, ..config() });
-    // Large beside a block's other messages. Forms whose loaded blocks have no room read them anew
-    // for every removal, and unoptimised ciphers would take minutes over a megabyte each time.
+    // The payload is large compared to a block's other messages. Store variants whose cache is too
+    // small reload the block for every removal, and unoptimised ciphers would take minutes if each
+    // reload were a megabyte.
     let payload = vec![0; 64 * 1024];
     let mut newest = 0;
     for round in 0..3 {
@@ -776,7 +777,7 @@ pub(crate) fn last_sequences_of_filters(make: Maker<'_>) {
         (&["us.out", "us.in"], 0, &[159, 160]),
         (&["us.out", "us.in"], 80, &[]),
         (&["eu.in", "us.out"], 81, &[79]),
-        // Filters that overlap name a subject once.
+        // A subject that matches several filters is listed once.
         (&["*.in", "eu.in"], 0, &[79, 159]),
         (&["us.in", "us.>"], 100, &[99, 100]),
     ] {
@@ -822,7 +823,8 @@ pub(crate) fn last_message_follows_removals(make: Maker<'_>) {
     last("foo", Ok(2));
     last("f*", Err(StoreError::MessageNotFound));
     last("*", Ok(2));
-    // Everything means the message at the last sequence, and that one was removed.
+    // A filter that matches all subjects selects the message at the last sequence, which was
+    // removed.
     last("", Err(StoreError::MessageNotFound));
     assert_eq!(bench.put("foo"), 4);
     bench.remove([4]);
@@ -941,7 +943,7 @@ pub(crate) fn a_sealed_store_ends_ttls_only_for_its_log(make: Maker<'_>) {
         let header = "NATS/1.0\r\nNats-TTL: 1\r\n\r\n";
         bench.put_full("foo", header, b"", MessageTtl::Seconds(1)).expect("stored");
     }
-    // An update expires what is due.
+    // A configuration update expires the messages that are due.
     for _ in 0..2 {
         let sealed = StreamConfig { sealed: true, ..bench.store.config().clone() };
         bench.store.update_config(sealed, bench.now).expect("valid");
@@ -980,7 +982,7 @@ pub(crate) fn message_ttl_removes_only_while_allowed(make: Maker<'_>) {
     bench.put_full("foo", header, b"", ttl).expect("stored");
     bench.run(Duration::from_secs(3600));
     assert_eq!(bench.ends(), (12, 12, 1));
-    // Files have their maintenance besides.
+    // A file store also has a maintenance deadline.
     if bench.store.config().storage == StorageType::Memory {
         assert_eq!(bench.store.next_deadline(), None);
     }
@@ -1001,7 +1003,7 @@ pub(crate) fn max_age_removes_and_never_stays(make: Maker<'_>) {
     bench.put("foo");
     bench.run(Duration::from_secs(13));
     assert_eq!(bench.ends(), (201, 202, 1));
-    // A longer time to live of its own does not outlast the stream's.
+    // A message with a longer TTL still expires at the stream's `max_age`.
     let long = "NATS/1.0\r\nNats-TTL: 1h\r\n\r\n";
     bench.put_full("foo", long, b"", MessageTtl::Seconds(3600)).expect("stored");
     bench.run(Duration::from_secs(13));
@@ -1039,13 +1041,13 @@ pub(crate) fn last_expired_message_of_a_subject_becomes_a_marker(make: Maker<'_>
     );
     assert!(payload.is_empty());
     assert_eq!(bench.state().messages, 3, "the stream decides when they go");
-    // Nothing happens to the proposals: they are made again after two seconds.
+    // The proposals are not applied, so they are repeated after two seconds.
     bench.run(Duration::from_millis(1500));
     assert_eq!(bench.effects(), []);
     bench.run(Duration::from_millis(1500));
     assert_eq!(bench.effects().len(), 3);
     bench.remove([1, 2, 3]);
-    // The marker itself goes without leaving another one.
+    // The marker itself expires without leaving another marker.
     let marker = std::str::from_utf8(header).expect("text");
     bench.put_full("foo.a", marker, b"", MessageTtl::Seconds(1)).expect("stored");
     bench.effects();
@@ -1155,8 +1157,8 @@ pub(crate) fn closed_store_refuses(make: Maker<'_>) {
     assert_eq!(bench.store.next_deadline(), None);
 }
 
-/// Once the allowance is spent, a long subject seems not to match. No cursor, count or bound of a
-/// subject may remember that.
+/// Once the read allowance is spent, a long subject appears not to match. That false result must
+/// not be cached in any cursor, count or subject bound.
 pub(crate) fn read_that_gives_up_changes_no_later_answer(make: Maker<'_>) {
     type Read = fn(&mut dyn Store, &SubjectFilter) -> Option<u64>;
     let reads: [(Read, u64); 5] = [

@@ -17,14 +17,14 @@ use std::collections::BTreeMap;
 
 const STATE_MAGIC: u8 = 42;
 const STATE_VERSION: u8 = 1;
-/// With the positions of sources. Servers before 2.15 refuse it.
+/// The version that includes the positions of sources. Servers before 2.15 refuse this version.
 const STATE_VERSION_WITH_SOURCES: u8 = 2;
 const RUN_MAGIC: u8 = 33;
 
-/// Some sequences that hold no message.
+/// A group of sequences that hold no message.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum DeleteBlock {
-    /// Any sequences.
+    /// An arbitrary set of sequences.
     Set(SequenceSet),
     /// `count` sequences from `first`.
     Range {
@@ -36,7 +36,8 @@ pub enum DeleteBlock {
 }
 
 impl DeleteBlock {
-    /// First and last sequence and their count. Zeros for an empty set.
+    /// Returns the first sequence, the last sequence and the number of sequences, or zeros for an
+    /// empty set.
     pub fn state(&self) -> (u64, u64, u64) {
         match self {
             DeleteBlock::Set(set) => set.state(),
@@ -83,23 +84,23 @@ impl DeleteBlock {
     }
 }
 
-/// How many sequences `blocks` delete altogether, saturating.
+/// Returns the total number of sequences in `blocks`. The sum saturates.
 pub fn count_deleted(blocks: &[DeleteBlock]) -> u64 {
     blocks.iter().fold(0, |total, block| total.saturating_add(block.state().2))
 }
 
-/// The state of a stream as a snapshot of its RAFT group carries it.
+/// The state of a stream, as stored in a snapshot of its RAFT group.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ReplicatedState {
-    /// Messages held.
+    /// The number of stored messages.
     pub messages: u64,
-    /// Bytes held.
+    /// The number of stored bytes.
     pub bytes: u64,
     /// First sequence.
     pub first: StreamSequence,
     /// Last sequence.
     pub last: StreamSequence,
-    /// Proposals the stream refused.
+    /// The number of proposals that the stream has refused.
     pub failed: u64,
     /// The stream's position in each source, by index name.
     pub sources: BTreeMap<Vec<u8>, SourcePosition>,
@@ -108,7 +109,7 @@ pub struct ReplicatedState {
 }
 
 impl ReplicatedState {
-    /// The sequences up to `end` that hold a message, ascending.
+    /// Returns the sequences up to `end` that hold a message, in ascending order.
     pub(crate) fn held_until(&self, end: u64) -> impl Iterator<Item = u64> + '_ {
         let end = end.min(self.last.get());
         let mut blocks = self.deleted.iter().map(|block| (block, block.state().1)).peekable();
@@ -135,8 +136,8 @@ impl ReplicatedState {
         matches!(bytes, [STATE_MAGIC, version, ..] if known.contains(version))
     }
 
-    /// The binary form. The count of deleted sequences is 0, and blocks are left out, unless the
-    /// last sequence is above the first.
+    /// Returns the binary form. If the last sequence is not above the first sequence, the count of
+    /// deleted sequences is 0 and the delete blocks are omitted.
     pub fn encode(&self) -> Vec<u8> {
         let has_sources = !self.sources.is_empty();
         let version = if has_sources { STATE_VERSION_WITH_SOURCES } else { STATE_VERSION };
@@ -184,7 +185,7 @@ impl ReplicatedState {
                 state.sources.insert(name.to_vec(), position);
             }
         }
-        // A count that breaks off counts as none: that is how far the Go server reads.
+        // A truncated count is treated as 0, as the Go server does.
         if take_uvarint(input).unwrap_or(0) > 0 {
             while !input.is_empty() {
                 state.deleted.push(DeleteBlock::take(input)?);

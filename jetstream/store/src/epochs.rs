@@ -1,9 +1,9 @@
-//! Epochs: the names of a stream's history.
+//! Epochs, which identify the history of a stream.
 //!
-//! A stream that is restored, damaged or emptied gives known sequences to other messages, and often
-//! cannot notice that. So every writer of a stream names its messages with a new random *epoch*, and
-//! the stream keeps the list of its epochs. Two lists that have the same epoch at a sequence stand
-//! for the same messages up to that sequence.
+//! A stream that is restored, corrupted or emptied reuses known sequences for different messages,
+//! and often cannot detect the reuse. Therefore every writer of a stream labels its messages with a
+//! new random *epoch*, and the stream keeps the list of its epochs. If two lists have the same
+//! epoch at a sequence, they describe the same messages up to that sequence.
 //!
 //! Invariant: a list may have forgotten the epoch of a sequence, but never has a wrong epoch.
 
@@ -17,15 +17,15 @@ use std::ops::RangeInclusive;
 /// The most epochs in a list. Every reply to a mirror or source carries the list.
 pub const MAX_EPOCHS: usize = 100;
 
-/// The name of an epoch. The default is [`EpochId::UNKNOWN`].
+/// The identifier of an epoch. The default is [`EpochId::UNKNOWN`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct EpochId(u64);
 
 impl EpochId {
-    /// Stands for messages whose epoch nobody has recorded, such as those of a Go server.
+    /// Marks messages whose epoch was not recorded, such as messages stored by a Go server.
     pub const UNKNOWN: EpochId = EpochId(0);
 
-    /// An id made of 48 of these random bits.
+    /// Creates an id from 48 bits of `random`.
     pub fn new(random: u64) -> EpochId {
         EpochId((random >> 16).max(1))
     }
@@ -74,13 +74,14 @@ impl Epochs {
         epoch.map_or(EpochId::UNKNOWN, |epoch| epoch.id)
     }
 
-    /// The last sequence of a known epoch. The newest epoch has no end.
+    /// Returns the last sequence of a known epoch. The newest epoch has no upper bound.
     pub fn end_of(&self, id: EpochId) -> Option<u64> {
         let spans = self.spans().filter(|(epoch, _)| epoch.id == id && id != EpochId::UNKNOWN);
         spans.map(|(_, last)| last).max()
     }
 
-    /// The last of the unknown sequences before the oldest epoch.
+    /// Returns the last sequence before the oldest epoch. The epochs up to this sequence are
+    /// unknown.
     pub fn forgotten_through(&self) -> u64 {
         self.0.first().map_or(u64::MAX, |epoch| epoch.first.saturating_sub(1))
     }
@@ -91,7 +92,7 @@ impl Epochs {
         self.0.iter().copied().zip(ends.chain([u64::MAX]))
     }
 
-    /// Gives the sequences from `first` on to the epoch `id`.
+    /// Assigns the sequences from `first` on to the epoch `id`.
     pub fn begin(&mut self, id: EpochId, first: u64) {
         self.0.retain(|epoch| epoch.first < first);
         if self.newest() != id {
@@ -100,7 +101,7 @@ impl Epochs {
         self.drop_oldest(self.0.len().saturating_sub(MAX_EPOCHS));
     }
 
-    /// Forgets all but `kept` of the epochs that have begun up to `sequence`.
+    /// Of the epochs that begin at or before `sequence`, keeps only the newest `kept`.
     pub fn shorten(&mut self, sequence: u64, kept: usize) {
         let begun = self.0.partition_point(|epoch| epoch.first <= sequence);
         self.drop_oldest(begun.saturating_sub(kept));
@@ -111,15 +112,16 @@ impl Epochs {
         self.0.drain(..count + unknown);
     }
 
-    /// The last sequence, up to `last`, until which both lists prove the same history.
+    /// Returns the highest sequence, at most `last`, up to which both lists prove the same history.
     pub fn shared_with(&self, last: u64, other: &Epochs) -> u64 {
         let begun = self.spans().filter(|(epoch, _)| epoch.first <= last);
         let shared = begun.filter_map(|(epoch, end)| Some(end.min(other.end_of(epoch.id)?)));
         shared.max().unwrap_or(0).min(last)
     }
 
-    /// The list of a copy that has reached `last`, and continues with the messages of `origin`. A
-    /// copy that knows no epoch adopts the origin's epochs for its earlier messages too.
+    /// Returns the epoch list of a copy that has reached `last` and continues with the messages of
+    /// `origin`. A copy without known epochs also adopts the origin's epochs for its earlier
+    /// messages.
     pub fn continued_by(&self, last: u64, origin: &Epochs) -> Epochs {
         if self.forgotten_through() >= last {
             return origin.clone();
@@ -164,7 +166,7 @@ impl TryFrom<String> for Epochs {
 /// message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Rewind {
-    /// The [`SourcePosition::sequence`] that no longer counts.
+    /// The [`SourcePosition::sequence`] that the rewind has invalidated.
     pub from: u64,
     /// The [`SourcePosition::stored`] of the old position, which distinguishes the old position
     /// from a later position at the same sequence.
@@ -186,12 +188,12 @@ impl Rewind {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SourceEpochs {
-    /// The origin's epochs, in which the position of the source counts.
+    /// The origin's epochs, to which the position of the source refers.
     pub epochs: Epochs,
     /// The recorded rewind of the source, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rewind: Option<Rewind>,
-    /// The source's predecessors have copied other messages after this sequence.
+    /// After this sequence, the source's predecessors have copied different messages.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub predecessors_end: Option<u64>,
 }
@@ -229,7 +231,8 @@ impl EpochRecord {
         !self.own.is_empty() || self.sources.values().any(|source| !source.epochs.is_empty())
     }
 
-    /// The last sequence that a mirror which ends at `last` has taken from its origin.
+    /// Returns the last sequence that a mirror has copied from its origin, given the mirror's last
+    /// sequence `last`.
     pub fn copied_through(&self, last: u64) -> u64 {
         match &self.purged_ahead {
             Some(skipped) if *skipped.end() == last => skipped.start().saturating_sub(1),
@@ -237,7 +240,8 @@ impl EpochRecord {
         }
     }
 
-    /// This record after a purge has advanced the end of a mirror from `before` to `last`.
+    /// Returns the record that applies after a purge has advanced a mirror's last sequence from
+    /// `before` to `last`.
     pub fn after_purge_ahead(&self, before: u64, last: u64) -> EpochRecord {
         EpochRecord { purged_ahead: Some(self.copied_through(before) + 1..=last), ..self.clone() }
     }
@@ -247,7 +251,7 @@ impl EpochRecord {
         self.sources.values().any(|source| source.rewind.is_some())
     }
 
-    /// This record after messages were stored whose epochs nobody has recorded.
+    /// Returns the record that applies after messages with unrecorded epochs were stored.
     pub fn without_epochs(&self) -> EpochRecord {
         let mut record = EpochRecord { own: Epochs::default(), ..self.clone() };
         record.sources.retain(|_, source| {
@@ -317,7 +321,8 @@ mod tests {
     }
 
     proptest! {
-        /// Each step starts a writer on any earlier state, cut anywhere, and appends messages.
+        /// Each step starts a new writer on an arbitrary prefix of an earlier state, and appends
+        /// messages.
         #[test]
         fn the_shared_sequences_are_exactly_the_common_messages(
             steps in prop::collection::vec((any::<usize>(), 0..3_usize, 1..4_usize), 1..12),

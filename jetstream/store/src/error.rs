@@ -16,13 +16,14 @@ pub enum StoreError {
     /// The requested sequence is beyond the last sequence.
     #[error("{STORE_EOF}")]
     Eof,
-    /// A stream that discards new messages holds `max_msgs`.
+    /// A stream that discards new messages already holds `max_msgs` messages.
     #[error("maximum messages exceeded")]
     MaxMessages,
     /// A stream that discards new messages would exceed `max_bytes`.
     #[error("maximum bytes exceeded")]
     MaxBytes,
-    /// A stream that discards new messages holds `max_msgs_per_subject` of the subject.
+    /// A stream that discards new messages already holds `max_msgs_per_subject` messages on the
+    /// subject.
     #[error("{MAX_MESSAGES_PER_SUBJECT}")]
     MaxMessagesPerSubject,
     /// Another snapshot of the stream is being taken.
@@ -37,13 +38,13 @@ pub enum StoreError {
     /// The given sequence does not directly follow the last sequence.
     #[error("expected sequence does not match store")]
     SequenceMismatch,
-    /// The stream has given out its last sequence.
+    /// The stream has used the highest possible sequence.
     #[error("no sequence is left to give out")]
     SequencesExhausted,
-    /// More subjects match than were allowed for.
+    /// The number of matching subjects exceeds the allowed maximum.
     #[error("too many matching results for request")]
     TooManyResults,
-    /// A quick read would take long ([`crate::read_budget`]).
+    /// A quick read would take too long (see [`crate::read_budget`]).
     #[error("the read would take long")]
     WouldBlock,
     /// A consumer state is older than the stored state.
@@ -52,7 +53,7 @@ pub enum StoreError {
     /// A binary stream state is truncated or inconsistent.
     #[error("stream state snapshot is corrupt")]
     CorruptStreamState,
-    /// Not a binary stream state at all.
+    /// The data is not a binary stream state.
     #[error("bad stream state encoding")]
     BadStreamStateEncoding,
     /// A state file (`index.db`, `o.dat`) is corrupt.
@@ -67,7 +68,7 @@ pub enum StoreError {
     /// No known key decrypts the data.
     #[error("unable to recover keys")]
     UnableToRecoverKeys,
-    /// An encrypted store, but no key is configured.
+    /// The store is encrypted, but no key is configured.
     #[error("encrypted store encountered with no main key")]
     NoMainKey,
     /// No such message block.
@@ -94,13 +95,13 @@ pub enum StoreError {
     /// The store has no name.
     #[error("name required")]
     NameRequired,
-    /// The directory of a new stream or consumer is that of another name.
+    /// The directory of a new stream or consumer already belongs to a different name.
     #[error("{}", jetstream_disk::NameConflict)]
     NameConflict,
     /// The memory store cannot be purged to a sequence inside it.
     #[error("partial purges not supported on memory store")]
     PartialPurgeUnsupported,
-    /// The memory store takes no snapshots.
+    /// The memory store does not support snapshots.
     #[error("no impl")]
     NotImplemented,
     /// A consumer without name or configuration.
@@ -112,7 +113,7 @@ pub enum StoreError {
     /// The stream sequence of the ack floor is beyond the delivered stream sequence.
     #[error("bad ack floor for stream")]
     BadStreamAckFloor,
-    /// A pending entry at or below the floor, or past what was delivered.
+    /// A pending entry is at or below the ack floor, or beyond the delivered sequence.
     #[error("bad pending entry, sequence [{0}] out of range")]
     BadPendingEntry(u64),
     /// A system call failed; the text names the file and the cause.
@@ -121,18 +122,18 @@ pub enum StoreError {
     /// The disk is full.
     #[error("{0}")]
     NoSpace(String),
-    /// The process or the machine lacks descriptors or memory at the moment; the text names the
+    /// The process or the machine temporarily lacks file descriptors or memory. The text names the
     /// file.
     #[error("{0}")]
     Exhausted(String),
-    /// A block of a stream could not be read, for whatever reason; the text names file and cause.
-    /// Unlike a failed write, this leaves no doubt about what is stored.
+    /// A block of a stream could not be read, for any reason. The text names the file and the
+    /// cause. Unlike a failed write, a failed read does not make the stored state uncertain.
     #[error("{0}")]
     ReadFailed(String),
     /// The operating system refuses access; the text names the file.
     #[error("{0}")]
     PermissionDenied(String),
-    /// A text that fits no other variant, given whole.
+    /// An error that fits no other variant, with its complete text.
     #[error("{0}")]
     Other(String),
 }

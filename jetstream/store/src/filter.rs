@@ -1,8 +1,8 @@
-//! Which subjects a lookup is about.
+//! Subject filters, which select the subjects of a lookup.
 //!
-//! A filter is built once, by a consumer or a request, and tells the stores
-//! the cheapest way to find its messages: everything, one subject, one wildcard, or several of
-//! them. Wildcards count only as whole tokens.
+//! A consumer or a request builds a filter once. The filter's form tells the stores the cheapest
+//! way to find the matching messages: all subjects, one subject, one wildcard, or a union of
+//! several filters. Wildcards count only as whole tokens.
 
 use ahash::RandomState;
 use hashbrown::HashTable;
@@ -13,10 +13,10 @@ use sublist::gsl::{Patterns, SimpleSublist};
 use sublist::stree::{SubjectTree, intersect_gsl};
 use sublist::subject::num_tokens;
 
-/// From so many wildcards on, a union keeps its filters in a list as well: matching then costs a
-/// walk along the subject instead of a comparison with each of them.
+/// With at least this many wildcards, a union also keeps its filters in a sublist. A match then
+/// costs one walk along the subject instead of a comparison with each filter.
 const LISTED_WILDCARDS: usize = 8;
-/// From so many literals on, a union finds them by their hash.
+/// With at least this many literals, a union looks them up by hash.
 const HASHED_LITERALS: usize = 16;
 
 /// An ordinary match compares fewer tokens than this.
@@ -33,22 +33,22 @@ pub enum SubjectFilter {
     Literal(Box<[u8]>),
     /// The messages whose subject matches one wildcard.
     Wildcard(Box<[u8]>),
-    /// The messages whose subject matches any of several.
+    /// The messages whose subject matches any of several filters.
     Any(Arc<FilterUnion>),
 }
 
-/// Several filters at once; at least two, none of them `>`.
+/// A union of at least two filters, none of which is `>`.
 #[derive(Clone, Debug)]
 pub struct FilterUnion {
-    /// Sorted, each once.
+    /// The literal filters, sorted and without duplicates.
     literals: Vec<SubjectFilter>,
-    /// Sorted, each once.
+    /// The wildcard filters, sorted and without duplicates.
     wildcards: Vec<SubjectFilter>,
     /// The literals and wildcards as a sublist, when there are many wildcards.
     list: Option<SimpleSublist>,
     /// A hash index of `literals`, when there are many.
     literal_index: Option<LiteralIndex>,
-    /// The most tokens of wildcards that one match compares.
+    /// The maximum number of wildcard tokens that one match compares.
     steps: usize,
 }
 
@@ -80,8 +80,8 @@ impl LiteralIndex {
     }
 }
 
-/// The list and hash table are derived, so they are not compared. Stores compare filters for each
-/// message and copies share one union, hence the pointer check.
+/// The sublist and the hash table are derived data, so they are not compared. The pointer check is
+/// a fast path: stores compare filters for each message, and clones share one union.
 impl PartialEq for FilterUnion {
     fn eq(&self, other: &Self) -> bool {
         std::ptr::eq(self, other)
@@ -96,7 +96,7 @@ impl FilterUnion {
         let list = (wildcards.len() >= LISTED_WILDCARDS).then(|| {
             let mut list = SimpleSublist::new();
             for part in literals.iter().chain(&wildcards) {
-                // What the list refuses has an empty token, and so matches nothing.
+                // The sublist refuses only filters with an empty token, which match nothing.
                 let _ = list.insert(part.text(), ());
             }
             list
@@ -126,7 +126,7 @@ impl FilterUnion {
 }
 
 impl SubjectFilter {
-    /// The filter a request names: empty and `>` mean everything.
+    /// Creates the filter that a request names. An empty filter and `>` match everything.
     pub fn new(filter: impl AsRef<[u8]>) -> Self {
         let filter = filter.as_ref();
         if filter.is_empty() || filter == b">" {
@@ -138,7 +138,8 @@ impl SubjectFilter {
         }
     }
 
-    /// The union of several filters; everything when there are none or one is `>`.
+    /// Returns the union of several filters. The union matches everything if there are no filters
+    /// or one filter is `>`.
     pub fn any<T: AsRef<[u8]>>(filters: impl IntoIterator<Item = T>) -> Self {
         let mut literals = Vec::new();
         let mut wildcards = Vec::new();
@@ -191,8 +192,9 @@ impl SubjectFilter {
         }
     }
 
-    /// How many ordinary matches one match may cost: 1, unless the filter is long or has many
-    /// patterns. Every budget that counts messages or subjects must multiply them by this.
+    /// Returns the worst-case cost of one match, in ordinary matches. The cost is 1 unless the
+    /// filter is long or has many patterns. Every budget that counts messages or subjects must
+    /// multiply the count by this cost.
     #[inline]
     pub fn cost(&self) -> usize {
         match self {
@@ -202,7 +204,7 @@ impl SubjectFilter {
         }
     }
 
-    /// The [cost](SubjectFilter::cost) of matching so many messages or subjects.
+    /// Returns the [cost](SubjectFilter::cost) of matching `count` messages or subjects.
     pub fn cost_of(&self, count: u64) -> u64 {
         count.saturating_mul(self.cost() as u64)
     }
@@ -212,7 +214,8 @@ impl SubjectFilter {
         match self {
             SubjectFilter::Literal(literal) => literal,
             SubjectFilter::Wildcard(wildcard) => {
-                // A star inside a token is literal; leaving it out only makes the prefix shorter.
+                // A star inside a token is literal. Stopping at such a star only makes the prefix
+                // shorter.
                 let end = memchr::memchr2(b'*', b'>', wildcard).unwrap_or(wildcard.len());
                 let whole = wildcard.get(..end).unwrap_or_default();
                 let token = memchr::memrchr(b'.', whole).map_or(0, |dot| dot + 1);
@@ -300,8 +303,8 @@ pub fn has_wildcard(subject: &[u8]) -> bool {
 
 /// Whether a literal `subject` matches `filter`, token by token.
 ///
-/// Wildcards count only as whole tokens: `*x` is literal here as in the index, so that what is
-/// counted is what is found. Empty tokens match nothing.
+/// Wildcards count only as whole tokens. `*x` is literal here, as it is in the index, so that
+/// counts and searches agree. Empty tokens match nothing.
 pub fn wildcard_matches(filter: &[u8], subject: &[u8]) -> bool {
     let (mut filter, mut subject) = (filter, subject);
     loop {
@@ -325,7 +328,7 @@ pub fn wildcard_matches(filter: &[u8], subject: &[u8]) -> bool {
                 }
             }
         }
-        // Both are now at the end of a token, or the subject is inside one.
+        // The filter is now at the end of a token. The subject is too, unless its token is longer.
         match (filter.split_first(), subject.split_first()) {
             (None, None) => return true,
             (Some((_, rest)), Some((b'.', after))) => (filter, subject) = (rest, after),

@@ -1,8 +1,9 @@
 //! The positions of the sources that were removed from a work queue or an interest stream.
 //!
-//! A position belongs to an index name, which changes with filters and destinations, so an edited
-//! source starts over. The stream has removed its finished jobs, so the jobs would run again. The
-//! new source therefore skips the messages that its [`Predecessor`]s have stored.
+//! A position belongs to an index name, which changes with the filters and destinations, so an
+//! edited source starts from the beginning. The stream has already removed its finished jobs, so
+//! those jobs would run again. The new source therefore skips the messages that its
+//! [`Predecessor`]s have stored.
 //!
 //! Invariant: an entry may be missing or behind, which only causes duplicates, but is never ahead.
 //!
@@ -16,17 +17,18 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use sublist::subject::match_literal;
 
-/// The most entries of a stream. The one that has stored nothing for longest goes first.
+/// The maximum number of entries per stream. The entry that has stored nothing for the longest time
+/// is dropped first.
 const MAX_ENTRIES: usize = 256;
-/// The length of the longest key. Each sync of `sources.db` writes them all.
+/// The maximum length of a key. Each sync of `sources.db` writes all keys.
 const MAX_KEY_BYTES: usize = 1_024;
-/// The most entries that each delivery of a source is compared with.
+/// The maximum number of entries with which each delivery of a source is compared.
 const MAX_PREDECESSORS: usize = 8;
 
 /// A former source with the same origin and start as a current source.
 #[derive(Clone, Debug)]
 pub struct Predecessor {
-    /// Separated by form feeds, as in an index name.
+    /// The filters of the former source, separated by form feeds as in an index name.
     filters: Vec<u8>,
     /// The [`index_name`] of the former source.
     pub index_name: String,
@@ -54,7 +56,7 @@ impl FormerSources {
         name.starts_with(b".")
     }
 
-    /// Adds an entry, unless a later one has its key.
+    /// Adds an entry, unless a newer entry has the same key.
     pub(super) fn insert(&mut self, key: &[u8], position: SourcePosition) {
         let is_older = self.entries.get(key).is_some_and(|known| position.stored < known.stored);
         if is_older || key.len() > MAX_KEY_BYTES {
@@ -107,8 +109,8 @@ pub(super) fn index_name_in(key: &[u8]) -> &[u8] {
     key.splitn(2, |byte| *byte == b' ').nth(1).unwrap_or_default()
 }
 
-/// The first field of a source's key. `None` for a source that says exactly what it wants, by a
-/// start sequence or a provided consumer.
+/// Returns the first field of a source's key. Returns `None` for a source that specifies its
+/// position explicitly, with a start sequence or a provided consumer.
 fn start_of(source: &StreamSource) -> Option<String> {
     let time = source.opt_start_time.map_or(0, |time| time.to_timestamp().nanos());
     (source.opt_start_seq == 0 && source.consumer.is_none()).then(|| format!(".{time}"))
@@ -120,7 +122,8 @@ pub(super) fn removed_sources(old: &StreamConfig, new: &StreamConfig) -> Vec<(St
         return Vec::new();
     }
 
-    // With transforms, two sources may make different jobs of one message, and one of them may lag.
+    // With transforms, two sources may turn one message into different jobs, and one source may lag
+    // behind the other.
     let mut origins: BTreeMap<String, (usize, bool)> = BTreeMap::new();
     for source in &old.sources {
         let (count, transforms) = origins.entry(old_origin_name(source)).or_default();

@@ -1,4 +1,4 @@
-//! What a server needs to encrypt its streams and RAFT logs.
+//! The keys and randomness with which a server encrypts its streams and RAFT logs.
 
 use crate::RandomSource;
 use crate::file::encryption::Cipher;
@@ -16,7 +16,7 @@ pub struct Keys {
 }
 
 impl std::fmt::Debug for Keys {
-    /// Without the keys.
+    /// Formats the value without revealing the keys.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Keys").field("cipher", &self.cipher).finish_non_exhaustive()
     }

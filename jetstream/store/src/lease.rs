@@ -11,7 +11,7 @@
 //! | `notify` | makes the call before the store is next used |
 //! | `with`, `peek` | block the thread until the job's work has ended |
 //!
-//! Invariant: a lease has its store until the slot takes the store back.
+//! Invariant: a lease holds its store until the slot takes the store back.
 
 use crate::{Store, StoreEffect};
 use jetstream_api::config::StreamConfig;
@@ -63,7 +63,7 @@ impl Lent {
     }
 }
 
-/// The place of a stream's store; see the module.
+/// The holder of a stream's store. See the module documentation.
 pub enum StoreSlot {
     /// No job uses the store.
     Free(Box<dyn Store>),
@@ -212,7 +212,7 @@ impl<'a> StoreRef<'a> {
         }
     }
 
-    /// The same store for a shorter time.
+    /// Reborrows the store for a shorter lifetime.
     pub fn reborrow(&mut self) -> StoreRef<'_> {
         match self {
             StoreRef::Free(store) => StoreRef::Free(&mut **store),

@@ -3,11 +3,11 @@
 //!
 //! A store is an engine: it has no clock, no thread and no callback. Its driver
 //! 1. calls an operation, passing the time where the operation depends on it;
-//! 2. drains [`Store::poll_effect`] after *every* call that can change the store, so that the
-//!    effects it queues stay as few as one call can cause;
-//! 3. calls [`Store::tick`] once [`Store::next_deadline`] has passed, then does 2 again;
-//! 4. acknowledges what it appended only after [`Store::sync`] has returned a sequence at or
-//!    above it (unless the stream's configuration asks for less).
+//! 2. drains [`Store::poll_effect`] after *every* call that can change the store, so that the queue
+//!    never holds more effects than one call can cause;
+//! 3. calls [`Store::tick`] once [`Store::next_deadline`] has passed, and then repeats step 2;
+//! 4. acknowledges an appended message only after [`Store::sync`] has returned a sequence at or
+//!    above the message's sequence (unless the stream's configuration asks for less durability).
 //!
 //! A lookup returns `None` only if the store knows that it has no such message. An error means that
 //! the answer is unknown, and the caller must not treat the error as absence.
@@ -84,7 +84,7 @@ pub struct Stored {
     pub bytes: u64,
 }
 
-/// A lost message as another replica has it.
+/// Another replica's copy of a lost message.
 #[derive(Clone, Copy, Debug)]
 pub struct Restored<'a> {
     /// The stream sequence of the message.
@@ -120,8 +120,9 @@ pub enum DiscardNewCheck {
 pub enum Lookup {
     /// The message.
     Found(StoredMessage),
-    /// Nothing up to here: the last sequence when searching forward, the first when searching
-    /// backward. Clients are told [`crate::error::StoreError::Eof`].
+    /// The search found no message up to this sequence, which is the last sequence for a forward
+    /// search and the first sequence for a backward search. Clients receive
+    /// [`crate::error::StoreError::Eof`].
     Exhausted(StreamSequence),
 }
 
@@ -221,7 +222,7 @@ pub type ListedMessages = Box<[(StreamSequence, Bytes)]>;
 
 /// Something the store asks its driver to do or to account for.
 ///
-/// Effects are queued in the order in which they came about.
+/// Effects are queued in the order in which they occurred.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum StoreEffect {
     /// A message was added.
@@ -251,14 +252,14 @@ pub enum StoreEffect {
     /// The messages in the [`StoreEffect::RemovedMany`] of a purge, or no messages if the purge has
     /// no such effect. A large file store lists a small purge, so that consumers need not recount.
     Listed(ListedMessages),
-    /// The bytes held changed without a message coming or going: negative when the store stops,
-    /// positive when a recovered store is taken into the account's usage.
+    /// The accounted bytes changed although no message was added or removed. The change is negative
+    /// when the store stops, and positive when a recovered store is added to the account's usage.
     Usage {
         /// Signed change in bytes.
         bytes: i64,
     },
-    /// A message expired, but the stream decides: without replicas it calls [`Store::remove`],
-    /// with replicas its leader proposes the removal.
+    /// A message has expired, but the stream decides about its removal. An unreplicated stream
+    /// calls [`Store::remove`], and the leader of a replicated stream proposes the removal.
     ProposeRemoval {
         /// The stream sequence of the expired message.
         sequence: StreamSequence,
@@ -290,8 +291,9 @@ pub enum StoreEffect {
     },
     /// The disk has refused to read messages, which may be intact. The reader gets the error too.
     ReadFailed(StoreError),
-    /// A change has succeeded, but the messages that limits remove for it could not be read. The
-    /// store refuses messages and removals with this error until [`Store::try_again`] succeeds.
+    /// A change has succeeded, but the messages that the limits must remove as a result could not
+    /// be read. The store refuses messages and removals with this error until [`Store::try_again`]
+    /// succeeds.
     LimitsOverdue(StoreError),
     /// A warning for the log.
     Warn {
@@ -326,7 +328,7 @@ pub struct SnapshotRequest {
     pub now: Timestamp,
 }
 
-/// A consumer's files in a snapshot, in the clear.
+/// A consumer's unencrypted files in a snapshot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ConsumerSnapshot {
     /// The name of the consumer's directory.
@@ -367,7 +369,8 @@ pub trait Store: Send {
     fn store_message(&mut self, message: NewMessage<'_>, now: Timestamp) -> StoreResult<Stored>;
 
     /// Appends a message whose sequence and time were decided elsewhere. The sequence must be the
-    /// next one, or 0 to have it chosen, else [`StoreError::SequenceMismatch`].
+    /// next sequence, or 0 to let the store choose. Otherwise the call fails with
+    /// [`StoreError::SequenceMismatch`].
     ///
     /// [`StoreError::SequenceMismatch`]: crate::error::StoreError::SequenceMismatch
     fn store_raw_message(
@@ -403,7 +406,7 @@ pub trait Store: Send {
     /// of [`StoreEffect::LimitsOverdue`].
     ///
     /// # Errors
-    /// Why nothing can be stored: there is still no room, or something else is wrong.
+    /// The reason why nothing can be stored: the disk is still full, or another error has occurred.
     fn try_again(&mut self) -> StoreResult<()>;
 
     /// Panics when an invariant of the store does not hold. It may visit every message.
@@ -451,7 +454,7 @@ pub trait Store: Send {
     /// Counts the cost of a quick read; see [`crate::read_budget::quickly`].
     fn meter(&self) -> &ReadMeter;
 
-    /// Whether `access` can do without loading or indexing a whole block.
+    /// Returns whether `access` can be served without loading or indexing a whole block.
     fn is_cached(&mut self, access: &Access<'_>) -> bool;
 
     /// Loads the blocks that `access` needs. Errors are left for the access itself to report.
@@ -540,9 +543,9 @@ pub trait Store: Send {
     /// store.
     fn subjects_totals(&mut self, filter: &[u8]) -> StoreResult<Vec<(Box<[u8]>, u64)>>;
 
-    /// The last sequences, at or below `max_sequence` (0 for any), of all subjects that match any
-    /// of `filters`, ascending and each once. More than `max_allowed` (if not 0) is
-    /// [`StoreError::TooManyResults`].
+    /// Returns the last sequence, at or below `max_sequence` (0 for no limit), of each subject that
+    /// matches any of `filters`. The sequences are ascending and unique. Fails with
+    /// [`StoreError::TooManyResults`] if `max_allowed` is not 0 and there are more results.
     fn multi_last_sequences(
         &mut self,
         filters: &[SubjectFilter],
@@ -550,8 +553,8 @@ pub trait Store: Send {
         max_allowed: usize,
     ) -> StoreResult<Vec<StreamSequence>>;
 
-    /// How many messages match at or after `start`; with `last_per_subject`, how many matching
-    /// subjects have their last message there.
+    /// Returns how many messages match at or after `start`. With `last_per_subject`, returns how
+    /// many matching subjects have their last message at or after `start`.
     fn num_pending(
         &mut self,
         start: StreamSequence,
@@ -559,10 +562,11 @@ pub trait Store: Send {
         last_per_subject: bool,
     ) -> StoreResult<Pending>;
 
-    /// The state with what was lost and deleted: the first [`MAX_DELETED_LISTED`] sequences.
+    /// Returns the state, including the lost data and the first [`MAX_DELETED_LISTED`] deleted
+    /// sequences.
     fn state(&mut self) -> StreamState;
 
-    /// The state without lists; cheap.
+    /// Returns the state without the lists of lost and deleted sequences. This call is cheap.
     fn fast_state(&self) -> StreamState;
 
     /// Returns the bytes in use, including deleted messages whose space is not reclaimed yet, and
@@ -590,16 +594,17 @@ pub trait Store: Send {
         random: &mut dyn RandomSource,
     ) -> StoreResult<bool>;
 
-    /// Removes everything; returns how many messages. The last sequence stays.
+    /// Removes all messages, and returns their number. The last sequence is unchanged.
     fn purge(&mut self) -> StoreResult<u64>;
 
-    /// Removes what `request` names; returns how many messages.
+    /// Removes the messages that `request` selects, and returns their number.
     fn purge_matching(&mut self, request: &PurgeRequest) -> StoreResult<u64>;
 
-    /// Removes everything below `sequence`; returns how many messages.
+    /// Removes all messages below `sequence`, and returns their number.
     fn compact(&mut self, sequence: StreamSequence) -> StoreResult<u64>;
 
-    /// Removes everything above `sequence`, which becomes the last; 0 resets the store.
+    /// Removes all messages above `sequence`, which becomes the last sequence. A `sequence` of 0
+    /// resets the store.
     fn truncate(&mut self, sequence: StreamSequence, now: Timestamp) -> StoreResult<()>;
 
     /// Tells the store whether peers can send lost messages again. If so, the store remembers the
@@ -607,11 +612,12 @@ pub trait Store: Send {
     /// [`StoreError::CorruptMessage`].
     fn set_replicated(&mut self, is_replica: bool);
 
-    /// The first and the last lost message of a replica. A store in memory loses none.
+    /// Returns the first and the last lost sequence of a replica. A memory store never loses
+    /// messages.
     fn lost(&self) -> Option<(StreamSequence, StreamSequence)>;
 
-    /// The first message of the block with the latest read error, until [`Store::scrub`] has read
-    /// the block or the block has no messages.
+    /// Returns the first sequence of the block with the latest read error. Returns `None` again
+    /// once [`Store::scrub`] has read the block or the block has no messages.
     fn unreadable(&self) -> Option<StreamSequence>;
 
     /// Marks a message as lost if `state` has the message and this replica has removed it.
@@ -675,7 +681,7 @@ pub trait Store: Send {
     /// markers. Messages that are long overdue still follow the [`AgeRule`].
     fn set_proposes_expiry(&mut self, proposes: bool);
 
-    /// Sets what becomes of expired messages that get no [`StoreEffect::ProposeRemoval`].
+    /// Sets the rule for expired messages that get no [`StoreEffect::ProposeRemoval`].
     fn set_age_rule(&mut self, rule: AgeRule);
 
     /// Removes the messages that the leader has found expired.
@@ -684,7 +690,7 @@ pub trait Store: Send {
     /// A block cannot be read, or the store has failed.
     fn expire_through(&mut self, expired: Expired) -> StoreResult<()>;
 
-    /// When [`Store::tick`] has work, if ever.
+    /// Returns when [`Store::tick`] next has work, if ever.
     fn next_deadline(&self) -> Option<Timestamp>;
 
     /// Runs the work that is due: expiry, schedules, and maintenance of files.

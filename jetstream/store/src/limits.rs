@@ -46,7 +46,7 @@ impl Limits {
         i64::try_from(self.messages | self.bytes | self.per_subject).is_ok()
     }
 
-    /// The higher of each limit.
+    /// Returns the looser value of each limit.
     #[must_use]
     pub fn loosest(self, other: Limits) -> Limits {
         let higher = |a: u64, b: u64| if a == 0 || b == 0 { 0 } else { a.max(b) };
@@ -58,7 +58,7 @@ impl Limits {
     }
 }
 
-/// What a stream holds when a message arrives.
+/// The contents of a stream at the time when a new message arrives.
 #[derive(Clone, Copy, Debug)]
 pub struct Held {
     /// The number of stored messages.
@@ -75,7 +75,7 @@ pub struct Held {
 #[must_use = "the message may still be refused by `confirm`"]
 pub struct Admission {
     replaces: bool,
-    /// The bytes that the replaced message must free, if the stream is too full for both.
+    /// The bytes that the replaced message must free, if the stream has no room for both messages.
     needed_bytes: Option<u64>,
 }
 

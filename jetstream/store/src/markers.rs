@@ -1,9 +1,9 @@
-//! Which expired messages are being replaced by delete markers or removed by proposal.
+//! Tracking the expired messages that are being replaced by delete markers or removed by proposal.
 //!
-//! With `subject_delete_marker_ttl`, a store does not remove what expires: the stream publishes a
-//! marker, or proposes the removal, and the store learns of the outcome when it is applied. Until
-//! then the message must not be proposed over and over, and must not count when asking whether
-//! another message is the last of its subject.
+//! With `subject_delete_marker_ttl`, a store does not remove expired messages itself. The stream
+//! publishes a marker or proposes the removal, and the store learns the outcome when the change is
+//! applied. Until then, the message must not be proposed repeatedly, and must be ignored when
+//! deciding whether another message is the last of its subject.
 
 use crate::{Cause, StoreEffect};
 use bytes::Bytes;
@@ -53,7 +53,7 @@ impl MarkerProposals {
             if now.saturating_since(proposal.at) < PROPOSAL_INTERVAL {
                 return None;
             }
-            // Messages may have come since: then this is no longer the last.
+            // If messages have arrived since, this message is no longer the last.
             proposal.last &= others == 0;
             proposal.at = now;
             return Some(proposal.last);
@@ -92,8 +92,8 @@ impl MarkerProposals {
     }
 }
 
-/// The request to replace the expired message at `sequence` with a marker that lives `ttl_nanos`,
-/// from a store whose last sequence is `seen`.
+/// Returns the request to replace the expired message at `sequence` with a marker whose TTL is
+/// `ttl_nanos`. `seen` is the store's last sequence.
 pub(crate) fn marker_for(sequence: u64, subject: &[u8], seen: u64, ttl_nanos: i64) -> StoreEffect {
     let subject = Bytes::copy_from_slice(subject);
     StoreEffect::Publish {

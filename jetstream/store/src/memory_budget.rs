@@ -1,9 +1,9 @@
-//! The one budget of a server for what JetStream keeps in memory of its files
+//! The server-wide budget for the file data that JetStream caches in memory
 //! (docs/internals/storage.md, "The memory budget").
 //!
-//! Every store and RAFT group charges the budget, and nothing is ever refused. When the budget is
-//! nearly used up, a *round* begins. In a round every shard has its stores release memory, because
-//! only a store's own shard may touch the store.
+//! Every store and RAFT group charges the budget, and no charge is ever refused. When the budget is
+//! nearly used up, an eviction *round* begins. In a round, every shard makes its stores release
+//! memory, because only a store's own shard may access the store.
 //!
 //! The [working memory](jetstream_api::working_memory) of an account is a separate limit. Working memory
 //! has no copy on the disk, so a full meter must refuse work instead of evicting.
@@ -18,9 +18,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// The limit if the size of the machine is unknown.
 pub const DEFAULT_LIMIT_BYTES: u64 = 512 << 20;
-/// After a round that could not free enough, the next round waits this long, unless the use grows.
+/// After a round that could not free enough memory, the next round waits this long, unless the
+/// usage grows.
 const ROUND_INTERVAL_NANOS: u64 = 100_000_000;
-/// Directories may take this much of even the smallest budget.
+/// Index directories may use this much memory even with the smallest budget.
 const MIN_DIRECTORY_BYTES: u64 = 1 << 20;
 
 /// What the memory is used for.
@@ -34,7 +35,7 @@ pub enum Purpose {
     ReadWindows,
     /// The indexes of loaded closed blocks, the tables of blocks, and the matches of searches.
     BlockIndexes,
-    /// The directories through which a search passes blocks without reading them.
+    /// The index directories, which let a search skip blocks without reading them.
     IndexDirectories,
     /// Everything that the stores of RAFT logs cache.
     RaftLogs,
@@ -102,7 +103,7 @@ impl Drop for Load {
 #[derive(Clone, Copy, Debug)]
 struct Round {
     began: Timestamp,
-    /// The lowest use that a shard has seen since the round began.
+    /// The lowest usage that a shard has seen since the round began.
     lowest_bytes: u64,
 }
 
@@ -169,8 +170,9 @@ impl MemoryBudget {
         self.used() > self.0.limit - self.0.limit / 8
     }
 
-    /// The bytes that a store with `held` bytes may keep if the use is to fall to `goal`. No store
-    /// has to go below an equal share of what the directories and RAFT entries leave of the goal.
+    /// Returns the bytes that a store with `held` bytes may keep if the usage must fall to `goal`.
+    /// Every store may keep an equal share of the part of `goal` that directories and RAFT entries
+    /// do not use.
     pub(crate) fn allowance(&self, held: u64, goal: u64) -> u64 {
         let excess = self.used().saturating_sub(goal);
         let shared = goal
@@ -184,14 +186,15 @@ impl MemoryBudget {
         (self.0.limit / 2).max(MIN_DIRECTORY_BYTES)
     }
 
-    /// Whether a store that has `held` bytes of directories may keep another directory. All stores
-    /// together may fill the budget, so that a round takes the directories of idle stores.
+    /// Returns whether a store that has `held` bytes of directories may keep another directory. All
+    /// stores together may fill the budget with directories, so that a round then evicts the
+    /// directories of idle stores.
     pub(crate) fn admits_directory(&self, held: u64) -> bool {
         let limit = self.directory_limit();
         held < limit && self.used_for(Purpose::IndexDirectories) / 2 < limit
     }
 
-    /// The use at which a round has freed enough: three quarters of the limit.
+    /// Returns the usage at which a round has freed enough, which is three quarters of the limit.
     pub(crate) fn goal_of_round(&self) -> u64 {
         self.0.limit - self.0.limit / 4
     }

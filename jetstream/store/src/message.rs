@@ -17,7 +17,7 @@ pub struct StoredMessage {
     timestamp: Timestamp,
 }
 
-/// What retention must know of a message.
+/// The properties of a message that retention needs.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct MessageMetadata {
     /// The stream sequence of the message.
@@ -67,7 +67,7 @@ impl StoredMessage {
         Some(StoredMessage { buffer, layout, sequence, timestamp })
     }
 
-    /// A message of its own buffer, copied from its parts.
+    /// Creates a message with its own buffer by copying the parts.
     pub fn from_parts(
         subject: &[u8],
         header: &[u8],
@@ -144,7 +144,7 @@ impl StoredMessage {
     }
 }
 
-/// Messages are equal when their parts are, wherever these lie.
+/// Messages are equal if their parts are equal, regardless of the buffer layout.
 impl PartialEq for StoredMessage {
     fn eq(&self, other: &Self) -> bool {
         self.sequence == other.sequence

@@ -1,8 +1,9 @@
 //! Quick reads: lookups that give up instead of holding their shard for long.
 //!
-//! A lookup may have to load blocks, or search millions of messages. A shard therefore tries it
-//! [`quickly`] first, and repeats it in a job if it gives up. An operation that changes the store
-//! cannot give up halfway; it announces its reads instead ([`crate::Access`]).
+//! A lookup may have to load blocks, or search millions of messages. A shard therefore first tries
+//! the lookup with [`quickly`], and repeats it in a job if the quick read gives up. An operation
+//! that changes the store cannot give up halfway, so it announces its reads in advance instead
+//! ([`crate::Access`]).
 
 use crate::Store;
 use crate::error::{StoreError, StoreResult};
@@ -10,14 +11,14 @@ use crate::filter::{BYTES_OF_A_MATCH, SubjectFilter};
 use std::cell::Cell;
 use sublist::stree::SubjectTree;
 
-/// What the quick reads of one turn may spend. The unit is the time that loading one byte of a
-/// block takes.
+/// The cost that the quick reads of one turn may spend. The unit is the time needed to load one
+/// byte of a block.
 pub const ALLOWANCE: u64 = 4 << 20;
-/// What a short job may spend on a lookup: a few blocks.
+/// The cost that a short job may spend on a lookup, which is enough for a few blocks.
 const BRIEF_ALLOWANCE: u64 = 32 << 20;
 /// The cost of looking at one subject of a tree, or one message in memory.
 pub(crate) const COST_OF_VISIT: u64 = 128;
-/// The most ordinary subjects that a quick read walks through, or records that it indexes.
+/// The maximum number of ordinary subjects that a quick read visits, or of records that it indexes.
 pub const MAX_VISITED: usize = 16_384;
 
 /// A store's count of what a quick read has spent.
@@ -29,9 +30,9 @@ enum Limit {
     /// Reads take as long as they need.
     #[default]
     None,
-    /// So much may still be spent, and no block may be loaded.
+    /// This much may still be spent, and no block may be loaded.
     Quick(u64),
-    /// So much may still be spent, also on blocks.
+    /// This much may still be spent, and blocks may be loaded.
     Brief(u64),
     /// The read has given up. Its result may be wrong, and must not be cached.
     Exceeded,
@@ -52,7 +53,7 @@ impl ReadMeter {
         Some(found)
     }
 
-    /// Announces work that costs this much, and is too slow for any quick read.
+    /// Announces work of the given cost that is too slow for any quick read.
     pub(crate) fn spend_slowly(&self, cost: u64) -> StoreResult<()> {
         if matches!(self.0.get(), Limit::Quick(_)) { self.give_up() } else { self.spend(cost) }
     }
@@ -119,8 +120,8 @@ impl ReadMeter {
     }
 }
 
-/// Runs `read`, which must change nothing, and subtracts its cost from `allowance`. `None` if it
-/// would load a block, or needs more than the allowance.
+/// Runs `read`, which must change nothing, and subtracts its cost from `allowance`. Returns `None`
+/// if the read would load a block or exceed the allowance.
 #[inline(always)]
 pub fn quickly<T>(
     store: &mut dyn Store,
@@ -130,8 +131,8 @@ pub fn quickly<T>(
     ReadMeter::run(store, allowance, |store| read(store))
 }
 
-/// Runs `read`, which must change nothing, in a short job. `None` if it needs more than a few
-/// blocks.
+/// Runs `read`, which must change nothing, in a short job. Returns `None` if the read needs more
+/// than a few blocks.
 pub fn briefly<T>(store: &mut dyn Store, read: impl FnOnce(&mut dyn Store) -> T) -> Option<T> {
     store.meter().0.set(Limit::Brief(BRIEF_ALLOWANCE));
     let found = read(store);

@@ -26,10 +26,11 @@ use jetstream_util::varint::{put_uvarint, take_uvarint};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// From this many positions on, no source is added that is not configured. Twice a stream's limit.
+/// With this many positions, no unconfigured source is added. The value is twice a stream's limit
+/// on sources.
 const MAX_POSITIONS: usize = 2_000;
-/// Nor is one added if the index names would take more than this: a publisher can make them up.
-/// Twice the limit of a stream's configuration.
+/// No unconfigured source is added if the index names would exceed this size, because a publisher
+/// can forge names. The value is twice the size limit of a stream's configuration.
 const MAX_NAMES_BYTES: usize = 1024 * 1024;
 /// The maximum length of an origin's identity. Servers generate identities of 8 bytes.
 pub const MAX_IDENTITY_BYTES: usize = 64;
@@ -137,7 +138,7 @@ impl SourcePositions {
         let (Some(origin), Some(sequence), Some(filters), Some(destinations)) =
             (fields.next(), fields.next(), fields.next(), fields.next())
         else {
-            // Older forms do not tell which source it is.
+            // Older header formats do not identify the source.
             return;
         };
 
@@ -166,12 +167,12 @@ impl SourcePositions {
         }
     }
 
-    /// Sets the position of a source that was found out in another way. A leader's snapshot or log
-    /// may name a source before the configuration does; the next [`SourcePositions::follow`] keeps
-    /// or forgets it.
+    /// Sets the position of a source that was determined by other means than a stored message. A
+    /// leader's snapshot or log may name a source before the configuration does. The next
+    /// [`SourcePositions::follow`] then keeps or forgets that source.
     pub fn set(&mut self, index_name: &str, position: SourcePosition) {
         let index_name = self.full_name(index_name);
-        // A snapshot has no times, and must not erase one.
+        // A snapshot has no timestamps, and must not erase a known timestamp.
         let is_same = |known: &SourcePosition| {
             known.sequence == position.sequence && known.identity == position.identity
         };
@@ -405,7 +406,7 @@ mod tests {
         record(&mut positions, "B 9 b.* > b.1");
         assert_eq!(positions.get("A > >"), Some(&at(5, "other")), "not the highest");
         assert_eq!(positions.get("B b.* >"), Some(&at(9, "")));
-        // Older forms, other sources, and what is no number.
+        // Older header formats, other sources, and an invalid sequence number.
         for value in ["A 8", "$JS.ACK.A.C.1.9.9.1.0", "B 10 > > b.1", "C 1 > > c", "A x > > a"] {
             record(&mut positions, value);
         }

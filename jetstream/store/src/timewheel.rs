@@ -24,7 +24,7 @@ pub struct TimeWheel {
     entries: BTreeSet<(i64, u64)>,
 }
 
-/// Why bytes are not the state of a wheel or of schedules.
+/// The reason why bytes are not a valid state of a wheel or of schedules.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum WheelDecodeError {
     /// Shorter than the header.
@@ -100,7 +100,8 @@ impl TimeWheel {
         self.entries.first().map(|(expiry, _)| Timestamp::from_nanos(*expiry))
     }
 
-    /// The entries that have expired by `now`, earliest first, which stay until removed.
+    /// Returns the entries that have expired by `now`, earliest first. The entries stay in the
+    /// wheel until they are removed.
     pub fn expired(&self, now: Timestamp) -> impl Iterator<Item = (u64, Timestamp)> + '_ {
         self.entries
             .range(..=(now.nanos(), u64::MAX))

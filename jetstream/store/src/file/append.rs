@@ -1,7 +1,8 @@
 //! The write path: appending records, rolling blocks, flushing.
 //!
-//! Records are encoded into the last block's tail and handed to its file in large writes, at the
-//! latest when [`FLUSH_THRESHOLD`] bytes wait. The `sync` module makes them durable.
+//! Records are encoded into the last block's tail buffer and written to the block's file in large
+//! writes, at the latest when [`FLUSH_THRESHOLD`] bytes are pending. The `sync` module makes the
+//! records durable.
 
 use std::sync::Arc;
 
@@ -19,14 +20,15 @@ use jetstream_api::types::{MessageTtl, StreamSequence};
 use jetstream_disk::{Durability, OpenMode, is_full, write_new};
 use jetstream_util::time::Timestamp;
 
-/// Deletes that may pile up in a block by skips before a new one is started.
+/// The maximum number of deleted sequences that skips may accumulate in a block before a new block
+/// is started.
 const MAX_SKIPS_IN_BLOCK: u64 = 64 << 10;
-/// A clock that is set back by more than this starts a new block.
+/// If the clock is set back by more than this, a new block is started.
 const MAX_DISORDER_NANOS: i64 = 1_000_000_000;
-/// How often a store that is written checks that its open file still has a name.
+/// How often a store that is being written checks that its open file has not been unlinked.
 const LINK_CHECK_NANOS: u64 = 1_000_000_000;
 
-/// What a subject held before a message was stored.
+/// The state of a subject before a message was stored.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct HeldBefore {
     pub messages: u64,
@@ -53,11 +55,12 @@ impl FileStore {
         }
 
         if !self.maintenance.displaced.is_empty() && self.records_displacements() {
-            // Recovery or expiry has removed these, and this message may make room for them.
+            // Recovery or expiry has removed these messages, and storing this message may make room
+            // for them again.
             self.append_tombstones_of_displaced(None)?;
         }
-        // A message that comes with its sequence has a time that an origin or a backup has chosen,
-        // and must not cost a block.
+        // If the caller supplies the sequence, the timestamp comes from an origin or a backup. Such
+        // a timestamp must not force a new block.
         if sequence == 0 {
             self.roll_if_earlier(timestamp)?;
         }
@@ -85,7 +88,7 @@ impl FileStore {
             Timestamp::from_nanos(self.now),
         );
 
-        // A subject's only message needs no search.
+        // If the subject had only one message, no search is needed.
         let enforced = if replaced && held.messages > 1 {
             self.remove_oldest_of(message.subject).map(drop)
         } else {
@@ -112,7 +115,8 @@ impl FileStore {
         })
     }
 
-    /// The sequence to use when the caller gave `sequence`, 0 for any.
+    /// Returns the sequence for the next record. `sequence` is the caller's choice, or 0 if the
+    /// caller has none.
     fn next_sequence(&self, sequence: u64) -> StoreResult<u64> {
         let next = self.totals.last.seq.saturating_add(1);
         if sequence != 0 && sequence != next {
@@ -121,8 +125,8 @@ impl FileStore {
         if next > MAX_SEQUENCE { Err(StoreError::SequencesExhausted) } else { Ok(next) }
     }
 
-    /// Adds an appended message to the block's and stream's totals. Returns what its subject held
-    /// before.
+    /// Adds an appended message to the totals of the block and the stream. Returns the previous
+    /// state of the message's subject.
     fn account_message(&mut self, record: &NewRecord<'_>, len: u64, ttl: MessageTtl) -> HeldBefore {
         let mark = Mark { seq: record.seq, timestamp: record.timestamp };
         let block = self.blocks.back_mut().expect("the record was appended to it");
@@ -168,8 +172,8 @@ impl FileStore {
         HeldBefore::default()
     }
 
-    /// Skips a sequence. Its time becomes the last of its block, so it must not be before that of a
-    /// message: a search by time would pass over the block.
+    /// Skips a sequence. The skip's timestamp becomes the last timestamp of its block, so it must
+    /// not be earlier than a message's timestamp. Otherwise a search by time would miss the block.
     pub(super) fn skip_one(
         &mut self,
         sequence: u64,
@@ -305,13 +309,13 @@ impl FileStore {
         Ok(())
     }
 
-    /// Starts a new last block if the last one does not take a record of that length.
+    /// Starts a new last block if a record of `len` bytes does not fit into the current last block.
     pub(super) fn roll_if_full(&mut self, len: u64) -> StoreResult<()> {
         if self.last_block_takes(len) { Ok(()) } else { self.roll() }
     }
 
-    /// Starts a new last block if the clock was set back. A search by time takes a block's last
-    /// time for its latest, but expects no order among blocks.
+    /// Starts a new last block if the clock was set back. A search by time assumes that a block's
+    /// last timestamp is its latest, but assumes no order between blocks.
     fn roll_if_earlier(&mut self, timestamp: i64) -> StoreResult<()> {
         let is_earlier = self.blocks.back().is_some_and(|block| {
             !block.is_empty() && block.last.timestamp.saturating_sub(timestamp) > MAX_DISORDER_NANOS
@@ -319,9 +323,9 @@ impl FileStore {
         if is_earlier { self.roll() } else { Ok(()) }
     }
 
-    /// Returns whether a record of that length goes into the last block. A full block that
-    /// [must be synced first](FileStore::must_sync_before) grows by up to an eighth, for
-    /// tombstones and for the header that a source adds after that check.
+    /// Returns whether a record of `len` bytes goes into the last block. A full block that [must be
+    /// synced first](FileStore::must_sync_before) may grow by up to an eighth, to hold tombstones
+    /// and the header that a source adds after that check.
     pub(super) fn last_block_takes(&self, len: u64) -> bool {
         self.blocks.back().is_some_and(|block| {
             fits(block, len, self.block_size)
@@ -380,7 +384,7 @@ impl FileStore {
         Ok(())
     }
 
-    /// Makes the files of a new block.
+    /// Creates the files of a new block.
     fn create_block(&mut self, index: u32) -> StoreResult<Block> {
         self.settle_purge()?;
         let dir = self.paths.msgs.clone();
@@ -402,15 +406,16 @@ impl FileStore {
         Ok(Some(key))
     }
 
-    /// A key for a new block, and the content of its file; `None` unless the store is encrypted.
+    /// Returns a key for a new block and the content of its key file, or `None` if the store is not
+    /// encrypted.
     pub(super) fn generate_key(&mut self, index: u32) -> Option<(AssetKey, Vec<u8>)> {
         let context = format!("{}:{index}", self.config.name);
         let random = &mut self.random;
         Some(self.encryption.as_ref()?.generate(&context, &mut |bytes| random.fill(bytes)))
     }
 
-    /// Writes a key file so that a power loss leaves all of it or none: a Go server cannot open a
-    /// store with an empty one.
+    /// Writes a key file atomically with respect to power loss, because a Go server cannot open a
+    /// store with an empty key file.
     pub(super) fn write_key_file(
         &mut self,
         path: &std::path::Path,
@@ -426,8 +431,8 @@ impl FileStore {
         written.map_err(|error| disk_error("write", path, &error))
     }
 
-    /// Makes the files of a new block in `dir`; the block's name ends like `suffix`. `key` is the
-    /// block's key if its key file exists already.
+    /// Creates the files of a new block in `dir`. The block's file name ends with `suffix`. `key`
+    /// is the block's key if its key file exists already.
     pub(super) fn create_block_in(
         &mut self,
         dir: &std::path::Path,
@@ -454,13 +459,13 @@ impl FileStore {
         Ok(block)
     }
 
-    /// Hands the last block's waiting bytes to its file.
+    /// Writes the last block's buffered bytes to its file.
     pub(super) fn flush_last(&mut self) -> StoreResult<()> {
         self.write_last(true).map(drop)
     }
 
-    /// Writes the last block's buffered bytes to its file. On a full disk it makes room, which is
-    /// slow, or returns `false` if `makes_room` is not set.
+    /// Writes the last block's buffered bytes to its file. If the disk is full, frees space, which
+    /// is slow, or returns `false` if `makes_room` is not set.
     pub(super) fn write_last(&mut self, makes_room: bool) -> StoreResult<bool> {
         let Some(block) = self.blocks.back() else { return Ok(true) };
         if block.pending() == 0 {
@@ -496,8 +501,8 @@ impl FileStore {
         Ok(true)
     }
 
-    /// Fails the store if another process has deleted its last block. Writes and syncs of the open
-    /// file would go on succeeding.
+    /// Fails the store if another process has deleted its last block. Without this check, writes
+    /// and syncs of the open file would continue to succeed.
     fn check_linked(&mut self) -> StoreResult<()> {
         if self.now.abs_diff(self.link_checked_at) < LINK_CHECK_NANOS {
             return Ok(());
@@ -507,7 +512,8 @@ impl FileStore {
         let is_unlinked = |block: &&Block| block.file.as_ref().is_some_and(|it| it.is_unlinked());
         let Some(block) = self.blocks.back().filter(is_unlinked) else { return Ok(()) };
         let path = self.paths.block(block.index);
-        // Some file systems count no links, and a purge puts its block in place only at its end.
+        // Some file systems do not count links, and a purge moves its block into place only when
+        // the purge ends.
         if self.syncs.is_purging() || self.has_file(&path) != Ok(false) {
             return Ok(());
         }
@@ -515,9 +521,9 @@ impl FileStore {
         Err(self.fail(disk_error("write", &path, &error)))
     }
 
-    /// The file of a block that was started on a full disk is about to be made.
+    /// Records that the file of a block that was started on a full disk is about to be created.
     pub(super) fn record_new_file(&mut self) {
-        // In doubt, the directory is synced once more.
+        // If the check fails, the directory is synced again to be safe.
         let is_new = |block: &Block| {
             block.written == 0 && self.has_file(&self.paths.block(block.index)) != Ok(true)
         };
@@ -548,8 +554,8 @@ fn fits_skips(block: &Block, count: u64) -> bool {
     block.is_empty() || block.deleted.len().saturating_add(count) <= MAX_SKIPS_IN_BLOCK
 }
 
-/// Writes a block's buffered bytes to its file. A partial write is cut off, to leave its space for
-/// smaller records.
+/// Writes a block's buffered bytes to its file. A partial write is truncated, so that smaller
+/// records can use its space.
 pub(super) fn write_pending(
     disk: &dyn jetstream_disk::Disk,
     path: &std::path::Path,

@@ -1,7 +1,7 @@
 //! The tar form of snapshots: entries with extended (PAX) headers.
 //!
-//! Only what the format needs is written and read: regular files. Other kinds of entries are
-//! reported to the reader, who refuses them.
+//! Snapshots need only regular files, so only regular files are written and read. Other kinds of
+//! entries are reported to the caller, which refuses them.
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -39,7 +39,7 @@ fn put_text(field: &mut [u8], text: &str) {
 }
 
 impl ArchiveWriter {
-    /// A writer whose entries all carry this time.
+    /// Creates a writer whose entries all have the modification time `modified`.
     pub fn new(modified: Timestamp) -> ArchiveWriter {
         ArchiveWriter { modified }
     }
@@ -114,7 +114,8 @@ fn ascii_prefix(name: &str) -> String {
     name.chars().filter(char::is_ascii).take(100).collect()
 }
 
-/// A line of an extended header: its length in decimal, counting itself, then `key=value`.
+/// Returns a line of an extended header: the line's total length in decimal, followed by
+/// `key=value`.
 fn extended_line(key: &str, value: &str) -> String {
     let rest = key.len() + value.len() + 3;
     let mut len = rest + 1;
@@ -124,7 +125,7 @@ fn extended_line(key: &str, value: &str) -> String {
     format!("{len} {key}={value}\n")
 }
 
-/// Why an archive cannot be read.
+/// The reason why an archive cannot be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ArchiveError {
     /// An invalid header.
@@ -197,7 +198,7 @@ fn text_field(field: &[u8]) -> String {
 
 fn number_field(field: &[u8]) -> Option<u64> {
     if field.first()? & 0x80 != 0 {
-        // Base 256, for what does not fit octal digits.
+        // Base 256 encodes values that are too large for the octal digits.
         let mut value = 0u64;
         for (position, byte) in field.iter().enumerate() {
             let byte = if position == 0 { byte & 0x7f } else { *byte };
@@ -217,10 +218,10 @@ impl ArchiveReader {
         self.input.extend_from_slice(data);
     }
 
-    /// The next event, if enough has arrived.
+    /// Returns the next event, or `None` if more input is needed.
     ///
     /// # Errors
-    /// [`ArchiveError`]; the reader is of no further use then.
+    /// Returns an [`ArchiveError`] for invalid input. The reader cannot be used afterwards.
     pub fn next_event(&mut self) -> Result<Option<ArchiveEvent>, ArchiveError> {
         loop {
             match &mut self.phase {

@@ -24,11 +24,11 @@ pub struct BlockAudit {
     left: std::vec::IntoIter<u32>,
     /// The number of the last block, and the highest sequence so far.
     previous: Option<(u32, u64)>,
-    /// The sequences of missing blocks for which no tombstone was seen, ascending.
+    /// The sequences of missing blocks for which no tombstone was found, in ascending order.
     gaps: Vec<RangeInclusive<u64>>,
 }
 
-/// What the check of one block file has found.
+/// The result of checking one block file.
 pub struct AuditedBlock {
     /// The number in the file's name.
     pub number: u32,
@@ -36,21 +36,22 @@ pub struct AuditedBlock {
     pub last: u64,
     /// The bytes that belong to no record with a valid checksum.
     pub damaged_bytes: u64,
-    /// The bytes after the last valid record of the last block, unless the index file proves that
-    /// they are damaged. A crash can leave such an end.
+    /// The number of bytes after the last valid record of the last block, unless the index file
+    /// proves that these bytes are corrupt. A crash can leave such trailing bytes.
     pub doubtful_bytes: u64,
-    /// Why the block's key file cannot be decrypted. The block itself is then not read.
+    /// The reason why the block's key file cannot be decrypted. In that case the block itself is
+    /// not read.
     pub key_error: Option<EncryptionError>,
 }
 
-/// What the check of another file than a block has found.
+/// The result of checking a file that is not a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// The file has its checksum.
+    /// The file matches its checksum.
     Intact,
     /// The file fails its checksum.
     Corrupt,
-    /// The file is not as expected, which can also have a harmless cause. The text says more.
+    /// The file is not as expected, but the cause may be harmless. The text gives details.
     Doubtful(&'static str),
     /// The file was not checked, for this reason.
     Unchecked(&'static str),
@@ -65,8 +66,8 @@ impl Verdict {
         if is_intact { Verdict::Intact } else { Verdict::Corrupt }
     }
 
-    /// Checks a file that ends with its checksum, as an index file and a RAFT snapshot do. `name` is
-    /// that of the stream or the group.
+    /// Checks a file that ends with its checksum, such as an index file or a RAFT snapshot. `name`
+    /// is the name of the stream or the group.
     pub fn of_summed(file: &[u8], name: &str) -> Verdict {
         let parts = file.split_last_chunk();
         Verdict::of(parts.is_some_and(|(content, sum)| NamedHash::new(name).sum(content) == *sum))
@@ -156,7 +157,7 @@ impl BlockAudit {
     /// The sequences of missing blocks that neither a tombstone nor the index file accounts for.
     ///
     /// # Errors
-    /// The index file cannot be read, or the key file of the store does not open.
+    /// The index file cannot be read, or the store's key file cannot be decrypted.
     pub fn unexplained_gaps(mut self) -> io::Result<Vec<RangeInclusive<u64>>> {
         if !self.gaps.is_empty()
             && let Some(index) = self.index()?
@@ -166,7 +167,8 @@ impl BlockAudit {
         Ok(self.gaps)
     }
 
-    /// Whether the index file names a last record of the block that is not among the valid records.
+    /// Returns whether the record that the index file names as the block's last is missing from the
+    /// valid records.
     fn lacks_indexed_end(&self, number: u32, data: &[u8], hash: &NamedHash) -> io::Result<bool> {
         // The index of an empty block has zeros for the checksum.
         let ends_here = |it: &IndexFile| it.last_block == number && it.last_checksum != [0; 8];
@@ -188,7 +190,8 @@ impl BlockAudit {
         Ok(IndexFile::open(&file, &NamedHash::new(&self.name), key.as_ref()).ok())
     }
 
-    /// Reads and opens a key file; `None` if its file is not encrypted.
+    /// Reads and decrypts a key file. Returns `None` if the file that the key would protect is not
+    /// encrypted.
     fn key(
         &self,
         path: &Path,

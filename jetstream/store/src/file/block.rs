@@ -1,9 +1,9 @@
 //! A message block in memory: its accounting, and its bytes while they are loaded.
 //!
 //! The accounting ([`Block`]) is always in memory. The bytes ([`Loaded`]) are in memory for the
-//! block being written and for blocks read recently; readers get slices of these bytes. Bytes are
-//! held as segments, none of which cuts a record; the newest records of the block being written
-//! stand in a tail that is not shared yet and becomes a segment when it is flushed.
+//! block being written and for recently read blocks; readers get slices of these bytes. The bytes
+//! are held as segments, and no record spans two segments. The newest records of the block being
+//! written are in a tail buffer, which is not shared yet and becomes a segment when it is flushed.
 //!
 //! Invariants: a sequence is live in a block when it lies in `first..=last` and is not in
 //! `deleted`; `messages` counts them. An empty block has `first = last + 1`. Live sequences of
@@ -36,23 +36,23 @@ pub(super) struct Mark {
     pub timestamp: i64,
 }
 
-/// Slot without a live record.
+/// Marks a slot that has no live record.
 const NO_RECORD: u32 = u32::MAX;
-/// Sequences a block may span: far beyond what writers produce, and a bound on what a damaged or
-/// hostile file can make us allocate.
+/// The maximum number of sequences that a block may span. The value is far beyond what writers
+/// produce, and bounds the memory that a corrupt or malicious file can make the store allocate.
 pub(super) const MAX_SPAN: u64 = 1 << 24;
 /// Scanning this many sketches costs as much as checking one record.
 const SKETCHES_FOR_A_RECORD: usize = 32;
-/// The capacity of a tail; a larger record gets its own. One ordinary record more than the flush
-/// threshold fits, so that a flush needs one write.
+/// The capacity of a tail buffer. A larger record gets its own buffer. The capacity exceeds the
+/// flush threshold by one ordinary record, so that a flush needs only one write.
 const TAIL_CAPACITY: usize = super::FLUSH_THRESHOLD as usize + (16 << 10);
-/// Tails that are kept for blocks to come: those of one block of the largest size.
+/// The maximum number of spare tails, which is enough for one block of the largest size.
 const SPARE_TAILS: usize = super::MAX_BLOCK_SIZE as usize / super::FLUSH_THRESHOLD as usize;
 /// The capacity of the first tail after a pause. A server may have thousands of quiet streams.
 const FIRST_TAIL_CAPACITY: usize = 4 << 10;
 
-/// The source of a store's tails. Buffers of evicted and dropped blocks are reused for new records,
-/// because fresh memory costs more than writing to it.
+/// The pool of a store's tail buffers. Buffers of evicted and dropped blocks are reused for new
+/// records, because obtaining fresh memory costs more than writing to it.
 #[derive(Debug, Default)]
 pub(super) struct SpareTails {
     tails: Vec<BytesMut>,
@@ -76,7 +76,7 @@ impl SpareTails {
         BytesMut::with_capacity(capacity.max(len))
     }
 
-    /// Whether the last tail was smaller than a busy stream's.
+    /// Returns whether the last tail was smaller than the full capacity that a busy stream uses.
     fn is_growing(&self) -> bool {
         self.last_capacity < TAIL_CAPACITY
     }
@@ -91,7 +91,8 @@ impl SpareTails {
         self.tails.len() * TAIL_CAPACITY
     }
 
-    /// Keeps the memory of a segment, if nobody reads it any more and it has the size of a tail.
+    /// Keeps the buffer of a segment for reuse, if the buffer has no readers left and has the size
+    /// of a tail.
     fn keep(&mut self, segment: Bytes) {
         if self.tails.len() < SPARE_TAILS
             && let Ok(mut tail) = segment.try_into_mut()
@@ -124,7 +125,8 @@ pub(super) struct Block {
     pub index: u32,
     pub hash: NamedHash,
     pub key: Option<AssetKey>,
-    /// Bytes of records, dead ones included; the file's length unless it is compressed.
+    /// The total length of all records, including dead records. Equals the file's length unless the
+    /// file is compressed.
     pub raw_len: u64,
     /// Live messages.
     pub messages: u64,
@@ -133,33 +135,36 @@ pub(super) struct Block {
     pub first: Mark,
     pub last: Mark,
     pub deleted: SequenceSet,
-    /// Sequences removed by limits that the file still holds, without a tombstone.
+    /// The sequences that limits have removed, whose records are still in the file and have no
+    /// tombstone.
     pub displaced: SequenceSet,
-    /// Messages with a time to live, and schedules; lets a rescan skip the block.
+    /// The numbers of messages with a TTL and of schedules, which let a rescan skip the block.
     pub ttls: u64,
     pub schedules: u64,
     /// A scan has found no message with an id, and no message was added since.
     pub is_without_ids: bool,
     pub last_checksum: Checksum,
-    /// The first sequence that the block's file has or ever had. Tombstones in other blocks may be
-    /// needed from here on.
+    /// The first sequence that the block's file holds or ever held. Tombstones in other blocks may
+    /// be needed for this sequence and later sequences.
     pub file_first: u64,
     /// The highest sequence known to be in a record of this block, tombstones included: a lower
     /// bound on the stream's last sequence that the file alone proves. May be too low, never too
     /// high.
     pub highest_seq: u64,
     pub file: Option<Arc<dyn DiskFile>>,
-    /// Bytes handed to the file.
+    /// The number of bytes written to the file.
     pub written: u64,
-    /// Where the file's bytes that are not durable begin, if it has any.
+    /// The file offset of the first byte that is not durable, if there is such a byte.
     pub unsynced_from: Option<u64>,
     /// Whether nothing can be appended any more, because the file is compressed or corrupt.
     pub sealed: bool,
-    /// Whether the file is compressed, as far as the marks reach.
+    /// Whether the file is known to be compressed, in which case the marks cannot locate records in
+    /// the file.
     pub packed: bool,
     pub marks: Marks,
     pub loaded: Option<Loaded>,
-    /// The table of its summary, which is cached in place of `loaded` for work without payloads.
+    /// The message table from the block's summary. It is cached instead of `loaded` for work that
+    /// needs no payloads.
     pub table: Option<Box<MessageTable>>,
     pub usage: BlockUse,
     pub search: BlockSearch,
@@ -233,7 +238,7 @@ impl Block {
         (seq >= self.first.seq).then_some(seq)
     }
 
-    /// Live messages at or after `seq`.
+    /// Returns the number of live messages at or after `seq`.
     pub(super) fn live_from(&self, seq: u64) -> u64 {
         if self.is_empty() || seq > self.last.seq {
             return 0;
@@ -245,7 +250,7 @@ impl Block {
         span.saturating_sub(self.deleted.count_from(seq))
     }
 
-    /// Bytes of the live records that are loaded, without an index.
+    /// Returns the total size of the loaded live records, without using an index.
     pub(super) fn live_bytes_loaded(&mut self) -> u64 {
         let Some(mut loaded) = self.loaded.take() else { return 0 };
         let content = loaded.contiguous();
@@ -267,7 +272,7 @@ impl Block {
         bytes
     }
 
-    /// Makes the block empty behind its last sequence.
+    /// Marks the block as empty, with its first sequence following its last sequence.
     pub(super) fn set_empty(&mut self) {
         self.messages = 0;
         self.bytes = 0;
@@ -275,7 +280,7 @@ impl Block {
         self.deleted.clear();
     }
 
-    /// Takes note that the block's file holds `content` and that nothing waits to be written.
+    /// Records that the block's file holds `content` and that no bytes are pending.
     pub(super) fn set_written(&mut self, content: &[u8]) {
         self.raw_len = content.len() as u64;
         self.written = self.raw_len;
@@ -288,12 +293,12 @@ impl Block {
         self.loaded.as_ref().is_some_and(|loaded| loaded.start == 0)
     }
 
-    /// Bytes that wait to be written.
+    /// Returns the number of buffered bytes that have not been written yet.
     pub(super) fn pending(&self) -> u64 {
         self.raw_len - self.written
     }
 
-    /// The bytes of a live record; its slot must be known live.
+    /// Returns the bytes of a record. The caller must know that the record is live.
     pub(super) fn record_bytes(&self, seq: u64) -> Option<&[u8]> {
         self.loaded.as_ref()?.record(seq)
     }
@@ -327,8 +332,8 @@ impl Block {
         RawRecord::parse(loaded.record(seq).ok_or(RecordError::TooShort)?)
     }
 
-    /// Appends a record to the tail; the caller has seen to it that the block takes it. Returns
-    /// its length, or `None` when the record is too large.
+    /// Appends a record to the tail. The caller must have checked that the record fits into the
+    /// block. Returns the record's length, or `None` if the record is too large.
     pub(super) fn append(&mut self, record: &NewRecord<'_>, spare: &mut SpareTails) -> Option<u64> {
         let len = record.encoded_len();
         let start = self.raw_len as usize;
@@ -354,9 +359,10 @@ impl Block {
         Some(len)
     }
 
-    /// Puts `content`, the records from file offset `start` on, before the records that are held.
-    /// `offsets` has the place of each live message in it. Returns `None`, and changes nothing,
-    /// unless the block then holds all live messages from the first of `offsets` on.
+    /// Prepends `content`, the records from file offset `start` on, to the loaded records.
+    /// `offsets` has the position of each live message in `content`. Returns `None` and changes
+    /// nothing if the block would then lack a live message at or after the first message in
+    /// `offsets`.
     pub(super) fn extend_tail(
         &mut self,
         start: usize,
@@ -405,20 +411,21 @@ impl Block {
         }
     }
 
-    /// Frees the loaded bytes, except the records that begin in the last `bytes`. A reader that
-    /// follows the writer needs those records next. Does nothing if records wait to be written.
+    /// Frees the loaded bytes, except the records that begin within the last `bytes` bytes. A
+    /// reader that follows the writer needs those records next. Does nothing if records are waiting
+    /// to be written.
     pub(super) fn keep_newest(&mut self, bytes: usize) {
         if self.pending() == 0 && self.loaded.as_mut().is_some_and(|it| !it.keep_newest(bytes)) {
             self.loaded = None;
         }
     }
 
-    /// The bytes of memory that its records take, without any index.
+    /// Returns the memory that the block's records use, excluding any index.
     pub(super) fn content_bytes(&self) -> usize {
         self.loaded.as_ref().map_or(0, |loaded| loaded.content_bytes())
     }
 
-    /// As [`Block::unload`]; memory that records were appended to is used again.
+    /// Like [`Block::unload`], but keeps the tail buffers in `spare` for reuse.
     pub(super) fn recycle(&mut self, spare: &mut SpareTails) {
         self.table = None;
         self.search.forget_matches();
@@ -432,12 +439,13 @@ impl Block {
         }
     }
 
-    /// Whether any of its bytes, its table or matches of a search are in memory.
+    /// Returns whether any of the block's bytes, its message table or its search matches are in
+    /// memory.
     pub(super) fn is_cached(&self) -> bool {
         self.loaded.is_some() || self.table.is_some() || self.search.has_matches()
     }
 
-    /// Bytes of memory that the loaded form, the table and the matches take.
+    /// Returns the memory used by the loaded bytes, the message table and the search matches.
     pub(super) fn loaded_bytes(&self) -> usize {
         self.loaded.as_ref().map_or(0, Loaded::memory)
             + self.table.as_deref().map_or(0, MessageTable::memory)
@@ -445,7 +453,7 @@ impl Block {
     }
 }
 
-/// The bytes of a block, as far as they are held.
+/// The part of a block's bytes that is in memory.
 #[derive(Debug)]
 struct Content {
     segments: Vec<(usize, Bytes)>,
@@ -482,30 +490,30 @@ impl Content {
     }
 }
 
-/// The subject of the record that starts here.
+/// Returns the subject of the record at the start of `bytes`.
 fn subject_of_record(bytes: &[u8]) -> Option<&[u8]> {
     let len = usize::from(u16::from_le_bytes([*bytes.get(20)?, *bytes.get(21)?]));
     bytes.get(22..22 + len)
 }
 
-/// The bytes of a block with the places of its live records.
+/// The loaded bytes of a block, with the offsets of its live records.
 #[derive(Debug)]
 pub(super) struct Loaded {
-    /// File offset of the first byte held; 0 when the block is held whole.
+    /// The file offset of the first loaded byte, which is 0 if the whole block is loaded.
     pub start: usize,
     content: Content,
     /// Sequence of slot 0.
     pub base: u64,
     pub offsets: Vec<u32>,
     subjects: Option<SubjectIndex>,
-    /// The subject sketches by slot, filled in by searches once they are worth keeping.
+    /// The subject sketches by slot. Searches fill them in once they are worth keeping.
     sketches: Option<Vec<Sketch>>,
-    /// Records that searches have looked at one by one since the block was loaded: when they are
-    /// many, an index is worth making.
+    /// The number of records that searches have examined individually since the block was loaded. A
+    /// high number means that an index is worth building.
     looked_at: usize,
 }
 
-/// Reads the subjects of one live slot after the other; neighbours are mostly in the same piece.
+/// Reads the subjects of live slots in order. Neighbouring records are usually in the same segment.
 struct Subjects<'a> {
     content: &'a Content,
     offsets: &'a [u32],
@@ -528,7 +536,7 @@ impl<'a> Subjects<'a> {
     }
 }
 
-/// What the subject index needs of a loaded block.
+/// The view of a loaded block that the subject index needs.
 struct BlockSlots<'a> {
     content: &'a Content,
     offsets: &'a [u32],
@@ -546,7 +554,7 @@ impl Slots for BlockSlots<'_> {
 }
 
 impl Loaded {
-    /// Holds nothing yet but what will be appended at `start`.
+    /// Creates an empty value that will hold only the records appended from file offset `start` on.
     fn partial(start: usize, base: u64) -> Loaded {
         Loaded {
             start,
@@ -559,7 +567,7 @@ impl Loaded {
         }
     }
 
-    /// Holds a block's content from its first byte on, without slots.
+    /// Creates a value that holds a block's content from its first byte on, and has no slots yet.
     pub(super) fn whole(content: Bytes) -> Loaded {
         let len = content.len();
         let mut loaded = Loaded::partial(0, 0);
@@ -570,8 +578,8 @@ impl Loaded {
         loaded
     }
 
-    /// Puts the missing beginning before what is held. Zeros stand for the bytes that a damaged file
-    /// lacks, because the held records must keep their offsets.
+    /// Prepends the missing start of the block to the loaded bytes. Bytes that a corrupt file lacks
+    /// are filled with zeros, because the loaded records must keep their offsets.
     pub(super) fn prepend(&mut self, mut content: Bytes) {
         if content.len() < self.start {
             let mut padded = Vec::from(content);
@@ -631,8 +639,9 @@ impl Loaded {
     ) -> Option<(u32, Checksum)> {
         let len = usize::try_from(len).ok()?;
         if self.content.tail.capacity() - self.content.tail.len() < len {
-            // A small tail moves, so that a flush still needs one write. A full-sized tail is
-            // sealed instead, because a busy stream must not copy its records.
+            // A small tail is copied into a larger buffer, so that a flush still needs only one
+            // write. A full-sized tail is sealed instead, because a busy stream must not copy its
+            // records.
             if !spare.is_growing() || self.content.tail.len() + len > TAIL_CAPACITY {
                 self.seal_tail();
             }
@@ -657,7 +666,7 @@ impl Loaded {
         content.segments.push((start, sealed));
     }
 
-    /// The segments at or behind the file offset `from`; the tail must be sealed.
+    /// Returns the segments at or after the file offset `from`. The tail must be sealed.
     pub(super) fn segments_from(&self, from: usize) -> impl Iterator<Item = (usize, &Bytes)> {
         // Every flush adds a segment, so a block may have as many as it has records.
         let segments = &self.content.segments;
@@ -764,8 +773,8 @@ impl Loaded {
         (offset != NO_RECORD).then_some(offset as usize)
     }
 
-    /// A record of `len` bytes as a shared slice. Small records still in the tail are copied, so
-    /// that reading right behind the writer does not cut the tail into pieces.
+    /// Returns a record of `len` bytes as a shared slice. Small records that are still in the tail
+    /// are copied, so that a reader that closely follows the writer does not fragment the tail.
     pub(super) fn shared(&mut self, seq: u64, len: usize) -> Option<Bytes> {
         const COPY: usize = 4 << 10;
         let offset = self.record_offset(seq)?;
@@ -781,7 +790,8 @@ impl Loaded {
         (at + len <= bytes.len()).then(|| bytes.slice(at..at + len))
     }
 
-    /// The index of the block's subjects, made when it is first asked for, with what it needs.
+    /// Returns the block's subject index and the slots to which the index refers. Builds the index
+    /// on first use.
     fn index(&mut self) -> (&mut SubjectIndex, BlockSlots<'_>) {
         let places = BlockSlots { content: &self.content, offsets: &self.offsets };
         let index = self.subjects.get_or_insert_with(|| {
@@ -800,7 +810,7 @@ impl Loaded {
         (index, places)
     }
 
-    /// The number of records that the next use of the index must index first.
+    /// Returns the number of records that must be indexed before the subject index can be used.
     pub(super) fn unindexed(&self) -> usize {
         if self.subjects.is_some() { 0 } else { self.offsets.len() }
     }
@@ -850,8 +860,8 @@ impl Loaded {
         index.count_from(subject, hash, from, &places)
     }
 
-    /// Calls `visit` with each live sequence from `from` on and its subject, ascending, until it
-    /// returns false.
+    /// Calls `visit` with each live sequence from `from` on and its subject, in ascending order,
+    /// until `visit` returns `false`.
     pub(super) fn visit_from(&mut self, from: u64, mut visit: impl FnMut(u64, &[u8]) -> bool) {
         let mut subjects = Subjects::of(&self.content, &self.offsets);
         for slot in self.slot_from(from) as usize..self.offsets.len() {
@@ -891,7 +901,7 @@ impl Loaded {
             let subject = subjects.at(at);
             records += 1;
             if *sketch == sketch::UNKNOWN {
-                // A slot without a subject stays without one.
+                // A slot that has no subject never gets a subject later.
                 *sketch = subject.map_or(Sketch::MAX, sketch::of);
             }
             if wanted.fits(*sketch) && subject.is_some_and(&matches) {
@@ -906,12 +916,14 @@ impl Loaded {
         found.map(|slot| self.base + slot as u64)
     }
 
-    /// Whether sketches are there, or so many records were looked at that they are worth keeping.
+    /// Returns whether sketches exist, or searches have examined so many records that sketches are
+    /// worth keeping.
     pub(super) fn deserves_sketches(&self) -> bool {
         self.sketches.is_some() || self.looked_at > self.offsets.len() / 16
     }
 
-    /// Whether so many records were looked at one by one that an index would have been cheaper.
+    /// Returns whether an index exists, or searches have examined so many records individually that
+    /// an index would have been cheaper.
     pub(super) fn deserves_index(&self) -> bool {
         self.subjects.is_some() || self.looked_at > 2 * self.offsets.len()
     }
@@ -926,7 +938,7 @@ impl Loaded {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct MissingRecords {
     pub sequences: Vec<u64>,
-    /// Bytes of the records that are there.
+    /// The total size of the records that were found.
     pub live_bytes: u64,
 }
 
@@ -937,7 +949,7 @@ impl Block {
         self.index_and_find_damage().filter(|missing| !missing.sequences.is_empty())
     }
 
-    /// Like [`Block::index_loaded`], but also reports damage that has hit no live message.
+    /// Like [`Block::index_loaded`], but also reports corruption that affects no live message.
     pub(super) fn index_and_find_damage(&mut self) -> Option<MissingRecords> {
         let mut loaded = self.loaded.take()?;
         loaded.subjects = None;

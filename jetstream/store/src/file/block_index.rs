@@ -15,7 +15,8 @@
 //! extent are sealed separately (`summary_file`).
 //!
 //! Invariant: an index lists all live messages of its block up to [`BlockIndex::last_seq`]. It may
-//! list removed messages too. Only a block that is still written has newer messages (`growing_index`).
+//! also list removed messages. Only a block that is still being written has newer messages (see
+//! `growing_index`).
 
 use std::borrow::Cow;
 use std::cell::{Cell, OnceCell};
@@ -37,13 +38,15 @@ use jetstream_util::work_counter;
 const VERSION: u8 = 1;
 /// The usual length of a page.
 const PAGE_BYTES: usize = 4 << 10;
-/// A page is longer by this multiple of a subject, so that long subjects keep the directory small.
+/// A page may be longer by this multiple of a subject's length, so that the directory stays small
+/// even with long subjects.
 const SUBJECTS_PER_PAGE: usize = 16;
-/// A longer list has its own extent, so that other subjects and counts need not read it.
+/// The maximum length of a sequence list within a page. A longer list has its own extent, so that
+/// counts and searches for other subjects need not read the list.
 const MAX_LIST_IN_PAGE: usize = 256;
 /// The only page of an index is part of the directory if it is no longer than this.
 const MAX_PAGE_IN_DIRECTORY: usize = 2 << 10;
-/// With these two values, the Bloom filter passes 0.3 % of the subjects that a block lacks.
+/// With these two values, the Bloom filter has a false positive rate of 0.3 %.
 const FILTER_BITS_PER_SUBJECT: usize = 12;
 const FILTER_PROBES: u32 = 8;
 /// Decoding one byte of an index takes as long as loading this many bytes of a block.
@@ -68,7 +71,7 @@ impl Extent {
     }
 }
 
-/// Where the pages of an index are.
+/// The location of an index's pages.
 #[derive(Debug)]
 pub(super) enum Pages {
     /// In the block's summary file, from this offset on.
@@ -80,7 +83,7 @@ pub(super) enum Pages {
 /// Turns the content of an extent into its stored form.
 pub(super) type Seal<'a> = &'a mut dyn FnMut(&[u8]) -> Option<Vec<u8>>;
 
-/// An index as bytes. Its pages are sealed, and its directory is not.
+/// An encoded index. Its pages are sealed, and its directory is not.
 pub(super) struct EncodedIndex {
     pub directory: Vec<u8>,
     pub pages: Vec<u8>,
@@ -163,7 +166,8 @@ impl EncodedIndex {
     }
 }
 
-/// Sorts the sequences by the places of their subjects. Also returns where each subject ends.
+/// Sorts the sequences by the positions of their subjects in `groups`. Also returns where each
+/// subject's sequences end.
 fn group_sequences(groups: &SubjectGroups<'_>, sequences: &[u64]) -> (Vec<u64>, Vec<usize>) {
     let mut ends = Vec::with_capacity(groups.counts.len());
     let mut start = 0;
@@ -180,7 +184,7 @@ fn group_sequences(groups: &SubjectGroups<'_>, sequences: &[u64]) -> (Vec<u64>, 
     (by_subject, ends)
 }
 
-/// The places of the subjects, in the order of their bytes.
+/// Returns the positions of the subjects in `counts`, sorted by subject.
 fn sorted_places(counts: &[(&[u8], u64)]) -> impl Iterator<Item = usize> + use<> {
     let subjects = || counts.iter().map(|(subject, _)| *subject);
     let common = subjects().reduce(|a, b| &a[..shared_len(a, b)]).map_or(0, <[u8]>::len);
@@ -249,7 +253,8 @@ pub(super) struct BlockIndex {
 }
 
 impl BlockIndex {
-    /// Decodes a directory. Returns `None` if it has another version, or lacks messages of `block`.
+    /// Decodes a directory. Returns `None` if the directory has a different version or does not
+    /// cover all messages of `block`.
     pub(super) fn decode(directory: &[u8], pages: Pages, block: &Block) -> Option<BlockIndex> {
         let (&VERSION, mut rest) = directory.split_first()? else { return None };
         let file_len = take_uvarint(&mut rest)?;
@@ -338,12 +343,13 @@ impl<'a> IndexReader<'a> {
         IndexReader { store, block, index, file, cost, error }
     }
 
-    /// Why a method has returned `None`, unless a quick read has given up.
+    /// Returns the reason why a method returned `None`. Does not apply if a quick read gave up.
     pub(super) fn failure(&self) -> io::Error {
         self.error.take().unwrap_or_else(|| corrupt("a page is corrupt"))
     }
 
-    /// The work of decoding so far, in bytes of a block that could have been loaded instead.
+    /// Returns the decoding work so far, expressed as the number of block bytes that could have
+    /// been loaded instead.
     pub(super) fn cost(&self) -> u64 {
         self.cost.get()
     }
@@ -401,7 +407,7 @@ impl<'a> IndexReader<'a> {
         Some(())
     }
 
-    /// Where records begin in the block's file.
+    /// Returns the marks, which say where records begin in the block's file.
     pub(super) fn marks(&self) -> Option<Marks> {
         Marks::decode(&mut &self.read(self.index.marks)?[..], self.block.raw_len)
     }
@@ -414,7 +420,7 @@ impl<'a> IndexReader<'a> {
             }
             Pages::File(offset) => {
                 let FileStore { disk, paths, meter, .. } = self.store;
-                // Further extents are close to the first.
+                // Later extents are close to the first extent, so seeking to them is cheaper.
                 let seek = if self.file.get().is_some() { COST_OF_SEEK / 16 } else { COST_OF_SEEK };
                 meter.spend(seek).ok()?;
                 let keep = |error| self.error.set(Some(error));

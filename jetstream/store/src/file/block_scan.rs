@@ -8,7 +8,7 @@ use super::scan::{ScanItem, scan_verified};
 use jetstream_api::headers;
 use jetstream_api::types::MessageTtl;
 
-/// A tombstone as it was found.
+/// A tombstone that a scan has found.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Tombstone {
     pub seq: u64,
@@ -29,13 +29,13 @@ pub(super) struct Findings {
     pub lost_bytes: u64,
     /// Ranges of sequences that corrupt regions may have held.
     pub lost_ranges: Vec<(u64, u64)>,
-    /// A block ended in corruption: the last sequence before it, and the corrupt bytes. The next
-    /// valid record shows which sequences they held.
+    /// Set if a block ended in corruption: the last sequence before the corruption, and the number
+    /// of corrupt bytes. The next valid record shows which sequences those bytes held.
     pub open_damage: Option<(u64, u64)>,
 }
 
 impl Findings {
-    /// Notes `bytes` of damage between two sequences that are there.
+    /// Records `bytes` bytes of corruption between the valid sequences `before` and `after`.
     pub(super) fn damage_between(&mut self, before: u64, after: u64, bytes: u64) {
         let count = after.saturating_sub(before).saturating_sub(1);
         // If more sequences are missing than records fit in the damaged bytes, the gap existed
@@ -76,13 +76,14 @@ pub(super) struct BlockScan<'a> {
     pub marks: Marks,
     /// The subjects of the block's messages.
     pub subjects: Vec<&'a [u8]>,
-    /// The block's messages, if the caller has asked for them with an empty list.
+    /// The block's messages. They are collected only if the caller has set this field to an empty
+    /// list.
     pub outlines: Option<Vec<Outline<'a>>>,
     pub records: u64,
     /// Where the last record ends.
     pub end: usize,
     pub damaged_bytes: u64,
-    /// Highest sequence of the blocks before.
+    /// The highest sequence in the preceding blocks.
     before: u64,
     /// The highest sequence so far, including this block's records.
     previous: u64,
@@ -114,7 +115,8 @@ impl<'a> BlockScan<'a> {
         }
     }
 
-    /// Takes the next piece of the block, which cuts no record. Offsets then refer to this piece.
+    /// Scans the next piece of the block, which must contain only whole records. Offsets then refer
+    /// to this piece.
     pub(super) fn take_all(&mut self, piece: &'a [u8], findings: &mut Findings) {
         self.data_start += self.data.len();
         self.data = piece;
@@ -122,7 +124,8 @@ impl<'a> BlockScan<'a> {
         scan_verified(piece, &hash, &mut |item| self.take(item, findings));
     }
 
-    /// Whether the block is sound, and means the same whatever the blocks before it hold.
+    /// Returns whether the block is intact, and its scan result does not depend on the preceding
+    /// blocks.
     pub(super) fn is_ordinary(&self) -> bool {
         self.damaged_bytes == 0 && !self.depends && self.records > 0
     }
@@ -253,7 +256,7 @@ impl<'a> BlockScan<'a> {
         !rest.is_empty() && (is_cut || rest.iter().all(|byte| *byte == 0))
     }
 
-    /// Does not count the end of the block as damage.
+    /// Stops counting the block's trailing bytes as corruption.
     pub(super) fn pass_over_end(&mut self) {
         self.damaged_bytes = 0;
         self.damage_here = 0;
@@ -265,7 +268,8 @@ impl<'a> BlockScan<'a> {
         self.damaged_bytes += bytes;
     }
 
-    /// Finishes the scan. The next block determines which sequences damage at the end has cost.
+    /// Finishes the scan. If the block ends in corruption, the next block determines which
+    /// sequences were lost.
     pub(super) fn finish(&mut self, findings: &mut Findings) {
         if self.damage_here > 0 {
             let (before, bytes) = findings.open_damage.unwrap_or((self.previous, 0));

@@ -1,17 +1,18 @@
-//! Which bytes of a store's blocks stay in memory, and for how long.
+//! The cache policy, which decides which bytes of a store's blocks stay in memory, and for how
+//! long.
 //!
 //! The bytes themselves are in their [`Block`]. [`BlockCache`] decides when to evict the bytes, and
 //! charges them to the server's [`MemoryBudget`].
 //!
-//! The page cache has every written byte, so a store keeps few blocks even if the budget has room.
-//! It keeps more only while readers come back for evicted blocks.
+//! The operating system's page cache has every written byte, so a store keeps few blocks even if
+//! the budget has room. A store keeps more blocks only while readers reload evicted blocks.
 //!
 //! Invariants:
 //! * The wanted size lies between a [`FIRST_SHARE`]th of the configured size and [`MAX_GROWTH`] times
 //!   the configured size, and within the budget.
-//! * After [`BlockCache::shrink`] the loaded blocks are within the wanted size, or only the last
-//!   block and the one in use are loaded.
-//! * Bytes that are not written yet stay, and so does a file that is not synced yet.
+//! * After [`BlockCache::shrink`], the loaded blocks are within the wanted size, or only the last
+//!   block and the block in use are loaded.
+//! * Unwritten bytes are never evicted, and an unsynced file is never closed.
 //! * Each load, new buffer and eviction updates the charges. Other code may unload a block or build
 //!   its index without notifying the cache; the next [`BlockCache::count`] detects the change.
 
@@ -30,15 +31,16 @@ use jetstream_util::meter::Charge;
 pub(super) const WHOLE_STREAMS: u64 = 4;
 /// The size of the largest stream that stays fully loaded without proof that readers need it.
 pub(super) const MAX_WHOLE_BYTES: usize = 64 << 20;
-/// The same for a RAFT log, which is read from one end to the other, if at all.
+/// Like [`MAX_WHOLE_BYTES`], for a RAFT log, which is read sequentially if at all.
 const MAX_WHOLE_LOG_BYTES: usize = 1 << 20;
 /// The wanted size starts at the configured size divided by this.
 const FIRST_SHARE: usize = 4;
 /// The wanted size grows to at most the configured size times this, however large the budget is.
 const MAX_GROWTH: usize = 8;
-/// A store that no round has seen in use for this long releases all its memory.
+/// A store releases all its memory if eviction rounds have found it unused for this long.
 const IDLE_IN_ROUND_NANOS: u64 = 1_000_000_000;
-/// The most bytes that stay of a last block that a round trims.
+/// The maximum number of bytes of the last block that stay loaded when an eviction round trims the
+/// block.
 const MAX_NEWEST_BYTES: usize = 256 << 10;
 
 /// A store's part of the [`MemoryBudget`].
@@ -73,8 +75,8 @@ impl Charges {
     }
 }
 
-/// What the rounds of the budget know of a store's use. Reads do not tell a store the time, so the
-/// rounds date the use.
+/// What the budget's eviction rounds know about a store's use. Reads do not pass the current time
+/// to a store, so the rounds record when the store was used.
 #[derive(Debug, Default)]
 struct Activity {
     /// The store was read or written since the last round.
@@ -86,28 +88,29 @@ struct Activity {
     is_in_round: bool,
     /// The number of rounds that had begun when a reader last had to load a block.
     missed_in_round: u64,
-    /// The index of that block, until a round has spared the block once.
+    /// The index of the block that a reader last had to load. Cleared after a round has spared the
+    /// block once.
     missed_block: Option<u32>,
     /// The number of rounds that had begun when the store was opened, or last looked for idle
     /// blocks.
     rounds_at_expiry: u64,
 }
 
-/// What the [`BlockCache`] knows of the use of one block.
+/// The usage data that the [`BlockCache`] keeps for one block.
 #[derive(Debug, Default)]
 pub(super) struct BlockUse {
-    /// When it was last read, on the cache's access counter.
+    /// The value of the cache's access counter when the block was last read.
     access: u64,
-    /// When it was last read or written.
+    /// When the block was last read or written.
     at: i64,
-    /// Whether it was loaded for a reader, not only written or counted.
+    /// Whether the block was loaded for a reader, as opposed to being only written or counted.
     has_reader: bool,
-    /// When it was evicted, if loading it again shall raise the limit.
+    /// When the block was evicted. Set only if reloading the block should raise the wanted size.
     evicted_at: Option<i64>,
 }
 
 impl BlockUse {
-    /// Records that the block was loaded only to be counted, so that no reader will miss it.
+    /// Records that the block was loaded only to be counted, so evicting it affects no reader.
     pub(super) fn forget_reader(&mut self) {
         self.has_reader = false;
     }
@@ -122,7 +125,7 @@ pub(super) struct BlockCache {
     configured_bytes: usize,
     /// The bytes of blocks that are worth keeping, if the budget has room.
     wanted_bytes: usize,
-    /// How long a block stays without being used.
+    /// How long an unused block stays loaded.
     idle_nanos: i64,
     accesses: u64,
     deadline: Option<i64>,
@@ -169,7 +172,8 @@ impl BlockCache {
         self.configured_bytes
     }
 
-    /// Whether the budget has had a round lately. The next round would evict a loaded block again.
+    /// Returns whether the budget has recently run an eviction round. If so, the next round would
+    /// evict a newly loaded block again.
     pub(super) fn is_under_pressure(&self) -> bool {
         self.budget.rounds() != self.activity.rounds_at_expiry
     }
@@ -247,9 +251,9 @@ impl BlockCache {
         self.charges.update_holder();
     }
 
-    /// Unloads the blocks that were not read for longest until the wanted size is kept, but not the
-    /// one at position `keep`. A job may load many blocks while no round can reach its store, so
-    /// this also keeps to the budget's limit.
+    /// Unloads the least recently read blocks, except the block at position `keep`, until the cache
+    /// is within its wanted size. Also enforces the budget's limit, because a job may load many
+    /// blocks while no eviction round can reach its store.
     pub(super) fn shrink(&mut self, blocks: &mut VecDeque<Block>, keep: usize, now: i64) {
         self.count(blocks);
         let held = self.charges.total();
@@ -275,8 +279,8 @@ impl BlockCache {
         now: i64,
     ) -> usize {
         let last = blocks.len().saturating_sub(1);
-        // A stream at its limits needs each block once more, to remove its messages. Only if the
-        // whole stream fits can more room spare it that read.
+        // A stream at its limits reads each block once more, to remove the block's messages. A
+        // larger cache avoids that read only if the whole stream fits.
         let fits = self.fits(blocks);
         while excess > 0 {
             let oldest = blocks
@@ -294,8 +298,8 @@ impl BlockCache {
         excess
     }
 
-    /// See [`Store::eviction_rank`](crate::Store::eviction_rank). Idle stores come first,
-    /// and last those that have just loaded a block.
+    /// See [`Store::eviction_rank`](crate::Store::eviction_rank). Idle stores rank first, and
+    /// stores that have just loaded a block rank last.
     pub(super) fn rank(&mut self, now: i64) -> u64 {
         let activity = &mut self.activity;
         activity.is_in_round = true;
@@ -345,7 +349,7 @@ impl BlockCache {
             self.spare.clear();
         }
 
-        // The reader of the block that stays does not need the windows of other readers.
+        // The reader of the spared block does not need the windows of other readers.
         let spared = keep.and_then(|keep| blocks.get(keep)).map_or(0, Block::loaded_bytes);
         let excess = excess.saturating_sub(spared);
         self.windows.shrink_to(self.windows.memory().saturating_sub(excess));
@@ -353,7 +357,8 @@ impl BlockCache {
         self.count(blocks);
     }
 
-    /// Sets a deadline, unless there is one, for memory or a file that is in use now.
+    /// Sets the idle deadline for memory or a file that is in use now, unless a deadline is already
+    /// set.
     pub(super) fn arm(&mut self, now: i64) {
         self.deadline.get_or_insert(now.saturating_add(self.idle_nanos));
     }
@@ -397,7 +402,7 @@ impl BlockCache {
         self.count(blocks);
     }
 
-    /// Frees at once all that can be read from the disk again.
+    /// Immediately frees all data that can be read from the disk again.
     pub(super) fn clear(&mut self, blocks: &mut VecDeque<Block>) {
         for block in &mut *blocks {
             if release(block) {
@@ -421,8 +426,8 @@ impl BlockCache {
         self.arm(now);
     }
 
-    /// Keeps one record like a window, until the next. A put needs the value that it displaces
-    /// several times: to find it, to compare its size, and to remove it.
+    /// Caches one record like a read window, until the next call replaces it. A put needs the value
+    /// that it displaces several times: to find the value, to compare its size, and to remove it.
     pub(super) fn keep_record(&mut self, block: u32, record: ColdRecord, now: i64) {
         self.record = Some((block, record));
         self.arm(now);
@@ -451,7 +456,7 @@ impl BlockCache {
         self.record = None;
     }
 
-    /// Drops all windows, because sequences are given out again.
+    /// Drops all read windows, because sequences are about to be reused.
     pub(super) fn forget_windows(&mut self) {
         self.windows.clear();
         self.count_windows();
@@ -490,7 +495,7 @@ impl FileStore {
         // In a round, the reader that a block was loaded for may not have had its turn yet.
         let is_in_round = std::mem::take(&mut self.cache.activity.is_in_round);
         let missed = self.cache.activity.missed_block.take().filter(|_| is_in_round);
-        // Only a member that catches up reads a log.
+        // A RAFT log is read only when a member catches up.
         let allowance = if self.is_log { 0 } else { self.cache.allowance() };
         let keep = missed.filter(|_| allowance > 0).and_then(|it| self.position_of_block(it));
         self.release_to(allowance, keep);
@@ -504,9 +509,10 @@ impl FileStore {
             return;
         }
 
-        // A log writes only in its jobs. A replica of a stream may buffer records for long.
+        // A RAFT log writes only in its jobs. A stream replica may buffer records for a long time.
         if !self.is_log {
-            // The next message or sync reports an error, and the records stay in memory.
+            // If the write fails, the records stay in memory, and the next message or sync reports
+            // the error.
             let _ = self.write_last(false);
         }
         self.cache.release(&mut self.blocks, keep, allowance, self.now);
@@ -517,7 +523,8 @@ fn to_usize(bytes: u64) -> usize {
     usize::try_from(bytes).unwrap_or(usize::MAX)
 }
 
-/// Unloads a block, and closes its file if all of it is durable. Returns whether it is.
+/// Unloads a block, and closes its file if the whole block is durable. Returns whether the block is
+/// durable.
 fn release(block: &mut Block) -> bool {
     block.unload();
     let is_durable = !block.is_unsynced() && block.pending() == 0;

@@ -1,4 +1,4 @@
-//! The messages of a store at one moment, for a backup.
+//! A point-in-time view of a store's messages, for a backup.
 //!
 //! The block files are hard-linked into the backup's directory, so they survive later removals and
 //! rewrites. If the file system has no hard links, the blocks are read in place, and messages
@@ -23,7 +23,7 @@ use crate::message::StoredMessage;
 use crate::seqset::SequenceSet;
 use jetstream_disk::SharedDisk;
 
-/// A block as it was.
+/// The state of a block when the view was created.
 struct FrozenBlock {
     index: u32,
     path: PathBuf,
@@ -77,7 +77,7 @@ impl FrozenBlock {
         must_have_all: bool,
     ) -> StoreResult<VecDeque<StoredMessage>> {
         let mut messages = VecDeque::new();
-        // Records erased in place on a full disk are removed, not lost.
+        // Records that were erased in place on a full disk count as removed, not as lost.
         let mut erased = SequenceSet::new();
         let mut previous = 0;
         scan_verified(content, &self.hash, &mut |item| {

@@ -12,9 +12,11 @@ use super::record::{NewRecord, RecordKind};
 use crate::error::{StoreError, StoreResult};
 use jetstream_util::work_counter;
 
-/// The bytes of blocks that one tick reads, after which the stream gets its store back.
+/// The maximum number of block bytes that one tick reads before the store is returned to the
+/// stream.
 const BYTES_PER_TICK: u64 = 32 << 20;
-/// What a smaller block counts towards [`BYTES_PER_TICK`], for its syncs.
+/// The minimum that a block counts towards [`BYTES_PER_TICK`], because even a small block needs
+/// syncs.
 const MIN_BYTES_PER_BLOCK: u64 = 1 << 20;
 
 /// The records of a block that a rewrite keeps.
@@ -23,7 +25,7 @@ struct KeptRecords {
     content: Vec<u8>,
     /// A skip record marks where the block ends.
     ends_in_skip: bool,
-    /// The block has nothing else.
+    /// Whether the block has no other records, so that a rewrite would remove nothing.
     is_everything: bool,
 }
 
@@ -58,7 +60,7 @@ impl FileStore {
         Ok(())
     }
 
-    /// Logs an error that has left the old files intact, and returns any other.
+    /// Logs an error that has left the old files intact. Returns any other error.
     fn tolerate(&mut self, error: StoreError) -> StoreResult<()> {
         if self.failed.is_some() {
             return Err(error);
@@ -69,8 +71,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// Rewrites the oldest blocks first, because that may let later ones go without a rewrite.
-    /// Returns whether none is left.
+    /// Rewrites the oldest blocks first, because later blocks may then be removable without a
+    /// rewrite. Returns whether no block is left to rewrite.
     fn compact_blocks(&mut self, scope: Scope) -> StoreResult<bool> {
         self.unlink_unneeded()?;
         let mut outcome = Ok(());
@@ -95,7 +97,7 @@ impl FileStore {
             match compacted {
                 Ok(()) => self.unlink_unneeded()?,
                 Err(error) => {
-                    // A later block may need less room, and make some.
+                    // Rewriting a later block may need less space, and may free some space.
                     self.reclaimer.pass_over(index);
                     self.tolerate(error)?;
                 }
@@ -132,7 +134,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// Reads a block, and rewrites it if that is still worth it and the block cannot go as a whole.
+    /// Reads a block and rewrites it, unless a rewrite is no longer worthwhile or the whole block
+    /// can be removed.
     fn compact_block(&mut self, position: usize, scope: Scope) -> StoreResult<()> {
         let was_loaded = self.blocks[position].is_loaded();
         let kept = self.read_kept(position)?;
@@ -157,14 +160,15 @@ impl FileStore {
         self.write_kept(position, kept)
     }
 
-    /// Reads the records that a block needs, and tells the reclaimer of its tombstones.
+    /// Reads the records that a block must keep, and reports the block's tombstones to the
+    /// reclaimer.
     fn read_kept(&mut self, position: usize) -> StoreResult<KeptRecords> {
         self.expiry.saves_schedules = true;
-        // A sync may append to the last block, so it comes before the reading.
+        // A sync may append to the last block, so sync before reading.
         self.sync_now()?;
         self.load_block(position)?;
         if self.maintenance.erase.contains(&self.blocks[position].index) {
-            // Damage may have hit tombstones. Writing them may evict the block.
+            // The corruption may have destroyed tombstones. Writing them again may evict the block.
             self.repeat_tombstones(position)?;
             self.load_block(position)?;
         }
@@ -181,7 +185,8 @@ impl FileStore {
         each_record(&content, &block.hash, |raw, bytes| {
             work_counter::count(1);
             had_last |= raw.seq == last.seq;
-            // Tombstones and skips are encoded anew: one that has overwritten a message is as long.
+            // Tombstones and skips are re-encoded, because a record that has overwritten a message
+            // is as long as that message.
             match raw.kind {
                 RecordKind::Message => {
                     let is_repeated = raw.seq <= previous;
@@ -212,7 +217,7 @@ impl FileStore {
         });
 
         if had_last && !keeps_last {
-            // Otherwise the stream might give out its last sequence again after a restart.
+            // Otherwise the stream might reuse its last sequence after a restart.
             NewRecord::tombstone(last.seq, last.timestamp).encode(&mut kept.content, &block.hash);
         }
         kept.is_everything = kept.content == content;
@@ -237,7 +242,7 @@ impl FileStore {
         self.reclaimer.record_clean(block);
         self.maintenance.compress.remove(&block.index);
         if !is_last {
-            // A busy bucket rewrites blocks faster than the backlog of summaries is worked off.
+            // A busy bucket rewrites blocks faster than the backlog of summaries is processed.
             self.maintenance.summaries.close_block(block.index);
         }
         self.maintenance.emptied = true;

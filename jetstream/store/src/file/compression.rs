@@ -1,9 +1,9 @@
 //! S2 streams and the compressed form of message blocks.
 //!
-//! A stream is an identifier and chunks of at most 1 MiB uncompressed, each with a masked CRC-32C
-//! of its content. Compressed blocks put `cmp`, the algorithm and the original length before such
-//! a stream, and the original's last eight bytes verbatim behind it, so that a file always ends
-//! with the checksum of its last record.
+//! An S2 stream consists of an identifier and chunks of at most 1 MiB uncompressed, each with a
+//! masked CRC-32C of its content. A compressed block consists of `cmp`, the algorithm, the original
+//! length, an S2 stream, and a verbatim copy of the original's last eight bytes. A block file
+//! therefore always ends with the checksum of its last record.
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -20,7 +20,7 @@ const TRAILER: usize = 8;
 /// The bytes at the start of a block file that [`stated_len`] needs.
 pub(super) const MAX_HEADER_LEN: usize = 24;
 
-/// Why data could not be decompressed.
+/// The reason why data could not be decompressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum CompressionError {
     /// The original length is missing or overlong.
@@ -79,7 +79,8 @@ impl StreamEncoder {
         }
 
         let compressed = s2::encode_block(&self.pending);
-        // A chunk that shrinks by less than an eighth is kept raw: reading it is then free.
+        // A chunk that shrinks by less than an eighth is stored uncompressed, which makes reading
+        // it free.
         let worth = compressed.len() + self.pending.len() / 8 < self.pending.len();
         let (kind, body) =
             if worth { (s2::COMPRESSED, &compressed) } else { (s2::PLAIN, &self.pending) };
@@ -104,10 +105,11 @@ impl StreamDecoder {
         self.input.extend_from_slice(data);
     }
 
-    /// The next chunk of content, if it has arrived whole.
+    /// Returns the next chunk of content, if the chunk has arrived completely.
     ///
     /// # Errors
-    /// [`CompressionError::Corrupt`]; the decoder is of no further use then.
+    /// Returns [`CompressionError::Corrupt`] for invalid input. The decoder cannot be used
+    /// afterwards.
     pub fn next_chunk(&mut self) -> Result<Option<Bytes>, CompressionError> {
         let (mut content, mut budget) = (Vec::new(), u64::MAX);
         while content.is_empty() {
@@ -131,14 +133,15 @@ impl StreamDecoder {
     }
 }
 
-/// Whether the bytes start like a compressed block. So does a plain block whose first record has
-/// certain lengths: see [`has_block_header`].
+/// Returns whether the bytes start like a compressed block. An uncompressed block can start the
+/// same way if its first record has certain lengths; see [`has_block_header`].
 pub fn is_compressed(data: &[u8]) -> bool {
     data.len() >= 5 && data.starts_with(BLOCK_MAGIC)
 }
 
-/// Whether a whole block file has a well-formed compression header. A record could imitate even
-/// that with its sequence and time, so a valid record checksum overrules this.
+/// Returns whether a whole block file has a well-formed compression header. A record's sequence and
+/// timestamp could imitate even such a header, so a valid record checksum takes precedence over
+/// this result.
 pub fn has_block_header(data: &[u8]) -> bool {
     let Some([algorithm, rest @ ..]) = data.strip_prefix(BLOCK_MAGIC) else { return false };
     let mut rest = rest;

@@ -75,8 +75,8 @@ impl FileStore {
             return Ok(0);
         };
 
-        // Most subjects lie entirely on one side of the start. For the others, count the blocks on
-        // the shorter side.
+        // Most subjects have all their messages either before or after `start`. For the remaining
+        // subjects, count the blocks on the shorter side of `start`.
         let mut count = 0;
         candidates.retain(|one| {
             if one.first_block > middle_block {
@@ -109,8 +109,8 @@ impl FileStore {
         Ok(count)
     }
 
-    /// Does [`FileStore::count_from`] without the subject tree, for fewer messages than the filter
-    /// has subjects.
+    /// Implements [`FileStore::count_from`] without the subject tree, for the case that there are
+    /// fewer messages to check than subjects that match the filter.
     fn count_matches(&mut self, start: u64, filter: &SubjectFilter) -> StoreResult<u64> {
         let mut count = 0;
         for position in self.position_at_or_after(start)..self.blocks.len() {
@@ -142,8 +142,8 @@ impl FileStore {
         Ok(count)
     }
 
-    /// How many messages of the candidates a block holds at or after `start`. They are all subjects
-    /// that match and may be in the block with the index `middle`.
+    /// Returns how many messages of the candidates a block holds at or after `start`. The
+    /// candidates are all matching subjects that may be in the block with the index `middle`.
     fn count_in_block(
         &mut self,
         position: usize,
@@ -160,8 +160,8 @@ impl FileStore {
             return Ok(0);
         }
 
-        // Other blocks also hold matching subjects that lie entirely on one side of the middle one.
-        // The caller has accounted for those.
+        // Other blocks also hold matching subjects whose messages are all on one side of the middle
+        // block. The caller has already counted those subjects.
         let prefix = filter.literal_prefix();
         let spans_middle =
             |info: &SubjectInfo| (info.first_block..=info.last_block).contains(&middle);
@@ -281,8 +281,8 @@ impl FileStore {
         state
     }
 
-    /// What is deleted between first and last: gaps between blocks as runs, deletes of blocks as
-    /// sets.
+    /// Returns the deleted sequences between the first and the last sequence. Gaps between blocks
+    /// become ranges, and deletes within blocks become sets.
     pub(super) fn delete_blocks(&self) -> Vec<DeleteBlock> {
         let mut found = Vec::new();
         let mut previous = self.totals.first.seq.saturating_sub(1);

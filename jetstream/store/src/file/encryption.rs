@@ -1,9 +1,9 @@
 //! Encryption at rest: key derivation, key files, sealed files, block keystreams.
 //!
-//! Every asset (a stream, a message block, a consumer) has a random seed. The seed lies in a key
-//! file, sealed with a key derived from the operator's key and the asset's name. Small files are
-//! sealed with the seed; blocks are XORed with a keystream of the seed and the nonce that stands
-//! in the key file, so that each byte can be read and written where it is.
+//! Every asset (a stream, a message block, a consumer) has a random seed. The seed is stored in a
+//! key file, sealed with a key derived from the operator's key and the asset's name. Small files
+//! are sealed with the seed. Blocks are XORed with a keystream derived from the seed and from the
+//! nonce in the key file, so that each byte can be read and written in place.
 
 use std::fmt;
 
@@ -65,7 +65,7 @@ impl fmt::Display for Cipher {
     }
 }
 
-/// Why sealed data could not be decrypted.
+/// The reason why sealed data could not be decrypted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum EncryptionError {
     /// A key file of an impossible length.
@@ -130,7 +130,8 @@ impl EncryptionConfig {
         self.cipher
     }
 
-    /// Makes a new seed for the asset `context`, and its key file.
+    /// Generates a new seed for the asset `context`. Returns the key and the content of its key
+    /// file.
     pub fn generate(&self, context: &str, fill: FillRandom<'_>) -> (AssetKey, Vec<u8>) {
         let mut seed = [0u8; SEED_LEN];
         fill(&mut seed);
@@ -200,7 +201,7 @@ impl EncryptionConfig {
     }
 }
 
-/// The opened key of one asset.
+/// The decrypted key of one asset.
 #[derive(Clone)]
 pub struct AssetKey {
     cipher: Cipher,
@@ -236,7 +237,7 @@ impl AssetKey {
 
     /// Encrypts or decrypts bytes of a block that lie at `offset` of its file.
     pub fn apply_keystream(&self, data: &mut [u8], offset: u64) {
-        // The nonce's length belongs to the cipher since the key was made or opened.
+        // The nonce's length was matched to the cipher when the key was generated or opened.
         match self.cipher {
             Cipher::ChaCha => {
                 let mut stream = XChaCha20::new_from_slices(&self.seed, &self.nonce)

@@ -9,25 +9,27 @@ use crate::error::StoreResult;
 use jetstream_disk::{DiskJob, SideFile};
 use std::sync::Arc;
 
-/// With less free space, a sync must not depend on the file: the sync may be what makes room.
+/// With less free space than this, a sync must not depend on writing the file, because the sync
+/// itself may be what frees space.
 const NEEDED_ROOM: u64 = 1 << 20;
 
-/// The record of a file store, and how far the record is saved.
+/// The epoch record of a file store, and the progress of saving it.
 #[derive(Debug, Default)]
 pub(super) struct EpochFile {
     pub(super) record: Option<Arc<EpochRecord>>,
-    /// Recovery has found that a Go server has had the store, and so has not kept the file up to date.
+    /// Recovery has found that a Go server has used the store. A Go server does not keep the file
+    /// up to date.
     pub(super) is_outdated: bool,
-    /// No sync has taken the record yet.
+    /// The record has changed, and no sync includes the change yet.
     pub(super) is_changed: bool,
-    /// The latest sync has taken the record.
+    /// The latest sync includes the record.
     is_in_sync: bool,
-    /// That sync may have found no room, so the next sync tries again.
+    /// The latest sync may have lacked disk space for the record, so the next sync retries.
     lacked_room: bool,
 }
 
 impl FileStore {
-    /// Reads the file. Neither a damaged nor an outdated file is believed.
+    /// Reads the file. The epochs in a corrupt or outdated file are not trusted.
     pub(super) fn recover_epochs(&mut self) -> StoreResult<()> {
         let Some(file) = self.read_file(&SideFile::Epochs.path(&self.paths.dir))? else {
             return Ok(());
@@ -57,7 +59,8 @@ impl FileStore {
         self.epochs.is_changed = true;
     }
 
-    /// Whether a sync has yet to save the record, or to end.
+    /// Returns whether the record still needs a sync, or the sync that saves the record is still
+    /// running.
     pub(super) fn awaits_epochs(&self) -> bool {
         self.epochs.is_changed || (self.epochs.is_in_sync && self.syncs.job().is_some())
     }

@@ -20,11 +20,12 @@ use jetstream_util::time::Timestamp;
 
 /// Expiry does not run more often than this.
 const MIN_INTERVAL: i64 = 250_000_000;
-/// When removals go through proposals, their outcome is looked at after this time; the same
-/// sequence is proposed again no sooner.
+/// If removals go through proposals, their outcome is checked after this time. A sequence is not
+/// proposed again any sooner.
 const PROPOSAL_INTERVAL: i64 = 2_000_000_000;
 
-/// Messages one pass removes or proposes to remove; what is left is done by the next pass, at once.
+/// The maximum number of messages that one pass removes or proposes to remove. The next pass
+/// follows immediately and handles the rest.
 const MAX_PER_PASS: usize = 10_000;
 
 #[derive(Debug, Clone, Copy)]
@@ -38,7 +39,8 @@ struct Proposal {
 pub(super) struct Expiry {
     pub ttls: Option<TimeWheel>,
     pub schedules: Option<Schedules>,
-    /// Records of removed messages leave their file, so the next sync saves the schedules.
+    /// The next sync must save the schedules, because records of removed messages are about to be
+    /// dropped from their file.
     pub saves_schedules: bool,
     /// See [`Store::set_proposes_expiry`](crate::Store::set_proposes_expiry).
     pub proposes: bool,
@@ -70,7 +72,8 @@ impl Expiry {
         self.deadline = self.age.set_rule(rule).map(Timestamp::nanos).or(self.deadline);
     }
 
-    /// Forgets what was proposed for its age, and has the next pass look at that again.
+    /// Forgets the proposals for `max_age` expiry, so that the next pass examines those messages
+    /// again.
     pub(super) fn forget_aged(&mut self) {
         self.deadline = self.age.waits_since().map(Timestamp::nanos).or(self.deadline);
         self.age.forget();
@@ -153,7 +156,7 @@ impl Expiry {
         self.forget_proposals();
     }
 
-    /// Forgets the schedule of a message that went with its block.
+    /// Forgets the schedule of a message that was removed together with its block.
     pub(super) fn unschedule(&mut self, seq: u64) {
         if let Some(schedules) = &mut self.schedules {
             schedules.remove(seq);
@@ -174,10 +177,10 @@ impl Expiry {
         [self.deadline, schedules.map(Timestamp::nanos)].into_iter().flatten().min()
     }
 
-    /// Sets when to look again. `oldest` is the time until the oldest message expires, when that
-    /// is known.
+    /// Sets the time of the next expiry pass. `oldest` is the time until the oldest message
+    /// expires, if known.
     pub(super) fn arm(&mut self, config: &StreamConfig, now: Timestamp, oldest: Option<i64>) {
-        // A sealed store tracks times to live only for the expiries that its log has already.
+        // A sealed store tracks TTLs only to apply the expiries that are already in its log.
         let next_ttl =
             self.ttls.as_ref().filter(|_| !config.sealed).and_then(TimeWheel::next_expiry);
         if config.max_age <= 0 && next_ttl.is_none() {
@@ -278,7 +281,8 @@ impl FileStore {
                 return Ok((Some(age_left), waiting));
             }
             if ttl == MessageTtl::Never {
-                // Only progress is charged, or a pass could end at the same place for ever.
+                // Only progress counts against the budget. Otherwise every pass could end at the
+                // same place.
                 if is_at_cursor {
                     self.expiry.age_cursor = start;
                     *left -= 1;
@@ -345,7 +349,7 @@ impl FileStore {
     /// Removes the messages up to `last` whose time to live ends by `until`.
     pub(super) fn end_ttls(&mut self, last: u64, until: Timestamp) -> StoreResult<()> {
         self.removable()?;
-        // This server may not have heard yet that the stream allows them.
+        // This server may not know yet that the stream allows TTLs.
         self.track_ttls()?;
         let mut due: Vec<(u64, Timestamp)> =
             self.expiry.ttls.iter().flat_map(|wheel| wheel.expired(until)).collect();
@@ -369,7 +373,8 @@ impl FileStore {
         self.tidy()
     }
 
-    /// Makes the first pass of a new leader due, if its followers may have times to live to end.
+    /// Makes a new leader's first expiry pass due, if its followers may still have messages with
+    /// expired TTLs.
     pub(super) fn arm_alignment(&mut self) {
         let has_ttls = self.config.allow_msg_ttl && !self.config.sealed;
         if has_ttls && !self.has_markers() && self.totals.last.seq > 0 {
@@ -382,7 +387,8 @@ impl FileStore {
         self.config.subject_delete_marker_ttl > 0
     }
 
-    /// Removes what has expired while the store was closed, before anybody can read it.
+    /// Removes the messages that expired while the store was closed, before any client can read
+    /// them.
     pub(super) fn expire_at_open(&mut self, now: Timestamp) -> StoreResult<()> {
         if self.has_markers() || self.expiry.age.rule() != AgeRule::Remove {
             return Ok(());
@@ -390,13 +396,15 @@ impl FileStore {
         self.expire_by_age(now, &mut { usize::MAX }).map(drop)
     }
 
-    /// Whether the stream decides about a message that has expired at `expiry`.
+    /// Returns whether the stream, rather than the store, decides about a message that expired at
+    /// `expiry`.
     fn leaves_to_stream(&self, expiry: Timestamp, now: Timestamp) -> bool {
         rule_cutoff(self.has_markers(), self.expiry.proposes, now).is_none_or(|it| it < expiry)
     }
 
-    /// A message that went with its whole block would go on counting as proposed, and make another
-    /// one look like the last of its subject.
+    /// Forgets the proposals for messages that no longer exist. A message that was removed with its
+    /// whole block would otherwise still count as proposed, and make another message look like the
+    /// last message of its subject.
     fn forget_proposals_of_absent(&mut self) {
         let proposed = self.expiry.proposed.keys().copied();
         let absent: Vec<u64> = proposed.filter(|seq| self.position_of(*seq).is_none()).collect();
@@ -462,8 +470,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// Asks the stream to remove an expired message, or to publish a marker if it is its subject's
-    /// last. Returns false if that was requested recently.
+    /// Asks the stream to remove an expired message, or to publish a marker if the message is the
+    /// last of its subject. Returns `false` if the same request was made recently.
     fn propose_removal(&mut self, message: &StoredMessage, now: Timestamp) -> bool {
         let seq = message.sequence().get();
         let subject = message.subject();
@@ -499,7 +507,7 @@ impl FileStore {
         true
     }
 
-    /// Takes up or drops the timers as the configuration asks.
+    /// Starts or stops the timers, as the configuration requires.
     pub(super) fn adopt_timers(&mut self, now: Timestamp) -> StoreResult<()> {
         if self.config.allow_msg_ttl {
             self.track_ttls()?;
@@ -514,7 +522,7 @@ impl FileStore {
         Ok(())
     }
 
-    /// Builds the wheel of the times to live, unless there is one.
+    /// Builds the timer wheel for TTLs, unless the wheel exists already.
     fn track_ttls(&mut self) -> StoreResult<()> {
         if self.expiry.ttls.is_none() {
             self.expiry.ttls = Some(TimeWheel::new());

@@ -1,4 +1,4 @@
-//! Why a store takes no more writes.
+//! The reason why a store accepts no more writes.
 //!
 //! Invariant: the writes can be retried only if every failure since the first was transient.
 
@@ -28,7 +28,7 @@ impl Failure {
         self.can_retry
     }
 
-    /// Records a failed write. Returns whether it is the first.
+    /// Records a failed write. Returns whether this is the first failure.
     pub(super) fn record(&mut self, error: &StoreError, can_retry: bool) -> bool {
         let is_first = self.is_none();
         self.can_retry = can_retry && (is_first || self.can_retry);
@@ -36,7 +36,7 @@ impl Failure {
         is_first
     }
 
-    /// Reports the error of a retry from now on.
+    /// Replaces the reported error with the error of a retry.
     pub(super) fn replace_error(&mut self, error: StoreError) {
         self.error = Some(error);
     }

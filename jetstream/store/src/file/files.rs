@@ -18,7 +18,7 @@ use jetstream_disk::{
 /// The longest block content that is read. Blocks hold 8 MiB, or one record of 32 MiB.
 pub(super) const MAX_BLOCK_CONTENT: u64 = 256 << 20;
 
-/// What follows a block's number in the name of its summary.
+/// The suffix that follows a block's number in the name of its summary file.
 pub(super) const SUMMARY_SUFFIX: &str = ".summary.fss";
 
 /// The paths of one store.
@@ -119,7 +119,7 @@ impl FileStore {
     }
 }
 
-/// The number in a name like `12.blk`; only the form the server writes is believed.
+/// Returns the number in a name like `12.blk`. Accepts only the exact form that the server writes.
 pub(super) fn numbered(name: &str, suffix: &str) -> Option<u32> {
     let number = name.strip_suffix(suffix)?;
     let parsed: u32 = number.parse().ok()?;
@@ -134,7 +134,7 @@ pub(super) fn numbers_of(entries: &[DirEntry], suffix: &str) -> Vec<u32> {
     numbers
 }
 
-/// The content of a block file, in the clear.
+/// The decrypted and decompressed content of a block file.
 #[derive(Debug)]
 pub(super) struct BlockContent {
     pub data: Bytes,
@@ -147,22 +147,23 @@ pub(super) struct BlockContent {
     pub missing: u64,
 }
 
-/// Opens a block file for reading. Only its directory can tell that a block is gone: without that,
-/// the volume may be away, and come back with all messages.
+/// Opens a block file for reading. A block counts as deleted only if its directory exists. If the
+/// directory is missing too, the volume may be temporarily unavailable, and may return with all
+/// messages.
 fn open_block(disk: &dyn Disk, path: &Path) -> io::Result<Box<dyn DiskFile>> {
     match disk.open(path, OpenMode::Read) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             if !disk.try_exists(path.parent().unwrap_or(path))? {
                 return Err(io::Error::other("its directory is missing"));
             }
-            // The directory may have come back just now.
+            // The directory may have just become available again.
             disk.open(path, OpenMode::Read)
         }
         opened => opened,
     }
 }
 
-/// Reads a block file. [`io::ErrorKind::NotFound`] means that it is gone for good.
+/// Reads a block file. [`io::ErrorKind::NotFound`] means that the file is permanently gone.
 pub(super) fn read_block(
     disk: &dyn Disk,
     path: &Path,
@@ -214,8 +215,8 @@ pub(super) fn open_content(data: Vec<u8>, hash: &NamedHash) -> BlockContent {
     }
 }
 
-/// Replaces a block file as a whole. The new content is durable before it gets the block's name;
-/// that it has the name is durable with the next sync of the directory.
+/// Replaces a whole block file. The new content is durable before it is renamed to the block's
+/// name. The rename becomes durable with the next sync of the directory.
 pub(super) fn replace_block(
     disk: &dyn Disk,
     path: &Path,
@@ -228,7 +229,7 @@ pub(super) fn replace_block(
     disk.write_atomic(path, &content, Durability::Lazy)
 }
 
-/// An error of the disk as the store reports it.
+/// Converts a disk error into the error that the store reports.
 pub fn disk_error(action: &str, path: &Path, error: &io::Error) -> StoreError {
     let path = jetstream_disk::shown_path(path).display();
     match error.kind() {

@@ -25,30 +25,31 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// With this much free space, none is reserved per message.
+/// With at least this much free space, the store reserves no space per message.
 const AMPLE_ROOM: u64 = 64 << 20;
-/// The bytes that may then be stored, and the nanoseconds that may pass, before free space is
-/// checked again.
+/// With ample free space, the number of bytes that may be stored, and of nanoseconds that may pass,
+/// before the free space is checked again.
 const UNASKED_BYTES: u64 = 1 << 20;
 const UNASKED_NANOS: i64 = 1_000_000_000;
-/// With less free space, a new block may find no room for its first record.
+/// With less free space than this, the first record of a new block may not fit on the disk.
 const ROOM_FOR_NEW_BLOCK: u64 = 64 << 10;
-/// Room that is kept behind each message for tombstones.
+/// The space that is reserved for tombstones after each message.
 const FOR_TOMBSTONES: u64 = 4 << 10;
-/// Room for tombstones in compressed stores, kept even with ample space: their records cannot be
-/// erased in place, so every removal needs a tombstone. Enough for about 1,900.
+/// The space that a compressed store reserves for tombstones, even if free space is ample.
+/// Compressed records cannot be erased in place, so every removal needs a tombstone. The space is
+/// enough for about 1,900 tombstones.
 const FOR_TOMBSTONES_OF_PACKED: u64 = 64 << 10;
 /// Bytes that a compressed store may append before it reserves room again.
 const UNASKED_BYTES_OF_PACKED: u64 = 256 << 10;
 
-/// What may be stored without asking the disk for room.
+/// The amount of data that may be stored without checking the disk for free space.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SpaceReserve {
     bytes: u64,
     until: i64,
 }
 
-/// Leaves bytes that are to be overwritten as they are.
+/// A [`RandomSource`] that leaves the bytes unchanged instead of overwriting them.
 pub(super) struct Unchanged;
 
 impl RandomSource for Unchanged {
@@ -56,7 +57,8 @@ impl RandomSource for Unchanged {
 }
 
 impl FileStore {
-    /// Ensures that there is room for a message of `len` bytes. Changes nothing if there is none.
+    /// Ensures that there is disk space for a message of `len` bytes. Changes nothing if there is
+    /// not enough space.
     #[inline]
     pub(super) fn find_room(&mut self, len: u64) -> StoreResult<()> {
         if len <= self.room.bytes && self.now < self.room.until {
@@ -85,8 +87,8 @@ impl FileStore {
         }
     }
 
-    /// Whether finding room for a message may unlink blocks, or flush to start a new one. After a
-    /// sync it does not.
+    /// Returns whether finding space for a message may need to unlink blocks, or to flush before
+    /// starting a new block. After a sync, neither is needed.
     #[inline]
     pub(super) fn finds_room_slowly(&self, len: u64) -> bool {
         let flushes =
@@ -132,7 +134,8 @@ impl FileStore {
         self.has_free_bytes(AMPLE_ROOM)
     }
 
-    /// Whether the disk has this much free space, or does not tell.
+    /// Returns `true` if the disk has at least `bytes` of free space, or does not report its free
+    /// space.
     pub(super) fn has_free_bytes(&self, bytes: u64) -> bool {
         self.disk.free_bytes(&self.paths.dir).is_none_or(|free| free >= bytes)
     }
@@ -186,8 +189,9 @@ impl FileStore {
         done
     }
 
-    /// Starts a last block without a file, after `error` prevented creating one; the file follows
-    /// when there is room. Not possible with encryption, which needs a key file at once.
+    /// Starts a last block without a file, after `error` prevented the creation of the file. The
+    /// file is created when there is space. An encrypted store cannot do this, because it needs a
+    /// key file immediately.
     pub(super) fn start_block_without_file(&mut self, error: StoreError) -> StoreResult<()> {
         if !error.is_passing() || self.encryption.is_some() {
             return Err(error);
@@ -215,8 +219,8 @@ impl FileStore {
         erased.map(drop)
     }
 
-    /// Erases messages in place instead of writing their buffered tombstones, and drops those.
-    /// Returns `false` if other records are buffered too, or a tombstone is needed.
+    /// Erases messages in place, and drops their buffered tombstones instead of writing them.
+    /// Returns `false` if other records are buffered too, or if a tombstone is needed.
     pub(super) fn erase_instead(&mut self) -> StoreResult<bool> {
         let Some((wanted, waits_alone)) = self.waiting_tombstones() else { return Ok(false) };
         if !self.erase_records(&wanted, &mut Unchanged)? {
@@ -251,7 +255,7 @@ impl FileStore {
         Ok(true)
     }
 
-    /// The sequences of the tombstones that wait to be written, and whether nothing else waits.
+    /// Returns the sequences of the buffered tombstones, and whether no other records are buffered.
     fn waiting_tombstones(&mut self) -> Option<(BTreeSet<u64>, bool)> {
         let block = self.blocks.back_mut()?;
         let written = usize::try_from(block.written).ok()?;
@@ -274,8 +278,9 @@ impl FileStore {
         Some((sequences, waits_alone))
     }
 
-    /// Erases records in place, which needs no space, and syncs. Returns `false`, possibly after
-    /// erasing some, if a block is compressed or no other record would preserve the last sequence.
+    /// Erases records in place, which needs no disk space, and syncs. Returns `false` if a block is
+    /// compressed or no other record would preserve the last sequence. Some records may already be
+    /// erased in that case.
     ///
     /// A power loss can leave such a record torn; recovery then skips it.
     pub(super) fn erase_records(
@@ -302,15 +307,15 @@ impl FileStore {
         if !with_last {
             return Ok(true);
         }
-        // Its own record may be torn while it is overwritten, so a tombstone must preserve the
-        // sequence first.
+        // The record of the last sequence may be torn while it is overwritten, so a tombstone must
+        // preserve the sequence first.
         let Some(position) = self.position_of_last_file().filter(|_| to_preserve.is_none()) else {
             return Ok(false);
         };
         self.erase_in_block(position, &BTreeSet::from([last.seq]), &mut None, filler)
     }
 
-    /// The block in whose file the record of the last sequence can be.
+    /// Returns the position of the block whose file may hold the record of the last sequence.
     fn position_of_last_file(&self) -> Option<usize> {
         let last = self.totals.last.seq;
         self.blocks.iter().rposition(|block| block.file_first <= last && block.last.seq >= last)
@@ -389,8 +394,8 @@ impl FileStore {
         Ok(true)
     }
 
-    /// Makes room for a purge: removes all blocks before the one that records the last durable
-    /// sequence, and cuts that one down to a tombstone.
+    /// Frees space for a purge. Removes all blocks before the block that records the last durable
+    /// sequence, and truncates that block to a tombstone.
     pub(super) fn purge_first_blocks(&mut self) -> StoreResult<()> {
         let Some(reporting) = self.blocks.iter().rposition(|block| self.records_durable(block))
         else {
@@ -408,7 +413,7 @@ impl FileStore {
         for block in self.blocks.drain(..reporting) {
             self.reclaimer.forget(block.index);
         }
-        // Also those of blocks that were dropped before and not unlinked yet.
+        // Include the files of blocks that were dropped earlier and are not unlinked yet.
         let first = self.blocks[0].index;
         let gone = self.block_numbers()?.into_iter().filter(|index| *index < first);
         let files: Vec<PathBuf> = gone.flat_map(|index| self.paths.files_of(index)).collect();
@@ -418,15 +423,17 @@ impl FileStore {
         self.cut_first_block()
     }
 
-    /// Cuts the only block of an empty store down to a tombstone, if the disk is full. That block
-    /// could not go otherwise: it records the last sequence, and a new one finds no room to do so.
+    /// Truncates the only block of an empty store to a tombstone, if the disk is full. The block
+    /// cannot be removed, because it records the last sequence and there is no space for a new
+    /// block to record the sequence instead.
     pub(super) fn shrink_if_empty_and_full(&mut self) -> StoreResult<()> {
         let is_full = |free| free < ROOM_FOR_NEW_BLOCK;
         if self.totals.messages > 0 || !self.disk.free_bytes(&self.paths.dir).is_some_and(is_full) {
             return Ok(());
         }
 
-        // The cut forgets all tombstones, so the files of earlier blocks must be gone for good.
+        // The truncation drops all tombstones, so the files of earlier blocks must be durably
+        // removed first.
         self.unlink_unneeded()?;
         self.sync_with_sources()?;
         if self.blocks.len() != 1 {
@@ -438,7 +445,8 @@ impl FileStore {
         self.cache.forget_windows_of(self.blocks[0].index);
         self.cut_first_block()?;
 
-        // The removed messages held the positions in sources, which may only now find room.
+        // The removed messages held the source positions, and there may have been no space to save
+        // the positions until now.
         self.sync_with_sources()
     }
 
@@ -447,7 +455,7 @@ impl FileStore {
         self.sync_now().map(drop)
     }
 
-    /// Whether the file of a block proves that the last durable sequence was given out.
+    /// Returns whether a block's file proves that the last durable sequence was assigned.
     fn records_durable(&self, block: &Block) -> bool {
         let path = self.paths.block(block.index);
         self.syncs.durable() == 0
@@ -462,7 +470,7 @@ impl FileStore {
         self.discard_summaries(&[self.blocks[0].index])?;
         let block = &mut self.blocks[0];
         if block.key.is_some() {
-            // Reusing the keystream for different bytes would reveal both.
+            // Reusing the keystream for different bytes would reveal both plaintexts.
             return Ok(());
         }
         let path = self.paths.block(block.index);
@@ -480,11 +488,11 @@ impl FileStore {
         }
     }
 
-    /// Unlinks the files of dropped blocks before the buffered records are durable, to make room
-    /// for them. Returns whether any were unlinked.
+    /// Unlinks the files of dropped blocks before the buffered records are durable, to free space
+    /// for those records. Returns whether any file was unlinked.
     ///
-    /// Only requested removals may go ahead like this: a message displaced by a limit must stay
-    /// until the message that displaced it is durable.
+    /// Only explicitly requested removals may happen this early. A message displaced by a limit
+    /// must stay until the message that displaced it is durable.
     pub(super) fn unlink_early(&mut self) -> StoreResult<bool> {
         self.settle_sync()?;
         if !self.syncs.can_unlink_early() {
@@ -505,9 +513,9 @@ impl FileStore {
     }
 }
 
-/// Writes a tombstone over the first records of a block's file, and cuts off the rest once that is
-/// durable. Returns the new length, or `None` when the file cannot be cut like this: it is
-/// compressed, or only its first records hold the last sequence.
+/// Writes a tombstone over the first records of a block's file, and truncates the rest once the
+/// tombstone is durable. Returns the new length. Returns `None` if the file is compressed, or if
+/// only its first records hold the last sequence.
 fn cut_to_tombstone(
     disk: &dyn Disk,
     path: &Path,

@@ -24,7 +24,7 @@ use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;
 use crate::read_budget::{COST_OF_VISIT, MAX_VISITED};
 
-/// A search reads a tail of at most the block size divided by this.
+/// The longest tail that a search reads is the block size divided by this value.
 const TAILS_PER_BLOCK: u64 = 8;
 
 impl Block {
@@ -131,7 +131,8 @@ impl FileStore {
         let indexed = block.search.index().map_or(0, |index| index.raw_len);
         if block.raw_len.saturating_sub(indexed) <= self.block_size / TAILS_PER_BLOCK
             || !self.wants_index_in_memory()
-            // Under pressure, thousands of small streams would read their trimmed blocks.
+            // Under memory pressure, thousands of small streams would otherwise read their trimmed
+            // blocks again.
             || (!block.is_loaded() && self.cache.is_small(&self.blocks))
         {
             return;

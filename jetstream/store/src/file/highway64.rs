@@ -14,7 +14,7 @@
 
 use highway::{HighwayHash, HighwayHasher, Key};
 
-/// What is hashed of one record.
+/// The hashed bytes of one record.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Pieces<'a> {
     pub head: &'a [u8; 16],
@@ -27,7 +27,7 @@ impl Pieces<'_> {
     pub(super) const NONE: Pieces<'static> = Pieces { head: &[0; 16], body: &[], rest: &[] };
 }
 
-/// Records that are hashed side by side: as many as have room in the registers.
+/// The number of records that are hashed in parallel, which is as many as fit into the registers.
 pub(super) const LANES: usize = 2;
 
 /// The hash of one record.
@@ -35,7 +35,7 @@ pub(super) const LANES: usize = 2;
 pub(super) fn sum(key: &[u64; 4], pieces: Pieces<'_>) -> u64 {
     #[cfg(target_arch = "x86_64")]
     if std::arch::is_x86_feature_detected!("avx2") {
-        // SAFETY: the processor has AVX2, which is all that is asked for.
+        // SAFETY: the processor supports AVX2, which is the function's only requirement.
         return unsafe { avx2::sum(key, pieces) };
     }
     portable(key, pieces)
@@ -46,7 +46,7 @@ pub(super) fn sum(key: &[u64; 4], pieces: Pieces<'_>) -> u64 {
 pub(super) fn sum_lanes(key: &[u64; 4], records: &[Pieces<'_>; LANES]) -> [u64; LANES] {
     #[cfg(target_arch = "x86_64")]
     if std::arch::is_x86_feature_detected!("avx2") {
-        // SAFETY: the processor has AVX2, which is all that is asked for.
+        // SAFETY: the processor supports AVX2, which is the function's only requirement.
         return unsafe { avx2::sum_lanes(key, records) };
     }
     records.map(|pieces| portable(key, pieces))
@@ -140,13 +140,13 @@ mod avx2 {
         *v1 = _mm256_add_epi64(*v1, zipper(*v0));
     }
 
-    /// Takes in the last bytes, fewer than a packet.
+    /// Hashes the last bytes, which are fewer than a packet.
     #[target_feature(enable = "avx2")]
     #[inline]
     fn update_remainder(state: &mut State, bytes: &[u8]) {
         let len = bytes.len();
         let size = _mm256_set1_epi32(len as i32);
-        // In words of 64 bits: what the lower half carries over belongs to the upper one.
+        // Add 64-bit words, because a carry from the lower half belongs to the upper half.
         state.v0 = _mm256_add_epi64(state.v0, size);
         let left = _mm256_sllv_epi32(state.v1, size);
         let right = _mm256_srlv_epi32(state.v1, _mm256_set1_epi32(PACKET as i32 - len as i32));
@@ -154,8 +154,9 @@ mod avx2 {
         update(state, last_packet(bytes));
     }
 
-    /// A packet of fewer bytes. Whole words stand at the front. What is left of the last one is
-    /// repeated at the end, or spread in the middle of a packet that is less than half full.
+    /// Builds a packet from fewer bytes than a full packet. Whole words go to the front. The bytes
+    /// of an incomplete last word are repeated at the end, or are spread in the middle if the
+    /// packet is less than half full.
     #[target_feature(enable = "avx2")]
     #[inline]
     fn last_packet(bytes: &[u8]) -> __m256i {
@@ -188,7 +189,8 @@ mod avx2 {
     fn load_words(bytes: &[u8], held: __m128i) -> __m128i {
         debug_assert!(bytes.len() < 16);
         debug_assert_eq!(_mm_movemask_epi8(held).count_ones() as usize, bytes.len() & !3);
-        // SAFETY: a word is read where `held` is set, and it is set for as many words as there are.
+        // SAFETY: only the words selected by `held` are read, and `held` selects only words within
+        // `bytes`.
         unsafe { std::arch::x86_64::_mm_maskload_epi32(bytes.as_ptr().cast(), held) }
     }
 
@@ -244,7 +246,7 @@ mod avx2 {
         result(&state)
     }
 
-    /// Takes pieces of any length, putting packets together where one ends.
+    /// Hashes pieces of any length, and assembles the packets that span two pieces.
     #[target_feature(enable = "avx2")]
     fn take_pieces(state: &mut State, pieces: &[&[u8]; 3]) {
         let mut cut = [0u8; PACKET];

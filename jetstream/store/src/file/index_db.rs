@@ -32,12 +32,13 @@ const MAGIC: u8 = 11;
 const VERSION: u8 = 4;
 /// See [`IndexFile::has_all_tombstones`].
 const ALL_TOMBSTONES: &[u8] = b"tomb";
-/// Nothing shorter is an index file.
+/// The minimum length of an index file.
 const MIN_LEN: usize = 32;
-/// No block has more live bytes: one that exceeds the block size holds a single message.
+/// The maximum live bytes of a block. A block that exceeds the block size holds only a single
+/// message.
 const MAX_LISTED_BYTES: u64 = MAX_RECORD_LEN as u64;
 
-/// Why an index file is not used.
+/// The reason why an index file is not used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IndexError {
     /// The file is shorter than any valid index. The value is the file's length in bytes.
@@ -67,7 +68,7 @@ pub enum IndexError {
     /// The checksum of the last record is missing.
     #[error("Stream state has no checksum present")]
     NoChecksum,
-    /// The last block is not the last one listed.
+    /// The block named as the last block is not the last block in the list.
     #[error("Stream state block does not exist or index mismatch")]
     LastBlock,
     /// Totals that do not add up.
@@ -183,7 +184,8 @@ pub struct IndexFile {
     pub last_block: u32,
     /// The checksum of the last record in `last_block`, or zeros if the block had no record.
     pub last_checksum: Checksum,
-    /// The blocks alone tell which of their messages are removed.
+    /// Whether all removed messages have tombstones, so that the blocks alone show which messages
+    /// are removed.
     pub has_all_tombstones: bool,
 }
 
@@ -349,7 +351,8 @@ impl IndexFile {
             return Err(IndexError::Inconsistent);
         }
 
-        // Last, because recovery still believes the messages of an index with only this error.
+        // This check comes last, because recovery still trusts the messages of an index that has
+        // only this error.
         if self.blocks.last().map_or(0, |block| block.index) != self.last_block {
             return Err(IndexError::LastBlock);
         }
@@ -375,8 +378,8 @@ fn take_subject<'a>(input: &mut &'a [u8], version: u8) -> Result<IndexedSubject<
     let (subject, rest) =
         taken.filter(|(s, _)| !s.is_empty()).ok_or(IndexError::SubjectLength(len))?;
     *input = rest;
-    // Subjects never hold bytes that could end a protocol line or a token.
-    // A replacement character is what damage in the memory of an older server left there.
+    // Subjects never hold bytes that could end a protocol line or a token. A replacement character
+    // results from memory corruption in an older server.
     let replaced = memchr::memmem::find(subject, "\u{fffd}".as_bytes()).is_some();
     if replaced || subject.iter().any(|byte| matches!(byte, 0 | b' ' | b'\t' | b'\r' | b'\n')) {
         return Err(IndexError::Subject);
@@ -410,7 +413,7 @@ fn take_block(input: &mut &[u8], version: u8, base: i64) -> Result<IndexedBlock,
     Ok(block)
 }
 
-/// Times in the file: "none" is 0 there.
+/// Converts a timestamp to its form in the file, where 0 means that there is no time.
 fn stored_time(timestamp: i64) -> i64 {
     if timestamp == Timestamp::ZERO.nanos() { 0 } else { timestamp }
 }
@@ -430,7 +433,7 @@ fn indexed(block: &Block) -> IndexedBlock {
 }
 
 impl FileStore {
-    /// Syncs, then writes the index file and the timer files. The renames of the latter become
+    /// Syncs, then writes the index file and the timer files. The renames of the timer files become
     /// durable with the next sync.
     pub(super) fn write_index(&mut self) -> StoreResult<()> {
         let mut durability = Durability::Synced;
@@ -470,9 +473,9 @@ impl FileStore {
         Ok(job)
     }
 
-    /// Syncs, then returns the contents of the index file and the timer files. They can be rebuilt:
-    /// a failed write is reported, and the next change removes the old file that it did not
-    /// replace.
+    /// Syncs, then returns the contents of the index file and the timer files. These files can be
+    /// rebuilt, so a failed write is only reported, and the next change removes the old file that
+    /// the write did not replace.
     fn state_files(&mut self) -> StoreResult<Vec<(PathBuf, Vec<u8>)>> {
         // The index does not record which deletes have tombstones, so write the missing ones first.
         self.bury_displaced()?;
@@ -542,8 +545,8 @@ impl FileStore {
         index
     }
 
-    /// Resolves the last block of each subject for which only a bound is known, because the index
-    /// file needs the exact one.
+    /// Resolves the last block of each subject for which only an upper bound is known, because the
+    /// index file needs the exact block.
     pub(super) fn pin_last_blocks(&mut self) -> StoreResult<()> {
         let mut vague: Vec<SubjectEntry> = Vec::new();
         self.subjects.iter_ordered(|subject, info| {

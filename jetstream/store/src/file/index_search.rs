@@ -32,7 +32,8 @@ use jetstream_util::meter::Charge;
 
 /// The number of filters whose matches a block keeps.
 const MAX_RECENT: usize = 8;
-/// A search that decodes about two pages at most never counts towards loading its block.
+/// The cost of decoding about two pages. A search up to this cost never counts towards loading its
+/// block.
 const MAX_NARROW_COST: u64 = 96 << 10;
 /// A window is read in place of single records if it holds this many further matches.
 const MATCHES_PER_WINDOW: usize = 8;
@@ -48,7 +49,7 @@ pub(super) enum Prepared {
     Loaded,
 }
 
-/// An index that its store and the server's memory budget count until it is dropped.
+/// An index that is charged to its store and to the server's memory budget until it is dropped.
 #[derive(Debug)]
 struct ResidentIndex {
     index: Arc<BlockIndex>,
@@ -60,20 +61,22 @@ struct ResidentIndex {
 struct Matches {
     filter: SubjectFilter,
     sequences: VecDeque<u64>,
-    /// Later messages have not been searched.
+    /// The last sequence that has been searched.
     through: u64,
 }
 
-/// What a block keeps in memory for searches. Any change of its records but an append resets it.
+/// The state that a block keeps in memory for searches. Any change to the block's records, except
+/// an append, resets the state.
 #[derive(Debug, Default)]
 pub(super) struct BlockSearch {
-    /// Stays when the block is unloaded, because each search passes many blocks.
+    /// The index stays in memory when the block is unloaded, because each search checks many
+    /// blocks.
     resident: Option<ResidentIndex>,
     /// The summary file has no valid index.
     is_rejected: bool,
     /// The matches of the latest filters, most recent first, so that a consumer reads them once.
     recent: Vec<Matches>,
-    /// What broad searches and dense readers have cost since the block was unloaded.
+    /// The cost of broad searches and dense reads since the block was unloaded.
     pub spent: u64,
 }
 
@@ -124,7 +127,8 @@ impl Block {
         before.copied().rfind(|seq| self.is_live(*seq))
     }
 
-    /// The first listed match from `start` on. Announces a window if more matches follow closely.
+    /// Returns the first listed match from `start` on. Requests a read window if more matches
+    /// follow closely.
     pub(super) fn next_listed(&mut self, start: u64) -> Option<u64> {
         let seq = self.listed_from(start).next()?;
         if self.is_read_densely(start) {
@@ -156,8 +160,8 @@ impl Block {
         previous + 1 == start && (later - next).saturating_mul(record_len) < WINDOW
     }
 
-    /// Makes the matches of `filter` the most recent ones. Returns whether the block has them, and
-    /// holds all records that were appended since.
+    /// Makes the matches of `filter` the most recent matches. Returns whether the block has these
+    /// matches, and has all records that were appended since in memory.
     fn recall_matches(&mut self, filter: &SubjectFilter) -> bool {
         let recent = &mut self.search.recent;
         let Some(at) = recent.iter().position(|it| it.filter == *filter) else { return false };
@@ -168,7 +172,8 @@ impl Block {
             return false;
         }
 
-        // Limits and work queues remove at the ends, and no search may pass those messages twice.
+        // Limits and work queues remove messages at the ends of the list. Drop those entries, so
+        // that no search skips them twice.
         let mut list = std::mem::take(&mut self.search.recent[0].sequences);
         while list.front().is_some_and(|seq| !self.is_live(*seq)) {
             list.pop_front();
@@ -261,7 +266,7 @@ impl FileStore {
         block.search.recent.insert(0, Matches { filter: filter.clone(), sequences, through });
         self.cache.record_read(block, self.now);
         self.cache.arm(self.now);
-        // Shrinking visits all blocks, which costs more than a few matches are worth.
+        // Shrinking the cache visits all blocks, which is too expensive for only a few matches.
         if is_long {
             self.cache.shrink(&mut self.blocks, position, self.now);
         }
@@ -269,7 +274,8 @@ impl FileStore {
         Ok(Some(Prepared::Listed))
     }
 
-    /// Adds the messages that were appended since to the most recent matches, those of `filter`.
+    /// Extends the most recent matches, which belong to `filter`, with the messages appended since
+    /// the last search.
     #[inline]
     fn complete_matches(&mut self, position: usize, filter: &SubjectFilter) -> StoreResult<()> {
         let block = &self.blocks[position];
@@ -285,8 +291,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// Counts the live messages from `start` on whose subjects `is_counted` accepts. It must accept
-    /// only `candidates`. Returns `None` if the block must be loaded.
+    /// Counts the live messages from `start` on whose subjects `is_counted` accepts. `is_counted`
+    /// must accept only subjects in `candidates`. Returns `None` if the block must be loaded.
     pub(super) fn count_in_index(
         &mut self,
         position: usize,
@@ -346,7 +352,8 @@ impl FileStore {
         Ok(parts.into_iter().filter_map(pages_of).collect())
     }
 
-    /// Runs `read` on the index of a block. Returns `None`, and rejects the index, if `read` does.
+    /// Runs `read` on the index of a block. If `read` returns `None`, rejects the index and returns
+    /// `None`.
     pub(super) fn read_index<T>(
         &mut self,
         position: usize,
@@ -371,13 +378,13 @@ impl FileStore {
         Ok(result.ok())
     }
 
-    /// Whether a search of the block could do without loading it.
+    /// Returns whether the block might be searchable without loading it.
     pub(super) fn may_have_index(&self, block: &Block) -> bool {
         block.search.resident.is_some() || self.maintenance.summaries.has(block.index)
     }
 
-    /// The index for a search of a block that is not loaded. Returns `None` if the block has none,
-    /// or is better loaded.
+    /// Returns the index for a search of a block that is not loaded. Returns `None` if the block
+    /// has no index, or if loading the block is cheaper.
     fn index_for_search(&mut self, position: usize) -> StoreResult<Option<Arc<BlockIndex>>> {
         if self.blocks[position].is_better_loaded() {
             return Ok(None);
@@ -441,7 +448,7 @@ impl FileStore {
         }
     }
 
-    /// Makes `index` that of a block, if the store has room for it.
+    /// Caches `index` as the index of a block, if the store has memory for it.
     pub(super) fn keep_index(&mut self, position: usize, index: BlockIndex) -> Arc<BlockIndex> {
         let index = Arc::new(index);
         self.blocks[position].search.resident = None;
@@ -460,8 +467,8 @@ impl FileStore {
         self.cache.budget().admits_directory(self.index_bytes.total())
     }
 
-    /// Frees directories, beginning with the oldest block, while those of all stores exceed their
-    /// part of the memory budget.
+    /// Frees index directories, oldest block first, while the directories of all stores exceed
+    /// their share of the memory budget.
     pub(super) fn release_directories(&mut self) {
         let budget = self.cache.budget();
         for block in &mut self.blocks {
@@ -472,8 +479,8 @@ impl FileStore {
         }
     }
 
-    /// Stops using the index in a block's summary file, and plans a new summary. There is no `error`
-    /// for a summary that is incomplete, or of version 0.2.
+    /// Stops using the index in a block's summary file, and schedules a new summary. `error` is
+    /// `None` if the summary is incomplete or was written by version 0.2.
     fn reject_index(&mut self, position: usize, error: Option<&io::Error>) {
         let block = &mut self.blocks[position];
         block.search = BlockSearch { is_rejected: true, ..BlockSearch::default() };

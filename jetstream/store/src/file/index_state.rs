@@ -10,7 +10,7 @@ use super::record::Checksum;
 #[derive(Debug, Default)]
 pub(super) struct IndexState {
     is_on_disk: bool,
-    /// Oldest first.
+    /// The checksums of the last records that index files name, oldest first.
     tails: Vec<Checksum>,
     is_stale: bool,
     /// The store was opened from a current index of a Go server or of version 0.1.0.
@@ -36,7 +36,7 @@ impl IndexState {
         &self.tails
     }
 
-    /// Records a file that was read, or is about to be written.
+    /// Records the last checksum of an index file that was read or is about to be written.
     pub(super) fn add_tail(&mut self, tail: Checksum) {
         self.tails.push(tail);
     }
@@ -59,7 +59,8 @@ impl IndexState {
         self.tails.len().saturating_sub(usize::from(self.is_on_disk))
     }
 
-    /// A directory sync has ended, at whose start that many were [`replaced`](Self::replaced).
+    /// Forgets the old files after a directory sync. `replaced` is the value of
+    /// [`replaced`](Self::replaced) when the sync started.
     pub(super) fn forget(&mut self, replaced: usize) {
         self.tails.drain(..replaced.min(self.tails.len()));
     }

@@ -1,10 +1,11 @@
-//! The last messages of many subjects.
+//! Finding the last message of each of many subjects.
 //!
-//! A search for each subject would load the same blocks again and again, once they exceed the
-//! cache. So all subjects share one backward pass, which reads a block, its table or the pages of
-//! its index at most once.
+//! Once the blocks exceed the cache, a separate search for each subject would load the same blocks
+//! repeatedly. Therefore all subjects share one backward pass, which reads each block, its table or
+//! the pages of its index at most once.
 //!
-//! This module keeps no data of its own. It only decides in which order the blocks are asked.
+//! This module keeps no data of its own. It only decides the order in which the blocks are
+//! searched.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -39,7 +40,7 @@ impl FileStore {
         }
 
         let max = if max == 0 { totals.last.seq } else { max.min(totals.last.seq) };
-        // Filters may be many, and match the same subjects.
+        // There may be many filters, and they may match the same subjects.
         let Some(filter) = SubjectFilter::union_of(filters) else { return Ok(Vec::new()) };
         let allowed = if max_allowed == 0 { usize::MAX } else { max_allowed };
 
@@ -111,7 +112,8 @@ impl FileStore {
         Ok(sequences)
     }
 
-    /// Takes the subjects out of `unresolved` that have a message up to `max` in a block.
+    /// Resolves the subjects in `unresolved` that have a message up to `max` in a block, and
+    /// removes them from `unresolved`.
     fn lasts_in_block(
         &mut self,
         position: usize,
@@ -144,7 +146,8 @@ impl FileStore {
         Ok(unresolved.scan(block, max))
     }
 
-    /// Does [`FileStore::lasts_in_block`] by the block's index, if that is the cheapest way.
+    /// Implements [`FileStore::lasts_in_block`] with the block's index, if that is the cheapest
+    /// way.
     fn lasts_in_index(
         &mut self,
         position: usize,
@@ -198,11 +201,11 @@ impl FileStore {
 
 /// The subjects for which a backward pass has found no message yet.
 struct Unresolved {
-    /// Those whose last block the pass has yet to reach, by ascending last block.
+    /// The subjects whose last block the pass has not reached yet, sorted by last block.
     waiting: Vec<SubjectEntry>,
-    /// The others, each with its first block.
+    /// The subjects whose last block the pass has reached, each with its first block.
     reached: HashMap<Box<[u8]>, u32, ahash::RandomState>,
-    /// How many of `reached` have each first block.
+    /// The number of subjects in `reached` for each first block.
     first_blocks: BTreeMap<u32, usize>,
 }
 

@@ -1,12 +1,12 @@
 //! Limits by count and size.
 //!
-//! Removals by limits leave no tombstone, because opening the store enforces the limits again. The
-//! limits remove the same messages only if nothing has made room in the meantime, so any operation
-//! that makes room writes the tombstones.
+//! A removal by a limit writes no tombstone, because opening the store enforces the limits again.
+//! The limits then remove the same messages only if nothing has made room in the meantime, so any
+//! operation that makes room writes the tombstones.
 //!
-//! Invariant: no new message and no requested removal overtakes the removals that a failed read has
-//! postponed. Otherwise the limits would remove different messages than on a replica whose read
-//! succeeded.
+//! Invariant: if a failed read has postponed removals, no new message and no requested removal is
+//! processed before them. Otherwise the limits would remove different messages than on a replica
+//! whose read succeeded.
 
 use super::FileStore;
 use super::append::HeldBefore;
@@ -23,8 +23,8 @@ use jetstream_api::config::DiscardPolicy;
 const MAX_REMOVED_SINGLY: u64 = 1_000;
 
 impl FileStore {
-    /// Checks a message against the limits of a stream that discards new messages. Returns true if
-    /// it replaces the oldest message of its subject.
+    /// Checks a message against the limits of a stream that discards new messages. Returns `true`
+    /// if the message replaces the oldest message of its subject.
     pub(super) fn admit(
         &mut self,
         message: &NewMessage<'_>,
@@ -54,17 +54,21 @@ impl FileStore {
         is_over(self.totals.messages, limits.messages) || is_over(self.totals.bytes, limits.bytes)
     }
 
-    /// Whether what a message displaces gets its tombstones at once. With limits on both bytes and
-    /// subjects, a message that replaces a larger one makes room, so recovery could not tell what
-    /// `max_bytes` had removed. With limits on both messages and subjects, a Go server that takes
-    /// over after a kill would count replaced messages against `max_msgs`, and remove live ones.
+    /// Returns whether displaced messages get their tombstones immediately.
+    ///
+    /// With both a byte limit and a per-subject limit, a message that replaces a larger message
+    /// makes room, so recovery could not tell which messages `max_bytes` had removed. With both a
+    /// message limit and a per-subject limit, a Go server that takes over after a kill would count
+    /// replaced messages against `max_msgs`, and would remove live messages.
     pub(super) fn records_displacements(&self) -> bool {
         let Limits { messages, bytes, per_subject } = Limits::of(&self.config);
         (messages > 0 || bytes > 0) && per_subject > 0
     }
 
-    /// Writes tombstones for what the last message has displaced, without a sync between the two. A
-    /// replica's log has that message. Otherwise a power loss may take it, and must then void them.
+    /// Writes tombstones for the messages that the last message has displaced, without syncing that
+    /// message first. On a replica this is safe, because the log has the message. In an
+    /// unreplicated store, a power loss may lose the message, and must then invalidate the
+    /// tombstones.
     pub(super) fn record_displacements(&mut self) -> StoreResult<()> {
         if self.lost.expects_repair {
             return self.append_tombstones_of_displaced(None).map(drop);
@@ -73,8 +77,8 @@ impl FileStore {
         self.append_tombstones_of_displaced(Some(DEPENDENT_TIME)).map(drop)
     }
 
-    /// Takes the outcome of enforcing limits after a change. A failed read does not undo that
-    /// change, so it only makes the limits overdue.
+    /// Handles the result of enforcing the limits after a change. A failed read does not undo the
+    /// change, so the failure only marks the limits as overdue.
     #[inline]
     pub(super) fn defer_if_unreadable(&mut self, enforced: StoreResult<()>) -> StoreResult<()> {
         match enforced {
@@ -93,7 +97,7 @@ impl FileStore {
         self.overdue_limits.as_ref().map_or(Ok(()), |error| Err(error.clone()))
     }
 
-    /// Makes the removals that a failed read has put off, in the same order as recovery would.
+    /// Performs the removals that a failed read has postponed, in the same order as recovery would.
     pub(super) fn enforce_overdue_limits(&mut self) -> StoreResult<()> {
         if self.overdue_limits.take().is_none() {
             return Ok(());
@@ -104,7 +108,8 @@ impl FileStore {
             .inspect_err(|error| self.overdue_limits = Some(error.clone()))?;
 
         self.tidy()?;
-        // The next message would write these tombstones before their cause is durable.
+        // Otherwise the next message would write these tombstones before the change that caused
+        // them is durable.
         if self.records_displacements() { self.bury_displaced() } else { Ok(()) }
     }
 
@@ -118,7 +123,7 @@ impl FileStore {
         if before.messages < max {
             return Ok(());
         }
-        // The only message of a subject is its oldest, and it is known which that is.
+        // The subject's only previous message is its oldest message, and its sequence is known.
         if before.messages == 1 && before.last != 0 && before.last != LAST_BLOCK_IS_BOUND {
             self.remove_one(before.last, Removal::Limit)?;
             return Ok(());
@@ -126,7 +131,7 @@ impl FileStore {
         self.enforce_per_subject(subject)
     }
 
-    /// Removes the oldest messages of a subject until its limit is kept.
+    /// Removes the oldest messages of a subject until the subject is within its limit.
     pub(super) fn enforce_per_subject(&mut self, subject: &[u8]) -> StoreResult<()> {
         let Some(max) = limit(self.config.max_msgs_per_subject) else { return Ok(()) };
         while self.subjects.find(subject).is_some_and(|info| info.total > max) {
@@ -137,11 +142,13 @@ impl FileStore {
         Ok(())
     }
 
-    /// Removes the oldest message of a subject that is above its limit. Returns whether it did.
+    /// Removes the oldest message of a subject that is above its limit. Returns whether a message
+    /// was removed.
     pub(super) fn remove_oldest_of(&mut self, subject: &[u8]) -> StoreResult<bool> {
         let Some(seq) = self.first_of_subject(subject)? else { return Ok(false) };
 
-        // The lookup may have found older messages damaged, and so have met the limit already.
+        // The lookup may have found older messages to be corrupt, which may already satisfy the
+        // limit.
         let held = self.subjects.find(subject).map_or(0, |info| info.total);
         if limit(self.config.max_msgs_per_subject).is_none_or(|max| held <= max) {
             return Ok(false);
@@ -149,8 +156,8 @@ impl FileStore {
         self.remove_one(seq, Removal::Limit)
     }
 
-    /// Removes the oldest messages above the stream's limits. A stream that discards new messages
-    /// keeps what it has, even above a lowered limit.
+    /// Removes the oldest messages that exceed the stream's limits. A stream that discards new
+    /// messages keeps its messages, even if they exceed a lowered limit.
     pub(super) fn enforce_stream_limits(&mut self) -> StoreResult<()> {
         if self.config.discard != DiscardPolicy::Old {
             return Ok(());
@@ -159,7 +166,7 @@ impl FileStore {
         self.enforce_max_bytes()
     }
 
-    /// Removes the oldest messages until `max_msgs` is kept.
+    /// Removes the oldest messages until the stream is within `max_msgs`.
     fn enforce_max_messages(&mut self) -> StoreResult<()> {
         let Some(max) = limit(self.config.max_msgs) else { return Ok(()) };
         while self.totals.messages > max {
@@ -171,7 +178,7 @@ impl FileStore {
         Ok(())
     }
 
-    /// Removes the oldest messages until `max_bytes` is kept.
+    /// Removes the oldest messages until the stream is within `max_bytes`.
     fn enforce_max_bytes(&mut self) -> StoreResult<()> {
         let Some(max) = limit(self.config.max_bytes) else { return Ok(()) };
         while self.totals.bytes > max {
@@ -201,13 +208,13 @@ impl FileStore {
         Ok(self.remove_one(seq, Removal::Limit)? || self.totals.messages < before)
     }
 
-    /// Enforces the limit per subject on all subjects, as after it was lowered.
+    /// Enforces the per-subject limit on all subjects, for example after the limit was lowered.
     pub(super) fn enforce_per_subject_everywhere(&mut self) -> StoreResult<()> {
         self.enforce_on_all_subjects(MAX_REMOVED_SINGLY)
     }
 
-    /// Removes the replaced messages that recovery has found. No consumer needs to hear of each, so
-    /// this always takes the scan, for which summaries are enough.
+    /// Removes the replaced messages that recovery has found. Consumers need no notification of
+    /// each removal, so this always uses the scan, which needs only the summaries.
     pub(super) fn enforce_per_subject_at_open(&mut self) -> StoreResult<()> {
         self.enforce_on_all_subjects(0)
     }
@@ -231,7 +238,7 @@ impl FileStore {
         if excess > max_singly {
             return self.remove_excess(max, excess, first_block);
         }
-        // In the order of the subjects, each would load a block that the one before has evicted.
+        // In subject order, each subject would load a block that the previous subject has evicted.
         over.sort_unstable();
         for (_, subject) in over {
             self.enforce_per_subject(&subject)?;
@@ -239,8 +246,9 @@ impl FileStore {
         self.tidy()
     }
 
-    /// Removes the `excess` oldest messages of subjects that have more than `max`. One scan costs
-    /// less than a lookup for each. No block below `first_block` has such a subject.
+    /// Removes the `excess` oldest messages of the subjects that have more than `max` messages. One
+    /// scan costs less than a lookup for each message. No block below `first_block` has such a
+    /// subject.
     fn remove_excess(&mut self, max: u64, excess: u64, first_block: u32) -> StoreResult<()> {
         let (mut messages, mut bytes) = (0, 0);
         let mut next = self.totals.first.seq;

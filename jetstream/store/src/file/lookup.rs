@@ -29,14 +29,14 @@ const FEW_ASKED: usize = 32;
 /// A sequence with the position of its block.
 pub(super) type Found = (u64, usize);
 
-/// Searching a loaded block costs about this many times less than reading it.
+/// Searching a loaded block is about this many times cheaper than reading the block.
 pub(super) const LOADED_DISCOUNT: u64 = 8;
 
 /// Where a forward search has stopped.
 enum Stop {
     Match(Found),
     End,
-    /// The allowance is used up; the search goes on at this sequence.
+    /// The allowance is used up. The search continues at this sequence.
     Pause(u64),
 }
 
@@ -61,7 +61,7 @@ impl FileStore {
         corrupt(block, RecordError::Checksum)
     }
 
-    /// Reads a live message. One that fails its checksum is declared lost.
+    /// Reads a live message. A message that fails its checksum is declared lost.
     pub(super) fn read_message(&mut self, seq: u64, position: usize) -> StoreResult<StoredMessage> {
         if let Some(cold) = self.read_cold(position, seq)
             && let Some(message) = message_of(&cold.raw, cold.bytes, seq)
@@ -89,7 +89,7 @@ impl FileStore {
             match read_live(block, seq) {
                 Ok(message) => return Ok(message),
                 Err(error) if last_try => return Err(corrupt(index, error)),
-                // A damaged record may only have stood in the way of the right one.
+                // The corrupt record may only have hidden the requested record.
                 Err(_) => self.find_damage(position),
             }
         }
@@ -102,7 +102,7 @@ impl FileStore {
         filter: &SubjectFilter,
         start: u64,
     ) -> StoreResult<Lookup> {
-        // The leader of a full bucket asks this for each put.
+        // The leader of a full bucket makes this lookup for each put.
         if let SubjectFilter::Literal(subject) = filter
             && start <= self.totals.first.seq
             && self.config.max_msgs_per_subject > 0
@@ -185,7 +185,8 @@ impl FileStore {
             };
             match self.read_message(seq, position) {
                 Ok(message) => return Ok(Search::Ended(Lookup::Found(message))),
-                // It is lost and accounted for; readers go on with what follows it.
+                // The message is lost and already accounted for. The reader continues with the next
+                // message.
                 Err(StoreError::CorruptMessage { .. }) => start = seq + 1,
                 Err(error) => return Err(error),
             }
@@ -226,12 +227,12 @@ impl FileStore {
             _ => self.last_matching(filter, u64::MAX)?,
         };
         let found = seq.and_then(|seq| Some((seq, self.position_of(seq)?)));
-        // The subject of a lost message is unknown, so a later one may be the last match.
+        // The subject of a lost message is unknown, so a later lost message may be the last match.
         self.check_not_lost(seq.unwrap_or(0), u64::MAX)?;
         found.map(|(seq, position)| self.read_message(seq, position)).transpose()
     }
 
-    /// The subjects that match, with what is known of them, in the order of their bytes.
+    /// Returns the matching subjects with their entries in the subject tree, sorted by subject.
     pub(super) fn matching_subjects(
         &self,
         filter: &SubjectFilter,
@@ -247,7 +248,7 @@ impl FileStore {
         found
     }
 
-    /// The subjects that match with the blocks they may be in.
+    /// Returns the matching subjects, each with the range of blocks that may hold it.
     pub(super) fn candidates(&self, filter: &SubjectFilter) -> StoreResult<Vec<Candidate>> {
         self.first_candidates(filter, usize::MAX)
     }
@@ -262,8 +263,9 @@ impl FileStore {
         Ok((found.len() <= MAX_REQUESTED).then_some(found))
     }
 
-    /// The candidates with which a search goes on after a block, or the rest of a block, without a
-    /// match. A consumer meets such a rest in most blocks, and must not list a wide filter each time.
+    /// Returns the candidates with which a search continues after finding no match in a block or in
+    /// the rest of a block. A consumer has such a miss in most blocks, so the subjects of a wide
+    /// filter must not be listed each time.
     fn candidates_after_miss(
         &self,
         filter: &SubjectFilter,
@@ -304,8 +306,8 @@ impl FileStore {
 
     /// Finds the first live match at or after `start`, within an allowance of bytes.
     ///
-    /// The subject tree knows only a subject's first and last block, so the index of each block
-    /// between them is asked.
+    /// The subject tree knows only a subject's first and last block, so the search checks the index
+    /// of each block in between.
     fn find_within(
         &mut self,
         filter: &SubjectFilter,
@@ -519,8 +521,8 @@ impl FileStore {
         Ok(None)
     }
 
-    /// The first live sequence of a subject in one block. A limit is about to remove that message,
-    /// so any damage to its record is found first.
+    /// Returns the first live sequence of a subject in one block. A limit is about to remove that
+    /// message, so this first checks the message's record for corruption.
     fn first_in_block(&mut self, position: usize, subject: &[u8]) -> StoreResult<Option<u64>> {
         match self.prepare_subject_search(position, subject)? {
             Prepared::RuledOut => return Ok(None),
@@ -539,7 +541,8 @@ impl FileStore {
         Ok(loaded.and_then(|loaded| loaded.first_of(subject, SubjectHash::of(subject), 0)))
     }
 
-    /// Whether its outline in memory, or a read of its record, shows that a message has `subject`.
+    /// Returns whether a message has `subject`, according to its outline in memory or a read of its
+    /// record.
     fn confirms_subject(&mut self, position: usize, seq: u64, subject: &[u8]) -> bool {
         if let Some(outline) = self.blocks[position].outline(seq) {
             return outline.subject == subject;
@@ -555,7 +558,7 @@ impl FileStore {
             return Ok(Some(info.last));
         }
 
-        // Most often it is in the last block that is known, and that block is indexed.
+        // Usually the message is in the subject's last known block, and that block is indexed.
         let position = self.blocks.binary_search_by_key(&info.last_block, |block| block.index);
         if let Some(block) = position.ok().and_then(|position| self.blocks.get_mut(position))
             && block.is_loaded()
@@ -600,8 +603,8 @@ impl FileStore {
         Ok(None)
     }
 
-    /// Records the last sequences of all subjects whose last message is in this block, so that it
-    /// need not be loaded again for each of them.
+    /// Records the last sequences of all subjects whose last message is in this block, so that the
+    /// block need not be loaded again for each subject.
     fn learn_last(&mut self, position: usize) {
         let block = &mut self.blocks[position];
         let index = block.index;
@@ -641,7 +644,7 @@ impl FileStore {
 
             self.load_outlines(position)?;
             let block = &self.blocks[position];
-            // Times of messages rise with their sequences, apart from steps of the clock.
+            // Timestamps increase with sequences, except after a step of the clock.
             let (mut low, mut high) = (block.first.seq, block.last.seq + 1);
             let mut found = block.last.seq + 1;
             while low < high {
@@ -661,7 +664,7 @@ impl FileStore {
     }
 }
 
-/// Whether the subject tree takes such a subject.
+/// Returns whether the subject tree can index `subject`.
 pub(super) fn sublist_indexes(subject: &[u8]) -> bool {
     !subject.is_empty() && sublist::stree::SubjectTree::<()>::is_indexable(subject)
 }
@@ -691,7 +694,7 @@ pub(super) fn message_of(raw: &RawRecord, buffer: Bytes, seq: u64) -> Option<Sto
     StoredMessage::new(buffer, layout, sequence, timestamp)
 }
 
-/// A subject that matches, with the blocks it may be in.
+/// A matching subject, with the range of blocks that may hold it.
 #[derive(Debug)]
 pub(super) struct Candidate {
     pub subject: Box<[u8]>,
@@ -715,8 +718,9 @@ pub(super) fn last_in_block(block: &mut Block, subject: &[u8], to: u64) -> Optio
     block.loaded.as_mut()?.last_of(subject, SubjectHash::of(subject), to)
 }
 
-/// Whether to look up the matching subjects one by one in the block's index. Building an index
-/// costs more than many sketch searches, and an existing one pays off only for few subjects.
+/// Returns whether to look up the matching subjects individually in the block's index. Building an
+/// index costs more than many sketch searches, and an existing index is faster only for a few
+/// subjects.
 fn prefers_index(block: &Block, filter: &SubjectFilter, subjects: usize) -> bool {
     let indexed = block.loaded.as_ref().is_some_and(Loaded::deserves_index);
     match filter {
@@ -726,8 +730,8 @@ fn prefers_index(block: &Block, filter: &SubjectFilter, subjects: usize) -> bool
     }
 }
 
-/// The first message of any of these subjects at or after `start`. Making an index costs more than
-/// looking at all records a few times.
+/// Returns the first message of any of these subjects at or after `start`. Building an index costs
+/// more than scanning all records a few times.
 fn first_of_candidates(block: &mut Block, candidates: &[Candidate], start: u64) -> Option<u64> {
     let index = block.index;
     let loaded = block.loaded.as_mut()?;
@@ -758,8 +762,9 @@ fn last_of_candidates(block: &mut Block, candidates: &[Candidate], to: u64) -> O
         .max()
 }
 
-/// Calls `visit` with each match among these sequences of the loaded records, until it returns
-/// `false`. One scan costs less than building the hash table, so only repeated searches build it.
+/// Calls `visit` with each match among these sequences of the loaded records, until `visit` returns
+/// `false`. One scan costs less than building the hash table, so only repeated searches build the
+/// table.
 pub(super) fn visit_matches(
     loaded: &mut Loaded,
     filter: &SubjectFilter,
@@ -789,8 +794,8 @@ pub(super) fn visit_matches(
     });
 }
 
-/// The first match in a loaded block at or after `start`, one record after the other, unless the
-/// block has few subjects.
+/// Returns the first match in a loaded block at or after `start`. Scans the records in order,
+/// unless the block has few subjects.
 fn next_in_block(
     block: &mut Block,
     filter: &SubjectFilter,
@@ -800,7 +805,7 @@ fn next_in_block(
     let loaded = block.loaded.as_mut()?;
     if loaded.deserves_index() {
         let distinct = loaded.count_subjects() as u64;
-        // A reader repeats this for each message, whereas a scan goes on where it has stopped.
+        // A reader repeats this lookup for each message, whereas a scan continues where it stopped.
         let cost = filter.cost_of(distinct);
         if distinct * 4 < block.messages && cost <= MAX_REQUESTED as u64 {
             meter.spend(cost * COST_OF_VISIT / 4).ok()?;

@@ -29,8 +29,8 @@ const IDLE_EMPTY_BLOCK: u64 = 64 << 10;
 /// Purged files removed per maintenance pass.
 const TRASH_BATCH: usize = 64;
 
-/// The key of a block that does not exist yet. Its file is written ahead, because that takes a
-/// sync. Recovery ignores a key file without a block.
+/// The key of a block that does not exist yet. The key file is written in advance, because writing
+/// it requires a sync. Recovery ignores a key file without a block.
 #[derive(Debug)]
 pub(super) struct NextKey {
     pub index: u32,
@@ -41,7 +41,7 @@ pub(super) struct NextKey {
 /// Pending maintenance work.
 #[derive(Debug, Default)]
 pub(super) struct Maintenance {
-    /// A block became empty; the block list is to be tidied.
+    /// A block has become empty, so the block list needs tidying.
     pub emptied: bool,
     /// Blocks with bytes that a rewrite must remove: corruption, or erased messages that could not
     /// be overwritten for lack of disk space.
@@ -61,7 +61,7 @@ pub(super) struct Maintenance {
 }
 
 impl Maintenance {
-    /// No pending work. `next_block_index` is the number of the first block.
+    /// Creates the state without pending work. `next_block_index` is the number of the first block.
     pub(super) fn new(next_block_index: u32, summaries: Summaries) -> Maintenance {
         Maintenance { next_block_index, summaries, ..Maintenance::default() }
     }
@@ -73,7 +73,7 @@ impl Maintenance {
         self.summaries.forget_block(index);
     }
 
-    /// Forgets all blocks; `last` is the one that stays.
+    /// Forgets the pending work of all blocks. `last` is the number of the block that remains.
     pub(super) fn forget_all_blocks(&mut self, last: u32) {
         self.erase.clear();
         self.compress.clear();
@@ -123,8 +123,8 @@ impl FileStore {
             .min()
     }
 
-    /// Runs the maintenance that is due. A transient error, such as a full disk, only postpones it:
-    /// the old files are intact.
+    /// Runs the maintenance that is due. A transient error, such as a full disk, only postpones the
+    /// maintenance, because the old files are intact.
     pub(super) fn run_maintenance(&mut self, now: Timestamp) -> StoreResult<()> {
         match self.maintain_files(now) {
             Err(error) if error.is_passing() && self.failed.is_none() => Ok(()),
@@ -164,7 +164,7 @@ impl FileStore {
         }
 
         if self.index.is_stale() && self.maintenance.index_deadline.is_some_and(|due| due <= now) {
-            // Before the index file is written, because a rewrite removes that.
+            // This comes before writing the index file, because a rewrite removes the index file.
             self.look_for_garbage();
             if self.has_room_for_summaries() {
                 self.maintenance.summaries.retry();
@@ -173,7 +173,7 @@ impl FileStore {
         self.reclaim(now)?;
 
         if self.maintenance.has_work() {
-            // A block's file is replaced only when all that was appended to it is durable.
+            // A block's file is replaced only when all data appended to the file is durable.
             self.sync_now()?;
         }
         if let Some(index) = self.maintenance.compress.pop_first() {
@@ -197,7 +197,7 @@ impl FileStore {
                         self.maintenance.erase.remove(&index);
                     }
                     self.write_index_if_small()?;
-                    // The tombstones that were written for the index may make a rewrite worth it.
+                    // The tombstones that were written for the index may make a rewrite worthwhile.
                     self.look_for_garbage();
                 }
                 Some(_) => {}
@@ -206,8 +206,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// The block whose key is to be written ahead: the next one, once the last block is a quarter
-    /// full and growing.
+    /// Returns the number of the block whose key should be written in advance. That is the next
+    /// block, once the last block is a quarter full and growing.
     fn wanted_key(&self) -> Option<u32> {
         let is_due = |last: &Block| !last.is_empty() && last.raw_len >= self.block_size / 4;
         self.missing_key()
@@ -223,7 +223,7 @@ impl FileStore {
 
     pub(super) fn write_key_ahead(&mut self, index: u32) -> StoreResult<()> {
         self.settle_purge()?;
-        // After an error, the creation of the block tries again and reports it.
+        // After an error, creating the block retries the write and reports the error.
         let key = self.create_key_in(&self.paths.msgs.clone(), index).unwrap_or_default();
         self.maintenance.next_key = Some(NextKey { index, key });
         Ok(())
@@ -271,8 +271,8 @@ impl FileStore {
         }
     }
 
-    /// Replaces an empty last block that holds many dead bytes. It would otherwise keep them until
-    /// it fills up.
+    /// Replaces an empty last block that holds many dead bytes. Otherwise the block would keep
+    /// those bytes until it is full.
     fn retire_empty_last_block(&mut self) -> StoreResult<()> {
         let idle = self
             .blocks

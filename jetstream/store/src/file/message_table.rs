@@ -1,9 +1,10 @@
-//! The table in a block's summary: what the store's accounting needs of each message.
+//! The table in a block's summary, which has the facts about each message that the store's
+//! accounting needs.
 //!
-//! Removing a message, setting its timers and finding the position of its source all take only its
-//! [`Outline`], so none of them needs to read a block that has a table. The block's index
-//! (`block_index`) cannot serve: it leads from a subject to sequences, and has no sizes, times or
-//! headers. The table leads from a sequence to those facts.
+//! Removing a message, setting its timers and finding the position of its source all need only the
+//! message's [`Outline`], so these operations need not read a block that has a table. The block's
+//! index (`block_index`) cannot serve this purpose: it maps a subject to sequences, and has no
+//! sizes, times or headers. The table maps a sequence to those facts.
 //!
 //! The head of the summary has the sequences and the subjects. The table has four columns with a
 //! value for each message, so that equal values compress well:
@@ -42,18 +43,18 @@ pub(super) struct Outline<'a> {
     pub len: u64,
     pub subject: &'a [u8],
     /// The message's header. A header from a table has only the [`FIELDS`], and names a source only
-    /// in the last message of the block's file from that source.
+    /// for the last message from that source in the block's file.
     pub header: &'a [u8],
 }
 
 impl Outline<'_> {
-    /// The message's time to live. An invalid one sets no timer.
+    /// Returns the message's TTL. An invalid TTL sets no timer.
     pub(super) fn ttl(&self) -> MessageTtl {
         MessageTtl::of_header(self.header).unwrap_or_default()
     }
 }
 
-/// One message. Subject and header are places in [`MessageTable::spans`].
+/// One message. The subject and the header are indexes into [`MessageTable::spans`].
 #[derive(Debug, Default)]
 struct Row {
     seq: u64,
@@ -66,16 +67,17 @@ struct Row {
 /// The outlines of all messages in a block's file, removed ones included.
 #[derive(Debug, Default)]
 pub(super) struct MessageTable {
-    /// By ascending sequence.
+    /// The rows, sorted by sequence.
     rows: Vec<Row>,
-    /// Ranges of `texts`: an empty one, the subjects in the order of the head, and the headers.
+    /// Ranges of `texts`: first an empty range, then the subjects in the order of the summary's
+    /// head, then the headers.
     spans: Vec<Range<usize>>,
     texts: Vec<u8>,
 }
 
 impl MessageTable {
-    /// Encodes the messages of a block. For each that has a subject, `places` tells where the head
-    /// lists that.
+    /// Encodes the messages of a block. For each message that has a subject, `places` gives the
+    /// subject's position in the summary's head.
     pub(super) fn encode(messages: &[Outline<'_>], places: &[usize]) -> Option<Vec<u8>> {
         let mut out = Vec::new();
         let mut places = places.iter();
@@ -98,7 +100,8 @@ impl MessageTable {
         Some(out)
     }
 
-    /// Decodes a table. Returns `None` unless it agrees with the block and subjects of its head.
+    /// Decodes a table. Returns `None` if the table does not agree with the block and the subjects
+    /// in the summary's head.
     pub(super) fn decode(
         mut input: &[u8],
         block: &Block,
@@ -146,7 +149,7 @@ impl MessageTable {
         agrees.then_some(table)
     }
 
-    /// Whether it lists all live messages of `block`.
+    /// Returns whether the table lists all live messages of `block`.
     pub(super) fn covers(&self, block: &Block) -> bool {
         self.rows.iter().filter(|row| block.is_live(row.seq)).count() as u64 == block.messages
     }
@@ -182,7 +185,7 @@ impl MessageTable {
         subjects
     }
 
-    /// The bytes of memory that it takes.
+    /// Returns the table's memory usage in bytes.
     pub(super) fn memory(&self) -> usize {
         self.rows.capacity() * size_of::<Row>()
             + self.spans.capacity() * size_of::<Range<usize>>()
@@ -194,7 +197,7 @@ impl MessageTable {
         Outline { timestamp: row.timestamp, len: row.len.into(), subject, header }
     }
 
-    /// Decoding has checked the places of all rows.
+    /// Returns the text at index `place`. Decoding has validated the indexes in all rows.
     fn text(&self, place: u32) -> &[u8] {
         &self.texts[self.spans[place as usize].clone()]
     }
@@ -228,7 +231,7 @@ fn encode_headers(messages: &[Outline<'_>], out: &mut Vec<u8>) {
             continue;
         }
 
-        // Not by `headers::append`, whose trimming could make an invalid value valid.
+        // `headers::append` is not used, because its trimming could make an invalid value valid.
         let mut header = b"NATS/1.0\r\n".to_vec();
         for (name, value) in FIELDS.into_iter().zip(values) {
             if let Some(value) = value {

@@ -59,7 +59,7 @@ pub(super) fn sum_text(sum: &[u8]) -> String {
 }
 
 impl FileStore {
-    /// The JSON of `meta.inf`, in the clear.
+    /// Returns the unencrypted JSON of `meta.inf`.
     pub(super) fn meta_json(&self) -> StoreResult<Vec<u8>> {
         let meta = StreamMeta { created: self.created, config: self.config.clone() };
         serde_json::to_vec(&meta).map_err(|error| StoreError::Other(error.to_string()))
@@ -109,7 +109,7 @@ impl FileStore {
         self.stage_meta()
     }
 
-    /// Has the next sync replace the meta files.
+    /// Arranges for the next sync to replace the meta files.
     pub(super) fn change_meta(&mut self) -> StoreResult<()> {
         if self.syncs.has_staged_meta() {
             // Files staged for a sync must not change, so complete that sync first.
@@ -127,9 +127,9 @@ impl FileStore {
         Ok(())
     }
 
-    /// Writes the meta files of a stream that is being opened, with a new key when it is to be
-    /// encrypted and has none. A key that is to be converted keeps its seed, so that the files it
-    /// sealed stay readable whatever becomes durable first.
+    /// Writes the meta files of a stream that is being opened, with a new key if the stream must be
+    /// encrypted and has no key. A converted key keeps its seed, so that the files sealed with it
+    /// stay readable regardless of which file becomes durable first.
     pub(super) fn write_meta(&mut self, convert_key: bool) -> StoreResult<()> {
         if let Some(encryption) = &self.encryption
             && (convert_key || self.key.is_none())
@@ -168,7 +168,7 @@ impl FileStore {
         Ok(self.file_len(&self.paths.meta())? == 0)
     }
 
-    /// Removes what servers before 2.10 left, and the staged files of interrupted rewrites.
+    /// Removes obsolete files of servers before 2.10, and the staged files of interrupted rewrites.
     pub(super) fn remove_leftovers(&self, entries: &[DirEntry]) {
         for entry in entries {
             let is_unfinished_rewrite = super::files::numbered(&entry.name, ".blk.tmp")

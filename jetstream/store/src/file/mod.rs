@@ -7,9 +7,10 @@
 //!
 //! How acknowledged data stays safe:
 //! * Removals reach the files only after everything appended before them is durable: emptied blocks
-//!   are unlinked, and blocks rewritten, after a sync. So a crash that loses a new message never
-//!   also loses the message it displaced.
-//! * Removals that limits would not repeat write a tombstone, which is synced like a message.
+//!   are unlinked, and blocks are rewritten, only after a sync. So a crash that loses a new message
+//!   never also loses the message that it displaced.
+//! * A removal that recovery would not repeat by enforcing the limits writes a tombstone, which is
+//!   synced like a message.
 //! * A replacement file is synced before it is renamed into place.
 //! * After a failed write or sync, the store accepts nothing until it is reopened. After a
 //!   transient error, such as a full disk, the unwritten data is still in memory, and
@@ -17,18 +18,23 @@
 //!
 //! We assume that changes to a directory become durable in the order in which they were made.
 //!
-//! The parts: `record`, `highway64` (checksums), `compression`, `encryption` (formats), `block`,
-//! `subject_index`, `scan`, `sketch`, `point_read` (one block in memory, or one record of it),
-//! `schedules` (firing and recovering them),
-//! `append` (write path), `sync`, `remove`, `purge`, `limits`, `expiry`, `maintenance`, `full_disk`
-//! (removal), `repair` (lost messages), `lookup`, `counts`, `prefetch` (queries), `index_db`,
-//! `recovery`, `subject_totals`, `sources`, `meta` (opening), `checkpoint`, `snapshot`, `archive`
-//! (backups), `raft_log` (for RAFT logs), `reclaimer`, `compaction` (freeing space),
-//! `last_sequences` (one search for many subjects), `summary_cache` (what recovery keeps),
-//! `sync_order` (what is synced before what is unlinked), `cache` (what stays in memory),
-//! `summary`, `message_table`, `summary_file`, `summaries` (what recovery reads instead of a block),
-//! `takeover` (the index of a Go server), `block_index`, `index_search`, `growing_index`
-//! (searching a block that is not loaded).
+//! The modules, by topic:
+//! * Formats: `record`, `highway64` (checksums), `compression`, `encryption`.
+//! * One block in memory, or one record of a block: `block`, `subject_index`, `scan`, `sketch`,
+//!   `point_read`. `cache` decides what stays in memory.
+//! * Writing: `append`, `sync`, and `sync_order` (which data is synced before which file is
+//!   unlinked).
+//! * Removal: `remove`, `purge`, `limits`, `expiry`, `maintenance`, `full_disk`.
+//! * Freeing disk space: `reclaimer`, `compaction`.
+//! * Queries: `lookup`, `counts`, `prefetch`, `last_sequences` (one search for many subjects).
+//! * Searching a block that is not loaded: `block_index`, `index_search`, `growing_index`.
+//! * Opening: `index_db`, `recovery`, `subject_totals`, `sources`, `meta`, `takeover` (the index of
+//!   a Go server).
+//! * Summaries, which recovery reads instead of blocks: `summary`, `message_table`, `summary_file`,
+//!   `summaries`, `summary_cache` (the summaries that recovery keeps in memory).
+//! * Backups: `checkpoint`, `snapshot`, `archive`.
+//! * Others: `schedules` (firing and recovering schedules), `repair` (lost messages), `raft_log`
+//!   (additions for RAFT logs).
 
 mod append;
 pub mod archive;
@@ -124,14 +130,15 @@ pub use self::raft_log::SuspendedLog;
 pub const MAX_BLOCK_SIZE: u64 = 8 << 20;
 /// How long a loaded block stays without being read.
 pub const DEFAULT_CACHE_EXPIRE: Duration = Duration::from_secs(10);
-/// The default for `summaries_from`. A smaller stream is quickly read, and its blocks mostly go soon.
+/// The default for `summaries_from`. A stream with fewer blocks is quick to read, and its blocks
+/// are usually removed soon.
 const DEFAULT_SUMMARIES_FROM: usize = 8;
 /// Buffered bytes at which the store writes to the file without waiting for a flush.
 const FLUSH_THRESHOLD: u64 = 256 << 10;
-/// What a quick read pays for a lookup in a block's index.
+/// The cost that a quick read is charged for a lookup in a block's index.
 const COST_OF_INDEX_LOOKUP: u64 = 256;
 
-/// How a store is opened; what belongs to the stream is in its [`StreamConfig`].
+/// The options for opening a store. The stream's own settings are in its [`StreamConfig`].
 pub struct FileStoreOptions {
     /// The disk.
     pub disk: SharedDisk,
@@ -145,7 +152,7 @@ pub struct FileStoreOptions {
     pub memory: MemoryBudget,
     /// How long a loaded block stays without being read.
     pub cache_expire: Duration,
-    /// Encryption at rest; `None` for files in the clear.
+    /// The settings for encryption at rest, or `None` for unencrypted files.
     pub encryption: Option<EncryptionConfig>,
     /// When the stream was created; written to `meta.inf`.
     pub created: DateTime,
@@ -159,19 +166,20 @@ pub struct FileStoreOptions {
     /// How many directories above `dir` may exist without being durable. The first sync makes these
     /// directories durable.
     pub unsynced_parents: usize,
-    /// The store is opened after a crash only if all of it was synced, so a block's key need not be
-    /// durable first.
+    /// After a crash, the store is opened only if it was completely synced, so a block's key need
+    /// not be durable before the block.
     pub is_temporary: bool,
-    /// The store holds a RAFT log. It has no consumers, sources or repairs, and so none of their
-    /// files. Corruption behind the last message of a block uses up one sequence, so that it shows
-    /// as a gap like all other corruption, even after a crash in recovery. A torn write does not.
+    /// The store holds a RAFT log. A log has no consumers, sources or repairs, and therefore none
+    /// of their files. Corruption after the last message of a block uses up one sequence, so that
+    /// it appears as a gap like all other corruption, even after a crash during recovery. A torn
+    /// write uses up no sequence.
     pub is_log: bool,
     /// The caller knows that the messages up to this sequence are durable. If the store has a
     /// single block that ends at this sequence, opening the store needs no fsync, even without an
     /// index file.
     pub synced_through: Option<StreamSequence>,
-    /// The rule until [`Store::set_age_rule`](crate::Store::set_age_rule). With
-    /// [`AgeRule::Remove`], opening removes the messages that are too old.
+    /// The rule that applies until [`Store::set_age_rule`](crate::Store::set_age_rule) is called.
+    /// With [`AgeRule::Remove`], opening the store removes the messages that are too old.
     pub age_rule: AgeRule,
 }
 
@@ -220,7 +228,8 @@ struct SubjectInfo {
     /// No block below this one holds the subject.
     first_block: u32,
     last_block: u32,
-    /// The last sequence, 0 when it must be looked up in the last block.
+    /// The subject's last sequence, or 0 if the sequence must be looked up in the subject's last
+    /// block.
     last: u64,
 }
 
@@ -233,14 +242,15 @@ struct Totals {
     last: Mark,
 }
 
-/// What was found lost since the store was opened.
+/// The messages that were found to be lost since the store was opened.
 #[derive(Debug, Default)]
 struct Lost {
     sequences: BTreeSet<u64>,
     bytes: u64,
     /// The store is a replica, and peers can send these messages again.
     expects_repair: bool,
-    /// Some were not damaged, but removed by entries that the log has lost.
+    /// Some of the messages were not corrupt, but were removed by log entries that have since been
+    /// lost.
     may_have_tombstones: bool,
     /// The store was opened with a `lost.db`.
     was_on_disk: bool,
@@ -272,7 +282,8 @@ pub struct FileStore {
     compression: StoreCompression,
     cache: cache::BlockCache,
     meter: ReadMeter,
-    /// The block of the last lookup, which is tried first: a reader mostly stays in its block.
+    /// The block of the last lookup. It is tried first, because a reader usually stays in the same
+    /// block.
     last_position: Cell<usize>,
     name_hash: NamedHash,
 
@@ -284,11 +295,12 @@ pub struct FileStore {
     lost: Lost,
     /// The index of the block of [`Store::unreadable`](crate::Store::unreadable).
     unreadable: Option<u32>,
-    /// When a write has last checked that its file still has a name.
+    /// When a write last checked that its file has not been unlinked.
     link_checked_at: i64,
     consumers: u64,
     sources: SourcePositions,
-    /// The source positions have changed without a message to show it; the next sync writes them.
+    /// The source positions have changed, and no message records the change. The next sync writes
+    /// the positions.
     sources_unsaved: bool,
     epochs: epochs::EpochFile,
 
@@ -297,8 +309,8 @@ pub struct FileStore {
     overdue_limits: Option<StoreError>,
     /// Sequences removed since the failure that are not yet erased in place.
     unmarked: BTreeSet<u64>,
-    /// How many of `unmarked` the last attempt could not erase. The next one waits for another
-    /// removal.
+    /// The number of sequences in `unmarked` that the last attempt could not erase. The next
+    /// attempt waits for another removal.
     unmarkable: usize,
     room: full_disk::SpaceReserve,
     closed: bool,
@@ -347,7 +359,7 @@ impl FileStore {
         self.check_open()
     }
 
-    /// Remembers a failed write: what is on disk is not known any more.
+    /// Records a failed write, after which the state on the disk is unknown.
     fn fail(&mut self, error: StoreError) -> StoreError {
         self.record_failure(error, false)
     }
@@ -371,7 +383,8 @@ impl FileStore {
         NamedHash::for_block(&self.config.name, index)
     }
 
-    /// The position of the block whose range holds `seq`, or the first one behind it.
+    /// Returns the position of the block whose range contains `seq`, or else of the first block
+    /// after `seq`.
     fn position_at_or_after(&self, seq: u64) -> usize {
         let below =
             |position: usize| self.blocks.get(position).is_some_and(|block| block.last.seq < seq);
@@ -394,7 +407,8 @@ impl FileStore {
         found
     }
 
-    /// Where a sequence would lie if all blocks spanned as many.
+    /// Estimates the position of a sequence's block, assuming that all blocks span equally many
+    /// sequences.
     fn interpolated_position(&self, seq: u64) -> usize {
         let (Some(front), Some(back)) = (self.blocks.front(), self.blocks.back()) else { return 0 };
         let span = back.last.seq.saturating_sub(front.first.seq).saturating_add(1);
@@ -454,7 +468,8 @@ impl FileStore {
 
         match &mut block.loaded {
             Some(loaded) => {
-                // The newest records are held already; the file gives what is before them.
+                // The newest records are already in memory. Only the earlier records come from the
+                // file.
                 content.truncate(loaded.start);
                 loaded.prepend(content);
             }
@@ -472,8 +487,8 @@ impl FileStore {
             Some(missing) if missing.sequences.is_empty() => self.plan_mending(index),
             Some(missing) => {
                 on_loss(self, position, missing);
-                // Counting the subjects of all blocks may have evicted this one, and a search
-                // would then pass over its sound messages.
+                // Counting the subjects of all blocks may have evicted this block, and a search
+                // would then miss its intact messages.
                 if self.blocks.get(position).is_some_and(|block| !block.is_loaded()) {
                     return self.load_block_with(position, on_loss);
                 }
@@ -483,7 +498,7 @@ impl FileStore {
         Ok(())
     }
 
-    /// Tells the store's owner of a failed read, and returns its error.
+    /// Reports a failed read to the store's owner, and returns the error.
     fn read_failed(&mut self, error: StoreError) -> StoreError {
         // A RAFT log has its own rules for what it retries.
         let error = if self.is_log { error } else { StoreError::ReadFailed(error.to_string()) };
@@ -510,7 +525,7 @@ impl FileStore {
     /// Removes messages with damaged records from the totals, and reports them as lost.
     fn declare_lost(&mut self, position: usize, missing: block::MissingRecords) {
         self.subtract_lost(position, missing);
-        // Which subjects the lost messages had is not known: the totals are counted anew.
+        // The subjects of the lost messages are unknown, so all subjects are recounted.
         self.rebuild_subjects();
     }
 
@@ -525,7 +540,7 @@ impl FileStore {
         }
         block.messages = block.messages.saturating_sub(count);
         block.bytes = missing.live_bytes;
-        // Its highest record may be one of the damaged ones.
+        // The block's highest record may be one of the corrupt records.
         block.highest_seq = 0;
         let index = block.index;
         if block.messages == 0 {
@@ -559,7 +574,8 @@ impl FileStore {
         }
     }
 
-    /// Counts all subjects anew from the blocks, after messages went whose subjects are unknown.
+    /// Recounts all subjects from the blocks, after the loss of messages whose subjects are
+    /// unknown.
     fn rebuild_subjects(&mut self) {
         // A quick read that has found damage must not give up halfway.
         let meter = std::mem::take(&mut self.meter);
@@ -567,8 +583,8 @@ impl FileStore {
         self.meter = meter;
         let Err(error) = counted else { return };
 
-        // The old entries still cover all blocks of their subjects, so lookups stay right. Their
-        // totals are too high, and must reach neither the limits nor the index file.
+        // The old entries still cover all blocks of their subjects, so lookups stay correct. Their
+        // totals are too high, and must not be used for the limits or written to the index file.
         std::mem::take(&mut self.subjects).iter_unordered(|subject, info| {
             self.subjects
                 .insert(subject, SubjectInfo { last: remove::LAST_BLOCK_IS_BOUND, ..*info });
@@ -661,7 +677,7 @@ impl FileStore {
         }
     }
 
-    /// Checks what must hold between the calls; for tests and simulations.
+    /// Checks the invariants that must hold between calls. For tests and simulations.
     ///
     /// # Panics
     /// When an invariant does not hold.

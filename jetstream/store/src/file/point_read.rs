@@ -2,9 +2,9 @@
 //!
 //! Random reads in a large stream, or updates of a large key-value stream, would otherwise load a
 //! whole block per record. Every block that was once appended to or loaded keeps the offsets of
-//! some records ([`Marks`]), and any other block takes them from its index. So only the span
+//! some records ([`Marks`]), and any other block takes the offsets from its index. So only the span
 //! between two marks is read, or a larger window for sequential readers ([`super::readahead`]). A
-//! read that meets anything unexpected loads the block, which handles corruption.
+//! read that finds anything unexpected falls back to loading the block, which handles corruption.
 
 use bytes::Bytes;
 
@@ -15,18 +15,20 @@ use super::record::{RawRecord, RecordKind};
 use jetstream_disk::{OpenMode, read_full_at};
 use jetstream_util::varint::{put_uvarint, take_uvarint};
 
-/// Bytes between two marks, at least.
+/// The minimum distance between two marks, in bytes.
 const SPACING: u32 = 16 << 10;
 /// A read at most this many sequences after the previous one counts as sequential.
 const NEAR: u64 = 64;
-/// The first window of a sequential reader, who may want only a few adjacent messages.
+/// The size of a sequential reader's first window. The reader may want only a few adjacent
+/// messages.
 const FIRST_WINDOW: u64 = 64 << 10;
-/// Single reads after which a block of a stream that fits into the cache is loaded.
+/// The number of single-record reads after which a block is loaded, if its stream fits into the
+/// cache.
 const READS_BEFORE_LOADING: u32 = 32;
-/// The maximum number of bytes behind a block's last mark that are read for one record. Only a load
-/// marks them.
+/// The maximum number of bytes after a block's last mark that are read to find one record. Only
+/// loading the block adds marks for these bytes.
 const MAX_UNMARKED: u64 = 2 << 20;
-/// What a quick read pays at least for asking the disk.
+/// The minimum cost that a quick read is charged for a disk access.
 pub(super) const COST_OF_SEEK: u64 = 128 << 10;
 
 /// Where some records of a block begin: offset and sequence, both ascending.
@@ -38,7 +40,7 @@ pub(super) struct Marks {
     reads: u32,
     /// The sequence at which a filtered reader is known to need a window.
     pub window_at: u64,
-    /// The block's index was asked for its marks already.
+    /// Whether the marks were already requested from the block's index.
     has_asked_index: bool,
 }
 
@@ -76,7 +78,8 @@ impl Marks {
         }
     }
 
-    /// Takes encoded marks off `input`. Returns `None` unless they lie within `raw_len` bytes.
+    /// Decodes marks from the start of `input`. Returns `None` unless they lie within `raw_len`
+    /// bytes.
     pub(super) fn decode(input: &mut &[u8], raw_len: u64) -> Option<Marks> {
         let mut marks = Marks::default();
         let (mut offset, mut seq) = (0_u64, 0_u64);
@@ -88,7 +91,8 @@ impl Marks {
         Some(marks)
     }
 
-    /// The offsets between which the record of a sequence begins; the second is open at the end.
+    /// Returns the offsets between which the record of a sequence begins. The second offset is
+    /// `None` after the last mark.
     fn around(&self, seq: u64) -> Option<(u32, Option<u32>)> {
         let after = self.places.partition_point(|(_, marked)| *marked <= seq);
         let (start, _) = *self.places.get(after.checked_sub(1)?)?;
@@ -105,7 +109,8 @@ pub(super) struct ColdRecord {
 }
 
 impl Block {
-    /// Whether the record of a live sequence is only in the file, where the marks may find it.
+    /// Returns whether the record of a live sequence is only in the file, and may be found there by
+    /// the marks.
     #[inline]
     fn is_cold(&self, seq: u64) -> bool {
         !self.packed && self.loaded.as_ref().is_none_or(|it| it.start > 0 && seq < it.base)
@@ -119,7 +124,8 @@ impl Block {
 }
 
 impl FileStore {
-    /// Reads a live record without loading its block, if that is the cheaper way and all goes well.
+    /// Reads a live record without loading its block. Returns `None` if loading the block is
+    /// cheaper, or on any problem.
     pub(super) fn read_cold(&mut self, position: usize, seq: u64) -> Option<ColdRecord> {
         let block = self.blocks.get(position)?;
         if block.packed && block.loaded.is_none() {
@@ -132,7 +138,7 @@ impl FileStore {
             return Some(record);
         }
 
-        // Blocks that were taken over from an index file have no marks before they are read.
+        // Blocks that were recovered from an index file have no marks until they are read.
         let begins = block.marks.places.is_empty() && block.next_live(0) == Some(seq);
         if begins || self.cache.windows().ends_before(block.index, seq, NEAR) {
             return self.open_window(position, seq, WINDOW);
@@ -192,8 +198,9 @@ impl FileStore {
             || self.cache.find(block.index, seq, self.now).is_some()
     }
 
-    /// Whether a reader that goes backwards should load the block for `seq`. Windows only reach
-    /// forward, and single reads never have a block loaded if the stream exceeds the cache.
+    /// Returns whether a reader that moves backwards should load the block for `seq`. Windows
+    /// extend only forwards, and single-record reads never cause a block to be loaded if the stream
+    /// exceeds the cache.
     pub(super) fn is_read_backwards(&self, position: usize, seq: u64) -> bool {
         let follows = |it: &Block| (1..=NEAR).contains(&it.marks.last_read.saturating_sub(seq));
         self.blocks.get(position).is_some_and(|it| it.is_cold(seq) && follows(it))
@@ -207,13 +214,13 @@ impl FileStore {
             || (last_read != 0 && seq.wrapping_sub(last_read) <= NEAR)
     }
 
-    /// The offsets between which a record lies. `None` if its block is better loaded.
+    /// Returns the offsets between which a record lies, or `None` if loading its block is cheaper.
     fn span_of(&self, block: &Block, seq: u64) -> Option<(u32, u64)> {
         if block.marks.reads >= READS_BEFORE_LOADING && self.cache.fits(&self.blocks) {
             return None;
         }
         match block.marks.around(seq)? {
-            // A block that was appended to after a start has no marks in what it had before.
+            // A block that was appended to after startup has no marks for its earlier records.
             (start, Some(end)) if block.loaded.is_some() && u64::from(end - start) > WINDOW => None,
             (start, Some(end)) => Some((start, end.into())),
             (start, None) => {
@@ -223,14 +230,14 @@ impl FileStore {
         }
     }
 
-    /// Reads the piece of a block in which a reader goes on with `seq`, of at least `len` bytes.
+    /// Reads a window of at least `len` bytes, for a reader that continues at `seq`.
     fn open_window(&mut self, position: usize, seq: u64, len: u64) -> Option<ColdRecord> {
         let block = self.blocks.get(position)?;
         let (start, end) = match block.marks.places.as_slice() {
             [] => (0, None),
             _ => block.marks.around(seq)?,
         };
-        // Behind the last mark, the record may be anywhere.
+        // After the last mark, the record may be anywhere.
         let (end, len) = end.map_or((0, WINDOW), |end| (u64::from(end), len));
         let end = end.max(u64::from(start) + len).min(block.raw_len);
         let piece = self.read_piece(block, start, end)?;
@@ -258,7 +265,7 @@ impl FileStore {
         }
     }
 
-    /// The bytes of a block from `start` to `end`, in the clear.
+    /// Returns the decrypted bytes of a block from `start` to `end`.
     pub(super) fn read_piece(&self, block: &Block, start: u32, end: u64) -> Option<Vec<u8>> {
         let start = u64::from(start);
         let len = end.min(block.written).checked_sub(start)?;

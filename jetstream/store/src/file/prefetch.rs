@@ -1,5 +1,5 @@
-//! Loading ahead the blocks that a publish or a removal will need, preparing the directory and the
-//! key of a new block, and making room on a full disk.
+//! Prefetching the blocks that a publish or a removal will need, preparing the directory and the
+//! key of a new block, and freeing space on a full disk.
 
 use super::FileStore;
 use super::record::NewRecord;
@@ -101,8 +101,9 @@ impl FileStore {
         Ok(())
     }
 
-    /// Prepares a requested removal, for which a table is enough. After a start, retention asks
-    /// this for every delivered message, and mostly needs only its subject.
+    /// Prepares a requested removal, for which the message table is enough. After startup,
+    /// retention calls this for every delivered message, and usually needs only the message's
+    /// subject.
     fn load_for_request(&mut self, seq: u64) -> StoreResult<()> {
         let Some(position) = self.position_of(seq) else { return Ok(()) };
         let had_table = self.blocks[position].table.is_some();
@@ -110,7 +111,7 @@ impl FileStore {
             self.load_outlines(position)?;
         }
 
-        // Consumers in many blocks must not evict each other's tables for ever.
+        // Consumers in many different blocks must not keep evicting each other's tables.
         let block = &mut self.blocks[position];
         if !had_table && block.table.is_some() {
             self.cache.record_miss(block, self.now);
@@ -118,8 +119,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// Whether [`FileStore::take_out`] can do with a read of the one record. After a block's first
-    /// message it also needs the time of the next message.
+    /// Returns whether [`FileStore::take_out`] needs to read only the one record. To remove a
+    /// block's first message, it also needs the timestamp of the next message.
     fn removes_cold(&mut self, position: usize, seq: u64) -> bool {
         let block = &self.blocks[position];
         block.has_tail_from(seq)
@@ -127,8 +128,9 @@ impl FileStore {
                 && self.can_read_cold(position, seq))
     }
 
-    /// The removal of a block's first message is mostly followed by that of the next messages.
-    /// Under pressure, a round would evict the block before then.
+    /// Returns whether to load a block in order to remove `seq`. The removal of a block's first
+    /// message is usually followed by the removal of the next messages. Under memory pressure,
+    /// however, an eviction round would evict the block before then.
     pub(super) fn is_worth_loading_to_remove(&self, position: usize, seq: u64) -> bool {
         self.blocks[position].first.seq == seq && !self.cache.is_under_pressure()
     }

@@ -25,23 +25,25 @@ use jetstream_api::types::StreamSequence;
 use jetstream_disk::{DiskJob, OpenMode, remove_dir_if_exists, write_new};
 use jetstream_util::time::Timestamp;
 
-/// A purge of more messages from the start of a stream drops whole blocks, without the tombstones
-/// for which a full disk has no room.
+/// A purge of more than this many messages from the start of a stream drops whole blocks. Dropping
+/// blocks needs no tombstones, for which a full disk would have no space.
 const MAX_PURGED_SINGLY: u64 = 1_000;
-/// The most messages in a [`StoreEffect::Listed`]. A store with no more messages is quickly counted.
+/// The maximum number of messages in a [`StoreEffect::Listed`]. A store with at most this many
+/// messages is quick to count.
 const MAX_LISTED: u64 = 1_000;
-/// A purge of more messages from one block reads the block's table instead of their records.
+/// A purge of more than this many messages from one block reads the block's table instead of the
+/// messages' records.
 const MAX_READ_SINGLY: usize = 8;
-/// The same limit for a block without a table, which has to be loaded instead.
+/// Like [`MAX_READ_SINGLY`], for a block that has no table and must be loaded instead.
 const MAX_READ_WITHOUT_TABLE: usize = 128;
 
 /// What is known of the messages that match a filter.
 struct Matches {
-    /// `None` for subjects that are not indexed.
+    /// The number of matching messages, or `None` for subjects that are not indexed.
     total: Option<u64>,
-    /// The number of their subjects.
+    /// The number of matching subjects.
     subjects: usize,
-    /// The numbers of the blocks that may have them.
+    /// The numbers of the blocks that may hold matching messages.
     blocks: RangeInclusive<u32>,
 }
 
@@ -56,13 +58,13 @@ impl FileStore {
     /// once. That also clears the full-disk failure, since the unwritten data is purged.
     pub(super) fn purge_to(&mut self, next: Option<u64>) -> StoreResult<u64> {
         self.check_open()?;
-        // A failure shows in `writable` below.
+        // The call of `writable` below reports a failure.
         let _ = self.settle_purge();
         if self.failed.can_retry()
             && matches!(self.failed.error(), Some(StoreError::Exhausted(_)))
             && let Err(error @ StoreError::Exhausted(_)) = self.write_again()
         {
-            // A purge makes room, but frees no descriptor.
+            // A purge frees disk space, but no file descriptors.
             return Err(error);
         }
         let mut is_full = match self.writable() {
@@ -138,12 +140,13 @@ impl FileStore {
         Ok(held)
     }
 
-    /// Cleans up after a purge that could not stage its block. Returns whether the store can go on:
-    /// for a staged key, recovery would remove the block that later gets this `index`.
+    /// Cleans up after a purge that could not stage its block. Returns whether the store can
+    /// continue. The store cannot continue if a staged key remains, because recovery would then
+    /// remove the block that later gets this `index`.
     fn discard_staged(&self, index: u32) -> bool {
         let staging = self.paths.new_msgs();
         let has_key = self.has_file(&staging.join(format!("{index}.key")));
-        // Recovery or the next purge removes what stays.
+        // Recovery or the next purge removes any leftovers.
         let _ = remove_dir_if_exists(self.disk.as_ref(), &staging);
         has_key == Ok(false)
     }
@@ -191,7 +194,8 @@ impl FileStore {
         swap.rename(disk.clone(), path, staging.join(format!("{index}.blk")));
         swap.sync_dir(disk.clone(), staging.clone());
         swap.remove_dir(disk.clone(), old.clone());
-        // Durable before the old directory goes: from here on recovery finishes the purge.
+        // This must be durable before the old directory is moved away. From here on, recovery
+        // finishes the purge.
         swap.sync_dir(disk.clone(), self.paths.dir.clone());
         swap.rename_or_remove(disk.clone(), self.paths.msgs.clone(), old);
         swap.rename(disk.clone(), staging, self.paths.msgs.clone());
@@ -201,7 +205,7 @@ impl FileStore {
         Ok(block)
     }
 
-    /// Removes what `request` names.
+    /// Removes the messages that `request` selects.
     pub(super) fn purge_request(&mut self, request: &PurgeRequest) -> StoreResult<u64> {
         let before = self.totals.bytes;
         let messages = self.remove_requested(request)?;
@@ -258,8 +262,9 @@ impl FileStore {
         let mut listed = Vec::new();
         let mut position = self.blocks.partition_point(|block| block.index < *blocks.start());
         let Totals { messages: mut held, first, .. } = self.totals;
-        // The matches that turn out to be damaged, each at the lowest sequence that it can have.
-        // They count towards `wanted`, or messages that are to be kept would go in their place.
+        // The matches that turn out to be corrupt, each recorded at the lowest sequence that it can
+        // have. They count towards `wanted`. Otherwise, messages that must be kept would be removed
+        // in their place.
         let mut lost: Vec<u64> = Vec::new();
         'blocks: while messages < wanted
             && let Some(block) = self.blocks.get(position).filter(|b| blocks.contains(&b.index))
@@ -268,7 +273,7 @@ impl FileStore {
             let found = self.matches_in_block(position, search, below, wanted - messages);
             for seq in found.inspect_err(|_| self.report_many(messages, bytes))? {
                 if request.keep > 0 && self.totals.messages + messages != held {
-                    // A store that could not count its subjects anew has failed.
+                    // If the store could not recount its subjects, the store has failed.
                     self.removable()?;
                     held = self.totals.messages + messages;
                     let left = self.matches(&request.filter).total.unwrap_or(0);
@@ -350,7 +355,8 @@ impl FileStore {
         Matches { total: Some(total), subjects, blocks: first..=last }
     }
 
-    /// The first matches in a block below `below`, if that is not 0; at most `max`.
+    /// Returns up to `max` of the first matches in a block. If `below` is not 0, returns only
+    /// sequences below it.
     fn matches_in_block(
         &mut self,
         position: usize,
@@ -385,7 +391,7 @@ impl FileStore {
         Ok(found)
     }
 
-    /// Does [`FileStore::matches_in_block`] with the matches from the block's index.
+    /// Implements [`FileStore::matches_in_block`] with the matches from the block's index.
     fn listed_for_purge(&mut self, position: usize, below: u64, max: u64) -> StoreResult<Vec<u64>> {
         let block = &self.blocks[position];
         let listed = block.listed_from(0).take_while(|seq| below == 0 || *seq < below);
@@ -459,8 +465,8 @@ impl FileStore {
         Ok(messages)
     }
 
-    /// Removes the messages of one block that are below `seq`, with a tombstone for each, or by
-    /// rewriting the block when most of it goes.
+    /// Removes the messages of one block that are below `seq`. Writes a tombstone for each message,
+    /// or rewrites the block if most of it is removed.
     fn remove_head(&mut self, position: usize, seq: u64) -> StoreResult<(u64, u64)> {
         self.load_block(position)?;
         let block = &self.blocks[position];
@@ -556,7 +562,7 @@ impl FileStore {
 
         self.save_sources_for_truncation(seq)?;
         let cut = self.cut_blocks(position, (end, kept_end), Mark { seq, timestamp });
-        // Blocks may be gone even if that has failed.
+        // Blocks may have been removed even if the cut has failed.
         self.recount_after_truncation();
         let synced = cut.and_then(|()| self.sync_now());
         let (messages, lost) = before;
@@ -588,8 +594,9 @@ impl FileStore {
         Ok(())
     }
 
-    /// The subjects of the messages above `seq`, which lie in the blocks from `position` on. Returns
-    /// `None` if the store indexes no subjects, or a block that is about to go cannot be read.
+    /// Returns the subjects of the messages above `seq`, which lie in the blocks from `position`
+    /// on. Returns `None` if the store indexes no subjects, or if a block that is about to be
+    /// removed cannot be read.
     fn subjects_above(
         &mut self,
         position: usize,
@@ -627,7 +634,8 @@ impl FileStore {
                 continue;
             }
 
-            // Loading the block would report damage to messages that are about to go as a loss.
+            // Loading the block would report corrupt messages as lost, although they are about to
+            // be removed.
             let path = self.paths.block(block.index);
             let Ok(content) = read_block(&*self.disk, &path, block.key.as_ref(), &block.hash)
             else {
@@ -661,8 +669,9 @@ impl FileStore {
         }
     }
 
-    /// Takes the totals from the blocks that are left, and reports what has gone. Must follow the
-    /// removal of blocks before anything can fail: a failed store still serves reads.
+    /// Recomputes the totals from the remaining blocks, and reports what was removed. Must be
+    /// called after the blocks are removed and before anything can fail, because a failed store
+    /// still serves reads.
     fn recount_after_truncation(&mut self) {
         let before = self.totals;
         self.totals.messages = self.blocks.iter().map(|block| block.messages).sum();
@@ -673,8 +682,8 @@ impl FileStore {
         self.report_many(messages, bytes);
     }
 
-    /// Ends the block at `position` with `last`, and removes all later ones except those from `end`
-    /// to `kept_end`.
+    /// Truncates the block at `position` after `last`, and removes all later blocks except those
+    /// from `end` to `kept_end`.
     fn cut_blocks(
         &mut self,
         position: usize,
@@ -691,7 +700,7 @@ impl FileStore {
             self.cut_block(position, seq, timestamp)?;
             let block = &self.blocks[position];
             if !spared.is_empty() && self.compression == StoreCompression::S2 {
-                // It is not the last block any more.
+                // The block is no longer the last block.
                 self.maintenance.compress.insert(block.index);
             }
         }
@@ -707,7 +716,7 @@ impl FileStore {
         Ok(())
     }
 
-    /// The block that a truncation to `seq` ends.
+    /// Returns the position of the block in which a truncation to `seq` cuts.
     fn position_of_cut(&self, seq: u64) -> usize {
         let position = self.position_at_or_after(seq);
         if self
@@ -717,8 +726,8 @@ impl FileStore {
         {
             return position;
         }
-        // A crash may have lost messages around the cut but left their tombstones. Those must go
-        // too, because the sequences are reused.
+        // A crash may have lost messages around the cut but kept their tombstones. These tombstones
+        // must be removed too, because the sequences are reused.
         self.blocks.range(..position).rposition(|block| !block.is_empty()).unwrap_or(0)
     }
 
@@ -733,7 +742,7 @@ impl FileStore {
         Ok(())
     }
 
-    /// Removes the files of blocks, the newest first, and makes it durable that they are gone.
+    /// Durably removes the files of blocks, newest first.
     fn unlink_blocks(&mut self, blocks: VecDeque<Block>) -> StoreResult<()> {
         if blocks.is_empty() {
             return Ok(());
@@ -771,7 +780,7 @@ impl FileStore {
                 continue;
             }
             if at == position && block.file_first <= seq {
-                // This block is cut, and its own tombstones are looked at then.
+                // This block is truncated, and its own tombstones are handled at that point.
                 continue;
             }
 
@@ -797,7 +806,7 @@ impl FileStore {
         self.load_block(position).map_err(|error| self.fail(error))?;
         let block = &mut self.blocks[position];
         let content = block.loaded.as_mut().map(Loaded::contiguous).unwrap_or_default();
-        // Tombstones of sequences that will be given out again must go too.
+        // Tombstones of sequences that will be reused must be removed too.
         let mut kept = Vec::with_capacity(content.len());
         each_record(&content, &block.hash, |raw, bytes| {
             if raw.seq <= seq {
@@ -849,7 +858,8 @@ impl FileStore {
 
     /// Removes everything and forgets the sequences: numbering starts again.
     fn reset(&mut self, now: Timestamp) -> StoreResult<()> {
-        // After a crash any block may be the last, even a dropped one, and must then have no summary.
+        // After a crash, any block may be the last block, even a dropped block. The last block must
+        // have no summary.
         let numbers = self.find_blocks_and_summaries().map_err(|error| self.fail(error))?;
         self.discard_summaries(&numbers)?;
 
@@ -928,9 +938,9 @@ impl FileStore {
 }
 
 impl FileStore {
-    /// Empties the blocks that lie wholly in a range of deletes. They leave no tombstones, so
-    /// their files have to go: the last block stays, and so do blocks with tombstones that
-    /// earlier ones need.
+    /// Empties the blocks that lie entirely within a range of deletes. No tombstones are written,
+    /// so the blocks' files must be removed. Therefore this skips the last block, and blocks with
+    /// tombstones that earlier blocks need.
     fn empty_blocks_within(&mut self, first: u64, last: u64) -> StoreResult<()> {
         let inside =
             |block: &Block| !block.is_empty() && block.first.seq >= first && block.last.seq <= last;

@@ -8,9 +8,9 @@ use jetstream_api::config::StreamConfig;
 use jetstream_api::types::StreamSequence;
 use jetstream_util::time::Timestamp;
 
-/// What an index file would say of a closed log that has one block.
+/// The state of a closed log with one block, equivalent to the content of an index file.
 ///
-/// Invariant: all of the block is durable, and its directory has no index file.
+/// Invariant: the whole block is durable, and its directory has no index file.
 pub struct SuspendedLog {
     block: Block,
     totals: Totals,
@@ -29,7 +29,7 @@ impl FileStore {
             return Ok(None);
         }
         self.sync_now()?;
-        // Removing an index takes a sync, and after an upgrade every log has one.
+        // Removing an index file requires a sync, and after an upgrade every log has an index file.
         let has_current_index = self.index.is_on_disk() && !self.index.is_stale();
         if self.blocks.len() != 1 || has_current_index {
             return Ok(None);
@@ -59,7 +59,7 @@ impl FileStore {
         store.totals = totals;
         store.maintenance.next_block_index = block.index.saturating_add(1);
         store.reclaimer.mark_unread(&block);
-        // Its reads were counted by the former store's cache.
+        // The block's usage data refers to the previous store's cache.
         block.usage = Default::default();
         store.blocks.push_back(block);
         store.index.mark_stale();
@@ -69,8 +69,8 @@ impl FileStore {
         Ok(store)
     }
 
-    /// How far towards `sequence` [`compact`](crate::Store::compact) can go by only removing
-    /// whole files, without writing tombstones or rewriting a block.
+    /// Returns how far towards `sequence` [`compact`](crate::Store::compact) can advance by
+    /// removing only whole files, without writing tombstones or rewriting a block.
     pub fn start_of_block(&self, sequence: StreamSequence) -> StreamSequence {
         let seq = sequence.get();
         let block = self.blocks.get(self.position_at_or_after(seq));

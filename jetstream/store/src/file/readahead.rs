@@ -117,7 +117,7 @@ impl Windows {
         self.0.iter().map(memory).sum()
     }
 
-    /// Drops the windows that were not used for longest, until the rest take at most `bytes`.
+    /// Drops the least recently used windows until the remaining windows use at most `bytes`.
     pub(super) fn shrink_to(&mut self, bytes: usize) {
         while self.memory() > bytes {
             self.0.pop();

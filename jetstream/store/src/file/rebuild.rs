@@ -37,19 +37,20 @@ use jetstream_disk::{
 };
 use jetstream_util::parallel::{ParallelFor, all_computed};
 
-/// A skip may stand for so many sequences inside a block; more go into a block of their own.
+/// The maximum number of sequences that a skip may cover within a block. A longer skip gets its own
+/// block.
 const MAX_TRAILING_GAP: u64 = 64 << 10;
 
 /// How many blocks are read ahead.
 const AHEAD: usize = 4;
 
-/// A block's key and whether it has to be replaced.
+/// A block's key, and whether the key must be replaced.
 pub(super) struct BlockKey {
     pub key: Option<AssetKey>,
     pub convert: bool,
 }
 
-/// What reading a block needs of its store.
+/// The parts of a store that are needed to read a block.
 #[derive(Clone, Copy)]
 pub(super) struct Source<'a> {
     pub disk: &'a dyn Disk,
@@ -67,15 +68,16 @@ struct ScannedBlock {
 }
 
 impl ScannedBlock {
-    /// The first sequence that the block's file gives out; `None` if it has only tombstones.
+    /// Returns the first sequence that the block's file assigns, or `None` if the file has only
+    /// tombstones.
     fn first(&self) -> Option<u64> {
         (self.block.last.seq > 0).then_some(self.block.file_first)
     }
 }
 
 impl Source<'_> {
-    /// The key of a block: `None` inside when blocks are not encrypted. `Ok(None)` when its key
-    /// file cannot be opened.
+    /// Returns the key of a block, or `Ok(None)` if the key file cannot be decrypted.
+    /// [`BlockKey::key`] is `None` if the block is not encrypted.
     pub(super) fn block_key(&self, index: u32) -> StoreResult<Option<BlockKey>> {
         let path = self.paths.block_key(index);
         let file = match self.disk.read(&path) {
@@ -97,7 +99,8 @@ impl Source<'_> {
         }
     }
 
-    /// Reads a block or its summary and counts its subjects, unless something is odd or fails.
+    /// Reads a block or its summary, and counts its subjects. Returns `None` if the block is
+    /// unusual or reading fails.
     fn read_ordinary(&self, number: u32, totals: &SubjectTotals) -> Option<ScannedBlock> {
         let path = self.paths.block(number);
         let BlockKey { key, convert: false } = self.block_key(number).ok()?? else { return None };
@@ -281,8 +284,8 @@ impl FileStore {
         Ok(unused)
     }
 
-    /// Reads the summaries that recovery has not used, except those whose blocks have all their
-    /// bytes. The others tell what a missing or shortened file has held.
+    /// Reads the summaries that recovery has not used, except summaries whose blocks have their
+    /// full length. These summaries show what a missing or truncated file contained.
     fn read_unused_summaries(&mut self, unused: &[u32]) -> StoreResult<Vec<Summary>> {
         let mut found = Vec::new();
         for &number in unused {
@@ -299,7 +302,8 @@ impl FileStore {
         Ok(found)
     }
 
-    /// Adds what these summaries list and the blocks lack: messages up to `last`, and tombstones.
+    /// Adds to `findings` the messages up to `last` and the tombstones that these summaries list
+    /// but the blocks lack.
     fn compare_with_summaries(&self, summaries: Vec<Summary>, last: u64, findings: &mut Findings) {
         let mut missing_bytes = 0;
         for (listed, of_block) in summaries.into_iter().map(Summary::into_parts) {
@@ -314,14 +318,15 @@ impl FileStore {
                 }
             }
 
-            // Block 0 precedes all messages, so those that no block has are written again.
+            // Block 0 precedes all messages, so the tombstones that no block has are written again.
             let tombstones = of_block.tombstones.into_iter();
             findings.tombstones.extend(tombstones.map(|it| Tombstone { block: 0, ..it }));
         }
         findings.lost_bytes = findings.lost_bytes.max(missing_bytes);
     }
 
-    /// Reports a loss of unknown size if the last block has a summary: another one has followed it.
+    /// Reports a loss of unknown size if the last block has a summary, which proves that a later
+    /// block existed.
     fn report_missing_end(&mut self, last_block: u32, prior: Option<&IndexFile>) {
         let is_listed = prior.is_some_and(|prior| prior.last_block > last_block);
         if self.maintenance.summaries.has(last_block) && !is_listed {
@@ -332,8 +337,8 @@ impl FileStore {
         }
     }
 
-    /// Returns the blocks of an index whose absence is a loss. The Go server keeps an outdated
-    /// index while limits or retention remove the oldest blocks.
+    /// Returns the blocks of an index whose absence means data loss. The Go server keeps an
+    /// outdated index while limits or retention remove the oldest blocks.
     fn expected_blocks<'a>(
         &self,
         prior: &'a IndexFile,
@@ -351,13 +356,14 @@ impl FileStore {
         let is_full = reaches(self.totals.messages.saturating_sub(deleted), config.max_msgs)
             || (deleted == 0 && reaches(self.totals.bytes, config.max_bytes));
 
-        // A byte limit leaves less room than the last message it removed, whose size is unknown.
+        // A byte limit leaves less free room than the size of the last removed message, and that
+        // size is unknown.
         let average = |bytes: u64, messages: u64| bytes / messages.max(1);
         let usual_len = average(self.totals.bytes, self.totals.messages)
             .min(average(prior.bytes, prior.messages));
         let is_nearly_full = deleted == 0
             && reaches(self.totals.bytes + usual_len.saturating_sub(1), config.max_bytes);
-        // These removals leave no proof. A replica need not guess: it asks its peers.
+        // These removals leave no evidence. A replica need not guess, because it asks its peers.
         let may_be_consumed = config.num_replicas <= 1
             && (is_nearly_full
                 || config.max_msgs_per_subject > 0
@@ -373,7 +379,7 @@ impl FileStore {
     }
 
     /// Finds blocks that are too short for the messages that an up-to-date index lists. An outdated
-    /// one proves nothing: the Go server compacts blocks without removing it.
+    /// index proves nothing, because the Go server compacts blocks without removing the index.
     fn find_shortened(&self, prior: &IndexFile, findings: &mut Findings) {
         let end = self.blocks.back().map(|block| (block.index, block.last_checksum));
         if end != Some((prior.last_block, prior.last_checksum)) {
@@ -393,7 +399,7 @@ impl FileStore {
         findings.lost_bytes = findings.lost_bytes.max(missing_bytes);
     }
 
-    /// Lets the last block end with the stream's last sequence.
+    /// Makes the last block end at the stream's last sequence.
     fn settle_last_block(&mut self, last: Mark) -> StoreResult<()> {
         let mut previous = Mark::default();
         for block in &mut self.blocks {
@@ -481,7 +487,7 @@ impl FileStore {
             key = staged_key;
         }
 
-        // A block whose key file is missing only looks damaged.
+        // A block whose key file is missing looks corrupt, but is not.
         let is_readable = !convert || key.is_some() || has_record(&content.data, &hash);
         if self.is_log && is_readable && !content.compressed {
             self.skip_damaged_end(number, key.as_ref(), findings.last.seq, &mut content.data)
@@ -558,11 +564,12 @@ impl FileStore {
         file.sync_data()
     }
 
-    /// Cuts off what follows the last record of a block. That takes no room on the disk.
+    /// Truncates a block after its last record. Truncating needs no disk space.
     fn cut_end(&mut self, block: &mut Block, content: &Bytes, end: usize) {
         let path = self.paths.block(block.index);
         if let Err(error) = truncate(self.disk.as_ref(), &path, end) {
-            // It is stepped over whenever the block is read; nothing can be appended behind it.
+            // The trailing bytes are skipped whenever the block is read. Nothing can be appended
+            // after them.
             block.sealed = true;
             self.warn(format!("Could not cut {}: {error}", path.display()));
             return;
@@ -595,7 +602,7 @@ impl FileStore {
         Ok(has_record(&plain.data, hash).then_some((None, plain)))
     }
 
-    /// Rewrites a block that was found damaged, or that is to be encrypted anew.
+    /// Rewrites a block that is corrupt or must be re-encrypted.
     fn replace_recovered(
         &mut self,
         block: &mut Block,
@@ -631,8 +638,8 @@ impl FileStore {
             }
             Err(error) if staged_key.is_some() => Err(disk_error("convert", &path, &error)),
             Err(error) => {
-                // The damage stays where it is and is stepped over whenever the block is read;
-                // nothing can be appended behind it.
+                // The corrupt bytes stay in place and are skipped whenever the block is read.
+                // Nothing can be appended after them.
                 block.sealed = true;
                 self.warn(format!("Could not rewrite {}: {error}", path.display()));
                 Ok(())
@@ -640,8 +647,8 @@ impl FileStore {
         }
     }
 
-    /// Puts a new key and the block encrypted with it in place. The block is staged before the
-    /// key is replaced, so that one of both names always fits the key.
+    /// Installs a new key and the block encrypted with that key. The block is staged before the key
+    /// is replaced, so that either the staged block or the old block always matches the key.
     fn convert_files(
         &self,
         index: u32,
@@ -704,9 +711,9 @@ impl FileStore {
         }
     }
 
-    /// Reports the damage, unless it is known to have hit only removed messages.
+    /// Reports the corruption, unless it is known to affect only removed messages.
     fn report_lost(&mut self, findings: &Findings, prior: Option<&IndexFile>) {
-        // Applying a tombstone may have met damage, before it was known what else is removed.
+        // Applying a tombstone may have found corruption before all other removals were known.
         self.effects.retain(|effect| !matches!(effect, StoreEffect::Unreadable { .. }));
 
         let (messages, bytes) = (self.lost.sequences.len(), self.lost.bytes);
@@ -741,8 +748,9 @@ impl FileStore {
             }
             let removed = self.take_out(tombstone.seq, Removal::Replay)?;
             self.lost.sequences.remove(&tombstone.seq);
-            // A tombstone's block is kept only for earlier blocks. If the message is in a later
-            // one, which no store writes, it would return once the tombstone's block is gone.
+            // A tombstone's block is kept only for the sake of earlier blocks. If the message is in
+            // a later block, which no store writes, the message would reappear once the tombstone's
+            // block is removed.
             if precedes && removed.is_some() {
                 self.append_tombstone(tombstone.seq, tombstone.timestamp)?;
             }
@@ -759,9 +767,9 @@ fn was_dead(prior: &IndexFile, seq: u64) -> bool {
     seq <= prior.last_seq && !prior.blocks.iter().any(live)
 }
 
-/// Finds messages that the index lists as live but no block holds: those of missing blocks
-/// (dropping a block would have removed the index) and, with `behind`, those after the last
-/// sequence found.
+/// Finds messages that the index lists as live but that no block holds. These are the messages of
+/// missing blocks (dropping a block would have removed the index) and, if `behind` is set, the
+/// messages after the last sequence found.
 fn missing_from(
     expected: &[IndexedBlock],
     numbers: &[u32],

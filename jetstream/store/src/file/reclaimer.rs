@@ -18,26 +18,28 @@ use super::record::EMPTY_RECORD_LEN;
 use jetstream_util::clock::ClockStep;
 
 const TOMBSTONE_BYTES: u64 = EMPTY_RECORD_LEN as u64;
-/// So many bytes are freed without waiting for the periodic pass.
+/// This many reclaimable bytes are freed without waiting for the periodic pass.
 pub(super) const URGENT_BYTES: u64 = 1 << 20;
-/// The pause after a pass. Most blocks of a busy queue empty within it, and need no rewrite.
+/// The pause after a pass. Most blocks of a busy queue become empty during the pause, and then need
+/// no rewrite.
 const PAUSE_NANOS: i64 = 1_000_000_000;
-/// The pause after a pass that has failed, for lack of room say.
+/// The pause after a pass that has failed, for example for lack of disk space.
 const RETRY_NANOS: i64 = 10 * PAUSE_NANOS;
 
 /// Which blocks a pass rewrites.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Scope {
-    /// Blocks that free [`URGENT_BYTES`], and empty ones: each of those keeps the next on the disk.
+    /// Blocks whose rewrite frees [`URGENT_BYTES`], and empty blocks, because each empty block
+    /// keeps the next block on the disk.
     Urgent,
-    /// All blocks that are worth it.
+    /// All blocks that are worth a rewrite.
     All,
 }
 
-/// Numbers of tombstones, by the block that has their dead records.
+/// Tombstone counts, keyed by the block that holds their dead records.
 pub(super) type Tombstones = BTreeMap<u32, u64>;
 
-/// What a block's file has besides live messages.
+/// The accounting for the content of a block's file other than live messages.
 #[derive(Debug, Default)]
 struct Ledger {
     /// The block comes from an index file, which does not list tombstones.
@@ -46,7 +48,7 @@ struct Ledger {
     tombstones: Tombstones,
     /// The bytes of `tombstones`.
     held_bytes: u64,
-    /// The bytes of the tombstones that this file pins in later ones.
+    /// The bytes of the tombstones that this file pins in later files.
     pinned_bytes: u64,
     /// The file's [`overhead`] when it last had no dead record.
     clean_overhead: u64,
@@ -57,7 +59,7 @@ struct Ledger {
 /// Decides when block files are rewritten or unlinked. The module doc gives its rules.
 #[derive(Debug, Default)]
 pub(super) struct Reclaimer {
-    /// By block number. A block without an entry has the default.
+    /// The ledgers by block number. A block without an entry has the default ledger.
     ledgers: BTreeMap<u32, Ledger>,
     wanted: Option<Scope>,
     paused_until: Option<i64>,
@@ -86,7 +88,8 @@ impl Reclaimer {
     pub(super) fn mark_unread(&mut self, block: &Block) {
         self.clear_tombstones(block.index);
         let ledger = self.ledgers.entry(block.index).or_default();
-        // A file that is as long as its live messages has nothing else.
+        // If the file's length equals the size of its live messages, the file contains nothing
+        // else.
         ledger.is_unread = block.raw_len != block.bytes;
         ledger.clean_overhead = 0;
         ledger.marker_bytes = 0;
@@ -161,8 +164,8 @@ impl Reclaimer {
         let unlisted = Ledger::default();
         let ledger = self.ledgers.get(&block.index).unwrap_or(&unlisted);
         let garbage = overhead(block).saturating_sub(ledger.held_bytes + ledger.marker_bytes);
-        // If tombstones counted in full, a chain of blocks could keep each other for good, each
-        // with as many tombstones as it pins.
+        // If tombstones counted in full, a chain of blocks could keep each other forever, with each
+        // block holding as many tombstones as it pins.
         garbage + ledger.pinned_bytes > block.bytes + ledger.held_bytes / 2
     }
 
@@ -171,7 +174,7 @@ impl Reclaimer {
         overhead(last) >= URGENT_BYTES && self.is_worth_rewriting(last, Scope::Urgent)
     }
 
-    /// Requests a pass if a block, which is not the last one, urgently needs it.
+    /// Requests a pass if `block` urgently needs a rewrite. `block` must not be the last block.
     pub(super) fn consider(&mut self, block: &Block) {
         if self.wanted.is_none() && self.is_worth_rewriting(block, Scope::Urgent) {
             self.request(Scope::Urgent);
@@ -188,7 +191,7 @@ impl Reclaimer {
         Some((self.paused_until.unwrap_or(now), self.wanted?))
     }
 
-    /// Has the current pass go on after a block that it could not rewrite.
+    /// Makes the current pass continue after a block that could not be rewritten.
     pub(super) fn pass_over(&mut self, index: u32) {
         self.failed_through = self.failed_through.max(Some(index));
     }
@@ -198,7 +201,7 @@ impl Reclaimer {
         self.failed_through.map_or(0, |index| index.saturating_add(1))
     }
 
-    /// Records a pass that has reached its end. It is repeated if it has passed over a block.
+    /// Records that a pass has ended. The pass is repeated if it has skipped a block.
     pub(super) fn end_pass(&mut self, now: i64) {
         if self.failed_through.is_some() {
             return self.postpone_pass(now);

@@ -12,13 +12,14 @@
 //! -8  8          HighwayHash-64 over bytes 4..20, subject, header, payload
 //! ```
 //!
-//! [`RawRecord`] is parsed but unverified; it becomes a [`Record`] when its checksum matches. The
-//! lengths are not covered by the checksum, but the total length and the header bit decide which
-//! bytes are, so that a wrong value shows as a wrong checksum. A wrong subject length (without a
-//! header) or header length only moves a border between parts that are hashed together; the format
-//! cannot detect that. The content does not reveal the corruption either: clients may end a header
-//! anywhere, so the result is byte for byte the valid record of another message. Only a comparison
-//! of replicas shows the corruption.
+//! [`RawRecord`] is parsed but unverified; it becomes a [`Record`] when its checksum matches.
+//!
+//! The checksum does not cover the lengths. However, the total length and the header bit determine
+//! which bytes are hashed, so a wrong value causes a checksum mismatch. A wrong header length, or a
+//! wrong subject length in a record without a header, only moves a boundary between parts that are
+//! hashed together, and the format cannot detect that. The content does not reveal the corruption
+//! either: clients may end a header anywhere, so the result is byte for byte the valid record of
+//! another message. Only a comparison of replicas shows the corruption.
 
 use jetstream_api::types::MAX_SEQUENCE;
 use std::fmt;
@@ -35,8 +36,9 @@ pub const FIXED_LEN: usize = 22;
 pub const CHECKSUM_LEN: usize = 8;
 /// Length of a record with neither subject, header nor payload: skips and tombstones.
 pub const EMPTY_RECORD_LEN: usize = FIXED_LEN + CHECKSUM_LEN;
-/// The time of a *dependent* tombstone. It follows the message that has displaced its target, in
-/// the same block, and is void if damage has taken the place of that message.
+/// The timestamp that marks a *dependent* tombstone. Such a tombstone follows, in the same block,
+/// the message that displaced the tombstone's target. The tombstone is void if that message is
+/// corrupt.
 pub(super) const DEPENDENT_TIME: i64 = 1;
 /// The longest record that is stored or accepted when reading, in bytes.
 pub const MAX_RECORD_LEN: usize = 32 << 20;
@@ -49,7 +51,7 @@ const _: () = assert!(MAX_SEQUENCE < TOMBSTONE_BIT);
 /// The checksum of a record, or of a file.
 pub type Checksum = [u8; CHECKSUM_LEN];
 
-/// HighwayHash-64 under a key made of a name.
+/// HighwayHash-64 with a key derived from a name.
 #[derive(Clone)]
 pub struct NamedHash {
     key: [u64; 4],
@@ -100,7 +102,7 @@ pub enum RecordKind {
     Tombstone,
 }
 
-/// Why bytes are not a record.
+/// The reason why bytes are not a valid record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum RecordError {
     /// Fewer bytes than the smallest record.
@@ -144,7 +146,7 @@ impl RawRecord {
     /// Reads the lengths of the record at the start of `data`.
     ///
     /// # Errors
-    /// The way in which the bytes cannot be a record; never [`RecordError::Checksum`].
+    /// The reason why the bytes cannot be a record. Never [`RecordError::Checksum`].
     #[inline]
     pub fn parse(data: &[u8]) -> Result<RawRecord, RecordError> {
         let fixed: &[u8; FIXED_LEN] = data.first_chunk().ok_or(RecordError::TooShort)?;
@@ -203,7 +205,8 @@ impl RawRecord {
     /// Verifies the record's checksum; `data` is what it was parsed from.
     ///
     /// # Errors
-    /// [`RecordError::Checksum`], or [`RecordError::Overrun`] when `data` is other, shorter data.
+    /// [`RecordError::Checksum`], or [`RecordError::Overrun`] if `data` is shorter than the data
+    /// that was parsed.
     #[inline]
     pub fn verify(self, data: &[u8], hash: &NamedHash) -> Result<Record, RecordError> {
         let computed = hash.sum_record(self.pieces(data).ok_or(RecordError::Overrun)?);
@@ -218,7 +221,8 @@ impl RawRecord {
     /// What the checksum covers.
     fn pieces<'a>(&self, data: &'a [u8]) -> Option<Pieces<'a>> {
         let head = data.get(4..)?.first_chunk()?;
-        // The length of a header is all that can stand between subject and payload.
+        // Only the header's length field can interrupt the hashed bytes between subject and
+        // payload.
         let (body, rest) = if self.header.start == self.subject.end {
             (self.subject.start..self.payload.end, 0..0)
         } else {
@@ -261,8 +265,8 @@ pub(super) struct RecordRun {
 }
 
 impl RecordRun {
-    /// Records of one run: enough to keep the hash busy, few enough to stay in the nearest cache
-    /// until they are used.
+    /// The maximum number of records in one run: enough to keep the hash function busy, and few
+    /// enough to stay in the nearest CPU cache until they are used.
     const MAX: usize = 32;
 
     /// Reads one run of records from `at` on. Returns those before the first invalid one, with
@@ -373,8 +377,9 @@ impl<'a> NewRecord<'a> {
         stored_len(self.subject.len(), self.header.len(), self.payload.len())
     }
 
-    /// Appends the record to `out` and returns its checksum; `None`, with `out` untouched, when
-    /// it is longer than [`MAX_RECORD_LEN`] or its subject than 65,535 bytes.
+    /// Appends the record to `out` and returns its checksum. Returns `None` and leaves `out`
+    /// unchanged if the record is longer than [`MAX_RECORD_LEN`] or its subject is longer than
+    /// 65,535 bytes.
     #[inline]
     pub fn encode(
         &self,
@@ -416,7 +421,8 @@ impl<'a> NewRecord<'a> {
 
         let head = fixed[4..].first_chunk().expect("the checksum covers sixteen bytes of it");
         let written: &[u8] = out;
-        // The length of a header is not covered: without one, all is in one piece.
+        // The checksum excludes the header's length field. Without a header, the hashed body is
+        // contiguous.
         let (body, rest) = if self.header.is_empty() {
             (&written[start + FIXED_LEN..], &[][..])
         } else {
@@ -474,17 +480,17 @@ fn overwrite(
     true
 }
 
-/// Searches `data` from `from` on for the next valid record, as after corruption: any offset may be
-/// the start of one, and the checksum decides. `plausible` may reject sequences that cannot be
-/// there before their checksum is computed.
+/// Searches `data` from `from` on for the next valid record, for example after corruption. A record
+/// may start at any offset, and only the checksum identifies it. `plausible` may reject impossible
+/// sequences before the checksum is computed.
 pub fn find_next(
     data: &[u8],
     from: usize,
     hash: &NamedHash,
     plausible: &dyn Fn(&RawRecord) -> bool,
 ) -> Option<(usize, Record)> {
-    // Corrupt lengths could make each offset hash megabytes. So the work is bounded by a multiple
-    // of the data, beyond which only records of ordinary size are tried.
+    // Corrupt lengths could cause megabytes to be hashed at each offset. So the work is bounded by
+    // a multiple of the data's length, after which only records of ordinary size are tried.
     let mut budget = (data.len() as u64).saturating_mul(64).saturating_add(1 << 20);
     for at in from..data.len().saturating_sub(EMPTY_RECORD_LEN - 1) {
         let rest = &data[at..];
@@ -571,7 +577,8 @@ mod tests {
         }
     }
 
-    /// One record in some tens of millions makes a carry that was lost once.
+    /// Regression test: about one record in tens of millions produces a carry that the hash once
+    /// lost.
     #[test]
     fn record_that_carries_between_halves_of_the_hash_sums_as_in_the_go_server() {
         let hash = NamedHash::for_block("S", 22);
@@ -616,7 +623,8 @@ mod tests {
                 assert_eq!(bit / 8, unprotected, "bit {bit}");
                 unnoticed += 1;
 
-                // To refuse these bytes would lose this message, which a client may publish.
+                // Refusing these bytes would also refuse this other message, which a client may
+                // validly publish.
                 let other = NewRecord {
                     subject: &bad[read.subject.clone()],
                     payload: &bad[read.payload.clone()],
@@ -641,7 +649,7 @@ mod tests {
         record[3] |= 0x80;
         assert_eq!(Record::read(&record, &hash), Err(RecordError::Sanity));
         assert_eq!(RawRecord::parse(&record), Err(RecordError::Sanity));
-        // It costs itself, not what is behind it.
+        // Only the invalid record is lost, not the records after it.
         message(2, b"").encode(&mut record, &hash).unwrap();
         let (at, found) = find_next(&record, 0, &hash, &|_| true).unwrap();
         assert_eq!((at, found.seq), (EMPTY_RECORD_LEN, 2));

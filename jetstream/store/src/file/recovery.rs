@@ -43,7 +43,7 @@ pub(super) fn encryption_error(error: EncryptionError) -> StoreError {
     }
 }
 
-/// The configuration as a file store keeps it, if it is one for a file store.
+/// Validates a configuration for a file store, and returns it in the form that the store keeps.
 pub(super) fn checked_config(mut config: StreamConfig) -> StoreResult<StreamConfig> {
     if config.name.is_empty() {
         return Err(StoreError::NameRequired);
@@ -102,7 +102,7 @@ impl FileStore {
         Ok(store)
     }
 
-    /// A store without blocks, which has not looked at its directory.
+    /// Creates a store without blocks, and does not access its directory.
     pub(super) fn unopened(
         options: FileStoreOptions,
         config: StreamConfig,
@@ -188,8 +188,8 @@ impl FileStore {
                 }
             }
             Err(prior) => {
-                // The repair of a lone block relies on no other, so its sync can wait until it is
-                // read.
+                // Repairing a single block depends on no other block, so the block's sync can wait
+                // until the block has been read.
                 let synced =
                     synced_through.filter(|_| numbers.len() == 1 && !self.maintenance.trash);
                 if synced.is_none() {
@@ -239,9 +239,9 @@ impl FileStore {
         Ok(!is_explained)
     }
 
-    /// Syncs the files of a store that was not closed cleanly, because all that recovery finds
-    /// counts as durable. The sync at the server's start does not cover a store that has failed
-    /// since, for a full disk say, and is opened again.
+    /// Syncs the files of a store that was not closed cleanly, because everything that recovery
+    /// finds counts as durable. The sync at server startup does not cover a store that has failed
+    /// since then, for example on a full disk, and is reopened.
     fn sync_found(&self, numbers: &[u32]) -> StoreResult<()> {
         let mut job = DiskJob::default();
         for &number in numbers {
@@ -249,8 +249,9 @@ impl FileStore {
                 job.sync_named(self.disk.clone(), self.paths.block(number));
             }
         }
-        // `msgs` and the store's own directory. An interrupted creation may also have added to
-        // `streams` or `_js_`, to the account's directory and to the one above.
+        // Sync `msgs` and the store's own directory. An interrupted creation may also have added
+        // entries to `streams` or `_js_`, to the account's directory and to that directory's
+        // parent.
         let levels = if self.meta_is_missing()? { 5 } else { 2 };
         for dir in self.paths.msgs.ancestors().take(levels) {
             if !dir.as_os_str().is_empty() {
@@ -271,7 +272,7 @@ impl FileStore {
         }
     }
 
-    /// Fails if no file can be created in the store's directory, unless that may pass.
+    /// Fails if no file can be created in the store's directory, unless the error is transient.
     fn probe_directory(&self) -> StoreResult<()> {
         let probe = self.paths.dir.join("_test_");
         match self.disk.open(&probe, OpenMode::Create).and_then(|_| self.disk.remove_file(&probe)) {
@@ -308,7 +309,8 @@ impl FileStore {
         if is_new {
             self.disk.create_dir_all(&dir).map_err(|error| disk_error("create", &dir, &error))?;
         }
-        // A log reports the failure of its first write, and a server may have 100,000 logs.
+        // A log skips the probe: its first write reports the failure, and a server may have 100,000
+        // logs.
         if !self.is_log {
             self.probe_directory()?;
         }
@@ -391,8 +393,9 @@ impl FileStore {
         Ok(numbers_of(&self.list_files(&self.paths.msgs)?, ".blk"))
     }
 
-    /// Recovers from the index file if all cheap checks agree with it. Returns its content, on
-    /// failure only if at least its checksum was valid. `numbers` are those of the block files.
+    /// Recovers from the index file if all cheap checks agree with the file. Returns the file's
+    /// content. On failure, the content is returned only if at least the checksum was valid.
+    /// `numbers` are the numbers of the block files.
     fn recover_from_index(
         &mut self,
         numbers: &[u32],
@@ -403,7 +406,8 @@ impl FileStore {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Err(None),
             Err(error) => {
                 self.warn(format!("Could not read stream state file: {error}"));
-                // The blocks say as much. The file must go, or it would be trusted when outdated.
+                // The blocks provide the same information. The file must be removed, or it would be
+                // trusted when it is outdated.
                 self.index.found();
                 return Err(None);
             }
@@ -570,8 +574,8 @@ impl FileStore {
     }
 
     /// Sets aside the block files that an adopted index does not list. A store unlinks its dropped
-    /// blocks before it writes an index, so these come from elsewhere. So do the summaries of
-    /// any but its closed blocks, which are removed.
+    /// blocks before it writes an index, so such files come from elsewhere. The same holds for
+    /// summaries that do not belong to a closed block of the store; these summaries are removed.
     fn set_aside_unlisted(&mut self, numbers: &[u32]) -> StoreResult<()> {
         let is_stray =
             |it: &u32| self.position_of_block(*it).is_none_or(|at| at + 1 == self.blocks.len());
@@ -586,7 +590,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// Makes the store ready for use. `entries` is what its message directory had at first.
+    /// Makes the store ready for use. `entries` is the listing of the message directory before
+    /// recovery.
     fn after_recovery(
         &mut self,
         entries: &[DirEntry],
@@ -643,7 +648,8 @@ impl FileStore {
     /// Releases the caches and file handles of a freshly opened store, and arms its timers.
     fn rest(&mut self, now: Timestamp) {
         let last = self.blocks.len().saturating_sub(1);
-        // No round reaches a store before its stream runs, and a start opens all stores first.
+        // No eviction round reaches a store before its stream runs, and startup opens all stores
+        // first.
         let is_tight = self.cache.budget().is_tight();
         for (position, block) in self.blocks.iter_mut().enumerate() {
             if position < last || is_tight {
@@ -686,15 +692,17 @@ impl FileStore {
             let path = self.paths.schedules_db();
             let (schedules, high) =
                 self.read_timers(&path, "message scheduling", Schedules::decode)?;
-            // Beside a current index, the file is lost and not just unwritten. So firings may be gone.
+            // If the index is current, the file was written and then lost. So the records of past
+            // firings may be gone.
             let since = (high == 0 && self.index.is_on_disk()).then_some(now);
             return self.replay_schedules(schedules, high, since, now);
         }
         Ok(Vec::new())
     }
 
-    /// The timers saved at `path`, and the first sequence that they do not cover. A file that is
-    /// missing, unreadable, damaged or ahead of the store covers nothing: the blocks are scanned.
+    /// Returns the timers saved at `path`, and the first sequence that they do not cover. A file
+    /// that is missing, unreadable, corrupt or ahead of the store covers no sequence, so the blocks
+    /// are scanned.
     fn read_timers<T: Default, E: Display>(
         &mut self,
         path: &Path,
@@ -705,7 +713,8 @@ impl FileStore {
             Ok(Ok((timers, high))) if high <= self.totals.last.seq + 1 => {
                 return Ok((timers, high));
             }
-            // Once the store has used the lost sequences again, the file would seem to cover them.
+            // Remove the file, because it would seem to cover the lost sequences once the store has
+            // reused them.
             Ok(Ok(_)) => {
                 self.remove_file(path)?;
                 self.syncs.names_changed();

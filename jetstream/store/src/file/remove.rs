@@ -19,18 +19,18 @@ use jetstream_api::types::MessageTtl;
 use jetstream_disk::Journal;
 use jetstream_util::work_counter;
 
-/// What [`SubjectInfo::last`] holds when even the last block is only an upper bound.
+/// The value of [`SubjectInfo::last`] when even the subject's last block is only an upper bound.
 pub(super) const LAST_BLOCK_IS_BOUND: u64 = u64::MAX;
 
-/// Why a message is removed.
+/// The reason why a message is removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Removal {
     /// An explicit request. A tombstone records the removal.
     Request,
-    /// A limit displaced it. Recovery derives that from the newer messages, so a tombstone is
-    /// written only before one of those is removed too.
+    /// A limit displaced the message. Recovery derives the removal from the newer messages, so a
+    /// tombstone is written only before one of the newer messages is removed too.
     Limit,
-    /// Recovery found a tombstone for it.
+    /// Recovery found a tombstone for the message.
     Replay,
 }
 
@@ -53,7 +53,7 @@ impl FileStore {
         Ok(true)
     }
 
-    /// Takes a message out and reports that; false if it was not there.
+    /// Removes a message and reports the removal. Returns `false` if the message did not exist.
     pub(super) fn remove_one(&mut self, seq: u64, why: Removal) -> StoreResult<bool> {
         let Some(RemovedMessage { subject, bytes }) = self.take_out(seq, why)? else {
             return Ok(false);
@@ -62,7 +62,7 @@ impl FileStore {
         Ok(true)
     }
 
-    /// Reports messages that were taken out together, if there were any.
+    /// Reports messages that were removed together, if there were any.
     pub(super) fn report_many(&mut self, messages: u64, bytes: u64) {
         if messages > 0 {
             self.effects.push_back(StoreEffect::RemovedMany { messages, bytes });
@@ -206,7 +206,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// The bytes that the removal of a message would free; none if it is absent or damaged.
+    /// Returns the number of bytes that removing a message would free, or 0 if the message is
+    /// absent or corrupt.
     pub(super) fn record_len(&mut self, seq: u64) -> StoreResult<u64> {
         Ok(self.read_for_removal(seq, Removal::Limit)?.map_or(0, |(removed, ..)| removed.bytes))
     }
@@ -361,7 +362,8 @@ impl FileStore {
             info.last = LAST_BLOCK_IS_BOUND;
         }
 
-        // Otherwise the next put of a key would search all blocks since the value that went now.
+        // Otherwise the next put of a key would search all blocks from the block of the value that
+        // was just removed.
         if info.total == 1 && info.last != 0 && info.last != LAST_BLOCK_IS_BOUND {
             info.first_block = info.last_block;
         }
@@ -418,7 +420,7 @@ impl FileStore {
     }
 
     /// Removes a block's messages from the subject tree and the TTL wheel. Reads the block only if
-    /// its summary does not tell enough.
+    /// its summary lacks the necessary information.
     fn forget_subjects_and_ttls(&mut self, position: usize) -> StoreResult<()> {
         let block = &self.blocks[position];
         let index = block.index;
@@ -483,8 +485,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// Appends a tombstone for each displaced message, with this `time` or that of its block.
-    /// Returns whether there were any.
+    /// Appends a tombstone for each displaced message. The tombstone has the timestamp `time`, or
+    /// else the last timestamp of the message's block. Returns whether any tombstone was appended.
     pub(super) fn append_tombstones_of_displaced(
         &mut self,
         time: Option<i64>,

@@ -24,8 +24,9 @@ use jetstream_api::types::{MessageTtl, StreamSequence};
 use jetstream_disk::{SideFile, remove_file_if_exists, replace_together};
 use jetstream_util::time::Timestamp;
 
-/// The blocks in which a reader has met damage that it cannot account for, such as a backup on
-/// another thread. The store's maintenance scrubs them. Clones share the set.
+/// The blocks in which a reader has found corruption that the reader cannot record itself. An
+/// example of such a reader is a backup on another thread. The store's maintenance scrubs these
+/// blocks. Clones share the set.
 #[derive(Debug, Default, Clone)]
 pub(super) struct SuspectBlocks(Arc<Mutex<BTreeSet<u32>>>);
 
@@ -52,7 +53,7 @@ impl FileStore {
         }
     }
 
-    /// Counts the messages as lost that `state` has and this store lacks.
+    /// Marks as lost the messages that `state` has and this store lacks.
     pub(super) fn declare_missing(&mut self, state: &ReplicatedState) {
         let held = state.held_until(self.totals.last.seq);
         let missing = held.filter(|seq| self.position_of(*seq).is_none());
@@ -72,7 +73,7 @@ impl FileStore {
         self.effects.push_back(StoreEffect::Unreadable { messages, first, last });
     }
 
-    /// Reads which messages an earlier run has lost.
+    /// Reads the sequences that an earlier run has recorded as lost.
     pub(super) fn recall_lost(&mut self) -> StoreResult<()> {
         let path = self.paths.lost_db();
         let Some(file) = self.read_file(&path)? else { return Ok(()) };
@@ -115,8 +116,8 @@ impl FileStore {
         Some((*lost.first()?, *lost.last()?))
     }
 
-    /// Fails while any message awaits repair, which a backup would show as deleted. Beginning a
-    /// backup can find damage, so this comes after that.
+    /// Fails while any message awaits repair, because a backup would show the message as deleted.
+    /// Starting a backup can find corruption, so call this after starting the backup.
     pub(super) fn check_repaired(&self) -> StoreResult<()> {
         let Some((first, last)) = self.lost_range() else { return Ok(()) };
         Err(StoreError::Other(format!(
@@ -165,7 +166,8 @@ impl FileStore {
             return Ok(0);
         }
 
-        // A rewrite removes the block's summary, and the damage may have hit tombstones too.
+        // A rewrite removes the block's summary, and the corruption may have destroyed tombstones
+        // too.
         for index in by_block.keys() {
             if self.maintenance.erase.contains(index)
                 && let Some(position) = self.position_of_block(*index)
@@ -201,8 +203,8 @@ impl FileStore {
         Ok(count)
     }
 
-    /// Rewrites the blocks that have tombstones of the `restored` sequences, which the next start
-    /// would remove again.
+    /// Rewrites the blocks that have tombstones for the `restored` sequences. Otherwise the next
+    /// startup would remove those messages again.
     fn drop_tombstones(&mut self, restored: &BTreeSet<u64>) -> StoreResult<()> {
         let Some(first) = restored.first() else { return Ok(()) };
         for position in self.position_at_or_after(*first) + 1..self.blocks.len() {
@@ -325,7 +327,7 @@ impl FileStore {
         }
     }
 
-    /// Scrubs one of the [`SuspectBlocks`], which turns its damaged messages into lost ones.
+    /// Scrubs one of the [`SuspectBlocks`], which marks the block's corrupt messages as lost.
     pub(super) fn scrub_suspect(&mut self) {
         let Some(index) = self.maintenance.suspects.pop() else { return };
         if let Some(position) = self.position_of_block(index)

@@ -38,8 +38,9 @@ pub(super) fn scan_verified(data: &[u8], hash: &NamedHash, visit: &mut dyn FnMut
             continue;
         }
 
-        // Stale records in reused disk space have lower sequences than those before the damage, so
-        // accept only records that continue the block. Dependent tombstones go with the damage.
+        // Stale records in reused disk space have lower sequences than the records before the
+        // corruption, so accept only records that continue the block. Dependent tombstones are
+        // discarded along with the corrupt bytes.
         let found = find_next(data, at + 1, hash, &|raw| match raw.kind {
             RecordKind::Tombstone => raw.timestamp != DEPENDENT_TIME,
             _ => raw.seq > previous,
@@ -50,8 +51,9 @@ pub(super) fn scan_verified(data: &[u8], hash: &NamedHash, visit: &mut dyn FnMut
     }
 }
 
-/// If damage other than a torn write follows the last message of a block, returns the highest
-/// sequence in the block, or 0 without one. Only the first `written` bytes have reached the disk.
+/// If corruption other than a torn write follows the last message of a block, returns the highest
+/// sequence in the block, or 0 if the block has no sequence. Only the first `written` bytes have
+/// reached the disk.
 pub(super) fn last_before_damage(data: &[u8], written: usize, hash: &NamedHash) -> Option<u64> {
     let mut last = 0;
     let mut is_damaged = false;
@@ -96,7 +98,7 @@ fn is_torn(tail: &[u8], hash: &NamedHash) -> bool {
     match RawRecord::parse(tail) {
         Err(RecordError::TooShort) => true,
         Err(RecordError::Overrun) => {
-            // A whole record with a flipped bit in its length seems to end early too.
+            // A complete record with a flipped bit in its length also looks truncated.
             let mut record = tail.to_vec();
             !(0..32).any(|bit| {
                 record[..4].copy_from_slice(&tail[..4]);
@@ -150,7 +152,8 @@ mod tests {
             let hit = (at / len) as u64 + 1;
             let expected: Vec<u64> = (1..=5).filter(|seq| *seq != hit).collect();
             if records.len() == 5 {
-                // A border between subject and payload moved; the format cannot show it.
+                // The boundary between subject and payload has moved, which the format cannot
+                // detect.
                 assert!((20..22).contains(&(at % len)), "byte {at}");
                 continue;
             }

@@ -1,10 +1,11 @@
 //! The schedules of a file store, and `sched.db`.
 //!
-//! The file is written with the index file. On open, the messages stored since then are replayed,
-//! including removed ones: a firing that a work queue has delivered has still re-armed its schedule.
+//! The file is written with the index file. On open, the messages stored since then are replayed.
+//! Removed messages are replayed too, because a firing re-arms its schedule even if a work queue
+//! has since delivered and removed the fired message.
 //!
-//! So the file is also written when such records leave the disk: when a block is unlinked or
-//! compacted, and when a message is erased.
+//! Therefore the file is also written when such records are removed from the disk: when a block is
+//! unlinked or compacted, and when a message is erased.
 
 use super::FileStore;
 use super::block::Loaded;
@@ -18,7 +19,8 @@ use crate::schedules::{ScheduleSource, Schedules, ends_schedule};
 use jetstream_disk::DiskJob;
 use jetstream_util::time::Timestamp;
 
-/// A longer file is written only with the index file. It would cost more than the block that goes.
+/// A longer file is written only with the index file, because writing it would cost more than the
+/// block that is removed.
 const MAX_SAVED_BYTES: usize = 1 << 20;
 
 impl FileStore {
@@ -32,7 +34,7 @@ impl FileStore {
         }
     }
 
-    /// Adds the file to a sync, behind the blocks, if a replay may soon miss a change.
+    /// Adds the file to a sync, after the blocks, if a replay may soon miss a change.
     pub(super) fn save_schedules(&mut self, job: &mut DiskJob) {
         if (std::mem::take(&mut self.expiry.saves_schedules) || self.syncs.has_dropped())
             && let Some(schedules) = &mut self.expiry.schedules
@@ -42,9 +44,10 @@ impl FileStore {
         }
     }
 
-    /// Takes up `schedules`, which cover the sequences below `from`, and replays the later messages.
-    /// The schedules among those count from their own times, or leave out the times before `since`.
-    /// Returns the sequences of the schedules that have ended, but are still stored.
+    /// Installs `schedules`, which cover the sequences below `from`, and replays the later
+    /// messages. Replayed schedules count from their own timestamps, and skip the times before
+    /// `since` if it is set. Returns the sequences of the schedules that have ended but are still
+    /// stored.
     pub(super) fn replay_schedules(
         &mut self,
         mut schedules: Schedules,
@@ -85,8 +88,9 @@ impl FileStore {
         Ok(ended)
     }
 
-    /// Removes the schedules whose purges a crash has prevented. The stream cannot find such a
-    /// schedule if a limit has displaced the firing. A replica's log repeats the purges.
+    /// Removes the ended schedules that a crash has prevented from being purged. The stream cannot
+    /// find such a schedule if a limit has displaced the fired message. On a replica, the log
+    /// repeats the purges.
     pub(super) fn remove_ended_schedules(&mut self, ended: &[u64]) {
         let purges = self.config.allow_rollup_hdrs && !self.config.deny_purge;
         if purges
@@ -139,7 +143,7 @@ impl ScheduleSource for StoreSource<'_> {
         let Some(schedule) = loaded else { return Ok(None) };
 
         // A repair, or the file of a Go server that was once killed, may bring back a cancelled
-        // schedule. Its firing would purge the message that has cancelled it.
+        // schedule. Firing that schedule would purge the message that cancelled it.
         if self.0.subjects.find(schedule.subject()).is_some_and(|info| info.total > 1)
             && let Some(last) = self.last_message(schedule.subject())?
             && last.sequence() > schedule.sequence()

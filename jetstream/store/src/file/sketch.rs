@@ -5,9 +5,9 @@
 //! for each of the first four tokens, or 0 if the token is absent. The search reads only the
 //! records whose sketch may match.
 //!
-//! Sketches exist only in a loaded block. The sorted index (`block_index`) cannot replace them: it
-//! narrows a wildcard only by its literal prefix, and a block keeps the matches of only eight
-//! filters. Any number of consumers share the sketches, which also follow each append.
+//! Sketches exist only in a loaded block. The sorted index (`block_index`) cannot replace them:
+//! that index narrows a wildcard only by its literal prefix, and a block keeps the matches of only
+//! eight filters. Any number of consumers share the sketches, and each append updates them.
 
 use smallvec::SmallVec;
 

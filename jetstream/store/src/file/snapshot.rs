@@ -56,8 +56,9 @@ struct Removed {
 }
 
 impl Removed {
-    /// Returns a block's content with those messages erased. Compaction may drop their tombstones
-    /// before the archive reaches the blocks that have them. Also returns whether it is damaged.
+    /// Returns a block's content with the removed messages erased, and whether the content is
+    /// corrupt. Erasing is necessary because compaction may drop the messages' tombstones before
+    /// the archive reaches the blocks that hold them.
     fn erase(&self, content: &[u8], hash: &NamedHash) -> (Vec<u8>, bool) {
         let mut erased = content.to_vec();
         let mut is_damaged = false;

@@ -6,9 +6,9 @@
 //! the file was written are rescanned, including removed messages: in a stream that retains
 //! nothing, they may be the only record of the position.
 //!
-//! Invariant: the file is durable before any change after which that rescan would not find a
-//! position: before a configuration names a new source, before a purge, a truncation or the
-//! unlinking of a block, and before the last entry of a catch-up.
+//! Invariant: the file is durable before any change after which the rescan would miss a position.
+//! Such changes are a configuration that names a new source, a purge, a truncation, the unlinking
+//! of a block, and the last entry of a catch-up.
 
 use super::block::Loaded;
 use super::purge::each_record;
@@ -25,8 +25,8 @@ impl FileStore {
         self.sources.encode(self.totals.last.seq + 1)
     }
 
-    /// Adds the file to a sync, behind the blocks, if a rescan would not find the positions: they
-    /// are in no message, or the sync goes on to unlink blocks.
+    /// Adds the file to a sync, after the blocks, if a rescan would miss the positions. That is the
+    /// case if no message records the positions, or if the sync then unlinks blocks.
     pub(super) fn save_sources(&mut self, job: &mut DiskJob) {
         if (std::mem::take(&mut self.sources_unsaved) || self.syncs.has_dropped())
             && let Some(content) = self.sources_content()
@@ -35,9 +35,9 @@ impl FileStore {
         }
     }
 
-    /// Saves the start of the sources that a configuration is about to add. After a crash, a
-    /// configured source that the file lacks would count as lost, and resume after messages that
-    /// were never copied.
+    /// Saves the start positions of the sources that a configuration is about to add. After a
+    /// crash, the position of a configured source that is missing from the file would count as
+    /// lost, and the source would resume after messages that were never copied.
     pub(super) fn add_sources(&mut self, sources: &[StreamSource]) -> StoreResult<()> {
         let is_configured = |source| self.config.sources.contains(source);
         if !sources.iter().all(is_configured) {
@@ -48,10 +48,10 @@ impl FileStore {
         Ok(())
     }
 
-    /// Saves the positions for a store that is about to be truncated after `last`. They stay ahead
-    /// of its messages, because replay restores those, but the log need not reach back to the last
-    /// message of each source. With its old stamp, the file would look like that of a stream that
-    /// has lost its tail.
+    /// Saves the positions for a store that is about to be truncated after `last`. The positions
+    /// stay ahead of the store's messages: replay restores those messages, but the log need not
+    /// reach back to the last message of each source. With its old stamp, the file would look as if
+    /// the stream had lost its newest messages.
     pub(super) fn save_sources_for_truncation(&mut self, last: u64) -> StoreResult<()> {
         let Some(content) = self.sources.encode(last.saturating_add(1)) else { return Ok(()) };
         let path = self.paths.sources_db();
@@ -70,7 +70,8 @@ impl FileStore {
 
         let last = self.totals.last.seq;
         if last == 0 {
-            // A replica may be killed long before its first sync, which repeats a failed write.
+            // A replica may be killed long before its first sync, so write the file now. The sync
+            // retries a failed write.
             let content = self.sources_content().unwrap_or_default();
             let _ = self.disk.write_atomic(&path, &content, Durability::Lazy);
             self.sources_unsaved = true;
@@ -81,8 +82,8 @@ impl FileStore {
         let Some(file) = self.read_file(&path)? else { return Ok(()) };
         let stamp = match self.sources.decode(&file) {
             Ok(stamp) if stamp <= last.saturating_add(1) => stamp,
-            // A replica has stored only committed messages, and gets those that it has lost again
-            // before it leads.
+            // A replica has stored only committed messages, and receives any lost messages again
+            // before it becomes leader.
             Ok(_) if self.config.num_replicas > 1 => return Ok(()),
             Ok(_) => {
                 // The stream lost its tail, including messages that the file covers.
@@ -105,7 +106,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// Reads the file of a stream without sources, and removes it unless it names former ones.
+    /// Reads the file of a stream without sources, and removes the file unless it names former
+    /// sources.
     fn recover_former_sources(&mut self) -> StoreResult<()> {
         let path = self.paths.sources_db();
         let next = self.totals.last.seq.saturating_add(1);

@@ -76,7 +76,8 @@ impl Store for FileStore {
     }
 
     fn try_again(&mut self) -> StoreResult<()> {
-        // First, because overdue limits hold up the removals that make room on a full disk.
+        // This comes first, because overdue limits block the removals that free space on a full
+        // disk.
         let enforced = self.enforce_overdue_limits();
         match self.write_again() {
             Ok(()) => enforced,
@@ -108,7 +109,8 @@ impl Store for FileStore {
     }
 
     fn flush(&mut self) -> StoreResult<()> {
-        // Until then the last block is a temporary file, which recovery discards.
+        // Until the purge has completed, the last block is a temporary file, which recovery
+        // discards.
         self.settle_purge()?;
         self.mark_removed()?;
         self.writable()?;
@@ -387,7 +389,7 @@ impl Store for FileStore {
         let (max, before) = (config.max_msgs_per_subject, self.config.max_msgs_per_subject);
         let lowers_per_subject = max > 0 && (before <= 0 || max < before);
         if lowers_per_subject && self.exceeds(Limits::of(&config)) {
-            // The stream's limits go first, which is not the order in which recovery enforces them.
+            // Enforce the stream's limits first. Recovery enforces the limits in a different order.
             let first = StreamConfig { max_msgs_per_subject: before, ..config.clone() };
             self.update_config(first, now)?;
         }
@@ -398,7 +400,8 @@ impl Store for FileStore {
 
         let Limits { messages, bytes, .. } = Limits::of(&self.config);
         if raises_any(&self.config, &config) || (lowers_per_subject && messages.max(bytes) > 0) {
-            // Recovery could not derive these removals from the new limits: there is room again.
+            // Recovery could not derive these removals from the new limits, which leave room for
+            // the removed messages.
             self.bury_displaced()?;
         }
 
@@ -418,8 +421,8 @@ impl Store for FileStore {
         }
         self.defer_if_unreadable(enforced)?;
         if self.records_displacements() && !self.lost.expects_repair {
-            // The next message would write these tombstones before their cause is durable. Blocks
-            // that go as a whole need none.
+            // Otherwise the next message would write these tombstones before the change that caused
+            // them is durable. Blocks that are dropped whole need no tombstones.
             self.tidy()?;
             self.bury_displaced()?;
         }

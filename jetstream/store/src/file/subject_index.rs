@@ -1,13 +1,14 @@
-//! Which sequences of a loaded block belong to which subject.
+//! The index from subjects to sequences within a loaded block.
 //!
 //! A hash table holds one entry per subject with its first and last slot, and every slot of the
 //! block links to the next one of the same subject, so that finding a subject's next message takes
 //! one step. Removed slots stay linked and are skipped. Subjects are not copied: they are read from
 //! the block's bytes, which do not change while the block is loaded.
 //!
-//! The sorted index (`block_index`) cannot replace this table, because it is immutable and a lookup
-//! decodes a page. This table follows each append, and serves the last block and the blocks of a
-//! stream that stays loaded, where a busy bucket looks up another subject for each request.
+//! The sorted index (`block_index`) cannot replace this table, because that index is immutable and
+//! each lookup decodes a page. This table is updated on each append. It serves the last block, and
+//! the blocks of a stream that stays loaded, where a busy bucket looks up a different subject for
+//! each request.
 
 use hashbrown::HashTable;
 
@@ -33,7 +34,8 @@ impl SubjectHash {
         SubjectHash((hash >> 32) as u32)
     }
 
-    /// The table takes its position from the low bits and its tag from the high ones.
+    /// Widens the hash to 64 bits. The hash table takes an entry's position from the low bits and
+    /// its tag from the high bits.
     fn widened(self) -> u64 {
         u64::from(self.0) << 32 | u64::from(self.0)
     }
@@ -46,8 +48,9 @@ struct Entry {
     named_at: u32,
     first: u32,
     last: u32,
-    /// Where the last search for this subject ended. Readers move forward, so the next search
-    /// resumes here. Never above `last`: an unlinked slot does not lead to later appends.
+    /// The slot where the last search for this subject ended. Readers move forward, so the next
+    /// search resumes here. Never above `last`, because an unlinked slot does not link to later
+    /// appends.
     cursor: u32,
     count: u32,
 }
@@ -244,8 +247,8 @@ impl SubjectIndex {
             .filter_map(move |entry| Some((slots.subject(entry.named_at)?, u64::from(entry.count))))
     }
 
-    /// Every subject with its last live slot, in no order; those whose last slot is dead are left
-    /// out.
+    /// Returns every subject with its last live slot, in no particular order. Subjects whose last
+    /// slot is dead are omitted.
     pub(super) fn lasts<'a>(&self, slots: &'a impl Slots) -> impl Iterator<Item = (&'a [u8], u32)> {
         self.table.iter().filter_map(move |entry| {
             slots.offset(entry.last)?;
@@ -264,7 +267,7 @@ mod tests {
     use super::*;
     use std::collections::BTreeSet;
 
-    /// Slots whose record is at ten times their number.
+    /// Test slots in which each record's offset is ten times its slot number.
     struct Listed {
         live: BTreeSet<u32>,
     }
@@ -313,7 +316,7 @@ mod tests {
         }
         assert_eq!(index.first_from(b"d", SubjectHash::of(b"d"), 0, &slots), None);
         assert_eq!(index.len(), 3);
-        // What is appended behind dead slots is found behind what is left.
+        // A slot that is appended after dead slots is found after the remaining live slots.
         slots.live.insert(300);
         index.append(300, name(300), 3000, &slots);
         let hash = SubjectHash::of(b"a");

@@ -4,9 +4,9 @@
 //! * A summary is written once its block is closed and durable. No fsync is needed: a torn summary
 //!   fails its checksum, and the block is scanned.
 //! * A summary is durably removed before its block changes ([`FileStore::discard_summaries`]). Only
-//!   recovery removes a summary afterwards: its repairs change a block's length or key, which voids
-//!   the summary.
-//! * A summary is unlinked ahead of its block, so a summary without a block proves a loss.
+//!   recovery removes a summary after the change, because its repairs change a block's length or
+//!   key, which invalidates the summary.
+//! * A summary is unlinked before its block, so a summary without a block proves data loss.
 //! * The file name ends in `.fss`. The Go server and our version 0.1.0 know none of these rules,
 //!   and remove such files when they open a stream.
 
@@ -34,24 +34,29 @@ use crate::error::{StoreError, StoreResult};
 use jetstream_disk::{DirEntry, if_exists, remove_file_if_exists, write_new};
 use jetstream_util::clock::ClockStep;
 
-/// The blocks that one tick sums up, after which the stream gets its store back.
+/// The maximum number of blocks that one tick summarises before the store is returned to the
+/// stream.
 const BLOCKS_PER_TICK: usize = 4;
-/// The pause after each block of the backlog, which leaves the disk and the store to clients.
+/// The pause after each block of the backlog. During the pause, clients can use the disk and the
+/// store.
 const BACKLOG_PAUSE_NANOS: i64 = 100_000_000;
 /// With less free disk space, summaries are removed. A clustered server needs 96 MiB for its reserve.
 const ROOM_TO_KEEP: u64 = 128 << 20;
-/// With less free disk space, no summary is written. The margin keeps a removed summary away.
+/// With less free disk space, no summary is written. The margin prevents a removed summary from
+/// being written again immediately.
 const ROOM_TO_WRITE: u64 = ROOM_TO_KEEP + (64 << 20);
 /// How often an idle store checks the free disk space, which other streams may use up.
 const ROOM_CHECK_NANOS: i64 = 10_000_000_000;
-/// The summary of a smaller block frees too little to be removed.
+/// The summary of a smaller block is not removed for lack of disk space, because removing it frees
+/// too little.
 const MIN_YIELDING_BLOCK_BYTES: u64 = 1 << 20;
-/// The summaries that are removed with one fsync, and in one tick.
+/// The maximum numbers of summaries that are removed per fsync and per tick.
 const REMOVALS_PER_SYNC: usize = 8;
 const REMOVALS_PER_TICK: usize = 256;
 
-/// The pause of the backlog. A store has no clock, so it learns from the next tick when the work on a
-/// block has ended. On a slow disk, a pause that began with the work would leave clients no time.
+/// The pause between blocks of the backlog. A store has no clock, so only the next tick tells the
+/// store when the work on a block has ended. If the pause started together with the work, a slow
+/// disk would leave no time for clients.
 #[derive(Debug, Default, Clone, Copy)]
 enum BacklogPause {
     #[default]
@@ -60,28 +65,30 @@ enum BacklogPause {
     Until(i64),
 }
 
-/// Which blocks have a summary file, and which are to get one. The module doc gives the rules.
+/// Tracks which blocks have a summary file and which blocks still need one. The module doc gives
+/// the rules.
 #[derive(Debug, Default)]
 pub(super) struct Summaries {
     /// See [`FileStoreOptions::summaries_from`](super::FileStoreOptions::summaries_from).
     min_blocks: usize,
-    /// The blocks that may have a file, whole or not.
+    /// The blocks that may have a summary file, complete or not.
     on_disk: BTreeSet<u32>,
     /// Blocks that have just been filled or compacted. Their summaries must keep up with the writer.
     closed: BTreeSet<u32>,
     /// Blocks that were found without a summary, or have changed.
     backlog: BTreeSet<u32>,
     backlog_pause: BacklogPause,
-    /// A search has met a closed block without an index.
+    /// A search has found a closed block without an index.
     is_backlog_wanted: bool,
     /// Blocks whose summaries could not be written.
     postponed: BTreeSet<u32>,
-    /// Exists only while the store is opened.
+    /// The cache exists only while the store is being opened.
     cache: Option<Box<SummaryCache>>,
 }
 
 impl Summaries {
-    /// No summaries yet. They are written while the store has at least `min_blocks` blocks.
+    /// Creates the state without summaries. Summaries are written while the store has at least
+    /// `min_blocks` blocks.
     pub(super) fn new(min_blocks: usize) -> Summaries {
         Summaries { min_blocks, ..Summaries::default() }
     }
@@ -96,12 +103,12 @@ impl Summaries {
         self.has(index) || self.cached(index, Part::Head).is_some()
     }
 
-    /// The cache, if it wants a summary of this block from its scan.
+    /// Returns the cache, if it should receive a summary of this block when the block is scanned.
     pub(super) fn cache_for_scan(&self, index: u32) -> Option<&SummaryCache> {
         self.cache.as_deref().filter(|cache| !self.has(index) && cache.wants_scans())
     }
 
-    /// Forgets what the cache has of a block.
+    /// Removes a block's summary from the cache.
     pub(super) fn evict(&self, index: u32) {
         if let Some(cache) = &self.cache {
             cache.remove(index);
@@ -129,7 +136,7 @@ impl Summaries {
         }
     }
 
-    /// Has the backlog worked off even if the stream does not change.
+    /// Requests that the backlog be processed even if the stream does not change.
     pub(super) fn want_backlog(&mut self) {
         self.is_backlog_wanted = true;
     }
@@ -143,7 +150,7 @@ impl Summaries {
         self.postponed.remove(&index);
     }
 
-    /// Plans the summaries again that an error or a lack of room has prevented.
+    /// Reschedules the summaries that were postponed by an error or a lack of disk space.
     pub(super) fn retry(&mut self) {
         self.backlog.append(&mut self.postponed);
     }
@@ -202,8 +209,8 @@ impl Source<'_> {
 }
 
 impl FileStore {
-    /// Keeps summaries in memory for the recovery of a store with so many blocks. A small one stays
-    /// loaded instead, and a log has no tables.
+    /// Starts keeping summaries in memory for the recovery of a store with `blocks` blocks. Does
+    /// nothing for a small store, which stays loaded instead, or for a log, which has no tables.
     pub(super) fn start_caching_summaries(&mut self, blocks: usize) {
         if !self.is_log && blocks >= self.maintenance.summaries.min_blocks {
             let cache = SummaryCache::new(&self.config, self.cache.configured_bytes());
@@ -211,7 +218,8 @@ impl FileStore {
         }
     }
 
-    /// Frees those summaries and all tables. That of the last block would lack new messages.
+    /// Frees the cached summaries and all message tables. The last block's table would lack new
+    /// messages.
     pub(super) fn stop_caching_summaries(&mut self) {
         self.maintenance.summaries.cache = None;
         for block in &mut self.blocks {
@@ -219,8 +227,8 @@ impl FileStore {
         }
     }
 
-    /// Makes [`Block::outline`] know all live messages of a block. Loads the block itself only if
-    /// it has no valid table.
+    /// Ensures that [`Block::outline`] works for all live messages of a block. Loads the block
+    /// itself only if the block has no valid table.
     pub(super) fn load_outlines(&mut self, position: usize) -> StoreResult<()> {
         let block = self.blocks.get(position).ok_or(StoreError::NoMessageBlock)?;
         if block.table.is_none() {
@@ -244,7 +252,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// The live messages of a block by subject, if its summary spares loading it.
+    /// Returns the live messages of a block by subject, if the block's summary makes loading the
+    /// block unnecessary.
     pub(super) fn listed_subjects(&self, block: &Block) -> Option<IndexedSubjects> {
         if let Some(table) = &block.table {
             return Some(table.live_subjects(block));
@@ -256,8 +265,8 @@ impl FileStore {
         Some(self.read_table(&summary, block)?.live_subjects(block))
     }
 
-    /// The table of a block's valid summary. Without one, also after an error, the caller reads
-    /// the block itself.
+    /// Returns the table of a block's valid summary. If there is no table, or after an error, the
+    /// caller reads the block itself.
     fn read_table(&self, summary: &Summary, block: &Block) -> Option<MessageTable> {
         let content = self.source().read_part(Part::Table, block).ok()??;
         summary.decode_table(&content).filter(|table| table.covers(block))
@@ -277,7 +286,8 @@ impl FileStore {
         Ok(self.record_listing(&entries))
     }
 
-    /// Does [`FileStore::find_blocks_and_summaries`] with a listing that the caller has.
+    /// Like [`FileStore::find_blocks_and_summaries`], with a directory listing that the caller
+    /// already has.
     pub(super) fn record_listing(&mut self, entries: &[DirEntry]) -> Vec<u32> {
         self.maintenance.summaries.on_disk.extend(numbers_of(entries, SUMMARY_SUFFIX));
         numbers_of(entries, ".blk")
@@ -304,8 +314,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// Plans the rewrite of a block in which damage has hit no live message. Recovery would do that,
-    /// but does not see behind a summary.
+    /// Schedules the rewrite of a block whose corruption affects no live message. Recovery would
+    /// rewrite such a block, but does not scan a block that has a summary.
     pub(super) fn plan_mending(&mut self, index: u32) {
         if self.maintenance.summaries.has(index) && self.maintenance.erase.insert(index) {
             self.warn(format!("Message block {index}.blk is damaged, but has lost no message"));
@@ -313,8 +323,9 @@ impl FileStore {
         }
     }
 
-    /// Removes the summary of a block that has lost messages, so that recovery sees the damage. One
-    /// with tombstones may have their only copy, and stays until the block is rewritten.
+    /// Removes the summary of a block that has lost messages, so that recovery detects the
+    /// corruption. A summary that lists tombstones may hold their only copy, and stays until the
+    /// block is rewritten.
     pub(super) fn retire_summary(&mut self, position: usize) -> StoreResult<()> {
         let index = self.blocks[position].index;
         if self.maintenance.summaries.has(index) && !self.listed_tombstones(position)?.is_empty() {
@@ -333,7 +344,7 @@ impl FileStore {
         Ok(parts.map_or_else(Vec::new, |(_, findings)| findings.tombstones))
     }
 
-    /// Durably repeats the tombstones for earlier blocks that the summary of a block lists.
+    /// Durably writes new copies of the tombstones for earlier blocks that a block's summary lists.
     pub(super) fn repeat_tombstones(&mut self, position: usize) -> StoreResult<()> {
         let tombstones = self.listed_tombstones(position)?;
         if tombstones.is_empty() {
@@ -390,8 +401,8 @@ impl FileStore {
         self.has_free_bytes(ROOM_TO_WRITE)
     }
 
-    /// Returns the latest time for the next [`FileStore::yield_summaries`], if the store has
-    /// summaries to give up.
+    /// Returns the deadline for the next call of [`FileStore::yield_summaries`], if the store has
+    /// summaries that could be removed.
     pub(super) fn next_room_check(&self) -> Option<i64> {
         let can_yield = !self.is_log
             && self.block_size >= MIN_YIELDING_BLOCK_BYTES
@@ -444,8 +455,8 @@ impl FileStore {
             return Some((self.now, position));
         }
 
-        // A stream that does not change starts from its index file, and needs summaries only for
-        // searches.
+        // A stream that does not change is recovered from its index file, and needs summaries only
+        // for searches.
         if !self.index.is_stale() && !summaries.is_backlog_wanted {
             return None;
         }
@@ -456,7 +467,7 @@ impl FileStore {
         }
     }
 
-    /// Writes the summaries that are due. A block that gets none is scanned by the next recovery.
+    /// Writes the summaries that are due. The next recovery scans any block that gets no summary.
     pub(super) fn write_summaries(&mut self) {
         let pause = &mut self.maintenance.summaries.backlog_pause;
         if matches!(pause, BacklogPause::FromNextTick) {
@@ -473,7 +484,7 @@ impl FileStore {
             summaries.postponed.remove(&index);
             summaries.backlog.remove(&index);
 
-            // The last free bytes are for messages.
+            // The last free disk space is reserved for messages.
             if !self.has_room_for_summaries() {
                 self.maintenance.summaries.postponed.insert(index);
             } else if let Err(error) = self.write_summary(position) {
@@ -565,7 +576,8 @@ impl FileStore {
         Ok(Summary::file_of(scan, findings, file_len, self.random.as_mut()))
     }
 
-    /// The sequences, up to `start`, of the last block that may have a message from a wanted source.
+    /// Returns the sequence range, up to `start`, of the last block that may have a message from a
+    /// wanted source.
     pub(super) fn previous_block_from_source(
         &self,
         start: u64,
@@ -588,7 +600,8 @@ impl FileStore {
         Some(block.first.seq..=block.last.seq.min(start))
     }
 
-    /// The sequences, from `start` on, of the first block that may have a message with an id.
+    /// Returns the sequence range, from `start` on, of the first block that may have a message with
+    /// an id.
     pub(super) fn next_block_with_ids(&self, start: u64) -> Option<RangeInclusive<u64>> {
         let has_none = |block: &Block| {
             let summary = || self.source().summary_of(block.index, block.key.as_ref());

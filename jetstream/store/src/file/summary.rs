@@ -1,4 +1,5 @@
-//! The summary of a block: what a scan of its file finds, so that recovery need not repeat it.
+//! The summary of a block, which stores the result of scanning the block's file so that recovery
+//! need not repeat the scan.
 //!
 //! ```text
 //! u8 version | u8 flags: 1 compressed, 2 no message has an id
@@ -8,8 +9,8 @@
 //! uvarint marks { uvarint offset - previous | uvarint sequence - previous }
 //! the content of an index file for this block alone
 //! ```
-//! That is the head of its file (`summary_file`), in which a [`MessageTable`] and a
-//! [`BlockIndex`] follow.
+//! This is the head of the summary file (`summary_file`). A [`MessageTable`] and a [`BlockIndex`]
+//! follow the head.
 //!
 //! A summary describes the file, not the stream: it also counts messages that were removed since.
 //! `summaries` has the rules for when one exists.
@@ -43,7 +44,7 @@ const WITHOUT_IDS: u8 = 2;
 pub(super) struct SubjectGroups<'a> {
     /// Each subject with the number of its messages, in the order of their first messages.
     pub counts: Vec<(&'a [u8], u64)>,
-    /// For each message, the place of its subject in `counts`.
+    /// For each message, the index of its subject in `counts`.
     pub places: Vec<usize>,
 }
 
@@ -65,7 +66,7 @@ impl<'a> SubjectGroups<'a> {
     }
 }
 
-/// The result of scanning a block that is sound and does not depend on earlier ones.
+/// The result of scanning a block that is intact and does not depend on earlier blocks.
 pub(super) struct Summary {
     file_len: u64,
     block: Block,
@@ -77,7 +78,8 @@ pub(super) struct Summary {
 }
 
 impl Summary {
-    /// Sums up a finished scan, whose block has the key, lengths and checksum of its file.
+    /// Creates the summary of a finished scan. The scanned block must have the key, lengths and
+    /// checksum of its file.
     pub(super) fn new(scan: BlockScan<'_>, findings: Findings, file_len: u64) -> Summary {
         let groups = SubjectGroups::of(&scan.subjects);
         Summary::with_groups(scan, &groups, findings, file_len)
@@ -140,7 +142,7 @@ impl Summary {
         self.subjects.iter().map(|it| (it.subject, it.total))
     }
 
-    /// The list behind [`Summary::subjects`].
+    /// Returns the list over which [`Summary::subjects`] iterates.
     pub(super) fn into_subjects(self) -> IndexedSubjects {
         self.subjects
     }
@@ -150,17 +152,18 @@ impl Summary {
         MessageTable::decode(content, &self.block, &self.subjects)
     }
 
-    /// The block, and what its records mean for the whole stream.
+    /// Returns the block and its stream-wide findings.
     pub(super) fn into_parts(self) -> (Block, Findings) {
         (self.block, self.findings)
     }
 
-    /// Where some records begin in the block's file.
+    /// Returns the marks, which say where some records begin in the block's file.
     pub(super) fn into_marks(self) -> Marks {
         self.marks
     }
 
-    /// Whether the block file at `path` has the length and the last checksum that were summed up.
+    /// Returns whether the block file at `path` has the length and the last checksum that the
+    /// summary records.
     pub(super) fn describes(&self, disk: &dyn Disk, path: &Path) -> io::Result<bool> {
         let end = (self.file_len, self.block.last_checksum);
         file_ends_with(disk, path, self.block.key.as_ref(), end)
@@ -169,7 +172,7 @@ impl Summary {
     /// Puts a new summary into `cache` instead of a file.
     pub(super) fn keep_in(&self, cache: &SummaryCache) {
         let Some(table) = &self.table else { return };
-        // The head comes last, so that a cache that gets full has none without its table.
+        // The head is inserted last, so that a full cache never has a head without its table.
         cache.insert(self.block.index, Part::Table, &s2::encode_block(table));
         cache.insert(self.block.index, Part::Head, &s2::encode_block(&self.encode_head()));
     }
@@ -196,8 +199,8 @@ impl Summary {
         out
     }
 
-    /// Decodes the head of a summary file into a new `block`. Returns `None` if it is of another
-    /// version, or impossible.
+    /// Decodes the head of a summary file into a new `block`. Returns `None` if the head has a
+    /// different version or is invalid.
     pub(super) fn decode(content: &[u8], mut block: Block) -> Option<Summary> {
         let (&[VERSION, flags], mut rest) = content.split_first_chunk::<2>()? else { return None };
         let input = &mut rest;

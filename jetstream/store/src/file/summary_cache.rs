@@ -1,4 +1,4 @@
-//! The summaries that a store keeps in memory while it is opened.
+//! The summaries that a store keeps in memory while it is being opened.
 //!
 //! Recovery passes over the messages several times: for tombstones, timers, sources and limits.
 //! Decoded tables are too large to stay in the block cache, so this cache keeps the compressed
@@ -6,7 +6,7 @@
 //! tables, also of blocks that have no summary file.
 //!
 //! Invariant: if a block has a summary file, the cached parts are copies of the file, because
-//! recovery takes the file as evidence of losses. Only a block without a summary file gets parts
+//! recovery uses the file as evidence of data loss. Only a block without a summary file gets parts
 //! from its scan.
 
 use std::collections::BTreeMap;
@@ -17,14 +17,15 @@ use parking_lot::Mutex;
 use super::summary_file::Part;
 use jetstream_api::config::{RetentionPolicy, StreamConfig};
 
-/// A bucket may keep this multiple of the size of its cache. Its summaries are large because of its
-/// keys, which take more memory in the subject tree anyway.
+/// A bucket's summary cache may be this many times as large as its block cache. A bucket's
+/// summaries are large because of its keys, which use even more memory in the subject tree.
 const BUCKET_TIMES: usize = 4;
 
-/// Parts of summaries, compressed and not encrypted. The threads that read the blocks share it.
+/// Parts of summaries, compressed and unencrypted. The threads that read the blocks share this
+/// cache.
 #[derive(Debug)]
 pub(super) struct SummaryCache {
-    /// Whether the stream is likely to need its tables, which take time to make.
+    /// Whether the stream is likely to need its tables, which take time to build.
     needs_tables: bool,
     content: Mutex<Content>,
 }
@@ -32,7 +33,8 @@ pub(super) struct SummaryCache {
 #[derive(Debug)]
 struct Content {
     parts: BTreeMap<(u32, Part), Bytes>,
-    /// Nothing is evicted: each pass begins with the first block again.
+    /// The remaining capacity. Nothing is evicted, because each pass starts at the first block
+    /// again.
     free_bytes: usize,
 }
 
@@ -50,7 +52,7 @@ impl SummaryCache {
         SummaryCache { needs_tables, content }
     }
 
-    /// Whether a block that has to be scanned should be summed up for this cache.
+    /// Returns whether a block that must be scanned should also be summarised for this cache.
     pub(super) fn wants_scans(&self) -> bool {
         self.needs_tables && self.content.lock().free_bytes > 0
     }
@@ -60,7 +62,7 @@ impl SummaryCache {
         self.content.lock().parts.get(&(index, part)).cloned()
     }
 
-    /// Keeps a part if there is room. The first that does not fit is the last to be tried.
+    /// Caches a part if there is room. Once a part does not fit, no further parts are cached.
     pub(super) fn insert(&self, index: u32, part: Part, packed: &[u8]) {
         let mut content = self.content.lock();
         if packed.len() <= content.free_bytes {

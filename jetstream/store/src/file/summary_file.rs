@@ -7,7 +7,8 @@
 //! each part, and each extent of the pages:
 //!     an S2 block, sealed if the message block has a key | 8 bytes HighwayHash-64 of that
 //! ```
-//! The second line is the index (`block_index`). Version 0.2 wrote none, and a RAFT log needs none.
+//! The second line is the index (`block_index`). Version 0.2 wrote no index, and a RAFT log needs
+//! no index.
 
 use std::io;
 use std::ops::Range;
@@ -22,8 +23,8 @@ use jetstream_disk::{Disk, DiskFile, OpenMode, read_full_at};
 use jetstream_util::s2;
 
 const PREFIX_LEN: usize = 8;
-/// A part may take the length of its block's records, within these bounds. Even a long summary is
-/// needed, because searches read all of a block that has no index.
+/// A part may be as long as its block's records, clamped to these bounds. Even a long summary is
+/// worth keeping, because searches read the whole block if the block has no index.
 const MIN_ALLOWED_BYTES: u64 = 4 << 10;
 const MAX_ALLOWED_BYTES: u64 = MAX_BLOCK_SIZE;
 /// Bounds what a forged part can make us allocate.
@@ -76,7 +77,7 @@ fn append_pair(file: &mut Vec<u8>, first: &[u8], second: &[u8]) {
     file.extend(second);
 }
 
-/// The places of the two parts whose lengths are at `offset`.
+/// Returns the byte ranges of the two parts whose lengths are stored at `offset`.
 fn read_pair(file: &dyn DiskFile, offset: u64) -> io::Result<Option<[Range<u64>; 2]>> {
     let mut prefix = [0; PREFIX_LEN];
     if read_full_at(file, &mut prefix, offset)? < PREFIX_LEN {
@@ -92,7 +93,7 @@ fn read_pair(file: &dyn DiskFile, offset: u64) -> io::Result<Option<[Range<u64>;
 struct Layout {
     head: Range<u64>,
     table: Range<u64>,
-    /// The pages follow it.
+    /// The index's directory, which is followed by the pages.
     directory: Option<Range<u64>>,
 }
 
@@ -109,8 +110,8 @@ impl Layout {
     }
 }
 
-/// Reads one part for [`decompress`]. Returns `None` if it is absent, torn, damaged, or not made
-/// with the hash and key of `block`.
+/// Reads one part for [`decompress`]. Returns `None` if the part is absent, torn, corrupt, or was
+/// not written with the hash and key of `block`.
 pub(super) fn read(
     disk: &dyn Disk,
     path: &Path,
@@ -146,7 +147,7 @@ pub(super) fn corrupt(reason: &'static str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, reason)
 }
 
-/// Reads what [`seal`] has returned, for [`decompress`].
+/// Reads data that [`seal`] has produced, for [`decompress`].
 pub(super) fn read_sealed(
     file: &dyn DiskFile,
     start: u64,

@@ -1,17 +1,19 @@
-//! What a stream of nearly empty blocks is charged beyond its messages.
+//! The storage that a stream of nearly empty blocks is charged in addition to its messages.
 //!
-//! A block takes a page of the file system and a bitmap in `index.db`, however little it holds. A
-//! backup or a mirror's origin chooses its sequences, and so can give each message a block.
+//! A block uses a file system page and a bitmap in `index.db`, however little it holds. A backup or
+//! a mirror's origin chooses the sequences, and can therefore force each message into its own
+//! block.
 //!
 //! Invariant: the changes that [`Surcharge::update`] has returned add up to the current surcharge.
 
-/// So much is not charged, so that usage is the Go server's for ordinary streams. An account has it
-/// for each stream, so it is not much more than a stream's directories take.
+/// This much is not charged, so that the usage of ordinary streams equals the Go server's. An
+/// account gets this allowance for each stream, so the allowance is not much larger than a stream's
+/// directories.
 const FREE_BYTES: u64 = 96 << 10;
-/// A page, and the bitmap of 65,536 skipped sequences.
+/// The charge per block: one page, and the bitmap of 65,536 skipped sequences.
 const BLOCK_BYTES: u64 = 12 << 10;
 
-/// The bytes that a store has reported as used besides those of its messages.
+/// The bytes that a store has reported as used in addition to the bytes of its messages.
 #[derive(Debug, Default)]
 pub(super) struct Surcharge {
     bytes: u64,
@@ -22,7 +24,8 @@ impl Surcharge {
         self.bytes
     }
 
-    /// Sets it for so many blocks with `live_bytes` in all. Returns the change, if there is one.
+    /// Recomputes the surcharge from the number of blocks and their total `live_bytes`. Returns the
+    /// change, if any.
     #[inline]
     pub(super) fn update(
         &mut self,

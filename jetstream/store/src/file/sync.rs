@@ -18,7 +18,7 @@ use crate::error::StoreResult;
 use jetstream_disk::{DiskJob, remove_file_if_exists};
 
 impl FileStore {
-    /// Makes everything appended so far durable, then unlinks what is not needed any more.
+    /// Makes everything appended so far durable, then unlinks the files that are no longer needed.
     pub(super) fn sync_now(&mut self) -> StoreResult<u64> {
         self.settle_sync()?;
         if self.start_sync()?.is_some() {
@@ -29,9 +29,9 @@ impl FileStore {
         Ok(self.syncs.durable())
     }
 
-    /// Starts making everything appended so far durable. Returns `None` if it already is. Otherwise
-    /// the caller must run the job, on any thread, and then call [`FileStore::end_sync`]. If a sync
-    /// is in progress, returns its job.
+    /// Starts making everything appended so far durable. Returns `None` if everything is durable
+    /// already. Otherwise the caller must run the job, on any thread, and then call
+    /// [`FileStore::end_sync`]. If a sync is in progress, returns its job.
     pub(super) fn start_sync(&mut self) -> StoreResult<Option<Arc<DiskJob>>> {
         self.mark_removed()?;
         self.writable()?;
@@ -85,8 +85,9 @@ impl FileStore {
 
         if self.syncs.is_purging() {
             self.maintenance.trash = true;
-            // The journal knows an open file by the name under which it was opened. Through the
-            // temporary one, it would miss a truncation or an erasure, and replay would undo that.
+            // The journal identifies an open file by the name under which the file was opened.
+            // Under the temporary name, the journal would miss a truncation or an erasure, and
+            // replay would undo the change.
             self.blocks.iter_mut().for_each(|block| block.file = None);
         }
         // Files kept open for the sync are closed once they are idle.

@@ -1,13 +1,13 @@
 //! The order in which a store's files are synced and unlinked.
 //!
-//! [`SyncOrder`] keeps what is not durable yet and the files that are no longer needed, and is the
-//! only place that turns them into a [`DiskJob`]; `sync` drives it.
+//! [`SyncOrder`] tracks the data that is not durable yet and the files that are no longer needed.
+//! Only this type turns them into a [`DiskJob`]. The `sync` module drives it.
 //!
 //! Invariants:
-//! * At most one sync is in progress. Blocks that are dropped meanwhile wait for the next one.
-//! * A sync unlinks only after it has synced all that was appended: first the index file, then the
-//!   blocks in the order in which they were dropped.
-//! * A block with displaced messages is never unlinked ahead of its sync to make room.
+//! * At most one sync is in progress. Blocks that are dropped meanwhile wait for the next sync.
+//! * A sync unlinks files only after it has synced all appended data. It unlinks the index file
+//!   first, then the blocks in the order in which they were dropped.
+//! * A block with displaced messages is never unlinked before its sync to free disk space.
 
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
@@ -24,7 +24,7 @@ use jetstream_disk::{DiskFile, DiskJob, SharedDisk};
 enum Names {
     #[default]
     Synced,
-    /// Only those of new blocks, with these indexes.
+    /// Only the entries of the new blocks with these indexes are not durable.
     Added(RangeInclusive<u32>),
     Changed,
 }
@@ -32,24 +32,25 @@ enum Names {
 /// A sync in progress.
 struct InFlightSync {
     job: Arc<DiskJob>,
-    /// The last sequence it makes durable.
+    /// The last sequence that the sync makes durable.
     last: u64,
-    /// It syncs no block with a lower number.
+    /// The sync covers no block with a lower number.
     first_block: u32,
-    /// Whether it ends by unlinking the index file and dropped blocks.
+    /// Whether the sync ends by unlinking the index file and dropped blocks.
     unlinks: bool,
     /// Whether a purge has dropped any of those blocks.
     unlinks_purged: bool,
     /// How many of the oldest index files can no longer reappear after a crash once this sync is
     /// done.
     indexes_gone: usize,
-    /// Whether it renames staged meta files into place.
+    /// Whether the sync renames staged meta files into place.
     changes_meta: bool,
-    /// Whether it includes a purge. If so, the message directory is not in place until it is done.
+    /// Whether the sync includes a purge. If so, the message directory is not in place until the
+    /// sync is done.
     purges: bool,
 }
 
-/// The first part of a sync, from [`SyncOrder::take_unsynced`]: all that precedes its unlinks.
+/// The first part of a sync, from [`SyncOrder::take_unsynced`]: all steps that precede the unlinks.
 #[must_use]
 pub(super) struct Syncs {
     job: DiskJob,
@@ -64,16 +65,16 @@ impl Syncs {
     }
 }
 
-/// What the next sync has to do, and the one in progress. The module doc gives its rules.
+/// The work of the next sync, and the sync in progress. The module doc gives the rules.
 #[derive(Default)]
 pub(super) struct SyncOrder {
-    /// What the next sync does before anything else.
+    /// The steps that the next sync runs first.
     first: DiskJob,
     /// `first` includes renaming staged meta files.
     meta_staged: bool,
     /// The next sync covers records of a catch-up.
     has_refill: bool,
-    /// Blocks before the last one whose files have unsynced bytes.
+    /// The blocks, other than the last block, whose files have unsynced bytes.
     unsynced: Vec<u32>,
     names: Names,
     /// Files to unlink once everything appended is durable.
@@ -103,7 +104,8 @@ impl SyncOrder {
             && self.under_way.as_ref().is_none_or(|sync| block.index < sync.first_block)
     }
 
-    /// Whether a sync is in progress, or the next one has more to do than the last block.
+    /// Returns whether a sync is in progress, or the next sync has more to do than syncing the last
+    /// block.
     pub(super) fn has_work(&self) -> bool {
         self.has_unsynced_names()
             || !self.first.is_empty()
@@ -117,7 +119,7 @@ impl SyncOrder {
         &mut self.first
     }
 
-    /// Has the next sync rename the staged meta `files` in `dir` into place.
+    /// Makes the next sync rename the staged meta `files` in `dir` into place.
     pub(super) fn stage_meta(&mut self, disk: SharedDisk, dir: PathBuf, files: Vec<PathBuf>) {
         self.first.name_together(disk, dir, files);
         self.meta_staged = true;
@@ -128,7 +130,7 @@ impl SyncOrder {
         self.meta_staged || self.under_way.as_ref().is_some_and(|sync| sync.changes_meta)
     }
 
-    /// Makes the next sync that of a [refill](DiskJob::mark_refill).
+    /// Marks the next sync as a [refill](DiskJob::mark_refill).
     pub(super) fn mark_refill(&mut self) {
         self.has_refill = true;
     }
@@ -168,7 +170,7 @@ impl SyncOrder {
         self.names != Names::Synced
     }
 
-    /// Has the next sync unlink the files of an empty block.
+    /// Makes the next sync unlink the files of an empty block.
     pub(super) fn drop_block(&mut self, block: Block, paths: &Paths) {
         assert!(block.is_empty(), "block {} has messages", block.index);
         self.dropped_displaced |= !block.displaced.is_empty();
@@ -178,7 +180,7 @@ impl SyncOrder {
         self.drop_files_of(block.index, paths);
     }
 
-    /// Has the next sync unlink the files of a block that the store does not list.
+    /// Makes the next sync unlink the files of a block that the store does not list.
     pub(super) fn drop_files_of(&mut self, index: u32, paths: &Paths) {
         self.dropped.extend(paths.files_of(index));
     }
@@ -209,7 +211,7 @@ impl SyncOrder {
         self.last_displacing = seq;
     }
 
-    /// Whether there are dropped blocks that may go ahead of their sync.
+    /// Returns whether there are dropped blocks that may be unlinked before their sync.
     pub(super) fn can_unlink_early(&self) -> bool {
         self.has_dropped() && !self.dropped_displaced && self.last_displacing <= self.durable
     }
@@ -251,8 +253,8 @@ impl SyncOrder {
         self.last_displacing = 0;
     }
 
-    /// Lists all that is not durable, and no longer marks it so. The caller has flushed the last
-    /// block, and passes the result to [`SyncOrder::start`].
+    /// Lists everything that is not durable, and clears its unsynced marks. The caller must have
+    /// flushed the last block, and passes the result to [`SyncOrder::start`].
     pub(super) fn take_unsynced(
         &mut self,
         blocks: &mut VecDeque<Block>,
@@ -282,7 +284,8 @@ impl SyncOrder {
             !self.has_dropped() || !blocks.iter().any(Block::is_unsynced),
             "an unlink would overtake the sync of a block"
         );
-        // The mark may come before its records, so it stays until a sync has some.
+        // The refill mark may be set before its records are appended, so the mark stays until a
+        // sync has records.
         if first_block != u32::MAX && std::mem::take(&mut self.has_refill) {
             job.mark_refill();
         }
@@ -347,8 +350,8 @@ impl SyncOrder {
         Some(job)
     }
 
-    /// Starts a purge: `swap` replaces the message directory with a new one. The sync in progress
-    /// and the first steps of the next run before it.
+    /// Starts a purge, in which `swap` replaces the message directory with a new directory. The
+    /// sync in progress and the first steps of the next sync run before `swap`.
     pub(super) fn start_purge(&mut self, swap: DiskJob, last: u64) {
         let changes_meta = self.has_staged_meta();
         let mut job = DiskJob::default();
@@ -386,7 +389,7 @@ impl SyncOrder {
     /// Records that the job of the sync in progress has succeeded.
     pub(super) fn finish(&mut self, index: &mut IndexState) {
         let sync = self.under_way.take().expect("the caller has run its job");
-        // Syncs end in order, so the sequence falls only after a truncation.
+        // Syncs end in order, so the sequence decreases only after a truncation.
         self.durable = sync.last;
         index.forget(sync.indexes_gone);
         if sync.unlinks {
@@ -395,8 +398,8 @@ impl SyncOrder {
         }
     }
 
-    /// Forgets the sync in progress, which has made nothing durable. Returns whether it was to
-    /// rename meta files into place.
+    /// Forgets the sync in progress, which has made nothing durable. Returns whether that sync
+    /// would have renamed meta files into place.
     pub(super) fn give_up(&mut self) -> bool {
         self.under_way.take().is_some_and(|sync| sync.changes_meta)
     }

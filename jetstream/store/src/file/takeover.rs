@@ -1,8 +1,9 @@
-//! Taking over the removals that only an index file knows.
+//! Adopting the removals that are recorded only in an index file.
 //!
-//! This store writes all missing tombstones before an index file, and so may drop that file at any
-//! time. The Go server writes none for what limits remove. So an index without
-//! [`IndexFile::has_all_tombstones`] is turned into tombstones when the store is opened.
+//! This store writes all missing tombstones before it writes an index file, and may therefore drop
+//! that file at any time. The Go server writes no tombstones for messages that limits remove. So an
+//! index without [`IndexFile::has_all_tombstones`] is converted into tombstones when the store is
+//! opened.
 
 use super::FileStore;
 use super::index_db::IndexFile;
@@ -27,7 +28,7 @@ impl FileStore {
             if self.blocks[position].raw_len == self.blocks[position].bytes {
                 continue;
             }
-            // Our own index spares the next start this search.
+            // Writing our own index saves the next startup this search.
             self.index.mark_stale();
 
             let mut stored = Vec::new();
@@ -45,7 +46,8 @@ impl FileStore {
                 }
             }
 
-            // A start must not fill the disk. They then precede the next removal or index file.
+            // Startup must not fill the disk. If space is low, the tombstones are written before
+            // the next removal or index file instead.
             if self.has_ample_room() {
                 self.append_tombstones_of_displaced(None)?;
             }
@@ -78,8 +80,8 @@ impl FileStore {
         Ok(())
     }
 
-    /// Whether the blocks continue what an index describes. Otherwise the causes of its removals
-    /// may be lost, and its sequences may have been given out again.
+    /// Returns whether the blocks continue the state that an index describes. If not, the messages
+    /// that caused the index's removals may be lost, and its sequences may have been reused.
     fn has_last_record_of(&mut self, index: &IndexFile) -> StoreResult<bool> {
         let Some(position) = self.position_of_block(index.last_block) else { return Ok(false) };
         let mut is_found = self.blocks[position].last_checksum == index.last_checksum;
@@ -98,7 +100,8 @@ impl FileStore {
     ) -> StoreResult<()> {
         self.load_block(position)?;
         if !self.blocks[position].is_loaded() {
-            // Damage has had the subjects of all blocks counted, which has evicted this one.
+            // Corruption has caused a recount of the subjects of all blocks, which has evicted this
+            // block.
             self.load_block(position)?;
         }
         let block = &mut self.blocks[position];

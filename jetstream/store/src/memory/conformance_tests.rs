@@ -1,4 +1,4 @@
-//! The behaviours every store has, tested on this one.
+//! Runs the conformance tests on the memory store.
 
 use super::tests::make;
 use crate::conformance;

@@ -1,8 +1,9 @@
 //! Iterating over the messages of a filter that matches few subjects.
 //!
-//! For every subject that matched at its creation, a cursor holds the first message not yet passed,
-//! and follows the subject's links from there. It covers only the messages that existed at its
-//! creation: later ones may have subjects that it does not know.
+//! For every subject that matched when the cursor was created, the cursor holds the first message
+//! that it has not passed yet, and follows the subject's links from there. A cursor covers only the
+//! messages that existed at its creation, because later messages may have subjects that the cursor
+//! does not know.
 
 use super::Slots;
 use crate::filter::SubjectFilter;
@@ -19,7 +20,7 @@ pub(super) struct MatchCursor {
     filter: SubjectFilter,
     /// The start of the latest search. The cursor cannot answer for earlier sequences.
     from: u64,
-    /// The last sequence when it was made.
+    /// The store's last sequence when the cursor was created.
     end: u64,
     next: BinaryHeap<Reverse<u64>>,
 }

@@ -85,7 +85,7 @@ impl MemoryStore {
     /// Sets the deadline: no later than it was, and no sooner than [`MIN_INTERVAL`]. `oldest_left`
     /// is the time until the oldest message expires, if known.
     fn arm_expiry(&mut self, oldest_left: Option<Duration>, now: Timestamp) {
-        // A sealed store tracks times to live only for the expiries that its log has already.
+        // A sealed store tracks TTLs only to apply the expiries that are already in its log.
         let next_ttl =
             self.wheel.as_ref().filter(|_| !self.config.sealed).and_then(TimeWheel::next_expiry);
         let max_age = self.max_age();
@@ -130,7 +130,7 @@ impl MemoryStore {
         self.arm_expiry(None, now);
     }
 
-    /// Builds the wheel of the times to live, unless there is one.
+    /// Builds the timer wheel for TTLs, unless the wheel exists already.
     fn track_ttls(&mut self) {
         if self.wheel.is_none() {
             let mut wheel = TimeWheel::new();
@@ -177,7 +177,8 @@ impl MemoryStore {
             from = sequence.saturating_add(1);
             if ttl_of(record.header()) == MessageTtl::Never {
                 jetstream_util::work_counter::count(1);
-                // Only progress is charged, or a pass could end at the same place for ever.
+                // Only progress counts against the budget. Otherwise every pass could end at the
+                // same place.
                 if is_at_cursor {
                     self.age_cursor = from;
                     *budget -= 1;
@@ -219,7 +220,7 @@ impl MemoryStore {
 
     /// Removes the messages up to `last` whose time to live ends by `until`.
     pub(super) fn end_ttls(&mut self, last: u64, until: Timestamp) {
-        // This server may not have heard yet that the stream allows them.
+        // This server may not know yet that the stream allows TTLs.
         self.track_ttls();
         let mut due: Vec<(u64, Timestamp)> =
             self.wheel.iter().flat_map(|wheel| wheel.expired(until)).collect();
@@ -233,7 +234,8 @@ impl MemoryStore {
         }
     }
 
-    /// Makes the first pass of a new leader due, if its followers may have times to live to end.
+    /// Makes a new leader's first expiry pass due, if its followers may still have messages with
+    /// expired TTLs.
     pub(super) fn arm_alignment(&mut self) {
         let has_ttls = self.config.allow_msg_ttl && !self.config.sealed;
         if has_ttls && !self.has_markers() && self.last > 0 {
@@ -245,7 +247,8 @@ impl MemoryStore {
         self.config.subject_delete_marker_ttl >= 1_000_000_000
     }
 
-    /// Whether the stream decides about a message that has expired at `expiry`.
+    /// Returns whether the stream, rather than the store, decides about a message that expired at
+    /// `expiry`.
     fn leaves_to_stream(&self, expiry: Timestamp, now: Timestamp) -> bool {
         rule_cutoff(self.has_markers(), self.proposes_expiry, now).is_none_or(|it| it < expiry)
     }

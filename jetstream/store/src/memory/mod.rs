@@ -92,8 +92,8 @@ pub struct MemoryStore {
     cursor: Option<MatchCursor>,
     meter: ReadMeter,
     closed: bool,
-    /// The messages of a deleted store. Freeing millions takes long, so that is left to whoever
-    /// drops the store.
+    /// The messages of a deleted store. Freeing millions of messages is slow, so that work is left
+    /// to the code that drops the store.
     discarded: Option<Box<(Slots, SubjectTree<SubjectState>)>>,
 }
 
@@ -269,8 +269,8 @@ impl MemoryStore {
         true
     }
 
-    /// Replaces the queued effects with a single usage report. For a store that was filled before
-    /// it went into use.
+    /// Replaces the queued effects with a single usage report. Call this for a store that was
+    /// filled before it was put into use.
     pub fn report_anew(&mut self) {
         self.effects.clear();
         let bytes = i64::try_from(self.bytes).unwrap_or(i64::MAX);
@@ -304,7 +304,7 @@ impl MemoryStore {
         Some(Removed { bytes, record: slot.record })
     }
 
-    /// Removes everything and lets the next message have sequence `first`, or the one after the
+    /// Removes all messages. The next message gets the sequence `first`, or the sequence after the
     /// last if `first` is 0.
     fn purge_to(&mut self, first: u64) -> StoreResult<u64> {
         let first = match first {
@@ -350,7 +350,7 @@ impl MemoryStore {
         })
     }
 
-    /// Sequences between the first and the last that hold nothing.
+    /// Returns the number of sequences between the first and the last that hold no message.
     fn num_deleted(&self) -> u64 {
         if self.last > self.first {
             (self.last - self.first + 1).saturating_sub(self.slots.len())
@@ -1047,7 +1047,7 @@ impl MemoryStore {
         (messages, bytes)
     }
 
-    /// Removes matching messages, oldest first, below a sequence and down to a number to keep.
+    /// Removes matching messages, oldest first, within the request's sequence bound and keep count.
     fn purge_some(&mut self, request: &PurgeRequest) -> u64 {
         let total = self.state_from(1, &request.filter).messages;
         if total == 0 || (request.keep > 0 && request.keep >= total) {

@@ -30,8 +30,8 @@ pub(super) fn accounted_size(subject: usize, header: usize, payload: usize) -> u
         .saturating_add(ACCOUNTED_OVERHEAD)
 }
 
-/// Encodes a message, using `scratch` to put it together; `None` when a part is too long for its
-/// length field or the whole for 32-bit offsets.
+/// Encodes a message, using `scratch` as a temporary buffer. Returns `None` if a part is too long
+/// for its length field, or the whole message is too long for 32-bit offsets.
 pub(super) fn encode(
     message: &NewMessage<'_>,
     timestamp: Timestamp,

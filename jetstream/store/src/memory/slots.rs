@@ -35,7 +35,7 @@ struct Chunk {
 }
 
 impl Chunk {
-    /// The index of a sequence's slot, whether it is there or not.
+    /// Returns the index that a sequence's slot has, or would have if the sequence were present.
     fn rank(&self, bit: u32) -> usize {
         (self.present & ((1 << bit) - 1)).count_ones() as usize
     }
@@ -51,7 +51,8 @@ pub(super) struct Slots {
 }
 
 impl Drop for Slots {
-    /// Millions of messages take a while to free.
+    /// Offers the processor to other threads between chunks, because freeing millions of messages
+    /// is slow.
     fn drop(&mut self) {
         self.chunks.drain(..).for_each(|_| cpu_yield::offer_processor());
     }
@@ -152,7 +153,8 @@ impl Slots {
         Some(slot)
     }
 
-    /// Keeps the ends of the ring free of empty chunks, and their share below a half.
+    /// Removes empty chunks from the ends of the ring, and keeps the share of empty chunks below
+    /// one half.
     fn drop_holes(&mut self) {
         while self.chunks.front().is_some_and(|chunk| chunk.slots.is_empty()) {
             self.chunks.pop_front();

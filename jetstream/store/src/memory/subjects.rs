@@ -65,7 +65,8 @@ impl MemoryStore {
         }
     }
 
-    /// The first message of a subject at or after `start`, and how many there are from it on.
+    /// Returns the first message of a subject at or after `start`, and the number of the subject's
+    /// messages from there on.
     ///
     /// Walks from both ends at once, so it takes as many steps as the shorter side has messages.
     pub(super) fn subject_from(&self, state: &SubjectState, start: u64) -> Option<(u64, u64)> {

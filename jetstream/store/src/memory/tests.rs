@@ -217,7 +217,7 @@ fn a_removed_message_frees_the_entry_of_its_time_to_live() {
     assert_eq!(store.wheel.as_ref().map(TimeWheel::is_empty), Some(true));
 }
 
-/// Operations of the model test; picks are taken modulo what there is.
+/// The operations of the model test. A pick is reduced modulo the number of available choices.
 #[derive(Clone, Debug)]
 enum Op {
     Put(u8),
@@ -255,7 +255,7 @@ const FILTERS: [&[&str]; 9] = [
     &["none.*", "none"],
 ];
 
-/// A store as simple as can be: subjects by sequence.
+/// A minimal reference store that maps sequences to subjects.
 #[derive(Default)]
 struct Model {
     messages: BTreeMap<u64, &'static str>,
@@ -409,7 +409,7 @@ fn few_matches_among_many_messages_are_found_whatever_happens_between_searches()
     assert_eq!(next(&mut bench, 1006), Some(new), "a subject that was not there");
     let other = SubjectFilter::new("bar.*.x");
     assert_eq!(bench.store.load_next(&other, sequence(1)).expect("open").found(), None);
-    // Sequences that are given out again are looked at again.
+    // Reused sequences are searched again.
     assert_eq!(next(&mut bench, 403), Some(804));
     bench.store.truncate(sequence(700), START).expect("open");
     bench.put_many("foo", 300);

@@ -11,7 +11,7 @@ use jiff::tz::TimeZone;
 /// Years searched before a pattern counts as never matching.
 const SEARCH_YEARS: i16 = 5;
 
-/// Looking up the clocks of a zone takes as long as so many looks at a date.
+/// A time zone lookup costs as much as checking this many dates.
 const STEPS_OF_A_ZONE: usize = 10;
 
 const MONTHS: [&str; 12] =
@@ -27,7 +27,7 @@ struct Field {
     star: bool,
 }
 
-/// What values a field can have, and their names from the first value on.
+/// The range of a field's values, and the names of the values in ascending order.
 struct Bounds {
     min: u32,
     max: u32,
@@ -68,8 +68,8 @@ impl Field {
 
         let any = low == "*" || low == "?";
         let (start, mut end) = if any {
-            // Like the Go server, what follows a star and a hyphen is not looked at, except that
-            // there must not be a second hyphen in a range of numbers.
+            // As in the Go server, the text after a star and a hyphen is ignored. A numeric range,
+            // however, must not contain a second hyphen.
             (bounds.min, bounds.max)
         } else {
             let start = bounds.value(low)?;
@@ -89,7 +89,7 @@ impl Field {
         Some(Field { values, star: any && step == 1 })
     }
 
-    /// Whether no value matches: a field of nothing but commas.
+    /// Returns whether no value matches, which happens if the field consists only of commas.
     fn is_empty(self) -> bool {
         self.values == 0
     }
@@ -132,8 +132,8 @@ impl Cron {
         })
     }
 
-    /// Whether some date has an allowed month and day. The other fields match on every day, but for
-    /// clock times that a change to summer time leaves out.
+    /// Returns whether some date has an allowed month and day. The other fields match on every day,
+    /// except for local times that a change to daylight saving time skips.
     fn can_match(&self) -> bool {
         if [self.second, self.minute, self.hour].into_iter().any(Field::is_empty) {
             return false;
@@ -163,11 +163,11 @@ impl Cron {
         }
     }
 
-    /// The first whole second after `after` (seconds since the Unix epoch) that matches on the
-    /// clocks of `zone`; `None` when there is none within five years.
+    /// Returns the first whole second after `after` (seconds since the Unix epoch) whose local time
+    /// in `zone` matches. Returns `None` if there is no match within five years.
     ///
-    /// Clock times that a change to summer time leaves out do not match; those that a change back
-    /// repeats match twice.
+    /// Local times that a change to daylight saving time skips do not match. Local times that the
+    /// change back repeats match twice.
     pub(super) fn next_after(&self, after: i64, zone: &TimeZone) -> Option<i64> {
         if !self.can_match() {
             return None;
@@ -186,7 +186,8 @@ impl Cron {
             at = if day != local.date() {
                 start_of_day(day, zone)?
             } else if !self.hour.allows(local.hour()) {
-                // Offsets change at quarters of an hour, so no change can be jumped over.
+                // Zone offsets change only on the quarter hour, so this step cannot jump over a
+                // change.
                 let into = i64::from(local.minute() % 15) * 60 + i64::from(local.second());
                 later(at, 900 - into)?
             } else if !self.minute.allows(local.minute()) {
@@ -219,7 +220,8 @@ fn later(at: jiff::Timestamp, seconds: i64) -> Option<jiff::Timestamp> {
     jiff::Timestamp::from_second(at.as_second().checked_add(seconds)?).ok()
 }
 
-/// The first moment of a day: midnight, or the end of the gap that swallowed it.
+/// Returns the first moment of a day. That is midnight, unless a clock change skips midnight; then
+/// it is the end of the gap.
 fn start_of_day(date: civil::Date, zone: &TimeZone) -> Option<jiff::Timestamp> {
     zone.to_timestamp(date.to_datetime(civil::Time::midnight())).ok()
 }
@@ -272,8 +274,8 @@ mod tests {
         assert_eq!(next(", 0 0 * * *", "2024-01-01T00:00:00Z", &TimeZone::UTC), None);
     }
 
-    /// One small message with such a pattern stopped JetStream for seconds: five years were
-    /// searched second by second.
+    /// Regression test: one small message with such a pattern blocked JetStream for seconds,
+    /// because five years were searched second by second.
     #[test]
     fn no_pattern_makes_the_search_long() {
         let zone = TimeZone::get("America/New_York").expect("bundled");
@@ -287,7 +289,8 @@ mod tests {
             "0 0 0 31 feb,apr,jun,sep,nov *",
             "59 59 23 29 feb *",
             "59 59 23 31 dec *",
-            // Left out by a change to summer time in one of the years, and else on no such day.
+            // The change to daylight saving time skips this time in one of the years, but not in
+            // the others.
             "0 30 2 10 mar *",
         ] {
             let cron = Cron::parse(pattern).expect(pattern);
@@ -331,9 +334,9 @@ mod tests {
         for (pattern, after, expected) in [
             ("0 0 9 * * *", "2024-01-15T00:00:00Z", "2024-01-15T14:00:00Z"),
             ("0 0 9 * * *", "2024-07-15T00:00:00Z", "2024-07-15T13:00:00Z"),
-            // Clocks go from 02:00 to 03:00 on 10 March: 02:30 comes the day after.
+            // Clocks go from 02:00 to 03:00 on 10 March, so the next 02:30 is on the following day.
             ("0 30 2 * * *", "2024-03-10T05:00:00Z", "2024-03-11T06:30:00Z"),
-            // They go back from 02:00 to 01:00 on 3 November: 01:30 comes twice.
+            // Clocks go back from 02:00 to 01:00 on 3 November, so 01:30 occurs twice.
             ("0 30 1 * * *", "2024-11-03T04:00:00Z", "2024-11-03T05:30:00Z"),
             ("0 30 1 * * *", "2024-11-03T05:30:00Z", "2024-11-03T06:30:00Z"),
         ] {

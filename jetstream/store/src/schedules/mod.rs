@@ -1,11 +1,11 @@
-//! Messages that are published later: which schedules a stream holds and what they publish.
+//! Message schedules: the schedules that a stream holds, and the messages that they publish.
 //!
-//! A schedule is a stored message; its own subject
-//! identifies it. The store tells [`Schedules`] of every message it stores and removes, asks
-//! [`Schedules::next_deadline`] when to call [`Schedules::fire`], and hands what that returns to
-//! the stream, which publishes it. A schedule that was handed out rests until the stream has
-//! stored the published message (whose header re-arms it), reports another outcome as a
-//! [`ScheduleEvent`], or the server changes roles.
+//! A schedule is a stored message, and is identified by its own subject. The store notifies
+//! [`Schedules`] of every message that it stores or removes. The store calls [`Schedules::fire`] at
+//! [`Schedules::next_deadline`], and passes the returned messages to the stream, which publishes
+//! them. A schedule that has fired is *in flight*, and does not fire again until the stream has
+//! stored the published message (whose header re-arms the schedule), the stream reports another
+//! outcome as a [`ScheduleEvent`], or the server changes roles.
 //!
 //! File layout, integers little endian:
 //! ```text
@@ -33,24 +33,25 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-/// Firings are looked for at most this often, so that they do not slow down storing.
+/// The minimum interval between checks for due schedules, so that the checks do not slow down
+/// storing.
 pub const MIN_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The wait after a refused firing begins at a second, and doubles this many times.
+/// The retry delay after a refused firing starts at one second, and doubles this many times.
 const MAX_DOUBLINGS: u32 = 4;
 /// The value of [`headers::SCHEDULE_NEXT`] that ends a schedule.
 const NEXT_PURGE: &str = "purge";
-/// The payloads of one firing; the other schedules stay due. Small schedules can all copy one large
-/// message.
+/// The maximum payload bytes of one call of [`Schedules::fire`]. The remaining schedules stay due.
+/// The limit is needed because many small schedules can all copy one large message.
 const MAX_FIRED_BYTES: usize = 8 << 20;
-/// What each byte of a schedule's header counts as beyond [`USUAL_HEADER_BYTES`]: parsing is slower
-/// than copying, and the published message lacks those fields.
+/// The cost of each byte of a schedule's header beyond [`USUAL_HEADER_BYTES`]. Parsing is slower
+/// than copying, and the size of the published message does not include those fields.
 const COST_OF_PARSING: usize = 16;
 const USUAL_HEADER_BYTES: usize = 256;
 /// The bytes of an entry in the file besides its subject.
 const MAX_ENTRY_OVERHEAD: usize = 22;
 
-/// Why the contents of `sched.db` cannot be used.
+/// The reason why the contents of `sched.db` cannot be used.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ScheduleDecodeError(WheelDecodeError);
 
@@ -73,7 +74,7 @@ impl From<WheelDecodeError> for ScheduleDecodeError {
     }
 }
 
-/// The messages schedules refer to.
+/// Access to the messages to which schedules refer.
 pub trait ScheduleSource {
     /// The schedule at a sequence, unless it is gone or cancelled.
     fn message(&mut self, sequence: u64) -> StoreResult<Option<StoredMessage>>;
@@ -97,7 +98,7 @@ pub struct ScheduledMessage {
 }
 
 impl ScheduledMessage {
-    /// The request to publish it, from a store whose last sequence is `seen`.
+    /// Returns the request to publish this message. `seen` is the store's last sequence.
     pub(crate) fn into_effect(self, seen: StreamSequence) -> StoreEffect {
         let ScheduledMessage { sequence, subject, target, header, payload } = self;
         let cause = Cause { sequence: sequence.into(), subject, seen, is_schedule: true };
@@ -105,15 +106,18 @@ impl ScheduledMessage {
     }
 }
 
-/// What a stream knows about a schedule, and its store cannot tell from the messages that it stores.
+/// An event that the stream reports about a schedule, because the store cannot infer the event from
+/// the stored messages.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ScheduleEvent {
     /// The firing of the schedule at this sequence got no sequence, and must be tried again.
     Refused(StreamSequence),
-    /// A firing with this header has only used up a sequence, because no consumer wants it.
+    /// A firing with this header has only used up a sequence, because no consumer has interest in
+    /// the message.
     Skipped(Bytes),
-    /// The schedule that was just stored comes from the log, where all its firings follow. So it
-    /// counts from its own time, however late it is applied. A backup or a catch-up may lack them.
+    /// The schedule that was just stored comes from the log, in which all its firings follow. The
+    /// schedule therefore counts from its own timestamp, however late it is applied. A backup or a
+    /// catch-up, in contrast, may lack the firings.
     Committed {
         /// The sequence of the schedule.
         sequence: StreamSequence,
@@ -128,9 +132,9 @@ pub enum ScheduleEvent {
 struct Schedule {
     sequence: u64,
     next: Timestamp,
-    /// When to hand it out: at `next`, or later after a refusal.
+    /// When the schedule fires: at `next`, or later after a refusal.
     due: Timestamp,
-    /// Handed out, and not yet stored.
+    /// The schedule has fired, and the published message is not stored yet.
     in_flight: bool,
 }
 
@@ -144,14 +148,14 @@ impl Schedule {
 
 /// The schedules of one stream.
 ///
-/// Invariants: `wheel` holds exactly the `due` and `sequence` of each schedule, and
-/// `subjects` the way from sequence to subject.
+/// Invariants: `wheel` holds exactly the `due` and `sequence` of each schedule, and `subjects` maps
+/// each schedule's sequence to its subject.
 #[derive(Clone, Debug, Default)]
 pub struct Schedules {
     by_subject: BTreeMap<Box<[u8]>, Schedule>,
     subjects: BTreeMap<u64, Box<[u8]>>,
     wheel: TimeWheel,
-    /// How often the present firing was refused, by the sequence of its schedule.
+    /// The number of times that the current firing was refused, by the sequence of its schedule.
     refusals: BTreeMap<u64, u32>,
     /// When to fire next; moved forward only by [`Schedules::fire`].
     deadline: Option<Timestamp>,
@@ -180,7 +184,7 @@ impl Schedules {
         self.by_subject.get(subject).map(|schedule| (schedule.sequence, schedule.next))
     }
 
-    /// Takes note of a message that was stored: it may set, replace, remove or re-arm a schedule.
+    /// Records a stored message, which may set, replace, remove or re-arm a schedule.
     pub fn on_stored(
         &mut self,
         sequence: u64,
@@ -195,8 +199,9 @@ impl Schedules {
         }
     }
 
-    /// Does [`Schedules::on_stored`] without setting the deadline. A new repeating schedule leaves
-    /// out its times before `since`. That is `timestamp` if all its firings are replayed too.
+    /// Like [`Schedules::on_stored`], but does not set the deadline. A new repeating schedule skips
+    /// its times before `since`. Pass `timestamp` as `since` if all the schedule's firings are
+    /// replayed too.
     pub fn replay(
         &mut self,
         sequence: u64,
@@ -220,8 +225,8 @@ impl Schedules {
         self.on_fired(header);
     }
 
-    /// Does [`Schedules::on_stored`] for a lost message that is back, unless later ones have
-    /// overtaken it.
+    /// Like [`Schedules::on_stored`], for a lost message that was restored. Does nothing if later
+    /// messages have superseded the restored message.
     pub fn on_restored(
         &mut self,
         sequence: u64,
@@ -239,7 +244,8 @@ impl Schedules {
         }
     }
 
-    /// The sequence of the schedule that a message with this header makes the stream purge.
+    /// Returns the sequence of the schedule that the stream purges when it stores a message with
+    /// this header.
     pub(crate) fn purged_by(&self, header: &[u8]) -> Option<u64> {
         if headers::value(header, headers::SCHEDULE_NEXT)? != NEXT_PURGE.as_bytes() {
             return None;
@@ -247,12 +253,14 @@ impl Schedules {
         self.get(headers::value(header, headers::SCHEDULER)?).map(|(sequence, _)| sequence)
     }
 
-    /// A message that a schedule published tells when that schedule is due again, if ever.
+    /// Handles a message that a schedule has published. Its header says when the schedule is due
+    /// again, if ever.
     fn on_fired(&mut self, header: &[u8]) {
         let Some(next) = headers::value(header, headers::SCHEDULE_NEXT) else { return };
         let Some(subject) = headers::value(header, headers::SCHEDULER) else { return };
         if next == NEXT_PURGE.as_bytes() {
-            // A crash may come before the stream has purged it.
+            // Remove the schedule now, because the server may crash before the stream has purged
+            // it.
             self.remove_subject(subject);
             return;
         }
@@ -270,7 +278,7 @@ impl Schedules {
         self.is_unsaved = true;
     }
 
-    /// Takes note of what the stream reports.
+    /// Handles an event that the stream reports.
     pub fn on_event(&mut self, event: ScheduleEvent, now: Timestamp) {
         match event {
             ScheduleEvent::Refused(sequence) => self.retry_later(sequence.get(), now),
@@ -289,7 +297,8 @@ impl Schedules {
 
     fn retry_later(&mut self, sequence: u64, now: Timestamp) {
         let Some(subject) = self.subjects.get(&sequence) else { return };
-        // A store may fail after it has taken the firing, which has then re-armed the schedule.
+        // A store may fail after it has stored the firing. The firing has then already re-armed the
+        // schedule.
         let Some(schedule) = self.by_subject.get_mut(subject).filter(|it| it.in_flight) else {
             return;
         };
@@ -310,7 +319,7 @@ impl Schedules {
             .insert(subject.into(), Schedule { sequence, next, due: next, in_flight: false });
     }
 
-    /// The message at `sequence` is gone.
+    /// Records that the message at `sequence` was removed.
     pub fn remove(&mut self, sequence: u64) {
         if let Some(subject) = self.subjects.get(&sequence).cloned() {
             self.remove_subject(&subject);
@@ -339,15 +348,15 @@ impl Schedules {
         *self = Self::default();
     }
 
-    /// Lets every schedule that was handed out fire again.
+    /// Allows every schedule that is in flight to fire again.
     pub fn clear_in_flight(&mut self) {
         for schedule in self.by_subject.values_mut() {
             schedule.in_flight = false;
         }
     }
 
-    /// Sets the deadline by what is due next, no sooner than [`MIN_INTERVAL`] from now and never
-    /// later than it already was.
+    /// Sets the deadline to the next due time, but no sooner than [`MIN_INTERVAL`] from now and
+    /// never later than the current deadline.
     pub fn arm(&mut self, now: Timestamp) {
         let Some(next) = self.wheel.next_expiry() else {
             self.deadline = None;
@@ -362,7 +371,7 @@ impl Schedules {
         self.deadline
     }
 
-    /// The wall clock was set: what is due by it now may be due sooner.
+    /// Adjusts the deadlines after a step of the wall clock, which may make schedules due sooner.
     pub fn clock_stepped(&mut self, step: ClockStep) {
         step.hasten(&mut self.deadline);
         for subject in self.refusals.keys().filter_map(|sequence| self.subjects.get(sequence)) {
@@ -373,8 +382,8 @@ impl Schedules {
         }
     }
 
-    /// What is due by `now`, by ascending sequence. Refused firings come last, so that they do not
-    /// crowd out the others. Schedules that cannot be carried out are dropped.
+    /// Returns the messages that are due by `now`, in sequence order. Refused firings come last, so
+    /// that they do not crowd out other firings. Schedules that cannot be executed are dropped.
     pub fn fire(
         &mut self,
         now: Timestamp,
@@ -437,8 +446,8 @@ impl Schedules {
         out
     }
 
-    /// Does [`Schedules::encode`] if a message has re-armed or cancelled a schedule since the last
-    /// call, and the entries take no more than `max_bytes`.
+    /// Returns the result of [`Schedules::encode`] if a message has re-armed or cancelled a
+    /// schedule since the last call, and the entries take no more than `max_bytes`.
     pub fn take_unsaved(&mut self, high_sequence: u64, max_bytes: usize) -> Option<Vec<u8>> {
         if !self.is_unsaved {
             return None;
@@ -476,7 +485,8 @@ impl Schedules {
     }
 }
 
-/// Whether a message ends the schedule of its subject. What another schedule publishes does not.
+/// Returns whether a message ends the schedule of its subject. A message that another schedule has
+/// published does not end it.
 pub fn ends_schedule(header: &[u8]) -> bool {
     !headers::has_value(header, headers::SCHEDULER)
 }
@@ -503,7 +513,8 @@ fn read_schedule(
     Ok(Some((schedule, content)))
 }
 
-/// The message the schedule at `sequence` publishes; `None` when it must be dropped.
+/// Returns the message that the schedule at `sequence` publishes, or `None` if the schedule must be
+/// dropped.
 fn scheduled_message(
     sequence: u64,
     at: Timestamp,
@@ -526,7 +537,7 @@ fn scheduled_message(
     headers::remove(&mut header, headers::TTL);
     headers::remove(&mut header, headers::ROLLUP);
 
-    // The schedule is found again by these bytes, which need not be UTF-8.
+    // These bytes identify the schedule later, and need not be UTF-8.
     parser::headers::append(&mut header, headers::SCHEDULER.as_bytes(), schedule.subject());
     match firing {
         Firing::Once(_) => headers::append(&mut header, headers::SCHEDULE_NEXT, NEXT_PURGE),
@@ -550,7 +561,8 @@ fn scheduled_message(
     })
 }
 
-/// The time to live for what is published, as it was given; empty for none.
+/// Returns the TTL for the published messages as written in the header, or an empty string if there
+/// is no TTL.
 fn schedule_ttl(header: &[u8]) -> Result<String, InvalidTtl> {
     match headers::value(header, headers::SCHEDULE_TTL) {
         None | Some([]) => Ok(String::new()),

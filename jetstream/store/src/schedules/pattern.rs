@@ -1,4 +1,4 @@
-//! When a schedule fires.
+//! Computing when a schedule fires.
 
 use super::cron::Cron;
 use jetstream_api::headers;
@@ -27,7 +27,7 @@ impl Firing {
     }
 }
 
-/// Why a message is no schedule.
+/// The reason why a message is not a valid schedule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum InvalidSchedule {
     /// The pattern cannot be read or never matches.
@@ -48,22 +48,22 @@ fn zone_of(header: &[u8]) -> Result<Option<TimeZone>, InvalidSchedule> {
         "Local" => Ok(Some(TimeZone::system())),
         _ => {
             let zone = TimeZoneDatabase::bundled().get(name).ok();
-            // Names are compared exactly, as they are where zones are files.
+            // Names are compared exactly, as on systems that store the zones as files.
             let zone = zone.filter(|zone| zone.iana_name() == Some(name));
             zone.map(Some).ok_or(InvalidSchedule::TimeZone)
         }
     }
 }
 
-/// Whether a header block asks for a schedule, be it one that cannot be read.
+/// Returns whether a header block requests a schedule, even an invalid schedule.
 pub fn is_schedule(header: &[u8]) -> bool {
     !header.is_empty()
         && (headers::has_value(header, headers::SCHEDULE) || zone_of(header).is_err())
 }
 
-/// When the schedule in a header block fires next after `from`: the time of the message, or of
-/// the last firing. Times missed before `now` are made up for by one firing. `Ok(None)` when the
-/// block holds no schedule.
+/// Returns when the schedule in a header block fires next after `from`, which is the time of the
+/// message or of the last firing. All times missed before `now` result in a single firing. Returns
+/// `Ok(None)` if the block holds no schedule.
 pub fn next_firing(
     header: &[u8],
     from: Timestamp,
@@ -119,7 +119,7 @@ fn parse(pattern: &str, zone: Option<TimeZone>, from: Timestamp, now: Timestamp)
     Some(Firing::Repeating(next))
 }
 
-/// The nearest whole second, halves up.
+/// Rounds to the nearest whole second. Half a second is rounded up.
 fn rounded(time: Timestamp) -> Timestamp {
     Timestamp::from_seconds(time.nanos().saturating_add(SECOND / 2).div_euclid(SECOND))
 }

@@ -2,7 +2,7 @@ use super::*;
 use jetstream_api::types::StreamSequence;
 use proptest::prelude::*;
 
-/// Messages by sequence, the last of a subject being the one with the highest.
+/// Messages by sequence. The last message of a subject is the message with the highest sequence.
 #[derive(Default)]
 struct Messages(BTreeMap<u64, StoredMessage>);
 
@@ -67,7 +67,7 @@ fn one_shot_is_published_once_and_asks_for_its_purge() {
         header_of(message),
         "NATS/1.0\r\nA: b\r\nNats-Scheduler: in\r\nNats-Schedule-Next: purge\r\nNats-TTL: 1m\r\nNats-Rollup: all\r\n\r\n"
     );
-    // In flight: not handed out again, until roles change.
+    // A schedule in flight does not fire again until the server changes roles.
     assert_eq!(schedules.fire(at(101), &mut messages), []);
     assert_eq!(schedules.next_deadline(), Some(at(101).saturating_add(MIN_INTERVAL)));
     schedules.clear_in_flight();
@@ -241,7 +241,7 @@ fn refused_firing_is_tried_again_ever_later_and_behind_the_others() {
         if !schedules.fire(at(second), &mut messages).is_empty() {
             attempts.push(second);
         }
-        // It counts only while a firing is in flight.
+        // A refusal counts only while a firing is in flight.
         schedules.on_event(ScheduleEvent::Refused(StreamSequence::new(1)), at(second));
         schedules.check_invariants();
     }

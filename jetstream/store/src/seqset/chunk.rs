@@ -4,7 +4,8 @@
 pub(super) const SPAN: u64 = 2048;
 /// Words of a bitmap.
 pub(super) const WORDS: usize = 32;
-/// Offsets held without a bitmap; with the count they fill the 16 bytes of a chunk.
+/// The maximum number of offsets held without a bitmap. Together with the count, they fill the 16
+/// bytes of a chunk.
 const FEW: usize = 6;
 
 /// A bitmap of one range.
@@ -182,7 +183,8 @@ impl Chunk {
                 }
                 bits[word] &= !bit;
                 *count -= 1;
-                // Well below what fits, so that a set at the border does not flip to and fro.
+                // The threshold is well below the capacity, so that a chunk near the limit does not
+                // keep switching forms.
                 if usize::from(*count) <= FEW / 2 {
                     *self = Chunk::from_bits(&self.to_bits());
                 }
@@ -198,7 +200,7 @@ impl Chunk {
         }
     }
 
-    /// Keeps only `from..=to`; returns how many went away.
+    /// Keeps only `from..=to`, and returns the number of removed members.
     pub(super) fn retain(&mut self, from: u16, to: u16) -> u32 {
         let before = self.count();
         if from != 0 || u64::from(to) != SPAN - 1 {

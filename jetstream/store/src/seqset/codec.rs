@@ -19,7 +19,7 @@ const NODE_LEN: usize = 8 + WORDS * 8 + 2;
 const WORDS_V1: usize = 64;
 const NODE_LEN_V1: usize = 8 + WORDS_V1 * 8 + 2;
 
-/// Why bytes are not an encoded set.
+/// The reason why bytes are not an encoded set.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SequenceSetError {
     /// The bytes are truncated, lack the magic byte, or are inconsistent.
@@ -77,8 +77,8 @@ fn saturating_u32(value: u64) -> u32 {
     u32::try_from(value).unwrap_or(u32::MAX)
 }
 
-/// The height of the tree [`encode_subtree`] makes of so many nodes: halving leaves both sides
-/// within one node of each other.
+/// Returns the height of the tree that [`encode_subtree`] builds from `nodes` nodes. Halving keeps
+/// the sizes of both subtrees within one node of each other.
 fn height(nodes: usize) -> u16 {
     (usize::BITS - nodes.leading_zeros()) as u16
 }

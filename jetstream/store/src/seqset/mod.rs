@@ -1,9 +1,9 @@
 //! Sets of sequences: which messages of a stream or a block are gone.
 //!
-//! The encodings are the Go server's: bitmaps of 2048 sequences in the pre-order of
-//! a balanced tree. In memory a set is an ordered map of such ranges, each held in the smallest of
-//! three forms ([`chunk::Chunk`]): a few offsets, a bitmap, or "all of them". Bases are always
-//! multiples of 2048 here; unaligned ones of other writers are re-aligned when decoded.
+//! The encodings are the Go server's: bitmaps of 2048 sequences in the pre-order of a balanced
+//! tree. In memory, a set is an ordered map of such ranges, each held in the smallest of three
+//! forms ([`chunk::Chunk`]): a few offsets, a bitmap, or a marker for a full range. Bases in memory
+//! are always multiples of 2048. Unaligned bases from other writers are realigned during decoding.
 //!
 //! Invariants: no chunk is empty; `len` is the sum of the chunks' counts.
 
@@ -104,7 +104,7 @@ impl SequenceSet {
         self.remove_within(key, |chunk| chunk.retain(0, offset));
     }
 
-    /// Applies a removal that tells its count to one chunk.
+    /// Applies `removal` to one chunk. `removal` returns the number of sequences that it removed.
     fn remove_within(&mut self, key: u64, removal: impl FnOnce(&mut Chunk) -> u32) {
         if let Some(chunk) = self.chunks.get_mut(&key) {
             self.len -= u64::from(removal(chunk));
@@ -149,8 +149,8 @@ impl SequenceSet {
             .flat_map(|(key, chunk)| chunk.iter().map(move |offset| key * SPAN + u64::from(offset)))
     }
 
-    /// The first sequence at or after `sequence` that is *not* in the set; `None` past the end of
-    /// the numbers.
+    /// Returns the first sequence at or after `sequence` that is *not* in the set, or `None` if the
+    /// set contains all sequences up to `u64::MAX`.
     pub fn next_absent(&self, sequence: u64) -> Option<u64> {
         let (mut key, mut offset) = split(sequence);
         loop {

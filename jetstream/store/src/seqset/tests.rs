@@ -9,8 +9,8 @@ impl SequenceSet {
         union
     }
 
-    /// Bytes of heap memory the set holds, counting an entry of the map with what its nodes leave
-    /// unused at worst.
+    /// Returns the heap memory of the set in bytes. Each map entry is counted with the worst-case
+    /// unused space of the map's nodes.
     fn heap_bytes(&self) -> usize {
         let entry = 2 * (size_of::<u64>() + size_of::<Chunk>());
         let bitmap = |chunk: &Chunk| match chunk {
@@ -207,7 +207,7 @@ fn decoding_refuses_what_is_not_a_set() {
     wrong = bytes.clone();
     wrong[2..6].copy_from_slice(&u32::MAX.to_le_bytes());
     assert_eq!(SequenceSet::decode(&wrong), bad);
-    // A base so high that its bits lie past the last number.
+    // The base is so high that its bits lie beyond `u64::MAX`.
     wrong = encoded(&[5].into_iter().collect());
     wrong[10..18].copy_from_slice(&u64::MAX.to_le_bytes());
     assert_eq!(SequenceSet::decode(&wrong), bad);

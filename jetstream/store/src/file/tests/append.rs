@@ -145,7 +145,8 @@ fn new_stream_has_each_of_its_names_synced_once() {
     rig.open();
     rig.store().sync().unwrap();
     let after = rig.disk.sync_counts();
-    // Its `meta.inf` and `meta.sum`; the directories of streams, of this one and of its messages.
+    // The files are `meta.inf` and `meta.sum`. The directories are those of all streams, of this
+    // stream and of its messages.
     assert_eq!(after.files - before.files, 2);
     assert_eq!(after.directories - before.directories, 3);
     rig.disk.power_loss();
@@ -302,7 +303,8 @@ fn sequence_from_time_steps_over_deletes() {
     }
 }
 
-/// A start looks for its duplicate window in this way, and forgot the ids before the step.
+/// Regression test: startup finds its duplicate window with this search, and forgot the ids stored
+/// before the clock step.
 #[test]
 fn a_clock_that_is_set_back_hides_no_message_from_a_search_by_time() {
     for (behind, corrected) in [(1, 0), (5, 0), (5, 1)] {

@@ -1,4 +1,4 @@
-//! Which blocks a question loads: only those it needs.
+//! A query loads only the blocks that it needs.
 
 use super::*;
 use crate::file::DEFAULT_CACHE_EXPIRE;
@@ -62,7 +62,7 @@ fn search_skips_blocks_that_cannot_match() {
                     rig.unload();
                     let found = rig.store().load_next(&wanted, seq(from)).unwrap().found().unwrap();
                     assert_eq!(found.sequence(), seq(11));
-                    // The block in which a search begins may be looked at.
+                    // The block in which a search begins may be loaded.
                     let loaded = rig.loaded();
                     let begin = if from == 0 { 1 } else { 3 };
                     assert!(loaded.iter().all(|first| [begin, 11].contains(first)), "{loaded:?}");
@@ -186,7 +186,7 @@ fn reading_keeps_a_block_until_it_was_idle_for_long_enough() {
             rig.unload();
             assert!(rig.loaded().is_empty());
             rig.tick_after(0.1);
-            // Whoever looks for a subject has the block loaded.
+            // A search for a subject loads the block.
             for _ in 0..5 {
                 rig.tick_after(6.0);
                 assert!(
@@ -216,7 +216,8 @@ fn walk_over_all_blocks_leaves_no_more_than_the_cache_holds() {
         for number in (1..=10).chain((1..=10).rev()) {
             let found = rig.store().load(seq(number));
             assert_eq!(found.unwrap().is_none(), deleted && [2, 9].contains(&number), "{number}");
-            // The block that was read, the one that is written, and the one written before it.
+            // These are the block that was read, the block being written, and the block written
+            // before it.
             assert!(rig.loaded().len() <= 3);
         }
     }
@@ -285,8 +286,8 @@ fn single_records_are_read_without_their_blocks() {
     );
 }
 
-/// A hundred consumers that lagged behind had each other's blocks thrown out, and each loaded its
-/// own again for every few messages.
+/// Regression test: a hundred lagging consumers evicted each other's blocks, and each consumer
+/// reloaded its block every few messages.
 #[test]
 #[ignore = "long"]
 fn readers_in_many_places_need_no_block_as_a_whole() {
@@ -361,7 +362,7 @@ fn there_is_more_room_while_readers_come_back_for_what_had_to_go() {
         walk(&mut rig);
     }
     assert_eq!(walk(&mut rig), blocks.len());
-    // Once nobody reads, the room is as small as it was.
+    // Once the readers stop, the cache shrinks to its original size.
     rig.tick_after(11.0);
     assert_eq!(rig.loaded().len(), 0);
     assert!(walk(&mut rig) <= 3);
@@ -480,7 +481,7 @@ fn purge_of_many_messages_does_not_write_or_sync_for_each() {
     assert_eq!(rig.sequences(), [1, 502]);
 }
 
-/// Each purge of a key once scanned all blocks that its history spans.
+/// Regression test: each purge of a key scanned all blocks that the key's history spans.
 #[test]
 fn repeated_purges_of_subjects_visit_only_their_messages() {
     let mut rig = Rig::new();

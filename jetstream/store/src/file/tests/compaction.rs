@@ -1,4 +1,4 @@
-//! Space that is given back: compaction, compression, blocks that go.
+//! Reclaiming disk space by compaction, compression and the removal of blocks.
 
 use super::*;
 use crate::file::maintenance::file_is_compressed;
@@ -299,7 +299,8 @@ fn removing_nearly_everything_twice_and_then_the_rest() {
                 (50..=100).for_each(|number| assert!(rig.remove(number)));
                 assert_eq!(rig.shape(), (1, 1, 100));
                 if by_tombstone {
-                    // As after a kill between the tombstone and what follows from it.
+                    // Simulates a kill after the tombstone was written but before the removal took
+                    // effect.
                     rig.store().append_tombstone(1, 0).unwrap();
                 } else {
                     assert!(rig.remove(1));
@@ -523,13 +524,13 @@ fn block_of_tombstones_that_are_needed_is_compacted_once() {
     let mut rig = Rig::small(1000, |_| {});
     rig.put_many("foo", 60);
     let spans = rig.spans();
-    // Too few for the first blocks to be compacted: what is removed stays in their files.
+    // Too few removals to compact the first blocks, so the removed records stay in their files.
     for (first, _) in &spans[..2] {
         for number in first + 1..first + 9 {
             assert!(rig.remove(number));
         }
     }
-    // The tombstones are behind the messages of the last block there was.
+    // The tombstones follow the messages of the block that was last at that time.
     let tombstones = spans.len() - 1;
     let (first, last) = spans[tombstones];
     for number in first + 1..=last {
@@ -583,7 +584,8 @@ fn blocks_of_tombstones_keep_to_the_block_size_and_go_when_nobody_needs_them() {
                 assert!(rig.remove(number));
             }
             rig.maintenance();
-            // One more than the last is for the block whose other messages are still there.
+            // Besides the last block, one empty block may remain for a block that still has other
+            // messages.
             assert!(empty(rig) <= 2, "{}", empty(rig));
             assert_recovers(rig);
         },

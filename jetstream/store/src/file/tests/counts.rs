@@ -1,4 +1,4 @@
-//! Counting against a plain recount.
+//! Compares the store's counts with a plain recount.
 
 use super::*;
 use crate::conformance::subjects_state;
@@ -63,8 +63,8 @@ fn pending_and_filtered_state_agree_with_a_recount() {
     }
 }
 
-/// A subject that lay entirely before or after the start was subtracted or added a second time, if
-/// another one spanned the start.
+/// Regression test: a subject whose messages were all before or all after the start was subtracted
+/// or added twice if another subject spanned the start.
 #[test]
 fn short_lived_subjects_are_counted_once_beside_lasting_ones() {
     let mut rig = Rig::small(700, |_| {});
@@ -73,14 +73,14 @@ fn short_lived_subjects_are_counted_once_beside_lasting_ones() {
         let key = if number % 3 == 0 { 0 } else { 1 + number / 7 };
         rig.put(&format!("a.{key}"), "payload");
     }
-    // On the way back, the blocks remember their counts.
+    // In the descending half, the blocks have cached their counts.
     for start in (2..=150_u64).chain((2..=150).rev()) {
         let pending = rig.store().num_pending(seq(start), &filter("a.*"), false).unwrap();
         assert_eq!(pending.total, 151 - start, "{start}");
     }
 }
 
-/// Each consumer with a filter had every block of the stream read for it.
+/// Regression test: each filtered consumer caused every block of the stream to be read.
 #[test]
 fn blocks_are_read_once_to_count_their_subjects() {
     let mut rig = Rig::small(4 << 10, |_| {});
@@ -99,11 +99,11 @@ fn blocks_are_read_once_to_count_their_subjects() {
         all
     };
     assert!(pending(&mut rig, "a") > 50_000);
-    // Only the one block in which the counting starts.
+    // Only the block in which the count starts is read.
     for subject in ["a", "b", "c"] {
         assert!(pending(&mut rig, subject) < 5_000, "{subject}");
     }
-    // What is removed or takes the place of others is counted again.
+    // Removed messages and their replacements are recounted.
     for number in [600, 601, 999, 1_000] {
         assert!(rig.store().remove(seq(number)).unwrap());
     }

@@ -1,11 +1,12 @@
-//! Power lost in the middle of one call: what a call has not finished must not undo what earlier
-//! ones made durable.
+//! Power loss in the middle of one call. An unfinished call must not undo what earlier calls made
+//! durable.
 
 use super::*;
 use jetstream_disk::Fault;
 
-/// Lets `call` lose the power at each of its disk calls, several times each with a different part
-/// of what was unsynced kept, and gives the recovered store to `check`.
+/// Simulates a power loss at each disk call that `call` makes, and passes the recovered store to
+/// `check`. Each power loss is repeated several times, keeping a different part of the unsynced
+/// data.
 pub(super) fn crash_everywhere(
     prepare: impl Fn(&mut Rig),
     call: impl Fn(&mut Rig) -> crate::error::StoreResult<()>,
@@ -38,8 +39,8 @@ pub(super) fn crash_everywhere(
 #[test]
 #[ignore = "long"]
 fn truncate_to_a_skipped_sequence_never_falls_below_it() {
-    // The sequence a log is cut at was skipped: no message tells it. The cut takes the skip away,
-    // so a tombstone for the sequence has to be durable before.
+    // The truncation point is a skipped sequence, so no message records it. The truncation removes
+    // the skip record, so a tombstone for the sequence must be durable first.
     crash_everywhere(
         |rig| {
             rig.put_many("foo", 2);
@@ -62,8 +63,8 @@ fn truncate_to_a_skipped_sequence_never_falls_below_it() {
 #[test]
 #[ignore = "long"]
 fn truncate_cut_short_brings_no_removed_message_back() {
-    // The tombstones of 4 and 5 stand in blocks that a truncate removes before it cuts the block
-    // with their messages.
+    // The tombstones of 4 and 5 are in blocks that the truncation removes before it cuts the block
+    // that holds those messages.
     crash_everywhere(
         |rig| {
             rig.put_many("foo", 12);
@@ -117,7 +118,7 @@ fn last_sequence_told_by_a_dropped_block_alone_is_told_again() {
         .map(|name| name.strip_suffix(".blk").unwrap().parse().unwrap())
         .max()
         .unwrap();
-    // A block was started behind the tombstones, and a crash left nothing but its name.
+    // A block was started after the tombstones, and a crash left it as an empty file.
     rig.close_roughly();
     rig.write_file(&format!("{}.blk", number + 1), b"");
     for _ in 0..3 {
@@ -132,8 +133,9 @@ fn last_sequence_told_by_a_dropped_block_alone_is_told_again() {
 
 #[test]
 fn displaced_message_of_a_dropped_block_stays_away_when_its_displacer_is_removed() {
-    // The block with the older values was dropped, but its file is there until the next sync. The
-    // tombstone of what displaced them must not get to the disk before the file is gone.
+    // The block with the older values was dropped, but its file remains until the next sync. The
+    // tombstone of the message that displaced those values must not reach the disk before the file
+    // is gone.
     for chance in 0..12 {
         let mut rig = Rig::small(250, |config| config.max_msgs_per_subject = 1);
         rig.close_roughly();
@@ -160,7 +162,8 @@ fn displaced_message_of_a_dropped_block_stays_away_when_its_displacer_is_removed
     }
 }
 
-/// Recovery enforces the limit per subject first, so it once kept what the update had removed.
+/// Regression test: recovery enforces the per-subject limit first, so it kept messages that the
+/// update had removed.
 #[test]
 fn lowering_two_limits_removes_the_same_messages_after_a_kill() {
     for (max_msgs, max_bytes) in [(4, -1), (-1, 160)] {
@@ -200,8 +203,8 @@ fn a_smaller_value_brings_no_displaced_message_back_after_a_kill() {
     }
 }
 
-/// A synced message, and one that has displaced it and is only written. Returns the length of the
-/// block before the latter.
+/// Creates a store with a synced message, and a second message that has displaced the first and is
+/// written but not synced. Also returns the block's length before the second message.
 fn with_unsynced_displacement() -> (Rig, usize) {
     let mut rig = Rig::with(|config| (config.max_bytes, config.max_msgs_per_subject) = (200, 1));
     rig.put("old", "displaced");

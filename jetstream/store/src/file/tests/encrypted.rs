@@ -202,7 +202,7 @@ fn the_key_of_a_block_goes_with_its_last_message() {
     assert_eq!((rig.files(".key").len(), rig.files(".blk").len()), (1, 1));
 }
 
-/// Every new block synced its key file, in the middle of storing a message.
+/// Regression test: every new block synced its key file in the middle of storing a message.
 #[test]
 fn upkeep_writes_the_key_of_the_next_block() {
     for chance in 0..8 {
@@ -217,7 +217,7 @@ fn upkeep_writes_the_key_of_the_next_block() {
             assert_eq!(rig.disk.sync_counts().files, before, "message {number}");
             rig.tick_after(0.001);
             if number == 14 {
-                // The key that was written ahead goes with the old directory.
+                // The key that was written in advance is removed with the old directory.
                 rig.store().purge().unwrap();
             }
         }

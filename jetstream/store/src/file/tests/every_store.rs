@@ -1,5 +1,5 @@
-//! The behaviours every store has, tested on this one: in the clear, compressed, encrypted with
-//! both ciphers, and in blocks so small that most tests spread over several of them.
+//! Runs the conformance tests on the file store: unencrypted, compressed, encrypted with both
+//! ciphers, and with blocks so small that most tests span several blocks.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use jetstream_api::config::{StorageType, StoreCompression, StreamConfig};
 use jetstream_disk::SimDisk;
 use jetstream_util::time::DateTime;
 
-/// Runs a behaviour on every form of the file store.
+/// Runs a conformance test on every variant of the file store.
 fn on_every_form(behaviour: fn(Maker<'_>)) {
     for (block_size, cache_bytes) in [(0, 1 << 20), (400, 1)] {
         for cipher in [None, Some(Cipher::ChaCha), Some(Cipher::Aes)] {

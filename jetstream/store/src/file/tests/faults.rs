@@ -32,8 +32,8 @@ fn failed_write_is_remembered_and_reading_goes_on() {
 
 #[test]
 fn failed_sync_is_never_forgotten() {
-    // After a failed fsync the system may drop the pages and let the next one succeed; taking
-    // that for durability is how acknowledged data gets lost.
+    // After a failed fsync, the system may drop the dirty pages and let the next fsync succeed.
+    // Treating that success as durability would lose acknowledged data.
     let mut rig = Rig::new();
     rig.put("foo", "x");
     rig.disk.set_fault(rig.disk.calls() + 1, Fault::Fail);
@@ -158,7 +158,8 @@ fn every_single_failing_call_leaves_a_store_that_opens() {
     assert!(call > 20, "{call}");
 }
 
-/// A store once kept counting the messages of blocks that a failed truncation had taken away.
+/// Regression test: a store kept counting the messages of blocks that a failed truncation had
+/// removed.
 #[test]
 fn a_removal_that_fails_at_any_call_leaves_the_totals_true() {
     type Removal = fn(&mut FileStore, Timestamp) -> bool;
@@ -271,7 +272,8 @@ fn index_that_may_not_be_written_is_told_and_the_blocks_tell_as_much() {
     assert_eq!(rig.shape(), (10, 1, 10));
 }
 
-/// A rollup counted its damaged predecessor, and removed itself in that one's place.
+/// Regression test: a rollup counted its corrupt predecessor, and removed itself instead of the
+/// predecessor.
 #[test]
 fn a_purge_that_finds_damage_keeps_the_same_messages_as_without_it() {
     for (subjects, keep) in [("foo", 1), ("foo", 2), ("*", 1), (">", 1), (">", 3)] {
@@ -295,7 +297,8 @@ fn a_purge_that_finds_damage_keeps_the_same_messages_as_without_it() {
     }
 }
 
-/// While a volume was away, its blocks counted as empty, and their messages as lost.
+/// Regression test: while a volume was unavailable, its blocks counted as empty and their messages
+/// as lost.
 #[test]
 fn no_reader_takes_a_missing_directory_for_a_loss() {
     type Reader = fn(&mut FileStore) -> bool;
@@ -348,7 +351,8 @@ fn a_purge_that_a_failed_read_cuts_short_reports_what_it_has_removed() {
     }
 }
 
-/// The purge took the error for a full disk, and failed the store until a restart.
+/// Regression test: the purge mistook the error for a full disk, and failed the store until a
+/// restart.
 #[test]
 fn a_purge_without_descriptors_changes_nothing_and_can_be_repeated() {
     for has_failed_write in [false, true] {
@@ -370,7 +374,7 @@ fn a_purge_without_descriptors_changes_nothing_and_can_be_repeated() {
     }
 }
 
-/// The purge was confirmed, although a restart could bring its messages back.
+/// Regression test: the purge was confirmed, although a restart could bring its messages back.
 #[test]
 fn a_purge_whose_job_waits_for_a_retry_does_not_count_as_kept() {
     let mut rig = Rig::new();

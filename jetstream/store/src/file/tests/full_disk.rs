@@ -1,11 +1,11 @@
-//! Getting rid of messages when the disk has no room for anything.
+//! Removing messages when the disk is completely full.
 
 use super::crashes::crash_everywhere;
 use super::*;
 use crate::PurgeRequest;
 use crate::error::StoreError;
 
-/// Fills the disk and lets the store find out by an append that cannot be written.
+/// Fills the disk, and makes the store detect that through an append that cannot be written.
 fn fill_until_it_fails(rig: &mut Rig) {
     rig.store().sync().unwrap();
     rig.disk.fill_up();
@@ -21,7 +21,8 @@ fn full_disk_can_be_purged_and_takes_messages_again() {
             |_| {},
             |rig| {
                 if messages == 5 && rig.encryption.is_some() {
-                    // One block, which cannot be overwritten, is all there is to make room with.
+                    // The store has only one block to free space with, and that block cannot be
+                    // overwritten.
                     return;
                 }
                 rig.put_many("foo", messages);
@@ -194,7 +195,7 @@ fn message_that_finds_no_room_is_refused_and_smaller_ones_are_taken() {
             rig.put_many("foo", 5);
             rig.store().sync().unwrap();
             rig.disk.set_capacity(Some(rig.disk.used() + 8_000));
-            // What was asked for before holds for a moment.
+            // The result of the previous free space check stays valid for a short time.
             rig.wait(2.0);
             let before = rig.state();
             let refused = rig.try_put("foo", "", &"x".repeat(9_000));
@@ -206,7 +207,7 @@ fn message_that_finds_no_room_is_refused_and_smaller_ones_are_taken() {
     );
 }
 
-/// Takes messages out in every way that leaves others.
+/// Removes messages in every way that leaves other messages in place.
 fn remove_some(rig: &mut Rig) -> crate::error::StoreResult<()> {
     rig.disk.fill_up();
     let store = rig.store();
@@ -270,8 +271,8 @@ fn removal_from_a_full_disk_cut_short_costs_no_other_message() {
     );
 }
 
-/// The half of a message that a full disk or a killed server left was told as damage, and the whole
-/// block was written anew to get rid of it, for which a full disk has no room.
+/// Regression test: a partial message left by a full disk or a killed server was reported as
+/// corruption. The whole block was then rewritten to remove it, which is impossible on a full disk.
 #[test]
 fn part_of_a_record_at_the_end_is_cut_off_without_a_word() {
     for kept in [1, 25, 4_000] {
@@ -296,8 +297,8 @@ fn part_of_a_record_at_the_end_is_cut_off_without_a_word() {
     }
 }
 
-/// Nothing can be marked as erased in the file of a compressed block: a tombstone needs room, and a
-/// new file even more.
+/// Records in a compressed block cannot be erased in place. A tombstone needs disk space, and a new
+/// file needs even more.
 #[test]
 fn messages_of_compressed_blocks_can_be_removed_from_a_full_disk() {
     let mut rig = Rig::small(500, |config| config.compression = StoreCompression::S2);
@@ -321,7 +322,7 @@ fn messages_of_compressed_blocks_can_be_removed_from_a_full_disk() {
     let left: Vec<u64> = (1..=40).filter(|number| ![2, 3, 5].contains(number)).collect();
     assert_eq!(rig.store().erase(seq(5), &mut TestRandom(1)), Ok(true));
     assert_eq!(rig.sequences(), left);
-    // It is overwritten as soon as there is room.
+    // The erased message is overwritten as soon as there is space.
     assert_eq!(rig.store().maintenance.erase.len(), 1);
     rig.disk.set_capacity(None);
     rig.maintenance();

@@ -17,7 +17,8 @@ fn store(rig: &mut Rig, subject: &str, payload: &[u8]) -> u64 {
     rig.store().store_message(message, now).unwrap().sequence.get()
 }
 
-/// A stream beyond its cache whose indexes have several pages, long lists and long subjects.
+/// Creates a stream that exceeds its cache, and whose indexes have several pages, long lists and
+/// long subjects.
 fn mixed(random: &mut TestRandom, cipher: Option<Cipher>) -> (Rig, Subjects) {
     let mut rig = Rig::new();
     rig.close_roughly();
@@ -313,7 +314,7 @@ fn spread() -> Rig {
     rig
 }
 
-/// Reads all messages of `wanted`, and returns the bytes that this has taken.
+/// Reads all messages of `wanted`, and returns the number of bytes read from the disk.
 fn replay(rig: &mut Rig) -> u64 {
     rig.unload();
     rig.bytes_read_by(|rig| {
@@ -379,8 +380,8 @@ fn a_search_has_missing_older_and_corrupt_indexes_written_again() {
     }
 }
 
-/// If a block took longer than the pause, the next block was due at once, and a replay of twenty
-/// messages ended only when the whole stream was indexed.
+/// Regression test: if indexing a block took longer than the pause, the next block was due
+/// immediately, and a replay of twenty messages ended only when the whole stream was indexed.
 #[test]
 #[ignore = "long"]
 fn clients_get_the_store_between_two_indexes_however_slow_the_disk_is() {

@@ -7,7 +7,7 @@ use crate::Access;
 use jetstream_api::config::DiscardPolicy;
 
 const KEYS: u64 = 512;
-/// The bytes of a record: 30 of its own, 5 of the key, and the value.
+/// The size of a record: 30 bytes of overhead, 5 bytes of key, and the value.
 const RECORD: u64 = 2_048;
 const IN_BLOCK: u64 = 128;
 
@@ -31,7 +31,8 @@ fn oldest(rig: &mut Rig, key: &str) -> u64 {
     rig.store().load_next(&filter(key), seq(0)).unwrap().sequence().get()
 }
 
-/// Puts as the leader of a full bucket does. Returns the sequence that it displaces.
+/// Stores a value as the leader of a full bucket does. Returns the sequence that the value
+/// displaces.
 fn put(rig: &mut Rig, key: &str) -> u64 {
     let subject = Cow::Borrowed(key.as_bytes());
     rig.store().prefetch(&Access::Publish { subject, bytes: RECORD, last_of: None });
@@ -40,7 +41,8 @@ fn put(rig: &mut Rig, key: &str) -> u64 {
     displaced
 }
 
-/// With history or at `max_bytes`, each put loaded the block of that value.
+/// Regression test: with history or at `max_bytes`, each put loaded the block of the displaced
+/// value.
 #[test]
 #[ignore = "long"]
 fn a_put_reads_only_around_the_value_that_it_displaces() {
@@ -65,14 +67,16 @@ fn a_put_reads_only_around_the_value_that_it_displaces() {
             rig.reopen();
         }
 
-        // Descending, because a read just behind another one counts as that of a consumer.
+        // The order is descending, because a read just after the previous read's position counts as
+        // a consumer's sequential read.
         for number in [120, 100, 70, 40] {
             for version in 0..history {
                 rig.unload();
                 let expected = version * KEYS + number + 1;
                 let read =
                     rig.bytes_read_by(|rig| assert_eq!(put(rig, &key(number)), expected, "{case}"));
-                // To pass a block and to search it each take one read of its summary, or else of it.
+                // Skipping a block and searching it each need one read of its summary, or else of
+                // the block itself.
                 assert!(number >= 100 || read <= 16 << 10, "{case}: {read} bytes");
                 assert!(rig.store().load(seq(expected)).unwrap().is_none(), "{case}");
             }
@@ -102,7 +106,8 @@ fn a_damaged_oldest_value_costs_no_second_one() {
     assert_eq!(rig.sequences(), [1, 3, 4]);
 }
 
-/// The count of all subjects evicted the block, and the search went on with the next one.
+/// Regression test: recounting all subjects evicted the block, and the search continued with the
+/// next block.
 #[test]
 fn a_search_that_meets_damage_finds_the_sound_messages_of_that_block() {
     for subjects in ["k.a", "k.*"] {

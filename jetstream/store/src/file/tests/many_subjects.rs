@@ -47,8 +47,9 @@ fn remove_second_values(rig: &mut Rig) {
     }
 }
 
-/// A direct get with `multi_last` and `up_to_seq` asks this, and so does a `last_per_subject`
-/// consumer that is restored amid its initial values. Each key once had its own pass.
+/// A direct get with `multi_last` and `up_to_seq` makes this query, and so does a
+/// `last_per_subject` consumer that is restored while delivering its initial values. Regression
+/// test: each key had its own pass.
 #[test]
 #[ignore = "long"]
 fn the_last_values_up_to_a_sequence() {
@@ -95,7 +96,7 @@ fn keys_whose_last_values_were_removed() {
         let pending = rig.store().num_pending(seq(101), &filter("key.*"), true).unwrap();
         assert_eq!(pending.total, KEYS - 100);
     });
-    // Each index file needs this.
+    // Writing an index file requires this step.
     check_reads(remove_second_values, |rig| {
         rig.store().pin_last_blocks().unwrap();
         assert!(rig.store().subjects.values().all(|info| info.first_block == info.last_block));

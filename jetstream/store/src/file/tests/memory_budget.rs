@@ -1,4 +1,4 @@
-//! What a store charges to the server's memory budget, and what it gives back in a round.
+//! The memory that a store charges to the server's budget, and releases in an eviction round.
 
 use super::*;
 use crate::memory_budget::{MemoryBudget, Purpose};
@@ -40,7 +40,7 @@ fn each_purpose_is_charged_until_the_stream_is_idle() {
     assert_eq!(memory.used(), 0);
 }
 
-/// Each stream had a buffer of 272 KiB from its first message on.
+/// Regression test: each stream had a buffer of 272 KiB from its first message on.
 #[test]
 fn a_quiet_stream_has_a_small_buffer_and_a_flush_is_one_write() {
     let mut rig = Rig::new();
@@ -135,7 +135,8 @@ fn directories_are_freed_only_beyond_half_of_the_budget() {
         assert_eq!(directories() - others, kept);
     }
 
-    // A search works without room for directories, and keeps them again when there is room.
+    // A search works without memory for directories, and caches them again when memory is
+    // available.
     for (others, keeps) in [(2 * limit, false), (limit, true)] {
         of_others.set(others);
         rig.unload();
@@ -145,7 +146,8 @@ fn directories_are_freed_only_beyond_half_of_the_budget() {
     }
 }
 
-/// Each search of a small stream loaded its last block, which the next round trimmed again.
+/// Regression test: each search of a small stream loaded its last block, which the next round
+/// trimmed again.
 #[test]
 fn under_pressure_only_the_first_search_loads_the_last_block() {
     let mut rig = Rig::small(BLOCK_BYTES, |_| {});
@@ -169,7 +171,7 @@ fn under_pressure_only_the_first_search_loads_the_last_block() {
     assert_eq!(found.sequence(), seq(201));
 }
 
-/// Each publish loaded the first block, which the next round evicted again.
+/// Regression test: each publish loaded the first block, which the next round evicted again.
 #[test]
 fn under_pressure_a_stream_at_its_limit_loads_no_block_for_a_publish() {
     let mut rig = Rig::small(BLOCK_BYTES, |config| config.max_msgs = 250);
@@ -192,7 +194,8 @@ fn under_pressure_a_stream_at_its_limit_loads_no_block_for_a_publish() {
     }
 }
 
-/// Each message cost the decompression of a block, which the next round evicted again.
+/// Regression test: each message required decompressing a block, which the next round evicted
+/// again.
 #[test]
 fn under_pressure_the_reader_of_a_compressed_block_keeps_a_window() {
     let s2 = jetstream_api::config::StoreCompression::S2;

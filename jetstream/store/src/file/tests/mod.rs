@@ -1,4 +1,4 @@
-//! The store as a whole. The formats are tested beside their code.
+//! Tests of the store as a whole. The formats are tested in their own modules.
 
 mod append;
 mod block_cache;
@@ -42,7 +42,7 @@ use jetstream_api::types::{MessageTtl, StreamSequence, StreamState};
 use jetstream_disk::{Disk, JournaledDisk, OpenMode, SimDisk};
 use jetstream_util::time::{DateTime, Timestamp};
 
-/// Bytes that are as good as random for a test, and the same in every run.
+/// A deterministic pseudo-random generator for tests.
 #[derive(Debug, Clone)]
 pub(super) struct TestRandom(pub u64);
 
@@ -85,7 +85,7 @@ pub(super) fn budget_for(whole_bytes: usize) -> crate::memory_budget::MemoryBudg
 /// A stream on a simulated disk with a clock of its own.
 pub(super) struct Rig {
     pub disk: SimDisk,
-    /// Each opening recovers and opens a journal first.
+    /// Whether each open first recovers and opens a journal.
     pub has_journal: bool,
     pub config: StreamConfig,
     pub block_size: u64,
@@ -138,8 +138,8 @@ impl Rig {
         rig
     }
 
-    /// Runs `work` on a stream in the clear, on a compressed one and on encrypted ones, with blocks
-    /// of this size, or of the usual one for 0.
+    /// Runs `work` on an unencrypted stream, a compressed stream and encrypted streams. A
+    /// `block_size` of 0 selects the default size.
     pub(super) fn each(
         block_size: u64,
         edit: impl Fn(&mut StreamConfig),
@@ -179,13 +179,13 @@ impl Rig {
         self.store().cache.forget_windows();
     }
 
-    /// First sequences of the blocks that are loaded, and how many records were read by themselves.
+    /// Returns the first sequences of the loaded blocks.
     pub(super) fn loaded(&mut self) -> Vec<u64> {
         let blocks = self.store().blocks.iter().filter(|block| block.loaded.is_some());
         blocks.map(|block| block.first.seq).collect()
     }
 
-    /// Gives the store time until every block that is worth it is compacted and compressed.
+    /// Advances time until every eligible block is compacted and compressed.
     pub(super) fn maintenance(&mut self) {
         self.tick_after(1.0);
         for _ in 0..4 {
@@ -237,12 +237,12 @@ impl Rig {
         Timestamp::from_nanos(self.now)
     }
 
-    /// Lets the clock go on by so many seconds.
+    /// Advances the clock by `seconds`.
     pub(super) fn wait(&mut self, seconds: f64) {
         self.now += (seconds * 1e9) as i64;
     }
 
-    /// Lets the clock go on and gives the store its time.
+    /// Advances the clock and ticks the store.
     pub(super) fn tick_after(&mut self, seconds: f64) {
         self.wait(seconds);
         let now = self.time();
@@ -258,7 +258,8 @@ impl Rig {
         self.open();
     }
 
-    /// Forgets the store without stopping it: the process is killed, the machine goes on.
+    /// Drops the store without stopping it. This simulates a killed process on a machine that keeps
+    /// running.
     pub(super) fn close_roughly(&mut self) {
         self.store = None;
     }
@@ -334,7 +335,7 @@ impl Rig {
         self.store().state()
     }
 
-    /// Messages, first and last sequence.
+    /// Returns the number of messages, the first sequence and the last sequence.
     pub(super) fn shape(&mut self) -> (u64, u64, u64) {
         let state = self.store().fast_state();
         (state.messages, state.first_seq.get(), state.last_seq.get())
@@ -367,7 +368,7 @@ impl Rig {
         self.all().into_iter().map(|(number, ..)| number).collect()
     }
 
-    /// Names of the message directory that end like this.
+    /// Returns the names in the message directory that end with `suffix`.
     pub(super) fn files(&self, suffix: &str) -> Vec<String> {
         let entries = self.disk.list(&Rig::dir().join("msgs")).unwrap();
         entries.into_iter().map(|e| e.name).filter(|name| name.ends_with(suffix)).collect()

@@ -1,8 +1,8 @@
 //! Random operations against a naive model, with crashes.
 //!
-//! A run keeps every state the stream had since the last sync that succeeded. After a crash the
-//! recovered stream must be explained by them: nothing is served that was not stored, nothing is
-//! missing that was durable and not removed since, nothing comes back that was durably removed.
+//! A run keeps every state that the stream had since the last successful sync. After a crash, these
+//! states must explain the recovered stream: every served message was stored, every durable message
+//! that was not removed since is present, and no durably removed message reappears.
 //!
 //! `SEEDS=120..500` runs other seeds.
 
@@ -18,20 +18,21 @@ const SEEDS: u64 = 120;
 const STEPS: usize = 90;
 
 /// Seeds that once failed.
-/// * 1974: tombstones of displaced messages and those of what displaced them were written in one
-///   go, and the power loss kept only the latter, so that a displaced message came back.
-/// * 82011: a sequence given out again after a truncation was lost, which it may be.
-/// * 107083: less than a record at the start of the last block was believed to be nothing, and a
-///   truncation lost what stood behind it.
-/// * 60138: a block ended with the same tombstone as when the index file was written, which was
-///   believed, and tombstones in between came to life at the next opening only.
+/// * 1974: the tombstones of displaced messages and of the messages that displaced them were
+///   written together. The power loss kept only the latter, so a displaced message reappeared.
+/// * 82011: a sequence that was reused after a truncation was lost, which is allowed.
+/// * 107083: a partial record at the start of the last block was treated as no data, and a
+///   truncation lost the data after it.
+/// * 60138: a block ended with the same tombstone as when the index file was written, so the index
+///   was trusted, and the tombstones in between took effect only at the next open.
 const FOUND: [u64; 4] = [1974, 60138, 82011, 107083];
 
-/// Seeds that once failed with a sync under way.
-/// * 20003039: a sync that ended unlinked the files of a compaction, which was taken for durable.
-/// * 3003029: a crash left tombstones of messages that were lost, a truncation gave their sequences
-///   out again and overlooked them, and the next crash let them remove the new messages.
-/// * 5068461: a skip with the sequence of an earlier message was lost, which it may be.
+/// Seeds that once failed with a sync in progress.
+/// * 20003039: a completed sync unlinked the files of a compaction, and the unlinking was wrongly
+///   considered durable.
+/// * 3003029: a crash left tombstones of lost messages. A truncation reused their sequences and
+///   overlooked the tombstones, which removed the new messages after the next crash.
+/// * 5068461: a skip with the sequence of an earlier message was lost, which is allowed.
 const FOUND_BESIDE_SYNCS: [u64; 3] = [3003029, 5068461, 20003039];
 
 /// Seeds that once failed with a journal: replay undid a truncation of the first block after a purge.
@@ -43,7 +44,7 @@ fn seeds(count: u64, found: &[u64]) -> Vec<u64> {
 
 type Message = (String, String);
 
-/// The stream as it should be.
+/// The expected state of the stream.
 #[derive(Debug, Clone, Default, PartialEq)]
 struct Model {
     messages: BTreeMap<u64, Message>,
@@ -91,13 +92,13 @@ impl Model {
 /// What happened since the last sync.
 struct History {
     states: Vec<Model>,
-    /// Sequences removed on request since then, by whatever call.
+    /// The sequences that any call has removed on request since the last sync.
     removed: BTreeSet<u64>,
-    /// Everything ever stored under a sequence since then, or before it.
+    /// Every message ever stored under each sequence, before or after the last sync.
     stored: BTreeMap<u64, BTreeSet<Message>>,
-    /// What was done since the run began, told when it fails.
+    /// The operations since the run began, which are printed if the run fails.
     log: Vec<String>,
-    /// Whether syncs are started, and ended later.
+    /// Whether a sync may be started in one step and ended in a later step.
     splits: bool,
     /// The number of states before the one that the sync under way makes durable.
     under_way: Option<usize>,
@@ -210,7 +211,7 @@ fn check_live(rig: &mut Rig, model: &Model, context: &str) {
     }
 }
 
-/// Checks that the space of removed messages comes back, and that the messages do not.
+/// Checks that the space of removed messages is reclaimed, and that the messages do not reappear.
 fn check_at_rest(rig: &mut Rig, model: &Model, context: &str) {
     rig.assert_bounded_at_rest(context);
     rig.lose_index();
@@ -218,7 +219,7 @@ fn check_at_rest(rig: &mut Rig, model: &Model, context: &str) {
     rig.assert_nothing_stays(context);
 }
 
-/// Checks a recovered stream against the history; it is the model from then on.
+/// Checks a recovered stream against the history, and returns its state as the new model.
 fn check_recovered(rig: &mut Rig, history: &History, context: &str) -> Model {
     rig.store().check_invariants();
     let found = contents(rig);
@@ -245,7 +246,8 @@ fn check_recovered(rig: &mut Rig, history: &History, context: &str) -> Model {
         let always_live =
             history.states.iter().all(|model| model.messages.get(number) == Some(message));
         if !always_live && !history.removed.is_empty() {
-            // A limit displaced it, and what displaced it may have been removed since.
+            // A limit displaced this message, and the displacing message may have been removed
+            // since.
             continue;
         }
         let newer = found.iter().filter(|(n, _)| *n > number);
@@ -265,7 +267,7 @@ fn check_recovered(rig: &mut Rig, history: &History, context: &str) -> Model {
     let model = Model { messages: found, last };
     let lost = rig.state().lost.and_then(|lost| lost.messages).unwrap_or_default();
     for number in lost {
-        // One that was given out again after a truncation may be the newer that is lost.
+        // If the sequence was reused after a truncation, the lost message may be the newer one.
         let given_again = history.stored.get(&number).is_some_and(|all| all.len() > 1);
         let acknowledged = durable.messages.contains_key(&number) && !given_again;
         assert!(!acknowledged || history.removed.contains(&number), "{context}: lost {number}");
@@ -274,7 +276,7 @@ fn check_recovered(rig: &mut Rig, history: &History, context: &str) -> Model {
     model
 }
 
-/// One random step; `Err` when the disk failed.
+/// Runs one random step. Returns `Err` if the disk failed.
 fn step(
     rig: &mut Rig,
     model: &mut Model,
@@ -364,8 +366,8 @@ fn step(
                     model.messages.remove(number);
                     history.states.push(model.clone());
                 }
-                // Also those that a limit had displaced: they are given out again, perhaps as
-                // skips.
+                // This includes sequences that a limit had displaced, because they are reused,
+                // perhaps as skips.
                 history.removed.extend(pick + 1..=model.last);
                 model.last = pick;
                 history.states.push(model.clone());
@@ -409,22 +411,24 @@ fn step(
     Ok(())
 }
 
-/// Starts a sync, or ends the one that is under way; its job is run at once or at the end.
+/// Starts a sync, or ends the sync in progress. The job runs either immediately or when the sync
+/// ends.
 fn split_sync(rig: &mut Rig, history: &mut History, pick: u64) -> crate::error::StoreResult<()> {
     match history.under_way.take() {
         Some(states) => {
-            // A purge may have taken it along.
+            // A purge may have absorbed the sync.
             if let Some(job) = rig.store().start_sync()? {
                 let _ = job.run();
             }
             rig.store().end_sync()?;
-            // Files that it unlinked at its end are gone for good with the next one.
+            // The files that the sync unlinked at its end are durably gone only after the next
+            // sync.
             if !rig.store().syncs.has_unsynced_names() {
                 history.states.drain(..states);
             }
         }
         None if rig.store().syncs.job().is_some() => {
-            // That of a purge, which makes nothing durable that came after the purge.
+            // This is the sync of a purge, which does not make anything after the purge durable.
             if let Some(job) = rig.store().start_sync()? {
                 let _ = job.run();
             }
@@ -434,7 +438,7 @@ fn split_sync(rig: &mut Rig, history: &mut History, pick: u64) -> crate::error::
             if let Some(job) = rig.store().start_sync()? {
                 history.under_way = Some(history.states.len() - 1);
                 if pick.is_multiple_of(2) {
-                    // What came of it is told at the end.
+                    // The job's result is reported when the sync ends.
                     let _ = job.run();
                 }
             }
@@ -510,7 +514,7 @@ fn store_that_releases_its_memory_behaves_like_its_model() {
                 memory.begin_round(rig.time());
             }
             rig.store().release_to(random.below(3) * random.below(400), None);
-            // A check loads the blocks again, so most steps must do without.
+            // A check reloads the blocks, so most steps must skip the check.
             if number.is_multiple_of(6) {
                 check_live(&mut rig, &model, &context);
             }

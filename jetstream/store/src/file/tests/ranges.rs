@@ -1,4 +1,5 @@
-//! Deletes as replicas are told of them: gaps between blocks as ranges, deletes within as sets.
+//! Deletes as they are sent to replicas: gaps between blocks as ranges, and deletes within blocks
+//! as sets.
 
 use std::collections::BTreeSet;
 
@@ -127,7 +128,7 @@ fn ranges_of_a_replica_are_removed_at_the_start_the_end_and_over_whole_blocks() 
             assert_eq!(state.first_seq.get(), live.first().copied().unwrap_or(21));
             let absent = (state.first_seq.get()..=20).filter(|number| !live.contains(number));
             assert!(state.deleted.iter().copied().eq(absent), "{first} to {last}");
-            // The tombstones of blocks that went are still known.
+            // The tombstones in removed blocks are still known.
             rig.lose_index();
             assert!(rig.sequences().iter().eq(&live), "{first} to {last}, without index");
             rig.reopen();
@@ -182,7 +183,8 @@ fn truncate_to_a_sequence_whose_block_is_gone() {
 
 #[test]
 fn messages_that_only_this_replica_has_removed_come_back_for_good() {
-    // Of a block that stays, of one that goes, and all.
+    // The cases are a message of a block that stays, the messages of a block that is dropped, and
+    // all messages.
     for removed in [&[1][..], &[4, 5, 6], &[1, 3, 4, 5, 6, 7, 8, 9]] {
         let mut rig = Rig::new();
         rig.store().set_replicated(true);

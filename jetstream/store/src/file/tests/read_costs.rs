@@ -1,4 +1,5 @@
-//! What an operation reads follows the size of its result, not the size of the stream.
+//! The bytes that an operation reads are proportional to the size of its result, not to the size of
+//! the stream.
 //!
 //! Each operation runs on two streams that exceed the cache, one ten times as large as the other.
 //! `--nocapture` prints the bytes. Opening, backups and lowering the limit per subject are left
@@ -55,7 +56,7 @@ impl Large {
         self.rig.store()
     }
 
-    /// The sequence of the first message of a subject is version 0.
+    /// Returns the sequence of a subject's message. Version 0 is the subject's first message.
     fn version(&self, number: u64, version: u64) -> StreamSequence {
         seq(version * self.subjects + number + 1)
     }
@@ -83,10 +84,10 @@ impl Large {
     }
 }
 
-/// A name, the most blocks that hold a part of the result, and the operation.
+/// A name, the maximum number of blocks that hold a part of the result, and the operation.
 type Operation = (&'static str, u64, fn(&mut Large));
 
-/// Each operation has subjects of its own. Those that remove the oldest messages come last.
+/// Each operation has its own subjects. The operations that remove the oldest messages come last.
 const OPERATIONS: &[Operation] = &[
     ("get by sequence", 1, |it| {
         let wanted = it.version(100, 2);
@@ -206,7 +207,8 @@ fn check_costs(compression: StoreCompression, cipher: Option<Cipher>, prepare: f
         });
         println!("{compression:?} {cipher:?} {name:42} {small:8} {large:8}");
 
-        // The filters pass a few blocks in error, and the last blocks differ in length.
+        // The Bloom filters give false positives for a few blocks, and the last blocks differ in
+        // length.
         let slack = BLOCK_BYTES / 4;
         let block_bytes = streams[1]
             .rig

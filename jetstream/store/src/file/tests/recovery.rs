@@ -1,4 +1,4 @@
-//! Opening from damaged, old, cut and missing files.
+//! Opening a store from corrupt, outdated, truncated and missing files.
 
 use super::*;
 use crate::error::StoreError;
@@ -16,7 +16,7 @@ fn warnings(rig: &Rig) -> Vec<String> {
         .collect()
 }
 
-/// A store of several blocks with deletes, closed, and what is in it.
+/// Returns a closed store of several blocks with deletes, and its messages.
 fn sample(edit: impl FnOnce(&mut StreamConfig)) -> (Rig, Vec<(u64, String, String, String)>) {
     let mut rig = Rig::small(400, edit);
     for n in 0..30 {
@@ -92,8 +92,8 @@ fn any_flipped_bit_of_a_block_costs_at_most_its_record() {
     }
 }
 
-/// What is served must have been stored; at most one message, or one removal, may be missing, and
-/// a missing message must be reported.
+/// Checks that every served message was stored, that at most one message or one removal is missing,
+/// and that a missing message is reported.
 fn check_damaged(copy: &mut Rig, all: &[(u64, String, String, String)], context: &str) {
     let found = copy.all();
     copy.store().check_invariants();
@@ -101,8 +101,8 @@ fn check_damaged(copy: &mut Rig, all: &[(u64, String, String, String)], context:
     let lost = state.lost.clone().unwrap_or_default();
     for message in &found {
         let same = all.iter().any(|original| original == message);
-        // The border between subject and payload is what the format does not protect; a
-        // removed message may come back when its tombstone is what was hit.
+        // The format does not protect the boundary between subject and payload. A removed message
+        // may reappear if its tombstone is corrupt.
         let border = all.iter().any(|(number, subject, _, payload)| {
             *number == message.0
                 && format!("{subject}{payload}") == format!("{}{}", message.1, message.3)
@@ -133,7 +133,7 @@ fn check_damaged(copy: &mut Rig, all: &[(u64, String, String, String)], context:
     assert_eq!(without_removed(copy.all()), expected, "{context}: reopened");
 }
 
-/// Damage to a tombstone brings its message back when the index goes too; nothing else may change.
+/// A corrupt tombstone brings its message back if the index is lost too. Nothing else may change.
 fn without_removed(all: Vec<(u64, String, String, String)>) -> Vec<(u64, String, String, String)> {
     all.into_iter().filter(|(number, ..)| ![2, 11, 12, 19].contains(number)).collect()
 }
@@ -167,7 +167,8 @@ fn records_behind_damage_stay_and_the_lost_ones_are_named() {
         rig.store().load(seq(missing[0])),
         Err(StoreError::CorruptMessage { reason, .. }) if reason == "invalid checksum"
     ));
-    // The rewritten block is sound: a server that stops at bad records reads all of it.
+    // The rewritten block is intact, so even a server that stops at a bad record reads the whole
+    // block.
     rig.lose_index();
     assert_eq!(rig.all(), found);
     assert_eq!(rig.state().lost, None);
@@ -397,7 +398,7 @@ fn purge_cut_short_is_finished_or_undone() {
     rig.open();
     assert_eq!(rig.all(), all);
     assert!(!rig.disk.exists(&staging));
-    // With it, and whatever else is there, it has.
+    // Once that block is in place, the purge has happened, regardless of the other files.
     for old_is_moved in [false, true] {
         let (mut rig, _) = sample(|_| {});
         let last = {
@@ -504,13 +505,13 @@ fn random_bytes_in_every_file_do_no_harm() {
     }
 }
 
-/// No store writes its files so. The message was there again at the second opening.
+/// No store writes such files. Regression test: the message reappeared at the second open.
 #[test]
 fn a_tombstone_in_front_of_its_message_removes_it_for_good() {
     a_message_behind_a_block_with(&NewRecord::tombstone(1, 7));
 }
 
-/// The files have a sequence that was skipped, and given out again by a later block.
+/// The files have a skipped sequence that a later block reuses.
 #[test]
 fn a_message_of_a_skipped_sequence_does_not_come_back() {
     a_message_behind_a_block_with(&NewRecord::skip(1, 7));
@@ -604,7 +605,7 @@ fn blocks_read_by_several_threads_make_the_same_store() {
     }
 }
 
-/// Blocks and keys that were only in the page cache once counted as synced.
+/// Regression test: blocks and keys that were only in the page cache counted as synced.
 #[test]
 fn what_an_open_has_found_survives_a_power_loss() {
     Rig::each(
@@ -671,7 +672,8 @@ fn a_byte_limit_explains_a_missing_block_only_if_no_further_message_fits() {
     }
 }
 
-/// Each missing block began another count of the subjects within the one that had found it.
+/// Regression test: each missing block started a nested recount of the subjects within the recount
+/// that had found the block.
 #[test]
 #[ignore = "long"]
 fn many_missing_blocks_are_found_without_a_stack_frame_for_each() {

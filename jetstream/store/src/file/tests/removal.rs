@@ -77,8 +77,8 @@ fn emptied_blocks_leave_the_disk_after_the_next_sync() {
 
 #[test]
 fn displaced_message_survives_when_the_displacing_one_does_not() {
-    // A key-value bucket: the only value of a key must not be lost to a crash that also loses
-    // the value which replaced it.
+    // In a key-value bucket, a crash must not lose both the only value of a key and the value that
+    // replaced it.
     for seed in 0..64 {
         let mut rig = Rig::small(60, |config| config.max_msgs_per_subject = 1);
         rig.disk = SimDisk::new(seed);
@@ -334,7 +334,7 @@ fn max_messages_per_subject_keeps_the_newest_of_each() {
         for (_, subject, ..) in &all {
             *counts.entry(subject.clone()).or_insert(0) += 1;
         }
-        // The newest of each subject, as many as the limit allows.
+        // Expect the newest messages of each subject, as many as the limit allows.
         let mut expected: Vec<(u64, String)> = Vec::new();
         let mut held = std::collections::BTreeMap::new();
         for n in (0..90u64).rev() {

@@ -1,4 +1,5 @@
-//! What a store is after it was stopped, or killed, and opened again; also what expired meanwhile.
+//! The state of a store that is reopened after a stop or a kill, including the messages that
+//! expired meanwhile.
 
 use std::path::Path;
 
@@ -46,8 +47,8 @@ fn stopped_store_refuses_and_opens_with_what_it_had() {
     );
 }
 
-/// A server with a thousand streams took many seconds to stop: it waited for the disk three times
-/// for each, one after the other.
+/// Regression test: a server with a thousand streams took many seconds to stop, because it waited
+/// for the disk three times for each stream in turn.
 #[test]
 fn stopping_waits_for_the_disk_in_the_job_alone() {
     let mut rig = Rig::new();
@@ -110,7 +111,8 @@ fn first_message_behind_an_expired_block_is_dated_when_its_neighbour_was_removed
 #[test]
 #[ignore = "long"]
 fn messages_that_expired_while_the_store_was_closed_are_gone() {
-    // How many, then after a while how many more; which are removed; what is left at the end.
+    // The number of early messages, the number of later messages, the removed sequences, and the
+    // expected result of `shape`.
     type Case = (u64, u64, &'static [u64], (u64, u64, u64));
     let cases: [Case; 6] = [
         (500, 0, &[], (0, 501, 500)),
@@ -311,7 +313,8 @@ fn block_that_comes_back_beside_its_tombstone_is_removed_again() {
     let now = rig.time();
     rig.store().stop(now).unwrap();
     assert_eq!(rig.files(".blk"), ["2.blk"]);
-    // As after a kill between the block with the tombstone and the removal of the other.
+    // Simulates a kill after the block with the tombstone was written but before the old block was
+    // removed.
     rig.disk.remove_file(&rig.file("index.db")).unwrap();
     rig.write_file("1.blk", &old);
     rig.open();
@@ -350,7 +353,7 @@ fn index_from_before_a_purge_is_not_believed_after_it() {
                 rig.store().stop(now).unwrap();
                 rig.write_file("index.db", &old);
                 rig.open();
-                // What is gone was removed, not lost, whatever the index says of it.
+                // The missing messages were removed, not lost, whatever the index says.
                 assert_eq!(rig.all(), all);
                 assert_eq!(rig.state().first_seq, state.first_seq);
             },
@@ -494,7 +497,8 @@ fn expiry_file_that_covers_everything_is_not_added_to() {
     rig.put_with("test", "NATS/1.0\r\nNats-TTL: 120\r\n\r\n", "");
     let wheel = |rig: &mut Rig| rig.store().expiry.ttls.as_ref().unwrap().len();
     assert_eq!(wheel(&mut rig), 1);
-    // Taken out behind the store's back, it comes back only if the messages are read again.
+    // The TTL is cleared without the store's knowledge, so it returns only if the messages are
+    // rescanned.
     rig.store().expiry.ttls.as_mut().unwrap().clear();
     rig.reopen();
     assert_eq!((rig.shape(), wheel(&mut rig)), ((1, 1, 1), 0));
@@ -550,8 +554,8 @@ fn purge_of_an_encrypted_stream_cut_short_between_key_and_block_is_undone() {
             let (block, key) = (format!("{number}.blk"), format!("{number}.key"));
             let contents = (rig.read_file(&block), rig.read_file(&key));
             rig.close_roughly();
-            // The message directory is the old one; the key of the block that was to replace it has
-            // been staged, its block has not.
+            // The old message directory is still in place. The key of the replacement block has
+            // been staged, but the block has not.
             rig.disk = before;
             let _ = rig.disk.remove_file(&rig.file("index.db"));
             rig.write_file(&block, &contents.0);
@@ -622,7 +626,7 @@ fn both_limits_of_a_stream_that_discards_new_messages_hold() {
             assert_eq!(stored, Err(StoreError::MaxMessagesPerSubject));
         }
         assert_eq!((rig.shape(), rig.state().deleted), ((100, 1, 100), vec![]));
-        // Lower ones refuse messages, and remove none, at the next start neither.
+        // Lower limits refuse new messages but remove none, not even at the next startup.
         let config = StreamConfig { max_msgs: 10, ..rig.config.clone() };
         let now = rig.time();
         rig.store().update_config(config.clone(), now).unwrap();
@@ -655,7 +659,7 @@ fn last_sequences_below_a_maximum() {
         (&["us.out", "us.in"], 0, &[159, 160]),
         (&["us.out", "us.in"], 80, &[]),
         (&["eu.in", "us.out"], 81, &[79]),
-        // Filters that overlap name a subject once.
+        // A subject that matches several filters is listed once.
         (&["*.in", "eu.in"], 0, &[79, 159]),
         (&["us.in", "us.>"], 100, &[99, 100]),
     ];
@@ -698,8 +702,8 @@ fn state_of_everything_follows_deletes_and_purge() {
     );
 }
 
-/// An index of before still tells the last record of its last block, though the block before that
-/// one is gone by a limit and another one came behind.
+/// An old index still matches the last record of its last block, although a limit has removed the
+/// preceding block and a new block has been added.
 #[test]
 fn old_index_that_fits_its_last_block_is_not_believed() {
     let mut rig = Rig::small(256, |config| config.max_msgs_per_subject = 1);

@@ -1,4 +1,4 @@
-//! A kill changes no schedule.
+//! Killing the process does not change any schedule.
 
 use super::*;
 use crate::schedules::Schedules;
@@ -18,7 +18,8 @@ fn schedules(rig: &mut Rig) -> &mut Schedules {
     rig.store().expiry.schedules.as_mut().unwrap()
 }
 
-/// Kills the store for longer than the interval of its schedules, which must stay as they are.
+/// Kills the store, keeps it down for longer than the interval of its schedules, and checks that
+/// the schedules are unchanged.
 fn kill_and_compare(rig: &mut Rig, context: &str) {
     let before = schedules(rig).encode(0);
     rig.store().sync().unwrap();
@@ -101,7 +102,8 @@ fn a_cancelled_schedule_that_the_file_lists_does_not_fire() {
     assert!(schedules(&mut rig).is_empty());
 }
 
-/// The file was ignored but stayed, and the next recovery took it for a list of the new messages.
+/// Regression test: the file was ignored but not removed, and the next recovery assumed that it
+/// covered the new messages.
 #[test]
 fn a_file_from_before_the_loss_of_the_end_hides_no_later_schedule() {
     let mut rig = scheduling();

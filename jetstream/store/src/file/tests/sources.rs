@@ -1,4 +1,4 @@
-//! Positions in sources survive a crash at any point, also when no message shows them any more.
+//! Source positions survive a crash at any point, even if no message records them any more.
 
 use super::crashes::crash_everywhere;
 use super::*;
@@ -11,7 +11,7 @@ fn configure(rig: &mut Rig, names: &[&str]) -> StoreResult<()> {
     let config = StreamConfig { sources: names.iter().map(source).collect(), ..rig.config.clone() };
     let now = rig.time();
     rig.store().update_config(config.clone(), now)?;
-    // From here on, a start may find this configuration.
+    // From here on, a restart may find this configuration.
     rig.config = config;
     rig.store().sync().map(drop)
 }
@@ -25,7 +25,8 @@ fn position(rig: &mut Rig, origin: &str) -> Option<u64> {
     Some(rig.store().source_positions().get(&format!("{origin} > >"))?.sequence)
 }
 
-/// A power loss kept only the block that the skip had started, and the mirror resumed there.
+/// Regression test: a power loss kept only the block that the skip had started, and the mirror
+/// resumed there.
 #[test]
 fn a_skip_that_starts_a_block_waits_for_a_sync() {
     let mut rig = Rig::new();
@@ -83,8 +84,8 @@ fn a_purge_keeps_the_positions() {
     );
 }
 
-/// Replay truncated a work queue's replica behind the stamp of the file, and the next start forgot
-/// all positions.
+/// Regression test: replay truncated a work queue's replica to below the file's stamp, and the next
+/// startup forgot all positions.
 #[test]
 #[ignore = "long"]
 fn a_truncation_keeps_the_positions() {
@@ -138,7 +139,7 @@ fn a_source_resumes_before_an_unwritten_gap_but_keeps_what_follows_corruption() 
     }
 }
 
-/// A replica gets its tail back. A single stream must source those messages again.
+/// A replica receives its lost tail again. An unreplicated stream must source those messages again.
 #[test]
 fn only_a_replica_keeps_its_positions_when_it_has_lost_its_tail() {
     for (replicas, expected) in [(3, Some(7)), (1, None)] {

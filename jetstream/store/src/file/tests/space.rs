@@ -1,4 +1,4 @@
-//! Disk use follows the live bytes, at a bounded cost in writes.
+//! Disk usage is proportional to the live bytes, and the additional writes are bounded.
 
 use super::crashes::crash_everywhere;
 use super::*;
@@ -6,7 +6,7 @@ use crate::PurgeRequest;
 use crate::error::StoreResult;
 
 impl Rig {
-    /// Runs the store's timers as a driver does, for so many seconds.
+    /// Runs the store's timers for `seconds`, as a driver does.
     fn run_for(&mut self, seconds: i64) -> StoreResult<()> {
         let end = self.now + seconds * 1_000_000_000;
         for _ in 0..1_000 {
@@ -28,7 +28,8 @@ impl Rig {
         names.iter().map(|name| self.disk.metadata(&self.file(name)).unwrap().len).sum()
     }
 
-    /// Lets the store come to rest, and asserts the bound of `docs/internals/storage.md`.
+    /// Lets the store finish its maintenance, and asserts the bound stated in
+    /// `docs/internals/storage.md`.
     pub(super) fn assert_bounded_at_rest(&mut self, context: &str) {
         self.run_for(600).unwrap();
         assert_eq!(self.store().next_deadline(), None, "{context}");
@@ -51,8 +52,8 @@ impl Rig {
         assert!(self.store().subjects.is_empty(), "{context}");
     }
 
-    /// Stores jobs and removes each a little later, so that every block gets tombstones for the one
-    /// before it.
+    /// Stores jobs and removes each job a little later, so that every block gets tombstones for the
+    /// preceding block.
     fn pass_jobs(&mut self, count: u64, len: usize) {
         let first = self.shape().2 + 1;
         for number in first..first + count + 2 {
@@ -66,7 +67,8 @@ impl Rig {
     }
 }
 
-/// Each emptied block stayed whole for its tombstones, and so kept the next one.
+/// Regression test: each emptied block was kept whole for its tombstones, and thereby pinned the
+/// next block.
 #[test]
 #[ignore = "long"]
 fn jobs_that_pass_behind_waiting_ones_leave_nothing() {
@@ -104,7 +106,8 @@ fn a_directory_that_has_grown_shrinks_after_a_start() {
     }
 }
 
-/// The index file does not say which blocks have tombstones, so all of them were kept.
+/// Regression test: the index file does not say which blocks have tombstones, so all blocks were
+/// kept.
 #[test]
 #[ignore = "long"]
 fn an_object_that_is_deleted_after_a_restart_frees_its_blocks() {
@@ -219,7 +222,8 @@ fn a_crash_in_a_compaction_brings_no_message_back() {
             },
             |rig| {
                 rig.run_for(300)?;
-                // Fails after a crash, even one that the timers took for a reason to retry.
+                // This fails after a crash, even if the timers treated the crash as a reason to
+                // retry.
                 rig.store().sync()?;
                 if rig.disk.is_crashed() { Err(StoreError::Closed) } else { Ok(()) }
             },
@@ -254,7 +258,7 @@ fn a_snapshot_needs_no_tombstones_for_earlier_blocks() {
     assert!(has(b"remains") && !has(b"removed"));
 }
 
-/// Each tick spent its whole budget on the same unreadable blocks.
+/// Regression test: each tick spent its whole budget on the same unreadable blocks.
 #[test]
 fn blocks_that_cannot_be_rewritten_do_not_hold_up_later_ones() {
     let mut rig = Rig::new();

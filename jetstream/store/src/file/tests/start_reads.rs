@@ -1,4 +1,4 @@
-//! Whatever a stream is used for, a start after a kill reads its summaries and not its blocks.
+//! For every kind of stream, startup after a kill reads the summaries and not the blocks.
 
 use super::*;
 use crate::Access;
@@ -36,9 +36,9 @@ fn plain(_: u64) -> String {
     "A: b".to_owned()
 }
 
-/// Kills the store for so many seconds, and checks what its start reads.
+/// Kills the store, reopens it after `seconds`, and checks how much the startup reads.
 fn restart_after(rig: &mut Rig, seconds: f64) {
-    // The last block is always read, and is too large a share of so small a stream.
+    // The last block is always read, and would be too large a share of such a small stream.
     rig.roll();
     rig.sum_up();
     rig.store().sync().unwrap();
@@ -168,7 +168,7 @@ fn a_queue_with_scattered_acknowledgements_and_what_follows_its_start() {
         rig.tick_after(11.0);
         assert!(rig.store().blocks.iter().all(|block| block.table.is_none()));
 
-        // A replica cuts off what its log replays.
+        // A replica truncates the messages that its log will replay.
         let now = rig.time();
         let read = rig.bytes_read_by(|rig| rig.store().truncate(seq(299), now).unwrap());
         assert!(read < 4 * BLOCK_BYTES, "{read} bytes");
@@ -208,7 +208,8 @@ fn size_of_files(rig: &Rig, suffix: &str) -> u64 {
     rig.files(suffix).iter().map(|name| rig.read_file(name).len() as u64).sum()
 }
 
-/// The keys are a large part of such a bucket, and each pass of recovery once read them again.
+/// Regression test: the keys are a large part of such a bucket, and each recovery pass read them
+/// again.
 #[test]
 #[ignore = "long"]
 fn a_bucket_of_small_values_reads_each_summary_once() {
@@ -235,7 +236,8 @@ fn a_bucket_of_small_values_reads_each_summary_once() {
     assert!(read < BLOCK_BYTES / 4, "{read} bytes");
 }
 
-/// Tombstones, TTLs, sources and the limit per subject each had all blocks read again.
+/// Regression test: tombstones, TTLs, sources and the per-subject limit each caused all blocks to
+/// be read again.
 #[test]
 #[ignore = "long"]
 fn a_stream_without_summaries_reads_each_block_once() {
@@ -259,7 +261,7 @@ fn a_stream_without_summaries_reads_each_block_once() {
         }
         let (state, stored) = (rig.state(), size_of_files(rig, ".blk"));
 
-        // The summaries in memory get no room, too little, and enough.
+        // The summary cache gets no memory, too little memory, and enough memory.
         let [none, some, all] = [0, 500, 100_000].map(|cache_bytes| {
             rig.close_roughly();
             rig.cache_bytes = cache_bytes;
@@ -275,7 +277,8 @@ fn a_stream_without_summaries_reads_each_block_once() {
     });
 }
 
-/// Without summaries, the search for a source does this. Each message once cost a read of 16 KiB.
+/// Without summaries, the search for a source walks backwards. Regression test: each message cost a
+/// read of 16 KiB.
 #[test]
 fn a_backward_walk_reads_little_more_than_the_blocks() {
     let mut rig = Rig::small(BLOCK_BYTES, |_| {});
@@ -293,7 +296,7 @@ fn a_backward_walk_reads_little_more_than_the_blocks() {
     assert!(read < size_of_files(&rig, ".blk") * 3 / 2, "{read} bytes");
 }
 
-/// One random call. It may fail, by a crash or for a message that is gone.
+/// Makes one random call. The call may fail because of a crash or a missing message.
 fn step(rig: &mut Rig, random: &mut TestRandom) {
     let pick = 1 + random.below(rig.shape().2);
     let fields = match random.below(8) {

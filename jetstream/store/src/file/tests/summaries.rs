@@ -23,7 +23,7 @@ impl Rig {
             let mut copy = self.fork(1);
             removed.iter().for_each(|path| copy.disk.remove_file(path).unwrap());
             if !removed.is_empty() {
-                // Nor may this copy sum up its blocks in memory.
+                // This copy must not build summaries in memory either.
                 copy.summaries_from = usize::MAX;
             }
             copy.open();
@@ -49,7 +49,7 @@ impl Rig {
         summaries.len()
     }
 
-    /// The TTLs, the schedules and the positions in sources, as their files would have them.
+    /// Returns the TTLs, the schedules and the source positions, encoded as in their files.
     pub(super) fn timers_and_sources(&mut self) -> [Option<Vec<u8>>; 3] {
         let store = self.store();
         [
@@ -82,7 +82,8 @@ impl Rig {
         Rig { disk: self.disk.fork(seed), config, encryption, store: None, opened: vec![], ..*self }
     }
 
-    /// Syncs, and gives the store the time to sum up its blocks but not to write its index file.
+    /// Syncs, and advances time far enough for the store to write its summaries but not its index
+    /// file.
     pub(super) fn sum_up(&mut self) {
         self.store().sync().unwrap();
         for _ in 0..self.store().blocks.len() {
@@ -117,7 +118,7 @@ fn new_block(number: u32) -> Block {
     Block::new(number, NamedHash::for_block("S", number), None, Mark::default())
 }
 
-/// Stores 48 messages of 50 bytes, each on its own subject, and sums them up.
+/// Stores 48 messages of 50 bytes, each on its own subject, and writes the summaries.
 fn fill(rig: &mut Rig) {
     for number in 1..=48 {
         rig.put(&format!("subject.{number:02}"), "ten bytes.");
@@ -126,7 +127,7 @@ fn fill(rig: &mut Rig) {
     assert_eq!(rig.files(SUMMARY_SUFFIX).len(), 9);
 }
 
-/// Nine blocks of five messages with their summaries, and a last one.
+/// Creates nine blocks of five messages with their summaries, and a last block.
 fn filled() -> Rig {
     let mut rig = Rig::small(250, |_| {});
     fill(&mut rig);
@@ -169,7 +170,7 @@ fn a_partial_purge_reads_no_block_that_goes_as_a_whole() {
     rig.sum_up();
     rig.unload();
 
-    // Of the 22 blocks that go, only the second needs its table.
+    // Of the 22 blocks that are removed, only the second needs its table.
     let read = rig.bytes_read_by(|rig| assert_eq!(rig.store().compact(seq(89)), Ok(87)));
     assert!(read < 10_000, "{read} bytes");
     let totals = rig.store().subjects_totals(b">").unwrap();
@@ -309,8 +310,8 @@ fn no_damaged_or_forged_table_changes_what_a_tombstone_removes() {
     }
 }
 
-/// Mutates a summary that has a tombstone, and gives it a correct checksum. `SUMMARY_MUTATIONS` sets
-/// how often.
+/// Mutates a summary that has a tombstone, and gives it a correct checksum. `SUMMARY_MUTATIONS`
+/// sets the number of mutations.
 #[test]
 #[ignore = "long"]
 fn no_mutated_summary_makes_a_store_fail_or_serve_what_was_not_stored() {
@@ -362,7 +363,8 @@ fn summaries_show_no_erased_or_encrypted_subject_and_go_with_their_blocks() {
     Rig::each(250, |_| {}, check);
 }
 
-/// The loaded block once kept the record, and the next erasure wrote it to the file again.
+/// Regression test: the loaded block kept the record, and the next erasure wrote the record to the
+/// file again.
 #[test]
 fn a_message_that_a_full_disk_had_erased_in_place_stays_away() {
     for erases_another in [false, true] {
@@ -488,7 +490,8 @@ fn a_damaged_tombstone_is_written_again_from_the_summary() {
     assert_eq!(rig.sequences().len(), 48);
 }
 
-/// The limit once took the current value for the oldest, after its lookup had dropped the old one.
+/// Regression test: the limit mistook the current value for the oldest value, after its lookup had
+/// dropped the old value.
 #[test]
 fn damage_in_the_old_value_of_a_key_leaves_its_current_value() {
     let mut rig = Rig::small(250, |config| config.max_msgs_per_subject = 1);

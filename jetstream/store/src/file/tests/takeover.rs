@@ -1,9 +1,10 @@
-//! Stores that come from a Go server, or go to one.
+//! Stores that are taken over from a Go server, or by a Go server.
 
 use super::*;
 
 impl Rig {
-    /// Stops with an index file, but without tombstones for what limits have displaced.
+    /// Stops with an index file, but without tombstones for the messages that limits have
+    /// displaced.
     pub(super) fn stop_like_go(&mut self) {
         let store = self.store();
         store.sync().unwrap();

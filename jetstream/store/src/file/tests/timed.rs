@@ -269,8 +269,8 @@ fn index_is_written_in_time_and_trusted_after_a_kill() {
     assert_eq!(rig.shape(), (10, 1, 10));
 }
 
-/// Blocks that went as a whole, by a limit or a purge, used to leave their times to live in the
-/// wheel until these passed.
+/// Regression test: blocks that a limit or a purge removed entirely left their TTLs in the timer
+/// wheel until the TTLs expired.
 #[test]
 fn blocks_that_are_dropped_take_their_times_to_live_along() {
     let mut rig = Rig::small(400, |config| config.allow_msg_ttl = true);
@@ -353,7 +353,7 @@ fn a_message_that_arrives_old_expires_by_its_own_timestamp() {
         config.max_age = 60 * SECOND;
         config.allow_msg_ttl = true;
     });
-    // A pass that finds nothing to wait for sets the next one a whole `max_age` ahead.
+    // A pass that finds nothing to wait for schedules the next pass a whole `max_age` later.
     rig.put_with("foo", "NATS/1.0\r\nNats-TTL: never\r\n\r\n", "x");
     rig.tick_after(61.0);
 
