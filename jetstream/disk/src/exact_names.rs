@@ -5,8 +5,8 @@
 //! directory that the parent's listing has under another name. The file system thus decides which
 //! names are equal, also beyond ASCII.
 //!
-//! Invariant: no call reaches a directory through an alias. An alias does not exist, and creating an
-//! alias fails with [`NameConflict`].
+//! Invariant: no call reaches a directory through an alias. An alias is treated as nonexistent, and
+//! creating an alias fails with [`NameConflict`].
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,8 @@ use parking_lot::{Mutex, ReentrantMutex};
 
 use crate::{DirEntry, Disk, DiskFile, Metadata, OpenMode, SharedDisk, if_exists, write_new};
 
-/// Why a directory cannot be created. Clients see the text, so it does not have the other name.
+/// The error for a directory whose name conflicts with an existing name. Clients see the text, so
+/// the text does not include the other name.
 #[derive(Debug)]
 pub struct NameConflict;
 
@@ -55,7 +56,7 @@ pub fn ignores_case(disk: &dyn Disk, dir: &Path) -> io::Result<bool> {
         }
     };
     let ignores = test();
-    // The next startup removes a probe that stays.
+    // If this fails, the next startup removes the probe.
     let _ = disk.remove_file(&probe);
     ignores
 }
@@ -119,7 +120,8 @@ impl ExactNamesDisk {
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, NameConflict));
         }
 
-        // A power loss must not bring back a directory whose place the journal gives to `path`.
+        // A power loss must not bring back a removed directory whose name the journal now assigns
+        // to `path`.
         let folded = |path: &Path| PathBuf::from(path.to_string_lossy().to_lowercase());
         let new = folded(path);
         let is_in_the_way = |old: &&PathBuf| !path.starts_with(old) && new.starts_with(folded(old));
@@ -131,13 +133,13 @@ impl ExactNamesDisk {
         Ok(())
     }
 
-    /// Runs a call that takes `path` away.
+    /// Runs a call that removes or renames `path`.
     fn vacate(&self, path: &Path, call: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
         let _changes = self.changes.lock();
         self.refuse_alias(path)?;
         let is_dir = remove_below(&mut self.exact.lock(), path);
         let result = call();
-        // Only now, so that a sync that sees the record covers the removal.
+        // Record the removal only now, so that a sync that sees the record also covers the removal.
         if is_dir {
             let mut removed = self.removed.lock();
             remove_below(&mut removed, path);
@@ -178,7 +180,8 @@ impl Disk for ExactNamesDisk {
     }
 
     fn metadata(&self, path: &Path) -> io::Result<Metadata> {
-        // In this order, so that a directory that is created meanwhile is checked.
+        // The alias check comes second, so that it also covers a directory that is created
+        // concurrently.
         let found = self.disk.metadata(path)?;
         self.refuse_alias(path)?;
         Ok(found)

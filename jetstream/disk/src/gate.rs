@@ -1,8 +1,8 @@
 //! Stopping a running job from changing files, without waiting for its syncs.
 //!
-//! A deleted stream or consumer frees its paths at once, and a successor may take them. A job of
-//! the old one must then not create, rename or remove anything. It may finish writing or syncing a
-//! file that it has open: that is the old one.
+//! A deleted stream or consumer frees its paths immediately, and a successor may reuse them. A job
+//! of the deleted asset must then not create, rename or remove anything. The job may finish writing
+//! or syncing a file that it already has open, because that file belongs to the deleted asset.
 
 use super::{DirEntry, Disk, DiskFile, Metadata, OpenMode, SharedDisk};
 use parking_lot::Mutex;
@@ -16,7 +16,7 @@ pub(super) struct Gate {
 }
 
 impl Gate {
-    /// Waits for the call that is passing, and refuses all later ones.
+    /// Waits for the call in progress, and refuses all later calls.
     pub(super) fn close(&self) {
         *self.is_closed.lock() = true;
     }

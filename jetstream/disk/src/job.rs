@@ -8,8 +8,9 @@
 //! owner can resume it later with [`DiskJob::try_again`]. A failed file sync is never retried: the
 //! operating system may have dropped the unwritten data.
 //!
-//! On a disk with a [journal](super::Journal), a small job makes its changes durable there, with
-//! one sync that other jobs share. If that is not possible, it runs its steps one by one.
+//! On a disk with a [journal](super::Journal), a small job makes its changes durable in the
+//! journal, with one sync that other jobs share. If that is not possible, the job runs its steps
+//! one by one.
 
 use super::gate::Gate;
 use super::journal::{Commit, MAX_JOB_BYTES};
@@ -24,8 +25,9 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
-/// The longest append that goes through the journal although its commit has nothing else. For a
-/// longer one the journal's file grows as its own does, so that sync would be no cheaper.
+/// The longest append that goes through the journal even if it is alone in its commit. For a longer
+/// append, the journal's file grows just as the target file does, so syncing the journal would be
+/// no cheaper.
 const MAX_LONE_APPEND_BYTES: u64 = 32 << 10;
 
 /// One operation of a job.
@@ -47,7 +49,7 @@ enum DiskStep {
     After(Arc<DiskJob>),
 }
 
-/// Makes the content of a file, on the job's thread.
+/// Produces the content of a file on the job's thread.
 struct Content {
     make: Box<dyn Fn() -> Vec<u8> + Send>,
     estimated_len: u64,
@@ -123,8 +125,9 @@ impl DiskStep {
         }
     }
 
-    /// The step's disk, and about how many bytes the journal would get for it. `None` if the
-    /// journal cannot stand in for it. `new_dir` is the directory that its job creates.
+    /// Returns the step's disk, and the approximate number of bytes that the step would add to the
+    /// journal. Returns `None` if the journal cannot replace the step. `new_dir` is the directory
+    /// that the step's job creates.
     fn journal_bytes(&self, new_dir: Option<&Path>) -> Option<(&SharedDisk, u64)> {
         let is_new = |path: &Path| new_dir.is_some_and(|dir| path.starts_with(dir));
         match self {
@@ -145,8 +148,8 @@ impl DiskStep {
         }
     }
 
-    /// Adds the records of a step that has [`DiskStep::journal_bytes`], and the files that it has
-    /// staged.
+    /// Adds the records of a step that has [`DiskStep::journal_bytes`] to `commit`, and the files
+    /// that the step has staged to `staged`.
     fn add_records(&self, commit: &mut Commit<'_>, staged: &mut Vec<PathBuf>) -> io::Result<()> {
         match self {
             DiskStep::SyncWritten(_, path, file, range) => {
@@ -218,7 +221,7 @@ pub struct DiskJob {
     state: Mutex<State>,
     /// Closed when the job is abandoned.
     gate: Gate,
-    /// The jobs of its [`DiskStep::After`] steps, which are abandoned with it.
+    /// The jobs of this job's [`DiskStep::After`] steps. Abandoning this job abandons them too.
     earlier: Vec<Weak<DiskJob>>,
     /// See [`DiskJob::creates`].
     new_dir: Option<PathBuf>,
@@ -243,8 +246,8 @@ impl DiskJob {
         self.add(DiskStep::SyncNamed(disk, path));
     }
 
-    /// Adds a sync of a file that is durable except for `range`, at its end. Without `file` it is
-    /// opened by path.
+    /// Adds a sync of a file that is durable except for `range`, which is at the file's end. If
+    /// `file` is `None`, the file is opened by path.
     pub fn sync_written(
         &mut self,
         disk: SharedDisk,
@@ -260,14 +263,16 @@ impl DiskJob {
         self.add(DiskStep::SyncAdded(disk, dir, files));
     }
 
-    /// Declares that the job is the first to make anything of the new directory `dir` durable. The
-    /// journal then takes all of it, with its subdirectories, in place of the job's syncs there.
+    /// Declares that this job is the first to make any part of the new directory `dir` durable. The
+    /// journal then records the whole directory with its subdirectories, which replaces the job's
+    /// syncs in that directory.
     pub fn creates(&mut self, dir: PathBuf) {
         self.new_dir = Some(dir);
     }
 
-    /// Declares that the job syncs what a catch-up has written. That is to be written back, and not
-    /// only durable, so the journal takes [little](super::MAX_JOURNALED_REFILL_BYTES) of it.
+    /// Declares that the job syncs data that a catch-up has written. Such data should be written
+    /// back to its own files, and not only be durable, so the journal accepts only [a limited
+    /// amount](super::MAX_JOURNALED_REFILL_BYTES).
     pub fn mark_refill(&mut self) {
         self.is_refill = true;
     }
@@ -288,8 +293,8 @@ impl DiskJob {
         self.add(DiskStep::Replace(disk, path, content, durability));
     }
 
-    /// Like a synced [`DiskJob::replace`], but on a full disk the old file stays and the job goes
-    /// on: its later steps may be what makes room.
+    /// Like a synced [`DiskJob::replace`], but on a full disk the old file stays and the job
+    /// continues, because the job's later steps may free space.
     pub fn replace_if_room(&mut self, disk: SharedDisk, path: PathBuf, content: Vec<u8>) {
         self.add(DiskStep::ReplaceIfRoom(disk, path, content));
     }
@@ -334,8 +339,8 @@ impl DiskJob {
         self.add(DiskStep::Rename(disk, from, to));
     }
 
-    /// Adds the rename of a directory that is no longer needed. It is removed instead if it cannot
-    /// be renamed, as in a lower layer of overlayfs.
+    /// Adds the rename of a directory that is no longer needed. If the directory cannot be renamed,
+    /// for example in a lower layer of overlayfs, it is removed instead.
     pub fn rename_or_remove(&mut self, disk: SharedDisk, dir: PathBuf, to: PathBuf) {
         self.add(DiskStep::RenameOrRemove(disk, dir, to));
     }
@@ -375,9 +380,10 @@ impl DiskJob {
         matches!(&*state, State::Waiting(steps) if steps.is_empty())
     }
 
-    /// Cancels the job and those that it comes [after](DiskJob::after): from now on they change no
-    /// file by path, and count as done. If a thread is running one, this waits for a call that
-    /// names a file, but not for a sync, unless the journal has to settle that file first.
+    /// Cancels the job and the jobs that it runs [after](DiskJob::after). From now on, these jobs
+    /// change no file by path, and count as done. If a thread is running one of the jobs, this
+    /// waits for a current call that names a file. It does not wait for a sync, unless the journal
+    /// must settle that file first.
     pub fn abandon(&self) {
         self.gate.close();
         self.earlier.iter().filter_map(Weak::upgrade).for_each(|job| job.abandon());
@@ -402,8 +408,8 @@ impl DiskJob {
         self.run_steps(&mut state)
     }
 
-    /// Runs jobs so that those which [share syncs](DiskJob::shares_syncs) need only one. Their
-    /// owners get the results from [`DiskJob::run`].
+    /// Runs the jobs so that all jobs that [share syncs](DiskJob::shares_syncs) need only one sync.
+    /// The jobs' owners get the results from [`DiskJob::run`].
     pub fn run_together(jobs: &[&DiskJob]) {
         // A job that is locked is being run by its owner.
         let mut locked: Vec<(&DiskJob, MutexGuard<'_, State>)> =
@@ -416,8 +422,8 @@ impl DiskJob {
         jobs.iter().for_each(|job| _ = job.run());
     }
 
-    /// Whether the journal can do all of the job, so that it would not hold up others that run with
-    /// it.
+    /// Returns whether the journal can perform the whole job, so that the job would not delay other
+    /// jobs that run with it.
     pub fn shares_syncs(&self) -> bool {
         self.state.try_lock().is_some_and(|state| {
             matches!(&*state, State::Waiting(steps)
@@ -425,8 +431,8 @@ impl DiskJob {
         })
     }
 
-    /// The disk whose journal can do all steps but the removals of files at the end, and how many
-    /// that are.
+    /// If the journal can perform all steps except the trailing file removals, returns the
+    /// journal's disk and the number of steps that the journal performs.
     fn journal_steps<'a>(&self, steps: &'a [DiskStep]) -> Option<(&'a SharedDisk, usize)> {
         let count = steps.iter().rposition(|step| !matches!(step, DiskStep::RemoveFile(..)))? + 1;
         let mut journaled = None;
@@ -441,8 +447,8 @@ impl DiskJob {
         (total <= room).then_some((disk, count))
     }
 
-    /// Syncs the directories that were created on the way to a new one. They are shared with
-    /// others, so the journal does not take them.
+    /// Syncs the ancestor directories that were created for the new directory. Other assets share
+    /// these directories, so the journal does not record them.
     fn sync_outer_dirs(&self, steps: &[DiskStep]) -> bool {
         let is_outer = |step: &&DiskStep| {
             let outermost = self.new_dir.as_deref().and_then(Path::parent).and_then(Path::parent);
@@ -515,8 +521,8 @@ impl DiskJob {
     }
 }
 
-/// Does with one commit the steps that the journal can do, and takes them off their jobs. Leaves a
-/// long append that would share the commit with nothing.
+/// Performs in one commit the steps that the journal can perform, and removes those steps from
+/// their jobs. Skips a long append that would be alone in the commit.
 fn commit_to_journal(jobs: &mut [(&DiskJob, &mut State)]) {
     let mut shared: Option<SharedDisk> = None;
     let mut taken = Vec::new();
@@ -671,7 +677,7 @@ mod tests {
         assert_eq!(sim.read(Path::new("/d/a")).expect("there"), b"kept");
     }
 
-    /// It may be queued on its own, as a sync is that a purge takes over.
+    /// The earlier job may be queued separately, for example a sync that a purge has taken over.
     #[test]
     fn an_earlier_job_is_abandoned_too() {
         let disk = SimDisk::new(3);

@@ -47,8 +47,8 @@ pub use real::RealDisk;
 pub use side_file::SideFile;
 pub use sim::{Fault, SimDisk, SyncCounts};
 
-/// The only entry of a store directory that the Go server does not take for an account. It removes
-/// it at every start.
+/// The only entry of a store directory that the Go server does not treat as an account. The Go
+/// server removes this directory at every startup.
 pub const SCRATCH_DIR: &str = ".snap-staging";
 
 /// How a file is opened.
@@ -76,10 +76,10 @@ pub enum Durability {
 /// A directory entry.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DirEntry {
-    /// The last component of the path; names that are not UTF-8 are left out of listings, since
-    /// no file of a store has one.
+    /// The last component of the path. Listings omit names that are not UTF-8, because no file of a
+    /// store has such a name.
     pub name: String,
-    /// Whether it is a directory, and no link to one.
+    /// Whether the entry is a directory. `false` for a link to a directory.
     pub is_dir: bool,
 }
 
@@ -134,8 +134,8 @@ pub trait DiskFile: Debug + Send + Sync {
         Ok(())
     }
 
-    /// Whether the file has no name any more, so that its content ends when it is closed. False if
-    /// this disk cannot tell.
+    /// Returns whether the file has been unlinked, so that its content is lost when it is closed.
+    /// Returns `false` if this disk cannot tell.
     fn is_unlinked(&self) -> bool {
         false
     }
@@ -203,8 +203,9 @@ pub trait Disk: Debug + Send + Sync {
         None
     }
 
-    /// Names the page cache that holds the unsynced writes below `dir`. While the name stays the
-    /// same, none of them is lost. `None` if the system cannot tell.
+    /// Returns an identifier of the page cache that holds the unsynced writes below `dir`. As long
+    /// as the identifier is unchanged, none of those writes is lost. Returns `None` if the system
+    /// cannot tell.
     fn cache_id(&self, _dir: &Path) -> Option<String> {
         None
     }
@@ -293,12 +294,13 @@ pub fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 pub struct BrokenLink {
     /// The name of the entry.
     pub name: String,
-    /// Why it cannot be followed.
+    /// The reason why the link cannot be followed.
     pub error: io::Error,
 }
 
-/// The names of the directories in `dir`, sorted: also of linked ones, but not of hidden ones. None
-/// if `dir` does not exist. Each link has its own result, so that a broken one hides no other.
+/// Returns the sorted names of the directories in `dir`, including linked directories but not
+/// hidden ones. The list is empty if `dir` does not exist. Each link has its own result, so that a
+/// broken link hides no other entry.
 ///
 /// # Errors
 /// `dir` cannot be listed.
@@ -369,8 +371,9 @@ pub fn replace_together(
     name_together(disk, dir, &paths)
 }
 
-/// Durably replaces a key file, and then the files that are sealed with the new key. These are
-/// durable under their [staging names](staging_path) first, where recovery finds them.
+/// Durably replaces a key file, and then the files that are sealed with the new key. The sealed
+/// files are first made durable under their [staging names](staging_path), where recovery finds
+/// them.
 pub fn replace_with_key(
     disk: &dyn Disk,
     dir: &Path,
@@ -461,12 +464,12 @@ pub fn remove_dir_if_exists(disk: &dyn Disk, path: &Path) -> io::Result<bool> {
     }
 }
 
-/// Renames a directory to `.<label>` beside it, which marks it as deleted and frees its name. If an
-/// earlier removal still has that name, a number is added. Returns the job that makes the rename
-/// durable and removes the directory.
+/// Renames a directory to `.<label>` in the same parent, which marks the directory as deleted and
+/// frees its name. If an earlier removal still uses the new name, a number is appended. Returns the
+/// job that makes the rename durable and removes the directory.
 ///
 /// # Errors
-/// When it can be neither renamed, as on a full disk, nor removed at once.
+/// The directory can neither be renamed, for example on a full disk, nor be removed immediately.
 pub fn hide_dir(disk: &SharedDisk, dir: &Path, label: &OsStr) -> io::Result<DiskJob> {
     hide_dir_in(disk, dir, dir.parent().unwrap_or(dir), label)
 }
@@ -491,7 +494,8 @@ pub fn hide_dir_in(
     let has_place = place == parent || disk.create_dir_all(place).is_ok();
     let is_hidden = has_place && disk.discard(dir, &hidden).is_ok();
     if !is_hidden {
-        // A job could remove the files of a successor with the same name.
+        // Remove the directory now, because a later job could remove the files of a successor with
+        // the same name.
         remove_dir_if_exists(disk.as_ref(), dir)?;
     }
 

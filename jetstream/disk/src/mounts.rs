@@ -6,24 +6,25 @@ use std::path::{Path, PathBuf};
 
 use super::Disk;
 
-/// How deep below the store directory those of streams and RAFT logs are.
+/// The depth of the directories of streams and RAFT logs below the store directory.
 const ASSET_DEPTH: usize = 3;
 
 /// Makes a store directory durable as it is found. Call this before anything reads it: a killed
 /// process, a Go server or a copy may have left any file or name in the page cache only.
 ///
 /// # Errors
-/// The directory cannot be listed or synced. A missing one is no error.
+/// The directory cannot be listed or synced. A missing directory is not an error.
 pub fn sync_store_dir(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
     match disk.list(dir) {
-        // A first start need not wait for what other programs have written.
+        // The first startup need not wait for data that other programs have written.
         Ok(entries) if entries.is_empty() => return Ok(()),
         Ok(_) => disk.sync_file_system(dir)?,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),
     }
 
-    // What cannot be read here cannot be opened either. Its own recovery reports that.
+    // A directory that cannot be read here cannot be opened later either, and its own recovery
+    // reports the error.
     let children = |dir: &PathBuf| -> Vec<PathBuf> {
         disk.list(dir).into_iter().flatten().map(|entry| dir.join(entry.name)).collect()
     };

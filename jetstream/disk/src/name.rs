@@ -12,13 +12,14 @@ const MAX_LEN: usize = 255;
 
 /// A name that a client or a peer has chosen, in the form in which it may be joined to a directory.
 ///
-/// Invariant: it [is a file name](is_file_name).
+/// Invariant: the name [is a valid file name](is_file_name).
 #[derive(Debug)]
 pub struct FileName<'a>(Cow<'a, str>);
 
 impl FileName<'_> {
-    /// Returns `name` itself if a file can have it. Any other name, which an asset in memory may
-    /// have, gets a substitute. That contains a dot, so it is the name of no stream or consumer.
+    /// Returns `name` itself if it is a valid file name. Any other name, which an in-memory asset
+    /// may have, gets a substitute. The substitute contains a dot, so it cannot be the name of a
+    /// stream or consumer.
     pub fn of(name: &str) -> FileName<'_> {
         if is_file_name(name) {
             return FileName(name.into());
@@ -35,13 +36,14 @@ impl AsRef<Path> for FileName<'_> {
     }
 }
 
-/// Whether the operating system takes `name` for an entry of a directory, and for no other path.
+/// Returns whether the operating system treats `name` as a single directory entry, and not as any
+/// other path.
 pub fn is_file_name(name: &str) -> bool {
     !matches!(name, "" | "." | "..") && name.len() <= MAX_LEN && !name.contains(['/', '\0'])
 }
 
-/// Returns the part of a path that an error may show to a client: what is below the directory of
-/// its account. A path outside any store directory stays whole.
+/// Returns the part of a path that an error may show to a client, which is the part below the
+/// account's directory. A path outside any store directory is returned unchanged.
 pub fn shown_path(path: &Path) -> &Path {
     let store = path.ancestors().find(|above| above.ends_with(STORE_DIR_NAME));
     let Some(inside) = store.and_then(|store| path.strip_prefix(store).ok()) else { return path };

@@ -1,10 +1,10 @@
-//! A disk that shows the files of another one, and keeps all changes to itself. Recovery runs on it
-//! to look into a store directory (docs/store.md).
+//! A disk that shows the files of a lower disk, but never writes changes to the lower disk.
+//! Recovery runs on this disk to inspect a store directory (docs/store.md).
 //!
 //! Invariant: the lower disk is only listed and read.
 //!
-//! A sector that the medium has lost reads as zeros, so that the checksums decide what is left of
-//! its file: see [`OverlayDisk::take_unreadable`].
+//! A sector that the storage medium has lost reads as zeros, so that the checksums determine which
+//! parts of the file are still valid. See [`OverlayDisk::take_unreadable`].
 
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +31,7 @@ pub type Scratch = Arc<dyn Fn() -> io::Result<Box<dyn DiskFile>> + Send + Sync>;
 #[derive(Debug)]
 pub struct OverlayDisk {
     lower: SharedDisk,
-    /// The changed paths. A path without a node is decided by its nearest ancestor that has one.
+    /// The changed paths. For a path without a node, the nearest ancestor with a node applies.
     nodes: Mutex<BTreeMap<PathBuf, Node>>,
     /// The unchanged files that are open, by their lower paths. Their readers must see a change.
     readers: Mutex<BTreeMap<PathBuf, Weak<Mutex<Content>>>>,
@@ -76,7 +76,8 @@ struct OverlayFile {
 }
 
 impl OverlayDisk {
-    /// An overlay without changes. It calls `scratch` only if they outgrow its memory.
+    /// Creates an overlay without changes. `scratch` is called only if the changes outgrow the
+    /// overlay's memory.
     pub fn new(lower: SharedDisk, scratch: Scratch) -> Arc<OverlayDisk> {
         let pages = Pages { memory: Vec::new(), scratch, file: None, len: 0 };
         Arc::new(OverlayDisk {
@@ -88,7 +89,7 @@ impl OverlayDisk {
         })
     }
 
-    /// An overlay of this one, for changes that are dropped sooner.
+    /// Creates a second overlay on top of this overlay, for changes that are dropped sooner.
     pub fn layer(self: &Arc<Self>) -> Arc<OverlayDisk> {
         OverlayDisk::new(self.clone(), self.pages.lock().scratch.clone())
     }
@@ -312,7 +313,7 @@ impl OverlayFile {
         let mut page = vec![0; PAGE_BYTES as usize];
         self.fill(content, &mut page, offset - within)?;
         let old = &mut page[within as usize..][..part.len()];
-        // Replaying a journal mostly writes what is there.
+        // Replaying a journal mostly writes bytes that are already there.
         if old != part {
             old.copy_from_slice(part);
             content.changed.insert(offset - within, self.pages.lock().add(&page)?);
@@ -387,7 +388,8 @@ impl Pages {
         Ok(())
     }
 
-    /// Calls the scratch file. An error loses its kind, which a store would blame on its own files.
+    /// Runs `call` on the scratch file. The kind of an error is discarded, because a store would
+    /// attribute it to the store's own files.
     fn in_file(&mut self, call: impl FnOnce(&dyn DiskFile) -> io::Result<()>) -> io::Result<()> {
         let failed = |error| io::Error::other(format!("the temporary file has failed: {error}"));
         let file = self.file.take().map_or_else(|| (self.scratch)(), Ok).map_err(failed)?;

@@ -27,7 +27,8 @@ fn max_idle_files() -> u64 {
     *MAX
 }
 
-/// Keeps a directory behind a link without a target from counting as absent, and so as empty.
+/// Adjusts the error of a listing, so that a directory behind a dangling link does not count as
+/// absent, and therefore as empty.
 fn listing_error(dir: &Path, error: io::Error) -> io::Error {
     let is_behind_broken_link = || {
         let nearest = dir.ancestors().find(|path| fs::symlink_metadata(path).is_ok());
@@ -143,8 +144,8 @@ impl Disk for RealDisk {
 
     fn remove_dir_all(&self, path: &Path) -> io::Result<()> {
         // The last user of a directory frees its blocks, which can wait for the disk. Without this
-        // handle that would be `rmdir`, while it has the parent locked against shards that create
-        // or rename their streams there.
+        // handle, the last user would be `rmdir`, which holds the parent's lock and would block
+        // shards that create or rename their streams there.
         let _last_user = File::open(path);
         fs::remove_dir_all(path)
     }
@@ -175,9 +176,9 @@ impl Disk for RealDisk {
         File::open(dir)?.sync_all()
     }
 
-    /// The boot is not enough, because a volume also loses its cache when it is detached. Linux
-    /// gives ext4 and XFS a directory in sysfs, which has a new inode each time that the volume is
-    /// mounted anew. The inode of `dir` tells it from a copy.
+    /// The boot id is not enough, because a volume also loses its cache when it is detached. Linux
+    /// gives each ext4 and XFS volume a directory in sysfs, which gets a new inode each time that
+    /// the volume is mounted. The inode of `dir` distinguishes the directory from a copy.
     fn cache_id(&self, dir: &Path) -> Option<String> {
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
         let dir = fs::metadata(dir).ok()?;

@@ -162,7 +162,7 @@ struct Outage {
     accesses: u64,
     /// The number of the call that fails, and whether its path then stays denied.
     planned: Option<(u64, bool)>,
-    /// The path of that call, once it was made.
+    /// The path of the failed call, once that call was made.
     hit: Option<PathBuf>,
     /// Every call fails for these paths and all below them.
     denied: Vec<PathBuf>,
@@ -182,7 +182,8 @@ impl Outage {
         self.check_allowed(path)
     }
 
-    /// Fails for a denied path. It counts no call, so it also serves for the second path of one.
+    /// Fails for a denied path. Does not count a call, so it can also check the second path of a
+    /// call.
     fn check_allowed(&self, path: &Path) -> io::Result<()> {
         if self.denied.iter().any(|denied| path.starts_with(denied)) {
             return Err(io_error("simulated input/output error"));
@@ -203,10 +204,10 @@ struct SimFile {
     state: Arc<Mutex<State>>,
     inode: usize,
     writable: bool,
-    /// The path that it was opened by.
+    /// The path by which the file was opened.
     opened_as: PathBuf,
     generation: u64,
-    /// How many files were open when it was opened.
+    /// The number of open files at the time when this file was opened.
     number: usize,
 }
 
@@ -268,7 +269,7 @@ enum Permit {
 }
 
 impl State {
-    /// Makes the changes in `dir` durable that are among the first `count` pending ones.
+    /// Makes the changes in `dir` durable, if they are among the first `count` pending changes.
     fn make_durable(&mut self, dir: &Path, count: usize) {
         for (position, change) in std::mem::take(&mut self.journal).into_iter().enumerate() {
             if position < count && change.dir() == dir {
@@ -482,8 +483,8 @@ impl SimDisk {
         self.state.lock().read_only = read_only;
     }
 
-    /// Lets no rename enter or leave a directory, as if it were on another file system. If it
-    /// `is_link`, listings do not show it as a directory.
+    /// Makes `dir` behave like a separate file system, so that no rename can enter or leave it. If
+    /// `is_link` is set, listings do not show `dir` as a directory.
     pub fn mount(&self, dir: impl Into<PathBuf>, is_link: bool) {
         self.state.lock().mounts.insert(dir.into(), is_link);
     }
@@ -511,7 +512,7 @@ impl SimDisk {
         self.state.lock().outage = Outage { planned: Some((passed, lasts)), ..Outage::default() };
     }
 
-    /// Ends an outage. Returns the path of the call that a planned one has hit.
+    /// Ends an outage. Returns the path of the call that a planned outage has hit.
     pub fn end_outage(&self) -> Option<PathBuf> {
         std::mem::take(&mut self.state.lock().outage).hit
     }
@@ -1017,9 +1018,9 @@ impl Disk for SimDisk {
         let late = state.change_atomic()?;
         state.counts.directories += 1;
 
-        // The model knows a directory only by its path. If that was removed and made again, the
-        // pending removal must not take along what is synced in the new one: it becomes durable
-        // first, as in a journalling file system.
+        // The model identifies a directory only by its path. If the directory was removed and
+        // created again, the pending removal must not remove data that is synced in the new
+        // directory. So the removal becomes durable first, as in a journalling file system.
         for above in dir.ancestors().collect::<Vec<_>>().into_iter().rev() {
             let removes = |change: &NameChange| matches!(change, NameChange::Unlink(path) | NameChange::Rename(path, _) if path == above);
             if let Some(last) = state.journal.iter().rposition(removes) {

@@ -1,9 +1,9 @@
-//! The letters and digits of generated names, and the hash of a name that all servers compute alike.
+//! Base-62 digits for generated names, and a hash of names that is the same on all servers.
 
 use sha2::{Digest, Sha256};
 
 const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
-/// The characters of a [`short_hash`].
+/// The number of characters in a [`short_hash`].
 pub const HASH_LEN: usize = 8;
 
 /// Returns the least significant base-62 digit of `number`, in ASCII.

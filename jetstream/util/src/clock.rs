@@ -10,8 +10,9 @@ use std::time::Duration;
 /// Smaller differences are drift between the two clocks, too small to affect deadlines.
 const SMALLEST_STEP: Duration = Duration::from_millis(250);
 
-/// The nanoseconds that convert the times of a clock which has already `shown` a time to the clock
-/// that shows `now`. Only a clock that is ahead can be told from time that has passed.
+/// Returns the offset in nanoseconds that converts times of another clock, which has already shown
+/// the time `shown`, to the clock that shows `now`. The offset is never positive: a clock that is
+/// ahead can be detected, but a clock that is behind cannot be distinguished from elapsed time.
 pub fn offset_from(shown: Timestamp, now: Timestamp) -> i64 {
     now.nanos().saturating_sub(shown.nanos()).min(0)
 }
@@ -19,22 +20,24 @@ pub fn offset_from(shown: Timestamp, now: Timestamp) -> i64 {
 /// A step of the wall clock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ClockStep {
-    /// How far it was set forward, or back if negative.
+    /// How far the clock was set forward, or back if negative.
     nanos: i64,
-    /// What it showed afterwards.
+    /// The clock's time after the step.
     now: Timestamp,
 }
 
 impl ClockStep {
-    /// Moves times that are only compared with the present: when something began, or ends.
+    /// Shifts times that are only compared with the current time, such as when something began or
+    /// ends.
     pub fn shift<'a>(self, times: impl IntoIterator<Item = &'a mut Timestamp>) {
         for time in times {
             *time = Timestamp::from_nanos(time.nanos().saturating_add(self.nanos));
         }
     }
 
-    /// Like [`ClockStep::shift`], for the times of stored messages, of which it moves none further
-    /// into the future. They may be from before a start with a clock that was behind.
+    /// Like [`ClockStep::shift`], for the timestamps of stored messages, but never moves a
+    /// timestamp further into the future. The messages may have been stored before the server
+    /// started with a clock that was behind.
     pub fn shift_stored<'a>(self, times: impl IntoIterator<Item = &'a mut Timestamp>) {
         for time in times {
             let shifted = Timestamp::from_nanos(time.nanos().saturating_add(self.nanos));

@@ -1,15 +1,15 @@
 //! Lets a long computation offer its processor to other threads.
 //!
-//! Linux does not let a thread that has just had its share interrupt another one, whatever their
-//! time slices. If all processors compute, it waits for the next timer tick, up to 4 ms. Long loops
-//! therefore call [`offer_processor`]. That changes no result, and does nothing unless the driver
-//! runs them in [`paced`].
+//! Linux does not let a thread that has just used its share of the processor preempt another
+//! thread, regardless of their time slices. If all processors are busy, that thread waits for the
+//! next timer tick, which takes up to 4 ms. Long loops therefore call [`offer_processor`]. The call
+//! changes no result, and does nothing unless the driver runs the loop in [`paced`].
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-/// How long a thread computes between two offers. One that nobody takes costs less than a
-/// microsecond.
+/// How long a thread computes between two offers. An offer that no other thread accepts costs less
+/// than a microsecond.
 const INTERVAL: Duration = Duration::from_micros(50);
 
 thread_local! {
@@ -17,8 +17,8 @@ thread_local! {
     static NEXT_OFFER: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
-/// Runs `work`, whose long loops give way to threads that wait for the processor. The caller must
-/// not hold a shard.
+/// Runs `work`, and makes its long loops yield to threads that wait for the processor. The caller
+/// must not hold a shard.
 pub fn paced<T>(work: impl FnOnce() -> T) -> T {
     let before = NEXT_OFFER.replace(Some(Instant::now()));
     let result = work();
@@ -26,7 +26,7 @@ pub fn paced<T>(work: impl FnOnce() -> T) -> T {
     result
 }
 
-/// [`offer_processor`] for a loop whose rounds are too short to read the clock in each.
+/// Like [`offer_processor`], for a loop whose iterations are too short to read the clock in each.
 #[inline]
 pub fn offer_in_round(round: u64) {
     if round.is_multiple_of(32) {
@@ -34,7 +34,8 @@ pub fn offer_in_round(round: u64) {
     }
 }
 
-/// Gives way if this thread is paced, and has not done so lately. Call it every few microseconds.
+/// Yields the processor if this thread is paced and has not yielded recently. Call this every few
+/// microseconds.
 pub fn offer_processor() {
     let Some(due) = NEXT_OFFER.get() else { return };
     let began = Instant::now();
@@ -44,8 +45,9 @@ pub fn offer_processor() {
     }
 }
 
-/// On a busy server an offer can cost a whole time slice. So the thread makes none for as long as
-/// the last one took, and keeps at least half of its share.
+/// Returns the time of the next offer. On a busy server, an offer can cost a whole time slice. So
+/// the thread makes no offer for as long as the last offer took, and keeps at least half of its
+/// share.
 fn next_offer(began: Instant, ended: Instant) -> Instant {
     ended + INTERVAL.max(ended - began)
 }

@@ -1,14 +1,14 @@
-//! Telling a steady flow of writes from occasional writes.
+//! Distinguishing a steady flow of writes from occasional writes.
 //!
-//! Work that no client waits for can share the next log entry or sync. That pays only if a write
-//! follows soon, so such work is deferred only during a steady flow. Writes arrive at random, so a
-//! flow outlasts a pause that is too long for the deferred work.
+//! Work that no client waits for can share the next log entry or sync. Sharing helps only if a
+//! write follows soon, so such work is deferred only during a steady flow. Writes arrive at random,
+//! so a flow continues across a pause that is too long for the deferred work to wait.
 
 use super::clock::ClockStep;
 use super::time::Timestamp;
 use std::time::Duration;
 
-/// How long after a write deferred work waits for the next write.
+/// How long deferred work waits for the next write, counted from the previous write.
 const MAX_WAIT: Duration = Duration::from_millis(250);
 /// A flow is steady when it has lasted this long, and ends with a pause of this length.
 const STEADY_AFTER: Duration = Duration::from_secs(1);

@@ -1,7 +1,7 @@
 //! Counting the memory that many owners hold for one account or server (docs/limits.md).
 //!
-//! Invariant: the total of a [`Meter`] is the sum of its live [`Charge`]s. A charge is stored
-//! beside what it counts, so no way of dropping that can forget to release it.
+//! Invariant: the total of a [`Meter`] is the sum of its live [`Charge`]s. A charge is stored next
+//! to the data that it counts, so dropping the data always releases the charge.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,7 +13,7 @@ pub const ROUNDING_BYTES: u64 = 16 << 10;
 #[derive(Clone, Debug, Default)]
 pub struct Meter(Arc<Total>);
 
-/// On a cache line of its own, so that one shard's meter does not slow down another's.
+/// The total has its own cache line, so that one shard's meter does not slow down another shard's.
 #[derive(Debug, Default)]
 #[repr(align(64))]
 struct Total(AtomicU64);
@@ -40,7 +40,7 @@ pub struct Charge {
 }
 
 impl Charge {
-    /// Replaces the number of bytes. The meter is written only if that changes it.
+    /// Replaces the number of bytes. The meter is written only if the number changes.
     pub fn set(&mut self, bytes: u64) {
         if bytes != self.bytes {
             // The addition wraps too, so this subtracts if the charge shrinks.
@@ -64,8 +64,8 @@ impl Charge {
         self.bytes == 0
     }
 
-    /// Like [`Charge::set`], rounded down to [`ROUNDING_BYTES`]. For the message path, where shards
-    /// must seldom write what they share.
+    /// Like [`Charge::set`], but rounds down to a multiple of [`ROUNDING_BYTES`]. Use this on the
+    /// message path, where shards must rarely write to shared memory.
     pub fn set_rounded(&mut self, bytes: u64) {
         self.set(bytes - bytes % ROUNDING_BYTES);
     }

@@ -1,4 +1,4 @@
-//! Runs independent work in parallel on the driver's threads, since this crate has none.
+//! Runs independent work in parallel on the driver's threads, because this crate has no threads.
 
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ pub fn on_half(parallel_for: &ParallelFor) -> ParallelFor {
     })
 }
 
-/// The number of processors. Asking takes a dozen system calls.
+/// Returns the number of processors. The query takes a dozen system calls.
 fn processors() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }

@@ -1,8 +1,8 @@
-//! Randomness of the engines: jitter, elections, inboxes, identities of pins, of flow control
-//! requests and of advisories.
+//! Randomness for the engines: jitter, elections, inboxes, and the ids of pins, flow control
+//! requests and advisories.
 //!
-//! It comes from a seed, so that a run can be repeated. Nothing here protects anything: what it
-//! makes must be different, not secret.
+//! The randomness comes from a seed, so that a run can be repeated. It is not suitable for
+//! security: the generated values must be distinct, but need not be secret.
 
 use crate::base62::digit;
 use std::time::Duration;
@@ -37,7 +37,7 @@ impl Random {
         (self.next() >> 32) as u32
     }
 
-    /// A number below `bound`, which is not 0.
+    /// Returns a number below `bound`, which must not be 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         self.next() % bound.max(1)
     }
@@ -65,7 +65,7 @@ impl Random {
         id
     }
 
-    /// A subject of its own below `prefix`.
+    /// Returns a unique subject below `prefix`.
     pub fn inbox(&mut self, prefix: &str) -> String {
         let mut inbox = format!("{prefix}.");
         self.append_name(INBOX_LEN, &mut inbox);

@@ -1,7 +1,8 @@
 //! S2 blocks of any length, and the framing of S2 streams.
 //!
-//! `minlz` 1.2.3 cuts the length of a repeat to 24 bits, so a match of more than 16 MiB makes a
-//! block that nobody can decode. S2 streams are not affected: their chunks have at most 4 MiB.
+//! `minlz` 1.2.3 truncates the length of a repeat to 24 bits, so a match of more than 16 MiB
+//! produces a block that cannot be decoded. S2 streams are not affected, because their chunks have
+//! at most 4 MiB.
 
 use crate::varint::put_uvarint;
 
@@ -14,8 +15,8 @@ pub fn encode_block(content: &[u8]) -> Vec<u8> {
         return minlz::encode(content);
     }
 
-    // A block is its length and a list of operations. Those of a piece refer only to that piece,
-    // by relative offsets, so the lists can be joined.
+    // A block consists of its length and a list of operations. The operations of a piece refer only
+    // to that piece, by relative offsets, so the lists can be concatenated.
     let mut block = Vec::new();
     put_uvarint(&mut block, content.len() as u64);
     for piece in content.chunks(PIECE_BYTES) {
@@ -41,7 +42,7 @@ const MAX_SNAPPY_CONTENT_BYTES: usize = 64 << 10;
 /// A block that does not shrink can become a little longer.
 const MAX_BODY_BYTES: usize = MAX_CONTENT_BYTES + MAX_CONTENT_BYTES / 6 + 64;
 
-/// Why a stream cannot be decoded.
+/// The reason why a stream cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The framing or a block is malformed.
@@ -159,7 +160,8 @@ impl FrameDecoder {
 mod tests {
     use super::*;
 
-    /// A message of 17 MiB of one byte was committed, and no replica could decode it.
+    /// Regression test: a message of one byte repeated for 17 MiB was committed, and no replica
+    /// could decode it.
     #[test]
     fn long_repeats_survive_a_round_trip() {
         let contents = [

@@ -1,4 +1,4 @@
-//! Which seeds a simulation runs.
+//! Selecting the seeds that a simulation runs.
 //!
 //! Every simulation reads the environment variable `SEEDS`. The name of the test selects the
 //! simulation. Without the variable, a plain `cargo test` runs only the first seeds, and a run that
@@ -13,7 +13,8 @@ const QUICK_SEEDS: usize = 2;
 ///
 /// # Panics
 ///
-/// If the value is malformed or names no seed, so that a typing error does not pass for a sweep.
+/// If the value is malformed or names no seed, so that a typing error is not mistaken for a
+/// successful sweep.
 pub fn chosen(usual: impl IntoIterator<Item = u64>) -> Vec<u64> {
     let Some(value) = std::env::var_os(VARIABLE) else {
         let count = if includes_long_tests() { usize::MAX } else { QUICK_SEEDS };

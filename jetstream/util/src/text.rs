@@ -1,6 +1,6 @@
 //! Numbers and long texts, formatted for people.
 
-/// The units above the byte, each 1024 of the one before.
+/// The units above the byte. Each unit is 1024 times the previous unit.
 const UNITS: [char; 6] = ['K', 'M', 'G', 'T', 'P', 'E'];
 
 /// A size in bytes as log lines show it: `512 B`, `8.00 MB`. Units are powers of 1024.
@@ -35,7 +35,8 @@ pub fn comma(number: i64) -> String {
     out
 }
 
-/// The beginning of a text that fits into `max_bytes`, in whole characters.
+/// Returns the longest prefix of `text` that fits into `max_bytes` and consists of whole
+/// characters.
 pub fn shortened(text: &str, max_bytes: usize) -> String {
     let fits = |(at, c): &(usize, char)| at + c.len_utf8() <= max_bytes;
     text.char_indices().take_while(fits).map(|(_, c)| c).collect()

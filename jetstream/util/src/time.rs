@@ -1,9 +1,9 @@
-//! Points in time as the stores and the JSON of JetStream know them.
+//! Points in time, as the stores and the JSON of JetStream represent them.
 //!
-//! [`Timestamp`] is what message records carry: signed nanoseconds since the Unix epoch.
-//! [`DateTime`] is what an operator or client wrote in RFC 3339 form: it reaches
-//! further than 64-bit nanoseconds do and remembers its zone offset, so that a configuration is
-//! written back as it was read. Neither type reads a clock.
+//! [`Timestamp`] is the time in message records: signed nanoseconds since the Unix epoch.
+//! [`DateTime`] is a time that an operator or client wrote in RFC 3339 form. It has a wider range
+//! than 64-bit nanoseconds and keeps its zone offset, so that a configuration is written back as it
+//! was read. Neither type reads a clock.
 
 use jiff::{SignedDuration, civil};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
@@ -15,29 +15,29 @@ use std::time::Duration;
 pub type Time = Duration;
 
 const NANOS_PER_SECOND: i64 = 1_000_000_000;
-/// Moments are counted from here on the calendar, since `jiff::Timestamp` ends a day before the
-/// year 9999 does.
+/// The Unix epoch as a calendar date. Times are computed relative to this date, because
+/// `jiff::Timestamp` ends a day before the end of the year 9999.
 const EPOCH: civil::DateTime = civil::DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 /// Seconds from 0001-01-01 to 1970-01-01, negated: the zero time of the JSON forms.
 const ZERO_TIME_SECONDS: i64 = -62_135_596_800;
 
-/// Nanoseconds since the Unix epoch; how messages are dated.
+/// Nanoseconds since the Unix epoch. Messages carry their time in this form.
 ///
 /// [`Timestamp::ZERO`] stands for "no time", written `0001-01-01T00:00:00Z` in JSON.
 ///
-/// Stored as a non-zero offset from `i64::MIN`, so that an `Option` takes no extra space: consumers
-/// have many.
+/// The value is stored as a non-zero offset from `i64::MIN`, so that an `Option` takes no extra
+/// space. Consumers hold many optional timestamps.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp(NonZeroU64);
 
 const _: () = assert!(size_of::<Option<Timestamp>>() == size_of::<i64>());
 
-/// What the count starts at.
+/// The origin of the stored offset.
 const EARLIEST: u64 = i64::MIN.cast_unsigned();
 
 impl Timestamp {
-    /// No time at all. The value is the year 1 in nanoseconds, wrapped to 64 bits, because that
-    /// is what purge tombstones of never-used stores carry on disk.
+    /// The absence of a time. The value is the year 1 in nanoseconds, wrapped to 64 bits, because
+    /// the purge tombstones of unused stores carry that value on disk.
     pub const ZERO: Timestamp = Timestamp::from_nanos(-6_795_364_578_871_345_152);
 
     /// The time `nanos` nanoseconds after the Unix epoch; the earliest is one after `i64::MIN`.
@@ -48,7 +48,8 @@ impl Timestamp {
         }
     }
 
-    /// The time `seconds` after the Unix epoch, or the farthest whole second nanoseconds can tell.
+    /// Returns the time `seconds` after the Unix epoch, clamped to the whole seconds that 64-bit
+    /// nanoseconds can represent.
     pub const fn from_seconds(seconds: i64) -> Self {
         const MAX: i64 = i64::MAX / NANOS_PER_SECOND;
         let seconds = if seconds > MAX {
@@ -88,7 +89,7 @@ impl Timestamp {
         Self::from_nanos(self.nanos().saturating_sub(by))
     }
 
-    /// How long after `earlier` this time is; zero when it is not.
+    /// Returns the time elapsed since `earlier`, or zero if this time is not later.
     pub fn saturating_since(self, earlier: Timestamp) -> Duration {
         let nanos = i128::from(self.nanos()) - i128::from(earlier.nanos());
         Duration::from_nanos(u64::try_from(nanos.max(0)).unwrap_or(u64::MAX))
@@ -154,8 +155,7 @@ impl DateTime {
     /// The zero time, `0001-01-01T00:00:00Z`.
     pub const ZERO: DateTime = DateTime { seconds: ZERO_TIME_SECONDS, nanos: 0, offset_minutes: 0 };
 
-    /// `0000-01-01T00:00:00Z` and `9999-12-31T23:59:59Z`: the ends of what RFC 3339 can write in
-    /// UTC.
+    /// `0000-01-01T00:00:00Z` and `9999-12-31T23:59:59Z`, the limits of RFC 3339 in UTC.
     const MIN: DateTime = DateTime { seconds: -62_167_219_200, ..DateTime::ZERO };
     const MAX: DateTime = DateTime { seconds: 253_402_300_799, ..DateTime::ZERO };
 
@@ -189,7 +189,8 @@ impl DateTime {
     /// Reads `YYYY-MM-DDTHH:MM:SS[.fraction](Z|+hh:mm|-hh:mm)`; digits of the fraction past the
     /// ninth are dropped.
     pub fn parse(text: &str) -> Result<DateTime, InvalidDateTime> {
-        // Stores and meta logs exist in which a zone offset has carried a date into these two days.
+        // Some existing stores and meta logs have dates that a zone offset has moved into these two
+        // days.
         for (day, nearest) in [("10000-01-01T", DateTime::MAX), ("-001-12-31T", DateTime::MIN)] {
             if let Some(time) = text.strip_prefix(day) {
                 return DateTime::parse(&format!("2000-01-01T{time}")).map(|_| nearest);
@@ -198,7 +199,8 @@ impl DateTime {
         DateTime::parse_strictly(text).ok_or(InvalidDateTime)
     }
 
-    /// `jiff` alone would also take the other forms of ISO 8601, and leap seconds.
+    /// Parses only RFC 3339. `jiff` alone would also accept the other forms of ISO 8601, and leap
+    /// seconds.
     fn parse_strictly(text: &str) -> Option<DateTime> {
         let (local, mut rest) = text.split_at_checked(19)?;
         if !has_shape(local, "9999-99-99T99:99:59") {
@@ -226,7 +228,8 @@ impl DateTime {
     }
 }
 
-/// Whether `text` is like `shape`, in which a digit stands for any digit up to itself.
+/// Returns whether `text` matches `shape`, in which a digit stands for any digit that is not
+/// greater.
 fn has_shape(text: &str, shape: &str) -> bool {
     let fits = |(byte, most): (u8, u8)| match most {
         b'0'..=b'9' => (b'0'..=most).contains(&byte),

@@ -23,8 +23,8 @@ pub const fn uvarint_len(value: u64) -> usize {
     (64 - (value | 1).leading_zeros() as usize).div_ceil(7)
 }
 
-/// Takes an unsigned value off the front of `input`; `None`, with `input` unchanged, when it
-/// breaks off or exceeds 64 bits.
+/// Consumes an unsigned value from the front of `input`. Returns `None` and leaves `input`
+/// unchanged if the value is truncated or exceeds 64 bits.
 #[inline]
 pub fn take_uvarint(input: &mut &[u8]) -> Option<u64> {
     let mut value = 0_u64;

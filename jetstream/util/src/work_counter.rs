@@ -8,7 +8,7 @@ thread_local! {
     static TAKEN: std::cell::Cell<u64> = const { std::cell::Cell::new(0) };
 }
 
-/// Records that this thread took so many steps.
+/// Records that this thread has taken `steps` steps.
 #[inline(always)]
 pub fn count(steps: usize) {
     if cfg!(debug_assertions) {
@@ -16,10 +16,10 @@ pub fn count(steps: usize) {
     }
 }
 
-/// The steps that this thread took in `work`.
+/// Runs `work`, and returns the number of steps that this thread took, with the result of `work`.
 ///
 /// # Panics
-/// The build has no debug assertions, so that any bound would hold.
+/// If the build has no debug assertions. Such a build counts nothing, so every bound would hold.
 pub fn of<T>(work: impl FnOnce() -> T) -> (u64, T) {
     if !cfg!(debug_assertions) {
         panic!("release builds count no steps; use `--profile sweep`");

@@ -10,10 +10,11 @@ use super::format::{ANCHOR_LEN, Kind, put_record};
 use super::{Journal, MAX_JOB_BYTES, MAX_JOURNALED_REFILL_BYTES};
 use crate::{DiskFile, OpenMode, read_full_at, staging_path, write_new};
 
-/// Collects records. An error of any method means that the change cannot go through the journal.
+/// Collects the records of one commit. An error from any method means that the change cannot go
+/// through the journal.
 ///
-/// Invariant: while it exists no epoch ends, so no checkpoint runs between a record and the rename
-/// that carries it out.
+/// Invariant: no epoch ends while a commit exists, so no checkpoint runs between writing a record
+/// and the rename that applies the record.
 pub(crate) struct Commit<'a> {
     journal: &'a Journal,
     records: Vec<u8>,
@@ -60,7 +61,7 @@ impl<'a> Commit<'a> {
         used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add).map(drop).map_err(|_| unfit())
     }
 
-    /// Adds bytes that were written to a file. All before them must be durable.
+    /// Adds bytes that were written to a file. All earlier bytes of the file must be durable.
     pub(crate) fn add_written(
         &mut self,
         path: &Path,
@@ -86,8 +87,9 @@ impl<'a> Commit<'a> {
         read_range(&*file, 0..file.len()?)
     }
 
-    /// Adds a new directory with its files, and one level of directories. Deeper ones belong to
-    /// others, who may have synced files there that the journal does not know.
+    /// Adds a new directory with its files and one level of subdirectories. Deeper directories
+    /// belong to other owners, which may have synced files there that the journal does not know
+    /// about.
     pub(crate) fn add_new_dir(&mut self, dir: &Path) -> io::Result<()> {
         self.add(Kind::Dir, dir, 0, &[])?;
         self.journal.live().set_root(dir);
@@ -114,7 +116,8 @@ impl<'a> Commit<'a> {
             return Err(unfit());
         }
         self.add_whole(path, content)?;
-        // Before the sync: a record for which the disk has no room would stop the next start.
+        // Stage before the sync, because a record whose content does not fit on the disk would
+        // prevent the next startup.
         write_new(&*self.journal.disk, &staging_path(path), content)
     }
 
@@ -129,7 +132,7 @@ impl<'a> Commit<'a> {
         self.add(kind, path, 0, content)
     }
 
-    /// Makes the records durable. Returns false if they may not be.
+    /// Makes the records durable. Returns `false` if they may not be durable.
     pub(crate) fn sync(&mut self) -> bool {
         self.records.is_empty() || self.journal.write(&self.records)
     }

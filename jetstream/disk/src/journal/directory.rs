@@ -1,4 +1,4 @@
-//! The directory of the segments. Their names are their numbers.
+//! The directory that holds the journal's segments. Each segment is named by its number.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,29 +11,30 @@ use crate::{
     Durability, OpenMode, SCRATCH_DIR, SharedDisk, remove_dir_if_exists, remove_file_if_exists,
 };
 
-/// The journal's place in the store directory. It is in [`SCRATCH_DIR`], so no journal outlives the
-/// start of a Go server, which changes the files behind its back.
+/// The journal's path in the store directory. The path is in [`SCRATCH_DIR`], so a Go server
+/// removes the journal at startup. That is necessary because a Go server changes the files without
+/// updating the journal.
 pub const JOURNAL_DIR: &str = ".snap-staging/journal";
 /// Where the last damaged journal is kept for the operator.
 pub const DAMAGED_JOURNAL_DIR: &str = ".snap-staging/damaged-journal";
-/// Where earlier versions have their journal. They create it at every start.
+/// The journal's path in earlier versions, which create this directory at every startup.
 pub const OLD_JOURNAL_DIR: &str = ".journal";
-/// Exists as long as no Go server has run since such a version.
+/// A file that exists only if no Go server has run since such an earlier version.
 pub(super) const OLD_WITNESS: &str = ".snap-staging/journal-is-current";
 
 /// Segments by number and path, the oldest first.
 pub(super) type Segments = Vec<(u64, PathBuf)>;
 
-/// What some segments hold.
+/// The contents of a set of segments.
 pub(super) struct Contents {
-    /// The records that no other one voids, the oldest first.
+    /// The records that no other record voids, oldest first.
     pub records: Vec<Record>,
-    /// No frame is lost. A lost one may have replaced or voided any other record.
+    /// Whether no frame is lost. A lost frame may have replaced or voided any other record.
     pub is_intact: bool,
 }
 
-/// Invariant: records leave the disk durably and by segment, the oldest first, so that none
-/// outlives a later one that voids it.
+/// Invariant: records are removed from the disk durably and by segment, oldest first, so that no
+/// record outlives a later record that voids it.
 #[derive(Debug)]
 pub(super) struct Directory {
     disk: SharedDisk,
@@ -61,8 +62,8 @@ impl Directory {
         self.last_number.fetch_max(number, Ordering::Relaxed);
     }
 
-    /// Takes over the journal of an earlier version, if that has run last. Returns whether segments
-    /// were discarded because another server has run since they were written.
+    /// Takes over the journal of an earlier version, if that version was the last to run. Returns
+    /// whether segments were discarded because another server has run since they were written.
     pub(super) fn adopt_old(&self) -> io::Result<bool> {
         let (disk, old) = (&*self.disk, self.root.join(OLD_JOURNAL_DIR));
         if !disk.try_exists(&old)? {
@@ -108,7 +109,8 @@ impl Directory {
         Ok(Contents { records, is_intact })
     }
 
-    /// Returns the records in force of the paths that are wanted. Fails if any may be missing.
+    /// Returns the records of the wanted paths that are not void. Fails if any record may be
+    /// missing.
     pub(super) fn records_of(
         &self,
         segments: &Segments,
@@ -130,7 +132,7 @@ impl Directory {
                 put_record(&mut body, (it.kind, it.epoch, it.offset), &it.path, &it.data);
             }
             if body.is_empty() {
-                // A crash may have interrupted the other branch.
+                // A crash in the other branch may have left a staged file.
                 remove_file_if_exists(&*self.disk, &crate::staging_path(path))?;
                 remove_file_if_exists(&*self.disk, path)?;
                 self.disk.sync_dir(&self.path())?;
@@ -141,7 +143,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Moves all segments at once to [`DAMAGED_JOURNAL_DIR`], in place of what is there.
+    /// Atomically moves all segments to [`DAMAGED_JOURNAL_DIR`], replacing its previous content.
     pub(super) fn set_aside(&self) -> io::Result<()> {
         let to = self.root.join(DAMAGED_JOURNAL_DIR);
         remove_dir_if_exists(&*self.disk, &to)?;

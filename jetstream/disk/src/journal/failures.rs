@@ -1,8 +1,8 @@
-//! What errors of the disk have left behind, by path.
+//! The consequences of disk errors, tracked by path.
 //!
-//! After a failed sync, the operating system may still show a file's new bytes, but never write
-//! them: a second sync succeeds without them. Such a file is *suspect* until the journal has
-//! written its records to it again.
+//! After a failed sync, the operating system may still show a file's new bytes but never write
+//! them, and a second sync succeeds without writing them. Such a file is *suspect* until the
+//! journal has written its records to the file again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -12,13 +12,13 @@ use std::path::{Path, PathBuf};
 /// Errors, each with its file or directory.
 pub(super) type PathErrors = BTreeMap<PathBuf, io::Error>;
 
-/// The error for a path whose trouble began in another call. It names no path, because clients may
-/// see it.
+/// Returns the error for a path that has failed in an earlier call. The error names no path,
+/// because clients may see it.
 pub(super) fn earlier_failure() -> io::Error {
     io::Error::other("the disk has failed to store an earlier change")
 }
 
-/// A set of paths, each with all that is below it.
+/// A set of paths, each of which includes everything below it.
 #[derive(Debug, Default)]
 pub(super) struct Subtrees(BTreeSet<PathBuf>);
 
@@ -42,25 +42,27 @@ impl Subtrees {
         from.take_while(move |root| root.starts_with(path))
     }
 
-    /// Whether it contains `path`, or anything below it.
+    /// Returns whether the set contains `path`, or anything below `path`.
     pub(super) fn overlaps(&self, path: &Path) -> bool {
         self.contains(path) || self.roots_below(path).next().is_some()
     }
 
-    /// Whether it contains an entry of the directory `dir`.
+    /// Returns whether the set contains an entry of the directory `dir`.
     pub(super) fn has_entry_of(&self, dir: &Path) -> bool {
         self.contains(dir) || self.roots_below(dir).any(|root| root.parent() == Some(dir))
     }
 }
 
-/// Invariant: no path in here gets new records, so a failing file cannot fill the journal.
+/// The paths that disk errors have affected.
+///
+/// Invariant: none of these paths gets new records, so a failing file cannot fill the journal.
 #[derive(Debug, Default)]
 pub(super) struct Failures {
     /// The suspect files, each with the length up to which its owner knows of no loss.
     suspect: BTreeMap<PathBuf, u64>,
     /// Files that may have lost bytes of which the journal has no record.
     unreported: BTreeSet<PathBuf>,
-    /// What the last checkpoint could not sync.
+    /// The paths that the last checkpoint could not sync.
     unsynced: BTreeSet<PathBuf>,
     /// The paths whose records the last checkpoint has kept, because a sync failed.
     held: Subtrees,
@@ -72,7 +74,8 @@ impl Failures {
         !self.suspect.is_empty() || !self.held.is_empty()
     }
 
-    /// Whether a job has to sync `path` itself, and so learns of its errors.
+    /// Returns whether the journal refuses records for `path`. A job must then sync the path
+    /// itself, and thereby sees the path's errors.
     pub(super) fn refuses(&self, path: &Path) -> bool {
         self.is_suspect(path)
             || self.unreported.contains(path)
@@ -89,7 +92,7 @@ impl Failures {
         self.suspect.contains_key(path)
     }
 
-    /// Whether a file is suspect of a loss that its owner does not know of.
+    /// Returns whether a file may have lost bytes without its owner's knowledge.
     pub(super) fn may_have_lost(&self, path: &Path) -> bool {
         self.suspect.get(path).is_some_and(|len| *len > 0)
     }
@@ -105,12 +108,13 @@ impl Failures {
         }
     }
 
-    /// Returns, once, whether the owner of a file has to be told of lost bytes.
+    /// Returns whether the owner of a file must be notified of lost bytes, and clears that state.
     pub(super) fn take_unreported(&mut self, path: &Path) -> bool {
         self.unreported.remove(path)
     }
 
-    /// Records that the files at and below `path` are gone, so that no owner misses their bytes.
+    /// Records that the files at and below `path` were removed, so their lost bytes need not be
+    /// reported.
     pub(super) fn removed(&mut self, path: &Path) {
         self.unreported.retain(|file| !file.starts_with(path));
         let gone = self.suspect.iter_mut().filter(|(file, _)| file.starts_with(path));
@@ -134,7 +138,7 @@ impl Failures {
         &self.held
     }
 
-    /// Whether the last checkpoint has tried in vain to sync `path`.
+    /// Returns whether the last checkpoint failed to sync `path`.
     pub(super) fn is_lasting(&self, path: &Path) -> bool {
         self.unsynced.contains(path)
     }

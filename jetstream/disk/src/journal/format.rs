@@ -9,9 +9,10 @@
 //! seal     0 u8 0xfe · 1 XXH64 of the records, seeded likewise; earlier versions write none
 //! ```
 //!
-//! A frame is synced before the next one is written, so only the last one can be torn. It counts as
-//! torn if a part of it still has the zeros that it was written over. Any other bad frame is
-//! damage. A sealed body can be read and verified without its header, so a bad header costs nothing.
+//! A frame is synced before the next frame is written, so only the last frame can be torn. The last
+//! frame counts as torn if a part of it still has the zeros that it was written over. Any other
+//! invalid frame is corruption. A sealed body can be read and verified without its header, so a
+//! corrupt header loses no record.
 
 use std::ffi::OsStr;
 use std::io;
@@ -21,21 +22,22 @@ use std::path::{Component, Path, PathBuf};
 use bytes::{Buf, BufMut, Bytes};
 use xxhash_rust::xxh64::{Xxh64, xxh64};
 
-/// Frames are aligned to this too, so that no header spans two sectors.
+/// The length of a frame header. Frames are also aligned to this length, so that no header spans
+/// two sectors.
 const FRAME_HEADER_LEN: usize = 16;
 const RECORD_HEADER_LEN: usize = 25;
-/// Ends a body. No single flipped bit makes it zero.
+/// The last byte of a body. No single flipped bit turns this value into zero.
 const END: u8 = 0xff;
-/// Begins a seal. No record begins with it.
+/// The first byte of a seal. No record begins with this value.
 const SEAL: u8 = 0xfe;
 const SEAL_LEN: usize = 9;
-/// The numbers of segments from here on are random, so no client can make a payload look like one
-/// of their frames.
+/// Segment numbers from this value on are random, so no client can make a payload look like a frame
+/// of such a segment.
 pub(super) const FIRST_SECRET_NUMBER: u64 = 1 << 62;
-/// The least that a disk writes atomically.
+/// The smallest unit that a disk writes atomically.
 const SECTOR_LEN: usize = 512;
-/// The bytes before its offset that a [`Kind::Append`] repeats: the checksum of a block's previous
-/// record.
+/// The number of bytes before its offset that a [`Kind::Append`] repeats. These bytes are the
+/// checksum of a block's previous record.
 pub(super) const ANCHOR_LEN: u64 = 8;
 
 /// What a record says about its path.
@@ -59,7 +61,7 @@ pub(super) enum Kind {
 
 #[derive(Debug)]
 pub(super) struct Record {
-    /// The number of the segment that has it.
+    /// The number of the segment that holds the record.
     pub segment: u64,
     pub kind: Kind,
     pub epoch: u64,
@@ -145,7 +147,7 @@ fn header_at(content: &[u8], offset: usize, segment: u64) -> Option<(usize, u64)
         .then(|| (len as usize, header.get_u64_le()))
 }
 
-/// The length of the body at `start`, if its own seal proves it whole.
+/// Returns the length of the body at `start`, if the body's seal proves that the body is intact.
 fn sealed_len(content: &Bytes, start: usize, segment: u64) -> Option<usize> {
     let body = content.get(start..)?;
     let mut rest = content.slice(start..);
@@ -274,7 +276,7 @@ mod tests {
         }
     }
 
-    /// It cost all streams every later record.
+    /// Regression test: a corrupt header caused the loss of every later record of all streams.
     #[test]
     fn a_bad_header_costs_no_record() {
         let (content, last, _) = segment(&[3, 40, 5]);

@@ -1,14 +1,15 @@
-//! The disk of a store with a journal. It keeps every record true of its file.
+//! The disk of a store with a journal. This wrapper keeps every journal record consistent with its
+//! file.
 //!
-//! | Call | Would break | So it |
+//! | Call | Risk | Action of the wrapper |
 //! |---|---|---|
-//! | overwrite, truncate, rename a live file | replay would write old bytes into other content | settles the file first |
-//! | sync something young | replay would recreate it without what was synced | settles it first |
-//! | remove a file that is younger than its directory | it alone would come back | settles it first |
-//! | remove anything else | nothing: replay skips it, or undoes the whole removal | records the removal |
-//! | sync a directory after a removal | replay would undo the removal | settles what was removed |
-//! | create what was removed | replay would mix the two | settles what was removed first |
-//! | use or remove what replay could not restore | it lacks confirmed changes | fails |
+//! | overwrite, truncate or rename a live file | replay would write old bytes into other content | settles the file first |
+//! | sync a young path | replay would recreate the path without the synced data | settles the path first |
+//! | remove a file that is younger than its directory | replay would bring back only that file | settles the file first |
+//! | remove any other path | none: replay skips the path, or undoes the whole removal | records the removal |
+//! | sync a directory after a removal | replay would undo the removal | settles the removed path |
+//! | create a path that was removed | replay would mix old and new content | settles the removed path first |
+//! | use or remove a path that replay could not restore | the path lacks confirmed changes | fails |
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -20,8 +21,8 @@ use super::open_files::FileId;
 use super::{CheckpointNeed, Journal, is_staged};
 use crate::{DirEntry, Disk, DiskFile, Metadata, OpenMode, SharedDisk};
 
-/// A disk whose small [`DiskJob`](crate::DiskJob)s share the syncs of a [`Journal`], once
-/// that is [open](Journal::open).
+/// A disk whose small [`DiskJob`](crate::DiskJob)s share the syncs of a [`Journal`], once the
+/// journal is [open](Journal::open).
 #[derive(Debug)]
 pub struct JournaledDisk(Arc<Journal>);
 
@@ -31,7 +32,8 @@ impl JournaledDisk {
         JournaledDisk(Arc::new(Journal::new(disk, root)))
     }
 
-    /// Fails if a call on `path` `touches` what replay could not restore.
+    /// Fails if a call on `path` affects a path that replay could not restore, as `touches`
+    /// determines.
     fn check_restored(&self, path: &Path, touches: fn(&Subtrees, &Path) -> bool) -> io::Result<()> {
         if self.0.unrestored.get().is_some_and(|unrestored| touches(unrestored, path)) {
             return Err(io::Error::other("not restored from the journal; a restart tries again"));
@@ -142,8 +144,9 @@ impl Disk for JournaledDisk {
         let is_young = live.is_young(dir);
         drop(live);
 
-        // What is still there could not be removed. Its errors are not those of its neighbours, so
-        // it is left to a checkpoint. In doubt it is settled: replay must not undo a removal.
+        // A path that still exists could not be removed. Its errors must not affect its neighbours,
+        // so it is left to a checkpoint. If in doubt, the path is settled, because replay must not
+        // undo a removal.
         with_records.retain(|(path, _)| self.0.disk.metadata(path).is_err());
         let paths: Vec<&Path> = with_records.iter().map(|(path, _)| path.as_path()).collect();
         if paths.is_empty() && !is_young {
@@ -192,7 +195,8 @@ struct GuardedFile {
     file: Box<dyn DiskFile>,
     journal: Arc<Journal>,
     id: FileId,
-    /// Where the last write has ended. A write that goes on there takes no lock.
+    /// The offset at which the last write ended. A write that continues at this offset takes no
+    /// lock.
     end: AtomicU64,
 }
 
@@ -223,7 +227,8 @@ impl DiskFile for GuardedFile {
         if self.end.load(Ordering::Relaxed) != offset {
             self.before_changing(offset)?;
         }
-        // Only the end of the file is sure to stay behind all that the journal gets later.
+        // Only the end of the file is certain to stay beyond all bytes that the journal records
+        // later.
         let is_at_end = self.end.load(Ordering::Relaxed) == offset || self.file.len()? <= offset;
         let end = if is_at_end { offset.saturating_add(data.len() as u64) } else { u64::MAX };
         self.end.store(end, Ordering::Relaxed);
@@ -250,7 +255,7 @@ impl DiskFile for GuardedFile {
             live.failures.add_suspect(path, 0);
             journal.raise_need(CheckpointNeed::Now);
         }
-        // A checkpoint may have got the error that was meant for this call.
+        // A checkpoint may have received the error that this call should have seen.
         let has_lost = live.failures.take_unreported(path) || live.failures.may_have_lost(path);
         if has_lost { synced.and(Err(earlier_failure())) } else { synced }
     }

@@ -1,5 +1,5 @@
-//! Which paths the journal has records of. Such a path is *live*; one whose name is durable only
-//! through the journal is also *young*.
+//! Tracking the paths for which the journal has records. Such a path is *live*. A live path whose
+//! name is durable only through the journal is also *young*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -10,20 +10,20 @@ use super::format::Kind;
 
 #[derive(Debug, Default)]
 struct Live {
-    /// The epoch of its last record.
+    /// The epoch of the path's last record.
     epoch: u64,
-    /// The epoch of the record that creates it, if it is young.
+    /// The epoch of the record that creates the path, if the path is young.
     created: Option<u64>,
-    /// Where its recorded bytes end.
+    /// The offset at which the path's recorded bytes end.
     len: u64,
     is_dir: bool,
     /// The path is the outermost directory of one creation.
     is_root: bool,
-    /// Another file was renamed over it.
+    /// Another file was renamed over this path.
     is_replaced: bool,
 }
 
-/// What has to be synced before records can be dropped.
+/// The files and directories that must be synced before records can be dropped.
 #[derive(Debug, Default)]
 pub(super) struct Unsynced {
     pub files: BTreeSet<PathBuf>,
@@ -47,15 +47,16 @@ impl Unsynced {
 pub(super) type Removals = Vec<(PathBuf, u64)>;
 
 /// Invariant: a path is in `paths` from before its record is written until no replay would apply
-/// that record. It is in `removed` from its removal until that is durable.
+/// that record. A path is in `removed` from its removal until the removal is durable.
 #[derive(Debug, Default)]
 pub(super) struct LivePaths {
-    /// Records are dropped by whole epochs. No commit spans two.
+    /// The current epoch. Records are dropped by whole epochs, and no commit spans two epochs.
     epoch: u64,
     paths: BTreeMap<PathBuf, Live>,
     removed: BTreeMap<PathBuf, u64>,
     removals: u64,
-    /// How many paths the last checkpoint has held. Another one would not get rid of them.
+    /// The number of paths that the last checkpoint has held. Another checkpoint would not release
+    /// them.
     held_paths: usize,
     pub failures: Failures,
 }
@@ -75,8 +76,9 @@ impl LivePaths {
         (self.paths.len() + self.removed.len()).saturating_sub(self.held_paths)
     }
 
-    /// Registers a record that ends at `len`, and returns its epoch. `None` if the path may still
-    /// be a predecessor's after a crash, so that replay would mix the two, or if it is failing.
+    /// Registers a record that ends at `len`, and returns the record's epoch. Returns `None` if the
+    /// path is failing, or if a crash could bring back a removed predecessor at the path, because
+    /// replay would then mix the two.
     pub(super) fn add(&mut self, path: &Path, kind: Kind, len: u64) -> Option<u64> {
         if self.removed_above(path).next().is_some() || self.failures.refuses(path) {
             return None;
@@ -131,9 +133,9 @@ impl LivePaths {
         path.ancestors().filter(move |above| self.paths.get(*above).is_some_and(is_young_root))
     }
 
-    /// Adds a young root with all that belongs to it, and returns those paths. Replay recreates it
-    /// from its records alone, so no part can be forgotten before the whole. Other creations in it,
-    /// such as a stream's consumers, stand on their own.
+    /// Adds a young root and all paths created with it to `unsynced`, and returns those paths.
+    /// Replay recreates the root from its records alone, so no part can be forgotten before the
+    /// whole. Separate creations inside the root, such as a stream's consumers, are independent.
     pub(super) fn add_creation(&self, root: &Path, unsynced: &mut Unsynced) -> Vec<PathBuf> {
         let mut paths = Vec::new();
         let mut nested = None;
@@ -182,7 +184,8 @@ impl LivePaths {
         self.epoch - 1
     }
 
-    /// Adds what is durable only through the records at and below `path`.
+    /// Adds to `unsynced` the paths at and below `path` that are durable only through their
+    /// records.
     pub(super) fn add_unsynced(&self, path: &Path, unsynced: &mut Unsynced) {
         below(&self.paths, path).for_each(|(path, live)| unsynced.add(path, live));
     }

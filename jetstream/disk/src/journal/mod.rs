@@ -6,14 +6,15 @@
 //! restores what the files lack. Records hold the bytes of the files, so those of an encrypted
 //! store are encrypted.
 //!
-//! A **checkpoint** begins a new segment, syncs all files that the old ones have records of, and
-//! removes those segments. To **settle** a path is the same for that path alone: its files are
-//! synced, and a record voids its earlier ones. [`JournaledDisk`] does that before any call after
-//! which a record would no longer be true. So callers get the guarantees of [`Disk`](super::Disk),
-//! whichever way their changes took.
+//! A **checkpoint** begins a new segment, syncs all files for which the old segments have records,
+//! and removes the old segments. To **settle** a path is to do the same for that path alone: its
+//! files are synced, and a new record voids the path's earlier records. [`JournaledDisk`] settles a
+//! path before any call that would make one of its records wrong. So callers get the guarantees of
+//! [`Disk`](super::Disk), whether or not their changes went through the journal.
 //!
-//! An error stays with its path. A checkpoint **holds** the records of what it cannot sync, drops
-//! all others, and tries again the next time. Replay does the same with what it cannot restore.
+//! An error affects only its own path. A checkpoint **holds** the records of the paths that it
+//! cannot sync, drops all other records, and retries at the next checkpoint. Replay does the same
+//! with the paths that it cannot restore.
 
 mod commit;
 mod directory;
@@ -47,26 +48,30 @@ use self::writer::Writer;
 use super::mounts::sync_mounts;
 use super::{OpenMode, SharedDisk, is_exhausted, is_full, sync_store_dir};
 
-/// The most bytes of a job that go through the journal. More are not worth writing twice.
+/// The maximum size of a job that goes through the journal. A larger job is not worth writing
+/// twice.
 pub const MAX_JOB_BYTES: u64 = 128 << 10;
-/// The most bytes of [refills](super::DiskJob::mark_refill) that are durable only through the
-/// journal. Their own files stay unsynced until a checkpoint, which writes them in one burst.
+/// The maximum number of [refill](super::DiskJob::mark_refill) bytes that are durable only through
+/// the journal. The refills' own files stay unsynced until a checkpoint, which writes them in one
+/// burst.
 pub const MAX_JOURNALED_REFILL_BYTES: u64 = 2 << 20;
-/// One refill may take this part of what is left of that. So the room goes to the small ones, of
-/// which a restart has thousands.
+/// One refill may use the remainder of [`MAX_JOURNALED_REFILL_BYTES`] divided by this value. The
+/// space therefore goes to small refills, of which a restart has thousands.
 const REFILL_SHARES: u64 = 64;
-/// The length of a segment, and the number of live paths, from which on a checkpoint is urgent.
+/// The segment length and the number of live paths at which a checkpoint becomes urgent.
 const CHECKPOINT_BYTES: u64 = 32 << 20;
 const CHECKPOINT_PATHS: usize = 50_000;
-/// With little free disk space, a checkpoint is urgent at this fraction of the free space. A segment
-/// takes twice its length, and can grow by [`MAX_CHECKPOINT_LAG`].
+/// With little free disk space, a checkpoint becomes urgent when the segment reaches the free space
+/// divided by this value. A segment uses twice its length, and can grow by a factor of
+/// [`MAX_CHECKPOINT_LAG`].
 const FREE_SPACE_SHARES: u64 = 16;
-/// The lower limit of that length, and the number of bytes between two checks of the free space.
+/// The minimum segment length at which a checkpoint becomes urgent, and the number of bytes between
+/// two checks of the free space.
 const MIN_CHECKPOINT_BYTES: u64 = 512 << 10;
 /// If checkpoints fall behind by this factor, jobs sync their own files.
 const MAX_CHECKPOINT_LAG: u64 = 2;
-/// The most files and directories that a checkpoint syncs one after the other, which leaves the
-/// disk to others. With more, it syncs the file system.
+/// The maximum number of files and directories that a checkpoint syncs individually, which leaves
+/// the disk available for other work. With more paths, the checkpoint syncs the whole file system.
 const MAX_SINGLE_SYNCS: usize = 1_024;
 /// Replaces [`MAX_SINGLE_SYNCS`] in a checkpoint that a client waits for.
 const MAX_AWAITED_SYNCS: usize = 64;
@@ -85,15 +90,16 @@ pub enum CheckpointNeed {
 /// How a checkpoint deals with errors.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Attempt {
-    /// Expects no error, and drops no record if there is one. With more than `max_single` paths, it
-    /// syncs their file systems.
+    /// Expects no error, and drops no record if an error occurs. With more than `max_single` paths,
+    /// syncs their file systems instead of the individual paths.
     Plain { max_single: usize },
-    /// Writes suspect files again, syncs each path on its own, and holds what still fails.
+    /// Rewrites suspect files, syncs each path individually, and holds the records of paths that
+    /// still fail.
     Repair,
 }
 
-/// The redo log of a store directory; see the module. Any thread may call it, and a call may wait
-/// for the disk unless it says otherwise.
+/// The redo log of a store directory. See the module documentation. Any thread may call its
+/// methods, which may wait for the disk unless documented otherwise.
 #[derive(Debug)]
 pub struct Journal {
     /// The disk below the journal.
@@ -102,12 +108,13 @@ pub struct Journal {
     directory: Directory,
     writer: Writer,
     live: Mutex<LivePaths>,
-    /// No other lock is taken under this one.
+    /// No other lock is taken while this lock is held.
     open_files: Mutex<OpenFiles>,
-    /// Shared by commits; exclusive to end an epoch. Taken before `live`.
+    /// Commits hold this lock shared, and ending an epoch holds it exclusively. Taken before
+    /// `live`.
     epoch: RwLock<()>,
-    /// Shared to settle paths; exclusive to write records to their files again, which must stay
-    /// true meanwhile. Taken before `epoch`.
+    /// Settling paths holds this lock shared. Rewriting files from their records holds it
+    /// exclusively, because the records must stay valid meanwhile. Taken before `epoch`.
     voiding: RwLock<()>,
     /// Held by the checkpoint that runs. Taken before `voiding`.
     checkpointing: Mutex<()>,
@@ -119,7 +126,7 @@ pub struct Journal {
     checkpoint_bytes: AtomicU64,
     /// The bytes of refills that no completed checkpoint has covered.
     refill_bytes: AtomicU64,
-    /// See [`Replayed::unrestored`]. Unset if there is nothing.
+    /// See [`Replayed::unrestored`]. Unset if everything was restored.
     unrestored: OnceLock<Subtrees>,
 }
 
@@ -152,9 +159,10 @@ impl Journal {
         }
     }
 
-    /// Replays what an earlier process has left, makes the whole store directory durable, and
-    /// removes the old journal. If that is damaged, `on_damage` must first record this durably
-    /// wherever it matters, and it is set aside. Call this before anything reads the directory.
+    /// Replays the journal of an earlier process, makes the whole store directory durable, and
+    /// removes the old journal. If the old journal is corrupt, `on_damage` must first durably
+    /// record that fact wherever it matters, and the journal is then set aside. Call this before
+    /// anything reads the directory.
     ///
     /// # Errors
     /// The journal cannot be read, or the disk is full or fails. The journal stays for another try.
@@ -195,13 +203,13 @@ impl Journal {
     }
 
     /// Makes the checksums of new segments depend on a number that no client can guess. Only then
-    /// may a replay search for the frames behind a damaged part.
+    /// may a replay search for frames after a corrupt part.
     pub fn set_secret(&self, random: u64) {
         self.directory.skip_to(FIRST_SECRET_NUMBER + random % FIRST_SECRET_NUMBER);
     }
 
-    /// Lets jobs use the journal, after [`Journal::recover`]. While the disk has no room for it,
-    /// they sync their own files.
+    /// Lets jobs use the journal. Call this after [`Journal::recover`]. While the disk has no space
+    /// for the journal, jobs sync their own files.
     pub fn open(&self) {
         self.is_open.store(true, Ordering::Relaxed);
         self.writer.switch_to(self.directory.create_segment().ok());
@@ -219,7 +227,8 @@ impl Journal {
     /// Syncs all files that the journal has records of, and removes those records from the disk.
     ///
     /// # Errors
-    /// A file cannot be synced. Its records stay. The error names it, so it is for the log only.
+    /// A file cannot be synced, in which case its records stay. The error names the file, so it is
+    /// suitable only for the log.
     pub fn checkpoint(&self) -> io::Result<()> {
         let errors = self.checkpoint_with(MAX_SINGLE_SYNCS)?;
         let Some((path, error)) = errors.first_key_value() else { return Ok(()) };
@@ -228,17 +237,17 @@ impl Journal {
         Err(io::Error::new(error.kind(), text))
     }
 
-    /// A quicker [`Journal::checkpoint`], for a client that waits until bytes that it has
-    /// overwritten are in no segment.
+    /// A faster [`Journal::checkpoint`], for a client that waits until the bytes that it has
+    /// overwritten are gone from all segments.
     ///
     /// # Errors
-    /// The journal's own files cannot be changed. Other failing files do not matter: no void record
-    /// is held.
+    /// The journal's own files cannot be changed. Failures of other files do not matter, because a
+    /// checkpoint never holds void records.
     pub fn scrub(&self) -> io::Result<()> {
         self.checkpoint_with(MAX_AWAITED_SYNCS).map(drop)
     }
 
-    /// Runs a checkpoint, and returns what could not be synced.
+    /// Runs a checkpoint, and returns the paths that could not be synced.
     fn checkpoint_with(&self, max_single: usize) -> io::Result<PathErrors> {
         let _only = self.checkpointing.lock();
         let is_failing = self.live().failures.any();
@@ -295,7 +304,7 @@ impl Journal {
         Ok(errors)
     }
 
-    /// Writes their records to suspect files again. Returns those that stay suspect.
+    /// Rewrites suspect files from their records. Returns the files that stay suspect.
     fn rewrite(&self, segments: &Segments, suspects: &BTreeSet<PathBuf>) -> io::Result<PathErrors> {
         let mut errors = PathErrors::new();
         if suspects.is_empty() {
@@ -315,7 +324,8 @@ impl Journal {
         Ok(errors)
     }
 
-    /// Removes the records of segments from the disk, but for those of `held` and unrestored paths.
+    /// Removes the segments' records from the disk, except the records of `held` and unrestored
+    /// paths.
     fn drop_records(&self, segments: &Segments, held: &Subtrees) -> io::Result<()> {
         if held.is_empty() && self.is_restored() {
             return self.directory.reduce(segments, &[]);
@@ -326,14 +336,16 @@ impl Journal {
         self.directory.reduce(segments, &self.directory.records_of(segments, is_kept)?)
     }
 
-    /// How soon a checkpoint is needed, and a number that each checkpoint changes. Does not wait.
+    /// Returns how soon a checkpoint is needed, and a number that changes with each checkpoint.
+    /// Does not block.
     pub fn checkpoint_need(&self) -> (CheckpointNeed, u64) {
         let needs = [CheckpointNeed::None, CheckpointNeed::Later, CheckpointNeed::Now];
         let need = needs[usize::from(self.need.load(Ordering::Relaxed))];
         (need, self.directory.last_number())
     }
 
-    /// What replaces [`MAX_JOB_BYTES`] for a refill at the moment. Does not wait.
+    /// Returns the current size limit for a refill, which replaces [`MAX_JOB_BYTES`]. Does not
+    /// block.
     pub fn room_for_refill(&self) -> u64 {
         let used = self.refill_bytes.load(Ordering::Relaxed);
         MAX_JOURNALED_REFILL_BYTES.saturating_sub(used) / REFILL_SHARES
@@ -349,7 +361,7 @@ impl Journal {
         }
     }
 
-    /// Whether the caller is the one to run the next checkpoint. Does not wait.
+    /// Claims the next checkpoint, and returns whether the caller must run it. Does not block.
     pub fn claim_checkpoint(&self) -> bool {
         !self.is_checkpoint_claimed.swap(true, Ordering::Relaxed)
     }
@@ -376,7 +388,7 @@ impl Journal {
         (lag < MAX_CHECKPOINT_LAG).then(|| Commit::new(self, epoch))
     }
 
-    /// Makes records durable. The caller shares the epoch's lock.
+    /// Makes records durable. The caller must hold the epoch's lock in shared mode.
     fn write(&self, records: &[u8]) -> bool {
         let steps = || self.writer.len().map(|len| len / MIN_CHECKPOINT_BYTES);
         let before = steps();
@@ -392,8 +404,8 @@ impl Journal {
         is_durable
     }
 
-    /// Passes a result through. If it tells of a full disk, asks for a checkpoint to free the
-    /// journal's room.
+    /// Returns `result` unchanged. If the result reports a full disk, requests a checkpoint to free
+    /// the journal's space.
     fn making_room(&self, result: io::Result<()>) -> io::Result<()> {
         if result.as_ref().is_err_and(is_full) && self.writer.len() > Some(0) {
             self.raise_need(CheckpointNeed::Now);
@@ -409,7 +421,7 @@ impl Journal {
         self.open_files.lock()
     }
 
-    /// Renames on the disk below, and lets open files follow.
+    /// Renames a path on the underlying disk, and updates the names of open files.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.disk.rename(from, to).inspect(|()| self.open_files().renamed(from, to))
     }
@@ -426,8 +438,8 @@ impl Journal {
         if is_needed { self.settle(&[path], None) } else { Ok(()) }
     }
 
-    /// Syncs all that is live at and below `paths`, `dir`, and the young directories around
-    /// them. Then voids those records.
+    /// Syncs all live paths at and below `paths`, the directory `dir`, and the young directories
+    /// that contain them. Then voids their records.
     fn settle(&self, paths: &[&Path], dir: Option<&Path>) -> io::Result<()> {
         if paths.is_empty() && dir.is_none() {
             return Ok(());
@@ -449,7 +461,7 @@ impl Journal {
         }
     }
 
-    /// Does the work of [`Journal::settle`]. Returns false if that takes a checkpoint.
+    /// Implements [`Journal::settle`]. Returns `false` if settling requires a checkpoint.
     fn try_settle(&self, paths: &[&Path], dir: Option<&Path>) -> io::Result<bool> {
         let _voiding = self.voiding.read();
         let mut unsynced = Unsynced::default();
@@ -468,7 +480,7 @@ impl Journal {
         let max_single = if self.live().failures.any() { usize::MAX } else { MAX_SINGLE_SYNCS };
         let errors = self.sync(unsynced, max_single)?;
         if !errors.is_empty() {
-            // An owner that keeps trying must not cause a checkpoint each time.
+            // An owner that keeps retrying must not cause a checkpoint each time.
             let lasting = errors.into_iter().find(|(it, _)| self.live().failures.is_lasting(it));
             return lasting.map_or(Ok(false), |(_, error)| Err(error));
         }
@@ -495,8 +507,8 @@ impl Journal {
         Ok(true)
     }
 
-    /// Syncs files and directories, and returns those that fail. Of one that is gone, it makes the
-    /// removal durable.
+    /// Syncs files and directories, and returns those that fail. For a path that no longer exists,
+    /// makes the removal durable.
     ///
     /// # Errors
     /// The process lacks descriptors or memory, which is not the fault of a path.
@@ -506,7 +518,7 @@ impl Journal {
                 Ok(()) => Ok(PathErrors::new()),
                 Err(error) if is_exhausted(&error) => Err(error),
                 Err(error) => {
-                    // It may be the error of any file.
+                    // The error may belong to any of the files.
                     let mut live = self.live();
                     unsynced.files.iter().for_each(|path| live.failures.add_suspect(path, 0));
                     Ok([(self.root.clone(), error)].into())

@@ -9,7 +9,7 @@ use std::sync::Arc;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct FileId(u64);
 
-/// Invariant: both tables have each open file, under the name that the last rename has given it.
+/// Invariant: both tables list each open file under the name that the last rename has given it.
 #[derive(Debug, Default)]
 pub(super) struct OpenFiles {
     last: FileId,

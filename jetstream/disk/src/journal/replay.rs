@@ -1,4 +1,4 @@
-//! Restoring from the journal what a crash has taken from the files.
+//! Replaying the journal to restore the data that the files have lost in a crash.
 //!
 //! Replay may be interrupted and repeated.
 
@@ -14,17 +14,17 @@ use crate::{
     Disk, OpenMode, is_exhausted, is_full, read_full_at, remove_file_if_exists, staging_path,
 };
 
-/// What a replay has found.
+/// The result of a replay.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Replayed {
-    /// How many files and directories lacked what the journal had.
+    /// The number of files and directories that lacked data from the journal.
     pub restored: usize,
     /// Records were unreadable or did not fit their files, so confirmed changes may be lost.
     pub is_damaged: bool,
     /// The journal was not replayed, because another server has used the directory since.
     pub was_stale: bool,
-    /// What could not be restored, and why. It keeps its records for the next start, and cannot be
-    /// used until then.
+    /// The paths that could not be restored, with the reasons. These paths keep their records for
+    /// the next startup, and cannot be used until then.
     pub unrestored: Vec<(PathBuf, String)>,
 }
 
@@ -35,7 +35,7 @@ pub(super) struct Change {
     data: Vec<u8>,
 }
 
-/// Replays the records, and syncs the file systems other than that of `root` which they are for.
+/// Replays the records, and syncs the affected file systems other than the file system of `root`.
 pub(super) fn replay(disk: &dyn Disk, root: &Path, contents: &Contents) -> io::Result<Replayed> {
     let mut replay = Replay { disk, is_intact: contents.is_intact, has_mismatch: false };
     let mut restored = 0;
@@ -56,7 +56,8 @@ pub(super) fn replay(disk: &dyn Disk, root: &Path, contents: &Contents) -> io::R
         }
     }
 
-    // A shortage is not the fault of one path, and a damaged journal cannot be kept in part.
+    // A resource shortage is not specific to one path, and a corrupt journal cannot be kept
+    // partially.
     let is_damaged = !contents.is_intact || replay.has_mismatch;
     let fatal = errors.iter().find(|(_, it)| is_damaged || is_full(it) || is_exhausted(it));
     if let Some((path, error)) = fatal {
@@ -68,8 +69,8 @@ pub(super) fn replay(disk: &dyn Disk, root: &Path, contents: &Contents) -> io::R
     Ok(Replayed { restored, is_damaged, was_stale: false, unrestored })
 }
 
-/// Writes the recorded bytes of a file again, while its owner may be appending to it. Returns where
-/// they end.
+/// Rewrites the recorded bytes of a file, while the file's owner may be appending to it. Returns
+/// the offset at which the recorded bytes end.
 pub(super) fn rewrite(disk: &dyn Disk, path: &Path, changes: &[Change]) -> io::Result<u64> {
     let file = disk.open(path, OpenMode::ReadWrite)?;
     let mut end = 0;
@@ -101,7 +102,8 @@ pub(super) fn retain_in_force(records: &mut Vec<Record>) {
     });
 }
 
-/// What records that are in force add up to for each path. Directories come before their entries.
+/// Combines the records that are not void into a list of changes for each path. Directories come
+/// before their entries.
 pub(super) fn fold(records: &[Record]) -> BTreeMap<&Path, Vec<Change>> {
     let mut folded: BTreeMap<&Path, Vec<Change>> = BTreeMap::new();
     for Record { kind, offset, path, data, .. } in records {
@@ -134,7 +136,7 @@ impl Change {
 
 struct Replay<'a> {
     disk: &'a dyn Disk,
-    /// No frame is lost. A lost one may have replaced or voided any other record.
+    /// Whether no frame is lost. A lost frame may have replaced or voided any other record.
     is_intact: bool,
     has_mismatch: bool,
 }
@@ -144,7 +146,7 @@ impl Replay<'_> {
     fn apply(&mut self, path: &Path, change: &Change) -> io::Result<bool> {
         let (disk, kind) = (self.disk, change.kind);
         let exists = disk.try_exists(path)?;
-        // What is missing otherwise was removed after the record was written.
+        // In all other cases, a missing path was removed after the record was written.
         let creates = matches!(kind, Kind::Dir | Kind::Create | Kind::Put)
             && disk.try_exists(path.parent().unwrap_or(path))?;
         if kind == Kind::Dir && creates && !exists {
@@ -155,7 +157,7 @@ impl Replay<'_> {
 
         let is_whole = matches!(kind, Kind::Put | Kind::Replace);
         if is_whole {
-            // On a full disk, its room is what the content needs.
+            // On a full disk, the content needs the space that the staged file occupies.
             remove_file_if_exists(disk, &staging_path(path))?;
         }
 
@@ -165,7 +167,7 @@ impl Replay<'_> {
         let len = read_full_at(file.as_ref(), &mut found, change.offset - anchor.len() as u64)?;
         found.truncate(len);
         let Some((_, found)) = found.split_at_checked(anchor.len()).filter(|(found, _)| {
-            // One flipped bit does not make it another file.
+            // One flipped bit in the anchor does not mean that this is a different file.
             found.iter().zip(anchor).filter(|(found, recorded)| found != recorded).count() <= 1
         }) else {
             self.has_mismatch = true;
@@ -177,8 +179,9 @@ impl Replay<'_> {
             found.iter().any(|byte| recorded.next() != Some(byte) && *byte != 0)
         };
         if found == bytes {
-            // After a failed sync, the page cache may show bytes that it will never write. A full
-            // copy-on-write file system refuses even this, which must not prevent the start.
+            // Write anyway: after a failed sync, the page cache may show bytes that it will never
+            // write. A full copy-on-write file system refuses even this write, which must not
+            // prevent startup.
             return match file.write_at(bytes, change.offset) {
                 Err(error) if !is_full(&error) => Err(error),
                 _ => Ok(!exists),

@@ -1,5 +1,5 @@
-//! The journal under a small store of its own, which uses every kind of record and every call that
-//! conflicts with one.
+//! Tests the journal with a small test store, which uses every kind of record and every call that
+//! conflicts with a record.
 
 mod errors;
 
@@ -117,7 +117,7 @@ impl Store {
     }
 }
 
-/// Makes one durable change of a directory. `files` first becomes what the change leads to.
+/// Makes one durable change to a directory. `files` is first set to the expected result.
 fn change(store: &Store, name: &str, files: &mut Files, random: &mut Random) -> io::Result<()> {
     let (disk, kind) = (&store.disk, random.below(20));
     let len = if random.below(12) == 0 { MAX_JOB_BYTES + 1 } else { 1 + random.below(40) };
@@ -125,7 +125,7 @@ fn change(store: &Store, name: &str, files: &mut Files, random: &mut Random) -> 
     let block = format!("msgs/{}", random.below(3));
     let (path, msgs) = (dir(name).join(&block), dir(name).join("msgs"));
     if !files.contains_key("meta") || kind < 2 {
-        // The checks tell a successor from its predecessor by this file.
+        // The checks use this file to distinguish a successor from its predecessor.
         if files.get("meta") == Some(&bytes) {
             bytes.fill(u8::MAX);
         }
@@ -159,7 +159,7 @@ fn change(store: &Store, name: &str, files: &mut Files, random: &mut Random) -> 
             files.remove(&block);
             disk.remove_file(&path).and_then(|()| disk.sync_dir(&msgs))
         }
-        // A creation of its own in the directory, or its removal.
+        // Create or remove a nested directory, which is a separate creation.
         (7, _) if has_nested => {
             files.remove("obs/c/meta");
             let nested = dir(name).join("obs/c");
@@ -180,14 +180,14 @@ fn change(store: &Store, name: &str, files: &mut Files, random: &mut Random) -> 
     }
 }
 
-/// Whether a change from `before` to `after` that was cut short may have left `found`.
+/// Returns whether an interrupted change from `before` to `after` may have left `found`.
 fn is_between(found: &Files, before: &Files, after: &Files) -> bool {
     let is_part = |found: Option<&Vec<u8>>, old: Option<&Vec<u8>>, new: Option<&Vec<u8>>| {
         let (old, new) = (old.map_or(&[][..], |it| it), new.map_or(&[][..], |it| it));
         found.is_some_and(|found| found.starts_with(old) && new.starts_with(found))
     };
     if after.get("meta") != before.get("meta") {
-        // The old directory as a whole, or nothing of it.
+        // Either the whole old directory remains, or none of it.
         let is_new = |(path, content)| is_part(Some(content), None, after.get::<String>(path));
         return found == before || found.iter().all(is_new);
     }
@@ -197,7 +197,7 @@ fn is_between(found: &Files, before: &Files, after: &Files) -> bool {
     })
 }
 
-/// `SEEDS=0..10000` runs more.
+/// Set `SEEDS=0..10000` to run more seeds.
 #[test]
 fn every_durable_change_survives_a_crash_at_any_call_also_of_checkpoint_and_replay() {
     let seeds = jetstream_util::seeds::chosen((0..150).chain([6_201_801]));
@@ -241,7 +241,7 @@ fn every_durable_change_survives_a_crash_at_any_call_also_of_checkpoint_and_repl
             };
             let states = [&before, &found, &model[at]].map(lens);
             assert!(is_between(&found, &before, &model[at]), "{context}: {states:#?}");
-            // A creation that was cut short is repeated.
+            // An interrupted creation is repeated.
             let is_whole = found == before || model[at].get("meta") == before.get("meta");
             if !is_whole {
                 sim.clear_faults();
@@ -288,7 +288,7 @@ fn creations_appends_and_replacements_share_one_sync() {
     assert_eq!(files(&store.after_power_loss().0), expected);
 }
 
-/// Deleting one of 200 new consumers once synced them all, and took seconds.
+/// Regression test: deleting one of 200 new consumers synced all of them, and took seconds.
 #[test]
 fn a_sync_in_a_new_directory_leaves_other_creations_in_it_to_the_journal() {
     let [few, many] = [2, 50].map(|count| {
@@ -349,7 +349,8 @@ fn on_a_full_disk_a_job_syncs_its_own_file_and_the_journal_returns_with_the_room
     assert_eq!(store.after_power_loss().0.files("S")["msgs/1"], b"the first message, kept, too");
 }
 
-/// A single Go server took `.journal` for an account, and was never healthy.
+/// Regression test: a standalone Go server mistook `.journal` for an account, and never became
+/// healthy.
 #[test]
 fn a_journal_in_the_old_place_is_replayed_unless_a_go_server_has_run_and_then_goes() {
     for has_go_run in [false, true] {
@@ -452,7 +453,8 @@ fn jobs_sync_their_own_files_while_checkpoints_are_far_behind() {
     assert!(store.journal().begin().is_some());
 }
 
-/// The journal took 64 MiB before its first checkpoint, however small the disk was.
+/// Regression test: the journal used 64 MiB before its first checkpoint, however small the disk
+/// was.
 #[test]
 fn a_checkpoint_is_urgent_long_before_the_journal_fills_a_small_disk() {
     const FREE: u64 = 16 << 20;
@@ -470,7 +472,7 @@ fn a_checkpoint_is_urgent_long_before_the_journal_fills_a_small_disk() {
     assert!(taken < FREE / 4, "{taken} bytes");
 }
 
-/// An open file was known by its first name, so replay undid its truncation.
+/// Regression test: an open file was tracked under its first name, so replay undid its truncation.
 #[test]
 fn an_open_file_is_guarded_under_its_new_name() {
     for (from, to, moved) in [("msgs/1", "msgs/2", "msgs/2"), ("msgs", "new", "new/1")] {

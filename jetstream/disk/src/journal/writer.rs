@@ -1,4 +1,4 @@
-//! Group commit: records that arrive during a sync share the next one.
+//! Group commit: records that arrive during a sync share the next sync.
 
 use parking_lot::{Condvar, Mutex};
 use std::io;
@@ -16,22 +16,22 @@ const PREALLOCATED_LEN: u64 = 64 << 10;
 pub(super) struct Segment {
     number: u64,
     file: Box<dyn DiskFile>,
-    /// Where the frames end, and where the zeros behind them do.
+    /// The offset at which the frames end, and the offset at which the preallocated zeros end.
     len: u64,
     file_len: u64,
 }
 
 impl Segment {
-    /// `file` is empty, and its name is durable.
+    /// Creates a segment. `file` must be empty, and its name must be durable.
     pub(super) fn new(number: u64, file: Box<dyn DiskFile>) -> Segment {
         Segment { number, file, len: 0, file_len: 0 }
     }
 
-    /// Frees the room that the segment at `path` has kept for its replay.
+    /// Frees the disk space that the segment at `path` has reserved for its replay.
     pub(super) fn release_room(disk: &dyn Disk, path: &Path) -> io::Result<()> {
         let file = disk.open(path, OpenMode::ReadWrite)?;
         file.set_len(file.len()?)?;
-        // A file system may not reuse the room before that is durable.
+        // A file system may not reuse the space until the truncation is durable.
         file.sync_data()
     }
 
@@ -42,8 +42,8 @@ impl Segment {
             frame.resize((end.next_multiple_of(PREALLOCATED_LEN) - self.len) as usize, 0);
         }
         if end > self.file_len {
-            // A power loss frees the room of unsynced writes, and others may take it before the
-            // replay. So a segment keeps as much again behind its end.
+            // A power loss frees the space of unsynced writes, and other writers may take that
+            // space before the replay. So a segment reserves its own length again after its end.
             let with_replay = 2 * (self.len + frame.len() as u64);
             let from = 2 * self.file_len;
             self.file.reserve(from, with_replay - from)?;
@@ -57,7 +57,7 @@ impl Segment {
     }
 }
 
-/// Lets one of the threads that wait write and sync the records of all.
+/// Lets one of the waiting threads write and sync the records of all waiting threads.
 ///
 /// Invariant: frames are numbered and synced in order. After a failure, which leaves the end of the
 /// file unknown, nothing more is written to that segment.
@@ -69,10 +69,11 @@ pub(super) struct Writer {
 
 #[derive(Debug, Default)]
 struct State {
-    /// `None` while a thread writes to it, and when there is none.
+    /// The current segment. `None` while a thread writes to the segment, and if there is no
+    /// segment.
     segment: Option<Segment>,
     is_writing: bool,
-    /// The bytes that the segment has been given.
+    /// The number of bytes submitted to the segment.
     len: u64,
     /// The records of the frame after `begun`.
     pending: Vec<u8>,
@@ -82,18 +83,18 @@ struct State {
 }
 
 impl Writer {
-    /// Goes on in another segment, or in none. No [`Writer::commit`] may be under way.
+    /// Switches to another segment, or to no segment. No [`Writer::commit`] may be in progress.
     pub(super) fn switch_to(&self, segment: Option<Segment>) {
         *self.state.lock() = State { segment, ..State::default() };
     }
 
-    /// The bytes in the segment; `None` if there is none that can be written.
+    /// Returns the number of bytes in the segment, or `None` if there is no writable segment.
     pub(super) fn len(&self) -> Option<u64> {
         let state = self.state.lock();
         (state.is_writing || state.segment.is_some()).then_some(state.len)
     }
 
-    /// Waits until `records` are durable. Returns false if they may not be.
+    /// Waits until `records` are durable. Returns `false` if they may not be durable.
     pub(super) fn commit(&self, records: &[u8]) -> bool {
         let mut state = self.state.lock();
         state.pending.extend_from_slice(records);
@@ -136,7 +137,7 @@ mod tests {
     use super::*;
     use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 
-    /// A file whose syncs last until the test gives their results.
+    /// A file whose syncs block until the test supplies their results.
     #[derive(Debug)]
     struct SlowFile(Mutex<Receiver<io::Result<()>>>);
 

@@ -1,4 +1,5 @@
-//! The journal on a disk where some paths fail, and where a directory is a file system of its own.
+//! Tests the journal on a disk where some paths fail, and where one directory is a separate file
+//! system.
 
 use super::*;
 use crate::{DirEntry, DiskFile, Metadata};
@@ -8,7 +9,7 @@ use crate::{DirEntry, DiskFile, Metadata};
 struct Plan {
     below: PathBuf,
     only_syncs: bool,
-    /// How many of those calls succeed first, and how many then fail.
+    /// The number of matching calls that succeed first, and the number that then fail.
     skipped: u64,
     failing: u64,
 }
@@ -133,7 +134,7 @@ impl Disk for FailingDisk {
     }
 }
 
-/// `SEEDS=0..10000` runs more.
+/// Set `SEEDS=0..10000` to run more seeds.
 #[test]
 fn errors_of_one_directory_fail_no_other_and_lose_nothing() {
     let seeds = jetstream_util::seeds::chosen(0..300);
@@ -149,7 +150,8 @@ fn errors_of_one_directory_fail_no_other_and_lose_nothing() {
             failing: [1, 3, u64::MAX][random.below(3) as usize],
         };
 
-        // Like a stream, each directory stops at its first error. `before` is its last sure state.
+        // Like a stream, each directory stops at its first error. `before` is its last known
+        // durable state.
         let names = ["A", "B", "M"];
         let mut model = names.map(|_| Files::new());
         let mut before = names.map(|_| None);
