@@ -1,4 +1,4 @@
-//! Which messages the server's privileged receivers accept.
+//! The rules for which messages the server's privileged receivers accept.
 //!
 //! Permissions apply only to the subjects on which clients and leafnodes publish. The server also
 //! sends to subjects that users merely name, such as reply subjects, and imports rename subjects. So
@@ -6,9 +6,9 @@
 //! and its [`Via`], every subscription of the server is a [`Receiver`], and
 //! [`Receiver::admits`] decides. SECURITY.md states the resulting guarantees.
 //!
-//! The table applies twice. A subscription checks what it gets. A link passes on only whether a
-//! message is an answer or a copy, so the sender's server also checks for the receivers that it can
-//! recognise by subject ([`Receiver::of_subject`]).
+//! The rules are applied in two places. Each subscription checks the messages that it receives. A
+//! link passes on only whether a message is an answer or a copy, so the sender's server also checks
+//! on behalf of the receivers that it can recognise by subject ([`Receiver::of_subject`]).
 
 use crate::reserved::{AUTH_CALLOUT, is_api, is_command};
 
@@ -16,7 +16,7 @@ use crate::reserved::{AUTH_CALLOUT, is_api, is_command};
 /// for relayed API requests, for their own requests, for barriers, and for leadership transfers.
 const PEER_INBOXES: [&[u8]; 4] = [b"_R_.", b"$JSC.R.", b"$JSC.KNOWS.", b"$JSC.DRAIN."];
 
-/// Why a message was sent.
+/// The reason why a message was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
     /// A client or leafnode has published the message, and its permissions allow the subject.
@@ -89,7 +89,8 @@ impl Receiver {
             Answer => match self {
                 // A stream on inboxes is meant to record responses.
                 R::Stream => is_inbox(subject),
-                // On any other subject, the answer would pass for a server's event or request.
+                // On any other subject, the answer could be mistaken for a server's event or
+                // request.
                 R::Peer => PEER_INBOXES.iter().any(|inbox| subject.starts_with(inbox)),
                 R::Source | R::DeadLetter | R::Inbox => true,
                 R::Api | R::Command | R::Service | R::Shard => false,
@@ -124,7 +125,8 @@ impl Receiver {
         match via {
             Via::Own | Via::ServiceImport => true,
             Via::StreamImport => match self {
-                // An import leads to commands only if it names them, as `$JS.ACK.>` does.
+                // An import reaches command subjects only if it names them explicitly, as
+                // `$JS.ACK.>` does.
                 R::Command | R::Stream | R::Source | R::Inbox | R::Service => true,
                 // The API needs the requester's identity, which only a service import provides.
                 R::Api | R::DeadLetter | R::Peer | R::Shard => false,

@@ -1,7 +1,8 @@
 //! Turns an API request into a [`Command`], or into the error for its client.
 //!
-//! [`parse`] is pure. A single server and a cluster both use it, so they refuse the same requests
-//! in the same way. Its checks come in the Go server's order, which differs from call to call.
+//! [`parse`] is a pure function. A single server and a cluster both use it, so they refuse the same
+//! requests in the same way. The checks run in the Go server's order, which differs from call to
+//! call.
 
 use super::decode::{Object, decode, is_empty, looks_like_json};
 use super::error::{ApiError, ErrorKind};
@@ -27,8 +28,8 @@ use jetstream_util::time::DateTime;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// A request that is valid as far as that shows without looking at any stream. Its [`Call`] has
-/// the names.
+/// A request that has passed all checks that need no access to a stream. The stream and consumer
+/// names are in the request's [`Call`].
 #[derive(Debug)]
 pub enum Command {
     /// Show the account's usage and limits.
@@ -53,9 +54,9 @@ pub enum Command {
     GetMessage(GetRequest),
     /// Delete a message.
     DeleteMessage(MessageDeleteRequest),
-    /// Send an archive. An error in the body is reported only if the stream exists.
+    /// Send a snapshot of a stream. An error in the body is reported only if the stream exists.
     Snapshot(Result<SnapshotRequest, ApiError>),
-    /// Take an archive.
+    /// Restore a stream from a snapshot.
     Restore(StreamConfig),
     /// List the names of a stream's consumers.
     ConsumerNames(PageRequest),
@@ -73,7 +74,7 @@ pub enum Command {
     ConsumerUnacked(UnackedRequest),
     /// Unpin the client of a priority group.
     UnpinConsumer(UnpinRequest),
-    /// Have another replica lead a stream or consumer.
+    /// Transfer the leadership of a stream or consumer to another replica.
     StepDown(StepdownRequest),
     /// Remove or evacuate this peer.
     RemovePeer(String),
@@ -81,7 +82,7 @@ pub enum Command {
     CancelMove,
 }
 
-/// What [`parse`] must know of the server.
+/// The facts about the server that [`parse`] needs.
 #[derive(Clone, Copy, Debug)]
 pub struct Admission {
     /// The request's account may use JetStream.
@@ -105,14 +106,14 @@ impl Admission {
 pub struct Body<'a> {
     bytes: &'a [u8],
     is_strict: bool,
-    /// Why only a strict server would have refused it.
+    /// The error with which a strict server would have refused the body.
     ignored: Option<String>,
-    /// A key of its metadata that was probably meant to switch an extension on.
+    /// Describes a metadata key that was probably meant to enable an extension.
     mistaken: Option<String>,
 }
 
 impl<'a> Body<'a> {
-    /// With `is_strict`, unknown fields are errors.
+    /// Wraps the bytes of a body. With `is_strict`, unknown fields are errors.
     pub fn new(bytes: &'a [u8], is_strict: bool) -> Body<'a> {
         Body { bytes, is_strict, ignored: None, mistaken: None }
     }
@@ -120,7 +121,7 @@ impl<'a> Body<'a> {
     /// Decodes the body as an object of the given shape.
     ///
     /// # Errors
-    /// When it is too long, or not of that shape.
+    /// The body is too long, or does not have that shape.
     pub fn read<T: DeserializeOwned>(&mut self, shape: &'static Object) -> Result<T, ApiError> {
         check_request_size(self.bytes.len())?;
         let value = match decode(self.bytes, shape, true) {
@@ -143,7 +144,7 @@ impl<'a> Body<'a> {
         }
     }
 
-    /// Anything but an object or array counts as no body.
+    /// Decodes an optional body. Anything other than a JSON object or array counts as no body.
     fn optional<T: DeserializeOwned + Default>(
         &mut self,
         shape: &'static Object,
@@ -161,7 +162,7 @@ impl<'a> Body<'a> {
     }
 }
 
-/// Decodes and checks a request. `call` is what its `subject` asks for.
+/// Decodes and checks a request. `call` is the parsed form of `subject`.
 ///
 /// # Errors
 /// The first rule that the request breaks.
@@ -384,10 +385,11 @@ pub fn error_response(call: &Call<'_>, kind: String, error: ApiError) -> Vec<u8>
     }
 }
 
-/// Refuses a source whose request means an earlier stream of this name, so that it starts over.
+/// Refuses a source whose request refers to an earlier stream of the same name, so that the source
+/// starts over.
 ///
 /// # Errors
-/// When `header` names another identity than the stream's.
+/// `header` names an identity other than the stream's.
 pub fn check_identity(identity: &str, header: &[u8]) -> Result<(), ApiError> {
     let meant = headers::value(header, headers::STREAM_IDENTITY).unwrap_or_default();
     let is_meant = meant.is_empty() || meant == identity.as_bytes();

@@ -1,8 +1,8 @@
 //! Configuration of streams and consumers, in the exact JSON form of the API and of `meta.inf`.
 //!
-//! The Go server decides names, order and which fields are always written. Durations are integer
-//! nanoseconds. Values are kept as they were given: checking and defaulting is the stream
-//! engine's work. A JSON `null` reads as the field's zero value.
+//! The field names, their order, and the fields that are always written match the Go server.
+//! Durations are integer nanoseconds. Values are kept as they were given, because the stream engine
+//! validates them and applies the defaults. A JSON `null` reads as the field's zero value.
 
 use crate::gojson::{is_default, or_default};
 use crate::metadata::Metadata;
@@ -142,7 +142,7 @@ json_words! {
     All = "all",
     /// Every message.
     Explicit = "explicit",
-    /// Like `All`, by the replies to flow control.
+    /// Like `All`, but the replies to flow control requests are the acknowledgements.
     FlowControl = "flow_control",
 }
 
@@ -164,7 +164,7 @@ json_words! {
     /// No groups.
     #[default]
     None = "none",
-    /// Clients take part when a threshold is exceeded.
+    /// A client receives messages only while its threshold is exceeded.
     Overflow = "overflow",
     /// Only the pinned client receives messages.
     PinnedClient = "pinned_client",
@@ -190,8 +190,8 @@ impl fmt::Display for StoreCompression {
     }
 }
 
-/// Lists that may be long. Copies of a configuration share them: streams, stores and answers have
-/// one each.
+/// Serialization of potentially long lists, which all copies of a configuration share. Streams,
+/// stores and responses each have a copy of the configuration.
 mod shared_list {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
     use std::sync::Arc;
@@ -213,7 +213,7 @@ mod shared_list {
     }
 }
 
-/// Where the servers of an asset may be.
+/// Constraints on the servers that hold an asset.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Placement {
@@ -232,7 +232,7 @@ pub struct Placement {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SubjectTransformConfig {
-    /// The subjects it applies to.
+    /// The subjects to which the transform applies.
     #[serde(rename = "src", deserialize_with = "or_default")]
     pub source: String,
     /// The template of the new subject.
@@ -244,7 +244,7 @@ pub struct SubjectTransformConfig {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RePublish {
-    /// The subjects it applies to.
+    /// The subjects to republish.
     #[serde(rename = "src", deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub source: String,
     /// The template of the new subject.
@@ -274,12 +274,12 @@ pub struct StreamConsumerSource {
     /// The consumer's name.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub name: String,
-    /// Where it delivers.
+    /// The consumer's deliver subject.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub deliver_subject: String,
 }
 
-/// A stream that another one mirrors or takes messages from.
+/// A stream that another stream mirrors or sources messages from.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StreamSource {
@@ -292,23 +292,24 @@ pub struct StreamSource {
     /// The time to start at.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub opt_start_time: Option<DateTime>,
-    /// The subjects taken.
+    /// The filter for the subjects to copy.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub filter_subject: String,
-    /// How subjects are rewritten, each entry also a filter.
+    /// The subject transforms. Each entry also acts as a filter.
     #[serde(with = "shared_list", skip_serializing_if = "is_default")]
     pub subject_transforms: Arc<[SubjectTransformConfig]>,
-    /// Where it is, when not in this account.
+    /// The location of the stream, if the stream is not in this account.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub external: Option<ExternalStream>,
-    /// The consumer to use instead of one made for the purpose.
+    /// An existing consumer to use instead of creating a consumer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub consumer: Option<StreamConsumerSource>,
 }
 
 impl StreamSource {
-    /// The API prefix of an origin that may be in another account or domain. Even the prefix of this
-    /// server's own domain counts, because an import can lead that prefix to another account.
+    /// Returns the API prefix of an origin that may be in another account or domain. Even the
+    /// prefix of this server's own domain counts, because an import can route that prefix to
+    /// another account.
     pub fn foreign_api_prefix(&self) -> Option<&str> {
         let prefix = self.external.as_ref()?.api_prefix.trim_end_matches('.');
         (prefix != "$JS.API").then_some(prefix)
@@ -322,7 +323,7 @@ pub struct StreamConsumerLimits {
     /// How long a consumer may be inactive, in nanoseconds.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub inactive_threshold: i64,
-    /// Messages delivered and not yet acknowledged.
+    /// The maximum number of delivered but unacknowledged messages.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub max_ack_pending: i64,
 }
@@ -343,22 +344,22 @@ pub struct StreamConfig {
     /// Which messages are kept.
     #[serde(deserialize_with = "or_default")]
     pub retention: RetentionPolicy,
-    /// Consumers allowed; -1 for any number.
+    /// The maximum number of consumers, or -1 for no limit.
     #[serde(deserialize_with = "or_default")]
     pub max_consumers: i64,
-    /// Messages held; 0 or less for any number.
+    /// The maximum number of messages, or 0 or less for no limit.
     #[serde(deserialize_with = "or_default")]
     pub max_msgs: i64,
-    /// Bytes held; 0 or less for any number.
+    /// The maximum number of bytes, or 0 or less for no limit.
     #[serde(deserialize_with = "or_default")]
     pub max_bytes: i64,
-    /// Age of the oldest message in nanoseconds; 0 for any.
+    /// The maximum age of a message in nanoseconds, or 0 for no limit.
     #[serde(deserialize_with = "or_default")]
     pub max_age: i64,
-    /// Messages held of each subject; 0 or less for any number.
+    /// The maximum number of messages per subject, or 0 or less for no limit.
     #[serde(deserialize_with = "or_default")]
     pub max_msgs_per_subject: i64,
-    /// Bytes of one message, header included; 0 or less for the server's limit.
+    /// The maximum size of one message including its header, or 0 or less for the server's limit.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub max_msg_size: i32,
     /// Which messages are discarded at a limit.
@@ -367,7 +368,7 @@ pub struct StreamConfig {
     /// Where messages are held.
     #[serde(deserialize_with = "or_default")]
     pub storage: StorageType,
-    /// Servers that hold a copy.
+    /// The number of servers that hold a copy.
     #[serde(deserialize_with = "or_default")]
     pub num_replicas: i64,
     /// Whether publishes go unacknowledged.
@@ -376,22 +377,22 @@ pub struct StreamConfig {
     /// For how long message ids are remembered, in nanoseconds.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub duplicate_window: i64,
-    /// Where its servers may be.
+    /// Constraints on the servers that hold the stream.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub placement: Option<Placement>,
-    /// The stream this one is a copy of.
+    /// The stream that this stream mirrors.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mirror: Option<StreamSource>,
-    /// Streams this one takes messages from.
+    /// The streams from which this stream sources messages.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub sources: Vec<StreamSource>,
     /// How closed blocks are compressed.
     #[serde(deserialize_with = "or_default")]
     pub compression: StoreCompression,
-    /// The first sequence to give out; 0 counts as 1.
+    /// The first sequence to assign. 0 counts as 1.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub first_seq: u64,
-    /// Rewrites subjects before anything else.
+    /// The transform that rewrites incoming subjects before any other processing.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub subject_transform: Option<SubjectTransformConfig>,
     /// Publishes stored messages again.
@@ -403,10 +404,10 @@ pub struct StreamConfig {
     /// Whether mirrors answer direct gets for their origin.
     #[serde(deserialize_with = "or_default")]
     pub mirror_direct: bool,
-    /// Whether a full subject refuses new messages.
+    /// Whether a subject that is at its limit refuses new messages.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub discard_new_per_subject: bool,
-    /// Whether nothing may change any more.
+    /// Whether the stream is sealed, so that it can no longer change.
     #[serde(deserialize_with = "or_default")]
     pub sealed: bool,
     /// Whether messages cannot be deleted through the API.
@@ -415,7 +416,7 @@ pub struct StreamConfig {
     /// Whether the stream cannot be purged through the API.
     #[serde(deserialize_with = "or_default")]
     pub deny_purge: bool,
-    /// Whether a message may replace all before it.
+    /// Whether a message may replace earlier messages (a rollup).
     #[serde(deserialize_with = "or_default")]
     pub allow_rollup_hdrs: bool,
     /// Limits and defaults for consumers.
@@ -442,7 +443,7 @@ pub struct StreamConfig {
     /// Whether fast batches may be published.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub allow_batched: bool,
-    /// Free keys and values.
+    /// Arbitrary keys and values.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub metadata: Metadata,
 }
@@ -469,7 +470,7 @@ pub struct ConsumerConfig {
     /// Free text.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub description: Box<str>,
-    /// Where it starts.
+    /// Where in the stream the consumer starts.
     #[serde(deserialize_with = "or_default")]
     pub deliver_policy: DeliverPolicy,
     /// The sequence to start at.
@@ -484,76 +485,76 @@ pub struct ConsumerConfig {
     /// How long to wait for an acknowledgement, in nanoseconds.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub ack_wait: i64,
-    /// Deliveries of one message; 0 or less for any number.
+    /// The maximum number of deliveries of one message, or 0 or less for no limit.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub max_deliver: i64,
-    /// Waits before each redelivery, in nanoseconds.
+    /// The delays before each redelivery, in nanoseconds.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub backoff: Box<[i64]>,
-    /// The subjects delivered.
+    /// The filter for the subjects to deliver.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub filter_subject: String,
-    /// The subjects delivered, when several.
+    /// The filters for the subjects to deliver, if there are several filters.
     #[serde(with = "shared_list", skip_serializing_if = "is_default")]
     pub filter_subjects: Arc<[String]>,
     /// The pace of delivery.
     #[serde(deserialize_with = "or_default")]
     pub replay_policy: ReplayPolicy,
-    /// Bits per second; 0 for any number.
+    /// The maximum delivery rate in bits per second, or 0 for no limit.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub rate_limit_bps: u64,
     /// Share of acknowledgements that are sampled, in percent.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub sample_freq: Box<str>,
-    /// Pull requests waiting.
+    /// The maximum number of waiting pull requests.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub max_waiting: i64,
-    /// Messages delivered and not yet acknowledged; -1 for any number.
+    /// The maximum number of delivered but unacknowledged messages, or -1 for no limit.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub max_ack_pending: i64,
-    /// Whether a push consumer asks its client to keep up.
+    /// Whether a push consumer uses flow control.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub flow_control: bool,
     /// Whether the payload is left out.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub headers_only: bool,
-    /// Messages of one pull request.
+    /// The maximum number of messages per pull request.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub max_batch: i64,
     /// How long a pull request may wait, in nanoseconds.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub max_expires: i64,
-    /// Bytes of one pull request.
+    /// The maximum number of bytes per pull request.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub max_bytes: i64,
     /// Where a push consumer delivers.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub deliver_subject: String,
-    /// The queue group it delivers to.
+    /// The queue group to which a push consumer delivers.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub deliver_group: Box<str>,
     /// Time between heartbeats, in nanoseconds.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub idle_heartbeat: i64,
-    /// How long it survives without clients, in nanoseconds.
+    /// How long the consumer survives without clients, in nanoseconds.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub inactive_threshold: i64,
-    /// Servers that hold a copy; 0 for as many as the stream has.
+    /// The number of servers that hold a copy, or 0 for as many as the stream has.
     #[serde(deserialize_with = "or_default")]
     pub num_replicas: i64,
-    /// Whether its state is held in memory.
+    /// Whether the consumer's state is held in memory.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub mem_storage: bool,
-    /// Made by a mirror or source.
+    /// Whether a mirror or source has created the consumer.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub direct: bool,
-    /// Feeds a source by its durable name.
+    /// Whether the consumer feeds a source under a durable name.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub sourcing: bool,
-    /// Free keys and values.
+    /// Arbitrary keys and values.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "is_default")]
     pub metadata: Metadata,
-    /// The time until which it is paused.
+    /// The time until which the consumer is paused.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pause_until: Option<DateTime>,
     /// Names of its priority groups.
@@ -584,7 +585,7 @@ pub struct ConsumerMeta {
     /// When the consumer was created.
     #[serde(rename = "Created")]
     pub created: DateTime,
-    /// The consumer's name, apart from the one in the configuration.
+    /// The consumer's name, stored separately from the name in the configuration.
     #[serde(rename = "Name")]
     pub name: String,
     /// The consumer's configuration, at the same level of the JSON.

@@ -1,9 +1,9 @@
 //! Decoding the JSON of requests as the Go server does.
 //!
-//! A [`Shape`] tells what a request may hold. The text is checked and brought into the form that
-//! the types of this crate read: names as they are spelled here, unknown fields and `null` taken
-//! out, the last of several duplicates kept. Errors have the Go server's words, and the first one
-//! counts.
+//! A [`Shape`] describes what a request may contain. The text is checked and normalised for the
+//! types of this crate: names get their canonical spelling, unknown fields and `null` are removed,
+//! and the last of several duplicates is kept. Errors have the Go server's wording, and only the
+//! first error is reported.
 
 use jetstream_util::work_counter;
 use parser::compat::json_read::{Reader, check_next};
@@ -28,9 +28,9 @@ pub enum Shape {
     Words(&'static [&'static str], Unknown),
     /// An array.
     List(&'static Shape),
-    /// An object of strings under any name.
+    /// An object with arbitrary keys and string values.
     Map,
-    /// An object of whole numbers without sign under any name.
+    /// An object with arbitrary keys and unsigned integer values.
     Counts,
     /// An object.
     Object(&'static Object),
@@ -38,7 +38,7 @@ pub enum Shape {
     Pointer(&'static Object),
 }
 
-/// How a word that is none of the known ones is refused.
+/// The error for a word that is not among the known words.
 #[derive(Clone, Copy)]
 pub enum Unknown {
     /// `can not unmarshal "\"x\""`.
@@ -57,11 +57,11 @@ pub struct Object {
     pub name: &'static str,
     /// The fields with their names.
     pub fields: &'static [(&'static str, Shape)],
-    /// Fields that are part of another type, which errors name.
+    /// The fields of an embedded type, whose name appears in errors.
     pub embedded: Option<&'static Object>,
 }
 
-/// 64 bits, under the given name.
+/// Returns the shape of a signed 64-bit integer with the given type name.
 pub const fn int64(name: &'static str) -> Shape {
     Shape::Integer(name, i64::MIN, i64::MAX)
 }
@@ -83,10 +83,10 @@ impl Shape {
     }
 }
 
-/// Decodes a request. Several values one behind the other are taken one after another.
+/// Decodes a request. Several concatenated JSON values are applied in order.
 ///
 /// # Errors
-/// The text behind `invalid JSON: `.
+/// The text that follows `invalid JSON: ` in the API error.
 pub fn decode<T: DeserializeOwned>(
     json: &[u8],
     object: &'static Object,
@@ -140,9 +140,9 @@ pub fn is_empty(body: &[u8]) -> bool {
 
 struct Walk {
     strict: bool,
-    /// The first value of a wrong type, or unknown field.
+    /// The error for the first value of a wrong type, or for the first unknown field.
     first: Option<String>,
-    /// What ended the walk: a value that its own type refused.
+    /// The error that ended the walk, for a value that its own type has refused.
     refused: Option<String>,
 }
 
@@ -186,7 +186,7 @@ impl Walk {
             let mut before = into.remove(name);
             let value = self.value(reader, shape, object, &path, &mut before);
 
-            // A `null` takes back what came before it only in a field that can be null.
+            // A `null` clears an earlier value of the field only if the field is nullable.
             let is_nullable = matches!(
                 shape,
                 Shape::Pointer(_) | Shape::Time | Shape::List(_) | Shape::Map | Shape::Counts
@@ -197,7 +197,7 @@ impl Walk {
         });
     }
 
-    /// Takes the value that comes next; `None` for a `null`, or a wrong one.
+    /// Reads the next value. Returns `None` for a `null` or an invalid value.
     fn value(
         &mut self,
         reader: &mut Reader<'_>,
@@ -208,7 +208,8 @@ impl Walk {
     ) -> Option<Value> {
         let found = reader.peek_type();
         match (shape, found) {
-            // The Go server takes a word with a text of its own for a string first.
+            // For a word with its own error text, the Go server first requires the value to be a
+            // string.
             (Shape::Words(_, Unknown::Says(_)), "number" | "bool" | "array" | "object") => {
                 self.wrong(found, object, path, "string");
             }
@@ -240,7 +241,7 @@ impl Walk {
                 let mut list = Vec::new();
                 reader.elements(&mut |reader| {
                     let value = self.value(reader, *of, object, path, &mut None);
-                    // A `null` is an element all the same.
+                    // A `null` still counts as an element.
                     if self.first.is_none() {
                         list.push(value.unwrap_or_else(|| empty(*of)));
                     }
@@ -266,7 +267,7 @@ impl Walk {
         None
     }
 
-    /// Takes an object with values of one kind.
+    /// Reads an object whose values all have the same kind.
     fn map(
         &mut self,
         reader: &mut Reader<'_>,
@@ -324,7 +325,7 @@ impl Walk {
     }
 }
 
-/// What a `null`, or a wrong value, leaves in a list.
+/// Returns the element that a `null` or an invalid value leaves in a list.
 fn empty(shape: Shape) -> Value {
     match shape {
         Shape::Bool => Value::Bool(false),
@@ -337,7 +338,8 @@ fn empty(shape: Shape) -> Value {
     }
 }
 
-/// The field of that name, in any case, with the type it is embedded by.
+/// Finds the field named `key`, ignoring case. Also returns the name of the embedded type that
+/// declares the field, if any.
 fn find(object: &'static Object, key: &str) -> Option<(&'static str, Shape, &'static str)> {
     let within = |o: &'static Object, via: &'static str| {
         let exact = o.fields.iter().find(|(name, _)| *name == key);

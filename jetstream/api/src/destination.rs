@@ -1,8 +1,8 @@
 //! The subjects that a user names in a configuration, and to which the server then sends.
 //!
-//! Permissions do not apply to these subjects, so [`Destination::new`] is the only check that they
-//! get. This server's own receivers also refuse what such a message may not do
-//! ([`crate::admission`]), but an application or another server may not.
+//! Permissions do not apply to these subjects, so [`Destination::new`] is their only check. This
+//! server's own receivers also refuse such a message if it is not permitted ([`crate::admission`]),
+//! but an application or another server might not refuse it.
 //!
 //! Configurations keep the plain text, because a Go server may have stored any subject.
 
@@ -23,12 +23,13 @@ pub enum Purpose {
     DeadLetters,
     /// The requests of a mirror or source to its origin. The destination is their prefix.
     OriginApi,
-    /// Nothing: the stream itself takes the messages. This is the target of a schedule, or the subject
-    /// or prefix on which a mirror or source subscribes. The origin checks the complete subject.
+    /// The server sends nothing outside, because the stream itself receives the messages. This is
+    /// the target of a schedule, or the subject or prefix on which a mirror or source subscribes.
+    /// The origin checks the complete subject.
     OwnStream,
 }
 
-/// Why a subject is no destination.
+/// The reason why a subject is not a valid destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DestinationError {
     /// The subject has a wildcard.

@@ -36,7 +36,7 @@ impl ApiError {
         self.err_code == kind.err_code()
     }
 
-    /// The entry of the table it was made from, if there is one.
+    /// Returns the error's entry in the table, if the table has one.
     pub fn kind(&self) -> Option<ErrorKind> {
         let index = ErrorKind::ALL.binary_search_by_key(&self.err_code, |kind| kind.err_code());
         ErrorKind::ALL.get(index.ok()?).copied()
@@ -44,7 +44,7 @@ impl ApiError {
 }
 
 impl From<ErrorKind> for ApiError {
-    /// The error with its description as the table has it: for kinds without placeholders.
+    /// Creates the error with the table's description. Use this for kinds without placeholders.
     fn from(kind: ErrorKind) -> Self {
         ApiError {
             code: kind.code(),
@@ -83,7 +83,7 @@ impl ErrorKind {
 
 macro_rules! error_table {
     ($($(#[$doc:meta])* $name:ident = $err_code:literal, $code:literal, $description:literal;)+) => {
-        /// The errors there are. `{…}` in a description is a placeholder.
+        /// The kinds of errors. `{…}` in a description is a placeholder.
         #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
         #[repr(u16)]
         pub enum ErrorKind {

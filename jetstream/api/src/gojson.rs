@@ -1,4 +1,4 @@
-//! JSON as the Go server writes it, counted as work of the turn.
+//! Writing JSON as the Go server does. The output counts towards the work of the turn.
 
 use jetstream_util::work_counter;
 use parser::compat::json_write;

@@ -1,9 +1,9 @@
-//! What a stream promises: when it syncs (docs/durability.md), and whether reads may be stale
-//! (docs/consistency.md).
+//! The guarantees of a stream: when the stream syncs (docs/durability.md), and whether reads may be
+//! stale (docs/consistency.md).
 //!
-//! The server has a default for each, and a stream's metadata overrides it, unless that would sync
-//! less often than the operator has chosen. A request with an invalid value is refused. An invalid
-//! value that a Go server stored counts as not set.
+//! The server has a default for each guarantee. A stream's metadata overrides the default, unless
+//! the stream would then sync less often than the operator has chosen. A request with an invalid
+//! value is refused. An invalid value that a Go server has stored counts as not set.
 
 use crate::config::StreamConfig;
 use parser::compat::duration::{self, GoDuration};
@@ -16,13 +16,13 @@ pub const SYNC_INTERVAL: &str = "sync_interval";
 /// Metadata key: `strong` or `eventual`.
 pub const READ_CONSISTENCY: &str = "read_consistency";
 
-/// When a publish is acknowledged. Of two, the lesser is the safer.
+/// When a publish is acknowledged. A lesser value is safer.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub enum Commit {
-    /// Once it survives a power loss.
+    /// Once the message would survive a power loss.
     #[default]
     Durable,
-    /// Once the operating system has it. Stored data is synced after this interval.
+    /// Once the operating system has the message. Stored data is synced after this interval.
     Lazy(Duration),
 }
 
@@ -53,10 +53,10 @@ impl fmt::Display for Commit {
 /// What a read of a replicated stream sees.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum ReadConsistency {
-    /// What its replica has applied, which may be a little behind.
+    /// A read sees the state that its replica has applied, which may be slightly behind.
     #[default]
     Eventual,
-    /// Everything that was acknowledged or read before it began.
+    /// A read sees everything that was acknowledged or read before the read began.
     Strong,
 }
 
@@ -74,7 +74,7 @@ impl fmt::Display for ReadConsistency {
     }
 }
 
-/// The promises of a server or a stream.
+/// The guarantees of a server or a stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Guarantees {
     /// `sync_interval`.
@@ -90,7 +90,7 @@ pub struct Guarantees {
 pub struct GuaranteesInfo {
     sync_interval: String,
     read_consistency: String,
-    /// Why reads are not strong although that was chosen.
+    /// The reason why reads are not strong although strong reads were requested.
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<String>,
 }
@@ -108,7 +108,7 @@ impl Guarantees {
         }
     }
 
-    /// What is wrong with a requested configuration, if anything is.
+    /// Returns the error text for a requested configuration with an invalid guarantee, if any.
     pub(crate) fn problem(config: &StreamConfig) -> Option<String> {
         let value = |key| config.metadata.get(key);
         if value(SYNC_INTERVAL).is_some_and(|text| Commit::parse(text).is_none()) {
@@ -119,9 +119,9 @@ impl Guarantees {
             .map(|_| format!("metadata {READ_CONSISTENCY} must be strong or eventual"))
     }
 
-    /// What holds for a stream that has these guarantees. `obstacle` says why its reads could be
-    /// stale all the same. `None` if nobody has chosen anything, so that the info is that of the
-    /// Go server.
+    /// Returns the effective guarantees of a stream that has these settings. `obstacle` is a reason
+    /// why the stream's reads could still be stale. Returns `None` if no guarantee was configured,
+    /// so that the stream's info equals the Go server's.
     pub fn info(
         self,
         config: &StreamConfig,

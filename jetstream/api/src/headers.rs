@@ -1,5 +1,5 @@
-//! The header fields of JetStream, and [`parser::headers`] for their names, counted as work of the
-//! turn.
+//! The header fields of JetStream, and wrappers of [`parser::headers`] that count towards the work
+//! of the turn.
 
 use bytes::Bytes;
 use jetstream_util::work_counter;
@@ -10,9 +10,9 @@ pub use parser::headers::without_status;
 pub const TTL: &str = "Nats-TTL";
 /// Replaces older messages: `sub` of the subject, `all` of the stream.
 pub const ROLLUP: &str = "Nats-Rollup";
-/// Why the message is a delete marker.
+/// The reason why the message is a delete marker.
 pub const MARKER_REASON: &str = "Nats-Marker-Reason";
-/// What a key-value client meant by the message.
+/// The key-value operation that the message represents.
 pub const KV_OPERATION: &str = "KV-Operation";
 /// The id by which duplicates are found.
 pub const MESSAGE_ID: &str = "Nats-Msg-Id";
@@ -20,25 +20,25 @@ pub const MESSAGE_ID: &str = "Nats-Msg-Id";
 pub const SCHEDULE: &str = "Nats-Schedule";
 /// The time zone of the pattern.
 pub const SCHEDULE_TIME_ZONE: &str = "Nats-Schedule-Time-Zone";
-/// The time to live of what is published.
+/// The TTL of the messages that a schedule publishes.
 pub const SCHEDULE_TTL: &str = "Nats-Schedule-TTL";
-/// Where it is published.
+/// The subject to which a schedule publishes.
 pub const SCHEDULE_TARGET: &str = "Nats-Schedule-Target";
 /// The subject whose last message is published instead.
 pub const SCHEDULE_SOURCE: &str = "Nats-Schedule-Source";
-/// The rollup of what is published.
+/// The rollup of the messages that a schedule publishes.
 pub const SCHEDULE_ROLLUP: &str = "Nats-Schedule-Rollup";
 /// On a published message, the subject of its schedule.
 pub const SCHEDULER: &str = "Nats-Scheduler";
 /// On a published message, when its schedule fires next, or `purge`.
 pub const SCHEDULE_NEXT: &str = "Nats-Schedule-Next";
-/// The stream the publisher means.
+/// The name of the stream that the publisher expects.
 pub const EXPECTED_STREAM: &str = "Nats-Expected-Stream";
 /// The expected last sequence of the stream.
 pub const EXPECTED_LAST_SEQUENCE: &str = "Nats-Expected-Last-Sequence";
 /// The expected last sequence of a subject.
 pub const EXPECTED_LAST_SUBJECT_SEQUENCE: &str = "Nats-Expected-Last-Subject-Sequence";
-/// The subject of [`EXPECTED_LAST_SUBJECT_SEQUENCE`], when it is not the one published to.
+/// The subject of [`EXPECTED_LAST_SUBJECT_SEQUENCE`], if it differs from the publish subject.
 pub const EXPECTED_LAST_SUBJECT_SEQUENCE_SUBJECT: &str =
     "Nats-Expected-Last-Subject-Sequence-Subject";
 /// The expected id of the last message.
@@ -57,7 +57,7 @@ pub const BATCH_COMMIT: &str = "Nats-Batch-Commit";
 pub const STREAM_SOURCE: &str = "Nats-Stream-Source";
 /// The identity of an origin stream, which changes when it is recreated.
 pub const STREAM_IDENTITY: &str = "Nats-Stream-Identity";
-/// Tells a mirror or source the epochs of its origin. The Go server does not know it.
+/// Tells a mirror or source the epochs of its origin. The Go server does not know this header.
 pub const STREAM_EPOCHS: &str = "Nats-Stream-Epochs";
 /// In a heartbeat or flow control: the reader has not been told the stream's newest epoch. The Go
 /// server ignores it.
@@ -74,7 +74,7 @@ pub const SUBJECT: &str = "Nats-Subject";
 pub const SEQUENCE: &str = "Nats-Sequence";
 /// On messages read from a stream, when they were stored.
 pub const TIME_STAMP: &str = "Nats-Time-Stamp";
-/// The sequence of the message before this one, of its subject or in the reply.
+/// The sequence of the previous message, either on the same subject or in the same reply.
 pub const LAST_SEQUENCE: &str = "Nats-Last-Sequence";
 /// How many messages are still to come.
 pub const NUM_PENDING: &str = "Nats-Num-Pending";
@@ -84,15 +84,15 @@ pub const MESSAGE_SIZE: &str = "Nats-Msg-Size";
 pub const LAST_CONSUMER: &str = "Nats-Last-Consumer";
 /// The last stream sequence delivered.
 pub const LAST_STREAM: &str = "Nats-Last-Stream";
-/// Where to answer so that a stalled consumer goes on.
+/// The subject to which the client must reply so that a stalled consumer continues.
 pub const CONSUMER_STALLED: &str = "Nats-Consumer-Stalled";
 /// With `create`, a request for a stream's info gets the response type of a creation.
 pub const RESPONSE_TYPE: &str = "Nats-Response-Type";
 /// In a message get: how many further messages the reply may have. The Go server ignores it.
 pub const GET_FOLLOWING: &str = "Nats-Get-Following";
 
-/// The whole header with which a stream's leader ends the consumer of a mirror or source when it
-/// steps down. The Go server takes it for a heartbeat without news.
+/// The complete header with which a stream's leader ends the consumer of a mirror or source when
+/// the leader steps down. The Go server treats the header as a heartbeat without information.
 pub const ORIGIN_STEPS_DOWN: &str = "NATS/1.0 100 Leadership Change\r\n\r\n";
 
 /// The only fields of a client's request that enter the system account. Servers there act on other
@@ -138,8 +138,9 @@ pub fn set(header: &mut Vec<u8>, name: &str, value: &str) {
     *header = block::set(header, name.as_bytes(), value.as_bytes());
 }
 
-/// Returns a stored header without its `Nats-Expected-` and `Nats-Batch-` fields. They were
-/// conditions for the stream that has stored the message, and the next one would refuse it.
+/// Returns a stored header without its `Nats-Expected-` and `Nats-Batch-` fields. These fields were
+/// conditions for the stream that stored the message, and would make the next stream refuse the
+/// message.
 pub fn without_conditions(header: &Bytes) -> Bytes {
     let has = |prefix: &str| memchr::memmem::find(header, prefix.as_bytes()).is_some();
     if !has("Nats-Expected-") && !has("Nats-Batch-") {
@@ -207,7 +208,8 @@ mod tests {
         assert!(block.is_empty());
     }
 
-    /// A megabyte of such fields took seconds, since the rest was moved for each of them.
+    /// Regression test: a megabyte of such fields took seconds, because the rest of the block was
+    /// moved for each field.
     #[test]
     fn removing_many_fields_moves_the_rest_once() {
         let mut block = b"NATS/1.0\r\n".to_vec();

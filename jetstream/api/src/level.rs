@@ -1,4 +1,4 @@
-//! The API level of this server, and what assets and requests need of it.
+//! The API level of this server, and the levels that assets and requests require.
 
 use crate::config::{PersistMode, StreamConfig};
 use crate::headers;
@@ -6,7 +6,7 @@ use crate::metadata::Metadata;
 
 /// The level this server offers.
 pub const API_LEVEL: u32 = 5;
-/// The version of the Go server this server stands in for, as its clients see it.
+/// The version of the Go server that this server reports to its clients.
 pub const SERVER_VERSION: &str = "2.15.3";
 
 /// Metadata: the level an asset needs; stored.
@@ -24,7 +24,8 @@ pub fn exceeds_level(header: &[u8]) -> bool {
     }
 }
 
-/// Whether an asset with this metadata works here; false when its level cannot be read.
+/// Returns whether this server supports an asset with this metadata. Returns `false` if the
+/// required level cannot be parsed.
 pub fn supports(metadata: &Metadata) -> bool {
     metadata
         .get(REQUIRED_LEVEL)
@@ -36,7 +37,7 @@ fn is_supported(level: &[u8]) -> bool {
     level.and_then(|level| level.parse::<i64>().ok()).is_some_and(|level| level <= API_LEVEL.into())
 }
 
-/// The level a stream of this configuration, as it was requested, needs.
+/// Returns the level that a stream with this requested configuration needs.
 pub fn required_by_stream(config: &StreamConfig) -> u32 {
     if config.allow_batched {
         4
@@ -51,27 +52,27 @@ pub fn required_by_stream(config: &StreamConfig) -> u32 {
     }
 }
 
-/// Puts the metadata of a requested asset into the form in which it is stored: with the level it
-/// needs, and without what only responses carry.
+/// Converts the metadata of a requested asset into its stored form, which has the required level
+/// and lacks the keys that only responses carry.
 pub fn set_required(metadata: &mut Metadata, level: u32) {
     remove_dynamic(metadata);
     metadata.insert(REQUIRED_LEVEL, &level.to_string());
 }
 
-/// Takes out what only responses carry.
+/// Removes the keys that only responses carry.
 pub fn remove_dynamic(metadata: &mut Metadata) {
     metadata.remove(VERSION);
     metadata.remove(LEVEL);
 }
 
-/// Adds what responses carry.
+/// Adds the keys that only responses carry.
 pub fn add_dynamic(metadata: &mut Metadata) {
     metadata.insert(VERSION, SERVER_VERSION);
     metadata.insert(LEVEL, &API_LEVEL.to_string());
 }
 
-/// Copies the required level from the existing asset, so that a request that differs only in it
-/// compares equal.
+/// Copies the required level from the existing asset, so that a request that differs only in the
+/// level compares equal.
 pub fn copy_required(from: &Metadata, to: &mut Metadata) {
     remove_dynamic(to);
     match from.get(REQUIRED_LEVEL) {

@@ -6,22 +6,24 @@ use crate::stream::config::{MAX_COMPARED_SUBJECT_BYTES, MAX_SUBJECTS};
 use serde::Serialize;
 use sublist::gsl::Patterns;
 
-/// The longest body of a request, and so about the largest configuration. It has room for the most
-/// metadata beside 10,000 subjects of 35 bytes.
+/// The maximum size of a request body, and therefore roughly of a configuration. The size is enough
+/// for the maximum metadata plus 10,000 subjects of 35 bytes.
 pub const MAX_REQUEST_BYTES: usize = 512 * 1024;
-/// A page of a list ends with the asset whose configuration takes it to this size.
+/// A page of a list ends with the asset whose configuration brings the page to this size.
 pub const MAX_PAGE_BYTES: usize = 512 * 1024;
-/// The JSON of the subjects on one page of a stream's info. Subjects of up to 167 bytes still come
-/// 100,000 at a time, as from the Go server: some clients read only the first page.
+/// The maximum JSON size of the subjects on one page of a stream's info. Subjects of up to 167
+/// bytes still come 100,000 at a time, as from the Go server, because some clients read only the
+/// first page.
 pub const MAX_SUBJECTS_PAGE_BYTES: usize = 16 << 20;
 
-/// The longest filter. No record of a store, also of a Go server's, has a longer subject.
+/// The maximum length of a filter. No stored record has a longer subject, not even in a Go server's
+/// store.
 const MAX_FILTER_BYTES: usize = 0xffff;
-/// The most [`Patterns::steps`] of the filters of one request or consumer: some ten microseconds
-/// for each subject. It allows every placement of `*` in nine tokens.
+/// The maximum [`Patterns::steps`] of the filters of one request or consumer, which is about ten
+/// microseconds per subject. The limit allows every placement of `*` in nine tokens.
 const MAX_MATCH_STEPS: usize = 1_024;
 
-/// Why a store is not searched with some filters.
+/// The reason why a set of filters is refused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum FilterError {
     /// There are too many filters.
@@ -40,7 +42,7 @@ pub enum FilterError {
 pub fn check_filters<'a>(
     filters: impl Iterator<Item = &'a str> + Clone,
 ) -> Result<(), FilterError> {
-    // Nearly all are too short to break any limit.
+    // Nearly all filter lists are too short to break any limit.
     if filters.clone().map(|filter| filter.len() + 1).sum::<usize>() <= MAX_MATCH_STEPS {
         Ok(())
     } else if filters.clone().count() > MAX_SUBJECTS {
@@ -89,9 +91,9 @@ pub fn encoded_size(config: &impl Serialize) -> usize {
 }
 
 impl Page {
-    /// Lowers `limit` if the configurations of the page's assets are large, and returns the bytes
-    /// of those that stay. Some clients add `limit` to their offset and others the number of
-    /// assets, so the caller must list exactly that many.
+    /// Lowers `limit` if the configurations of the page's assets are large, and returns the size of
+    /// the configurations that stay on the page. Some clients add `limit` to their offset and
+    /// others add the number of assets, so the caller must list exactly `limit` assets.
     pub fn fit(&mut self, configs: impl Iterator<Item = impl Serialize>) -> usize {
         let mut bytes = 0;
         for (count, config) in configs.enumerate() {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 /// An outgoing message.
 #[derive(Clone, Copy, Debug)]
 pub struct Outgoing<'a> {
-    /// Why the message is sent, which decides who accepts it.
+    /// The reason why the message is sent, which determines the receivers that accept it.
     pub cause: Cause,
     /// The subject by which it is routed.
     pub to: &'a [u8],
@@ -61,13 +61,13 @@ pub struct Incoming {
     pub payload: Bytes,
 }
 
-/// What became of a traced message.
+/// The outcome of a traced message.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Traced {
-    /// The subject under which it is stored; empty if it broke a rule.
+    /// The subject under which the message is stored, or empty if the message broke a rule.
     pub subject: Bytes,
-    /// No consumer wants it, and the stream keeps only what one wants.
+    /// No consumer has interest in the message, and the stream retains only messages with interest.
     pub no_interest: bool,
-    /// Why it is not stored; empty if nothing is wrong with it.
+    /// The reason why the message is not stored, or empty if there was no error.
     pub error: String,
 }

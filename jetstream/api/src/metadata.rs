@@ -1,17 +1,17 @@
-//! Free keys and values of streams and consumers.
+//! The arbitrary keys and values of streams and consumers.
 
 use serde::{Deserialize, Serialize, Serializer};
 use std::collections::BTreeMap;
 
 /// Keys with their values, in the order of the keys.
 ///
-/// Most assets have one or two, and there may be very many consumers: a map would take half a
-/// kilobyte for each of them.
+/// Most assets have one or two keys, and there may be very many consumers. A map would take half a
+/// kilobyte for each asset.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
 #[serde(from = "BTreeMap<String, String>")]
 pub struct Metadata(Box<[Entry]>);
 
-/// A key and its value, one behind the other.
+/// A key and its value, concatenated.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Entry {
     text: Box<str>,

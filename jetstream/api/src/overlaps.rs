@@ -12,7 +12,7 @@ use std::hash::{BuildHasher, Hasher};
 use std::ops::Range;
 use sublist::subject::tokens;
 
-/// Tokens that are looked at for one list: some milliseconds.
+/// The maximum number of tokens that are examined for one list, which takes a few milliseconds.
 const MAX_TOKENS: usize = 1 << 20;
 
 /// The subjects have wildcards in too many different places.
@@ -20,7 +20,7 @@ const MAX_TOKENS: usize = 1 << 20;
 #[error("subjects have wildcards in too many different places to be compared")]
 pub struct TooManyPatterns;
 
-/// Subjects, sorted by the places of their wildcards.
+/// Subjects, grouped by the positions of their wildcards.
 pub(crate) struct Subjects {
     /// The hashes of all tokens.
     hashes: Vec<u64>,
@@ -35,15 +35,15 @@ pub(crate) struct Subjects {
 struct Shape {
     /// The number of tokens.
     len: usize,
-    /// Whether the last one is `>`.
+    /// Whether the last token is `>`.
     is_full: bool,
     /// The places of its wildcards.
     wildcards: SmallVec<[usize; 4]>,
 }
 
 impl Shape {
-    /// As the Go server does, a longer token that starts like a wildcard counts as one beside a
-    /// real one.
+    /// Returns the shape of a subject. As in the Go server, a longer token that starts like a
+    /// wildcard counts as a wildcard if the subject also has a real wildcard.
     fn of(subject: &[u8]) -> Shape {
         let mut shape = Shape { len: 0, is_full: false, wildcards: SmallVec::new() };
         let mut has_wildcard = false;
@@ -66,7 +66,7 @@ impl Shape {
         self.len == other.len || if self.len < other.len { self.is_full } else { other.is_full }
     }
 
-    /// The places below `end` that have wildcards in none of these shapes.
+    /// Returns the positions below `end` at which none of these shapes has a wildcard.
     fn literal_places(
         shapes: &[&Shape],
         end: usize,
@@ -79,7 +79,7 @@ impl Shape {
     }
 }
 
-/// Counts tokens that are looked at, up to the bound.
+/// Charges examined tokens against the budget `left`, and fails if the budget is exceeded.
 fn spend(tokens: usize, left: &mut usize) -> Result<(), TooManyPatterns> {
     work_counter::count(tokens);
     *left = left.checked_sub(tokens).ok_or(TooManyPatterns)?;
@@ -92,7 +92,7 @@ fn lower<T: Ord>(a: Option<T>, b: Option<T>) -> Option<T> {
 }
 
 impl Subjects {
-    /// Sorts subjects.
+    /// Groups subjects by shape.
     pub(crate) fn new<'a>(subjects: impl IntoIterator<Item = &'a [u8]>) -> Subjects {
         Subjects::hashed_by(RandomState::new(), subjects)
     }
@@ -131,7 +131,8 @@ impl Subjects {
         Ok(hasher.finish())
     }
 
-    /// The first subject that has a literal subject in common with a later one, and the first such.
+    /// Returns the indexes of the first subject that overlaps a later subject, and of the first
+    /// such later subject.
     pub(crate) fn first_collision(&self) -> Result<Option<(usize, usize)>, TooManyPatterns> {
         let mut first = None;
         let mut left = MAX_TOKENS;
@@ -173,7 +174,8 @@ impl Subjects {
         for (wide, covering) in &self.groups {
             let end = if wide.is_full { wide.len - 1 } else { wide.len };
             let tokens = Shape::literal_places(&[wide], end, &mut left)?;
-            // The subject of each hash, and another one.
+            // For each hash, the first subject with that hash, and a second subject if there is
+            // one.
             let mut known: HashMap<u64, (usize, Option<usize>), RandomState> = HashMap::default();
             for subject in covering {
                 let hash = self.hash(*subject, &tokens, &mut left)?;
@@ -195,7 +197,7 @@ impl Subjects {
                         && (one != subject || other.is_some())
                     {
                         first = lower(first, Some(*subject));
-                        // Those that follow in the group are behind it.
+                        // The remaining subjects of the group have higher indexes.
                         break;
                     }
                 }
@@ -205,7 +207,7 @@ impl Subjects {
     }
 }
 
-/// Whether any subject of one list has a literal subject in common with any of the other.
+/// Returns whether any subject of one list overlaps any subject of the other list.
 pub fn have_collision<'a>(
     one: impl IntoIterator<Item = &'a [u8]>,
     other: impl IntoIterator<Item = &'a [u8]>,
@@ -274,7 +276,7 @@ mod tests {
         }
     }
 
-    /// Tens of thousands of subjects took a minute.
+    /// Regression test: tens of thousands of subjects took a minute.
     #[test]
     fn many_subjects_take_time_by_their_number() {
         let literals = (0..10_000).map(|n| format!("a.b{n}"));

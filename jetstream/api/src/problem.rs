@@ -1,12 +1,13 @@
-//! The kinds of problems that a server reports, and what its parts find of them.
+//! The kinds of problems that a server reports, and the findings of the server's components.
 //!
-//! Each kind has a section of its name in docs/runbook.md.
+//! Each kind has a section with the same name in docs/runbook.md.
 
 use serde::{Deserialize, Serialize};
 use std::fmt::{self, Display};
 use std::time::Duration;
 
-/// The characters of a text that are kept. Clients and other servers choose parts of them.
+/// The maximum number of characters that are kept of a text. Clients and other servers control
+/// parts of these texts.
 const MAX_TEXT_CHARS: usize = 400;
 
 /// How bad a problem is.
@@ -19,7 +20,7 @@ pub enum Severity {
     Critical,
 }
 
-/// Who can mend a problem.
+/// Who can fix a problem.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Owner {
@@ -34,15 +35,16 @@ pub enum Owner {
 pub struct Description {
     /// The name in documents, labels and the runbook.
     pub name: &'static str,
-    /// How bad it is.
+    /// The severity of the problem.
     pub severity: Severity,
-    /// Who can mend it.
+    /// Who can fix the problem.
     pub owner: Owner,
-    /// How long a finding must last to be a problem. An election or a reconnect is none.
+    /// How long a finding must last to be a problem, so that an election or a reconnect is not
+    /// reported.
     pub grace: Duration,
-    /// A few words for people.
+    /// A short human-readable title.
     pub title: &'static str,
-    /// What to do.
+    /// The recommended action.
     pub action: &'static str,
 }
 
@@ -52,7 +54,7 @@ macro_rules! kinds {
         $kind:ident = $name:literal, $severity:ident, $owner:ident, $grace_seconds:literal,
         $title:literal, $action:literal;
     )*) => {
-        /// What is wrong.
+        /// The kind of a problem.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Kind {
             $($(#[$doc])* $kind,)*
@@ -177,7 +179,7 @@ kinds! {
     /// A mirror or source receives nothing from its origin.
     OriginUnreachable = "origin_unreachable", Warning, Account, 4, "Origin is unreachable",
         "Bring the origin back, or mend the link or import that leads to it.";
-    /// A mirror has other messages than its restored or recreated origin.
+    /// A mirror's messages differ from the messages of its restored or recreated origin.
     MirrorDiverged = "mirror_diverged", Warning, Account, 0, "Mirror differs from its origin",
         "Delete the mirror, and create it again.";
     /// No stream stores a consumer's dead letters.
@@ -200,7 +202,7 @@ kinds! {
         "Check that the server runs, and ask its own monitoring port.";
 }
 
-/// What a problem is about. Without any name, that is the server itself.
+/// The location of a problem. If all names are empty, the problem concerns the server itself.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Location {
@@ -236,11 +238,11 @@ impl Display for Location {
 pub struct Finding {
     /// What is wrong.
     pub kind: Kind,
-    /// What it is about.
+    /// The location of the problem.
     pub place: Location,
     /// A sentence that the users of the account may read.
     pub cause: String,
-    /// What only the operator may read, such as an error with a path.
+    /// Details that only the operator may read, such as an error with a path.
     pub detail: String,
 }
 
@@ -250,7 +252,8 @@ impl Finding {
         Finding { kind, place: Location::default(), cause: one_line(cause), detail: String::new() }
     }
 
-    /// Makes it a finding about an account, stream or consumer. The last names may be empty.
+    /// Sets the account, stream and consumer that the finding concerns. The trailing names may be
+    /// empty.
     #[must_use]
     pub fn of(mut self, names: [&str; 3]) -> Finding {
         let [account, stream, consumer] = names.map(str::to_owned);
@@ -265,7 +268,7 @@ impl Finding {
         self
     }
 
-    /// Adds what only the operator may read.
+    /// Adds details that only the operator may read.
     #[must_use]
     pub fn with_detail(mut self, detail: impl Display) -> Finding {
         self.detail = one_line(detail);

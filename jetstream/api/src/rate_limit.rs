@@ -1,12 +1,12 @@
-//! A limit of messages and bytes a second, as metadata of streams and tags of JWTs state it
-//! (docs/extensions.md). The server enforces it where publishers are connected.
+//! A limit on messages and bytes per second, as stated in stream metadata and JWT tags
+//! (docs/extensions.md). The server to which a publisher is connected enforces the limit.
 
 use crate::config::StreamConfig;
 use serde::Serialize;
 use std::num::NonZeroU64;
 
-/// In a cluster, payloads from this size on need credit from their stream's leader. Clients limit
-/// the number of their unacknowledged messages, which bounds the smaller ones well enough.
+/// In a cluster, payloads of at least this size need credit from their stream's leader. Clients
+/// limit the number of their unacknowledged messages, which sufficiently bounds smaller payloads.
 pub const MIN_CREDITED_BYTES: usize = 8 << 10;
 
 /// Metadata key and tag: messages a second.
@@ -14,7 +14,7 @@ pub const MESSAGES_KEY: &str = "rate_limit_msgs";
 /// Metadata key and tag: bytes of headers and payloads a second.
 pub const BYTES_KEY: &str = "rate_limit_bytes";
 
-/// What may be published in a second; `None` for any amount.
+/// The amounts that may be published per second. `None` means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize)]
 pub struct RateLimit {
     /// Messages.
@@ -31,8 +31,8 @@ impl RateLimit {
         *self == RateLimit::default()
     }
 
-    /// The limit that these keys and values state, and the first key whose value is not a positive
-    /// number. Of several values for a key the lowest counts.
+    /// Returns the limit that these keys and values state, and the first key whose value is not a
+    /// positive number. If a key has several values, the lowest value applies.
     pub fn parse<'a>(
         pairs: impl Iterator<Item = (&'a str, &'a str)>,
     ) -> (RateLimit, Option<&'a str>) {

@@ -1,4 +1,4 @@
-//! Requests of the API as they are acted upon.
+//! The decoded requests of the API.
 
 use crate::config::{ConsumerConfig, Placement, StreamConfig};
 use jetstream_util::time::DateTime;
@@ -11,7 +11,7 @@ pub struct StreamConfigRequest {
     /// The configuration.
     #[serde(flatten)]
     pub config: StreamConfig,
-    /// Refuse what would be changed silently.
+    /// Refuse the request instead of silently adjusting the configuration.
     pub pedantic: bool,
 }
 
@@ -19,7 +19,7 @@ pub struct StreamConfigRequest {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ConsumerAction {
-    /// Create it, or update the one there is.
+    /// Create the consumer, or update it if it exists.
     #[default]
     #[serde(rename = "")]
     CreateOrUpdate,
@@ -39,7 +39,7 @@ pub struct CreateConsumerRequest {
     pub config: ConsumerConfig,
     /// What may be done.
     pub action: ConsumerAction,
-    /// Refuse what would be changed silently.
+    /// Refuse the request instead of silently adjusting the configuration.
     pub pedantic: bool,
 }
 
@@ -49,11 +49,11 @@ pub struct CreateConsumerRequest {
 pub struct PageRequest {
     /// Where the page starts; a negative offset counts as 0.
     pub offset: i64,
-    /// Only streams with subjects that have one in common with this.
+    /// Lists only the streams whose subjects overlap this subject.
     pub subject: String,
 }
 
-/// What of a stream's state is asked for.
+/// The details of a stream's state that a request asks for.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct StreamInfoRequest {
@@ -103,11 +103,11 @@ pub struct PauseRequest {
 pub struct UnackedRequest {
     /// The lowest stream sequence of the page.
     pub seq: u64,
-    /// The most messages of the page; 0 for the server's bound.
+    /// The maximum number of messages on the page, or 0 for the server's limit.
     pub limit: u64,
 }
 
-/// Which group loses its pinned client.
+/// A request to unpin the client of a priority group.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct UnpinRequest {
@@ -119,13 +119,13 @@ pub struct UnpinRequest {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct SnapshotRequest {
-    /// Where the archive goes.
+    /// The subject to which the archive is delivered.
     pub deliver_subject: String,
     /// Leave the consumers out.
     pub no_consumers: bool,
-    /// Bytes of a chunk; 0 for the usual.
+    /// The size of a chunk in bytes, or 0 for the default.
     pub chunk_size: i64,
-    /// Bytes that may be unacknowledged; 0 for the usual.
+    /// The number of bytes that may be unacknowledged, or 0 for the default.
     pub window_size: i64,
     /// Check every message first.
     #[serde(rename = "jsck")]
@@ -136,7 +136,7 @@ pub struct SnapshotRequest {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct RestoreRequest {
-    /// The configuration it gets.
+    /// The configuration of the restored stream.
     pub config: StreamConfig,
 }
 
@@ -146,7 +146,7 @@ pub struct RestoreRequest {
 pub struct PeerRequest {
     /// The server's name; for streams and consumers also its peer id.
     pub peer: String,
-    /// The server's peer id, which counts instead of the name.
+    /// The server's peer id, which takes precedence over the name.
     pub peer_id: String,
 }
 
@@ -154,7 +154,7 @@ pub struct PeerRequest {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct StepdownRequest {
-    /// What the successor must be.
+    /// Constraints on the next leader.
     pub placement: Option<Placement>,
 }
 
@@ -162,7 +162,7 @@ pub struct StepdownRequest {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct MoveRequest {
-    /// The server that it is to leave; empty for any.
+    /// The server that the stream must leave, or empty for any server.
     pub server: String,
     /// That server's cluster, if it is to be checked.
     pub cluster: String,

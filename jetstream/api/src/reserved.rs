@@ -4,9 +4,9 @@
 //! mappings and imports. Routes and gateways carry only what their servers have checked.
 //!
 //! Permissions do not apply to reply subjects and destinations. This server's own receivers refuse
-//! what is sent there ([`crate::admission`]), but an application or another server may answer with its
-//! own rights. So neither may be a subject on which a message is a command. [`crate::destination`]
-//! checks destinations.
+//! messages that are sent there ([`crate::admission`]), but an application or another server may
+//! answer with its own rights. So neither a reply subject nor a destination may be a subject on
+//! which a message is a command. [`crate::destination`] checks destinations.
 //!
 //! `$JSC.` and the rest of `$SYS.` need no rule: servers take commands on them only in the system
 //! account.
@@ -26,8 +26,8 @@ pub enum Sender {
     Client,
     /// A client of the system account.
     SystemClient,
-    /// A leafnode or hub that does not share the system account. One routing prefix, which leads a
-    /// reply through a gateway, is not part of its subjects.
+    /// A leafnode or hub that does not share the system account. One leading routing prefix, which
+    /// routes a reply through a gateway, is not considered part of its subjects.
     Leafnode,
     /// This server on behalf of a tenant: a reply, a delivery, or a message of an import.
     OnBehalf,
@@ -38,7 +38,8 @@ pub enum Sender {
 /// The senders that may use an internal subject.
 struct Rule {
     publish: &'static [Sender],
-    /// Whoever answers publishes there with its own rights.
+    /// The senders that may use the subject as a reply subject. The responder publishes there with
+    /// its own rights.
     reply: &'static [Sender],
 }
 
@@ -74,7 +75,8 @@ impl Rule {
             || is_below(subject, b"$JS.EVENT.")
             || subject == AUTH_CALLOUT.as_bytes()
         {
-            // An empty answer would delete a stream, and a stored one could be any request.
+            // As a reply subject, an empty response would delete a stream, and a stored message as
+            // the response could be any request.
             Some(Rule { publish: ALL, reply: &[] })
         } else if is_below(subject, b"$JS.") || subject.starts_with(b"_R_.") {
             // These reply subjects mark a delivery, flow control, a chunk of a snapshot, and a
@@ -87,13 +89,14 @@ impl Rule {
 }
 
 impl Sender {
-    /// Whether it may publish to `subject`, if its permissions allow that too.
+    /// Returns whether this sender may publish to `subject`, provided that its permissions also
+    /// allow it.
     #[inline]
     pub fn may_publish(self, subject: &[u8]) -> bool {
         Rule::of(subject).is_none_or(|rule| rule.publish.contains(&self))
     }
 
-    /// Whether its messages may have this reply subject.
+    /// Returns whether this sender's messages may have this reply subject.
     #[inline]
     pub fn may_use_reply(self, reply: &[u8]) -> bool {
         Rule::of(reply).is_none_or(|rule| rule.reply.contains(&self))
@@ -122,7 +125,7 @@ pub fn is_api(subject: &[u8]) -> bool {
     }
 }
 
-/// `$GR.` is the older form of the prefix.
+/// Returns whether a subject has a gateway routing prefix. `$GR.` is the older form of the prefix.
 pub(crate) fn has_routing_prefix(subject: &[u8]) -> bool {
     is_below(subject, b"_GR_.") || is_below(subject, b"$GR.")
 }

@@ -15,7 +15,7 @@ pub const LIST_LIMIT: usize = 256;
 /// The maximum number of subjects on a page of a stream's state.
 pub const SUBJECTS_LIMIT: usize = 100_000;
 
-/// A reply: its type, an error if there is one, and what belongs to the request.
+/// A response with its type, an optional error, and the fields that are specific to the call.
 #[derive(Debug, Serialize)]
 pub struct Response<T: Serialize> {
     /// The response type, such as `io.nats.jetstream.api.v1.stream_info_response`.
@@ -32,7 +32,7 @@ pub struct Response<T: Serialize> {
 impl<T: Serialize> Response<T> {
     /// Encodes the response as JSON.
     pub fn to_json(&self) -> Vec<u8> {
-        // Plain structures have no way to fail.
+        // Serializing plain structures cannot fail.
         gojson::to_vec(self).unwrap_or_default()
     }
 }
@@ -100,7 +100,7 @@ pub struct SnapshotStarted {
 /// Where the chunks of an archive are expected.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct RestoreStarted {
-    /// The subject; empty beside an error.
+    /// The subject, or empty in an error response.
     pub deliver_subject: String,
 }
 
@@ -182,7 +182,7 @@ pub struct ClusterInfo {
     pub desired: Option<Box<DesiredInfo>>,
 }
 
-/// The peers that an asset is on its way to.
+/// The peers to which an asset is moving.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct DesiredInfo {
     /// When the meta leader recorded the change; unknown while there is only a `status`.
@@ -191,10 +191,10 @@ pub struct DesiredInfo {
     /// The cluster of the desired peers.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
-    /// The peers; none while those that stay have not been chosen.
+    /// The desired peers. Empty until the peers that stay have been chosen.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub replicas: Vec<ReplicaInfo>,
-    /// What a cancellation returns to.
+    /// The configuration that a cancellation restores.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub origin: Option<DesiredOrigin>,
     /// What the leader does or waits for.
@@ -247,14 +247,14 @@ pub struct ReplicaInfo {
     /// Whether the server is offline.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub offline: bool,
-    /// Nanoseconds since it was last heard from.
+    /// The nanoseconds since the replica was last heard from.
     pub active: u64,
-    /// Entries that it lacks.
+    /// The number of entries by which the replica lags.
     #[serde(skip_serializing_if = "is_default")]
     pub lag: u64,
     /// The server's peer id.
     pub peer: String,
-    /// It is assigned, and has not joined the RAFT group yet.
+    /// The replica is assigned, but has not joined the RAFT group yet.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub pending: bool,
 }
@@ -283,12 +283,13 @@ pub struct StreamInfo<S: Serialize> {
     /// The stream and its mirrors, the nearest first.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub alternates: Vec<Alternate>,
-    /// What it promises, unless those are the defaults. The Go server does not have it.
+    /// The stream's guarantees, unless they are the defaults. The Go server does not have this
+    /// field.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub guarantees: Option<crate::guarantees::GuaranteesInfo>,
     /// When this info was collected.
     pub ts: Timestamp,
-    /// It was created just now.
+    /// Whether this request has created the stream.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub did_create: bool,
 }
@@ -296,7 +297,7 @@ pub struct StreamInfo<S: Serialize> {
 /// A stream with its state, on a page of subjects.
 #[derive(Clone, Debug, Serialize)]
 pub struct PagedStreamInfo<S: Serialize> {
-    /// Where in all subjects.
+    /// The position of this page in the list of all subjects.
     #[serde(flatten)]
     pub page: Page,
     /// The stream; nothing when there is an error.
@@ -395,7 +396,7 @@ impl AccountLimits {
         storage_max_stream_bytes: -1,
         max_bytes_required: false,
     };
-    /// What is shown above tiers.
+    /// All limits zero, as shown in the total of an account with tiers.
     pub const ZERO: AccountLimits = AccountLimits {
         max_memory: 0,
         max_storage: 0,
@@ -457,5 +458,5 @@ pub struct AccountInfo {
     pub tiers: BTreeMap<String, TierUsage>,
 }
 
-/// The limits of an account: under one name without tiers, or one set a tier.
+/// The limits of an account, by tier name. An account without tiers has a single entry.
 pub type Tiers = BTreeMap<String, AccountLimits>;

@@ -209,17 +209,17 @@ pub static STREAM_NAMES_REQUEST: Object =
 /// A request for a page of stream infos.
 pub static STREAM_LIST_REQUEST: Object =
     paged("JSApiStreamListRequest", &[("subject", Shape::Text)]);
-/// What of a stream's state is asked for.
+/// A request for a stream's info.
 pub static STREAM_INFO_REQUEST: Object = paged(
     "JSApiStreamInfoRequest",
     &[("deleted_details", Shape::Bool), ("subjects_filter", Shape::Text)],
 );
-/// What is purged.
+/// A request to purge a stream.
 pub static STREAM_PURGE_REQUEST: Object = object(
     "JSApiStreamPurgeRequest",
     &[("seq", Shape::Unsigned), ("filter", Shape::Text), ("keep", Shape::Unsigned)],
 );
-/// Which message is got.
+/// A request to get a message.
 pub static MSG_GET_REQUEST: Object = object(
     "JSApiMsgGetRequest",
     &[
@@ -235,7 +235,7 @@ pub static MSG_GET_REQUEST: Object = object(
         ("no_hdr", Shape::Bool),
     ],
 );
-/// Which message is deleted.
+/// A request to delete a message.
 pub static MSG_DELETE_REQUEST: Object =
     object("JSApiMsgDeleteRequest", &[("seq", Shape::Unsigned), ("no_erase", Shape::Bool)]);
 /// A page of consumers or their names.
@@ -246,7 +246,7 @@ pub static CONSUMER_PAUSE_REQUEST: Object =
 /// A page of a consumer's unacknowledged messages.
 pub static CONSUMER_UNACKED_REQUEST: Object =
     object("JSApiConsumerUnackedRequest", &[("seq", Shape::Unsigned), ("limit", Shape::Unsigned)]);
-/// Which group loses its pinned client.
+/// A request to unpin the client of a priority group.
 pub static CONSUMER_UNPIN_REQUEST: Object =
     object("JSApiConsumerUnpinRequest", &[("group", Shape::Text)]);
 /// A request for a snapshot of a stream.

@@ -1,5 +1,5 @@
-//! Finds the key that somebody meant: in a configuration, and in the metadata and tags that switch
-//! extensions on.
+//! Finds the intended key for a misspelled key, in a configuration and in the metadata and tags
+//! that enable extensions.
 
 use crate::consumer::config::extensions::{
     DEAD_LETTER_SUBJECT, MAX_ACK_PENDING_PER_SUBJECT, MAX_HELD_MESSAGES, NAK_BACKOFF,
@@ -17,13 +17,13 @@ pub const STREAM_KEYS: &[&str] =
 /// The extensions in the tags of a JWT.
 pub const RATE_LIMIT_KEYS: &[&str] = &[MESSAGES_KEY, BYTES_KEY];
 
-/// Describes the first of `keys` that resembles an extension but is none of `effective`. Metadata
-/// and tags may hold anything, so this is a reason for a warning and not for a refusal.
+/// Describes the first of `keys` that resembles an extension but is not in `effective`. Metadata
+/// and tags may hold anything, so such a key causes a warning and not a refusal.
 pub fn mistaken_extension<'k>(
     keys: impl Iterator<Item = &'k str>,
     effective: &[&str],
 ) -> Option<String> {
-    /// A request can have tens of thousands.
+    /// The maximum number of keys that are checked. A request can have tens of thousands of keys.
     const MAX_KEYS: usize = 64;
     keys.take(MAX_KEYS).filter(|key| !effective.contains(key)).find_map(|key| {
         let meant = nearest(key, CONSUMER_KEYS.iter().chain(STREAM_KEYS).copied())?;
@@ -42,7 +42,8 @@ pub fn mistaken_extension<'k>(
 
 /// The known word that is most like `word`, if no more than a quarter of its letters differ.
 pub fn nearest<'w>(word: &str, known: impl Iterator<Item = &'w str>) -> Option<&'w str> {
-    // Nobody writes longer ones, and comparing takes the product of the lengths.
+    // Real keys are never longer, and the comparison takes time proportional to the product of the
+    // lengths.
     const LONGEST: usize = 40;
     if word.len() > LONGEST {
         return None;

@@ -1,27 +1,27 @@
-//! What an API subject asks for.
+//! Parsing API subjects into calls.
 
-/// What all API subjects start with.
+/// The prefix of all API subjects.
 pub const PREFIX: &str = "$JS.API.";
-/// What the names of response types start with.
+/// The prefix of the names of response types.
 const TYPE_PREFIX: &str = "io.nats.jetstream.api.v1.";
 
-/// A request by its subject; the names are those of the subject.
+/// An API request as identified by its subject. The names are borrowed from the subject.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Call<'a> {
     /// Usage and limits of the account.
     AccountInfo,
-    /// All of an account is removed; for the system account.
+    /// Removes all assets of an account. Only the system account may request this.
     AccountPurge {
         /// The account.
         account: &'a str,
     },
-    /// Anything else that is asked in the system account, which has no streams.
+    /// Any other request in the system account, which has no streams.
     System,
     /// Names of streams.
     StreamNames,
     /// Streams with their states.
     StreamList,
-    /// Something about one stream.
+    /// An operation on one stream.
     Stream {
         /// The stream's name.
         stream: &'a str,
@@ -38,7 +38,7 @@ pub enum Call<'a> {
         /// The stream's name.
         stream: &'a str,
     },
-    /// Something about one consumer.
+    /// An operation on one consumer.
     Consumer {
         /// The stream's name.
         stream: &'a str,
@@ -49,7 +49,7 @@ pub enum Call<'a> {
     },
 }
 
-/// What is asked of a stream.
+/// An operation on a stream.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StreamCall {
     /// Create it.
@@ -66,13 +66,13 @@ pub enum StreamCall {
     MessageGet,
     /// Delete a message.
     MessageDelete,
-    /// Send an archive.
+    /// Send a snapshot of the stream.
     Snapshot,
-    /// Take an archive.
+    /// Restore the stream from a snapshot.
     Restore,
     /// Remove a replica.
     PeerRemove,
-    /// Have another replica lead.
+    /// Transfer the leadership to another replica.
     LeaderStepdown,
     /// Stop moving it to other servers.
     CancelMove,
@@ -84,7 +84,7 @@ pub enum StreamCall {
     ConsumerList,
 }
 
-/// What is asked of a consumer.
+/// An operation on a consumer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ConsumerCall {
     /// Configuration and state.
@@ -97,7 +97,7 @@ pub enum ConsumerCall {
     Pause,
     /// Unpin the client of a priority group.
     Unpin,
-    /// Have another replica lead.
+    /// Transfer the leadership to another replica.
     LeaderStepdown,
     /// Replace a replica at once.
     PeerRemove,
@@ -106,7 +106,8 @@ pub enum ConsumerCall {
 }
 
 impl<'a> Call<'a> {
-    /// Reads a subject that starts with [`PREFIX`]; `None` for one nobody serves.
+    /// Parses a subject that starts with [`PREFIX`]. Returns `None` for a subject that the API does
+    /// not serve.
     pub fn parse(subject: &'a str) -> Option<Call<'a>> {
         Call::parse_after_prefix(subject.strip_prefix(PREFIX)?)
     }
@@ -232,7 +233,8 @@ pub fn is_dead_letter_reply(subject: &[u8]) -> bool {
     rest.is_some_and(|rest| !rest.starts_with(b"API."))
 }
 
-/// Requests that the leader of a cluster answers; a single server is silent.
+/// Returns whether a request is one that the leader of a cluster answers. A single server does not
+/// reply to such a request.
 pub fn is_for_cluster(subject: &str) -> bool {
     let Some(rest) = subject.strip_prefix(PREFIX) else { return false };
     let of_server = [
@@ -248,8 +250,8 @@ pub fn is_for_cluster(subject: &str) -> bool {
     of_server || rest.starts_with("ACCOUNT.")
 }
 
-/// Subjects that only subscriptions of a single stream or consumer serve: a request for one that
-/// does not exist finds no responder.
+/// Returns whether a subject is served only by the subscription of a single stream or consumer. A
+/// request for an asset that does not exist then finds no responder.
 pub fn is_served_by_asset(subject: &[u8]) -> bool {
     subject.starts_with(b"$JS.API.DIRECT.GET") || subject.starts_with(b"$JS.API.CONSUMER.MSG.NEXT.")
 }

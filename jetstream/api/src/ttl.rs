@@ -26,7 +26,7 @@ impl MessageTtl {
         }
         let digits = std::str::from_utf8(text).map_err(|_| InvalidTtl)?;
         match digits.parse::<i64>().ok().and_then(|seconds| u64::try_from(seconds).ok()) {
-            // Only zeros in several digits get here; they count as no time to live.
+            // Only a value of several zeros reaches this arm. It counts as no TTL.
             Some(0) => Ok(MessageTtl::Unset),
             Some(seconds) => Ok(MessageTtl::Seconds(seconds)),
             None => Err(InvalidTtl),
@@ -58,8 +58,8 @@ pub fn is_delete_marker(header: &[u8]) -> bool {
         || headers::value(header, headers::KV_OPERATION) == Some(b"PURGE")
 }
 
-/// The header block of the marker left behind by a subject whose last message expired; the marker
-/// itself stays for `ttl_nanos`, in whole seconds.
+/// Returns the header block of the marker that replaces the expired last message of a subject. The
+/// marker's own TTL is `ttl_nanos`, rounded down to whole seconds.
 pub fn max_age_marker(ttl_nanos: i64) -> Vec<u8> {
     let ttl = duration::format(ttl_nanos - ttl_nanos % 1_000_000_000);
     let (reason, ttl_name, rollup) = (headers::MARKER_REASON, headers::TTL, headers::ROLLUP);
@@ -67,8 +67,9 @@ pub fn max_age_marker(ttl_nanos: i64) -> Vec<u8> {
         .into_bytes()
 }
 
-/// How long a replica waits for its log to remove an expired message. This covers
-/// the difference of the clocks; the limit is for a leader that is absent or overrun.
+/// How long a replica waits for its log to remove an expired message. The wait covers the
+/// difference between the clocks. The wait is limited because the leader may be absent or
+/// overloaded.
 pub const MAX_OVERDUE: std::time::Duration = std::time::Duration::from_secs(10);
 
 #[cfg(test)]

@@ -1,7 +1,6 @@
 //! The vocabulary of the stores: sequences, the state of a stream, totals and limits.
 //!
-//! Nothing here does anything; the configuration structs are in
-//! [`crate::config`].
+//! These are plain data types. The configuration structs are in [`crate::config`].
 
 use crate::gojson::is_default;
 use jetstream_util::time::Timestamp;
@@ -125,9 +124,9 @@ pub struct StreamState {
     /// When the first message was stored.
     #[serde(rename = "first_ts")]
     pub first_time: Timestamp,
-    /// The last sequence given out; it never goes back.
+    /// The last assigned sequence, which never decreases.
     pub last_seq: StreamSequence,
-    /// When the last sequence was given out.
+    /// When the last sequence was assigned.
     #[serde(rename = "last_ts")]
     pub last_time: Timestamp,
     /// Distinct subjects held.
@@ -162,7 +161,7 @@ pub enum MessageTtl {
     Unset,
     /// `never`: not even the stream's `max_age` removes it.
     Never,
-    /// So many whole seconds after it was stored.
+    /// The message expires this many seconds after it was stored.
     Seconds(u64),
 }
 

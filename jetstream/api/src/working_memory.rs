@@ -17,8 +17,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// The default limit of an account with small storage limits. It has room for two million message
 /// ids, whose number depends on the publish rate and not on the storage limit.
 pub const DEFAULT_MIN_BYTES: u64 = 256 << 20;
-/// A use below this fraction of the limit is admitted even if the other uses have filled the meter.
-/// For example, a full duplicate window must not stop the account's consumers.
+/// A [`Use`] whose total is below the limit divided by this value is admitted even if the other
+/// uses have filled the meter. For example, a full duplicate window must not stop the account's
+/// consumers.
 const RESERVE_DIVISOR: u64 = 16;
 
 /// What the memory is used for.
@@ -34,7 +35,7 @@ pub enum Use {
     Deliveries,
     /// The pull requests that wait at consumers.
     Pulls,
-    /// The records of unacknowledged messages, and of messages that order per key holds back.
+    /// The records of unacknowledged messages, and of messages that per-key ordering holds back.
     Pending,
     /// Strong reads and confirmations of acknowledgements that wait for a stream's quorum.
     Replies,

@@ -1,4 +1,4 @@
-//! What clients tell a consumer: its configuration, its subjects, and pull requests.
+//! The client protocol of a consumer: its configuration, its subjects, and pull requests.
 
 pub mod config;
 pub mod pull_owner;

@@ -7,19 +7,21 @@
 //!
 //! * a server says so, with `409 Leadership Change` or `409 Server Shutdown`;
 //! * the subscriptions that receive the request have changed;
-//! * a heartbeat is missing, or the status that ends an expired request.
+//! * a heartbeat is missing, or the status that ends an expired request is missing.
 //!
-//! A request that only seems lost may have deliveries on their way. So a repetition has
-//! [two steps](super::pull_tag). First the consumer drops the subscription's requests, and confirms
-//! that after its last delivery. Then the owner sends what is left. The reply subject stays that of
-//! the client, because permissions and imports on the way may allow no other subject.
+//! A request that only seems lost may still have deliveries in transit. So resending a request,
+//! called a *repetition*, has [two steps](super::pull_tag). In the first step, the *probe*, the
+//! consumer drops the subscription's requests, and confirms that after its last delivery. In the
+//! second step, the owner sends the remainder of each request. The reply subject is always the
+//! client's, because permissions and imports on the way may allow no other subject.
 //!
-//! A Go server cannot drop requests, and [refuses](PROBE_LEVEL) the first step. The owner then sends
-//! only the requests that are known to be lost. Each repetition asks anew, because the leader may
-//! have changed. A Go server before 2.12 serves the first step, and so may hold a copy of a request.
+//! A Go server cannot drop requests, and [refuses](PROBE_LEVEL) the probe. The owner then sends
+//! only the requests that are known to be lost. Each repetition probes again, because the leader
+//! may have changed. A Go server before 2.12 serves the probe as a request, and so may hold a copy
+//! of a request.
 //!
-//! Invariant: the client gets at most one final status for a request. The owner withholds a status only
-//! for a request that it has followed, and delivers the status after all if the repetition fails.
+//! Invariant: the client gets at most one final status for a request. The owner withholds a status
+//! only for a request that it tracks, and delivers the withheld status if the repetition fails.
 
 use super::pull_request::PullRequest;
 use super::pull_tag::{PROBE_LEVEL, PROBES, PULL_OWNER, PullTag, REPLACES, RESENT, WITHDRAWN};
@@ -38,26 +40,27 @@ use xxhash_rust::xxh64::xxh64;
 pub const RECEIVERS_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay before requests are resent. The statuses and deliveries of one event arrive within it.
 const RESEND_DELAY: Duration = Duration::from_millis(10);
-/// The delay after a new receiver has appeared. The former leader's status arrives within it, and
-/// may name a pinned client.
+/// The delay before resending after a new receiver has appeared. The former leader's status arrives
+/// within this delay, and may name a pinned client.
 const NEW_RECEIVER_DELAY: Duration = Duration::from_millis(50);
-/// The least time by which a heartbeat must be late to count as missing.
+/// The minimum time by which a heartbeat must be late to count as missing.
 const MIN_HEARTBEAT_DELAY: Duration = Duration::from_secs(1);
 /// How long the owner waits in silence for the status of an expired request.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the owner waits for the answer to a probe. Our servers answer within five seconds even if
 /// the consumer has no leader. A Go server drops the probe in that case.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(7);
-/// The statuses that say that a consumer has dropped a request which its next leader could serve.
+/// The statuses with which a consumer reports that it has dropped a request that its next leader
+/// could serve.
 const INTERRUPTIONS: [&str; 2] = ["Leadership Change", SERVER_SHUTDOWN];
 const SERVER_SHUTDOWN: &str = "Server Shutdown";
-/// How long after its last message a consumer that cannot be reached is expected to return.
+/// For how long after its last message an unreachable consumer is expected to return.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(300);
 /// Client libraries put a random token of 22 bytes into the subject of an inbox.
 const MIN_RANDOM_TOKEN_BYTES: usize = 16;
-/// The open requests of one subscription. Client libraries have one or two.
+/// The maximum number of open requests of one subscription. Client libraries have one or two.
 const MAX_REQUESTS: usize = 128;
-/// The subject, reply subject, headers and body of a request together.
+/// The maximum total size of a request's subject, reply subject, headers and body.
 const MAX_REQUEST_BYTES: usize = 1_024;
 
 /// A pull request as a client has published it.
@@ -76,11 +79,12 @@ pub struct PublishedPull<'a> {
 /// What the driver does with a request that the client has published.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PullAction {
-    /// Publish the request unchanged. The owner does not follow the request.
+    /// Publish the request unchanged. The owner does not track the request.
     Ignore,
     /// Publish the request with this header block, and then call [`PullOwner::sent`].
     Send(Vec<u8>),
-    /// Publish nothing. The request leaves with the open requests that are about to be resent.
+    /// Publish nothing now. The request is sent together with the open requests that are about to
+    /// be resent.
     Defer,
 }
 
@@ -93,7 +97,7 @@ pub enum StatusAction {
     RemoveTag,
     /// Deliver this header block, which was withheld, because the repetition has failed.
     Replace(String),
-    /// Do not deliver the status: the request goes on, or has already ended.
+    /// Do not deliver the status, because the request continues or has already ended.
     Withhold,
 }
 
@@ -113,7 +117,8 @@ pub enum PullOutcome {
 pub enum ReceiverChange {
     /// A new subscription has appeared: a new leader, or a link that has reconnected.
     Appeared,
-    /// Another server process leads the consumer now. A new leader has no earlier request.
+    /// Another server process leads the consumer now. A new leader holds none of the earlier
+    /// requests.
     Moved,
     /// All subscriptions have ended.
     Gone,
@@ -177,16 +182,16 @@ struct OpenReply {
     requests: VecDeque<OpenRequest>,
 }
 
-/// How far a repetition has come.
+/// The progress of a repetition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Repetition {
     /// A consumer may hold or have served requests, so the counts may be too high.
     NotBegun,
-    /// The first step was the last transmission.
+    /// The last transmission was the probe.
     Probing,
-    /// The consumer has answered the first step, and has got no request since.
+    /// The consumer has answered the probe, and has received no request since.
     Counted,
-    /// The consumer has refused the first step, and keeps the requests that it holds.
+    /// The consumer has refused the probe, and keeps the requests that it holds.
     Refused,
 }
 
@@ -212,7 +217,8 @@ pub struct PullOwner {
     replies: Vec<OpenReply>,
     /// The numbers of the transmissions that no later transmission has replaced.
     numbers: Range<u64>,
-    /// The consumer may hold requests of this subscription that the client no longer counts on.
+    /// The consumer may hold requests of this subscription that the client no longer expects to be
+    /// served.
     must_replace: bool,
     /// Since when the client has waited without getting anything.
     silent_since: Duration,
@@ -224,18 +230,19 @@ pub struct PullOwner {
     resent_at: Option<Duration>,
     /// The first number of the last transmission.
     last_sent: u64,
-    /// A status 412 answers a probe, not a request of the client.
+    /// Whether a status 412 is the answer to a probe rather than to a request of the client.
     has_probed: bool,
-    /// When the probes were sent that nobody has answered yet.
+    /// When the probes that are still unanswered were sent.
     unanswered_since: Option<Duration>,
     /// A transmission has replaced the requests of the client's former connections.
     has_replaced: bool,
-    /// Somebody has taken the last transmission.
+    /// Whether a receiver has accepted the last transmission.
     is_taken: bool,
-    /// When the requests expire that a Go server before 2.12 may hold beside their originals.
+    /// The expiry times of the copies that a Go server before 2.12 may hold in addition to the
+    /// original requests.
     copies: Vec<Duration>,
     pin: Option<Pin>,
-    /// The subscription has had a request that the owner cannot follow, so all counts are unknown.
+    /// The subscription has had a request that the owner cannot track, so all counts are unknown.
     is_disabled: bool,
 }
 
@@ -243,7 +250,7 @@ impl PullOwner {
     /// Creates the owner for a subscription with that subject in that account. `random` must differ
     /// between the connections of one client.
     pub fn new(account: &str, subscription: &[u8], random: u64) -> PullOwner {
-        // The upper bits leave room for counting.
+        // Clearing the upper bits leaves room for incrementing the number.
         let first = random >> 2;
         // Unrelated connections may share a short subject or a wildcard such as `_INBOX.>`.
         let is_private = !subscription.ends_with(b">")
@@ -300,7 +307,7 @@ impl PullOwner {
         effects: &mut Vec<OwnerEffect>,
     ) -> PullAction {
         if self.has_missed_heartbeats(now) {
-            // Client libraries start anew after two missed heartbeats.
+            // Client libraries start over after two missed heartbeats.
             self.forget_requests();
         }
         let Some(request) = self.parse_if_followed(pull) else {
@@ -355,8 +362,8 @@ impl PullOwner {
         PullAction::Send(header)
     }
 
-    /// Stops following the subscription's requests permanently. The consumer's statuses then reach
-    /// the client, as they do on a Go server, including those that were withheld.
+    /// Permanently stops tracking the subscription's requests. The consumer's statuses, including
+    /// the withheld statuses, then reach the client as they do on a Go server.
     pub fn disable(&mut self, effects: &mut Vec<OwnerEffect>) {
         if self.end_interrupted(|_| true, effects) {
             // The answers to their probes must not end the requests again.
@@ -366,7 +373,8 @@ impl PullOwner {
         self.forget_requests();
     }
 
-    /// Records the outcome of a transmission. Requests that cannot wait for their consumer end.
+    /// Records the outcome of a transmission. Ends the requests that cannot wait for their
+    /// consumer.
     pub fn sent(&mut self, outcome: PullOutcome, now: Duration, effects: &mut Vec<OwnerEffect>) {
         self.is_taken = outcome == PullOutcome::Taken;
         if self.is_taken {
@@ -412,7 +420,8 @@ impl PullOwner {
         }
     }
 
-    /// Follows a message on `reply` that has headers and no body, and is no delivery.
+    /// Handles a status, which is a message on `reply` that has headers and no body and is not a
+    /// delivery.
     pub fn status(&mut self, reply: &[u8], header: &[u8], now: Duration) -> StatusAction {
         let Some(status) = parser::headers::status(header) else { return StatusAction::Deliver };
         let tag = PullTag::of(header);
@@ -434,7 +443,8 @@ impl PullOwner {
             self.record_pin(header, now);
         }
         if is_stale {
-            // Unless it was replaced, the request of a former connection is the client's own matter.
+            // The status for a former connection's request is left to the client, unless that
+            // request was replaced.
             return if self.has_replaced { StatusAction::Withhold } else { deliver };
         }
         let position = self.position(reply);
@@ -450,8 +460,9 @@ impl PullOwner {
             return StatusAction::Withhold;
         }
         if tag.is_none() && interruption == Some(SERVER_SHUTDOWN) {
-            // A Go server still takes requests after this status, and drops them without another.
-            // A request with heartbeats waits for a new receiver or a missing heartbeat instead.
+            // A Go server still accepts requests after this status, and drops them without a second
+            // status. So a request with heartbeats waits for a new receiver or a missing heartbeat
+            // instead.
             if let Some(at) = position
                 && self.heartbeats().all(|interval| !interval.is_zero())
             {
@@ -539,7 +550,7 @@ impl PullOwner {
         });
         let missing_heartbeat = late_at.filter(|late| self.resent_at.is_none_or(|at| at < *late));
 
-        // A client can send statuses to itself, and must not gain much work from each.
+        // A client can send statuses to itself, so each status must not cause much work.
         let pause = RESEND_DELAY * self.open_requests() as u32;
         let earliest = self.resent_at.map_or(Duration::ZERO, |at| at + pause);
         let interrupted = self.resend_at.map(|due| due.max(earliest));
@@ -609,7 +620,8 @@ impl PullOwner {
         }
     }
 
-    /// Parses a request, unless the owner could not attribute its messages or has no room for it.
+    /// Parses a request. Returns `None` if the owner could not attribute the request's messages, or
+    /// has no room for the request.
     fn parse_if_followed(&mut self, pull: PublishedPull<'_>) -> Option<PullRequest> {
         let PublishedPull { subject, reply, header, body } = pull;
         self.replies.iter_mut().for_each(OpenReply::forget_served_requests);
@@ -662,14 +674,14 @@ impl PullOwner {
     fn probe_refused(&mut self, now: Duration) {
         self.copies.clear();
         self.unanswered_since = None;
-        // A repetition that is already due asks again, and may meet another leader.
+        // A repetition that is already due probes again, and may reach another leader.
         if self.resend_at.is_none() && self.requests().any(|open| open.held.is_none()) {
             self.repetition = Repetition::Refused;
             self.resend_by(now);
         }
     }
 
-    /// When interrupted requests without heartbeats end, because nobody answers their probes.
+    /// Returns when interrupted requests without heartbeats end if nobody answers their probes.
     /// Requests with heartbeats wait for their consumer.
     fn probe_deadline(&self) -> Option<Duration> {
         if self.resend_at.is_some() {
@@ -720,8 +732,9 @@ impl PullOwner {
         self.resend_at = Some(self.resend_at.map_or(due, |earlier| earlier.min(due)));
     }
 
-    /// Whether a Go server's timeout is that of a copy, whose request has already ended. A client
-    /// pulls again for each timeout, and would keep the copy for ever.
+    /// Returns whether a Go server's timeout status belongs to a copy whose original request has
+    /// already ended. A client pulls again for each timeout, and would thereby keep the copy alive
+    /// forever.
     fn ends_copy(&mut self, position: Option<usize>, now: Duration) -> bool {
         self.forget_old_copies(now);
         let mut requests = position.iter().flat_map(|at| &self.replies[*at].requests);
@@ -786,14 +799,14 @@ fn next_tag(inbox: u64, numbers: &mut Range<u64>) -> PullTag {
 }
 
 impl Counts {
-    /// Returns what a final status says was left of a request.
+    /// Returns the remaining counts that a final status reports for its request.
     fn of_status(header: &[u8]) -> Option<Counts> {
         let number = |name| str::from_utf8(headers::value(header, name)?).ok()?.parse().ok();
         let messages = number("Nats-Pending-Messages")?;
         Some(Counts { messages, bytes: number("Nats-Pending-Bytes").unwrap_or(0) })
     }
 
-    /// The header block of the status 409 that ends requests of which these counts are left.
+    /// Returns the header block of the status 409 that ends requests with these remaining counts.
     fn status(self, description: &str) -> String {
         status_with_counts(&format!("409 {description}"), self.messages, self.bytes)
     }
@@ -879,7 +892,8 @@ impl OpenReply {
         self.requests.drain(..self.requests.len() - needed);
     }
 
-    /// A consumer pins a client during a request, so the rest of the request needs the pin's id.
+    /// Records the pin id of a delivery. A consumer pins a client during a request, so the rest of
+    /// the request needs the pin's id.
     fn record_pin_id(&mut self, header: &[u8]) {
         let Some(newest) = self.requests.back_mut() else { return };
         if let Some(priority) = &mut newest.request.priority
@@ -892,8 +906,9 @@ impl OpenReply {
         }
     }
 
-    /// Follows a status that reports the end of a leader. One status stands for all requests with a
-    /// reply subject. A server that had no leader for a probe knows nothing about the requests.
+    /// Handles a status that reports the end of a leadership. One status applies to all requests
+    /// with the same reply subject. A server that had no leader for a probe knows nothing about the
+    /// requests.
     fn interrupt(&mut self, tag: Option<PullTag>, why: &'static str) {
         let is_probe = |tag: PullTag| {
             let mut requests = self.requests.iter();
@@ -920,8 +935,8 @@ impl OpenReply {
         Some(left.status(why))
     }
 
-    /// Follows a final status, which may identify its request by a `tag` and say what was `left`.
-    /// Returns the request that has ended.
+    /// Handles a final status, which may identify its request by a `tag` and report the remaining
+    /// counts in `left`. Returns the request that has ended.
     fn end_request(
         &mut self,
         tag: Option<PullTag>,

@@ -5,7 +5,8 @@ use parser::compat::json_read;
 use parser::compat::json_read::{INT, Kind, Value};
 use std::time::Duration;
 
-/// A waiting request keeps its texts. All fields together take some 300 bytes.
+/// The maximum size of a request's JSON object, because a waiting request keeps its strings. All
+/// fields together take about 300 bytes.
 const MAX_OBJECT_BYTES: usize = 4096;
 /// The shortest interval between heartbeats, in nanoseconds.
 const MIN_HEARTBEAT: i64 = 10_000_000;
@@ -31,9 +32,10 @@ const FIELDS: [(&str, Kind); 10] = [
 pub struct PriorityRequest {
     /// The group.
     pub group: String,
-    /// Take part when so many messages are waiting; 0 for any number.
+    /// Serve the request only if at least this many messages are pending. 0 sets no threshold.
     pub min_pending: i64,
-    /// Take part when so many messages are not acknowledged; 0 for any number.
+    /// Serve the request only if at least this many messages are unacknowledged. 0 sets no
+    /// threshold.
     pub min_ack_pending: i64,
     /// The id that was given to the client when it was pinned.
     pub id: String,
@@ -41,20 +43,21 @@ pub struct PriorityRequest {
     pub priority: i64,
 }
 
-/// A request as it was read.
+/// A parsed pull request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PullRequest {
-    /// How long it waits; `None` for as long as somebody listens.
+    /// How long the request waits. With `None`, the request waits as long as its reply subject has
+    /// a subscriber.
     pub expires: Option<i64>,
     /// The number of messages requested. Zero or less counts as one.
     pub batch: i64,
-    /// Bytes asked for; 0 for any number.
+    /// The number of bytes requested, or 0 for no limit.
     pub max_bytes: i64,
-    /// Whether it ends when there is nothing to deliver.
+    /// Whether the request ends when there is nothing to deliver.
     pub no_wait: bool,
     /// Time between heartbeats; zero for none.
     pub heartbeat: Duration,
-    /// How it takes part in a priority group; `None` for a request that is not JSON.
+    /// The request's priority group settings, or `None` for a request that is not JSON.
     pub priority: Option<Box<PriorityRequest>>,
 }
 
@@ -152,7 +155,7 @@ impl PullRequest {
         body.to_string()
     }
 
-    /// When it ends, if received now.
+    /// Returns when the request expires, if it is received at `now`.
     pub fn deadline(&self, now: Timestamp) -> Option<Timestamp> {
         self.expires.map(|nanos| Timestamp::from_nanos(now.nanos().saturating_add(nanos)))
     }

@@ -16,13 +16,13 @@ const ACK_PREFIX: &str = "$JS.ACK.";
 /// The subject of a pull request, up to the names of its stream and consumer.
 pub const NEXT_PREFIX: &str = "$JS.API.CONSUMER.MSG.NEXT.";
 const FLOW_CONTROL_PREFIX: &str = "$JS.FC.";
-/// Tokens of an acknowledgement's subject.
+/// The number of tokens in an acknowledgement subject.
 const V1_TOKENS: usize = 9;
 const V2_TOKENS: usize = 11;
-/// What stands for the domain when there is none.
+/// The placeholder for the domain if there is no domain.
 const NO_DOMAIN: &str = "_";
 
-/// What all consumers of an account share.
+/// The settings that all consumers of an account share.
 #[derive(Clone, Debug)]
 pub struct ConsumerContext {
     /// The account's name.
@@ -31,8 +31,8 @@ pub struct ConsumerContext {
     pub domain: Option<String>,
     /// Which form of subjects is written.
     pub ack_format: AckFormat,
-    /// The longest message of the account; what a rate limit lets through at once, unless the
-    /// stream has a limit of its own. 0 for none.
+    /// The account's maximum message size, or 0 for no limit. This is also the burst that a rate
+    /// limit allows, unless the stream has its own size limit.
     pub max_payload: u64,
     /// The meter of the account.
     pub memory: Arc<WorkingMemory>,
@@ -49,7 +49,7 @@ pub enum AckFormat {
 }
 
 impl ConsumerContext {
-    /// What stands between `$JS.ACK.` and the stream's name in version 2.
+    /// Returns the tokens between `$JS.ACK.` and the stream's name in version 2.
     fn scope(&self) -> String {
         let domain = self.domain.as_deref().filter(|domain| !domain.is_empty());
         format!("{}.{}.", domain.unwrap_or(NO_DOMAIN), short_hash(&self.account))
@@ -62,7 +62,7 @@ impl ConsumerContext {
         }
     }
 
-    /// What acknowledgement subjects of a consumer start with, up to the numbers.
+    /// Returns the prefix of a consumer's acknowledgement subjects, up to the numbers.
     pub(super) fn ack_prefix(&self, stream: &str, consumer: &str) -> String {
         format!("{ACK_PREFIX}{}{stream}.{consumer}.", self.written_scope())
     }
@@ -76,7 +76,7 @@ impl ConsumerContext {
         Names { stream_at: stream_at as u32, consumer_at: consumer_at as u32, ack_prefix }
     }
 
-    /// What flow control subjects of a consumer start with.
+    /// Returns the prefix of a consumer's flow control subjects.
     pub fn flow_control_prefix(&self, stream: &str, consumer: &str) -> String {
         format!("{FLOW_CONTROL_PREFIX}{}{stream}.{consumer}.", self.written_scope())
     }
@@ -105,7 +105,7 @@ pub struct Names {
 }
 
 impl Names {
-    /// What the reply subjects of its messages start with.
+    /// Returns the prefix of the reply subjects of the consumer's messages.
     pub fn ack_prefix(&self) -> &str {
         &self.ack_prefix
     }
@@ -181,11 +181,12 @@ pub fn ack_address_of_v2(subject: &[u8]) -> Option<String> {
     Some(ack_address(std::str::from_utf8(stream).ok()?, acked_consumer_v2(subject)?))
 }
 
-/// Stands for the [`address`] of every consumer that a server does not know.
+/// The wildcard for the [`address`] of every consumer that a server does not know.
 pub const ANY_ADDRESS: &str = ">";
 
-/// The start of a subject that names a consumer: all of a pull request's, and what precedes the
-/// numbers in an acknowledgement of version 1. The consumer's subscription starts the same way.
+/// Returns the prefix of a subject that names a consumer. For a pull request, that is the whole
+/// subject. For an acknowledgement of version 1, it is the part before the numbers. The consumer's
+/// subscription has the same prefix.
 #[inline]
 pub fn address(subject: &[u8]) -> Option<&[u8]> {
     if !subject.starts_with(ACK_PREFIX.as_bytes()) {
@@ -219,7 +220,7 @@ pub struct AckInfo {
     pub consumer: u64,
     /// When the message was stored, in nanoseconds.
     pub timestamp: u64,
-    /// Messages left when it was delivered.
+    /// The number of pending messages at the time of the delivery.
     pub pending: u64,
 }
 
@@ -236,10 +237,10 @@ impl AckInfo {
         }
     }
 
-    /// Reads a subject of either version. What is no number reads as the largest one, which no
-    /// sequence has.
+    /// Parses an ack subject of either version. A token that is not a number is read as `u64::MAX`,
+    /// which no sequence has.
     ///
-    /// Returns `None` for a subject that has another number of tokens.
+    /// Returns `None` for a subject with the wrong number of tokens.
     pub fn parse(subject: &[u8]) -> Option<AckInfo> {
         let mut numbers = ack_numbers(subject)?;
         Some(AckInfo {
@@ -296,8 +297,8 @@ fn put_number(number: u64, out: &mut BytesMut) {
     }
 }
 
-/// The digits of a number below 10^8, one in each byte and the first in the lowest. Each step
-/// splits all parts at once, and divides by multiplying.
+/// Returns the digits of a number below 10^8, one per byte, with the first digit in the lowest
+/// byte. Each step splits all parts at once, and uses multiplication instead of division.
 #[inline]
 fn eight_digits(number: u64) -> u64 {
     let fours = (number / 10_000) | ((number % 10_000) << 32);

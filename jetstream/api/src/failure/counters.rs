@@ -1,8 +1,9 @@
-//! The counts of one consumer, stream, account or server, and their judgement.
+//! The failure counts of one consumer, stream, account or server, and the decision whether they are
+//! a problem.
 //!
-//! Invariant: there is at most one counter for each [`Failure`], and none outlasts its rule's time.
-//! A problem begins at a higher share of failures than it ends, and only a whole period of mostly
-//! successes ends it, so that the problem does not flap.
+//! Invariant: there is at most one counter for each [`Failure`], and no counter outlasts its rule's
+//! time. To prevent flapping, a problem begins at a higher share of failures than the share at
+//! which it ends, and ends only after a whole period of mostly successes.
 
 use super::Failure;
 use crate::error::{ApiError, ErrorKind};
@@ -19,14 +20,15 @@ const PERIOD: Duration = Duration::from_secs(30);
 /// All earlier periods together weigh as much as this number of attempts. So the share follows a busy
 /// consumer within a period, and still has a sample of a consumer that gets one job a minute.
 const WEIGHT_OF_HISTORY: f64 = 8.0;
-/// Failures last when they span this time and this number of checks. An election is shorter, and
-/// one burst can straddle two checks.
+/// Failures count as lasting if they span this time and this number of checks. An election is
+/// shorter, and one burst can straddle two checks.
 const LASTING_TIME: Duration = Duration::from_secs(10);
 const LASTING_CHECKS: u32 = 3;
 /// How long a problem outlasts its last failure after [`Counters::relieve`].
 const KEPT_AFTER_RELIEF: Duration = Duration::from_secs(30);
 
-/// The recent failures of one place. Without failures, this is an empty vector.
+/// The recent failures of one consumer, stream, account or server. Without failures, the vector is
+/// empty.
 #[derive(Debug, Default)]
 pub struct Counters(Vec<Counter>);
 
@@ -67,7 +69,7 @@ impl Counters {
         self.record(failure, count, None);
     }
 
-    /// Counts a failure that a client was told of with `error`.
+    /// Counts a failure that was reported to a client as `error`.
     pub fn add_error(&mut self, failure: Failure, error: &ApiError) {
         self.record(failure, 1, error.kind());
     }
@@ -93,8 +95,8 @@ impl Counters {
         self.0.retain(|counter| counter.failure != failure);
     }
 
-    /// Judges the counts, and returns the problems without their place. The caller must check every
-    /// few seconds, because a failure has the time of the next check.
+    /// Evaluates the counts, and returns the problems without their location. The caller must call
+    /// this every few seconds, because a failure gets the time of the next check.
     pub fn check(&mut self, now: Timestamp) -> Vec<Finding> {
         self.0.retain_mut(|counter| counter.check(now));
         self.0.iter().filter(|counter| counter.is_problem).map(Counter::finding).collect()
@@ -139,7 +141,7 @@ impl Counter {
         }
     }
 
-    /// Takes in the new counts. Returns `false` if the last failure is too long ago to matter.
+    /// Incorporates the new counts. Returns `false` if the last failure is too long ago to matter.
     fn check(&mut self, now: Timestamp) -> bool {
         let (_, rule, _) = self.failure.description();
         let new_failures = std::mem::take(&mut self.new_failures);

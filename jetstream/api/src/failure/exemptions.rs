@@ -1,5 +1,5 @@
-//! The errors that are not counted, each with its reason. Any other error is counted, including a
-//! new one, so an omission here shows as a problem and not as silence.
+//! The errors that are not counted, each with its reason. Every other error is counted, including a
+//! newly added error, so an omission here causes a reported problem instead of hiding a problem.
 
 use crate::error::{ApiError, ErrorKind, MAX_MESSAGES_PER_SUBJECT};
 use crate::intervention::Intervention;

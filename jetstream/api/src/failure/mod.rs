@@ -1,5 +1,5 @@
-//! Refusals, failures and gaps: the events that leave no state behind, and when their counts are
-//! problems (docs/runbook.md).
+//! Counting refusals, failures and gaps, which are events that leave no state behind, and deciding
+//! when their counts are problems (docs/runbook.md).
 //!
 //! The part that produces a [`Failure`] counts it in the [`Counters`] of its consumer, stream,
 //! account or server. Counting reads no clock; the periodic search for problems judges the counts.
@@ -14,12 +14,12 @@ pub use counters::Counters;
 use crate::problem::Kind;
 use std::time::Duration;
 
-/// When the failures of one reason are a problem.
+/// The conditions under which the failures of one kind are a problem.
 #[derive(Clone, Copy, Debug)]
 struct Rule {
-    /// The least number of recent failures.
+    /// The minimum number of recent failures.
     min_count: u32,
-    /// Whether the failures must continue for some time, so that one burst is no problem.
+    /// Whether the failures must continue for some time, so that a single burst is not a problem.
     must_last: bool,
     /// How long the problem outlasts the last failure.
     kept: Duration,
@@ -27,7 +27,7 @@ struct Rule {
 
 /// A single event is a problem.
 const ANY: Rule = Rule { min_count: 1, must_last: false, kept: Duration::from_secs(10 * 60) };
-/// Like other losses of data, the event is listed over a weekend.
+/// Like other data losses, the event stays listed long enough to span a weekend.
 const LOSS: Rule = Rule { kept: Duration::from_secs(3 * 24 * 3600), ..ANY };
 /// Several failures show a broken service rather than a bad message.
 const SEVERAL: Rule = Rule { min_count: 3, ..ANY };
@@ -38,7 +38,7 @@ const SUSTAINED: Rule = Rule { kept: Duration::from_secs(60), ..REPEATED };
 
 macro_rules! failures {
     ($($(#[$doc:meta])* $name:ident = $kind:ident, $rule:ident, $label:literal;)*) => {
-        /// What is counted.
+        /// A kind of failure that is counted.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Failure {
             $($(#[$doc])* $name,)*

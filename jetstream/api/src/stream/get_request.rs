@@ -20,7 +20,7 @@ const TOO_LARGE: &str = "408 Request Too Large";
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct GetRequest {
-    /// The message of this sequence, or the first one from it on.
+    /// Selects the message at this sequence, or the first message at or after it.
     #[serde(deserialize_with = "or_default")]
     pub seq: u64,
     /// The last message of this subject.
@@ -56,10 +56,10 @@ impl GetRequest {
         !self.next_for.is_empty()
     }
 
-    /// Whether it asks for one message, in one way.
+    /// Checks that the request asks for exactly one message, with one way of selecting it.
     ///
     /// # Errors
-    /// `10003` when it contradicts itself or asks for more.
+    /// `10003` if the request contradicts itself or asks for more than one message.
     pub fn check_single(&self) -> Result<(), ApiError> {
         let seq = self.seq > 0;
         let start = self.start_time;
@@ -78,7 +78,7 @@ impl GetRequest {
         Ok(())
     }
 
-    /// The request in a body, which is one JSON value. Unknown fields are passed over.
+    /// Parses a body that consists of one JSON value. Unknown fields are ignored.
     pub fn parse(body: &[u8]) -> Result<Self, &'static str> {
         if body.len() > MAX_REQUEST_BYTES {
             return Err(TOO_LARGE);

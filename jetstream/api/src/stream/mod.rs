@@ -1,4 +1,5 @@
-//! What clients tell a stream: its configuration, the headers of a publish, and requests for messages.
+//! The client protocol of a stream: its configuration, the headers of a publish, and requests for
+//! messages.
 
 pub mod config;
 pub mod get_request;

@@ -1,8 +1,8 @@
 //! The header fields that mean something when a message is published.
 
 use crate::headers;
-/// Reads all fields of interest in one pass. Of a field that is there more than once the first
-/// counts; `None` means absent, and a value may be empty.
+/// Reads all relevant fields in one pass. If a field occurs more than once, the first occurrence
+/// applies. `None` means that the field is absent, and a value may be empty.
 macro_rules! fields {
     ($($(#[$doc:meta])* $field:ident = $name:path;)+) => {
         /// The values of a header block. Names are compared byte by byte.
@@ -55,7 +55,7 @@ fields! {
 }
 
 impl<'a> PublishHeaders<'a> {
-    /// The fields of a header block; none of an empty one.
+    /// Parses the fields of a header block. An empty block has no fields.
     pub fn parse(header: &'a [u8]) -> Self {
         let mut fields = PublishHeaders::default();
         for line in parser::headers::lines(header) {
@@ -74,9 +74,9 @@ pub fn given(value: Option<&[u8]>) -> Option<&[u8]> {
     value.filter(|value| !value.is_empty())
 }
 
-/// A sequence as a publisher expects it. What cannot be read becomes the highest number, which no
-/// stream gets to, so that it never matches. Numbers too large wrap around, as they do in the
-/// Go server.
+/// Parses a sequence that a publisher expects. An invalid value becomes `u64::MAX`, which no stream
+/// reaches, so that it never matches. Numbers that are too large wrap around, as they do in the Go
+/// server.
 pub fn expected_sequence(value: Option<&[u8]>) -> Option<u64> {
     given(value).map(|digits| {
         if !digits.iter().all(u8::is_ascii_digit) {
@@ -106,7 +106,8 @@ pub enum Rollup {
 }
 
 impl Rollup {
-    /// The rollup a field names, or its lower-cased text when it names none.
+    /// Parses the value of a rollup field. For an unknown value, the error is the value in lower
+    /// case.
     pub fn parse(value: &[u8]) -> Result<Rollup, String> {
         match value.to_ascii_lowercase().as_slice() {
             b"sub" => Ok(Rollup::Subject),

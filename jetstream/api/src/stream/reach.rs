@@ -1,9 +1,10 @@
-//! Headers that act on other subjects than that of their message, and how far an import lets them.
+//! Headers that act on subjects other than their message's subject, and the limits that an import
+//! puts on them.
 //!
-//! An import carries only its own subjects. The server that applies it does not know the stream, and
-//! the stream does not know the import. So that server lists the imported subjects in
+//! An import carries only its own subjects. The server that applies the import does not know the
+//! stream, and the stream does not know the import. So that server lists the imported subjects in
 //! `Nats-Request-Info`, which every import replaces and no stream stores, and the stream decides. A
-//! publisher who makes up such a list only restricts itself.
+//! publisher that forges such a list only restricts itself.
 //!
 //! A consumer's delivery has no such reach at all; see [`Reach::remove_from_delivery`].
 
@@ -14,23 +15,25 @@ use crate::headers;
 use serde::Deserialize;
 use sublist::subject::{Tokenized, subject_has_wildcard};
 
-/// The most imports in a list. A rollup compares each with every subject of the stream.
+/// The maximum number of imports in a list. A rollup compares each import with every subject of the
+/// stream.
 const MAX_IMPORTS: usize = 32;
-/// The most bytes of their subjects, by which a message grows.
+/// The maximum total size of the listed subjects, by which a message grows.
 const MAX_IMPORT_BYTES: usize = 4_096;
 const NOT_IMPORTED: &str = "no import covers the subject";
 
 /// What the headers of a message act on, besides its own subject.
 pub struct Reach<'a> {
-    /// It may replace all messages of a stream.
+    /// The message may replace all messages of a stream.
     whole_stream: bool,
-    /// The subjects that it names for schedules, each with the error that refuses it.
+    /// The subjects that the message names for schedules, each with the error to return if the
+    /// subject is refused.
     subjects: Vec<(Tokenized<'a>, ErrorKind)>,
 }
 
 impl<'a> Reach<'a> {
-    /// Reads a header block. Returns `None` for a message that keeps to its own subject, as the
-    /// purge of a key does.
+    /// Reads a header block. Returns `None` for a message that affects only its own subject, such
+    /// as the purge of a key.
     pub fn of(header: &'a [u8]) -> Option<Reach<'a>> {
         if header.is_empty() { None } else { Reach::of_fields(&PublishHeaders::parse(header)) }
     }
@@ -73,8 +76,8 @@ impl<'a> Reach<'a> {
         Some(header)
     }
 
-    /// Selects the subjects of imports that a stream needs for its decision. Of too many, the first
-    /// ones count.
+    /// Selects the import subjects that a stream needs for its decision. If there are too many,
+    /// only the first subjects are selected.
     pub fn select<'i>(&self, imports: impl Iterator<Item = &'i [u8]>) -> Vec<String> {
         let mut selected = Vec::new();
         let mut bytes = 0;

@@ -3,7 +3,8 @@
 use crate::config::{ExternalStream, StreamSource};
 use jetstream_util::base62::short_hash;
 
-/// The first part of a source's names: the origin's name, and a hash of the API it is behind.
+/// Returns the first part of a source's names: the origin's name, and for an external origin a hash
+/// of its API prefix.
 fn origin_name(name: &str, external: Option<&ExternalStream>) -> String {
     match external {
         Some(external) => format!("{name}:{}", short_hash(&external.api_prefix)),
@@ -39,7 +40,8 @@ pub fn index_name(source: &StreamSource) -> String {
     format!("{name} {sources} {destinations}")
 }
 
-/// The name that tells a source's provided consumer from those of the stream's other sources.
+/// Returns the name that distinguishes a source's provided consumer from the consumers of the
+/// stream's other sources.
 pub(crate) fn consumer_index_name(source: &StreamSource) -> String {
     let consumer = source.consumer.as_ref().map_or("", |consumer| consumer.name.as_str());
     format!("{} {consumer}", origin_name(&source.name, source.external.as_ref()))
@@ -70,7 +72,8 @@ pub fn source_hash(
     }
 }
 
-/// What tells a stream from others of its name: a hash of the time of its creation.
+/// Returns the identity that distinguishes a stream from other streams of the same name, which is a
+/// hash of its creation time.
 pub fn identity(created: jetstream_util::time::Timestamp) -> String {
     short_hash(&created.to_string())
 }

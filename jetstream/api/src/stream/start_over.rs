@@ -6,8 +6,8 @@ use crate::config::StreamConfig;
 pub const MIRROR_START_OVER: &str = "mirror_start_over";
 
 impl StreamConfig {
-    /// Whether the stream is a mirror that is deleted and created again when its origin has other
-    /// messages under the same sequences.
+    /// Returns whether the stream is a mirror that is deleted and recreated when its origin has
+    /// different messages under the same sequences.
     pub fn starts_over(&self) -> bool {
         self.mirror.is_some()
             && !self.sealed
@@ -15,8 +15,8 @@ impl StreamConfig {
     }
 }
 
-/// What is wrong with the key in a requested configuration. A stream that is no mirror may have the
-/// key, so that a mirror can be promoted with its metadata.
+/// Returns the error text if the key has an invalid value in a requested configuration. A stream
+/// that is not a mirror may have the key, so that a mirror can be promoted with its metadata.
 pub(crate) fn problem(config: &StreamConfig) -> Option<String> {
     let is_valid = matches!(config.metadata.get(MIRROR_START_OVER), None | Some("true" | "false"));
     (!is_valid).then(|| format!("metadata {MIRROR_START_OVER} must be true or false"))

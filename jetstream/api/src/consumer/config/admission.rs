@@ -1,4 +1,4 @@
-//! Whether a stream admits another consumer.
+//! The checks of whether a stream admits another consumer.
 
 use super::ConsumerLimits;
 use crate::config::{AckPolicy, ConsumerConfig, DeliverPolicy, RetentionPolicy, StreamConfig};
@@ -9,22 +9,25 @@ use sublist::gsl::Patterns;
 use sublist::subject::num_tokens;
 
 const MAX_NAME_LEN: usize = 255;
-/// The length of a name made up for a consumer without one.
+/// The length of the generated name of a consumer that has no name.
 const GENERATED_NAME_LEN: usize = 8;
 /// How many consumers of mirrors and sources a stream may have, if its account's limit is lower.
 const MAX_INTERNAL: usize = 1_000;
 
-/// A consumer up to this [`weight`] is bounded well enough by the number of consumers.
+/// A consumer up to this [`weight`] is not weighed, because the limit on the number of consumers
+/// bounds it sufficiently.
 const FREE_WEIGHT: usize = 4 << 10;
-/// What the heavier consumers of a stream may weigh: so much for each consumer that the account
-/// allows, and at least [`MIN_TOTAL_WEIGHT`].
+/// The total weight that the heavier consumers of a stream may have is this value for each consumer
+/// that the account allows, and at least [`MIN_TOTAL_WEIGHT`].
 const WEIGHT_PER_CONSUMER: usize = 64 << 10;
 const MIN_TOTAL_WEIGHT: usize = 32 << 20;
-/// The most [`Patterns::steps`] of their filters together, which each message may take.
+/// The maximum total [`Patterns::steps`] of the heavier consumers' filters. Matching one message
+/// may take all of these steps.
 const MAX_TOTAL_STEPS: usize = 8_192;
 
-/// About the bytes that a configuration takes with its copies and its nodes in the filter indexes.
-/// Patterns count too: a message is matched against all of them once for each that it matches.
+/// Returns the approximate number of bytes that a configuration uses, including its copies and its
+/// nodes in the filter indexes. Patterns add weight too, because a message is matched against all
+/// patterns once for each pattern that it matches.
 fn weight(config: &ConsumerConfig) -> usize {
     let texts = config
         .filters()
@@ -57,7 +60,8 @@ pub fn check_weight<'a>(
     for (name, other) in all {
         let theirs = weight(other);
         if name == config.given_name() {
-            // Clients repeat their requests, also where a Go server has admitted too much.
+            // Clients repeat their requests. A repeat must succeed even if a Go server has admitted
+            // too much weight.
             if own <= theirs && config.filters().eq(other.filters()) {
                 return Ok(());
             }
@@ -77,8 +81,9 @@ pub fn check_weight<'a>(
     Ok(())
 }
 
-/// Checks a new consumer that is marked as that of a mirror or source. These do not count towards
-/// `max_consumers`, but any client can set the mark, so a limited account has a limit for them too.
+/// Checks a new consumer that is marked as belonging to a mirror or source. Such consumers do not
+/// count towards `max_consumers`, but any client can set the mark, so a limited account has a
+/// separate limit for them.
 ///
 /// # Errors
 /// `10026` when there are too many.
@@ -156,7 +161,8 @@ pub fn check_partition<'a>(
     config: &ConsumerConfig,
     others: impl Iterator<Item = (&'a str, &'a ConsumerConfig)> + Clone,
 ) -> Result<(), ApiError> {
-    // A mirror or source shares the jobs of the workers, also when it asks for its consumer again.
+    // A mirror or source may receive the same jobs as the workers, even when it requests its
+    // consumer again.
     if config.sourcing {
         return Ok(());
     }
@@ -179,7 +185,7 @@ pub fn check_partition<'a>(
     Ok(())
 }
 
-/// A name for a consumer that was given none; `random` is different each time.
+/// Generates a name for a consumer that has no name. `random` must differ for each call.
 pub fn generated_name(random: u64) -> String {
     let mut name = String::with_capacity(GENERATED_NAME_LEN);
     Random::new(random).append_name(GENERATED_NAME_LEN, &mut name);

@@ -22,11 +22,11 @@ fn adjust(field: &mut i64, value: i64, pedantic: bool, text: &str) -> Result<(),
     Ok(())
 }
 
-/// Fills in what was left out and brings what is out of range back into it.
+/// Fills in omitted fields, and corrects values that are out of range.
 ///
 /// # Errors
-/// In pedantic mode, `10157` for the first field that would have been changed against what the
-/// client or the stream's limits say.
+/// In pedantic mode, `10157` for the first field that would have been changed to differ from the
+/// client's request or the stream's limits.
 pub fn apply(
     config: &mut ConsumerConfig,
     stream: &StreamConfig,

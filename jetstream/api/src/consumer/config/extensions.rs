@@ -1,7 +1,8 @@
 //! Settings of a consumer that the Go server does not have (docs/extensions.md).
 //!
-//! They are metadata, because a Go server takes a consumer with an unknown field offline. A request
-//! with an invalid value is refused. An invalid value that a Go server stored counts as not set.
+//! The settings are stored as metadata, because a Go server takes a consumer with an unknown field
+//! offline. A request with an invalid value is refused. An invalid value that a Go server has
+//! stored counts as not set.
 
 use crate::config::{AckPolicy, ConsumerConfig, StreamConfig};
 use crate::destination::{Destination, Purpose};
@@ -16,7 +17,8 @@ use sublist::transform::SubjectTransform;
 pub const DEAD_LETTER_SUBJECT: &str = "dead_letter_subject";
 /// Metadata key: how many messages of one subject may be unacknowledged.
 pub const MAX_ACK_PENDING_PER_SUBJECT: &str = "max_ack_pending_per_subject";
-/// Metadata key: how many messages may wait for earlier ones of their subjects.
+/// Metadata key: how many messages may be held back until earlier messages of their subjects are
+/// acknowledged.
 pub const MAX_HELD_MESSAGES: &str = "max_held_messages";
 /// Metadata key: the delays of NAKs that name no delay, by delivery count, such as `1s,10s,1m`.
 pub const NAK_BACKOFF: &str = "nak_backoff";
@@ -29,10 +31,11 @@ const MAX_NAK_BACKOFF_BYTES: usize = 2_048;
 const MAX_NAK_DELAY_NANOS: i64 = 365 * 24 * 3_600 * 1_000_000_000;
 /// Every held message adds about 10 bytes to the consumer's state, which is written as a whole.
 const DEFAULT_MAX_HELD: u32 = 65_536;
-/// The highest value of either number.
+/// The maximum value of [`MAX_ACK_PENDING_PER_SUBJECT`] and of [`MAX_HELD_MESSAGES`].
 const MAX_COUNT: u32 = 1_000_000;
-/// About how many bytes the update of a stream reads in search of a cycle: enough for 20,000
-/// ordinary consumers. A cycle harms only its own account, but a long search would hold up others.
+/// The approximate number of bytes that a stream update reads to search for a cycle, which is
+/// enough for 20,000 ordinary consumers. A cycle harms only its own account, but a long search
+/// would delay other accounts.
 const MAX_SEARCHED_BYTES: usize = 8 << 20;
 /// One step of a match takes about as long as reading this many bytes.
 const BYTES_OF_A_STEP: usize = 32;
@@ -49,7 +52,7 @@ impl ConsumerConfig {
         self.extension(MAX_ACK_PENDING_PER_SUBJECT).and_then(count)
     }
 
-    /// How many messages may wait for earlier ones of their subjects.
+    /// Returns how many messages may be held back behind earlier messages of their subjects.
     pub fn max_held_messages(&self) -> u32 {
         self.extension(MAX_HELD_MESSAGES).and_then(count).unwrap_or(DEFAULT_MAX_HELD)
     }
@@ -62,13 +65,14 @@ impl ConsumerConfig {
         delays.get(index).or(delays.last()).copied()
     }
 
-    /// Whether a Go server would give up held messages undelivered. It takes each pending message
-    /// for delivered once, and its state cannot say otherwise.
+    /// Returns whether a Go server would give up held messages without delivering them. A Go server
+    /// treats each pending message as delivered once, and its state cannot record anything else.
     pub fn go_skips_held(&self) -> bool {
         self.max_deliver == 1
     }
 
-    /// All extensions settle messages one by one, which other ack policies cannot express.
+    /// Returns the value of an extension key. Extensions apply only with explicit acknowledgements,
+    /// because they all settle messages individually, which other ack policies cannot express.
     fn extension(&self, key: &str) -> Option<&str> {
         self.metadata.get(key).filter(|_| self.ack_policy == AckPolicy::Explicit)
     }
@@ -131,7 +135,8 @@ pub(super) fn check(config: &ConsumerConfig, stream: &StreamConfig) -> Result<()
     Ok(())
 }
 
-/// Checks that a stream's new subjects or transform give no consumer its own dead letters.
+/// Checks that a stream's new subjects or transform do not make any consumer receive its own dead
+/// letters.
 ///
 /// # Errors
 /// `10069` with the name of the first such consumer.
@@ -147,7 +152,7 @@ pub fn check_stream_update(
 
     let mut subjects = SimpleSublist::new();
     for subject in new.subjects.iter() {
-        // The list refuses only invalid subjects, on which a stream gets nothing.
+        // The sublist refuses only invalid subjects, on which a stream receives nothing.
         let _ = subjects.insert(subject.as_bytes(), ());
     }
     let transform = transform_of(new);
@@ -184,12 +189,13 @@ fn consumes(config: &ConsumerConfig, target: &str, transform: Option<&SubjectTra
         || config.filters().any(|filter| stored.overlaps(filter.as_bytes()))
 }
 
-/// A filter for the subjects under which a stream stores what is published to `target`.
+/// Returns a filter for the subjects under which a stream stores messages that are published to
+/// `target`.
 fn stored_subjects(target: &[u8], transform: Option<&SubjectTransform>) -> Vec<u8> {
     let with = |random: u32| transform?.match_subject(target, || random).ok();
     let (Some(lowest), Some(highest)) = (with(0), with(u32::MAX)) else { return target.to_vec() };
 
-    // A token that depends on chance may be any.
+    // A token that depends on a random number may have any value.
     let tokens: Vec<&[u8]> = subject::tokens(&lowest)
         .zip(subject::tokens(&highest))
         .map(|(low, high)| if low == high { low } else { b"*".as_slice() })

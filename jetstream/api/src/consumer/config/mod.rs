@@ -18,28 +18,28 @@ use crate::config::{
     AckPolicy, ConsumerConfig, PriorityPolicy, RetentionPolicy, StreamConfig, StreamConsumerLimits,
 };
 
-/// Heartbeats of consumers that are acknowledged by flow control, in nanoseconds.
+/// The heartbeat interval of consumers that are acknowledged by flow control, in nanoseconds.
 pub const FLOW_CONTROL_HEARTBEAT: i64 = 1_000_000_000;
 
-/// How the names begin that servers choose for the consumers of mirrors and sources.
+/// The prefix of the names that servers choose for the consumers of mirrors and sources.
 const SOURCE_PREFIX: &str = "JS_";
-/// The longest inactive threshold that passes for a mirror's or source's, in nanoseconds. Servers
-/// ask for ten seconds.
+/// The longest inactive threshold that is accepted as belonging to a mirror or source, in
+/// nanoseconds. Servers request ten seconds.
 const MAX_SOURCE_THRESHOLD: i64 = 60_000_000_000;
 
-/// What server and account allow their consumers. Zero or less is no limit.
+/// The limits that the server and the account impose on consumers. Zero or less means no limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ConsumerLimits {
-    /// Messages delivered and not acknowledged, by the server's configuration.
+    /// The server's limit on delivered but unacknowledged messages.
     pub server_max_ack_pending: i64,
-    /// Messages of one pull request, by the server's configuration.
+    /// The server's limit on messages per pull request.
     pub server_max_request_batch: i64,
-    /// Consumers per stream, by the server's configuration. Applies if neither the stream nor the
-    /// account sets a limit.
+    /// The server's limit on consumers per stream. Applies if neither the stream nor the account
+    /// sets a limit.
     pub server_max_consumers: i64,
-    /// Messages delivered and not acknowledged, by the account's limits.
+    /// The account's limit on delivered but unacknowledged messages.
     pub account_max_ack_pending: i64,
-    /// Consumers of one stream, by the account's limits.
+    /// The account's limit on consumers per stream.
     pub account_max_consumers: i64,
 }
 
@@ -49,7 +49,7 @@ impl ConsumerConfig {
         !self.deliver_subject.is_empty()
     }
 
-    /// Whether it has a durable name.
+    /// Returns whether the consumer has a durable name.
     pub fn is_durable(&self) -> bool {
         !self.durable_name.is_empty()
     }
@@ -59,8 +59,9 @@ impl ConsumerConfig {
         matches!(self.ack_policy, AckPolicy::Explicit | AckPolicy::All)
     }
 
-    /// Whether the consumer subscribes to pull requests; a push consumer does to refuse them.
-    /// Nobody pulls from the consumers of MQTT sessions, and there may be one for every device.
+    /// Returns whether the consumer subscribes to pull requests. A push consumer subscribes in
+    /// order to refuse them. The consumers of MQTT sessions do not subscribe, because nobody pulls
+    /// from them and there may be one for every device.
     pub fn answers_pulls(&self) -> bool {
         !self.is_mqtt()
     }
@@ -70,13 +71,14 @@ impl ConsumerConfig {
         self.deliver_subject.starts_with("$MQTT.")
     }
 
-    /// The filters, in either of the two forms.
+    /// Returns the filters from both `filter_subjects` and `filter_subject`.
     pub fn filters(&self) -> impl Iterator<Item = &str> + Clone {
         let single = Some(self.filter_subject.as_str()).filter(|filter| !filter.is_empty());
         self.filter_subjects.iter().map(String::as_str).chain(single)
     }
 
-    /// The name it is created under; empty when one must be made up.
+    /// Returns the name under which the consumer is created, or an empty string if a name must be
+    /// generated.
     pub fn given_name(&self) -> &str {
         if self.is_durable() { &self.durable_name } else { &self.name }
     }
@@ -92,34 +94,37 @@ impl ConsumerConfig {
         self.num_replicas
     }
 
-    /// Whether it feeds a mirror or source. Such consumers do not count toward limits.
+    /// Returns whether the consumer feeds a mirror or source. Such consumers do not count toward
+    /// limits.
     pub fn is_internal(&self) -> bool {
         self.direct || self.sourcing
     }
 
-    /// Whether it is what a limits stream makes of the request of a mirror or source.
+    /// Returns whether this is the kind of consumer that a stream with limits retention creates for
+    /// a mirror or source.
     pub fn is_source_direct(&self) -> bool {
         self.sourcing && self.direct && self.name.starts_with(SOURCE_PREFIX)
     }
 
-    /// Whether it is what an interest stream or a work queue makes of the request of a mirror or
-    /// source.
+    /// Returns whether this is the kind of consumer that an interest stream or a work queue creates
+    /// for a mirror or source.
     pub fn is_source_durable(&self) -> bool {
         self.sourcing
             && self.ack_policy == AckPolicy::FlowControl
             && self.durable_name.starts_with(SOURCE_PREFIX)
     }
 
-    /// Whether none of a stream's `consumer_limits` apply. Any client can claim to be a source, so
-    /// the consumer must have no pending messages, and expire soon by itself.
+    /// Returns whether none of a stream's `consumer_limits` apply. Any client can claim to be a
+    /// source, so an exempt consumer must have no pending messages, and must expire soon by itself.
     pub fn is_exempt_from_limits(&self) -> bool {
         self.is_source_direct()
             && self.ack_policy == AckPolicy::None
             && self.inactive_threshold <= MAX_SOURCE_THRESHOLD
     }
 
-    /// Returns those of a stream's `consumer_limits` that apply to this consumer. A mirror or source
-    /// cannot adapt its request to them, and its durable holds what it has not copied yet.
+    /// Returns the stream's `consumer_limits` that apply to this consumer. A mirror or source
+    /// cannot adapt its request to the limits, and its durable consumer retains the messages that
+    /// are not copied yet.
     pub(crate) fn limits_in(&self, stream: &StreamConfig) -> StreamConsumerLimits {
         let limits = stream.consumer_limits;
         if self.is_exempt_from_limits() {
@@ -133,7 +138,7 @@ impl ConsumerConfig {
         }
     }
 
-    /// The API level it needs, as it was requested.
+    /// Returns the API level that the requested configuration needs.
     pub fn required_api_level(&self) -> u32 {
         let pauses = self.pause_until.is_some_and(|until| !until.is_zero());
         let has_priorities = self.priority_policy != PriorityPolicy::None

@@ -1,33 +1,35 @@
-//! A request to create or update a consumer, against the subject it came on.
+//! Checking a request to create or update a consumer against the request's subject.
 
 use crate::config::{AckPolicy, ConsumerConfig, RetentionPolicy, StreamConfig};
 use crate::error::{ApiError, ErrorKind};
 
-/// How the subjects start.
+/// The leading tokens of the subjects.
 const CREATE: [&str; 4] = ["$JS", "API", "CONSUMER", "CREATE"];
 const DURABLE_CREATE: [&str; 5] = ["$JS", "API", "CONSUMER", "DURABLE", "CREATE"];
 
-/// The metadata with which a request moves the durable consumer of a mirror or source back behind
-/// its ack floor: a sequence or a time. A Go replica would refuse a change of the start itself.
+/// The metadata key with which a request rewinds the durable consumer of a mirror or source to
+/// before its ack floor. The value is a sequence or a time. Metadata is used because a Go replica
+/// would refuse a change of the start fields.
 pub const EARLIER_START: &str = "_nats.sourcing.start";
 
-/// How a consumer is asked for.
+/// The form of the subject on which a consumer is requested.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Form {
     /// Without a name in the subject.
     Ephemeral,
     /// With a name, and possibly a filter.
     Named,
-    /// The old way for durables.
+    /// The legacy subject for durable consumers.
     Durable,
 }
 
-/// Checks that subject and request agree, and puts the name of the subject into the
-/// configuration. `stream_name` is the one the request gives.
+/// Checks that the subject and the request agree, and copies the consumer name from the subject
+/// into the configuration. `stream_name` is the stream name in the request.
 ///
 /// # Errors
-/// The first rule that is broken, from the number of tokens to replicas; `None`
-/// for a subject that is not one of these at all, which gets no reply.
+/// The first rule that is broken. The checks start with the number of tokens and end with the
+/// replicas. The error is `None` if the subject is not a consumer creation subject at all; such a
+/// request gets no reply.
 pub(crate) fn check(
     subject: &str,
     stream_name: &str,
@@ -94,7 +96,7 @@ fn check_parts(
     Ok(())
 }
 
-/// Turns the request of a source or mirror into what its origin creates.
+/// Converts the request of a source or mirror into the configuration that its origin creates.
 ///
 /// `random_name` distinguishes consumers that are requested again under the same name.
 pub fn prepare_sourcing(config: &mut ConsumerConfig, stream: &StreamConfig, random_name: &str) {
@@ -113,12 +115,13 @@ pub fn prepare_sourcing(config: &mut ConsumerConfig, stream: &StreamConfig, rand
     }
 }
 
-/// Keeps what a request cannot change of the consumer it names: how long it is paused, and where a
-/// durable source started.
+/// Copies from the existing consumer the settings that a request cannot change: the pause, and the
+/// start position of a source's durable consumer.
 pub fn keep_unchangeable(config: &mut ConsumerConfig, current: &ConsumerConfig) {
     config.pause_until = current.pause_until;
     if config.sourcing && config.is_durable() {
-        // With other filters a source has no position, and would store its messages again.
+        // With different filters, a source has no position, and a rewind would make it store its
+        // messages again.
         if starts_earlier(config, current) && config.filters().eq(current.filters()) {
             set_earlier_start(config);
         }
@@ -128,7 +131,7 @@ pub fn keep_unchangeable(config: &mut ConsumerConfig, current: &ConsumerConfig) 
     }
 }
 
-/// Makes a request move an existing durable back to the requested start.
+/// Makes a request rewind an existing durable consumer to the requested start.
 pub fn set_earlier_start(config: &mut ConsumerConfig) {
     let start = match config.opt_start_time {
         Some(time) => time.to_timestamp().to_string(),
@@ -144,6 +147,6 @@ fn starts_earlier(requested: &ConsumerConfig, current: &ConsumerConfig) -> bool 
     }
     let [time, current_time] =
         [requested, current].map(|it| it.opt_start_time.map(|time| time.to_timestamp()));
-    // No time is earlier than any.
+    // An absent time sorts before any time.
     current.opt_start_seq > 1 || time < current_time
 }

@@ -42,7 +42,7 @@ fn told(result: Result<(), ApiError>) -> Option<(u16, String)> {
     result.err().map(|error| (error.err_code, error.description.into_owned()))
 }
 
-/// What a configuration with its defaults is told.
+/// Applies the defaults to a configuration, and returns the validation error, if any.
 fn checked(config: ConsumerConfig) -> Option<(u16, String)> {
     let stream = stream();
     let limits = ConsumerLimits::default();
@@ -121,7 +121,8 @@ fn limits_of_server_account_and_stream_are_defaults_too() {
     let stream = StreamConfig { consumer_limits, ..stream() };
     let config = with_defaults(explicit, &stream, &ConsumerLimits::default());
     assert_eq!((config.max_ack_pending, config.inactive_threshold), (42, 9 * SECOND));
-    // So a push consumer that acknowledges nothing has a limit it may not have.
+    // So a push consumer without acknowledgements inherits a `max_ack_pending`, which is invalid
+    // for it.
     let config = with_defaults(push(), &stream, &ConsumerLimits::default());
     let result = validate::check(&config, &stream, &ConsumerLimits::default(), false);
     assert_eq!(told(result).map(|(code, _)| code), Some(10082));
@@ -178,7 +179,7 @@ fn pedantic_clients_are_told_instead() {
         let result = defaults::apply(&mut config, stream, &limits, true);
         assert_eq!(told(result), Some((10157, format!("pedantic mode: {text}"))));
     }
-    // What only fills in is no reason to complain.
+    // Filling in omitted fields is not an error.
     assert_eq!(defaults::apply(&mut pull(), &plain, &none, true), Ok(()));
     let mut config = ConsumerConfig { ack_policy: AckPolicy::FlowControl, ..push() };
     defaults::apply(&mut config, &plain, &none, true).expect("nothing to adjust");
@@ -531,7 +532,7 @@ fn consumers_of_a_stream_are_limited() {
         assert_eq!(told(result), expected, "{of_stream} {of_account}");
         let of_mirror = ConsumerConfig { direct: true, ..push() };
         assert_eq!(told(admission::check_new(&of_mirror, &stream, &limits, others())), None);
-        // What the server says counts only where nobody else says anything.
+        // The server's limit applies only if neither the stream nor the account has a limit.
         let limits = ConsumerLimits { server_max_consumers: 1, ..limits };
         let result = admission::check_new(&pull(), &stream, &limits, others());
         let is_refused = refused || (of_stream <= 0 && of_account == 0);
@@ -575,7 +576,7 @@ fn work_queue_gives_each_message_to_one_consumer() {
     assert_eq!(admission::check_partition(&named("A", "c"), others()), Ok(()));
     assert_eq!(admission::check_partition(&named("A", "a"), others()), Ok(()));
     assert!(admission::check_partition(&named("A", "b"), others()).is_err());
-    // Taking the filters away is not noticed, as in the Go server.
+    // Removing the filters is not detected as an overlap, as in the Go server.
     assert_eq!(admission::check_partition(&named("A", ""), others()), Ok(()));
 }
 

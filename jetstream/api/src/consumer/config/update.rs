@@ -1,10 +1,11 @@
-//! What may change of a consumer that exists.
+//! The rules for updating an existing consumer.
 
 use crate::config::ConsumerConfig;
 use crate::error::{ApiError, ErrorKind};
 use crate::level;
 
-/// Whether a requested configuration, with its defaults, is the stored one.
+/// Returns whether a requested configuration, with its defaults applied, equals the stored
+/// configuration.
 ///
 /// Version metadata is not compared; the request inherits it from the stored configuration.
 pub fn is_same(requested: &mut ConsumerConfig, stored: &ConsumerConfig) -> bool {
@@ -12,11 +13,11 @@ pub fn is_same(requested: &mut ConsumerConfig, stored: &ConsumerConfig) -> bool 
     requested == stored
 }
 
-/// Checks a change. `is_bound` tells whether somebody listens on the current deliver subject.
+/// Checks a change. `is_bound` says whether the current deliver subject has a subscriber.
 ///
 /// # Errors
-/// `10012` with the name of what cannot change, `10013` for a deliver subject that is in use,
-/// `10116` for more backoff values than deliveries.
+/// `10012` with the name of the field that cannot change, `10013` for a deliver subject that is in
+/// use, and `10116` for more backoff values than deliveries.
 pub fn check(
     current: &ConsumerConfig,
     requested: &ConsumerConfig,

@@ -1,4 +1,4 @@
-//! Whether a consumer's configuration makes sense for its stream.
+//! Validating a consumer's configuration against its stream.
 
 use super::{ConsumerLimits, FLOW_CONTROL_HEARTBEAT, sampling};
 use crate::config::{
@@ -16,10 +16,10 @@ const MAX_METADATA_LEN: usize = 128 * 1024;
 const MIN_HEARTBEAT: i64 = 100_000_000;
 const MIN_MAX_EXPIRES: i64 = 1_000_000;
 const MAX_GROUP_LEN: usize = 16;
-/// Most priority groups, and most waits before redeliveries.
+/// The maximum number of priority groups, and of backoff delays.
 const MAX_LIST: usize = 1_000;
 
-/// Whether a priority group may be called so.
+/// Returns whether `name` is a valid name for a priority group.
 pub fn is_valid_group(name: &str) -> bool {
     let allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'/' | b'_' | b'=' | b'-');
     (1..=MAX_GROUP_LEN).contains(&name.len()) && name.bytes().all(allowed)
@@ -178,7 +178,8 @@ fn check_push(
             return Err(ErrorKind::ConsumerInvalidDeliverSubject.into());
         }
     }
-    // Between servers, these share a line with the stored subject and the ack subject.
+    // Between servers, the deliver subject and group share a control line with the stored subject
+    // and the ack subject.
     let length = deliver.len() + config.deliver_group.len();
     refuse_if!(length > subject::MAX_SUBJECT_BYTES / 2, ConsumerInvalidDeliverSubject);
     let deliver = subject::Tokenized::new(deliver);

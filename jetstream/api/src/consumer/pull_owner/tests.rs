@@ -53,7 +53,8 @@ impl Bench {
         self.owner.status(b"inbox", header.as_bytes(), self.now)
     }
 
-    /// Has a Go server refuse the probes that are due. Returns the batches that are then resent.
+    /// Simulates a Go server that refuses the probes that are due. Returns the batches that are
+    /// then resent.
     fn refuse_probes(&mut self) -> Vec<i64> {
         for (header, _) in self.run().0 {
             assert!(has_flag(&header, PROBES) && crate::level::exceeds_level(&header));
@@ -122,7 +123,7 @@ fn a_resent_request_stays_valid_however_little_time_it_has_left() {
     }
 }
 
-/// A request whose deliveries were waiting for their commit was served twice.
+/// Regression test: a request whose deliveries were waiting for their commit was served twice.
 #[test]
 fn the_rest_of_a_request_is_counted_after_the_consumer_has_withdrawn_the_request() {
     for pulls_meanwhile in [false, true] {
@@ -189,7 +190,8 @@ fn two_connections_share_the_tag_of_an_inbox_only_if_the_inbox_is_private() {
     }
 }
 
-/// The interval of a request that had ended made the owner forget the other request.
+/// Regression test: the heartbeat interval of an ended request made the owner forget the other
+/// request.
 #[test]
 fn a_request_without_heartbeats_stays_open_beside_requests_with_heartbeats() {
     let mut bench = Bench::new();
@@ -214,7 +216,8 @@ fn a_missing_heartbeat_causes_one_repetition_before_the_client_notices() {
     assert_eq!(bench.owner.deadline(), Some(Duration::from_secs(600) + STATUS_TIMEOUT));
 }
 
-/// Each request that ended twice made the Java client pull twice, until it had all waiting slots.
+/// Regression test: each request that ended twice made the Java client pull twice, until the client
+/// occupied all waiting slots.
 #[test]
 fn a_client_has_one_open_request_throughout_a_long_outage() {
     let mut bench = Bench::new();
@@ -269,7 +272,8 @@ fn a_request_waits_for_a_pending_repetition_so_that_it_is_sent_once() {
     assert_eq!(Vec::from_iter(bench.run().0.iter().map(|(_, it)| it.batch)), [2, 3]);
 }
 
-/// Each reconnect of a leafnode left one more waiting request at a Go hub, permanently.
+/// Regression test: each reconnect of a leafnode permanently left one more waiting request at a Go
+/// hub.
 #[test]
 fn the_client_gets_one_timeout_although_an_old_go_server_holds_copies_of_its_request() {
     let mut bench = Bench::new();
@@ -342,7 +346,8 @@ fn a_shutdown_ends_only_the_requests_that_no_consumer_holds() {
     }
 }
 
-/// A Go hub served the probe as a second request, whose messages then waited for `ack_wait`.
+/// Regression test: a Go hub served the probe as a second request, whose messages then waited for
+/// `ack_wait`.
 #[test]
 fn a_consumer_that_refuses_probes_gets_only_the_requests_that_are_known_to_be_lost() {
     type Event = fn(&mut Bench, &[u8]);
@@ -402,7 +407,7 @@ fn a_request_keeps_its_tag_after_a_refused_probe() {
     assert_eq!(bench.status(REFUSAL, b""), StatusAction::Deliver);
 }
 
-/// The client got "no responders" or nothing in place of the status.
+/// Regression test: the client got "no responders" or nothing instead of the status.
 #[test]
 fn a_withheld_status_reaches_the_client_once_if_the_repetition_fails() {
     fn headers(effects: Vec<OwnerEffect>) -> Vec<String> {
@@ -468,7 +473,8 @@ fn a_request_that_the_owner_has_ended_gets_no_second_status() {
     assert_eq!(bench.status(LEADERSHIP_CHANGE, b""), StatusAction::Withhold);
 }
 
-/// The stopping server took the resent request, and the client heard nothing more.
+/// Regression test: the stopping server accepted the resent request, and the client received
+/// nothing more.
 #[test]
 fn a_go_server_that_shuts_down_gets_no_request_again() {
     let shutdown = status_with_counts("409 Server Shutdown", 4, 0);

@@ -1,8 +1,8 @@
 //! Checking and completing stream configurations.
 //!
-//! [`validate`] turns a requested configuration into the one that is stored; [`check_update`] does
-//! the same for a stream that exists. Both give the Go server's errors in the Go server's order.
-//! Limits on what an account or server can reserve are not looked at here.
+//! [`validate`] turns a requested configuration into the configuration that is stored.
+//! [`check_update`] does the same for an existing stream. Both return the Go server's errors in the
+//! Go server's order. The limits on what an account or server can reserve are not checked here.
 
 mod sourcing;
 #[cfg(test)]
@@ -29,25 +29,25 @@ use sublist::transform::{SubjectTransform, validate_mapping};
 pub const MAX_NAME_LEN: usize = 255;
 /// Length of the longest description.
 pub const MAX_DESCRIPTION_LEN: usize = 4 * 1024;
-/// Bytes of keys and values that metadata may have together.
+/// The maximum total size of the keys and values of metadata, in bytes.
 pub const MAX_METADATA_LEN: usize = 128 * 1024;
-/// Most subjects of a stream. The Go server has no such limit, but takes minutes for more: it
-/// compares each with all others.
+/// The maximum number of subjects of a stream. The Go server has no such limit, but takes minutes
+/// for more subjects, because it compares all pairs.
 pub const MAX_SUBJECTS: usize = 10_000;
-/// The most [`indexed_tokens`] of a stream's subjects. No limit of the account counts their memory,
-/// which is some 80 bytes each in every index.
+/// The maximum [`indexed_tokens`] of a stream's subjects. No account limit counts their memory,
+/// which is about 80 bytes per token in every index.
 const MAX_SUBJECT_TOKENS: usize = 65_536;
 /// The maximum number of sources of a stream. Bounds the work of one turn.
 pub const MAX_SOURCES: usize = 1_000;
-/// The most subject transforms across all sources.
+/// The maximum number of subject transforms across all sources.
 pub const MAX_TRANSFORMS: usize = 1_000;
 /// The longest subject that is compared with each subject of a stream: either side of a transform,
 /// a deliver subject or prefix, the target or source of a schedule, the filter of a list. It is the
 /// default length of a whole control line.
 pub const MAX_COMPARED_SUBJECT_BYTES: usize = 4096;
-/// The most placement tags.
+/// The maximum number of placement tags.
 const MAX_TAGS: usize = 1_000;
-/// Most replicas of a stream.
+/// The maximum number of replicas of a stream.
 pub const MAX_REPLICAS: i64 = 5;
 /// For how long message ids are remembered unless the configuration says otherwise: 2 minutes.
 pub const DEFAULT_DUPLICATE_WINDOW: i64 = 120_000_000_000;
@@ -61,7 +61,7 @@ pub trait StreamLookup {
     fn config(&self, name: &str) -> Option<&StreamConfig>;
 }
 
-/// No streams are seen.
+/// A lookup that finds no streams.
 impl StreamLookup for () {
     fn config(&self, _name: &str) -> Option<&StreamConfig> {
         None
@@ -77,11 +77,13 @@ pub struct ConfigContext<'a> {
     pub max_duplicate_window: i64,
     /// Whether the account wants `max_bytes` on every stream.
     pub max_bytes_required: bool,
-    /// The most `max_bytes` the account allows a stream in memory; 0 or less for any.
+    /// The highest `max_bytes` that the account allows for a memory stream, or 0 or less for no
+    /// limit.
     pub memory_max_stream_bytes: i64,
-    /// The most `max_bytes` the account allows a stream in files; 0 or less for any.
+    /// The highest `max_bytes` that the account allows for a file stream, or 0 or less for no
+    /// limit.
     pub file_max_stream_bytes: i64,
-    /// How many subjects the stream has already: it may keep as many.
+    /// The stream's current number of subjects. The stream may keep that many subjects.
     pub subjects: usize,
     /// The account's streams.
     pub streams: &'a dyn StreamLookup,
@@ -202,7 +204,7 @@ fn check_texts(config: &StreamConfig) -> Checked {
 /// current number of subjects.
 ///
 /// # Errors
-/// When one is too long.
+/// A list is too long.
 pub fn check_lengths(config: &StreamConfig, subjects: usize) -> Checked {
     let origins = || config.mirror.iter().chain(&config.sources);
     let transforms = origins().map(|origin| origin.subject_transforms.len()).sum::<usize>();
@@ -242,7 +244,8 @@ pub fn check_lengths(config: &StreamConfig, subjects: usize) -> Checked {
     Ok(())
 }
 
-/// About how many nodes the subjects take in a trie: a beginning that they share counts once.
+/// Returns the approximate number of trie nodes that the subjects need. A shared prefix counts
+/// once.
 fn indexed_tokens(subjects: &[String]) -> usize {
     let mut sorted: Vec<&str> = subjects.iter().map(String::as_str).collect();
     sorted.sort_unstable();
@@ -422,7 +425,7 @@ fn check_subjects(config: &mut StreamConfig) -> Checked {
     }
 }
 
-/// The rules for a subject by itself.
+/// Checks the rules that concern a single subject.
 fn check_subject(subject: &str, config: &StreamConfig) -> Checked {
     require(is_valid_subject(subject.as_bytes()), "invalid subject")?;
     if subject == ">" {
@@ -461,7 +464,7 @@ fn check_max_bytes(config: &StreamConfig, context: &ConfigContext<'_>) -> Checke
     }
 }
 
-/// Checks one transform; the kinds name the errors for its source and its destination.
+/// Checks one transform. The error kinds are used for an invalid source and an invalid destination.
 pub(super) fn check_mapping(
     source: &str,
     destination: &str,

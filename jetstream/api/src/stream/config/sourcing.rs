@@ -17,10 +17,10 @@ use sublist::subject::MAX_SUBJECT_BYTES;
 /// The prefix of the API's subjects.
 const API_PREFIX: &str = "$JS.API";
 
-/// Most comparisons of subjects behind a prefix with those without.
+/// The maximum number of comparisons between prefixed and unprefixed subjects.
 const MAX_PREFIXED: usize = 100_000;
 
-/// What the rules on external prefixes need of mirror and sources.
+/// The facts about the mirror and the sources that the rules on external prefixes need.
 #[derive(Default)]
 struct Seen<'a> {
     origin_subjects: Vec<&'a str>,
@@ -52,7 +52,7 @@ pub(super) fn check(config: &mut StreamConfig, context: &ConfigContext<'_>) -> C
     check_cycles(config, context)
 }
 
-/// Checks the texts that become part of the subjects on which an origin is asked and delivers.
+/// Checks the strings that become part of the origin's request subject and deliver subject.
 fn check_request_subject(origin: &StreamSource) -> Checked {
     let mut parts = vec![&origin.name, &origin.filter_subject];
     parts.extend(origin.subject_transforms.first().map(|transform| &transform.source));
@@ -116,7 +116,7 @@ fn check_mirror<'a>(
         }
     }
     if config.subject_delete_marker_ttl > 0 {
-        // Markers would take up sequences that are the origin's to give.
+        // Markers would use up sequences that only the origin may assign.
         return Err(invalid("subject delete markers forbidden on mirrors"));
     }
 
@@ -257,11 +257,11 @@ fn check_prefixes(seen: &Seen<'_>) -> Checked {
     Ok(())
 }
 
-/// Follows sources and mirrors that are seen here back to this stream.
+/// Detects cycles by following the sources and mirrors that this server can see.
 fn check_cycles(config: &StreamConfig, context: &ConfigContext<'_>) -> Checked {
     let mut visited = HashSet::new();
     let mut to_visit = VecDeque::from([config]);
-    // A stream is looked at once, however many ways lead to it.
+    // Each stream is visited once, however many paths lead to it.
     let mut known = HashSet::from([config.name.as_str()]);
     while let Some(stream) = to_visit.pop_front() {
         visited.insert(stream.name.as_str());

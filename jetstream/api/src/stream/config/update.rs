@@ -1,15 +1,15 @@
-//! What may change about a stream that exists.
+//! The rules for updating an existing stream.
 
 use super::{ConfigContext, require, validate};
 use crate::config::{DiscardPolicy, RetentionPolicy, StreamConfig};
 use crate::error::{ApiError, ErrorKind};
 
-/// The configuration `requested` for a stream that has `old`, as it is stored. The request
-/// replaces the old configuration as a whole.
+/// Returns the stored form of the configuration `requested`, for a stream whose current
+/// configuration is `old`. The request replaces the whole old configuration.
 ///
 /// # Errors
-/// What [`validate`] finds, then the first change that is not allowed. Whether the
-/// account and server have room for the change is for the caller to ask.
+/// The errors of [`validate`], and then the first change that is not allowed. The caller must check
+/// whether the account and the server have room for the change.
 pub fn check_update(
     old: &StreamConfig,
     requested: &StreamConfig,
@@ -66,8 +66,8 @@ pub fn check_update(
     Ok(new)
 }
 
-/// Refuses limits for consumers that existing ones exceed. `consumers` gives names, inactive
-/// thresholds in nanoseconds, and `max_ack_pending`.
+/// Refuses consumer limits that existing consumers exceed. `consumers` gives each consumer's name,
+/// inactive threshold in nanoseconds, and `max_ack_pending`.
 ///
 /// # Errors
 /// The text of the failed update, naming the consumers in the order given.
