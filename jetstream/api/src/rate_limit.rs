@@ -26,7 +26,7 @@ pub struct RateLimit {
 }
 
 impl RateLimit {
-    /// Whether it limits nothing.
+    /// Returns whether no limit is set.
     pub fn is_unlimited(&self) -> bool {
         *self == RateLimit::default()
     }

@@ -37,7 +37,7 @@ pub struct CreateConsumerRequest {
     pub stream_name: String,
     /// The configuration.
     pub config: ConsumerConfig,
-    /// What may be done.
+    /// Whether the request may create the consumer, update it, or both.
     pub action: ConsumerAction,
     /// Refuse the request instead of silently adjusting the configuration.
     pub pedantic: bool,

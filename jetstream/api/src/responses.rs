@@ -78,7 +78,7 @@ impl Page {
     }
 }
 
-/// What was purged.
+/// The response to a purge.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct Purged {
     /// Whether the purge succeeded.
@@ -136,7 +136,7 @@ pub struct List<T: Serialize> {
     /// The names of the assets that cannot be shown.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub missing: Vec<String>,
-    /// Why assets are offline, by name.
+    /// The reasons why assets are offline, by name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub offline: BTreeMap<String, String>,
 }
@@ -264,7 +264,7 @@ pub struct ReplicaInfo {
 pub struct StreamInfo<S: Serialize> {
     /// The stream's configuration.
     pub config: StreamConfig,
-    /// When it was created.
+    /// When the stream was created.
     pub created: Timestamp,
     /// The stream's state.
     pub state: StreamState,
@@ -337,7 +337,7 @@ pub struct StoredMessageJson {
     /// The message's payload in base 64.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub data: String,
-    /// When it was stored.
+    /// When the message was stored.
     pub time: Timestamp,
 }
 

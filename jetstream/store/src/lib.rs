@@ -276,7 +276,7 @@ pub enum StoreEffect {
         header: Bytes,
         /// The payload.
         payload: Bytes,
-        /// Why the message is published.
+        /// The reason why the message is published.
         cause: Cause,
     },
     /// The store has found corruption. Only the store's owner knows whether another copy exists.

@@ -32,9 +32,9 @@ const FIELDS: [(&str, Kind); 10] = [
 pub struct PriorityRequest {
     /// The group.
     pub group: String,
-    /// Serve the request only if at least this many messages are pending. 0 sets no threshold.
+    /// The request takes part when at least this many messages are pending. 0 sets no threshold.
     pub min_pending: i64,
-    /// Serve the request only if at least this many messages are unacknowledged. 0 sets no
+    /// The request takes part when at least this many messages are unacknowledged. 0 sets no
     /// threshold.
     pub min_ack_pending: i64,
     /// The id that was given to the client when it was pinned.

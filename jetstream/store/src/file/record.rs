@@ -218,7 +218,7 @@ impl RawRecord {
         }
     }
 
-    /// What the checksum covers.
+    /// Returns the bytes that the checksum covers.
     fn pieces<'a>(&self, data: &'a [u8]) -> Option<Pieces<'a>> {
         let head = data.get(4..)?.first_chunk()?;
         // Only the header's length field can interrupt the hashed bytes between subject and
