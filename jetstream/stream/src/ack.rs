@@ -7,16 +7,16 @@ use jetstream_api::types::StreamSequence;
 use parser::compat::quote::quote_into;
 use serde::Serialize;
 
-/// What follows the sequence of an acknowledgement.
+/// The fields that follow the sequence in an acknowledgement.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Tail<'a> {
-    /// Nothing: a message of its own.
+    /// No further fields: the message is not part of a batch.
     Plain,
-    /// The message was there before.
+    /// The message is a duplicate.
     Duplicate,
     /// The end of a batch.
     Batch { id: &'a [u8], count: u64 },
-    /// A batch of one message, which was there before.
+    /// The end of a batch whose only message is a duplicate.
     DuplicateBatch { id: &'a [u8], count: u64 },
     /// A counter, with its new value.
     Counter(&'a str),
@@ -57,7 +57,7 @@ impl AckWriter {
         AckWriter { stream: stream.to_owned(), prefix }
     }
 
-    /// The acknowledgement of a message. A plain one is a single allocation.
+    /// Encodes the acknowledgement of a message. A plain acknowledgement takes a single allocation.
     pub(super) fn ack(&self, sequence: StreamSequence, tail: Tail<'_>) -> Bytes {
         let number = sequence.get();
         let mut out = Vec::with_capacity(self.prefix.len() + decimal_len(number) + 1);

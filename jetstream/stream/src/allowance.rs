@@ -4,8 +4,8 @@
 //! it receives, and a marker to clear a retained message. Without an allowance, a backlog that has
 //! reached a limit would lock out the subscriber who could drain it.
 //!
-//! Invariant: an allowance is counted from the limit, for all streams together. That bounds it,
-//! although any tenant can give a stream one of these names.
+//! Invariant: an allowance is counted from the limit, for all streams together. The excess is
+//! therefore bounded, although any tenant can give a stream the name of an MQTT stream.
 
 use super::Stream;
 use super::check::Proposal;
@@ -13,16 +13,18 @@ use super::context::Allowance;
 use jetstream_api::config::StorageType;
 use jetstream_api::stream::publish_headers::{PublishHeaders, given};
 
-/// For the sessions that exist. The server's is larger, because ordinary messages that were in
-/// flight may have passed its limit already.
+/// The allowance for existing sessions. The server's allowance is larger than the account's,
+/// because ordinary messages that were in flight may already have exceeded the server's limit.
 const SESSIONS: Allowance = Allowance { account_bytes: 8 << 20, server_bytes: 64 << 20 };
-/// Less than [`SESSIONS`]: only a client that can connect removes its PUBRELs.
+/// The allowance for PUBRELs. It is smaller than [`SESSIONS`], because a client must be able to
+/// connect in order to remove its PUBRELs.
 const PUBRELS: Allowance = Allowance { account_bytes: 4 << 20, server_bytes: 56 << 20 };
-/// For new sessions and empty messages. They may pile up, and must leave room for the others.
+/// The allowance for new sessions and empty messages. These writes may pile up, and must leave room
+/// for existing sessions and PUBRELs.
 const ADDITIONS: Allowance = Allowance { account_bytes: 2 << 20, server_bytes: 48 << 20 };
 
 impl Stream {
-    /// Whether a message that a storage limit refuses may be stored all the same.
+    /// Whether a message may be stored although it exceeds a storage limit.
     #[cold]
     pub(super) fn is_within_allowance(&self, proposal: &Proposal, bytes_in_flight: u64) -> bool {
         let Some(allowance) = allowance_for(&self.config.name, proposal) else { return false };
@@ -35,13 +37,13 @@ impl Stream {
 fn allowance_for(stream: &str, proposal: &Proposal) -> Option<Allowance> {
     match stream {
         "$MQTT_sess" => {
-            // Only the first record of a session expects no sequence.
+            // Every record of a session except the first has an expected sequence.
             let fields = PublishHeaders::parse(&proposal.header);
             let exists = given(fields.expected_last_subject_sequence).is_some();
             Some(if exists { SESSIONS } else { ADDITIONS })
         }
         "$MQTT_out" => Some(PUBRELS),
-        // The publish that clears a retained message passes through all of these.
+        // The publish that clears a retained message passes through all of these streams.
         "$MQTT_qos2in" | "$MQTT_msgs" | "$MQTT_rmsgs" => {
             proposal.payload.is_empty().then_some(ADDITIONS)
         }

@@ -22,7 +22,7 @@ use jetstream_util::time::Timestamp;
 /// The sequence and time at which a message is stored.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StorePosition {
-    /// After the last one, at the time of storing.
+    /// After the last message, with the current time.
     Next,
     /// At this sequence and time, decided by a leader or by the origin of a mirror.
     At {
@@ -53,8 +53,8 @@ fn replaced_by(rollup: Rollup, subject: &[u8]) -> SubjectFilter {
 }
 
 impl Stream {
-    /// Stores a message that [`check`](Stream::check) let through, answers its publisher, and
-    /// carries out what its header asks for.
+    /// Stores a message that has passed [`check`](Stream::check), replies to its publisher, and
+    /// carries out the actions that its header requests.
     pub(super) fn apply_as(
         &mut self,
         proposal: &Proposal,
@@ -96,7 +96,7 @@ impl Stream {
             Err(error) if is_single && !proposal.trusted => {
                 return self.refuse(&proposal.reply, ErrorKind::StreamStoreFailed.with(error));
             }
-            // No client would send this message again.
+            // No client would retry this message, so store it without republishing it.
             Err(_) => None,
         };
 
@@ -166,8 +166,8 @@ impl Stream {
         Published::Stored(sequence)
     }
 
-    /// Makes `sequence` the next one where that is allowed: an empty copy starts where its origin
-    /// does.
+    /// Makes `sequence` the stream's next sequence if that is allowed: an empty copy starts at the
+    /// same sequence as its origin.
     fn take_position(&mut self, sequence: StreamSequence) -> bool {
         if sequence == self.last_sequence.next() {
             return true;
@@ -260,8 +260,9 @@ impl Stream {
         if self.allows_rollup() { self.remove_replaced(subject, actions, keep) } else { Ok(()) }
     }
 
-    /// Removes the schedules that the last messages have ended, if an error or a crash has left
-    /// those schedules. A whole round of firings may be stored before the first deferred purge.
+    /// Removes the schedules that the last messages have ended, in case an error or a crash has
+    /// prevented their removal. A whole round of firings may be stored before the first deferred
+    /// purge runs.
     pub(super) fn end_fired_schedules(&mut self) -> Result<(), StoreError> {
         if !self.config.allow_msg_schedules || !self.allows_rollup() || self.is_replicated() {
             return Ok(());
@@ -286,14 +287,14 @@ impl Stream {
             }
         }
 
-        // The oldest goes first, so that the search finds the rest after another crash.
+        // Remove the oldest schedule first, so that the search finds the rest after another crash.
         for filter in ended.into_iter().rev() {
             self.replace(PurgeRequest { filter, below: StreamSequence::ZERO, keep: 0 })?;
         }
         Ok(())
     }
 
-    /// Completes the rollups of the last write, which a crash may have separated from their purges.
+    /// Completes the rollups of the last write, in case a crash has happened before their purges.
     pub fn finish_rollups(&mut self) {
         // A copy may have stored a rollup while its configuration allowed none.
         if self.allows_rollup()
@@ -336,7 +337,7 @@ impl Stream {
         self.config.allow_rollup_hdrs && !self.config.deny_purge
     }
 
-    /// As [`Stream::roll_up`], whatever the configuration allows.
+    /// Like [`Stream::roll_up`], but also if the configuration does not allow rollups.
     pub(super) fn remove_replaced(
         &mut self,
         subject: &[u8],
@@ -393,7 +394,7 @@ impl Stream {
     }
 
     /// Whether the reply to a strong read must wait, because it may show a message that a power
-    /// loss would take back. A store that has failed is read as it is.
+    /// loss could still remove. Reads from a failed store do not wait.
     pub fn reads_await_sync(&self) -> bool {
         self.guarantees.commit == Commit::Durable
             && self.guarantees.reads == ReadConsistency::Strong
@@ -420,7 +421,8 @@ impl Stream {
             } else if error.is(ErrorKind::StreamStoreFailed)
                 && error == ErrorKind::StreamStoreFailed.with(StoreError::MaxMessagesPerSubject)
             {
-                // This tells a publisher that its earlier attempt is stored, like an acknowledgement.
+                // Like an acknowledgement, this reply tells a publisher that its earlier attempt is
+                // stored.
                 self.send_held(response);
             } else {
                 self.outbox.hold(self.last_sequence, response, OnFailure::Send);
@@ -497,8 +499,8 @@ impl Stream {
         Published::Failed(error)
     }
 
-    /// Like [`Stream::store_failed`], for a step of the start. No retry repeats that step, so a
-    /// failed read lasts too.
+    /// Like [`Stream::store_failed`], for a step of the startup. Such a step is never retried, so a
+    /// failed read is permanent too.
     pub fn start_failed(&mut self, mut error: StoreError) {
         if matches!(error, StoreError::ReadFailed(_)) {
             self.failure = Default::default();
@@ -523,15 +525,15 @@ impl Stream {
         self.outbox.push(StreamEffect::Warn(text));
     }
 
-    /// Turns the store's effects into the stream's. Messages that the store wants published are
-    /// queued for [`settle`](Stream::settle).
+    /// Converts the store's effects into stream effects. Messages that the store wants to publish
+    /// are queued for [`settle`](Stream::settle).
     pub(super) fn drain_store(&mut self) {
         while let Some(effect) = self.store.poll_effect() {
             self.take_store_effect(effect);
         }
     }
 
-    /// Turns one effect of the store into the stream's.
+    /// Converts one effect of the store into a stream effect.
     pub(super) fn take_store_effect(&mut self, effect: StoreEffect) {
         match effect {
             StoreEffect::Added { bytes, .. } => self.outbox.add_usage(signed(bytes)),
@@ -543,7 +545,7 @@ impl Stream {
                 self.record_removed(bytes);
                 self.outbox.push(StreamEffect::RemovedMany { is_listed: false });
             }
-            // Without its purge, the list is of no use: consumers recount.
+            // The list is useless without the purge that it belongs to, so consumers recount.
             StoreEffect::Listed(_) => {}
             StoreEffect::Usage { bytes } => self.outbox.add_usage(bytes),
             StoreEffect::ProposeExpiry(expired) => self.propose_expiry(expired),
@@ -559,7 +561,7 @@ impl Stream {
             }
             StoreEffect::ReadFailed(error) => self.incidents.read_failed(&error),
             StoreEffect::LimitsOverdue(error) => {
-                // A refusal starts the retries, which must not end a lasting failure.
+                // Recording a refusal starts the retries, which must not clear a permanent failure.
                 if self.write_error().is_none_or(StoreError::is_passing) {
                     self.record_refusal(error, 0);
                 }

@@ -20,8 +20,8 @@ use parser::line::has_no_separator;
 use sublist::subject::MAX_SUBJECT_BYTES;
 use sublist::transform::TransformError;
 
-/// A message that may be stored: its subject is the transformed one, its header and payload are
-/// those to store. A replicated stream proposes it, others apply it at once.
+/// A message that has passed the checks, with the transformed subject and the header and payload to
+/// store. A replicated stream proposes the message; other streams apply it immediately.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Proposal {
     /// The subject to store.
@@ -36,7 +36,7 @@ pub struct Proposal {
     pub trusted: bool,
 }
 
-/// Why a message is not stored.
+/// The reason why a message is not stored.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Refusal {
     /// The message breaks a rule.
@@ -74,7 +74,7 @@ impl Stream {
         match transform.match_subject(&subject, || random.bits()) {
             Ok(transformed) => Ok(transformed.into()),
             Err(error @ TransformError::ResultTooLong) => Err(ErrorKind::BadRequest.because(error)),
-            // A subject the transform is not for stays as it is.
+            // A subject that does not match the transform is unchanged.
             Err(_) => Ok(subject),
         }
     }
@@ -116,7 +116,7 @@ impl Stream {
             self.count(&mut proposal, increment)?;
         }
 
-        // Schedules and counters have grown.
+        // The checks of schedules and counters may have enlarged the message.
         self.check_size(&proposal)?;
         if proposal.header.len() > rules::MAX_HEADER_LEN {
             return Err(ErrorKind::StreamHeaderExceedsMaximum.into());
@@ -195,8 +195,9 @@ impl Stream {
             return Err(ErrorKind::MessageTtlDisabled.into());
         }
 
-        // The retry of a stored message expects a sequence that this message has outdated. As in
-        // the Go server, only a replicated stream recognises it first.
+        // When a stored message is retried, the first attempt has already changed the sequence that
+        // the retry expects. As in the Go server, only a replicated stream detects the duplicate
+        // before it checks that sequence.
         let mut id = given(fields.message_id).filter(|_| self.config.mirror.is_none());
         if let Some(id) = id.take_if(|_| self.is_replicated()) {
             self.check_message_id(id, &proposal.subject, now)?;
@@ -339,7 +340,7 @@ impl Stream {
     }
 }
 
-/// The refusal of a message whose check needs something that the store cannot read.
+/// Returns the error for a message that cannot be checked because a read from the store has failed.
 pub(super) fn unreadable(
     error: StoreError,
     lost: Option<(StreamSequence, StreamSequence)>,
@@ -376,13 +377,13 @@ pub(super) fn without_request_info(header: Bytes) -> Bytes {
     rest.into()
 }
 
-/// What a stored message asks for beyond being stored, read from its header again when it is
-/// applied.
+/// The actions that a message requests in addition to being stored. They are parsed from its header
+/// again when the message is applied.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct PostStoreActions<'a> {
     pub(super) message_id: &'a [u8],
     pub(super) rollup: Option<Rollup>,
-    /// The schedule it ends.
+    /// The schedule that the message ends.
     pub(super) ended_schedule: Option<&'a [u8]>,
 }
 

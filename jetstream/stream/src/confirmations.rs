@@ -1,10 +1,12 @@
 //! Confirmations of acknowledgements that wait until a replicated work queue has removed their jobs.
 //!
-//! Until then only the consumer's log says that a job is done, and the consumer may be deleted. The
-//! stream holds them, so they outlast the consumer and its leadership.
+//! Until a job is removed, only the consumer's log records that the job is done, and the consumer
+//! may be deleted. The stream holds the confirmations, so they outlast the consumer and its
+//! leadership.
 //!
-//! Invariant: a held confirmation is sent only when its job is gone from the local replica, or the
-//! queue has got a mirror or source. Otherwise it is dropped, and its client may ask again.
+//! Invariant: a held confirmation is sent only when its job is gone from the local replica, or a
+//! mirror or source has begun to read the queue. Otherwise the confirmation is dropped, and the
+//! client may retry.
 
 use super::{Outbound, QueueReaders, Stream, StreamEffect};
 use bytes::Bytes;
@@ -20,7 +22,8 @@ use std::time::Duration;
 
 /// How often the stream looks for jobs that a purge, a limit or a snapshot has removed.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
-/// A confirmation is dropped after so many sweeps, which outlast elections and a client's patience.
+/// A confirmation is dropped after this many sweeps, which take longer than an election or a
+/// client's timeout.
 const MAX_SWEEPS: u8 = 120;
 /// The bytes that a held confirmation takes besides its reply subject.
 const OVERHEAD: usize = 128;
@@ -72,8 +75,8 @@ impl HeldConfirmations {
 }
 
 impl Stream {
-    /// Whether the confirmation of an acknowledgement means that its job is removed. A job stays for
-    /// a mirror or source, which must not hold up the workers.
+    /// Whether the confirmation of an acknowledgement means that its job is removed. This is not
+    /// the case if jobs are kept for a mirror or source, which must not delay the workers.
     pub fn confirms_removals(&self) -> bool {
         self.config.retention == RetentionPolicy::WorkQueue
             && self.is_replicated()

@@ -1,4 +1,4 @@
-//! What a stream knows of the server around it.
+//! The settings and resources of the server that a stream uses.
 
 use jetstream_api::config::{StorageType, StreamConfig};
 use jetstream_api::error::ApiError;
@@ -54,9 +54,9 @@ pub struct Allowance {
     pub server_bytes: i64,
 }
 
-/// The messages that the leaders of one account have proposed on this server and not stored yet.
-/// They count towards the account's storage limits. By storage, and by the number of replicas from
-/// one to five.
+/// The bytes of the messages that the leaders of one account have proposed on this server and not
+/// stored yet. They count towards the account's storage limits. Indexed by storage type, then by
+/// the number of replicas from one to five.
 #[derive(Debug, Default)]
 pub struct ProposedBytes([[Meter; 5]; 2]);
 
@@ -88,11 +88,11 @@ impl Resources for Unlimited {
     }
 }
 
-/// Where the messages of an atomic batch wait for its end.
+/// The storage for the messages of an atomic batch until the batch is committed.
 pub trait StagingArea: Send {
-    /// An empty store for the batch whose id has this hash. Messages must survive a crash of the
-    /// server where the stream is in files, so that a batch that was half moved over when it
-    /// crashed can be completed (see [`Stream::finish_batch`](super::Stream::finish_batch)).
+    /// Creates an empty store for the batch whose id has this hash. For a file stream, the messages
+    /// must survive a crash of the server, so that a partly committed batch can be completed (see
+    /// [`Stream::finish_batch`](super::Stream::finish_batch)).
     ///
     /// # Errors
     /// The store cannot be created.
@@ -123,7 +123,7 @@ pub struct BatchLimits {
     pub fast_total: usize,
     /// Messages of an atomic batch.
     pub max_messages: u64,
-    /// How long a batch may be silent.
+    /// How long a batch stays open without receiving a message.
     pub timeout: Duration,
 }
 
@@ -180,13 +180,13 @@ pub struct StreamContext {
     pub batches: BatchLimits,
     /// The server's count of open batches.
     pub batch_count: Arc<BatchCount>,
-    /// What account and server have room for.
+    /// The resource limits of the account and the server.
     pub resources: Arc<dyn Resources>,
     /// Shared by all streams of the account.
     pub proposed: Arc<ProposedBytes>,
     /// The meter of the account.
     pub memory: Arc<WorkingMemory>,
-    /// Where atomic batches wait.
+    /// The storage for uncommitted atomic batches.
     pub staging: Box<dyn StagingArea>,
     /// The server's defaults.
     pub guarantees: Guarantees,

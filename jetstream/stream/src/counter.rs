@@ -26,7 +26,7 @@ pub(super) struct Counter {
     sources: CounterSources,
 }
 
-/// A number that counts as 0 when it is missing or damaged.
+/// Parses a number. A missing or malformed number counts as 0.
 fn parse_or_zero(text: &str) -> Decimal {
     Decimal::parse(text.as_bytes()).unwrap_or_default()
 }
@@ -34,7 +34,7 @@ fn parse_or_zero(text: &str) -> Decimal {
 /// The increment a header names; `Ok(None)` without one.
 ///
 /// # Errors
-/// `10171` when it is no number.
+/// `10171` if the value is not a number.
 pub(super) fn increment(value: Option<&[u8]>) -> Result<Option<Decimal>, ApiError> {
     match value {
         None | Some([]) => Ok(None),
@@ -59,10 +59,10 @@ fn read_value(payload: &[u8]) -> Result<String, ApiError> {
 }
 
 impl Counter {
-    /// The counter as its last message has it.
+    /// Reads the state of a counter from its last message.
     ///
     /// # Errors
-    /// `10172` when the message is no counter.
+    /// `10172` if the message is not a counter.
     pub(super) fn of_message(header: &[u8], payload: &[u8]) -> Result<Counter, ApiError> {
         let total = parse_or_zero(&read_value(payload)?);
         let sources = match headers::value(header, headers::COUNTER_SOURCES) {
@@ -78,7 +78,7 @@ impl Counter {
     /// Returns the header and payload to store.
     ///
     /// # Errors
-    /// `10172` when a sourced message is no counter.
+    /// `10172` if a sourced message is not a counter.
     pub(super) fn add(
         &mut self,
         increment: Decimal,
@@ -108,8 +108,8 @@ impl Counter {
         Ok((header, format!("{{\"val\":\"{}\"}}", self.total).into_bytes()))
     }
 
-    /// Records `value` for the origin and subject that a `Nats-Stream-Source` names, and returns what
-    /// they have contributed so far. `subject` stands in if the header has none.
+    /// Records `value` for the origin and subject in a `Nats-Stream-Source` header, and returns
+    /// their previous contribution. `subject` is used if the header has no subject.
     fn replace_share(&mut self, source: &[u8], subject: &[u8], value: &Decimal) -> Decimal {
         const SUBJECT_FIELD: usize = 4;
 
@@ -118,7 +118,8 @@ impl Counter {
         let subject = text(source_fields(source).nth(SUBJECT_FIELD).unwrap_or(subject));
         let shares = self.sources.entry(origin).or_default().get_or_insert_default();
 
-        // Earlier versions took a part of a destination with spaces for the subject.
+        // If the transform's destination contained spaces, earlier versions mistook a part of it
+        // for the subject.
         let old_key = source.split(|byte| *byte == b' ').nth(SUBJECT_FIELD).map(text);
         let misfiled = old_key.filter(|key| *key != subject).and_then(|key| shares.remove(&key));
         let previous = shares.insert(subject, value.to_string());

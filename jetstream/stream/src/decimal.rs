@@ -16,8 +16,8 @@ const BASE: u64 = 1_000_000_000_000_000_000;
 
 /// A whole number.
 ///
-/// Invariants: groups are below [`BASE`], the lowest first, and the last one is not zero; zero has
-/// none and is not negative.
+/// Invariants: each group is below [`BASE`], the least significant group comes first, and the last
+/// group is not zero. Zero has no groups and is not negative.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Decimal {
     is_negative: bool,
@@ -27,7 +27,7 @@ pub(super) struct Decimal {
 type Groups = SmallVec<[u64; 2]>;
 
 impl Decimal {
-    /// A number of digits with an optional sign.
+    /// Parses decimal digits with an optional sign.
     pub(super) fn parse(text: &[u8]) -> Option<Decimal> {
         let (is_negative, digits) = match text {
             [b'-', digits @ ..] => (true, digits),
@@ -89,7 +89,7 @@ fn sum(a: &[u64], b: &[u64]) -> Groups {
     groups
 }
 
-/// `a` less `b`, which is not larger.
+/// Returns `a - b`. `b` must not be larger than `a`.
 fn difference(a: &[u64], b: &[u64]) -> Groups {
     let mut borrowed = 0;
     let less = |(place, group): (usize, &u64)| {
@@ -150,7 +150,7 @@ mod tests {
         assert_eq!(sum.minus(&number("1")).to_string(), nines);
     }
 
-    /// One publish with a million digits took two seconds.
+    /// Regression test: one publish with a million digits took two seconds.
     #[test]
     fn long_numbers_take_time_by_their_length() {
         let text = "7".repeat(1_000_000);

@@ -23,12 +23,12 @@ const MIN_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_EXPIRED_PER_TURN: usize = 4_000;
 /// Longer ids are remembered by their digest.
 const MAX_PLAIN_ID_BYTES: usize = 128;
-/// What an id is charged: about what a UUID takes with its record and its place in the index.
+/// The memory charged for each id: about the size of a UUID with its record and its index entry.
 const BYTES_PER_ID: u64 = 128;
 /// The ids that one call of [`Stream::removed_ids`] looks at. The result must fit into a header.
 const IDS_PER_PAGE: usize = 64;
 
-/// The ids of a window of time. As many are held as were stored within the window.
+/// The ids of all messages that were stored within the duplicate window.
 #[derive(Debug, Default)]
 pub(super) struct Dedupe {
     window: Duration,
@@ -42,13 +42,15 @@ pub(super) struct Dedupe {
 pub(super) enum IdRecovery {
     /// The ids are still to be read.
     Due,
-    /// Reading the ids has failed in this second since 1970, and is tried again in another.
+    /// Reading the ids failed in this second (Unix time). It is retried in a different second.
     Failed { error: Box<StoreError>, second: i64 },
-    /// The ids were read, and have followed every message since, with or without replicas.
+    /// The ids have been read, and updated for every message since, whether or not the stream is
+    /// replicated.
     Done,
 }
 
-/// What is kept of an id. A digest begins with a line end, so that no header value equals it.
+/// Returns the key under which an id is kept: the id or its digest. A digest begins with a line
+/// break, so that it cannot equal a header value.
 fn key_of(id: &[u8]) -> Cow<'_, [u8]> {
     if id.len() <= MAX_PLAIN_ID_BYTES {
         return Cow::Borrowed(id);
@@ -56,7 +58,7 @@ fn key_of(id: &[u8]) -> Cow<'_, [u8]> {
     Cow::Owned([&b"\r\n"[..], &Sha256::digest(id)[..]].concat())
 }
 
-/// The window a configuration asks for; nothing is remembered without one.
+/// Converts the configured duplicate window. With a window of zero, no id is remembered.
 fn window_of(nanos: i64) -> Duration {
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(0))
 }
@@ -83,7 +85,8 @@ impl RecentIds {
         Some(Box::new(RecentIds { dedupe, last }))
     }
 
-    /// The ids, if the stream still has the window and the last message that they were read with.
+    /// Returns the ids, unless the stream's window or last sequence has changed since they were
+    /// read.
     pub(super) fn into_dedupe(self, window_nanos: i64, last: StreamSequence) -> Option<Dedupe> {
         (self.dedupe.window == window_of(window_nanos) && self.last == last).then_some(self.dedupe)
     }
@@ -175,12 +178,12 @@ impl Dedupe {
         }
     }
 
-    /// Forgets the ids of messages that were cut off behind `last`.
+    /// Forgets the ids of the messages after `last`, which were truncated.
     pub(super) fn forget_above(&mut self, last: StreamSequence) {
         self.ids.forget_above(last);
     }
 
-    /// Takes over another window, which also counts for the ids held.
+    /// Changes the window. The new window also applies to the ids that are already held.
     pub(super) fn set_window(&mut self, nanos: i64, now: Timestamp) {
         self.window = window_of(nanos);
         self.expire(now);
@@ -200,8 +203,7 @@ impl Dedupe {
         self.deadline
     }
 
-    /// Clears away a bounded number of the ids that are past the window. If more are left, it is
-    /// due again at once.
+    /// Removes a bounded number of expired ids. If more are left, the next call is due immediately.
     pub(super) fn expire(&mut self, now: Timestamp) {
         for _ in 0..MAX_EXPIRED_PER_TURN {
             let Some(oldest) = self.ids.oldest() else { break };
@@ -222,8 +224,8 @@ impl Dedupe {
     }
 }
 
-/// The id of a removed message, as a catch-up carries it: the sequence, the time in nanoseconds, and
-/// what is kept of the id, with one character for each byte.
+/// The id of a removed message, as a catch-up carries it: the sequence, the time in nanoseconds,
+/// and the id's key, with one character for each byte.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RemovedId(u64, i64, String);
 
@@ -233,8 +235,8 @@ impl Stream {
         self.dedupe.ids.positions()
     }
 
-    /// Takes a bounded number of `positions`, and returns those of their ids that a copy of the
-    /// store up to `last` would lack.
+    /// Takes a bounded number of `positions`, and returns the ids at those positions that a copy of
+    /// the store up to `last` would lack.
     pub fn removed_ids(
         &mut self,
         positions: &mut Range<u64>,
@@ -338,7 +340,8 @@ mod tests {
         }
     }
 
-    /// The ids from the store moved into the future, and kept all later ones from expiring.
+    /// Regression test: the ids from the store were shifted into the future, and kept all later ids
+    /// from expiring.
     #[test]
     fn ids_expire_after_a_clock_that_was_behind_at_the_start_is_corrected() {
         let mut dedupe = Dedupe::new(120 * SECOND);
@@ -389,7 +392,7 @@ mod tests {
     }
 
     proptest! {
-        /// Against a list of all that was ever stored.
+        /// Compares the results with a list of all ids that were ever stored.
         #[test]
         fn finds_what_a_full_history_finds(
             steps in prop::collection::vec((0_u8..6, 0_i64..4, any::<bool>()), 1..80),

@@ -1,7 +1,7 @@
 //! Direct gets: messages read from the stream itself, without the API.
 //!
-//! A request becomes a [`DirectGet`], which gives the reply message by message, so that a driver
-//! can spread a large reply over time. What is read is the stream at the moment of each step.
+//! A request becomes a [`DirectGet`], which produces the reply one message at a time, so that a
+//! driver can spread a large reply over time. Each step reads the current state of the stream.
 
 use super::Stream;
 use super::message::Outbound;
@@ -17,7 +17,7 @@ use jetstream_store::filter::SubjectFilter;
 use jetstream_store::message::StoredMessage;
 use std::collections::VecDeque;
 
-/// Most subjects that a request for the last messages of several may match.
+/// The maximum number of subjects that a `multi_last` request may match.
 const MAX_SUBJECTS: usize = 1024;
 
 const LEVEL_TOO_HIGH: &str = "412 Required Api Level";
@@ -26,7 +26,7 @@ const NO_RESULTS: &str = "404 No Results";
 const TOO_MANY: &str = "413 Too Many Results";
 const BUSY: &str = "429 Too Many Requests";
 
-/// A direct get response in progress. Until it is done, pass what [`DirectGet::read`] finds to
+/// A direct get response in progress. Until it is done, pass each result of [`DirectGet::read`] to
 /// [`Stream::advance_direct`].
 #[derive(Debug)]
 pub struct DirectGet {
@@ -39,7 +39,7 @@ pub struct DirectGet {
 
 #[derive(Debug)]
 enum GetPhase {
-    /// The request needs the store to tell which messages it is about.
+    /// The store must first determine which messages the request selects.
     Start(Box<GetRequest>),
     /// The reply is a single message.
     Single(Target),
@@ -52,13 +52,13 @@ enum GetPhase {
     Done,
 }
 
-/// What the store had for the next step of a [`DirectGet`].
+/// The data that was read from the store for the next step of a [`DirectGet`].
 #[derive(Debug)]
 pub struct Reading(Found);
 
 #[derive(Debug)]
 enum Found {
-    /// Nothing to send; the reply goes on with this.
+    /// There is nothing to send; the reply continues with this phase.
     NextPhase(GetPhase),
     Message(StoredMessage),
     /// The header of the last message.
@@ -78,11 +78,11 @@ enum Target {
 struct Batch {
     filter: SubjectFilter,
     next: StreamSequence,
-    /// Messages wanted.
+    /// The number of messages still to send.
     left: u64,
     is_first: bool,
     pending: u64,
-    /// Up to where `pending` counts.
+    /// The last sequence that `pending` covers.
     valid_through: StreamSequence,
     last: StreamSequence,
 }
@@ -90,7 +90,7 @@ struct Batch {
 #[derive(Debug)]
 struct Multi {
     sequences: VecDeque<StreamSequence>,
-    /// Messages wanted, if bounded.
+    /// The number of messages still to send, if the request has a limit.
     left: Option<u64>,
     pending: u64,
     up_to: StreamSequence,
@@ -142,8 +142,8 @@ impl DirectGet {
         self.phase = GetPhase::Done;
     }
 
-    /// Whether it has listed the messages that it will send, so that the stream must not change
-    /// until it is done.
+    /// Whether the get has listed the messages that it will send. If so, the stream must not change
+    /// until the get is done.
     pub fn has_listed(&self) -> bool {
         matches!(self.phase, GetPhase::Multi(_))
     }
@@ -233,7 +233,7 @@ impl Stream {
         })
     }
 
-    /// Starts the reply to a request without contradictions.
+    /// Starts the reply to a validated request.
     fn start_direct(&self, request: GetRequest, reply: Bytes) -> DirectGet {
         let bytes_left = match u64::try_from(request.max_bytes) {
             Ok(0) => self.context.max_pending,
@@ -250,8 +250,8 @@ impl Stream {
         DirectGet { reply, no_headers, bytes_left, phase }
     }
 
-    /// Resumes what [`DirectGet::read`] has found. Returns the next message of the reply, if that
-    /// follows.
+    /// Advances a get with the result of [`DirectGet::read`]. Returns the next message of the
+    /// reply, if this step produces one.
     pub fn advance_direct(&self, get: &mut DirectGet, reading: Reading) -> Option<Outbound> {
         match (reading.0, std::mem::replace(&mut get.phase, GetPhase::Done)) {
             (Found::NextPhase(phase), _) => {
@@ -338,7 +338,7 @@ impl Stream {
 }
 
 impl DirectGet {
-    /// Counts a message as sent; false when it used up the bytes.
+    /// Counts a message as sent. Returns `false` if the byte limit of the reply is reached.
     fn spend(&mut self, message: &StoredMessage) -> bool {
         let len = message.subject().len() + message.header().len() + message.payload().len();
         self.bytes_left = self.bytes_left.saturating_sub(len as u64);
@@ -357,7 +357,7 @@ fn end_of_batch(pending: u64, last: StreamSequence, up_to: Option<StreamSequence
     header
 }
 
-/// The status for a lookup that has failed. A client must not take it for "not found".
+/// Returns the status for a failed lookup. A client must not mistake it for "not found".
 fn failure(error: &StoreError) -> Vec<u8> {
     status(&format!("500 {error}").replace(['\r', '\n'], " "))
 }
@@ -413,10 +413,10 @@ fn start_of(request: &GetRequest, store: &mut dyn Store) -> StoreResult<StreamSe
     }
 }
 
-/// What a request for one message is about.
+/// Returns the lookup for a request that asks for one message.
 fn target_of(request: &GetRequest, start: StreamSequence) -> Target {
     if !request.next_for.is_empty() && request.seq > 0 && request.up_to_seq == request.seq {
-        // The form in which `read_permissions` passes on the get of a key's revision.
+        // `read_permissions` forwards a get for a revision of a key in this form.
         Target::Matching(SubjectFilter::new(&request.next_for), start)
     } else if !request.next_for.is_empty() {
         Target::Next(SubjectFilter::new(&request.next_for), start)
@@ -432,7 +432,7 @@ fn start_sequential(request: &GetRequest, store: &mut dyn Store) -> StoreResult<
     let left = match u64::try_from(request.batch) {
         Ok(0) => return Ok(GetPhase::Single(target_of(request, start))),
         Ok(left) => left,
-        // A negative number of messages is answered by none.
+        // A request for a negative number of messages gets no messages.
         Err(_) => 0,
     };
     let filter = SubjectFilter::new(&request.next_for);

@@ -1,9 +1,10 @@
 //! When a stream begins an [epoch](jetstream_store::epochs), and how its record reaches the disk and
 //! the other replicas.
 //!
-//! Every start of an unreplicated stream, every election and the promotion of a mirror make a new
-//! epoch *due*. Copies hear of that epoch at once, but it is recorded only with its first message,
-//! so an idle stream writes nothing. A mirror begins no epochs: it records those of its origin.
+//! A new epoch becomes *due* whenever an unreplicated stream starts, a leader is elected, or a
+//! mirror is promoted. Mirrors and sources learn of the new epoch immediately, but it is recorded
+//! only with its first message, so an idle stream writes nothing. A mirror begins no epochs: it
+//! records the epochs of its origin.
 //!
 //! Invariants:
 //! * A message is delivered only when its epoch is as durable as the message. A leader proposes its
@@ -24,20 +25,22 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// With this many more entries than sources, those that no source needs are removed. Twice the
-/// number of former sources that a stream remembers.
+/// When the record has this many more entries than the stream has sources, the entries that no
+/// source needs are removed. The value is twice the number of former sources that a stream
+/// remembers.
 const MAX_SPARE_SOURCES: usize = 512;
-/// The same happens when the index names, which contain the sources' transforms, take more than this.
-/// That is more than the names of all present and former sources can take.
+/// Unneeded entries are also removed when the index names, which contain the sources' transforms,
+/// exceed this size. The names of all present and former sources always fit.
 const MAX_NAMES_BYTES: usize = 2 * 1024 * 1024;
 
-/// A stream's part of the epochs; see the module.
+/// The epoch state of one stream; see the module documentation.
 #[derive(Debug, Default)]
 pub(super) struct EpochState {
     /// The record of the store. A replica's record follows its log.
     recorded: Arc<EpochRecord>,
-    /// The store of a single server has no record. In a cluster, that proves nothing: a Go server
-    /// copies a stream without the record.
+    /// Set if the store of a single server has no record, which means that the stream is in its
+    /// first epoch. In a cluster, a missing record proves nothing: a Go server copies a stream
+    /// without the record.
     has_first_epoch: bool,
     /// The epoch that begins with the next message.
     due: Option<EpochId>,
@@ -58,7 +61,7 @@ impl EpochState {
         EpochState { recorded: stored.unwrap_or_default(), has_first_epoch, due: None, plan: None }
     }
 
-    /// The record in force.
+    /// Returns the current record, including a leader's uncommitted changes.
     pub(super) fn record(&self) -> &EpochRecord {
         self.plan.as_ref().map_or(&self.recorded, |plan| &plan.record)
     }
@@ -68,7 +71,7 @@ impl EpochState {
         self.recorded.copied_through(last)
     }
 
-    /// Leaves the record to the log.
+    /// Lets only the RAFT log change the record from now on.
     pub(super) fn follow_log(&mut self) {
         self.has_first_epoch = false;
         self.due = None;
@@ -76,8 +79,8 @@ impl EpochState {
     }
 }
 
-/// What an origin tells a mirror or source, in [`headers::STREAM_EPOCHS`]. A Go server tells
-/// nothing.
+/// The history that an origin reports to a mirror or source, in [`headers::STREAM_EPOCHS`]. A Go
+/// server reports none.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct OriginHistory {
@@ -85,13 +88,13 @@ pub(super) struct OriginHistory {
     /// The sequence of the first message; in an empty stream, the next sequence.
     pub(super) first: u64,
     pub(super) last: u64,
-    /// This server writes the stream, so no later message exists that the server has yet to get.
+    /// This server is the stream's writer, so it is not missing any later message.
     pub(super) is_writer: bool,
     pub(super) is_mirror: bool,
     /// See [`EpochRecord::restored_through`].
     pub(super) restored_through: Option<u64>,
-    /// After this sequence, the reader is due a message for each sequence, so a gap is a loss. Absent
-    /// if gaps are normal.
+    /// After this sequence, the reader should receive a message for every sequence, so a gap is a
+    /// loss. Absent if gaps are normal.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) gapless_after: Option<u64>,
 }
@@ -113,7 +116,7 @@ impl Stream {
             Arc::make_mut(&mut epochs.recorded).own = Epochs::of(EpochId::first(self.created));
         }
 
-        // The first proposal has the whole record, which repairs that of every replica.
+        // The first proposal carries the whole record, which repairs the record of every replica.
         epochs.plan = is_replicated.then(|| {
             let record = EpochRecord::clone(&epochs.recorded);
             let unproposed = record.has_epochs().then(|| record.sources.keys().cloned().collect());
@@ -124,7 +127,7 @@ impl Stream {
 
     /// Makes a new epoch due, unless the stream is a mirror.
     pub(super) fn renew_epoch(&mut self, now: Timestamp) {
-        // Two copies of a virtual machine have the same generator.
+        // Mix in the time, because two clones of a virtual machine have the same random generator.
         let seed = self.random.clone().next() ^ now.nanos().cast_unsigned();
         let id = EpochId::new(Random::new(seed.wrapping_add(self.last_sequence.get())).next());
         self.epochs.due = self.config.mirror.is_none().then_some(id);
@@ -138,7 +141,8 @@ impl Stream {
         }
     }
 
-    /// Records what is due. Must precede storing or proposing a message, and proposing a gap.
+    /// Records the epoch changes that are due. Must be called before storing or proposing a
+    /// message, and before proposing a gap.
     #[inline]
     pub(super) fn record_epochs(&mut self) {
         if let Some(id) = self.epochs.due.take() {
@@ -163,7 +167,7 @@ impl Stream {
         }
     }
 
-    /// Changes the record in force; of its sources, only the entry `source`.
+    /// Changes the current record. Among its sources, `change` may modify only the entry `source`.
     fn change_epochs(&mut self, source: Option<&str>, change: impl FnOnce(&mut EpochRecord)) {
         if let Some(mut plan) = self.epochs.plan.take() {
             change(&mut plan.record);
@@ -224,8 +228,8 @@ impl Stream {
         }
     }
 
-    /// Whether a crash could take epochs from an unreplicated stream. Its next commit must then be
-    /// a sync.
+    /// Whether an unreplicated stream has epochs that a crash could lose. If so, its next commit
+    /// must be a sync.
     pub fn has_unsaved_epochs(&self) -> bool {
         !self.is_replicated() && self.store.peek(|store| store.has_unsaved_epochs())
     }
@@ -255,7 +259,8 @@ impl Stream {
         self.store.peek(|store| store.has_unsaved_epochs())
     }
 
-    /// Records that this replica passes sequences whose epochs it has not got.
+    /// Forgets all epochs, because this replica advances past sequences whose epochs it has not
+    /// received.
     pub fn forget_epochs(&mut self) {
         if self.epochs.recorded.has_epochs() {
             self.set_epochs(self.epochs.recorded.without_epochs());

@@ -38,16 +38,17 @@ impl Stream {
         }
     }
 
-    /// Flushes the store if that is quick. Otherwise a job should sync it, and [`Stream::synced`]
-    /// gets the result.
+    /// Flushes the store if that is quick. Returns `true` if a job should sync the store instead;
+    /// pass the job's result to [`Stream::synced`].
     pub fn must_make_room(&mut self) -> bool {
         let has_failed = self.write_error().is_some();
         let Some(store) = self.store.get().free() else { return false };
-        // After a failure only further removals are worth a job.
+        // After a failure, a job is useful only if more messages have been removed.
         !store.try_flush() && (!has_failed || !store.keeps_removals())
     }
 
-    /// The slow part of a retry that is due, for a job. [`Stream::retried`] gets its result.
+    /// Takes the slow part of a due retry, to be run as a job. Pass the result to
+    /// [`Stream::retried`].
     pub fn take_retry(
         &mut self,
         now: Timestamp,
@@ -75,7 +76,7 @@ impl Stream {
         self.failure.retry_later(now);
         if let Err(error) = self.store.with(|store| store.try_again()) {
             if error.needs_restart() {
-                // No retry helps any more, which the shard has to know.
+                // The error is now permanent, and the shard must be told.
                 self.failure = Default::default();
                 self.store_failed(error);
             }
@@ -107,7 +108,8 @@ impl Stream {
         let (account, name) = (&self.context.account, &self.config.name);
         self.warn(format!("JetStream stores messages on stream '{account} > {name}' again"));
         if self.is_replicated() {
-            // New links would resume after what is stored, and repeat what is only proposed yet.
+            // New links would resume after the stored messages, and duplicate the messages that are
+            // proposed but not yet stored.
             self.sourcing.wake_idle(now);
         } else if self.config.mirror.is_some() || !self.config.sources.is_empty() {
             self.start_sourcing(now);

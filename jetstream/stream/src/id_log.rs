@@ -1,8 +1,8 @@
 //! Message ids in the order in which they were stored, with an index.
 //!
-//! A duplicate window can hold millions of ids, and one hash table or vector of that size would
-//! hold its shard for hundreds of milliseconds whenever it grows. So the ids are in small pages,
-//! and a large index is many tables.
+//! A duplicate window can hold millions of ids, and a single hash table or vector of that size
+//! would block its shard for hundreds of milliseconds whenever it grows. The ids are therefore kept
+//! in small pages, and a large index is split into many tables.
 //!
 //! Invariant: the index has at most one position for an id, that of its latest record, and no
 //! position below `first`.
@@ -45,7 +45,7 @@ struct Page {
 /// Records by position. Positions count up from zero, and the oldest record leaves first.
 #[derive(Debug, Default)]
 struct Pages {
-    /// Each begins at a multiple of [`PAGE`]; the first one has the position `first`.
+    /// Each page begins at a multiple of [`PAGE`]. The first page contains the position `first`.
     pages: VecDeque<Page>,
     first: u64,
     /// The position of the next record.
@@ -89,7 +89,7 @@ struct Indexed {
 #[derive(Debug, Default)]
 pub(super) struct IdLog {
     records: Pages,
-    /// None, one or [`TABLES`].
+    /// Zero, one or [`TABLES`] tables.
     tables: Vec<HashTable<Indexed>>,
     hasher: ahash::RandomState,
 }
@@ -190,7 +190,7 @@ impl IdLog {
     pub(super) fn pop_oldest(&mut self) {
         work_counter::count(1);
         if self.records.first + 1 >= self.records.end {
-            // A burst of ids should not hold memory for good.
+            // Release the memory, so that a burst of ids does not hold it permanently.
             self.records = Pages::default();
             self.tables = Vec::new();
             return;
@@ -208,14 +208,15 @@ impl IdLog {
             && let Ok(found) = table.find_entry(hash, |indexed| indexed.position == position)
         {
             found.remove();
-            // The working memory counts ids, and not the room that a table once needed.
+            // Shrink the table, because the working memory is charged for each id, not for spare
+            // capacity.
             if table.capacity() > 8 * table.len().max(8) {
                 table.shrink_to(2 * table.len(), |indexed| indexed.hash);
             }
         }
     }
 
-    /// Forgets the ids whose latest entries are behind `last`.
+    /// Forgets the ids whose latest entries have a sequence above `last`.
     pub(super) fn forget_above(&mut self, last: StreamSequence) {
         let pages = (self.records.first / PAGE..).zip(&self.records.pages);
         let pages: Vec<u64> =
@@ -243,7 +244,7 @@ mod tests {
     use super::*;
     use std::collections::HashMap;
 
-    /// Long enough to split the index, to end pages, and to run empty in between.
+    /// Runs long enough to split the index, fill pages, and empty the log in between.
     #[test]
     fn behaves_like_a_queue_with_a_map() {
         let (mut log, mut queue, mut latest) = (IdLog::default(), VecDeque::new(), HashMap::new());

@@ -1,7 +1,7 @@
-//! What is wrong with a stream: the state that shows it, and the refusals and losses that leave no
-//! state behind.
+//! The problems of a stream: those that its current state shows, and refusals and losses that leave
+//! no state behind.
 //!
-//! Invariant: a stream remembers at most one incident of each kind, and none for ever.
+//! Invariant: a stream remembers at most one incident of each kind, and every incident expires.
 
 use super::Stream;
 use jetstream_api::config::{RetentionPolicy, StreamConfig};
@@ -18,17 +18,17 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How long a failed read or write counts. Clients that it holds up try again much sooner.
+/// How long a failed read or write is reported. The affected clients retry much sooner.
 const DISK_ERROR_KEPT: Duration = Duration::from_secs(2 * 60);
-/// How long damage counts: over a weekend, and until replicas have been compared again.
+/// How long damage is reported: over a weekend, and until the replicas have been compared again.
 const DAMAGE_KEPT: Duration = Duration::from_secs(3 * 24 * 3600);
-/// Time stamps that are further ahead of the leader's clock are a problem.
+/// Timestamps that are more than this ahead of the leader's clock are reported as a problem.
 const MAX_AHEAD: Duration = Duration::from_secs(10);
 /// A new value for this key in a stream's metadata ends the reports of its losses.
 const LOSS_ACCEPTED: &str = "loss_accepted";
-/// The refusals that end when there is room.
+/// The refusals at a storage limit, which end when space is freed.
 const LIMITS: [Failure; 3] = [Failure::StreamLimit, Failure::AccountLimit, Failure::ServerLimit];
-/// The most origins of one stream that are reported as problems of one kind.
+/// The maximum number of origins for which one stream reports each kind of problem.
 pub(super) const MAX_REPORTED_ORIGINS: usize = 10;
 
 /// The recent refusals and losses of one stream on this server.
@@ -45,7 +45,7 @@ pub(super) struct Incidents {
 
 struct Incident {
     finding: Finding,
-    /// How long the incident counts after its first report.
+    /// How long the incident stays active after its first report.
     kept: Duration,
     /// For a failed write, the stream's last sequence at that time.
     refused_after: Option<StreamSequence>,
@@ -53,12 +53,12 @@ struct Incident {
     reported: Option<Timestamp>,
 }
 
-/// A loss, in the form that outlasts a restart.
+/// A loss, in the form that is saved across restarts.
 #[derive(Serialize, Deserialize)]
 struct SavedLoss {
     cause: String,
     time: Timestamp,
-    /// The [`loss_acceptance`] at that time, which is that of an earlier loss.
+    /// The [`loss_acceptance`] at the time of the loss. That value accepted an earlier loss.
     accepted: Option<String>,
 }
 
@@ -93,8 +93,8 @@ impl Incidents {
         }
     }
 
-    /// Records that the stream resumes after a failed write. On a nearly full disk it fails and
-    /// resumes all the time, so this does not yet show that the trouble is over.
+    /// Records that the stream has resumed after a failed write. On a nearly full disk, a stream
+    /// fails and resumes repeatedly, so resuming does not prove that the problem is over.
     pub(super) fn resumed(&mut self, error: &StoreError, last: StreamSequence) {
         self.insert(failed_write(error), DISK_ERROR_KEPT, Some(last));
     }
@@ -105,7 +105,8 @@ impl Incidents {
         self.insert(finding.with_detail(error), DISK_ERROR_KEPT, None);
     }
 
-    /// Ends the refusals, because messages were removed. If that is not enough, another follows.
+    /// Clears the refusals because messages were removed. If there is still no room, the next
+    /// refusal is recorded again.
     pub(super) fn made_room(&mut self) {
         for refusal in self.latest.iter_mut().filter(|it| it.refused_after.is_some()) {
             refusal.kept = Duration::ZERO;
@@ -124,7 +125,7 @@ impl Incidents {
             || LIMITS.iter().any(|limit| self.failures.has(*limit))
     }
 
-    /// Forgets what an update of the configuration has dealt with.
+    /// Forgets the incidents that a configuration update has resolved.
     pub(super) fn updated(&mut self, old: &StreamConfig, new: &StreamConfig) {
         let limits = |config: &StreamConfig| (config.max_msgs, config.max_bytes, config.discard);
         let accepted = new.metadata.get(LOSS_ACCEPTED);
@@ -142,7 +143,7 @@ impl Incidents {
         }
     }
 
-    /// Returns the incidents that still count, given the stream's `last` sequence.
+    /// Returns the incidents that are still active, given the stream's `last` sequence.
     fn report(&mut self, last: StreamSequence, now: Timestamp) -> Vec<Finding> {
         self.latest.retain_mut(|incident| {
             let Some(reported) = incident.reported else {
@@ -218,7 +219,8 @@ impl Stream {
         serde_json::json!(loss).to_string().into_bytes()
     }
 
-    /// Reports the loss of an earlier run for the rest of its time, unless it was accepted since.
+    /// Reports a loss from before a restart until its reporting period ends, unless the loss has
+    /// been accepted since.
     ///
     /// # Errors
     /// `saved` is damaged.
@@ -259,7 +261,7 @@ impl Stream {
         }
     }
 
-    /// Records what the store cannot read as lost, unless other replicas may have it.
+    /// Records unreadable messages as lost, unless other replicas may have them.
     pub(super) fn record_unreadable(&mut self, messages: u64, first: u64, last: u64) {
         // A replica's store is opened before the stream joins its group.
         if self.is_replicated() || self.config.num_replicas > 1 {
@@ -280,7 +282,8 @@ impl Stream {
         let cannot_write = !findings.is_empty();
         findings.extend(self.incidents.report(self.last_sequence, now));
         findings.extend(self.clock_finding(now));
-        // A stream that refuses their messages drops the links to its origins itself.
+        // A stream that refuses messages drops the links to its origins itself, so the origins are
+        // not at fault.
         if !cannot_write && !self.incidents.has_refusal() {
             findings.extend(self.origin_findings());
         }
@@ -296,7 +299,8 @@ impl Stream {
     }
 
     fn disk_finding(&self) -> Option<Finding> {
-        // Full followers report too, or a change of leader would end the problem and begin another.
+        // Followers with a full disk report too. Otherwise a change of leader would end the problem
+        // and begin a new one.
         let reports = self.leads() || self.context.resources.is_disk_full();
         match self.trouble() {
             Some(error) => Some(failed_write(error)),

@@ -113,7 +113,7 @@ use write_failure::WriteFailure;
 /// A stream on one server. The module doc gives the order of calls.
 pub struct Stream {
     config: StreamConfig,
-    /// Invariant: those of the server, as `config` changes them.
+    /// Invariant: the server's default guarantees, with the overrides in `config`.
     guarantees: Guarantees,
     created: Timestamp,
     context: StreamContext,
@@ -236,7 +236,7 @@ impl Stream {
         self.settle(now);
     }
 
-    /// Leaves out the sequences up to `last`, whose messages a power loss may have taken.
+    /// Skips the sequences up to `last`, whose messages may have been lost in a power failure.
     pub fn skip_lost(&mut self, last: StreamSequence, now: Timestamp) {
         let stored = self.last_sequence;
         if last <= stored || self.write_error().is_some() {
@@ -252,14 +252,15 @@ impl Stream {
         }
     }
 
-    /// Leaves out the sequences after the stream's end that consumers have `delivered`, and reports
+    /// Skips the sequences after the stream's end that consumers have `delivered`, and reports
     /// their loss. A mirror fetches those messages again instead.
     pub fn skip_delivered(
         &mut self,
         delivered: impl Iterator<Item = StreamSequence>,
         now: Timestamp,
     ) {
-        // A consumer's state has no checksum. A damaged one must not use up the sequences.
+        // A consumer's state has no checksum. A corrupt state must not exhaust the sequence
+        // numbers.
         const MAX_GAP: u64 = 1 << 40;
 
         if self.config.mirror.is_some() || self.write_error().is_some() {
@@ -332,7 +333,8 @@ impl Stream {
     /// and call [`next_step`](Stream::next_step) before any other method.
     pub fn start_publish(&mut self, mut message: Inbound, now: Timestamp) -> Published {
         if let Some(mut header) = headers::without_status(&message.header) {
-            // A message with a status is not traced, so nobody has checked this destination.
+            // A message with a status line is not traced, so its trace destination has not been
+            // checked.
             headers::remove(&mut header, "Nats-Trace-Dest");
             message.header = header.into();
         }
@@ -431,12 +433,12 @@ impl Stream {
         self.outbox.poll()
     }
 
-    /// When [`tick`](Stream::tick) has work, if ever.
+    /// Returns the time at which [`tick`](Stream::tick) is next due, if any.
     pub fn next_deadline(&self) -> Option<Timestamp> {
         [self.store.next_deadline(), self.own_deadline()].into_iter().flatten().min()
     }
 
-    /// When [`tick_own`](Stream::tick_own) has work, if ever.
+    /// Returns the time at which [`tick_own`](Stream::tick_own) is next due, if any.
     pub fn own_deadline(&self) -> Option<Timestamp> {
         [
             self.dedupe.next_deadline(),
@@ -509,7 +511,7 @@ impl Stream {
         self.confirmations.clock_stepped(step);
     }
 
-    /// The configuration in force.
+    /// The current configuration.
     pub fn config(&self) -> &StreamConfig {
         &self.config
     }
@@ -545,7 +547,7 @@ impl Stream {
         &self.context.memory
     }
 
-    /// The state, without lists.
+    /// Returns the state of the stream, without the fields that are lists.
     pub fn state(&self) -> StreamState {
         self.store.fast_state()
     }
@@ -580,7 +582,7 @@ impl Stream {
         self.synced(synced)
     }
 
-    /// The rest of [`Stream::sync`], also for a store that was synced while it was lent.
+    /// Handles the result of a sync: of [`Stream::sync`], or of a job while the store was lent out.
     pub fn synced(&mut self, synced: StoreResult<StreamSequence>) -> StoreResult<StreamSequence> {
         match synced {
             Ok(durable) => {
@@ -643,12 +645,12 @@ impl Stream {
         self.removed_bytes
     }
 
-    /// Why nothing is stored any more, if a write failed.
+    /// The reason why the stream has stopped storing messages, if a write has failed.
     pub fn write_error(&self) -> Option<&StoreError> {
         self.failure.error()
     }
 
-    /// Why messages are not stored at the moment, or not all.
+    /// The reason why some or all messages currently cannot be stored, if any.
     pub fn trouble(&self) -> Option<&StoreError> {
         self.write_error().or(self.failure.refusal().map(|(error, _)| error))
     }
@@ -674,7 +676,7 @@ impl Stream {
     /// # Errors
     /// Any store error.
     pub fn start_stop(&mut self, now: Timestamp) -> StoreResult<Option<Arc<DiskJob>>> {
-        // A batch that has begun to be stored is stored as a whole.
+        // A partly stored batch must be stored completely.
         while self.atomic.is_storing() {
             self.loading = steps::Loading::Done;
             self.commit_step(now);

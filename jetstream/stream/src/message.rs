@@ -21,7 +21,8 @@ pub enum Origin {
     Mirror,
     /// A schedule of the stream.
     Schedule,
-    /// The stream itself, in place of an expired message whose subject is transformed already.
+    /// The stream itself, which stores a marker for an expired message. The subject is already
+    /// transformed.
     Marker,
 }
 
@@ -38,7 +39,7 @@ impl Origin {
 pub struct Inbound {
     /// The subject, without wildcards.
     pub subject: Bytes,
-    /// Where the acknowledgement goes; empty for nowhere.
+    /// The reply subject for the acknowledgement; empty if there is none.
     pub reply: Bytes,
     /// The header block with its `NATS/1.0` line; empty for none.
     pub header: Bytes,
@@ -51,11 +52,11 @@ pub struct Inbound {
 /// A message a stream publishes in its account.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Outbound {
-    /// Why the message is sent.
+    /// The reason why the message is sent.
     pub cause: Cause,
     /// The subject.
     pub subject: Bytes,
-    /// Where a reply goes; empty for nowhere.
+    /// The reply subject; empty if there is none.
     pub reply: Bytes,
     /// The header block; empty for none.
     pub header: Bytes,
@@ -121,8 +122,8 @@ pub struct SubscriptionId(pub(super) u64);
 pub enum StreamEffect {
     /// Publish this in the stream's account, in the order of the effects.
     Send(Outbound),
-    /// A leader with strong reads has refused a publish because it expected another state. That is
-    /// a read: send this reply once a quorum has confirmed the leader.
+    /// A leader with strong reads has refused a publish that expected a different stream state. The
+    /// refusal counts as a read, so send this reply once a quorum has confirmed the leader.
     SendAfterRead(Outbound),
     /// A message was stored: consumers may deliver it.
     Stored {
@@ -143,7 +144,7 @@ pub enum StreamEffect {
         /// The preceding [`StreamEffect::Purged`] has listed the messages, so the counts are right.
         is_listed: bool,
     },
-    /// A purge was carried out: consumers move to what is left.
+    /// A purge was carried out: consumers advance to the remaining messages.
     Purged {
         /// What was purged.
         filter: SubjectFilter,
@@ -170,7 +171,7 @@ pub enum StreamEffect {
         /// The JSON.
         json: Vec<u8>,
     },
-    /// The bytes the stream takes changed.
+    /// The stream's storage usage has changed.
     Usage {
         /// Signed change in bytes.
         delta: i64,
@@ -192,7 +193,7 @@ pub enum StreamEffect {
     OriginGetsChanged,
     /// Delete this mirror and create it again. A mirror that still exists repeats the effect.
     StartOver,
-    /// The store cannot go on: the disk is full, access is refused, or data is damaged.
+    /// The store has failed: the disk is full, access is denied, or data is corrupt.
     StoreFailed(StoreError),
     /// A message was dropped or rewritten, and the server must count and log the reason.
     Intervened {

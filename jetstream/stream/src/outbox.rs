@@ -19,7 +19,7 @@ pub(super) enum OnFailure {
     Send,
 }
 
-/// A message that waits.
+/// A message that waits for a sync.
 #[derive(Debug)]
 struct Held {
     /// The sequence that must be durable first.
@@ -93,7 +93,7 @@ impl Outbox {
         self.usage = self.usage.saturating_add(delta);
     }
 
-    /// The change of usage, in bytes, that the limits of account and server do not know of yet.
+    /// The change in stored bytes that has not yet been reported to the account and the server.
     pub(super) fn unreported_usage(&self) -> i64 {
         self.usage
     }

@@ -11,8 +11,9 @@ use jetstream_api::error::ApiError;
 use jetstream_store::limits::Limits;
 
 impl Stream {
-    /// Checks that the account has room for a message or batch of `size` bytes. `own` is the size of
-    /// this stream's proposals, and `of_others` that of the proposals of the account's other streams.
+    /// Checks that the account has room for a message or batch of `size` bytes. `own` is the size
+    /// of this stream's proposals, and `of_others` is the size of the proposals of the account's
+    /// other streams.
     pub(super) fn check_quota(&self, size: u64, own: u64, of_others: u64) -> Result<(), ApiError> {
         let bytes = size.saturating_add(own);
         let (storage, replicas) = (self.config.storage, self.config.num_replicas);
@@ -30,7 +31,8 @@ impl Stream {
         })
     }
 
-    /// The most bytes by which the stream can outgrow its reported usage; `None` for any amount.
+    /// Returns the maximum number of bytes by which the stream can outgrow its reported usage, or
+    /// `None` if there is no limit.
     pub(super) fn max_growth(&self) -> Option<u64> {
         let max = self.displacing_limit()?;
         // Removals that are not reported yet still count as used.

@@ -20,19 +20,19 @@ pub struct PurgedStore {
     pub(super) last_before: StreamSequence,
     /// The first remaining message that matches the filter.
     matching_first: StreamSequence,
-    /// What the store reported. Left in it, they would reach consumers as soon as a job returns
-    /// the store, before the purge that explains them.
+    /// The effects that the store reported. If they stayed in the store, they would reach consumers
+    /// as soon as a job returns the store, before the purge that explains them.
     effects: Vec<StoreEffect>,
 }
 
 impl PurgedStore {
-    /// Purges a store. A file store that is emptied waits for its new directory, so that the next
-    /// access need not.
+    /// Purges a store. If this empties a file store, it also waits for the store's new directory,
+    /// so that the next access does not have to wait.
     pub fn of(store: &mut dyn Store, request: &PurgeRequest) -> PurgedStore {
         save_purged_ahead(store, request);
         let purged = PurgedStore::without_sync(store, request);
         if request.filter.is_all() && store.fast_state().messages == 0 {
-            // The store keeps an error.
+            // The store remembers any error.
             let _ = store.sync();
         }
         purged
@@ -40,8 +40,8 @@ impl PurgedStore {
 
     fn without_sync(store: &mut dyn Store, request: &PurgeRequest) -> PurgedStore {
         let last_before = store.fast_state().last_seq;
-        // A stream cannot continue at a sequence that no record can have, so it continues at its
-        // next.
+        // A stream cannot continue at a sequence that is too large for a record, so it continues at
+        // its next sequence.
         let has_no_end = request.below.is_zero() || request.below.get() > MAX_SEQUENCE;
         let messages = if request.filter.is_all() && has_no_end && request.keep == 0 {
             store.purge()
@@ -61,8 +61,8 @@ impl PurgedStore {
     }
 }
 
-/// Saves the sequences that a purge is about to make a mirror skip. If a crash kept the purge
-/// without that record, the mirror would take the sequences for copied messages.
+/// Saves the sequences that a purge is about to make a mirror skip. If the purge survived a crash
+/// without this record, the mirror would mistake the sequences for copied messages.
 fn save_purged_ahead(store: &mut dyn Store, request: &PurgeRequest) {
     let before = store.fast_state().last_seq.get();
     let last = request.below.get().saturating_sub(1);
@@ -70,7 +70,7 @@ fn save_purged_ahead(store: &mut dyn Store, request: &PurgeRequest) {
     if skips && store.config().mirror.is_some() {
         let record = store.epochs().unwrap_or_default().after_purge_ahead(before, last);
         store.set_epochs(record.into());
-        // The store keeps an error, and the purge may be what makes room.
+        // The store remembers any error. Continue, because the purge may free the missing space.
         let _ = store.sync();
     }
 }
@@ -93,7 +93,7 @@ impl Stream {
     /// Completes a client's delete with the store's result.
     ///
     /// # Errors
-    /// `10057` when that failed, `10043` when there was no such message.
+    /// `10057` if the removal has failed, `10043` if there was no such message.
     pub fn end_delete(
         &mut self,
         sequence: StreamSequence,
@@ -112,8 +112,8 @@ impl Stream {
     /// Whether clients may purge.
     ///
     /// # Errors
-    /// `10003` for a sequence and a number to keep at once, `10109` when sealed, `10110` when
-    /// purging is denied.
+    /// `10003` if the request has both a sequence and a number of messages to keep, `10109` if the
+    /// stream is sealed, `10110` if purging is denied.
     pub fn check_purge(&self, request: &PurgeRequest) -> Result<(), ApiError> {
         if !request.below.is_zero() && request.keep > 0 {
             return Err(ErrorKind::BadRequest.into());
@@ -149,8 +149,9 @@ impl Stream {
         })
     }
 
-    /// Removes everything, as when an interest stream lost its last consumer. Where that may take
-    /// long or wait for the disk, it is put off as in [`has_rollup`](Stream::has_rollup).
+    /// Removes all messages, for example when an interest stream has lost its last consumer. If
+    /// that may take long or wait for the disk, the purge is deferred; see
+    /// [`has_rollup`](Stream::has_rollup).
     ///
     /// # Errors
     /// Any store error.
@@ -166,7 +167,7 @@ impl Stream {
         Ok(())
     }
 
-    /// Purges, and tells consumers where they go on.
+    /// Purges the store, and tells consumers where to continue.
     pub(super) fn purge_store(&mut self, request: PurgeRequest) -> StoreResult<u64> {
         let purged = self.store.with(|store| PurgedStore::without_sync(store, &request));
         self.store_purged(request, purged)
@@ -179,8 +180,8 @@ impl Stream {
     ) -> StoreResult<u64> {
         let PurgedStore { messages, matching_first, effects, .. } = purged;
 
-        // Consumers learn of the purge before its bulk removal, which they would take for the work
-        // of a limit and report each unacknowledged message as terminated.
+        // Report the purge before its bulk removal. Otherwise consumers would attribute the removal
+        // to a limit, and report each unacknowledged message as terminated.
         let mut in_bulk = Vec::new();
         let mut listed = None;
         for effect in effects {
@@ -191,7 +192,8 @@ impl Stream {
             }
         }
         let messages = messages?;
-        // If another job has the store already, a count may see a purge before its consumer does.
+        // If another job already has the store, its count may include a purge that the consumer has
+        // not seen yet.
         let listed = listed.filter(|_| !self.store.is_leased());
         // Corrupt messages that the purge has found are a further bulk removal.
         let is_listed = in_bulk.len() == 1 && listed.as_ref().is_some_and(|it| !it.is_empty());
@@ -242,8 +244,8 @@ impl Stream {
         Ok(())
     }
 
-    /// Whether a deferred purge is waiting, and can run. A replica keeps it while it has a write
-    /// error.
+    /// Whether a deferred purge is waiting and can run. A replica postpones the purge while it has
+    /// a write error.
     pub fn has_rollup(&self) -> bool {
         !self.rollups.is_empty() && (self.write_error().is_none() || self.replica.is_none())
     }

@@ -25,7 +25,7 @@ pub(super) struct Republish {
 }
 
 impl Republish {
-    /// What a valid configuration asks for.
+    /// Builds the republish setting of a valid configuration, if it has one.
     pub(super) fn of(config: &StreamConfig) -> Option<Self> {
         let RePublish { source, destination, headers_only } = config.republish.as_ref()?;
         let transform = SubjectTransform::new(source.as_bytes(), destination.as_bytes());
@@ -37,8 +37,8 @@ impl Stream {
     /// The republish subject for a message, and the previous last sequence of its original subject.
     ///
     /// # Errors
-    /// That sequence cannot be read, which is logged. A message that is stored all the same is not
-    /// republished: subscribers see that gap in the next message's header.
+    /// The previous sequence cannot be read; the error is logged. If the message is stored anyway,
+    /// it is not republished, and subscribers see the gap in the next message's header.
     pub(super) fn republish_destination(
         &mut self,
         subject: &[u8],
@@ -121,7 +121,7 @@ pub(super) fn put(block: &mut Vec<u8>, name: &str, value: impl std::fmt::Display
     let _ = write!(block, "{name}: {value}\r\n");
 }
 
-/// Adds a field whose value was never checked to be a text.
+/// Adds a field whose value may not be valid UTF-8.
 pub(super) fn put_bytes(block: &mut Vec<u8>, name: &str, value: &[u8]) {
     block.extend_from_slice(name.as_bytes());
     block.extend_from_slice(b": ");

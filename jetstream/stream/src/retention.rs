@@ -23,9 +23,9 @@ pub(super) struct Interest {
     /// Filters are still being added. Every subject has interest meanwhile, so that no needed
     /// message is dropped.
     is_partial: bool,
-    /// A consumer exists and does not run, so nobody knows which messages it needs.
+    /// A consumer exists but is not running, so it is unknown which messages it needs.
     has_offline_consumer: bool,
-    /// A start has lost the direct consumer that held the messages of a mirror or source.
+    /// A restart has lost the direct consumer that retained messages for a mirror or source.
     awaits_source: bool,
 }
 
@@ -35,7 +35,8 @@ impl Interest {
     }
 
     fn record(&mut self, filter: &[u8], wanted: bool) {
-        // An invalid filter can match nothing, and one that is not there need not be removed.
+        // Errors are harmless: an invalid filter matches nothing, and an absent filter need not be
+        // removed.
         let _ = match wanted {
             true => self.filters.insert(filter, ()),
             false => self.filters.remove(filter, &()),
@@ -46,19 +47,19 @@ impl Interest {
         self.filters = SimpleSublist::new();
         for filter in filters {
             let filter = if filter.is_empty() { b">" } else { filter };
-            // Filters of consumers are valid subjects; one that is not can match nothing.
+            // Consumers have valid filters, and an invalid filter would match nothing.
             let _ = self.filters.insert(filter, ());
         }
     }
 }
 
 impl Stream {
-    /// Whether messages go when consumers have acknowledged them.
+    /// Whether messages are removed when consumers have acknowledged them.
     pub fn removes_acknowledged(&self) -> bool {
         self.config.retention != RetentionPolicy::Limits
     }
 
-    /// Records that new messages are proposed or synced, together with all that was deferred.
+    /// Records that new messages are being proposed or synced, together with all deferred work.
     pub fn record_flow(&mut self, now: Timestamp) {
         let is_strong = self.guarantees.reads == ReadConsistency::Strong;
         if self.config.retention == RetentionPolicy::WorkQueue && !is_strong {
@@ -66,13 +67,14 @@ impl Stream {
         }
     }
 
-    /// Until when work may wait for the next message; `None` without a steady flow.
+    /// Returns the time until which work may wait for the next message, or `None` without a steady
+    /// flow.
     pub fn flow_deadline(&self) -> Option<Timestamp> {
         self.flow.deadline()
     }
 
-    /// Defers nothing until a new flow is steady. The driver must then commit the stream, and take
-    /// its proposals.
+    /// Stops deferring work until the flow is steady again. The driver must then commit the stream
+    /// and take its proposals.
     pub fn end_flow(&mut self) {
         self.flow = Flow::default();
     }
@@ -93,8 +95,8 @@ impl Stream {
         Ok(())
     }
 
-    /// Tells the stream the filters of all its consumers, where an empty one means everything.
-    /// Interest streams store only what one of them takes. See [`Stream::record_interest`].
+    /// Sets the filters of all the stream's consumers; an empty filter matches everything. An
+    /// interest stream stores only messages that match a filter. See [`Stream::record_interest`].
     pub fn set_interest<'a>(
         &mut self,
         filters: impl IntoIterator<Item = &'a [u8]>,
@@ -104,8 +106,8 @@ impl Stream {
         self.store.notify(move |store| store.set_consumers(consumers));
     }
 
-    /// Forgets all filters. Unless there are none to note, the stream keeps every message until
-    /// [`Stream::complete_interest`].
+    /// Forgets all filters. Unless `is_complete` says that no filters follow, the stream keeps
+    /// every message until [`Stream::complete_interest`].
     pub fn restart_interest(&mut self, is_complete: bool) {
         self.interest.filters = SimpleSublist::new();
         self.interest.is_partial = !is_complete;
@@ -116,7 +118,7 @@ impl Stream {
         self.interest.has_offline_consumer = has_offline_consumer;
     }
 
-    /// Records whether a mirror or source is without its consumer since the start.
+    /// Records whether a mirror or source of this stream has had no consumer since startup.
     pub fn set_awaits_source(&mut self, awaits_source: bool) {
         self.interest.awaits_source = awaits_source;
     }
@@ -176,7 +178,7 @@ impl Stream {
         self.acknowledged_by_all(sequence, now)
     }
 
-    /// All consumers have acknowledged this message: it is removed. Returns whether it was there.
+    /// Removes a message that all consumers have acknowledged. Returns whether the message existed.
     ///
     /// # Errors
     /// Any store error.

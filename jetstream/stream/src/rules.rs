@@ -17,8 +17,8 @@ use sublist::subject::{Tokenized, is_valid_publish_subject};
 const MAX_FILE_RECORD: u64 = 32 << 20;
 /// The longest header block.
 pub(super) const MAX_HEADER_LEN: usize = 0xffff;
-/// The longest pattern of a schedule, which is parsed at each firing. One that lists every value of
-/// every field has half of that.
+/// The maximum length of a schedule's pattern, which is parsed at each firing. A pattern that lists
+/// every value of every field is half as long.
 const MAX_PATTERN_BYTES: usize = 1_024;
 /// The value of `Nats-Schedule-Next` that ends a schedule.
 pub(super) const PURGE: &[u8] = b"purge";
@@ -43,7 +43,7 @@ pub(super) fn exceeds_max_msg_size(config: &StreamConfig, header: usize, payload
         .is_ok_and(|max| header > max || payload > max.saturating_sub(header))
 }
 
-/// The increment of a message, if it may have one here.
+/// Returns the counter increment of a message, and checks that it is allowed.
 pub(super) fn check_increment(
     fields: &PublishHeaders<'_>,
     payload: &[u8],
@@ -98,7 +98,7 @@ pub(super) fn check_stream_source(
     Ok(())
 }
 
-/// The time to live a message names; an error when it cannot be read.
+/// Returns the TTL in a message's header, or an error if it is malformed.
 pub(super) fn ttl(fields: &PublishHeaders<'_>) -> Result<MessageTtl, ApiError> {
     match given(fields.ttl) {
         None => Ok(MessageTtl::Unset),
@@ -106,7 +106,7 @@ pub(super) fn ttl(fields: &PublishHeaders<'_>) -> Result<MessageTtl, ApiError> {
     }
 }
 
-/// What a publisher expects of the last message of a subject: the sequence and the subject.
+/// Returns the expected last sequence for a subject, and that subject.
 pub(super) fn expected_last_of_subject<'a>(
     fields: &PublishHeaders<'a>,
     subject: &'a [u8],
@@ -120,12 +120,12 @@ pub(super) fn expected_last_of_subject<'a>(
     }
 }
 
-/// What a message has to do with schedules.
+/// Whether a message defines a schedule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Scheduling {
     /// The message is not a schedule.
     None,
-    /// It is a schedule; the stored header gets a rollup when the message came without.
+    /// The message is a schedule. If it has no rollup header, one is added before it is stored.
     Schedule { add_rollup: bool },
 }
 
@@ -247,7 +247,7 @@ pub(super) fn with_rollup(header: &[u8]) -> Vec<u8> {
     header
 }
 
-/// What a message rolls up, if it may.
+/// Returns the rollup that a message requests, and checks that it is allowed.
 pub(super) fn check_rollup(
     fields: &PublishHeaders<'_>,
     config: &StreamConfig,

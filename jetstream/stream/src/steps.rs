@@ -5,10 +5,11 @@
 //! large stream. The message then waits ([`Stream::wanted_last`]) while the driver looks it up on
 //! any thread ([`Stream::found_last`]).
 //!
-//! A part that would load a block ends before that, so that the driver can load it
+//! A part ends before it would load a block, so that the driver can load the block instead
 //! ([`Stream::take_wanted_access`]).
 //!
-//! Invariant: as long as [`Stream::has_more`], nothing else may be asked of the stream.
+//! Invariant: while [`Stream::has_more`] is true, the driver must not give the stream any other
+//! work.
 
 use super::replicated::Queued;
 use super::tracing::Tracing;
@@ -27,10 +28,10 @@ use jetstream_util::time::Timestamp;
 use std::borrow::Cow;
 use sublist::subject::subject_has_wildcard;
 
-/// Messages that expired, or that the store wants published, in one part.
+/// The maximum number of expired messages and timer messages that one part handles.
 const MAX_SETTLED_PER_TURN: usize = 250;
-/// Bytes of such messages after which the driver must count them, or the next would pass the
-/// limits.
+/// After this many bytes of such messages, the driver must account for them. Otherwise the
+/// following messages could exceed the limits.
 const MAX_UNREPORTED_BYTES: i64 = 64 << 10;
 
 /// The search for the last message of a subject with wildcards, which the check of a message needs.
@@ -52,13 +53,13 @@ pub(super) enum Loading {
     Wanted(Box<Access<'static>>),
     /// The driver loads the block.
     Taken,
-    /// This part makes one access even if its block is not loaded, so that a block which does not
-    /// stay stops nothing.
+    /// This part makes one access even if the block is not loaded, so that the stream makes
+    /// progress if the block has been evicted again.
     Done,
 }
 
 impl Stream {
-    /// Whether something is left that was too much for one turn.
+    /// Whether work remains that did not fit into one turn.
     pub fn has_more(&self) -> bool {
         self.has_suspended()
             || self.atomic.is_committing()
@@ -69,8 +70,8 @@ impl Stream {
             || self.has_unblocked_queue()
     }
 
-    /// What the driver should prefetch before it calls [`next_step`](Stream::next_step), which is
-    /// slow otherwise.
+    /// Takes the access that the driver should prefetch. Without the prefetch, the next call of
+    /// [`next_step`](Stream::next_step) is slow.
     pub fn take_wanted_access(&mut self) -> Option<Access<'static>> {
         match std::mem::replace(&mut self.loading, Loading::Taken) {
             Loading::Wanted(access) => Some(*access),
@@ -132,8 +133,8 @@ impl Stream {
         published
     }
 
-    /// The filter whose last message the driver should look up before it calls
-    /// [`next_step`](Stream::next_step), which is slow otherwise.
+    /// Returns the filter whose last message the driver should look up. Without the lookup, the
+    /// next call of [`next_step`](Stream::next_step) is slow.
     pub fn wanted_last(&self) -> Option<SubjectFilter> {
         let wanted = self.lookup.as_ref().filter(|last| last.sequence.is_none())?;
         Some(SubjectFilter::new(&wanted.subject))
@@ -223,8 +224,8 @@ impl Stream {
     }
 
     /// Handles a bounded number of the store's requests: expiries, markers and scheduled messages.
-    /// Called at the end of every entry point that can cause them. Storing here causes no further
-    /// ones, as they are triggered only by time.
+    /// Called at the end of every entry point that can cause them. Storing a message here causes no
+    /// further requests, because only timers trigger them.
     pub(super) fn settle(&mut self, now: Timestamp) {
         self.drain_store();
         // Nothing may come between the messages of a batch.
@@ -251,7 +252,7 @@ impl Stream {
             && let Some((message, cause)) = self.internal.pop_front()
         {
             if self.replica.is_some() {
-                // A follower drops it, and gets it from the leader.
+                // A follower drops the message, and receives it through the leader's log.
                 self.admit(Queued { message, link: None, cause: Some(Box::new(cause)) }, now);
             } else if self.must_load(self.access_of(
                 &message.subject,

@@ -2,10 +2,11 @@
 //!
 //! A timer sees only the store, not the writes that are queued or in flight before its message.
 //!
-//! Invariant: such a message gets its sequence only while its [`Cause`] holds. A leader checks that
-//! once no write of the cause's subject is in flight, so it also holds at that place of the log.
+//! Invariant: such a message gets a sequence only while its [`Cause`] is still valid. A leader
+//! checks the cause when no write to the cause's subject is in flight, so the cause is also valid
+//! at that position in the log.
 //!
-//! Invariant: a store asks only once for a scheduled message, so it learns of every outcome.
+//! Invariant: a store asks only once for a scheduled message, so it must be told of every outcome.
 
 use super::{Inbound, Published, Stream};
 use bytes::Bytes;
@@ -33,7 +34,7 @@ impl Stream {
         published
     }
 
-    /// Lets a schedule go on if the message that no consumer wants is its firing.
+    /// Advances a schedule if the skipped message, which no consumer wants, is one of its firings.
     pub(super) fn record_skipped_firing(&mut self, header: &Bytes, now: Timestamp) {
         if self.config.allow_msg_schedules && headers::has_value(header, headers::SCHEDULER) {
             let event = ScheduleEvent::Skipped(header.clone());
@@ -62,13 +63,14 @@ impl Stream {
                 if !cause.is_schedule
                     && matches!(&published, Published::Refused(error) if is_limit(error))
                 {
-                    // Freeing room must not need room: the message expires without a marker.
+                    // Freeing space must not require space, so the message expires without a
+                    // marker.
                     self.expired.push_back(cause.sequence);
                 }
                 return published;
             }
             Ok(true) if cause.is_schedule => {}
-            // It has expired all the same.
+            // The message has expired regardless.
             Ok(true) => self.expired.push_back(cause.sequence),
             Err(error) => {
                 self.warn(format!(

@@ -18,7 +18,7 @@ use parser::compat::quote::quote;
 /// The trace's error text for an oversized message.
 const TOO_LARGE: &str = "maximum payload exceeded";
 
-/// How far a traced message has got.
+/// The progress of a traced message.
 #[derive(Debug)]
 pub(super) enum Tracing {
     /// It waits for a lookup, and is checked in the next part.
@@ -184,7 +184,7 @@ fn outcome(subject: Bytes, published: Published) -> Traced {
         Published::Duplicate(_) => {
             Traced { subject: Bytes::new(), ..told("msgid is duplicate".to_owned()) }
         }
-        // This rule comes before the stream knows where the message belongs.
+        // This check fails before the message's place in the stream is known.
         Published::Refused(error) if error.is(ErrorKind::InsufficientResources) => {
             Traced { error: text(&error), ..Traced::default() }
         }

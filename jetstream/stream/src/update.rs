@@ -9,10 +9,10 @@ use jetstream_store::limits::Limits;
 use jetstream_util::time::Timestamp;
 
 impl Stream {
-    /// Applies a configuration returned by [`check_update`](jetstream_api::stream::config::check_update), which the
-    /// store has already, and publishes the advisory. The driver must update the subscriptions, the
-    /// account's reservation and the consumers, and remove what none of them needs if retention
-    /// changes to interest.
+    /// Applies a configuration that [`check_update`](jetstream_api::stream::config::check_update)
+    /// has returned, and publishes the advisory. The store must already have the configuration. The
+    /// driver must update the subscriptions, the account's reservation and the consumers. If
+    /// retention changes to interest, it must also remove the messages that no consumer needs.
     pub fn adopt_config(&mut self, config: StreamConfig, now: Timestamp) {
         self.guarantees = self.context.guarantees.of_stream(&config);
         self.choose_expiry();

@@ -1,6 +1,6 @@
-//! Why a stream stores no messages, or not all.
+//! The store errors that prevent a stream from storing some or all messages.
 //!
-//! Invariant: it has a deadline for a retry exactly while one of its errors is transient.
+//! Invariant: a retry is scheduled if and only if one of the errors is transient.
 
 use jetstream_store::error::StoreError;
 use jetstream_util::clock::ClockStep;

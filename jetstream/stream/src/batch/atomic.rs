@@ -1,10 +1,10 @@
 //! Atomic batches: staged message by message, checked and stored together.
 //!
-//! After a crash, the newest message that the stream holds names the batch to complete. Later
-//! members may have left no message: no consumer wanted them, or they have expired. A finished batch
-//! can look the same, and its id can be in use again. So in place of a time, each staged message has
-//! the stream's next sequence, which tells whether a stored message came from this stage. The Go
-//! server ignores that field.
+//! After a crash, the newest message in the stream identifies the batch to complete. Later members
+//! of the batch may be absent because no consumer wanted them, or because they have expired. A
+//! finished batch can look the same, and its id may have been reused. The timestamp field of each
+//! staged message therefore holds the stream's next sequence, which shows whether a stored message
+//! came from this staging store. The Go server ignores that field.
 
 use super::MAX_ID_LEN;
 use super::staged::{Staged, committed_header};
@@ -36,15 +36,15 @@ use jetstream_util::time::Timestamp;
 use jetstream_util::work_counter;
 use std::sync::Arc;
 
-/// Ends a batch without a message of its own.
+/// The commit header value that ends a batch without storing the message that carries it.
 const END_OF_BATCH: &[u8] = b"eob";
-/// Ends a batch with its message.
+/// The commit header value that ends a batch and stores the message that carries it.
 const COMMIT: &[u8] = b"1";
 
 /// The bytes of a batch that are checked or stored in one part, including `OVERHEAD` per message.
 pub(crate) const PART_BYTES: usize = 128 << 10;
 const OVERHEAD: usize = 1 << 10;
-/// Checking or storing a message takes as long as so many comparisons of subjects.
+/// The cost of checking or storing one message, measured in subject comparisons.
 const STEPS_OF_A_MESSAGE: usize = 20;
 
 /// A message's share of `PART_BYTES`.
@@ -52,7 +52,7 @@ pub(crate) fn part_cost(header: &[u8], payload: &[u8]) -> usize {
     header.len() + payload.len() + OVERHEAD
 }
 
-/// Why a batch was given up, as advisories say.
+/// The reason why a batch was abandoned, as reported in advisories.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Abandoned {
     Timeout,
@@ -73,7 +73,7 @@ impl Abandoned {
 }
 
 struct AtomicBatch {
-    /// The number of the last message.
+    /// The batch sequence of the last message.
     last: u64,
     deadline: Timestamp,
     store: Box<dyn Store>,
@@ -82,7 +82,7 @@ struct AtomicBatch {
     _permit: BatchPermit,
 }
 
-/// A batch that is complete, on its way into the stream.
+/// A complete batch that is being committed to the stream.
 struct Commit {
     /// The message that ended it.
     message: Inbound,
@@ -107,7 +107,8 @@ struct Span {
     last: StreamSequence,
 }
 
-/// The stage of a batch that has gone into the stream, or a part of which has before a write failed.
+/// The staging store of a batch that is stored in the stream, or was partly stored before a write
+/// failed.
 struct Committed {
     id: Bytes,
     span: Span,
@@ -128,7 +129,7 @@ pub(crate) struct AtomicBatches {
     open: HashMap<Bytes, AtomicBatch, ahash::RandomState>,
     /// The batch that is being committed.
     committing: Option<Box<Commit>>,
-    /// No batch times out before this.
+    /// No batch times out before this time.
     deadline: Option<Timestamp>,
     /// Staging stores of committed batches, to delete once the stream has synced their messages.
     committed: Vec<Committed>,
@@ -145,7 +146,7 @@ impl AtomicBatches {
         }
     }
 
-    /// Whether a batch is being committed that waits for no job.
+    /// Whether a batch is being committed and is not waiting for a disk job.
     pub(crate) fn is_committing(&self) -> bool {
         self.committing.is_some() && self.awaited().is_none()
     }
@@ -156,13 +157,13 @@ impl AtomicBatches {
         matches!(phase, Some(Phase::Storing { .. }))
     }
 
-    /// Takes the jobs that delete staging stores. If one is never run, the next start cleans up.
+    /// Takes the jobs that delete staging stores. If a job never runs, the next startup cleans up.
     pub(crate) fn take_removals(&mut self) -> Vec<Arc<DiskJob>> {
         std::mem::take(&mut self.removals)
     }
 
     fn delete(&mut self, mut store: Box<dyn Store>) {
-        // What is left of it is deleted at the next start.
+        // Any remaining files are deleted at the next startup.
         if let Ok(Some(removal)) = store.start_delete() {
             self.removals.push(removal);
         }
@@ -181,7 +182,7 @@ impl AtomicBatches {
         self.open.len()
     }
 
-    /// Drops a batch and what it staged.
+    /// Drops a batch and its staged messages.
     fn remove(&mut self, id: &[u8]) {
         if let Some(batch) = self.open.remove(id) {
             self.delete(batch.store);
@@ -199,8 +200,8 @@ impl AtomicBatches {
         }
     }
 
-    /// The sequence that must be durable before a message with this header can start its batch: an
-    /// earlier batch with the same id has the directory of the stage until then.
+    /// Returns the sequence that must be durable before a message with this header can start its
+    /// batch. Until then, an earlier batch with the same id occupies the staging directory.
     pub(crate) fn stage_taken_until(&self, header: &[u8]) -> Option<StreamSequence> {
         if self.committed.is_empty() {
             return None;
@@ -232,7 +233,7 @@ enum End {
 }
 
 impl Stream {
-    /// Takes in a message of an atomic batch.
+    /// Handles a message of an atomic batch.
     pub(crate) fn publish_atomic(
         &mut self,
         message: Inbound,
@@ -300,7 +301,7 @@ impl Stream {
         self.advise_batch_abandoned(id, reason, now);
     }
 
-    /// Adds a message to its batch, which it may start.
+    /// Adds a message to its batch. The first message starts the batch.
     fn stage_atomic(
         &mut self,
         message: &Inbound,
@@ -375,8 +376,8 @@ impl Stream {
             payload: &message.payload,
             ..NewMessage::default()
         };
-        // The last message is staged too, so that the stage alone tells that the batch is whole.
-        // See the module for its time.
+        // The last message is staged too, so that the staging store alone shows that the batch is
+        // complete. The module documentation explains the timestamp.
         let next = Timestamp::from_nanos(self.last_sequence.next().get().cast_signed());
         let check = DiscardNewCheck::Skip;
         let stored = batch.store.store_raw_message(staged, StreamSequence::ZERO, next, check, now);
@@ -396,8 +397,8 @@ impl Stream {
         Ok(end)
     }
 
-    /// Deletes the stage of an earlier batch with the id in `header`. That needs a sync, unless the
-    /// driver has done what [`Stream::access_of`] asks for.
+    /// Deletes the staging store of an earlier batch with the id in `header`. This needs a sync,
+    /// unless the driver has already done the work that [`Stream::access_of`] requests.
     fn free_stage(&mut self, header: &[u8]) -> StoreResult<()> {
         let Some(last) = self.atomic.stage_taken_until(header) else { return Ok(()) };
         if let Some(error) = self.write_error() {
@@ -419,7 +420,7 @@ impl Stream {
             .ok_or(ErrorKind::AtomicPublishTooManyInflight)?;
 
         let hash = short_hash_of_bytes(id);
-        // The log makes the batch of a replicated stream atomic.
+        // In a replicated stream, the RAFT log makes the batch atomic.
         let stage = match self.is_replicated() {
             true => MemoryStaging.open(&hash),
             false => self.context.staging.open(&hash),
@@ -435,7 +436,7 @@ impl Stream {
         Ok(())
     }
 
-    /// Gives up the batches that were silent for too long.
+    /// Abandons the batches that have received no message within the timeout.
     pub(crate) fn expire_atomic(&mut self, now: Timestamp) {
         if self.atomic.deadline.is_none_or(|deadline| deadline > now) {
             return;
@@ -540,7 +541,7 @@ impl Stream {
         CommitStep::Next
     }
 
-    /// Whether storing this message must wait for a block.
+    /// Whether a block must be loaded before this message can be stored.
     fn must_load_for(&mut self, next: Option<&Proposal>) -> bool {
         let access =
             next.and_then(|next| self.access_of(&next.subject, &next.header, &next.payload));
@@ -688,7 +689,7 @@ impl Stream {
 
         let stored = last.get().saturating_sub(batch.span.before.get());
         let ended = match self.recover_batch(&mut *batch.store, stored, now) {
-            // As at a start, a limit that refuses the rest does not stop the stream.
+            // As at startup, the stream keeps running if a limit refuses the rest of the batch.
             Err(StoreError::Other(reason)) if self.write_error().is_none() => {
                 let label = format!("'{} > {}'", self.context.account, self.config.name);
                 self.warn(format!("Error recovering a batch of stream {label}: {reason}"));
@@ -701,10 +702,10 @@ impl Stream {
         ended
     }
 
-    /// Completes the batch whose commit a crash has interrupted, if any. Call this at a start, once
-    /// the stream knows the interest of its consumers. `open` returns the stage with a name, if that
-    /// exists. On success all stages can be deleted: their messages are durable or were never
-    /// committed.
+    /// Completes the batch whose commit was interrupted by a crash, if any. Call this at startup,
+    /// once the stream knows the interest of its consumers. `open` returns the staging store with
+    /// the given name, if it exists. On success, all staging stores can be deleted: their messages
+    /// are durable or were never committed.
     ///
     /// # Errors
     /// The stream or the stage cannot be read, or the messages cannot be stored. The stream may then
@@ -737,7 +738,8 @@ impl Stream {
             opened if absent == 0 => opened?.ok_or(StoreError::MessageNotFound)?,
             Ok(Some(stage)) if has_staged_newest(&*stage) => stage,
             Err(error) if error.is_io() => return Err(error),
-            // The batch is finished. A later one with its id may have left a part of a stage.
+            // The batch is finished. A later batch with the same id may have left a partial staging
+            // store.
             _ => return Ok(()),
         };
         self.recover_batch(&mut *stage, member.saturating_add(absent), now).map(drop)
@@ -797,10 +799,10 @@ impl Stream {
         if self.config.allow_msg_counter
             && let Ok(Some(increment)) = counter::increment(fields.increment)
         {
-            // The counter was found to be valid before, so only reading it can fail.
+            // The counter has already been validated, so only reading it can fail.
             let counter = self.load_counter(&proposal.subject);
             let mut counter = counter.map_err(|error| StoreError::Io(error.to_string()))?;
-            // The message was found to fit before.
+            // The size of the message has already been checked.
             let _ = self.advance(&mut counter, proposal, increment, u64::MAX);
         }
         if given(fields.rollup).is_none() && matches!(next_firing(&header, now, now), Ok(Some(_))) {

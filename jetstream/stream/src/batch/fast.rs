@@ -25,19 +25,19 @@ const MAX_INTERVAL: u16 = 500;
 #[derive(Debug)]
 struct FastBatch {
     deadline: Timestamp,
-    /// The highest number seen.
+    /// The highest batch sequence received.
     last: u64,
-    /// The number up to which all is stored or passed over; at most `last`.
+    /// The batch sequence up to which all messages are stored or skipped; at most `last`.
     persisted: u64,
-    /// The number of the last acknowledgement; at most `persisted`.
+    /// The batch sequence in the last acknowledgement; at most `persisted`.
     acknowledged: u64,
     /// The sequence in the stream of the last message stored.
     stream_sequence: StreamSequence,
-    /// Messages accepted and not yet stored: none unless the stream is replicated.
+    /// The number of messages accepted and not yet stored. Zero unless the stream is replicated.
     pending: u32,
-    /// An acknowledgement goes out after so many messages.
+    /// The number of messages between two acknowledgements.
     interval: u16,
-    /// The largest interval the publisher takes.
+    /// The largest interval that the publisher accepts.
     max_interval: u16,
     gap_ok: bool,
     /// The batch has ended, and the final acknowledgement waits for pending messages.
@@ -51,7 +51,7 @@ struct FastBatch {
 #[derive(Debug, Default)]
 pub(crate) struct FastBatches {
     open: HashMap<Bytes, FastBatch, ahash::RandomState>,
-    /// No batch times out before this.
+    /// No batch times out before this time.
     deadline: Option<Timestamp>,
 }
 
@@ -106,8 +106,8 @@ impl FastBatch {
         }
     }
 
-    /// The acknowledgement that is due, if one is. Several become the last of them. The interval
-    /// moves toward an equal share of [`MAX_INTERVAL`].
+    /// Returns the acknowledgement that is due, if any. If several are due, only the last is
+    /// returned. The interval moves toward an equal share of [`MAX_INTERVAL`].
     fn due(&mut self, open: usize) -> Option<Bytes> {
         let interval = u64::from(self.interval.max(1));
         let steps = self.persisted.saturating_sub(self.acknowledged) / interval;
@@ -176,7 +176,7 @@ impl Stream {
         }
     }
 
-    /// The batch the message is part of, which it may start.
+    /// Checks that the message belongs to an open batch, or starts a new batch with it.
     fn admit_fast(
         &mut self,
         message: &Inbound,
@@ -212,7 +212,7 @@ impl Stream {
             .ok_or(ErrorKind::BatchPublishTooManyInflight)?;
 
         let deadline = now.saturating_add(limits.timeout);
-        // A batch beside others has to work its way up.
+        // If other batches are open, a new batch starts with the smallest interval.
         let interval = if self.fast.open.is_empty() { fast.flow.min(MAX_INTERVAL) } else { 1 };
         let batch = FastBatch {
             deadline,
@@ -251,7 +251,7 @@ impl Stream {
         batch.reply = reply.clone();
     }
 
-    /// Tells the publishers of open batches how far the new leader is.
+    /// Reports the new leader's progress to the publishers of open batches.
     pub(crate) fn resume_fast(&mut self) {
         let mut responses = Vec::new();
         for batch in self.fast.open.values_mut() {
@@ -301,7 +301,7 @@ impl Stream {
     fn follow_fast(&mut self, message: &Inbound, fast: &FastReply) -> bool {
         let Some(batch) = self.fast.open.get_mut(&fast.id) else { return false };
         if batch.committing {
-            // It ended for an error; the publisher waits for the final acknowledgement.
+            // The batch has ended with an error; the publisher waits for the final acknowledgement.
             return false;
         }
 
@@ -348,7 +348,8 @@ impl Stream {
         true
     }
 
-    /// Ends a batch now if all of it is stored, else later. Returns whether it ended now.
+    /// Ends a batch if all its messages are stored, or marks it to end later. Returns whether the
+    /// batch has ended.
     fn commit_fast(&mut self, id: &Bytes, reply: &Bytes) -> bool {
         let Some(batch) = self.fast.open.get_mut(id) else { return true };
         batch.committing = true;
@@ -406,7 +407,7 @@ impl Stream {
         {
             batch.pending = batch.pending.saturating_sub(1);
             if batch.committing {
-                // The publisher was told the error; its batch has ended with it.
+                // The publisher has received the error, which ends its batch.
                 self.fast.remove(&fast.id);
             }
         }
@@ -448,7 +449,7 @@ impl Stream {
 
         let Some(batch) = self.fast.open.get_mut(&fast.id) else { return published };
         if !fast.gap_ok && batch.last == 1 {
-            // A batch that fails with its first message is answered like a message of its own.
+            // If its first message fails, a batch gets the same reply as a single message.
             self.fast.remove(&fast.id);
             let response = match duplicate {
                 Some(sequence) => {
@@ -478,8 +479,8 @@ impl Stream {
         published
     }
 
-    /// Records that a message of a batch is stored, and sends what is due: flow control, or the
-    /// final acknowledgement if it was the last one missing.
+    /// Records that a message of a batch is stored. Sends flow control if it is due, or the final
+    /// acknowledgement if no other message is pending.
     pub(crate) fn register_fast(&mut self, fast: &FastReply, reply: &Bytes, now: Timestamp) {
         let open = self.fast.open.len();
         let deadline = now.saturating_add(self.context.batches.timeout);

@@ -30,9 +30,9 @@ pub(crate) enum Operation {
 pub(crate) struct FastReply {
     /// The id of the batch.
     pub(crate) id: Bytes,
-    /// The largest interval of acknowledgements the publisher takes.
+    /// The largest interval between acknowledgements that the publisher accepts.
     pub(crate) flow: u16,
-    /// Whether messages may get lost on the way.
+    /// Whether the batch tolerates messages that are lost in transit.
     pub(crate) gap_ok: bool,
     /// The message's number, from 1.
     pub(crate) sequence: u64,
@@ -41,8 +41,9 @@ pub(crate) struct FastReply {
 }
 
 impl FastReply {
-    /// Parses the reply subject: `None` if it is not that of a fast batch, `Some(None)` if it is
-    /// but is malformed. Uses the publisher's original reply if an import replaced it.
+    /// Parses the reply subject. Returns `None` if it does not belong to a fast batch, and
+    /// `Some(None)` if it does but is malformed. Uses the publisher's original reply subject if an
+    /// import has replaced it.
     pub(crate) fn of(reply: &Bytes, header: &[u8]) -> Option<Option<FastReply>> {
         if reply.ends_with(SUFFIX) && reply.len() > SUFFIX.len() {
             return Some(Self::parse(reply));
@@ -72,7 +73,7 @@ impl FastReply {
         // Something must precede the id.
         tokens.next()?;
 
-        // The highest number is left out so that counting on from it is safe.
+        // `u64::MAX` is rejected so that incrementing the sequence cannot overflow.
         let sequence = number(sequence).filter(|number| !matches!(*number, 0 | u64::MAX))?;
         let operation = match (number(operation)?, sequence) {
             (0, 1) => Operation::Append,

@@ -15,13 +15,13 @@ use jetstream_store::error::StoreError;
 use jetstream_store::limits::limit;
 use jetstream_util::time::Timestamp;
 
-/// What the messages checked so far will have changed.
+/// The combined effect of the batch's messages that have been checked so far.
 #[derive(Debug, Default)]
 pub(super) struct Staged {
     message_ids: HashSet<Bytes, ahash::RandomState>,
     counters: HashMap<Bytes, Counter, ahash::RandomState>,
     subjects: HashMap<Bytes, Subject, ahash::RandomState>,
-    /// Per subject the last sequence that was expected, and found.
+    /// For each subject, the last sequence that a message expected and the check confirmed.
     expected: HashMap<Bytes, u64, ahash::RandomState>,
     messages: u64,
     bytes: u64,
@@ -36,7 +36,8 @@ struct Subject {
 }
 
 impl Staged {
-    /// No messages yet. The one with the batch sequence `gets_commit` is given the commit header.
+    /// Creates an empty state. The message with the batch sequence `gets_commit` will get the
+    /// commit header.
     pub(super) fn new(gets_commit: Option<u64>) -> Staged {
         Staged { gets_commit, ..Staged::default() }
     }
@@ -53,8 +54,9 @@ impl Staged {
 }
 
 impl Stream {
-    /// Checks a message that comes after those in `staged`, and adds it to them. Its subject must
-    /// be transformed already. The caller must not change the result: the limits hold for its size.
+    /// Checks a message that follows the messages in `staged`, and adds it to `staged`. Its subject
+    /// must already be transformed. The caller must not change the result, because the limits were
+    /// checked for its size.
     pub(super) fn check_staged(
         &mut self,
         staged: &mut Staged,

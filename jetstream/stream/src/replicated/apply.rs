@@ -3,9 +3,9 @@
 //! Every call can be repeated: what was applied before is skipped. After a run of calls the driver
 //! calls [`Stream::end_applying`].
 //!
-//! All replicas must make the same changes in the same order, wherever their turns end. So the
-//! driver applies nothing more while a roll-up is deferred ([`Stream::has_rollup`]), and a batch
-//! waits for one between its messages.
+//! All replicas must make the same changes in the same order, wherever their turns end. The driver
+//! therefore applies nothing while a rollup is deferred ([`Stream::has_rollup`]), and a batch waits
+//! for a deferred rollup before it stores its next message.
 
 use super::{BatchPosition, NotApplied, ReplicatedMessage, Verdict};
 use crate::apply::BatchMember;
@@ -52,11 +52,12 @@ struct Storing {
 pub(super) enum Truncation {
     #[default]
     No,
-    /// Messages after this sequence must go, and the driver has not taken that yet.
+    /// The messages after this sequence must be removed. The driver has not taken the request yet.
     Wanted(StreamSequence),
-    /// The driver has lent the store for it.
+    /// The driver has lent the store to a job that truncates it.
     Taken,
-    /// The entry truncates what is left itself, and so meets the error of a job that has failed.
+    /// The job is done. The entry truncates any remainder itself, and so gets the error if the job
+    /// has failed.
     Tried,
 }
 
@@ -65,7 +66,7 @@ fn is_flow_control(committed: &ReplicatedMessage) -> bool {
     !committed.reply.is_empty() && is_control(&committed.header, &committed.payload)
 }
 
-/// What a peer has sent in place of messages that a replica has lost, or has never seen.
+/// The data that a peer has sent to replace messages that a replica has lost or never received.
 #[derive(Debug, Default)]
 pub struct Repairs {
     /// The messages that the peer has; `after` is their sequence.
@@ -82,8 +83,8 @@ impl Repairs {
         self.messages.is_empty() && self.gone.is_empty() && self.positions.is_none()
     }
 
-    /// Puts back the messages that are lost, which rewrites their blocks, and makes the positions
-    /// durable. Returns how many messages.
+    /// Restores the lost messages, which rewrites their blocks, and makes the positions durable.
+    /// Returns the number of restored messages.
     pub fn apply_to(&self, store: &mut dyn Store) -> StoreResult<u64> {
         if let Some(positions) = &self.positions {
             store.import_source_positions(positions.clone());
@@ -171,8 +172,8 @@ impl Stream {
         let is_applied = self.is_applied(committed);
         let Some(replica) = &mut self.replica else { return Ok(()) };
         if replica.batch.is_none() && batch_position.sequence > 1 && is_applied {
-            // Its parts have stored the batch, or the snapshot has all of it and the log only its
-            // end.
+            // The batch has already been stored in parts, or the snapshot has the whole batch and
+            // the log has only its end.
             return Ok(());
         }
 
@@ -192,8 +193,9 @@ impl Stream {
         self.store_batch_step(true, now)
     }
 
-    /// Stores a bounded part of a complete batch. The first part waits for no block before its
-    /// first new message, so that it meets the error which has stopped a later part.
+    /// Stores a bounded part of a complete batch. The first part does not wait for a block to be
+    /// loaded before its first new message, so that it gets the error that has stopped a later
+    /// part.
     fn store_batch_step(&mut self, mut is_first: bool, now: Timestamp) -> Result<(), NotApplied> {
         let batch = self.replica.as_mut().and_then(|replica| replica.batch.take());
         let Some(mut batch) = batch else { return Ok(()) };
@@ -247,7 +249,8 @@ impl Stream {
         })
     }
 
-    /// Resumes what an entry waits for. An error shows when the entry is applied again.
+    /// Continues the work that an entry waits for. Any error is reported when the entry is applied
+    /// again.
     pub(crate) fn next_committed_step(&mut self, now: Timestamp) {
         if self.take_wanted_truncation().is_some() {
             self.end_truncation();
@@ -257,8 +260,8 @@ impl Stream {
         }
     }
 
-    /// The sequence after which the driver should truncate the lent store. Otherwise the entry does
-    /// that, slowly.
+    /// Takes the sequence after which the driver should truncate the lent store. If the driver does
+    /// not, the entry truncates the store itself, which is slow.
     pub fn take_wanted_truncation(&mut self) -> Option<StreamSequence> {
         let truncation = &mut self.replica.as_mut()?.truncation;
         let Truncation::Wanted(last) = *truncation else { return None };
@@ -266,7 +269,7 @@ impl Stream {
         Some(last)
     }
 
-    /// Follows the store if the driver has had it for a truncation.
+    /// Updates the stream's state if the driver has truncated the store.
     pub(crate) fn end_truncation(&mut self) {
         if let Some(replica) = &mut self.replica
             && replica.truncation == Truncation::Taken
@@ -281,13 +284,13 @@ impl Stream {
     /// Whether applying a message would change nothing, not even the position.
     fn is_applied(&self, committed: &ReplicatedMessage) -> bool {
         let sequence = self.sequence_of(committed);
-        // No leader of ours has stored or acknowledged such a message. A Go leader may have.
+        // Our leaders never store or acknowledge such a message, but a Go leader may.
         let is_unstorable = sequence.get() > MAX_SEQUENCE && committed.verdict != Verdict::Open;
         sequence.is_zero() || is_unstorable || is_flow_control(committed)
     }
 
-    /// Refuses the messages of an open batch: the log goes on with something else, as its leader
-    /// was replaced.
+    /// Refuses the messages of an open batch. The log continues with another entry because the
+    /// batch's leader was replaced.
     pub fn abandon_batch(&mut self) {
         if let Some(batch) = self.replica.as_mut().and_then(|replica| replica.batch.take()) {
             self.advance_to(self.position(), batch.messages.len() as u64);
@@ -446,7 +449,7 @@ impl Stream {
         };
 
         if committed.verdict == Verdict::Open && given(fields.expected_last_message_id).is_some() {
-            // A read error is no refusal: the other replicas may store the message.
+            // A read error is not a refusal: the other replicas may store the message.
             self.recover_ids(now)?;
             if let Err(error) = self.check_last_message_id(fields, now) {
                 return Ok(self.refuse_committed(&proposal, error));
@@ -466,7 +469,7 @@ impl Stream {
             }
         } else {
             let republish = should_reply.then(|| self.republish_destination(&proposal.subject));
-            // The leader has refused a time to live that cannot be read.
+            // The leader has already refused any message with a malformed TTL.
             let timed = match committed.rules {
                 Some(_) => rules::ttl(fields).map(|ttl| (ttl, proposal.header.clone())),
                 None => self.time_to_live(fields, &proposal.header),
@@ -476,7 +479,7 @@ impl Stream {
 
             let (subject, payload) = (&proposal.subject, &proposal.payload);
             let message = NewMessage { subject, header: &header, payload, ttl };
-            // The leader has looked at the limits.
+            // The leader has already checked the limits.
             let time = committed.timestamp;
             let check = DiscardNewCheck::Skip;
             let jobs_before = self.jobs_of_full_queue(self.stored_size(&proposal));
@@ -571,8 +574,8 @@ impl Stream {
         Ok(())
     }
 
-    /// Prepares for a committed removal. False if the message comes later in the log, and must
-    /// stay.
+    /// Prepares for a committed removal. Returns `false` if the message comes later in the log than
+    /// the removal, and so must be kept.
     pub fn begin_removal(&mut self, sequence: StreamSequence) -> bool {
         self.abandon_batch();
         sequence <= self.position()
@@ -600,10 +603,11 @@ impl Stream {
         self.cut_to(self.position(), now)
     }
 
-    /// The store was purged for a committed entry. Returns how many messages that removed.
+    /// Records that the store was purged for a committed entry. Returns the number of removed
+    /// messages.
     ///
     /// # Errors
-    /// Those of the store: the entry must be applied again.
+    /// Any store error. The entry must then be applied again.
     pub fn purge_applied(
         &mut self,
         request: PurgeRequest,
@@ -628,15 +632,15 @@ impl Stream {
         self.not_applied(error)
     }
 
-    /// Records an error of the store that kept it from taking other limits or following a snapshot.
-    /// A failed store writes again only after the retry that this schedules.
+    /// Records a store error that prevented a change of limits or the installation of a snapshot. A
+    /// failed store writes again only after the retry that this function schedules.
     pub fn change_failed(&mut self, error: StoreError, now: Timestamp) {
         self.failure.retry_later(now);
         self.store_failed(error);
     }
 
-    /// Lets acknowledgements and consumers see what was applied, and takes in messages that waited
-    /// for it.
+    /// Releases the acknowledgements and consumer notifications for the applied entries, and admits
+    /// the messages that waited for those entries.
     pub fn end_applying(&mut self, now: Timestamp) {
         self.settle(now);
     }
@@ -645,7 +649,7 @@ impl Stream {
     /// sources.
     ///
     /// # Errors
-    /// Those of the store.
+    /// Any store error.
     pub fn committed_state(&mut self, with_sources: bool) -> StoreResult<Vec<u8>> {
         let failed = self.replica.as_ref().map_or(0, |replica| replica.failed);
         let encoded = self.store.with(|store| store.encoded_state(failed))?;
@@ -657,9 +661,9 @@ impl Stream {
         Ok(ReplicatedState { sources, ..ReplicatedState::decode(&encoded)? }.encode())
     }
 
-    /// Takes over a snapshot: applies entries from its end on. The caller has removed the messages
-    /// that the snapshot does not have. Messages behind the store's last one must come from the
-    /// leader ([`Stream::fill`]).
+    /// Adopts a snapshot, so that entries are applied from its end on. The caller has removed the
+    /// messages that the snapshot does not have. Messages after the store's last message must come
+    /// from the leader ([`Stream::fill`]).
     pub fn follow_snapshot(&mut self, state: &ReplicatedState, now: Timestamp) {
         if let Some(replica) = &mut self.replica {
             replica.batch = None;
@@ -675,7 +679,7 @@ impl Stream {
         self.drain_store();
         self.last_sequence = self.store.fast_state().last_seq;
         if let Some(replica) = &mut self.replica {
-            // A store that is ahead of the snapshot knows better.
+            // A store that is ahead of the snapshot has newer source positions.
             let is_newer = !state.sources.is_empty() && self.last_sequence <= state.last;
             replica.sources = is_newer.then(|| (state.last, state.sources.clone()));
         }
@@ -683,8 +687,9 @@ impl Stream {
         self.settle(now);
     }
 
-    /// Takes over the positions of sources from a snapshot, once the store has reached its end.
-    /// Until then, each message of the catch-up would set its source back.
+    /// Adopts the source positions of a snapshot once the store has reached the snapshot's end. If
+    /// they were adopted earlier, each message of the catch-up would move its source's position
+    /// back.
     fn adopt_sources(&mut self) {
         let Some(replica) = &mut self.replica else { return };
         let reached = replica.sources.take_if(|(last, _)| *last <= self.last_sequence);
@@ -697,7 +702,7 @@ impl Stream {
     /// Stores a message from a catch-up, in which `after` is its sequence.
     ///
     /// # Errors
-    /// Those of the store; [`StoreError::SequenceMismatch`] if earlier messages are missing.
+    /// Any store error; [`StoreError::SequenceMismatch`] if earlier messages are missing.
     pub fn fill(&mut self, committed: &ReplicatedMessage, now: Timestamp) -> StoreResult<()> {
         let sequence = StreamSequence::new(committed.after);
         if committed.is_skip() {
@@ -768,7 +773,7 @@ impl Stream {
     /// Uses up sequences that have no messages on the leader.
     ///
     /// # Errors
-    /// Those of the store; [`StoreError::SequenceMismatch`] if earlier messages are missing.
+    /// Any store error; [`StoreError::SequenceMismatch`] if earlier messages are missing.
     pub fn fill_gap(&mut self, first: u64, count: u64, now: Timestamp) -> StoreResult<()> {
         let next = self.last_sequence.next();
         let end = first.saturating_add(count);

@@ -134,7 +134,8 @@ pub enum Change {
     },
 }
 
-/// Why a committed entry was not applied. The caller applies it again once the cause is gone.
+/// The reason why a committed entry was not applied. The caller applies the entry again once the
+/// cause is resolved.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum NotApplied {
     /// The store lacks the messages before the entry, up to this sequence.
@@ -150,22 +151,23 @@ pub enum NotApplied {
 /// Which kinds of consumers a replicated work queue has, according to its assignments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum QueueReaders {
-    /// The assignments are from before the start, or this is no replicated work queue.
+    /// The assignments date from before the server's startup, or the stream is not a replicated
+    /// work queue.
     #[default]
     Unknown,
     /// Only workers, which share no subject: one acknowledgement finishes a job.
     Workers,
-    /// A mirror or source too, which shares the workers' jobs.
+    /// The queue is also read by a mirror or source, which gets the same jobs as the workers.
     Copies,
 }
 
-/// Why a server subscribes to a stream's subjects before it leads.
+/// The reason why a server subscribes to a stream's subjects before it becomes leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Standby {
     /// Another server transfers its leadership.
     Transfer,
-    /// The stream's only server starts or gives up a log. No other store can be newer, so this
-    /// server keeps answering direct gets.
+    /// The stream's only server is creating or dropping a RAFT log. No other store can be newer, so
+    /// this server keeps answering direct gets.
     Scaling,
 }
 
@@ -191,8 +193,9 @@ pub struct ReplicaStatus {
     pub has_go_member: bool,
     /// What the store does with expired messages.
     pub age_rule: AgeRule,
-    /// How far the servers' clocks are known to differ. The time of a creation comes from the meta
-    /// leader and that of a message from the stream's, so closer times have no known order.
+    /// The known difference between the servers' clocks. Creation times come from the meta leader
+    /// and message timestamps from the stream leader, so times that are closer than this have no
+    /// known order.
     pub clock_skew: Duration,
 }
 
@@ -222,10 +225,10 @@ pub(super) struct Replica {
     /// The last message came from a Go server, which proposes no removals for lack of
     /// interest.
     follows_go_leader: bool,
-    /// This server unsubscribed before it stepped down, so no successor has got the publishes that
-    /// still wait for it.
+    /// This server unsubscribed before it stepped down, so no successor has received the publishes
+    /// that are still queued on this server.
     has_handed_over: bool,
-    /// A limit of the configuration has changed, and this server has not proposed that.
+    /// A limit in the configuration has changed, and this server has not yet proposed the change.
     pub(super) has_new_limits: bool,
 }
 
@@ -249,22 +252,25 @@ impl Stream {
         self.take_over_timers();
     }
 
-    /// Has the store ask again for the removals, markers and scheduled messages that are due. It
-    /// asks only once, and a follower drops those, as does the end of a leadership or a log.
+    /// Makes the store repeat its requests for the removals, markers and scheduled messages that
+    /// are due. The store asks only once, and its requests are dropped on a follower and when a
+    /// leadership or a log ends.
     fn take_over_timers(&mut self) {
         self.choose_expiry();
         self.internal.clear();
         self.store.notify(|store| store.reset_proposals());
     }
 
-    /// With strong reads, messages expire through the log: by its own clock, a replica would show a
-    /// key that another has reported as gone. A Go leader proposes no such removals.
+    /// Selects how messages expire. With strong reads, they expire through the log. If each replica
+    /// used its own clock, one could return a key that another has reported as gone. A Go leader
+    /// proposes no such removals.
     pub(super) fn choose_expiry(&mut self) {
         let follows_log = self.replica.as_ref().is_some_and(|replica| !replica.follows_go_leader);
         let is_strong = self.guarantees.reads == ReadConsistency::Strong;
         self.store.notify(move |store| store.set_proposes_expiry(follows_log && is_strong));
 
-        // A message from a Go server does not show that one still leads: it may be replayed.
+        // A message from a Go server does not prove that a Go server still leads: it may be
+        // replayed.
         let rule = self.replica_status().age_rule;
         self.store.notify(move |store| store.set_age_rule(rule));
     }
@@ -279,7 +285,7 @@ impl Stream {
         self.replica.as_ref().is_none_or(|replica| replica.leader.is_some())
     }
 
-    /// Starts or stops serving publishers. A new leader has applied all entries of earlier ones.
+    /// Starts or stops serving publishers. A new leader has applied all entries of earlier leaders.
     pub fn set_leads(&mut self, leads: bool, now: Timestamp) {
         let Some(replica) = &mut self.replica else { return };
         let former = replica.leader.take();
@@ -317,7 +323,7 @@ impl Stream {
         }
     }
 
-    /// Why this replica subscribes to the stream's subjects even if it does not lead.
+    /// The reason why this replica subscribes to the stream's subjects even if it does not lead.
     pub fn standby(&self) -> Option<Standby> {
         self.standby
     }
@@ -327,7 +333,8 @@ impl Stream {
         self.standby = standby;
     }
 
-    /// The state of the replica as last set. An unreplicated stream is always in good standing.
+    /// Returns the status of the replica as last set. An unreplicated stream is always consistent
+    /// and current.
     pub fn replica_status(&self) -> ReplicaStatus {
         let alone = ReplicaStatus {
             is_consistent: true,
@@ -343,8 +350,8 @@ impl Stream {
         self.replica.as_ref().map_or(alone, |replica| replica.replica_status)
     }
 
-    /// Whether a message that was `stored` then may be older than a consumer that was `created`
-    /// then; see [`ReplicaStatus::clock_skew`].
+    /// Whether a message with the timestamp `stored` may be older than a consumer with the creation
+    /// time `created`; see [`ReplicaStatus::clock_skew`].
     pub fn may_precede(&self, stored: Timestamp, created: Timestamp) -> bool {
         stored <= created.saturating_add(self.replica_status().clock_skew)
     }
@@ -363,25 +370,27 @@ impl Stream {
         self.replica.as_ref().is_some_and(|replica| replica.position < self.last_sequence)
     }
 
-    /// Whether the store is exactly what the applied entries make of it, so that a snapshot can
+    /// Whether the store is exactly the result of the applied entries, so that a snapshot can
     /// replace them.
     pub fn matches_log(&self) -> bool {
         let matches =
             |replica: &Replica| replica.position == self.last_sequence && replica.batch.is_none();
         self.replica.as_deref().is_some_and(matches)
             && self.write_error().is_none()
-            // Its limits may be overdue.
+            // After a failed read, the store may not have enforced its limits yet.
             && !matches!(self.trouble(), Some(StoreError::ReadFailed(_)))
             && !self.has_rollup()
             && self.lost().is_none()
     }
 
-    /// The limits that the store enforces. A replica's follow its log, not its configuration.
+    /// The limits that the store enforces. A replica's limits follow its log, not its
+    /// configuration.
     pub fn limits_in_force(&self) -> Limits {
         Limits::of(self.store.config())
     }
 
-    /// The limits that the store must be given before it stores `committed`, if it has others.
+    /// Returns the limits that the store needs before it stores `committed`, if they differ from
+    /// its current limits.
     pub fn limits_needed_for(&self, committed: &ReplicatedMessage) -> Option<Limits> {
         let limits =
             committed.rules.as_ref().map_or_else(|| Limits::of(&self.config), |it| it.limits);

@@ -1,4 +1,4 @@
-//! The leader's side of a replicated stream: checks that count what is in flight.
+//! The leader's side of a replicated stream: checks that take uncommitted proposals into account.
 //!
 //! A check reads the store. A message whose check depends on a proposal in flight waits in a queue
 //! until that proposal is applied, and so do the messages behind it. Most messages depend on none.
@@ -31,22 +31,22 @@ use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 use std::time::Duration;
 use sublist::subject::subject_has_wildcard;
 
-/// Proposals in flight beyond which messages wait: enough for a full pipe, and little enough for a
-/// route's buffer.
+/// The maximum number of proposals in flight; further messages wait. The window is large enough to
+/// keep the pipeline full, and small enough for a route's buffer.
 const WINDOW_MESSAGES: usize = 32_768;
 const WINDOW_BYTES: u64 = 16 << 20;
-/// The most queued messages that one turn takes in.
+/// The maximum number of queued messages that are admitted in one turn.
 const MAX_DRAINED_PER_TURN: usize = 4_096;
-/// Bytes that a waiting message takes besides its own.
+/// The memory overhead of a waiting message, in bytes.
 const OVERHEAD: u64 = 200;
 /// Removals in flight at which a review of the stream's retention pauses.
 const MAX_REMOVALS: usize = 4_096;
-/// Deferred removals that are worth an entry of their own.
+/// The number of deferred removals that are proposed without waiting for the next message.
 const MAX_DEFERRED: usize = 64;
-/// From this difference on, the log says that the clocks of two servers differ.
+/// The smallest difference between two servers' clocks that is logged.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(1);
 
-/// How much may wait for the leader of a stream. Publishers of further messages get status 429.
+/// The limits of a stream leader's queue. Publishers of further messages get status 429.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct QueueLimits {
     /// The maximum number of queued messages.
@@ -91,8 +91,8 @@ pub(super) struct Leader {
     max_growth: Option<u64>,
     /// The messages in flight and in the queue, in the account's working memory.
     memory: Charge,
-    /// The subjects of the first `indexed` proposals in flight. Few checks ask for them, so the
-    /// others are added only when one does.
+    /// The subjects of the first `indexed` proposals in flight. Few checks need this index, so the
+    /// other proposals are added on demand.
     subjects: HashMap<Bytes, SubjectInFlight, ahash::RandomState>,
     indexed: usize,
     ids: HashSet<Bytes, ahash::RandomState>,
@@ -303,11 +303,12 @@ impl Stream {
         }
     }
 
-    /// Handles a message at the leader, or queues it. A follower drops it; one that has not read
-    /// its log yet, or has handed over, refuses it.
+    /// Handles or queues a message on the leader. A follower drops the message. A replica that has
+    /// not replayed its log yet, or has transferred its leadership, refuses the message.
     pub(crate) fn admit(&mut self, queued: Queued, now: Timestamp) -> Published {
         let Some(leader) = self.leader() else {
-            // It has waited in the shard's backlog, or while the stream was synced for its first log.
+            // The message has waited in the shard's backlog, or while the stream was synced for its
+            // first log.
             let has_handed_over = self.replica.as_ref().is_some_and(|it| it.has_handed_over);
             if queued.link.is_none() && (has_handed_over || !self.replica_status().is_consistent) {
                 return self.refuse(&queued.message.reply, ErrorKind::ClusterNotAvail.into());
@@ -359,7 +360,7 @@ impl Stream {
         }
     }
 
-    /// Takes in the queued messages that need not wait any more, or a part of them.
+    /// Admits a bounded number of the queued messages that no longer need to wait.
     pub(crate) fn drain_queue(&mut self, now: Timestamp) {
         let mut left = MAX_DRAINED_PER_TURN;
         if let Some(leader) = self.leader_mut() {
@@ -383,7 +384,7 @@ impl Stream {
             leader.queued_bytes -= queued.size();
             leader.update_charges();
             if leader.queue.is_empty() {
-                // A burst must not hold memory for good.
+                // Release the memory, so that a burst does not hold it permanently.
                 leader.queue.shrink_to(64);
             }
             self.take_in_queued(queued, now);
@@ -395,8 +396,8 @@ impl Stream {
         self.leader().is_some_and(|leader| leader.is_unblocked) && !self.has_rollup()
     }
 
-    /// Whether the check of a message must wait for a block. What it displaces is loaded when it is
-    /// applied, unless the check needs its size.
+    /// Whether the check of a message must wait for a block to be loaded. The messages that it
+    /// displaces are loaded only when it is applied, unless the check needs their size.
     fn check_must_load(&mut self, message: &Inbound) -> bool {
         let access = self.access_of(&message.subject, &message.header, &message.payload);
         let Some(Access::Publish { bytes, last_of, .. }) = &access else { return false };
@@ -595,9 +596,9 @@ impl Stream {
         self.leader().filter(|_| self.config.mirror.is_none()).map(|leader| leader.latest)
     }
 
-    /// The time stamp of the next message: never before the last one, whichever server's clock gave
-    /// that, and however far ahead it is. This server's clock may be the wrong one, and the next
-    /// leader would expire a message with its time early.
+    /// Returns the timestamp for the next message. It is never earlier than the previous timestamp,
+    /// whichever server assigned that and however far ahead it is. This server's clock may be the
+    /// wrong one, and then the next leader would expire the message too early.
     fn next_timestamp(&mut self, now: Timestamp) -> Timestamp {
         let Some(leader) = self.leader_mut() else { return now };
         let ahead = leader.latest.saturating_since(now);
@@ -619,7 +620,7 @@ impl Stream {
     /// The limits with which the next message is stored.
     pub(crate) fn limits_of_next_message(&self) -> Limits {
         let configured = Limits::of(&self.config);
-        // Either may be out of date at a new leader, and a removal cannot be undone.
+        // On a new leader, either set of limits may be out of date, and a removal cannot be undone.
         self.leader().map_or(configured, |leader| leader.limits.loosest(configured))
     }
 
@@ -848,7 +849,7 @@ impl Stream {
         }
     }
 
-    /// Whether so many removals are in flight that no more should be looked for.
+    /// Whether so many removals are in flight that the search for more should pause.
     pub(super) fn has_many_removals(&self) -> bool {
         self.leader().is_some_and(|leader| leader.removals.len() >= MAX_REMOVALS)
     }

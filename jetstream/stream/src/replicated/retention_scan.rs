@@ -1,9 +1,10 @@
 //! Finding the messages of a replicated interest or work-queue stream that no consumer needs.
 //!
-//! The leader usually proposes a removal as soon as it applies an acknowledgement. It cannot when
-//! the message is not applied here yet or a consumer is not running here yet, and an earlier leader
-//! may have ended before it did. Such sequences are noted as one range, which a review works
-//! through in parts. It needs no payloads, so it reads the summaries of blocks.
+//! The leader usually proposes a removal as soon as it applies an acknowledgement. It cannot do so
+//! if the message is not applied here yet or a consumer is not running here yet, and an earlier
+//! leader may have stepped down before it proposed the removal. Such sequences are recorded as one
+//! range, which a *review* scans in parts. The review needs no payloads, so it reads the summaries
+//! of blocks.
 
 use crate::Stream;
 use jetstream_api::config::RetentionPolicy;
@@ -19,9 +20,10 @@ const MAX_SCANNED_PER_TURN: usize = 250;
 /// How long a follower of a Go server keeps a message that no consumer takes: the leader may
 /// know of a consumer that this server has not heard of yet.
 const GRACE: Duration = Duration::from_secs(5);
-/// The most [`FinishedJobs`]; beyond that the oldest are forgotten.
+/// The maximum number of [`FinishedJobs`]. Beyond that, the oldest jobs are forgotten.
 const MAX_FINISHED_JOBS: usize = 16_384;
-/// Ends the range of a review until [`Stream::bound_review`] has found its end.
+/// The placeholder for the end of a review's range, until [`Stream::bound_review`] sets the real
+/// end.
 const OPEN_END: StreamSequence = StreamSequence::MAX;
 
 /// The consumers' interest in one message.
@@ -34,7 +36,7 @@ pub struct Demand {
     /// The state of a consumer proves that it has acknowledged the job, rather than skipped it.
     /// Only known for a job that is not needed.
     pub is_finished: bool,
-    /// What finding that out has cost, in ordinary matches.
+    /// The cost of computing this result, measured in ordinary subject matches.
     pub cost: usize,
 }
 
@@ -44,7 +46,7 @@ impl Demand {
 }
 
 /// The acknowledged messages of a work queue whose removal this replica has not applied yet.
-/// Outside their consumer's run of deliveries, nothing else tells them from jobs that were skipped.
+/// Outside their consumer's run of deliveries, only this set distinguishes them from skipped jobs.
 #[derive(Debug, Default)]
 pub(super) struct FinishedJobs(BTreeSet<StreamSequence>);
 
@@ -107,15 +109,16 @@ impl Stream {
 
     /// Requests a review of all messages that a former leader may have failed to remove.
     pub fn request_full_review(&mut self) {
-        // In a work queue that depends on its consumers, which may not run here yet.
+        // In a work queue, the end of the range depends on the consumers, which may not run here
+        // yet.
         let is_queue = self.config.retention == RetentionPolicy::WorkQueue;
         let last = if is_queue { OPEN_END } else { self.last_sequence };
         self.request_review(StreamSequence::ZERO, last);
     }
 
-    /// Ends the full review of a work queue, once it can begin, at the last job that may be finished.
-    /// `furthest` returns the position of the furthest consumer. Later acknowledgements cause
-    /// their own removals.
+    /// Sets the end of a work queue's full review to the last job that may be finished, once the
+    /// review can begin. `furthest` returns the position of the furthest consumer. Later
+    /// acknowledgements cause their own removals.
     pub fn bound_review(&mut self, furthest: impl FnOnce() -> StreamSequence) {
         if self.config.retention == RetentionPolicy::WorkQueue
             && self.has_review()
@@ -205,7 +208,8 @@ impl Stream {
             let is_restored = keeps_restored && self.is_from_backup(next, message.timestamp);
             let is_unwanted = is_interest && !is_taken && !is_restored;
             let is_consumed = if is_interest {
-                // Before any acknowledgement, a consumer has only skipped a restored message.
+                // Until the first acknowledgement, a consumer that is past a restored message has
+                // only skipped it.
                 is_taken && (has_seen_ack || !is_restored)
             } else {
                 is_finished || self.is_finished(next)

@@ -1,7 +1,8 @@
-//! The end of a replica's store, after a power loss that may have taken its entries from all logs.
+//! The last messages of a replica's store, after a power loss that may have removed their entries
+//! from all logs.
 //!
-//! Replay cuts those messages off, but cannot bring back the older ones that they have replaced. So
-//! they are read before, and the leader proposes them again.
+//! Replay truncates those messages, but cannot restore the older messages that they have replaced.
+//! They are therefore read before the replay, and the leader proposes them again.
 
 use super::{Change, NotApplied, ReplicatedMessage, StoreRules, Verdict};
 use crate::Stream;
@@ -48,7 +49,7 @@ impl StoreTail {
                 continue;
             }
 
-            // Copies, so that the blocks can be freed.
+            // Copy the data, so that the blocks can be freed.
             messages.push(ReplicatedMessage {
                 after: sequence,
                 timestamp: stored.timestamp(),
@@ -95,8 +96,9 @@ impl StoreTail {
         Ok(StoreTail::default().joined(StoreTail(messages)))
     }
 
-    /// Durably appends to `copy`, which holds `saved`, the messages that it lacks. They may belong
-    /// between the others, so each payload begins with the message's sequence and time.
+    /// Durably appends the messages that are missing from `copy`, whose current contents are
+    /// `saved`. They may belong between the saved messages, so each payload begins with the
+    /// message's sequence and time.
     pub fn save_missing(
         &self,
         saved: &StoreTail,
@@ -146,8 +148,8 @@ impl Stream {
         self.begin_purge(now)
     }
 
-    /// The changes that store what the log lacks of `tail`, and then leave out `skipped` sequences.
-    /// A mirror leaves out none, because its sequences are those of its origin.
+    /// Returns the changes that store the messages of `tail` that the log lacks, and then skip
+    /// `skipped` sequences. A mirror skips none, because it uses the sequences of its origin.
     pub fn changes_after_loss(&self, tail: &StoreTail, skipped: u64) -> Vec<Change> {
         let failed = self.replica.as_ref().map_or(0, |replica| replica.failed);
         let rules = StoreRules {

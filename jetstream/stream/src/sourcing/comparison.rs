@@ -1,11 +1,11 @@
 //! Where a mirror or source resumes in its origin.
 //!
-//! The rule: a position is an [epoch](jetstream_store::epochs) and a sequence. Each reply of an origin
-//! has the origin's epochs, and the copy compares them with the epochs that it has recorded. A source
-//! resumes after the last shared sequence. A mirror that is past that sequence cannot, and stops, or
-//! [starts over](jetstream_api::stream::start_over) if its metadata says so.
-//! Where an epoch is unknown, the Go server's rule applies: the position counts as long as the
-//! origin has the same identity.
+//! A position consists of an [epoch](jetstream_store::epochs) and a sequence. Each reply of an
+//! origin carries the origin's epochs, and the copy (the mirror or sourcing stream) compares them
+//! with the epochs that it has recorded. A source resumes after the last shared sequence. A mirror
+//! that is past that sequence cannot resume: it stops, or [starts
+//! over](jetstream_api::stream::start_over) if its metadata allows that. If an epoch is unknown,
+//! the Go server's rule applies: the position is valid as long as the origin has the same identity.
 //!
 //! Invariant: a copy stores a message only after it has recorded the epoch of the message. An origin
 //! marks the deliveries that follow a change of its epochs, and the copy then asks again.
@@ -22,15 +22,16 @@ use jetstream_store::source_positions::SourcePosition;
 use jetstream_util::time::Timestamp;
 use std::time::Duration;
 
-/// How long a meta leader may take to replace a mirror. A later deletion is that of a client.
+/// How long a meta leader may take to replace a mirror. A later deletion is attributed to a client.
 const START_OVER_WAIT: Duration = Duration::from_secs(5);
 
 /// How many epochs a source keeps up to its position. If its origin returns to a state before
 /// those epochs, the source starts over.
 const KEPT_EPOCHS: usize = 32;
 
-/// The last sequence, up to `last`, that means the same message in a copy with these `epochs` and in
-/// its `origin`. `None` if the origin has yet to get the messages that would tell.
+/// Returns the last sequence, up to `last`, that refers to the same message in a copy with these
+/// `epochs` and in its `origin`. Returns `None` if the origin has not yet received the messages
+/// that would decide this.
 fn last_shared(epochs: &Epochs, last: u64, origin: Option<&OriginHistory>) -> Option<u64> {
     let Some(origin) = origin else { return Some(last) };
     let proven = epochs.shared_with(last, &origin.epochs);
@@ -75,8 +76,8 @@ fn restored_to(sequence: u64) -> ApiError {
 }
 
 impl Stream {
-    /// Moves a source to its place in the origin that has replied, and records the origin's epochs.
-    /// Returns whether the source has to ask again.
+    /// Sets a source's position in the origin that has replied, and records the origin's epochs.
+    /// Returns whether the source must repeat its request.
     pub(super) fn check_source(&mut self, number: usize, origin: Option<&OriginHistory>) -> bool {
         let Some(link) = self.sourcing.link(number) else { return false };
         let name = link.index_name.clone();
@@ -86,7 +87,7 @@ impl Stream {
             Some(_) => Some(last_shared_with_successor(&known.epochs, reached, origin)),
             None => last_shared(&known.epochs, reached, origin),
         };
-        // A rewind names the stored position, which a message in flight is about to change.
+        // A rewind refers to the stored position, which a message in flight is about to change.
         let is_in_flight = link.proposed_through > self.last_sequence.get();
         let Some(shared) = shared.filter(|it| *it == reached || !is_in_flight) else { return true };
 
@@ -96,7 +97,8 @@ impl Stream {
             predecessors_end: self.predecessors_end(number, &known, origin),
         };
         source.epochs.shorten(shared, KEPT_EPOCHS);
-        // Without any epochs, only a new identity moves a source, and does so again after a restart.
+        // Without epochs, only a new identity changes a source's position, and that is detected
+        // again after a restart.
         let has_epochs = origin.is_some() || known != SourceEpochs::default();
         if has_epochs && (shared < reached || known.rewind.is_some()) {
             let positions = self.store.peek(|store| store.source_positions());
@@ -137,8 +139,8 @@ impl Stream {
         moves
     }
 
-    /// The sequence after which a predecessor of a source has copied other messages than `origin`
-    /// has, if any predecessor has. `known` is the earlier record of the source itself.
+    /// Returns the sequence after which a predecessor of a source has copied messages that differ
+    /// from those in `origin`, if any. `known` is the earlier record of the source itself.
     fn predecessors_end(
         &self,
         number: usize,
@@ -174,7 +176,7 @@ impl Stream {
             self.set_mirrored_epochs(own.continued_by(last, &epochs_of(origin)));
         }
 
-        // When a conflict begins or ends, the consumer must move, and that does not wait.
+        // When a conflict begins or ends, the consumer must be repositioned without delay.
         let Some(link) = self.sourcing.link_mut(number) else { return false };
         let had_conflict = std::mem::replace(&mut link.conflict, conflict).is_some();
         if had_conflict && conflict.is_some() {
@@ -199,8 +201,8 @@ impl Stream {
         had_conflict || conflict.is_some()
     }
 
-    /// Stops a mirror that holds another message under the sequence of a delivery. This covers an
-    /// origin that has no epochs.
+    /// Stops a mirror that holds a different message at the sequence of a delivery. This detects
+    /// divergence from an origin that has no epochs.
     pub(super) fn check_repeated(
         &mut self,
         number: usize,
@@ -249,7 +251,7 @@ impl Stream {
         requested.is_some_and(|at| now.saturating_since(at) < START_OVER_WAIT)
     }
 
-    /// Sets why a mirror differs from its origin, and logs it if that is news.
+    /// Sets the reason why a mirror differs from its origin, and logs a new divergence.
     fn set_divergence(&mut self, number: usize, divergence: Option<ApiError>, now: Timestamp) {
         let Some(link) = self.sourcing.link_mut(number) else { return };
         let had_diverged = std::mem::replace(&mut link.divergence, divergence.clone()).is_some();

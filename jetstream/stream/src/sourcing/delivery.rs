@@ -12,17 +12,18 @@ use std::borrow::Cow;
 
 /// Tokens of the short form of an ack reply: `$JS.ACK.<stream>.<consumer>.…`.
 const SHORT_LEN: usize = 9;
-/// Least tokens of the long form, which has domain and account before the stream.
+/// The minimum number of tokens in the long form, which has the domain and account before the
+/// stream.
 const LONG_LEN: usize = 11;
 
-/// The place of a delivery, from the reply subject that acknowledges it.
+/// The metadata of a delivery, parsed from its ack reply subject.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Delivery<'a> {
     pub(super) stream: &'a [u8],
     pub(super) consumer: &'a [u8],
     /// How often the message was delivered.
     pub(super) deliveries: u64,
-    /// That number has a leading zero.
+    /// The delivery count has a leading zero, which marks a new epoch.
     is_marked: bool,
     pub(super) stream_sequence: u64,
     pub(super) consumer_sequence: u64,
@@ -33,7 +34,7 @@ pub(super) struct Delivery<'a> {
 }
 
 impl<'a> Delivery<'a> {
-    /// Reads a reply subject; `None` when it is none of an acknowledgement.
+    /// Parses a reply subject. Returns `None` if it is not an ack reply subject.
     pub(super) fn of_reply(reply: &'a [u8]) -> Option<Self> {
         let tokens: SmallVec<[&[u8]; 12]> = reply.split(|byte| *byte == b'.').collect();
         let skip = match tokens.len() {
@@ -103,8 +104,8 @@ pub(super) enum StoredFrom {
     Origin(String),
 }
 
-/// Reads the value of `Nats-Stream-Source`, in its present form and two older ones: the source, and
-/// the place the message had in its origin.
+/// Parses the value of `Nats-Stream-Source`, in its current form or one of two older forms. Returns
+/// the source and the message's position in its origin.
 pub(super) fn read_source_header(value: &[u8]) -> Option<(StoredFrom, SourcePosition)> {
     let at = |sequence, identity: &str| SourcePosition {
         sequence,

@@ -1,10 +1,11 @@
 //! Messages that an origin has removed before a mirror or source had copied them.
 //!
-//! A copy cannot tell such a loss from a sequence that it was never due, such as an overwritten key
-//! or a subject outside its filter. So the origin says in its reply whether the reader is due every
-//! sequence, and only then does the copy count gaps.
+//! A copy cannot distinguish such a loss from a sequence that it was never meant to receive, such
+//! as an overwritten key or a subject outside its filter. The origin's reply therefore states
+//! whether the reader should receive every sequence, and only then does the copy count gaps.
 //!
-//! Invariant: a link counts a sequence at most once, and none before the place where the copy began.
+//! Invariant: a link counts a sequence at most once, and counts none before the copy's starting
+//! position.
 
 use super::request::Kind;
 use crate::Stream;
@@ -19,7 +20,8 @@ const MAX_COMPARISONS: usize = 1024;
 /// What a link knows about the sequences of its origin.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Gaps {
-    /// The last sequence that was delivered, counted or never due. `None` while gaps are not counted.
+    /// The last sequence that was delivered, counted as lost, or never expected. `None` while gaps
+    /// are not counted.
     settled: Option<u64>,
     /// See [`OriginHistory::gapless_after`].
     gapless_after: Option<u64>,

@@ -15,20 +15,20 @@ use serde::Serialize;
 pub struct StreamSourceInfo {
     /// The origin's name.
     pub name: String,
-    /// Where it is, when not in this account.
+    /// The location of the origin, if it is not in this account.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub external: Option<ExternalStream>,
     /// Messages of the origin that are not here yet.
     pub lag: u64,
-    /// The last message of a source that was taken.
+    /// The origin's sequence of the last message that a source has accepted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub seq: Option<u64>,
-    /// Nanoseconds since the origin was last heard of; -1 when it never was.
+    /// Nanoseconds since the last contact with the origin, or -1 if there has been none.
     pub active: i64,
-    /// Why it does not follow its origin, or differs from it.
+    /// The reason why the stream does not follow its origin, or differs from it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<ApiError>,
-    /// The subjects taken.
+    /// The filter for the origin's subjects.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub filter_subject: String,
     /// How subjects are rewritten.
@@ -76,12 +76,12 @@ impl Stream {
         links.filter_map(finding_of).take(MAX_REPORTED_ORIGINS)
     }
 
-    /// How the mirror is doing; `None` when the stream is none.
+    /// Returns the status of the mirror, or `None` if the stream is not a mirror.
     pub fn mirror_info(&self, now: Timestamp) -> Option<StreamSourceInfo> {
         self.sourcing.mirror().map(|link| info_of(link, now))
     }
 
-    /// How the sources are doing, in the order of the configuration.
+    /// Returns the status of each source, in the order of the configuration.
     pub fn sources_info(&self, now: Timestamp) -> Vec<StreamSourceInfo> {
         self.sourcing.sources().map(|link| info_of(link, now)).collect()
     }

@@ -24,19 +24,19 @@ use sublist::transform::SubjectTransform;
 pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long the reply to a request that resets an existing consumer may take.
 pub(super) const RESET_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often a request for a consumer is repeated meanwhile. Nobody reports a request that was lost
-/// in an election, or while the origin was unreachable.
+/// The interval at which an unanswered request for a consumer is repeated. A request that is lost
+/// in an election, or while the origin is unreachable, causes no error.
 pub(super) const REPEAT_INTERVAL: Duration = Duration::from_secs(3);
 /// After this much silence the consumer is requested again: three heartbeats are missing.
 const STALLED_AFTER: Duration = Duration::from_millis(3_500);
-/// The silence that is tolerated from a stall until the link has caught up. It doubles with each
-/// further stall at the same message, which may be a large one on a slow connection.
+/// The silence that is tolerated after a stall, until the link has caught up. The time doubles with
+/// each further stall at the same message, which may be a large message on a slow connection.
 const STALLED_AGAIN_AFTER: Duration = Duration::from_secs(10);
 /// The longest silence that is tolerated.
 const MAX_SILENCE: Duration = Duration::from_secs(120);
 /// How long an origin may ask for the same flow control reply before that is reported.
 const FLOW_STALLED_AFTER: Duration = Duration::from_secs(3);
-/// Least time between two requests.
+/// The minimum time between two requests.
 const MIN_INTERVAL: Duration = Duration::from_secs(2);
 /// How much longer the wait for the next attempt gets with each failure.
 const BACKOFF: Duration = Duration::from_secs(10);
@@ -48,9 +48,9 @@ pub(super) const JITTER: Duration = Duration::from_millis(100);
 /// What a link is doing.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum Phase {
-    /// Nothing: it was not started, or was stopped.
+    /// The link has not been started, or has been stopped.
     Idle,
-    /// Waiting to ask.
+    /// Waiting until the next request is due.
     Waiting {
         until: Timestamp,
         /// A subscription that detects the return of a provided consumer that did not answer.
@@ -64,7 +64,7 @@ pub(super) enum Phase {
         until: Timestamp,
         /// The time between two repetitions of the request.
         interval: Duration,
-        /// What was asked for; nothing when an existing consumer was reset.
+        /// The requested configuration, or `None` if the request resets an existing consumer.
         requested: Option<Box<ConsumerConfig>>,
         /// The deliver subjects that repetitions have replaced in `requested`.
         replaced: Vec<String>,
@@ -75,14 +75,15 @@ pub(super) enum Phase {
         deliveries: SubscriptionId,
         /// A new request would reset this consumer, instead of creating a second one.
         is_durable: bool,
-        /// The stream has refused a delivery. Until this time the link only waits for flow control,
-        /// to acknowledge the earlier ones.
+        /// The stream has refused a delivery. Until this time, the link only waits for flow control
+        /// in order to acknowledge the earlier deliveries.
         drains_until: Option<Timestamp>,
     },
 }
 
-/// A consumer that has fallen silent, while another one is being requested. On a slow connection
-/// its next delivery arrives before the reply, and the link goes on with it.
+/// A consumer that has stopped delivering, kept while a new consumer is being requested. On a slow
+/// connection, its next delivery arrives before the reply, and the link then continues with this
+/// consumer.
 #[derive(Clone, Debug)]
 pub(super) struct SilentConsumer {
     pub(super) deliveries: SubscriptionId,
@@ -109,12 +110,12 @@ pub(super) struct Link {
     pub(super) source: StreamSource,
     /// See [`index_name`].
     pub(super) index_name: String,
-    /// In the order of the configuration, without those that leave subjects as they are.
+    /// The subject transforms in the order of the configuration, except those that change nothing.
     transforms: Vec<SubjectTransform>,
     pub(super) phase: Phase,
-    /// The name of the consumer that delivers; empty before there is one.
+    /// The name of the consumer that delivers, or empty if there is none yet.
     pub(super) consumer: Bytes,
-    /// The last sequence of the origin that was dealt with.
+    /// The last sequence of the origin that was processed.
     pub(super) origin_sequence: u64,
     /// The last source sequence that was accepted, for stream info; 0 before the first.
     pub(super) taken: u64,
@@ -122,11 +123,13 @@ pub(super) struct Link {
     pub(super) next_sequence: u64,
     /// The origin's stream identity; empty while unknown.
     pub(super) identity: String,
-    /// The sequence in the former origin, from when it was recreated until it gives a consumer.
+    /// The position in the former origin. Set from the origin's recreation until the new origin
+    /// provides a consumer.
     pub(super) former: Option<u64>,
-    /// The removed sources that may have stored messages of this one.
+    /// The removed sources that may already have stored messages of this source.
     pub(super) predecessors: Vec<Predecessor>,
-    /// The origin has other messages after this sequence than the predecessors have stored.
+    /// After this sequence, the origin's messages differ from those that the predecessors have
+    /// stored.
     pub(super) predecessors_end: Option<u64>,
     /// When the origin stored the message of `taken`, if this link has received it.
     pub(super) taken_time: Option<Timestamp>,
@@ -144,12 +147,12 @@ pub(super) struct Link {
     pub(super) silent: Option<SilentConsumer>,
     /// The flow control reply that the origin is waiting for, and since when.
     unanswered: Option<(Bytes, Timestamp)>,
-    /// Why a mirror differs from its origin.
+    /// The reason why a mirror differs from its origin.
     pub(super) divergence: Option<ApiError>,
-    /// The first of the origin's sequences that a mirror has used for another message. While there
-    /// is one, the mirror takes no deliveries.
+    /// The first of the origin's sequences at which a mirror holds a different message. While this
+    /// is set, the mirror accepts no deliveries.
     pub(super) conflict: Option<u64>,
-    /// The origin has named its newest epoch, which a Go server does not.
+    /// The origin has reported its newest epoch. A Go server does not report epochs.
     pub(super) knows_history: bool,
     /// The origin's sequence after which the consumer has started; 0 if unknown.
     pub(super) consumer_start: u64,
@@ -163,13 +166,14 @@ pub(super) struct Link {
     last_request: Option<Timestamp>,
     failures: u32,
     pub(super) error: Option<ApiError>,
-    /// Why the origin's next message is not stored. Unlike `error`, it outlasts a new request.
+    /// The reason why the origin's next message is not stored. Unlike `error`, it is not cleared by
+    /// a new request.
     pub(super) refusal: Option<ApiError>,
     /// Whether a mirror has come close enough to its origin to answer its direct gets.
     pub(super) has_caught_up: bool,
     /// Whether the origin has confirmed a consumer since the link began or was renamed.
     pub(super) has_consumer: bool,
-    /// The ack floor of its last consumer, if that was a durable.
+    /// The ack floor of the link's last consumer, if that consumer was durable.
     pub(super) ack_floor: Option<u64>,
 }
 
@@ -223,7 +227,7 @@ impl Link {
         }
     }
 
-    /// Takes over an updated start, which applies if the origin is recreated.
+    /// Adopts an updated start position, which applies if the origin is recreated.
     pub(super) fn with_start_of(mut self, source: &StreamSource) -> Self {
         self.source.opt_start_seq = source.opt_start_seq;
         self.source.opt_start_time = source.opt_start_time;
@@ -244,8 +248,9 @@ impl Link {
             .map_or_else(|| subject.clone(), Bytes::from)
     }
 
-    /// Whether the consumer that was asked for can deliver this subject. Whoever answers the request
-    /// names the deliver subject, and could name that of another user's consumer.
+    /// Whether the requested consumer can deliver this subject. The responder to the request
+    /// chooses the deliver subject, and could choose the deliver subject of another user's
+    /// consumer.
     pub(super) fn expects(&self, subject: &[u8]) -> bool {
         let source = &self.source;
         let is_unfiltered =
@@ -268,9 +273,9 @@ impl Link {
         matches!(self.phase, Phase::Receiving { is_durable: true, .. })
     }
 
-    /// After a refusal, spends the time until the next request may be made on waiting for flow
-    /// control. A request resets a durable to its ack floor, so a stream that is always nearly full
-    /// would otherwise release nothing at its origin.
+    /// After a refusal, waits for flow control until the next request is allowed. A request resets
+    /// a durable consumer to its ack floor, so a stream that is always nearly full would otherwise
+    /// never release any messages at its origin.
     pub(super) fn start_draining(&mut self, now: Timestamp) {
         let owes_ack = self.delivered > 0 && self.ack_floor != Some(self.origin_sequence);
         let next_request = self.last_request.map(|last| last.saturating_add(MIN_INTERVAL));
@@ -284,16 +289,17 @@ impl Link {
         matches!(self.phase, Phase::Receiving { drains_until: Some(_), .. })
     }
 
-    /// Whether a first delivery shows that the durable consumer has started again. It may then be
-    /// that of another stream, under the same name and subject, and only a request can tell.
+    /// Whether a first delivery shows that the durable consumer has restarted its sequence. The
+    /// consumer may then belong to another stream, with the same name and subject, and only a new
+    /// request can determine that.
     pub(super) fn counts_anew(&self, delivery: &Delivery<'_>) -> bool {
         self.is_durable()
             && (delivery.consumer_sequence <= self.delivered
                 || delivery.stream_sequence <= self.consumer_start)
     }
 
-    /// Whether a source has dealt with this message before. In doubt it has not: a duplicate is
-    /// better than the acknowledgement of a message that was never stored.
+    /// Whether a source has already processed this message. Returns `false` if in doubt: a
+    /// duplicate is better than the acknowledgement of a message that was never stored.
     pub(super) fn has_seen(&self, delivery: &Delivery<'_>) -> bool {
         let may_be_other = || {
             !self.knows_history
@@ -303,8 +309,8 @@ impl Link {
         delivery.stream_sequence <= self.origin_sequence && !may_be_other()
     }
 
-    /// Whether a removed source has stored this message. A durable has its own record of that, and
-    /// its origin would remove a message that is passed over by mistake.
+    /// Whether a removed source has stored this message. A durable consumer tracks this itself, and
+    /// its origin would remove a message that is skipped by mistake.
     pub(super) fn was_copied_before(&self, delivery: &Delivery<'_>, subject: &[u8]) -> bool {
         let sequence = delivery.stream_sequence;
         let has_copied = |former: &Predecessor| {
@@ -358,7 +364,7 @@ impl Link {
         }
     }
 
-    /// Goes on with the silent consumer. The caller must have dropped the other subscription.
+    /// Continues with the silent consumer. The caller must have dropped the other subscription.
     pub(super) fn revive(&mut self, now: Timestamp) {
         let Some(SilentConsumer { deliveries, name, origin_sequence }) = self.silent.take() else {
             return;
@@ -421,7 +427,7 @@ impl Link {
         self.refusal = Some(kind.with(format!("cannot store message {sequence}: {error}")));
     }
 
-    /// Why the link gets no further, if it knows.
+    /// The reason why the link is stalled, if known.
     pub(super) fn obstacle(&self) -> Option<&ApiError> {
         self.error.as_ref().or(self.refusal.as_ref())
     }
@@ -461,7 +467,7 @@ impl Link {
         }
     }
 
-    /// When there is something to do unless something comes in.
+    /// Returns the time of the link's next timer, if any.
     pub(super) fn deadline(&self) -> Option<Timestamp> {
         match &self.phase {
             Phase::Idle => None,

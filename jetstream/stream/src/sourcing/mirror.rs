@@ -12,11 +12,11 @@ use jetstream_store::Access;
 use jetstream_store::error::StoreResult;
 use jetstream_util::time::Timestamp;
 
-/// A mirror this many messages behind may answer for its origin.
+/// A mirror that is at most about this many messages behind may answer direct gets for its origin.
 const CAUGHT_UP: u64 = 10;
 
 impl Stream {
-    /// Takes in a message of the mirrored stream, which keeps its sequence and time.
+    /// Handles a message of the mirrored stream. The message keeps its sequence and timestamp.
     pub(super) fn mirror_delivered(&mut self, number: usize, message: Inbound, now: Timestamp) {
         let Some(link) = self.sourcing.link_mut(number) else { return };
         let Some(delivery) = Delivery::of_reply(&message.reply) else { return };
@@ -44,7 +44,7 @@ impl Stream {
                 // Deliveries got lost.
                 return self.retry(number, now);
             }
-            // The origin has nothing in between any more.
+            // The origin no longer has the messages in between.
             let last = StreamSequence::new(delivery.stream_sequence).previous();
             if self.skip_to(last, now).is_err() {
                 return self.retry(number, now);
@@ -105,7 +105,8 @@ impl Stream {
         }
     }
 
-    /// The skip with which an unreplicated mirror reaches the delivery that has this reply subject.
+    /// Returns the store access by which an unreplicated mirror skips to the delivery with this
+    /// reply subject.
     pub fn skip_before(&self, reply: &[u8]) -> Option<Access<'static>> {
         if self.config.mirror.is_none() || self.is_replicated() {
             return None;

@@ -1,8 +1,8 @@
 //! Mirrors and sources: messages of other streams.
 //!
 //! Each origin has a link, which asks the origin for a consumer and follows its deliveries. The
-//! stream's driver holds the subscriptions: it is told which by [`StreamEffect::Subscribe`] and
-//! [`StreamEffect::Unsubscribe`], and hands what comes in to [`Stream::received`].
+//! stream's driver holds the subscriptions, as requested by [`StreamEffect::Subscribe`] and
+//! [`StreamEffect::Unsubscribe`], and passes the incoming messages to [`Stream::received`].
 
 mod comparison;
 mod delivery;
@@ -46,7 +46,7 @@ const MAX_FLOW_REPLY_BYTES: usize = 4096;
 /// The maximum number of links serviced in one turn, since each may request a consumer.
 const MAX_PER_TURN: usize = 16;
 
-/// The links of a stream: that of its mirror, or those of its sources in the order of the
+/// The links of a stream: one for a mirror, or one for each source in the order of the
 /// configuration.
 #[derive(Debug, Default)]
 pub(super) struct Sourcing {
@@ -60,7 +60,7 @@ pub(super) struct Sourcing {
     is_emptied: bool,
     /// When the last [`Withdrawal`] expires.
     withdrawn_until: Option<Timestamp>,
-    /// When the leader that has made it makes the next one.
+    /// When the leader renews its withdrawal.
     next_withdrawal: Option<Timestamp>,
     /// The [`Withdrawal::is_stopped`] of the last withdrawal.
     is_stopped: bool,
@@ -82,7 +82,7 @@ impl Sourcing {
         step.shift(&mut self.start_over_requested);
     }
 
-    /// Schedules the requests that links have left out during a write error.
+    /// Schedules the requests that links have skipped during a write error.
     pub(super) fn wake_idle(&mut self, now: Timestamp) {
         for link in self.links.iter_mut().filter(|link| matches!(link.phase, Phase::Idle)) {
             link.wait(std::time::Duration::ZERO, now);
@@ -174,7 +174,8 @@ impl Stream {
         let retired = self.sourcing.retired.iter();
         consumers.extend(retired.map(|it| (it.origin.clone(), it.name.clone())));
         for (source, name) in consumers {
-            // Nobody reads the reply, but without a subject for it this would count as no request.
+            // Nobody reads the reply, but a message without a reply subject would not be treated as
+            // a request.
             let prefix = request::reply_prefix_for(&source, Some(name.as_str()), &self.context);
             let deletion = Outbound::request(request::delete_subject(&source, &name));
             self.send_now(Outbound { reply: format!("{prefix}.unread").into(), ..deletion });
@@ -207,8 +208,8 @@ impl Stream {
         format!("{}{hash}", kind.name_prefix())
     }
 
-    /// Adapts the links to a changed configuration: sources come and go, and a mirror may become a
-    /// stream of its own.
+    /// Adapts the links to a changed configuration: sources may be added or removed, and a mirror
+    /// may be promoted to an ordinary stream.
     pub(super) fn update_sourcing(&mut self, old: &StreamConfig, now: Timestamp) {
         // A stopped mirror compares itself with its origin again, without its backoff.
         if self.config.starts_over()
@@ -278,8 +279,8 @@ impl Stream {
         }
     }
 
-    /// Returns to a silent consumer if the subscription is its own. A consumer that was requested
-    /// meanwhile gets no subscriber, and expires.
+    /// Switches back to a silent consumer if `id` is its subscription. A consumer that was
+    /// requested in the meantime gets no subscriber, and expires.
     fn revive_silent(&mut self, id: SubscriptionId, now: Timestamp) {
         let is_its = |link: &Link| link.silent.as_ref().is_some_and(|it| it.deliveries == id);
         let Some(number) = self.sourcing.links.iter().position(is_its) else { return };
@@ -392,7 +393,7 @@ impl Stream {
         }
     }
 
-    /// Takes in what a consumer delivers.
+    /// Handles a message that the origin's consumer has delivered.
     fn delivered(&mut self, number: usize, message: Inbound, now: Timestamp) {
         let Some(link) = self.sourcing.link_mut(number) else { return };
         link.last_seen = Some(now);
@@ -405,7 +406,7 @@ impl Stream {
             return;
         }
         if !link.expects(&message.subject) {
-            // It counts as lost, so it is never acknowledged.
+            // The message is treated as lost, so it is never acknowledged.
             self.intervene(Intervention::OutsideFilter, message.subject);
             return;
         }
@@ -429,13 +430,13 @@ impl Stream {
         let published = match checked {
             Ok(proposal) => self.store_or_propose(proposal, subject, place, BatchMember::No, now),
             Err(Refusal::Error(error)) => Published::Refused(error),
-            // It was sourced, or published here, before.
+            // The message has already been sourced, or published to this stream.
             Err(Refusal::Duplicate(sequence)) => Published::Duplicate(sequence),
         };
 
         if let Some(link) = self.sourcing.link_mut(number) {
             match &published {
-                // A full stream is no error: it waits until there is room.
+                // A full stream is not an error: the link waits until there is room.
                 Published::Refused(error)
                     if !is_valid || !error.is(ErrorKind::StreamStoreFailed) =>
                 {
@@ -461,7 +462,7 @@ impl Stream {
         header.extend_from_slice(b"\r\n");
         link.ack_floor = link.ack_floor.and(Some(link.origin_sequence));
         let is_drained = link.is_draining();
-        // The reply must not leave before what it acknowledges is durable.
+        // The reply must not be sent before the messages that it acknowledges are durable.
         self.send_held(Outbound { header: header.into(), ..Outbound::request(reply) });
         if is_drained {
             self.retry(number, now);
@@ -487,11 +488,12 @@ impl Stream {
             link.refusal = None;
         }
 
-        // A durable consumer may have been made anew, under the same name and subject.
+        // A durable consumer may have been recreated with the same name and subject.
         let starts_anew = delivered == 0 && link.is_durable();
         let has_ended = message.header == headers::ORIGIN_STEPS_DOWN;
         if link.is_draining() && delivered > link.delivered {
-            // A request for flow control follows the heartbeat, unless an earlier one is open.
+            // A flow control request follows the heartbeat, unless an earlier request is
+            // unanswered.
             if let Some(reply) = wanted {
                 self.answer_flow_control(number, reply, now);
             }
@@ -513,7 +515,8 @@ impl Stream {
 }
 
 /// Whether a stream may answer its origin's flow control on this subject, directly or through a
-/// service import. The origin may be another account, and an empty message to the API deletes.
+/// service import. The origin may be in another account, and an empty message to an API subject
+/// could delete an asset.
 fn is_flow_control_reply(subject: &[u8]) -> bool {
     subject.starts_with(b"$JS.FC.") || subject.starts_with(b"_R_.")
 }

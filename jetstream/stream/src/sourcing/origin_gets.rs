@@ -1,14 +1,16 @@
 //! When a mirror answers the direct gets of its origin.
 //!
-//! Invariant: no replica does while the mirror differs from its origin or refuses its next message.
-//! Only the leader knows that, and repeats a [`Withdrawal`] to its followers for as long. Each one
-//! expires, so nothing is stored or revoked, and a Go server can take over.
+//! Invariant: no replica answers while the mirror differs from its origin or refuses the origin's
+//! next message. Only the leader knows this, and repeatedly sends a [`Withdrawal`] to its followers
+//! while the condition lasts. Each withdrawal expires, so nothing has to be stored or revoked, and
+//! a Go server can take over.
 //!
-//! A mirror that is configured to copy a part of its origin answers only for the subjects of which
-//! it has every message: for the others it would deny that they have a value.
+//! A mirror that copies only a part of its origin answers only for the subjects for which it has
+//! every message. For other subjects, it would wrongly reply that they have no value.
 //!
-//! A mirror with its origin's name, as in another domain, gets all its gets under that name. It keeps
-//! answering while it lags, and is silent while it differs from its origin.
+//! A mirror with the same name as its origin, for example in another domain, receives all its gets
+//! under that name. It keeps answering while it lags, and does not answer while it differs from its
+//! origin.
 //!
 //! The shard also keeps a mirror from answering under an ambiguous name (`catalog/get_names.rs`).
 
@@ -25,7 +27,8 @@ use sublist::subject::is_valid_subject;
 const RENEWED_AFTER: Duration = Duration::from_secs(3);
 /// How long a withdrawal lasts. That covers an election, and the next leader's first request.
 const WITHDRAWN_FOR: Duration = Duration::from_secs(15);
-/// A new mirror that lacks fewer messages has them long before a withdrawal would end.
+/// A new mirror that lacks fewer messages than this catches up long before a withdrawal would
+/// expire.
 const LONG_BACKFILL: u64 = 1_000;
 /// The most filters of a mirror that get a subscription.
 const MAX_FILTERS: usize = 16;
@@ -39,7 +42,8 @@ pub struct Withdrawal {
     pub account: String,
     /// The mirror's name.
     pub stream: String,
-    /// The mirror differs from its origin, and does not merely lag. Version 0.3 does not say.
+    /// The mirror differs from its origin, and does not merely lag. Version 0.3 does not send this
+    /// field.
     #[serde(default)]
     pub is_stopped: bool,
 }
@@ -82,8 +86,8 @@ pub(super) fn is_backfilling(link: &Link) -> bool {
 }
 
 impl Stream {
-    /// The origin whose direct gets this replica answers while it is current, and the filters of
-    /// the subjects for which it does.
+    /// Returns the origin whose direct gets this replica answers while it is current, and the
+    /// filters for the subjects that it answers.
     pub fn served_origin(&self) -> Option<(&str, Vec<&str>)> {
         // A follower does not know how far the mirror lags.
         let has_caught_up =

@@ -63,7 +63,8 @@ fn is_of_link(from: &StoredFrom, link: &Link) -> bool {
     }
 }
 
-/// Resumes a link after its stored position, or where the link has gone back to since.
+/// Resumes a link after its stored position, or at the earlier position to which it has been
+/// rewound since.
 fn resume(link: &mut Link, stored: &SourcePosition, epochs: &EpochRecord) {
     let source = epochs.sources.get(&link.index_name);
     let sequence = source.map_or(stored.sequence, |source| source.resumes_after(stored));
@@ -93,7 +94,8 @@ impl Stream {
         let mut filter = self.filter_for(&wanted);
         let mut span_start = StreamSequence::new(u64::MAX);
         while !wanted.is_empty() && !next.is_zero() {
-            // A source that has never sent a message would have the whole stream read.
+            // Without this shortcut, a source that has never sent a message would cause a read of
+            // the whole stream.
             if next < span_start {
                 let is_wanted = |header: &[u8]| {
                     let Some((from, _)) = stored_from(header, &known) else { return false };
@@ -148,8 +150,9 @@ impl Stream {
         self.warn(format!("Stream {label} cannot find where its sources resume: {error}"));
     }
 
-    /// Records the position of a sourced message that the store does not note by itself: an
-    /// interest stream drops it, or a replica applies it before it has learned of its first source.
+    /// Records the position of a sourced message in the cases that the store does not track: an
+    /// interest stream drops the message, or a replica applies it before it has learned of its
+    /// first source.
     pub(crate) fn record_source_position(&mut self, header: &[u8], stored: Timestamp) {
         if self.config.mirror.is_none()
             && let Some((StoredFrom::Source(name), mut position)) =
@@ -161,7 +164,7 @@ impl Stream {
     }
 
     fn filter_for(&self, wanted: &[usize]) -> SubjectFilter {
-        // A transform of the whole stream may have put messages anywhere.
+        // The stream's own transform may have stored messages under any subject.
         if self.config.subject_transform.is_some() {
             return SubjectFilter::All;
         }

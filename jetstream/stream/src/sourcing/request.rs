@@ -14,14 +14,14 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use sublist::subject::{MAX_SUBJECT_BYTES, is_valid_publish_subject};
 
-/// How often an origin's consumer is to be heard of, in nanoseconds.
+/// The heartbeat interval of the origin's consumer, in nanoseconds.
 pub(super) const HEARTBEAT: i64 = 1_000_000_000;
 /// For how long a consumer outlives its stream's interest, in nanoseconds.
 pub(super) const INACTIVE_THRESHOLD: i64 = 10_000_000_000;
 const ACK_WAIT: i64 = 22 * 3_600_000_000_000;
 const API_PREFIX: &str = "$JS.API";
-/// How much is kept of a text that an origin has a say in. A stream's info shows one for each of
-/// a thousand sources.
+/// The maximum length that is kept of a text that an origin can influence. A stream's info shows
+/// such a text for each of up to a thousand sources.
 pub(super) const MAX_TEXT_BYTES: usize = 400;
 
 /// Whether a link serves a mirror or a source.
@@ -56,7 +56,7 @@ impl Kind {
     }
 }
 
-/// Subjects of another account or domain start with its prefix.
+/// Applies the API prefix of another account or domain to a subject.
 fn behind(external: Option<&ExternalStream>, subject: String) -> String {
     match external {
         Some(external) => subject.replacen(API_PREFIX, &external.api_prefix, 1).replace("..", "."),
@@ -100,8 +100,8 @@ pub(super) fn reply_prefix_for(
     format!("$JSC.R.{domain}.{}.{}.{consumer}", short_hash(&context.account), source.name)
 }
 
-/// The configuration every consumer of this kind has. Where it starts and what it filters is left
-/// to be set.
+/// Returns the configuration that all consumers of this kind share. The caller sets the start
+/// position and the filters.
 pub(super) fn consumer_config(
     kind: Kind,
     name: String,
@@ -135,8 +135,8 @@ pub(super) fn consumer_config(
     }
 }
 
-/// Sets what the consumer delivers: one filter is sent so that the subject of the request can have
-/// it too.
+/// Sets the consumer's filters. A single filter is sent as `filter_subject`, so that the subject of
+/// the request can include it.
 pub(super) fn set_filters(config: &mut ConsumerConfig, source: &StreamSource) {
     config.filter_subject.clone_from(&source.filter_subject);
     let mut filters: Vec<String> =
@@ -158,14 +158,13 @@ pub(super) fn create_subject(source: &StreamSource, config: &ConsumerConfig) -> 
     behind(source.external.as_ref(), subject).into()
 }
 
-/// The subject to which a request goes that makes an existing consumer start where it was
-/// acknowledged.
+/// Returns the subject of the request that resets an existing consumer to its ack floor.
 pub(super) fn reset_subject(source: &StreamSource, consumer: &str) -> Bytes {
     let subject = format!("$JS.API.CONSUMER.RESET.{}.{consumer}", source.name);
     behind(source.external.as_ref(), subject).into()
 }
 
-/// The subject to which a request goes that deletes a consumer.
+/// Returns the subject of the request that deletes a consumer.
 pub(super) fn delete_subject(source: &StreamSource, consumer: &str) -> Bytes {
     let subject = format!("$JS.API.CONSUMER.DELETE.{}.{consumer}", source.name);
     behind(source.external.as_ref(), subject).into()
@@ -201,8 +200,8 @@ pub(super) struct CreateResponse {
 
 impl CreateResponse {
     /// Decodes the reply of an origin, which may be any subscriber of an external API prefix.
-    /// `None` if it is no JSON, or has a name, deliver subject or sequence that this server cannot
-    /// use.
+    /// Returns `None` if the reply is not JSON, or has a name, deliver subject or sequence that
+    /// this server cannot use.
     pub(super) fn decode(json: &[u8]) -> Option<CreateResponse> {
         let mut response: CreateResponse = serde_json::from_slice(json).ok()?;
         if let Some(error) = &mut response.error {

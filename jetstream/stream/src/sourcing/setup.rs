@@ -17,8 +17,9 @@ use jetstream_store::source_positions::usable_identity;
 use jetstream_util::text::shortened;
 use jetstream_util::time::{DateTime, Timestamp};
 
-/// Where a source resumes whose position a Go server has not passed on. The stream holds no message
-/// of it, so whatever was copied is among the removed messages: the source resumes after those.
+/// Returns the start time for a source whose position a Go server has not passed on. The stream
+/// holds no message of the source, so any copied messages have been removed. The source resumes
+/// after the removed messages.
 fn start_without_position(configured: Option<DateTime>, state: &StreamState) -> Option<DateTime> {
     let has_gaps = state.num_deleted > 0;
     let has_removed = state.first_seq.get() > 1 || (has_gaps && configured.is_some());
@@ -28,10 +29,10 @@ fn start_without_position(configured: Option<DateTime>, state: &StreamState) -> 
 }
 
 impl Stream {
-    /// Sends the request a link is due for.
+    /// Sends a link's next request.
     pub(super) fn ask(&mut self, number: usize, now: Timestamp) {
         if self.write_error().is_some() {
-            // Nothing could be stored.
+            // The stream could not store any delivery.
             self.disconnect(number);
             self.drop_silent(number);
             return;
@@ -44,10 +45,10 @@ impl Stream {
         if link.kind == Kind::Mirror {
             link.origin_sequence = last;
         } else if link.taken > 0 || !link.is_position_lost {
-            // What the last consumer has skipped may be other messages by now.
+            // The sequences that the last consumer has skipped may now hold other messages.
             link.origin_sequence = link.taken;
-            // The successor of a renamed durable delivers again what that had pending, or a work
-            // queue would keep those jobs. The link passes over them, and acknowledges them.
+            // The successor of a renamed durable must redeliver the durable's pending messages, or
+            // a work queue would keep those jobs. The link skips and acknowledges them.
             let floor = link.ack_floor.filter(|_| !link.has_consumer);
             link.next_sequence = link.taken.min(floor.unwrap_or(u64::MAX)).saturating_add(1);
         }
@@ -62,7 +63,7 @@ impl Stream {
         self.send_request(number, requested, level, now);
     }
 
-    /// Asks for a consumer, or for the one that was provided to start where it was acknowledged.
+    /// Requests a consumer, or resets the provided consumer to its ack floor.
     fn send_request(
         &mut self,
         number: usize,
@@ -73,8 +74,8 @@ impl Stream {
         let responses = self.sourcing.subscription();
         let Some(link) = self.sourcing.link_mut(number) else { return };
         let prefix = request::reply_prefix(&link.source, requested.as_deref(), &self.context);
-        // Each attempt has a subject of its own, so that a late reply to the one before is not
-        // taken for the reply to this one.
+        // Each attempt has its own reply subject, so that a late reply to the previous attempt is
+        // not mistaken for the reply to this attempt.
         let reply = Bytes::from(self.random.inbox(&prefix));
         self.outbox.push(StreamEffect::Subscribe { id: responses, subject: reply.clone() });
         let wait = if requested.is_some() { REPLY_TIMEOUT } else { RESET_TIMEOUT };
@@ -191,7 +192,7 @@ impl Stream {
         config
     }
 
-    /// Takes in the reply to a request.
+    /// Handles the reply to a request.
     pub(super) fn replied(&mut self, number: usize, message: &Inbound, now: Timestamp) {
         let Some(link) = self.sourcing.link_mut(number) else { return };
         let Phase::Asking { responses, requested, replaced, level, interval, .. } = &mut link.phase
@@ -217,12 +218,14 @@ impl Stream {
             && config.is_durable()
             && config.deliver_subject != latest.deliver_subject
         {
-            // The origin is slow, and a repetition is about to redirect this consumer.
+            // The origin is slow, and a repeated request is about to change this consumer's deliver
+            // subject.
             *interval = interval.saturating_mul(2);
             return;
         }
 
-        // The origin may be in another account, and must not choose what this one subscribes to.
+        // The origin may be in another account, and must not choose the subjects that this account
+        // subscribes to.
         if let Some((config, latest)) = response.config.as_mut().zip(requested.as_ref())
             && !replaced.contains(&config.deliver_subject)
         {
@@ -246,8 +249,8 @@ impl Stream {
         }
     }
 
-    /// Takes in what the header of a reply says of the origin. A recreated one is sourced from its
-    /// start. Returns false if the link has to ask again.
+    /// Handles the information about the origin in the header of a reply. A recreated origin is
+    /// sourced from its beginning. Returns `false` if the link must repeat its request.
     fn recognize_origin(&mut self, number: usize, header: &[u8], now: Timestamp) -> bool {
         let Some(link) = self.sourcing.link_mut(number) else { return false };
         let identity = usable_identity(headers::value(header, headers::STREAM_IDENTITY));
@@ -338,8 +341,9 @@ impl Stream {
         self.retry(number, now);
     }
 
-    /// Takes the deliveries of a consumer that starts after `start`. If its first delivery does not
-    /// arrive, the next one or a heartbeat reveals that, and the link asks again.
+    /// Subscribes to the deliveries of a consumer that starts after `start`. If the first delivery
+    /// is lost, the next delivery or a heartbeat reveals the loss, and the link repeats its
+    /// request.
     fn connect(
         &mut self,
         number: usize,

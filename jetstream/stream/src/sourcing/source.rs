@@ -11,7 +11,7 @@ use jetstream_api::headers;
 use jetstream_util::time::Timestamp;
 
 impl Stream {
-    /// Takes in a message of a source, which gets a sequence and time of its own.
+    /// Handles a message of a source. The message gets a new sequence and timestamp.
     pub(super) fn source_delivered(&mut self, number: usize, message: Inbound, now: Timestamp) {
         let Some(link) = self.sourcing.link_mut(number) else { return };
         let Some(delivery) = Delivery::of_reply(&message.reply) else { return };
@@ -38,8 +38,8 @@ impl Stream {
             return;
         }
         if !is_next {
-            // Deliveries got lost, or the consumer counts anew. To wait until it has reached the
-            // old count would pass over messages.
+            // Deliveries were lost, or the consumer has restarted its sequence. Waiting until it
+            // reaches the old sequence would skip messages.
             link.next_sequence = origin_sequence.saturating_add(1);
             return self.retry(number, now);
         }
@@ -59,8 +59,8 @@ impl Stream {
         let (name, identity) = (&link.index_name, &link.identity);
         let value = source_header(name, delivery.stream_sequence, &message.subject, identity);
         headers::append(&mut header, headers::STREAM_SOURCE, &value);
-        // No log entry holds a longer header, and one message must not stop its source for good.
-        // Only a counter cannot do without the field.
+        // A log entry cannot hold a longer header, and one message must not stop its source
+        // permanently. Only counters need the field.
         if header.len() > MAX_HEADER_LEN && !self.config.allow_msg_counter {
             headers::remove(&mut header, headers::STREAM_SOURCE);
         }
@@ -77,7 +77,7 @@ impl Stream {
 
         match self.store_delivered(number, inbound, StorePosition::Next, now) {
             Published::Refused(error) => {
-                // A full stream is no error: its source waits until there is room.
+                // A full stream is not an error: its source waits until there is room.
                 if !error.is(ErrorKind::StreamStoreFailed) {
                     let name = self.sourcing.link(number).map(|link| link.index_name.as_str());
                     self.warn(format!(

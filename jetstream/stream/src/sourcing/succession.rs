@@ -1,12 +1,12 @@
 //! Replacing and deleting the consumers that a stream has on its origins.
 //!
 //! The name of a source's consumer depends on the stream's other sources
-//! ([`source_names::source_hash`]), so an update can rename the consumer of a source that it leaves alone.
-//! To keep the former name is no way out: a Go server that takes the stream over would ask for the
-//! new one, and the former durable would hold the origin's messages for ever.
+//! ([`source_names::source_hash`]), so an update can rename the consumer of an unchanged source.
+//! Keeping the former name would not work: a Go server that takes over the stream would request the
+//! new name, and the former durable would retain the origin's messages forever.
 //!
-//! Only the leader that applies the update knows the former name, so a restart amid a rename leaves
-//! that durable. To guess the name could delete the durable of another stream.
+//! Only the leader that applies the update knows the former name, so a restart during a rename
+//! leaves the former durable behind. Guessing the name could delete the durable of another stream.
 //!
 //! Invariant: a durable is deleted only when the consumers that take over its backlog exist.
 
@@ -23,10 +23,11 @@ use jetstream_util::time::Timestamp;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// The most deletions that an update keeps of those before it. An origin may never answer.
+/// The maximum number of pending deletions that an update carries over from earlier updates. An
+/// origin may never answer.
 const MAX_CARRIED_OVER: usize = 64;
 
-/// A consumer that no link uses, until its origin confirms that it is gone.
+/// A consumer that no link uses any more. It is tracked until its origin confirms the deletion.
 #[derive(Debug)]
 pub(super) struct Retired {
     /// Only the name and the prefixes.
@@ -54,7 +55,7 @@ impl Retired {
     }
 }
 
-/// The name of a stream, and the API prefix behind which it is.
+/// The name of a stream and its external API prefix.
 type OriginKey<'a> = (&'a str, Option<&'a str>);
 
 fn origin_of(source: &StreamSource) -> OriginKey<'_> {
@@ -70,8 +71,8 @@ fn lacks_consumer(link: &Link) -> bool {
 }
 
 impl Stream {
-    /// Retires the consumers that only the configuration `old` has, and asks for their successors.
-    /// The links are those of the new configuration already, and the `added` ones are new.
+    /// Retires the consumers that exist only in the configuration `old`, and requests their
+    /// successors. The links already match the new configuration, and `added` lists the new links.
     pub(super) fn replace_consumers(
         &mut self,
         old: &StreamConfig,
@@ -96,7 +97,7 @@ impl Stream {
             let index_name = source_names::index_name(source);
             let links = &self.sourcing.links;
             let renamed = links.iter().position(|link| link.index_name == index_name);
-            // A new source of the same origin may be this one with other filters.
+            // A new source with the same origin may be this source with different filters.
             let mut new = added.iter().filter_map(|number| links.get(*number));
             let has_successor =
                 renamed.is_some() || new.any(|link| origin_of(&link.source) == origin_of(source));
@@ -110,11 +111,11 @@ impl Stream {
         self.release_retired(now);
     }
 
-    /// Has a link ask for its consumer under the new name.
+    /// Makes a link request its consumer under the new name.
     fn ask_for_successor(&mut self, number: usize, now: Timestamp) {
         let Some(link) = self.sourcing.link_mut(number) else { return };
         if matches!(link.phase, Phase::Receiving { is_durable: false, .. }) {
-            // Nobody asks for a direct consumer by its name again.
+            // A direct consumer is never requested by name again, so its name does not matter.
             return;
         }
 
@@ -140,7 +141,8 @@ impl Stream {
         }
     }
 
-    /// Begins to delete the retired consumers of the origins on which every link has its own.
+    /// Begins to delete the retired consumers of each origin on which every link has its new
+    /// consumer.
     fn release_retired(&mut self, now: Timestamp) {
         if self.sourcing.retired.is_empty() {
             return;
@@ -178,7 +180,8 @@ impl Stream {
         self.sourcing.retired = all;
     }
 
-    /// Takes in a message on a subscription that no link has, which may confirm a deletion.
+    /// Handles a message on a subscription that belongs to no link. The message may confirm a
+    /// deletion.
     pub(super) fn deletion_replied(&mut self, id: SubscriptionId, payload: &[u8]) {
         let is_its = |retired: &Retired| retired.responses == Some(id);
         let is_absent = |error: ApiError| {
@@ -191,7 +194,7 @@ impl Stream {
         }
     }
 
-    /// Ends the deletions that `is_over` selects. It sees the oldest first.
+    /// Forgets the deletions that `is_over` selects. `is_over` is called for the oldest first.
     pub(super) fn forget_retired(&mut self, mut is_over: impl FnMut(&Retired) -> bool) {
         let ended = self.sourcing.retired.extract_if(.., |it| is_over(it));
         for id in ended.filter_map(|it| it.responses) {
