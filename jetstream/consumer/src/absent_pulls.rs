@@ -1,9 +1,10 @@
 //! Pull requests whose clients are reconnecting.
 //!
 //! A request is not served while nobody subscribes to its reply subject. Most libraries pull again
-//! after a reconnect, and the new request replaces the old request. Others count on the old request
-//! until they miss its heartbeats, and their new connection has no [owner](jetstream_api::consumer::pull_owner::PullOwner) for it.
-//! So a request with an owner and heartbeats is set aside, and goes on when its subscription is back.
+//! after a reconnect, and the new request replaces the old request. Other libraries rely on the old
+//! request until they miss its heartbeats, and their new connection has no
+//! [owner](jetstream_api::consumer::pull_owner::PullOwner) for it. A request with an owner and
+//! heartbeats is therefore set aside, and resumes when its subscription returns.
 
 use super::wait_queue::WaitingRequest;
 use super::{Consumer, Mode, OpenPull, Pull, Turn};
@@ -14,9 +15,11 @@ use std::time::Duration;
 
 /// How often the interest in the reply subjects is checked.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// After a minute, the client has left or has missed its heartbeats.
+/// The number of checks after which a request is dropped. After this minute, the client has left or
+/// has missed its heartbeats.
 const MAX_CHECKS: u8 = 120;
-/// The requests of one consumer: the default `max_waiting`. Further requests are dropped.
+/// The maximum number of absent requests of one consumer, which is the default `max_waiting`.
+/// Further requests are dropped.
 const MAX_ABSENT: usize = 512;
 
 struct Absent {
@@ -45,7 +48,7 @@ impl AbsentPulls {
         self.requests.retain(|absent| !absent.request.is_replaced_by(tag));
     }
 
-    /// The wall clock was set.
+    /// Shifts the deadlines after a step of the wall clock.
     pub(super) fn clock_stepped(&mut self, step: ClockStep) {
         step.shift([&mut self.due]);
         self.requests.iter_mut().for_each(|absent| step.shift(&mut absent.request.expires));
@@ -53,7 +56,8 @@ impl AbsentPulls {
 }
 
 impl Pull {
-    /// Keeps a request that has lost its interest, if its client may return for it.
+    /// Keeps a request whose reply subject has lost interest, if its client may reconnect and rely
+    /// on it.
     pub(super) fn set_aside(&mut self, request: WaitingRequest, now: Timestamp) {
         if !request.may_outlive_connection() {
             return;
@@ -71,7 +75,8 @@ impl Pull {
 }
 
 impl Consumer {
-    /// Lets the requests whose clients are back wait again, and forgets those that waited in vain.
+    /// Requeues the requests whose clients have returned, and drops the requests that have been
+    /// absent too long.
     pub(super) fn check_absent(&mut self, turn: &Turn<'_>) {
         let Mode::Pull(pull) = &mut self.mode else { return };
         let Some(mut all) = pull.absent.take() else { return };
@@ -81,7 +86,8 @@ impl Consumer {
             absent.checks += 1;
             if was_back && absent.is_back {
                 absent.request.next_heartbeat = Some(turn.now);
-                // In a full queue, the client has to miss its heartbeats.
+                // If the queue is full, the request is dropped, and the client notices the missing
+                // heartbeats.
                 self.ready |= pull.waiting.add(absent.request).is_ok();
             } else if absent.checks < MAX_CHECKS {
                 all.requests.push(absent);

@@ -8,8 +8,8 @@ use jetstream_util::work_counter;
 /// The maximum number of messages of one part.
 const PART: usize = 250;
 
-/// Messages that were delivered and not acknowledged before: those that were pending, and those
-/// that were given up.
+/// The delivered messages that an acknowledgement covers for the first time: pending messages, and
+/// messages that have reached `max_deliver`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Acknowledged {
     pending: PendingMap,
@@ -37,8 +37,8 @@ impl Acknowledged {
         self.pending.is_empty() && self.redelivered.is_empty()
     }
 
-    /// Takes the next few hundred messages, as ascending ranges from first to last. Gaps are left
-    /// out: this consumer did not deliver those messages, and they may be waiting for a future one.
+    /// Takes the next few hundred messages, as ascending inclusive ranges. Gaps are excluded: this
+    /// consumer did not deliver those messages, and they may be waiting for a future consumer.
     pub fn take_part(&mut self) -> Vec<(StreamSequence, StreamSequence)> {
         let ends = [self.pending.keys().nth(PART), self.redelivered.keys().nth(PART)];
         let end = ends.into_iter().flatten().min().copied().unwrap_or(StreamSequence::MAX);

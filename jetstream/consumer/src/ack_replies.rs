@@ -17,20 +17,20 @@ struct Held {
 }
 
 impl Confirmations {
-    /// An acknowledgement is to be confirmed with the next write.
+    /// Holds the confirmation of an acknowledgement until the next write is done.
     pub(super) fn hold(&mut self, reply: Bytes) {
         self.0.get_or_insert_default().later.push(reply);
     }
 
-    /// A write of everything up to here has begun.
+    /// Records the start of a write, which covers all acknowledgements so far.
     pub(super) fn start_write(&mut self) {
         if let Some(held) = &mut self.0 {
             held.writing.append(&mut held.later);
         }
     }
 
-    /// Returns the reply subjects to confirm after a write. If it failed, they all wait for the
-    /// next.
+    /// Returns the reply subjects to confirm after a write. If the write has failed, all
+    /// confirmations wait for the next write.
     pub(super) fn end_write(&mut self, written: bool) -> Vec<Bytes> {
         let Some(held) = &mut self.0 else { return Vec::new() };
         if !written {

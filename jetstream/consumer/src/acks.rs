@@ -21,10 +21,11 @@ const NAK_OPTIONS: [(&str, Kind); 1] =
 
 /// The reason given when the server itself terminates a message.
 pub(super) const DELETED_BY_LIMITS: &str = "Message deleted by stream limits";
-/// As [`DELETED_BY_LIMITS`], for one message that was removed.
+/// Like [`DELETED_BY_LIMITS`], for a single message that was removed.
 pub(super) const UNACKED_DELETED: &str = "Unacknowledged message was deleted";
 
-/// The bytes of a bad NAK that are quoted, which makes up to four of each.
+/// The maximum number of bytes of a malformed NAK that are quoted. Quoting may expand each byte to
+/// four.
 const MAX_SHOWN_BYTES: usize = 256;
 
 /// The delivery that an ack subject identifies.
@@ -106,7 +107,7 @@ impl Consumer {
         self.check_invariants();
     }
 
-    /// Takes a client's ACK, and counts each message that it covers as a success. Returns whether
+    /// Handles a client's ACK, and counts each message that it covers as a success. Returns whether
     /// the ACK may be confirmed.
     fn acknowledge_processed(&mut self, turn: &mut Turn<'_>, target: AckTarget) -> bool {
         let before = self.progress.pending.len();
@@ -119,7 +120,7 @@ impl Consumer {
         is_confirmed
     }
 
-    /// Takes an acknowledgement; returns whether it may be confirmed.
+    /// Handles an acknowledgement. Returns whether it may be confirmed.
     pub(super) fn acknowledge(
         &mut self,
         turn: &mut Turn<'_>,
@@ -146,7 +147,7 @@ impl Consumer {
         let consumer = match self.config().ack_policy {
             AckPolicy::None => return false,
             AckPolicy::Explicit => {
-                // What was never delivered here may be another consumer's.
+                // A message that this consumer has never delivered may belong to another consumer.
                 was_delivered = self.progress.pending.contains_key(&stream)
                     || self.progress.redelivered.contains_key(&stream);
                 self.acknowledge_one(target, sample, turn.now).unwrap_or(consumer)
@@ -165,9 +166,9 @@ impl Consumer {
         true
     }
 
-    /// Takes an acknowledgement that covers all earlier messages.
+    /// Handles an acknowledgement that covers all earlier messages.
     fn acknowledge_all(&mut self, target: AckTarget, now: Timestamp) {
-        // What was never delivered cannot be acknowledged, whatever the client says.
+        // Messages that were never delivered cannot be acknowledged, whatever the client claims.
         let delivered = self.progress.delivered();
         let mut floor = SequencePair {
             consumer: target.consumer.min(delivered.consumer),
@@ -185,7 +186,8 @@ impl Consumer {
             self.record_acked(floor.consumer, floor.stream, now);
             self.progress.acknowledge_up_to(floor)
         } else {
-            // The floor passes messages that reach `max_deliver`, which can be acknowledged late.
+            // The floor advances past messages that reach `max_deliver`, but they can still be
+            // acknowledged later.
             self.progress.take_exhausted(floor.stream)
         };
 
@@ -199,7 +201,8 @@ impl Consumer {
         self.release_all(acknowledged);
     }
 
-    /// Takes one message off what is pending; returns the number of its first delivery.
+    /// Removes one message from the pending messages. Returns the consumer sequence of its first
+    /// delivery.
     fn acknowledge_one(
         &mut self,
         target: AckTarget,
@@ -225,7 +228,7 @@ impl Consumer {
         match self.config().sample_percent() {
             0 => false,
             100.. => true,
-            // One in a hundred more than asked for, as in the Go server.
+            // This samples one percentage point more than configured, as the Go server does.
             percent => self.random.below(100) <= percent,
         }
     }
@@ -257,8 +260,9 @@ impl Consumer {
         let argument = argument.trim_ascii();
         if !argument.is_empty() {
             if let Some(delay) = nak_delay(argument) {
-                // As on the Go server, the delay replaces only the first value of `backoff`, and so
-                // grows with the later values. Applications rely on that to outlast an outage.
+                // As on the Go server, the delay replaces only the first value of `backoff`, so the
+                // total wait grows with the later values. Applications rely on this to outlast an
+                // outage.
                 self.delay_redelivery(stream, delay, self.ack_wait(), now);
                 return;
             }
@@ -279,8 +283,9 @@ impl Consumer {
         self.ready = true;
     }
 
-    /// The delay in nanoseconds that `nak_backoff` gives a NAK without a delay. The last allowed
-    /// delivery has no delay, because no redelivery follows and the advisory is due.
+    /// Returns the delay in nanoseconds that `nak_backoff` applies to a NAK without its own delay.
+    /// The last allowed delivery has no delay, because no redelivery follows and the advisory is
+    /// due.
     fn default_nak_delay(&self, stream: StreamSequence) -> Option<i64> {
         let deliveries = self.progress.next_count(stream).saturating_sub(1);
         if self.max_deliver().is_some_and(|max| deliveries >= max) {
@@ -289,12 +294,13 @@ impl Consumer {
         self.config().nak_backoff(deliveries)
     }
 
-    /// Persists and proposes that a message's ack wait is over. The redelivery queue is lost at a
-    /// restart or a change of leader.
+    /// Persists and proposes that a message's ack wait is over. This is needed because the
+    /// redelivery queue is lost at a restart or a change of leader.
     fn record_due(&mut self, stream: StreamSequence, now: Timestamp) {
         let Some(wait) = self.ack_wait_of(stream) else { return };
         let Some(first) = self.progress.pending.get(&stream).map(|it| it.sequence) else { return };
-        // Time 0 would mark it as held, and a stored state rounds fractions of a second up.
+        // A timestamp of 0 would mark the message as held, and a stored state rounds fractions of a
+        // second up.
         let timestamp = Timestamp::from_seconds(now.saturating_sub(wait).seconds().max(1));
         let last_delivery = self.last_delivery;
         self.record_delivered(first, stream, 1, timestamp, now);
@@ -315,7 +321,7 @@ impl Consumer {
         let count = self.progress.redeliveries(stream).saturating_add(1);
         // Stores and replicas know only the timestamp, so the delay is recorded as a shift.
         let nanos = now.saturating_sub(wait).nanos().saturating_add(delay);
-        // Time 0 would mark it as held.
+        // A timestamp of 0 would mark the message as held.
         let timestamp = Timestamp::from_nanos(if nanos == 0 { 1 } else { nanos });
         let Some(pending) = self.progress.pending.set_time(stream, timestamp) else { return };
         self.record_delivered(pending.sequence, stream, count, timestamp, now);
@@ -329,7 +335,7 @@ impl Consumer {
         is_confirmed
     }
 
-    /// Gives up a pending message that is gone from the stream.
+    /// Terminates a pending message that has been removed from the stream.
     pub(super) fn terminate_gone(
         &mut self,
         turn: &mut Turn<'_>,
@@ -340,7 +346,7 @@ impl Consumer {
         let deliveries = self.progress.redeliveries(stream).max(1);
         let target = AckTarget { stream, consumer: pending.sequence, deliveries };
         if self.is_held(stream) {
-            // No client has got it, so there is no delivery to report as terminated.
+            // No client has received the message, so there is no delivery to report as terminated.
             self.acknowledge(turn, target, false);
             return;
         }
@@ -352,8 +358,8 @@ impl Consumer {
             return;
         }
 
-        // Acknowledging it would acknowledge those before it, which were not deleted. The
-        // Go server does that, and so forgets messages that nobody acknowledged.
+        // Acknowledging this message would also acknowledge the earlier messages, which were not
+        // deleted. The Go server does that, and so forgets messages that nobody has acknowledged.
         self.ready |= self.is_at_max_ack_pending();
         self.progress.pending.remove(&stream);
         self.forget_pending(stream);

@@ -36,11 +36,11 @@ pub struct DeliveryInfo {
 /// What happened to a consumer or one of its messages.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Event {
-    /// It was created.
+    /// The consumer was created.
     Created,
-    /// It was deleted.
+    /// The consumer was deleted.
     Deleted,
-    /// It was paused or resumed.
+    /// The consumer was paused or resumed.
     Pause {
         /// Whether it is paused now.
         paused: bool,
@@ -78,7 +78,7 @@ pub enum Event {
     Terminated {
         /// The delivery.
         delivery: DeliveryInfo,
-        /// Why; may be empty.
+        /// The reason for the termination; may be empty.
         reason: String,
     },
     /// A sample of an acknowledgement.
@@ -126,7 +126,7 @@ pub(super) fn is_after(moment: DateTime, now: Timestamp) -> bool {
 }
 
 impl Advisory {
-    /// Where it is published.
+    /// Returns the subject on which the advisory is published.
     pub fn subject(&self) -> String {
         format!("$JS.EVENT.{}.{}.{}", self.event.names().0, self.stream, self.consumer)
     }
@@ -134,7 +134,7 @@ impl Advisory {
     /// Encodes the advisory as JSON. `id` must be unique.
     pub fn to_json(&self, id: &str, domain: Option<&str>) -> Vec<u8> {
         let domain = domain.filter(|domain| !domain.is_empty());
-        // Texts and numbers always have a JSON form.
+        // Strings and numbers can always be encoded as JSON.
         gojson::to_vec(&Encoded { advisory: self, id, domain }).unwrap_or_default()
     }
 }
@@ -172,7 +172,7 @@ impl Serialize for Encoded<'_> {
                 map.serialize_entry("pause_until", until)?;
             }
             Event::Pinned { group, id, .. } => {
-                // Here the domain comes before the rest.
+                // In this advisory, the domain precedes the remaining fields.
                 serialize_domain(&mut map, *domain)?;
                 map.serialize_entry("group", group)?;
                 map.serialize_entry("pinned_id", id)?;

@@ -9,10 +9,11 @@ use jetstream_api::consumer::subjects::next_subscription;
 use jetstream_api::working_memory::{Use, WorkingMemory};
 use jetstream_util::meter::{Charge, ROUNDING_BYTES};
 
-/// The record of a pending message, with room for its redelivery count. The consumer's progress,
+/// The size of a pending message's record, including its redelivery count. The consumer's progress,
 /// its store and its committed state each have a copy.
 const RECORD_BYTES: u64 = 28;
-/// The entries of a pending message in the index of order per key, whose pages are partly empty.
+/// The size of a pending message's entries in the index for order per key, whose pages are partly
+/// empty.
 const ORDER_BYTES: u64 = 48;
 
 /// The charges of one consumer. Most consumers are too small to have any.
@@ -39,7 +40,8 @@ impl Consumer {
         };
         let committed = self.committed_store().map_or(0, |it| it.last_state().pending.len());
         let records = self.progress.pending.len() + self.store.last_state().pending.len();
-        // An index that a job is still building counts too, or others would take its room.
+        // An index that a job is still building is charged too, or other users could take its
+        // memory.
         let has_order = self.subject_order.is_some() || self.index_state != IndexState::Current;
         let ordered = if has_order { self.progress.pending.len() } else { 0 };
         let pending = (records + committed) as u64 * RECORD_BYTES + ordered as u64 * ORDER_BYTES;
@@ -70,8 +72,8 @@ impl Consumer {
         self.charges.as_ref().is_none_or(|it| self.context.memory.admits(Use::Pending, &it.pending))
     }
 
-    /// Reports that new messages wait for memory. The consumer asks again every few milliseconds,
-    /// so it reports only once until its charges have ended.
+    /// Reports that new messages wait for memory. The consumer retries every few milliseconds, so
+    /// it reports only once until its charges have been released.
     pub(super) fn report_wait_for_memory(&mut self) {
         let Some(charges) = &mut self.charges else { return };
         if !std::mem::replace(&mut charges.has_reported_wait, true) {

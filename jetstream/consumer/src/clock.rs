@@ -2,12 +2,13 @@
 //! waits keep their duration. Only `pause_until` is an absolute time and stays.
 //!
 //! The log and the snapshots of a replicated consumer carry times of the leader's clock, which may
-//! be ahead of this server's: the clocks differ, or this server's was set back since. Each replica
-//! converts them, or it would redeliver late when it leads. It cannot simply cut them off at the
-//! present, because a NAK with a delay is recorded as a delivery in the future.
+//! be ahead of this server's clock, because the clocks differ or this server's clock has been set
+//! back. Each replica converts these times; otherwise it would redeliver late when it becomes
+//! leader. It cannot simply cap them at the current time, because a NAK with a delay is recorded as
+//! a delivery in the future.
 //!
-//! The times in `o.dat` are converted likewise when it is read. Otherwise the step that corrects a
-//! clock which was behind at the start would move them into the future.
+//! The times in `o.dat` are converted in the same way when the file is read. Otherwise, if the
+//! clock was behind at startup, the step that corrects it would move those times into the future.
 
 use super::pending_scan::Pass;
 use super::replicated::CommittedState;
@@ -21,8 +22,8 @@ use jetstream_util::clock::{ClockStep, offset_from};
 use jetstream_util::time::Timestamp;
 
 impl CommittedState {
-    /// Learns how far the leader's clock is ahead from a delivery. One with a new consumer sequence
-    /// carries the leader's present; a NAK repeats an earlier sequence.
+    /// Uses a delivery to measure how far the leader's clock is ahead. A delivery with a new
+    /// consumer sequence carries the leader's current time; a NAK repeats an earlier sequence.
     pub(super) fn compare_clocks(
         &mut self,
         delivery: ConsumerSequence,
@@ -45,8 +46,8 @@ impl CommittedState {
 }
 
 impl Consumer {
-    /// Takes over the state of a snapshot that was `written` at that time of its writer's clock, or
-    /// later.
+    /// Adopts the state of a snapshot. `written` is the earliest time at which the snapshot can
+    /// have been written, by its writer's clock.
     ///
     /// # Errors
     /// The state is inconsistent.
@@ -63,7 +64,7 @@ impl Consumer {
         self.restore_committed(state)
     }
 
-    /// The wall clock was set.
+    /// Shifts all timers after a step of the wall clock.
     pub fn clock_stepped(&mut self, step: ClockStep) {
         step.shift(self.last_delivery.iter_mut().chain(&mut self.last_ack));
         step.shift(&mut self.pending_deadline);
@@ -105,7 +106,8 @@ impl Consumer {
             committed.clock_stepped(nanos);
         }
         self.progress.pending.shift(nanos);
-        // After a restart the times on disk are compared with the clock as it is now.
+        // After a restart, the times on disk are compared with the stepped clock, so shift them
+        // too.
         self.store.shift_pending(nanos);
     }
 }

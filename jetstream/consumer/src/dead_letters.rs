@@ -5,10 +5,10 @@
 //! be on any server. Until that stream's acknowledgement arrives, the message stays pending and is
 //! not redelivered.
 //!
-//! Nothing of this is stored. After a restart or a change of leader the message is still pending
-//! with its delivery count, so it expires and is published again; its message id prevents a double.
-//! A TERM that was not settled yet is lost like any unconfirmed acknowledgement: the message is
-//! redelivered.
+//! None of this state is stored. After a restart or a change of leader, the message is still
+//! pending with its delivery count, so it expires and is published again; its message id prevents a
+//! duplicate. A TERM that has not been settled yet is lost like any unconfirmed acknowledgement,
+//! and the message is redelivered.
 
 use super::acks::{AckTarget, UNACKED_DELETED};
 use super::advisory::Event;
@@ -37,14 +37,15 @@ use std::time::Duration;
 
 /// A publish that failed or got no reply is repeated after this time.
 const RETRY_AFTER: Duration = Duration::from_secs(2);
-/// Publishes without a reply: enough to share the target stream's syncs.
+/// The maximum number of publishes that await a reply. It is large enough for them to share the
+/// target stream's syncs.
 const MAX_IN_FLIGHT: usize = 128;
-/// The bytes of publishes without a reply; one message may exceed it. This also bounds the work of
-/// one turn.
+/// The maximum size of the publishes that await a reply; a single message may exceed it. This also
+/// bounds the work of one turn.
 const MAX_IN_FLIGHT_BYTES: usize = 1 << 20;
 /// Bytes of a client's TERM reason, or of a stream's error, that are kept.
 const MAX_TEXT_LEN: usize = 256;
-/// A longer answer is no acknowledgement of a stream, and is not parsed.
+/// A longer reply cannot be a stream's acknowledgement, and is not parsed.
 const MAX_RESPONSE_LEN: usize = 4096;
 /// Failures of one consumer are logged at most this often.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
@@ -65,12 +66,13 @@ pub struct DeadLetter {
 /// The dead letters of one consumer that are not stored yet.
 #[derive(Default)]
 pub(super) struct DeadLetters {
-    /// Reply subjects are this and the message's sequence.
+    /// The prefix of the reply subjects. The message's sequence is appended to it.
     reply_prefix: String,
-    /// Invariant: all of them are pending.
+    /// Invariant: all these messages are pending.
     unsettled: Unsettled,
-    /// To be published. New ones go before repeated ones, so that messages which the target refuses
-    /// do not hold up others. Both queues may name messages that were settled since.
+    /// The dead letters to publish. New dead letters go before retries, so that messages which the
+    /// target refuses do not delay others. Both queues may list messages that have been settled
+    /// since.
     new: VecDeque<StreamSequence>,
     repeated: VecDeque<StreamSequence>,
     /// Oldest first.
@@ -84,16 +86,16 @@ pub(super) struct DeadLetters {
     last_warning: Option<Timestamp>,
 }
 
-/// Dead letters by their messages.
+/// The unsettled dead letters, by stream sequence.
 pub(super) type Unsettled = PagedMap<StreamSequence, Failure>;
 
-/// Why a message is a dead letter.
+/// The reason why a message is a dead letter.
 #[derive(Clone)]
 pub(super) struct Failure {
     deliveries: u64,
     /// The reason that came with TERM; `None` at `max_deliver`.
     terminated: Option<String>,
-    /// Where the client waits for the confirmation of its TERM; empty for nowhere.
+    /// The reply subject for the confirmation of the client's TERM; empty if there is none.
     confirm_to: Bytes,
 }
 
@@ -112,7 +114,7 @@ impl DeadLetters {
             && !self.reading.is_wanted()
     }
 
-    /// When [`Consumer::publish_dead_letters`] has something to do.
+    /// Returns the time at which [`Consumer::publish_dead_letters`] is next due.
     pub(super) fn deadline(&self) -> Option<Timestamp> {
         if !(self.new.is_empty() && self.repeated.is_empty()) && self.can_publish() {
             return Some(Timestamp::from_nanos(1));
@@ -126,14 +128,14 @@ impl DeadLetters {
         step.shift(&mut self.last_warning);
     }
 
-    /// The message is not pending any more.
+    /// Forgets a message that is no longer pending.
     pub(super) fn forget(&mut self, sequence: StreamSequence) {
         if self.unsettled.remove(&sequence).is_some() && self.unsettled.is_empty() {
             self.clear();
         }
     }
 
-    /// No message is pending any more.
+    /// Forgets all messages, because none is pending any more.
     pub(super) fn clear(&mut self) {
         self.unsettled.clear();
         self.new = VecDeque::new();
@@ -190,7 +192,8 @@ impl Consumer {
         self.passes.push(Pass::EndDeadLetters(unsettled));
     }
 
-    /// Lets the next dead letter load its block, if the driver has not taken that lookup.
+    /// Lets the next dead letter load its block inline, if the driver has not taken over that
+    /// lookup.
     pub(super) fn insist_on_dead_letter(&mut self) {
         if let Some(letters) = &mut self.dead_letters {
             letters.reading.take_wanted();
@@ -227,8 +230,8 @@ impl Consumer {
         true
     }
 
-    /// Takes a TERM, and its confirmation, over if the consumer has dead letters and the message is
-    /// pending; returns whether it did.
+    /// Handles a TERM and its confirmation if the consumer has dead letters enabled and the message
+    /// is pending. Returns whether the TERM was handled.
     pub(super) fn dead_letter_terminated(
         &mut self,
         target: AckTarget,
@@ -268,8 +271,8 @@ impl Consumer {
         }
     }
 
-    /// Publishes dead letters as far as there is room, and repeats those that were not stored in
-    /// time.
+    /// Publishes dead letters within the in-flight limits, and retries those that were not stored
+    /// in time.
     pub(super) fn publish_dead_letters(&mut self, turn: &mut Turn<'_>) {
         let now = turn.now;
         while let Some(letters) = &mut self.dead_letters
@@ -319,8 +322,8 @@ impl Consumer {
         let retry_at = turn.now.saturating_add(RETRY_AFTER);
         let mut attempt = Attempt { sequence, bytes: 0, retry_at, is_refused: false };
         match loaded {
-            // Whoever set the subject was checked only against the filters of that same update. The
-            // message stays pending, so a work queue does not lose it.
+            // The user who set the dead-letter subject was checked only against the filters of the
+            // same update. The message stays pending, so a work queue does not lose it.
             Ok(Some(message)) if !self.filter.matches(message.subject()) => {
                 attempt.is_refused = true;
                 self.record_failed_attempt("the consumer's filters no longer match it", turn.now);
@@ -358,7 +361,7 @@ impl Consumer {
         let stream = self.stream();
         let consumer = self.name();
         let time = message.timestamp();
-        // The time tells apart the messages of streams that had the same name.
+        // The timestamp distinguishes the messages of streams that had the same name.
         let id = format!("{stream}.{consumer}.{sequence}.{}", time.nanos());
         headers::append(&mut header, headers::MESSAGE_ID, &id);
 
@@ -385,7 +388,7 @@ impl Consumer {
         })
     }
 
-    /// Takes a message that arrived at the subject of [`ConsumerEffect::DeadLetterReplies`].
+    /// Handles a message that has arrived on the subject of [`ConsumerEffect::DeadLetterReplies`].
     pub fn dead_letter_replied(&mut self, turn: &mut Turn<'_>, subject: &[u8], payload: &[u8]) {
         let Some(letters) = self.dead_letters.as_mut().filter(|_| !self.closed) else { return };
         let number = subject.strip_prefix(letters.reply_prefix.as_bytes());
@@ -408,7 +411,8 @@ impl Consumer {
                 self.publish_dead_letters(turn);
             }
             Some(Err(error)) => {
-                // The attempt keeps its place until it is repeated, which paces the repetitions.
+                // The attempt keeps its in-flight slot until it is retried, which paces the
+                // retries.
                 if let Some(attempt) = at.and_then(|at| letters.in_flight.get_mut(at))
                     && !std::mem::replace(&mut attempt.is_refused, true)
                 {
@@ -453,7 +457,8 @@ impl Consumer {
     }
 }
 
-/// Whether a stream stored a message, or its error; `None` for what is no reply of a stream.
+/// Parses a stream's reply into success or its error. Returns `None` if the reply is not from a
+/// stream.
 fn stream_response(payload: &[u8]) -> Option<Result<(), String>> {
     if payload.len() > MAX_RESPONSE_LEN {
         return None;

@@ -1,4 +1,4 @@
-//! Which message is next, and sending it.
+//! Selecting the next message and delivering it.
 //!
 //! A message is counted as delivered only once it is certain to be sent, so nothing ever has to be
 //! rolled back.
@@ -26,7 +26,7 @@ use std::time::Duration;
 
 /// How often a consumer checks a receiver that is backed up.
 const RECEIVER_CHECK_INTERVAL: Duration = Duration::from_millis(10);
-/// Room for the reply subjects of the messages of one call: so many share one allocation.
+/// The size of the buffer that the reply subjects of one call share, to save allocations.
 const REPLY_BUFFER_LEN: usize = 2048;
 
 /// How much may be delivered in one call.
@@ -39,8 +39,8 @@ pub struct Budget {
 }
 
 impl Budget {
-    /// For a consumer that pays a sync on a quorum for each call: the 500 messages that clients
-    /// pull by default fit.
+    /// The budget of a consumer for which each call costs a sync on a quorum. It covers the 500
+    /// messages that clients pull by default.
     pub const REPLICATED: Budget = Budget { messages: 512, bytes: 256 << 10 };
 }
 
@@ -60,20 +60,21 @@ pub struct Delivered {
     pub bytes: usize,
 }
 
-/// What the lookups of one call may still spend.
+/// The remaining budget for the lookups of one call.
 struct Allowance {
     /// For [`Store::search_next`].
     search: u64,
     /// For [`jetstream_store::read_budget::quickly`].
     quick: u64,
-    /// Messages that are given up, or found to be gone.
+    /// The number of messages that may still be skipped because they are given up or have been
+    /// removed.
     passed: usize,
     /// Whether the account has working memory for further pending messages.
     has_memory: bool,
 }
 
 impl Allowance {
-    /// Counts a message that was passed over.
+    /// Counts a skipped message.
     fn pass(&mut self) -> Result<(), Stall> {
         work_counter::count(1);
         self.passed = self.passed.checked_sub(1).ok_or(Stall::Searching)?;
@@ -87,19 +88,19 @@ enum Origin {
     Stream,
     SkipList,
     Redelivery,
-    /// It was held until an earlier message of its subject was acknowledged.
+    /// The message was held until an earlier message of its subject was acknowledged.
     Held,
 }
 
 /// A message that can be delivered.
 struct Candidate {
     message: StoredMessage,
-    /// The count of its delivery.
+    /// The delivery count that the message will have.
     count: u64,
     origin: Origin,
 }
 
-/// Why nothing can be delivered now.
+/// The reason why nothing can be delivered now.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Stall {
     /// There is no message, or no receiver.
@@ -108,8 +109,8 @@ pub(super) enum Stall {
     MaxAckPending,
     /// The rate limit or replay pace delays the message.
     Paced,
-    /// The message is not durable yet. If it were lost, another would get its sequence and count as
-    /// delivered.
+    /// The message is not durable yet. If it were lost, another message would get its sequence and
+    /// count as delivered.
     NotDurable,
     /// The search for the next message goes on in the next call.
     Searching,
@@ -120,7 +121,7 @@ pub(super) enum Stall {
 }
 
 impl Consumer {
-    /// Delivers what can be delivered, within a budget. When the budget ends it,
+    /// Delivers as many messages as possible within a budget. If the budget is exhausted,
     /// [`Consumer::is_ready`] stays true.
     pub fn deliver(&mut self, turn: &mut Turn<'_>, budget: Budget) -> Delivered {
         let mut delivered = Delivered::default();
@@ -167,20 +168,21 @@ impl Consumer {
         }
     }
 
-    /// Leaves the messages in the stream for a moment, where they cost no memory.
+    /// Pauses delivery briefly for backpressure. The messages stay in the stream, where they cost
+    /// no memory.
     fn wait_for_receiver(&mut self, turn: &mut Turn<'_>) {
         self.ready = false;
         if self.reading.deadline().is_none() {
             self.reading = Reading::BackedUpUntil(turn.now.saturating_add(RECEIVER_CHECK_INTERVAL));
         }
-        // The deadline of a paced message would stay due.
+        // Otherwise the deadline of a paced message would stay due.
         if let Some(pacing) = &mut self.pacing {
             pacing.clear_held();
         }
         self.publish_dead_letters(turn);
     }
 
-    /// Whether somebody could get a message now.
+    /// Whether any client could receive a message now.
     pub(super) fn can_deliver(&self) -> bool {
         if self.pause_deadline.is_some() {
             return false;
@@ -226,7 +228,8 @@ impl Consumer {
                 return Err(Stall::MaxAckPending);
             }
             self.hold(&candidate, key, turn.now);
-            // It counts against the budget, so that passing over a backlog takes many short turns.
+            // A held message counts against the budget, so that skipping a backlog takes many short
+            // turns.
             return Ok(candidate.message.payload().len());
         }
 
@@ -289,10 +292,10 @@ impl Consumer {
         Ok(size)
     }
 
-    /// Passes over a message whose subject is at its limit, and records it as pending.
+    /// Holds back a message whose subject is at its limit, and records it as pending.
     fn hold(&mut self, candidate: &Candidate, key: u64, now: Timestamp) {
         let sequence = candidate.message.sequence();
-        // Holding is no delivery, so the time of the last one is restored below.
+        // Holding is not a delivery, so the time of the last delivery is restored below.
         let last_delivery = self.last_delivery;
         let consumer = self.advance(sequence, candidate.origin);
         self.record_delivered(consumer, sequence, 1, NEVER_DELIVERED, now);
@@ -303,7 +306,7 @@ impl Consumer {
         }
     }
 
-    /// Moves past a message; returns the number of its delivery.
+    /// Advances past a message. Returns the consumer sequence of its delivery.
     fn advance(&mut self, sequence: StreamSequence, origin: Origin) -> ConsumerSequence {
         match origin {
             Origin::Held => {}
@@ -342,7 +345,7 @@ impl Consumer {
         }
     }
 
-    /// What follows a delivery: flow control, heartbeats, the end of a request, activity.
+    /// Updates flow control, heartbeats, the pull request and the activity time after a delivery.
     fn after_delivery(&mut self, served: Option<Served>, bytes: usize, now: Timestamp) {
         let wants_acks =
             self.config().ack_policy == AckPolicy::FlowControl && self.is_at_max_ack_pending();
@@ -364,8 +367,8 @@ impl Consumer {
         }
     }
 
-    /// The next message: one that is due again, else one that was held, else the next of the skip
-    /// list, else of the stream.
+    /// Returns the next message to deliver. In order of precedence, that is a redelivery, a
+    /// released held message, the next message of the skip list, or the next message of the stream.
     fn next_candidate(
         &mut self,
         turn: &mut Turn<'_>,
@@ -375,7 +378,8 @@ impl Consumer {
             return Ok(candidate);
         }
 
-        // Redeliveries are pending already, so the limit applies only to what follows.
+        // Redeliveries are already pending, so the limit applies only to the other kinds of
+        // messages.
         if self.is_at_max_ack_pending() {
             return Err(Stall::MaxAckPending);
         }
@@ -401,8 +405,8 @@ impl Consumer {
 
         while let Some(list) = &mut self.skip_list {
             let Some(sequence) = list.sequences.keys().next().copied() else {
-                // It is not built yet. Messages that the stream still lacks may never come, and a
-                // shorter list only skips less.
+                // The list is not built yet. Messages that the stream still lacks may never arrive,
+                // and a shorter list only skips fewer messages.
                 list.resume = list.resume.min(turn.store.fast_state().last_seq);
                 self.recount(turn);
                 return Err(Stall::Searching);
@@ -412,7 +416,7 @@ impl Consumer {
                     return Ok(Candidate { message, count: 1, origin: Origin::SkipList });
                 }
                 Ok(None) => {
-                    // It was removed since; the others are still there.
+                    // This message has been removed since; the other listed messages remain.
                     self.skip(sequence);
                     allowance.pass()?;
                 }
@@ -459,7 +463,7 @@ impl Consumer {
         found.ok_or(Stall::Searching)
     }
 
-    /// Passes over a message of the skip list.
+    /// Removes a message from the skip list. Returns whether it was listed.
     pub(super) fn skip(&mut self, sequence: StreamSequence) -> bool {
         let Some(list) = &mut self.skip_list else { return false };
         let was_listed = list.sequences.remove(&sequence).is_some();
@@ -480,14 +484,14 @@ impl Consumer {
         }
     }
 
-    /// The next message that is due again and may be delivered.
+    /// Returns the next message that is due for redelivery and may be delivered.
     fn next_redelivery(
         &mut self,
         turn: &mut Turn<'_>,
         allowance: &mut Allowance,
     ) -> Result<Option<Candidate>, Stall> {
-        // A message that went to a new deliver subject before that pass has reached it would be
-        // queued again.
+        // Finish the pass first. It would queue a message again that was sent to a new deliver
+        // subject before the pass reached it.
         let is_queuing = self.passes.iter().any(|pass| matches!(pass, Pass::Redeliver { .. }));
         if is_queuing || self.redelivery.has_stale() {
             self.continue_passes(turn);
@@ -496,8 +500,8 @@ impl Consumer {
 
         while let Some(sequence) = self.redelivery.front() {
             if sequence > turn.visible {
-                // An earlier leader has delivered it, and this server's replica of the stream is
-                // behind.
+                // An earlier leader has delivered the message, but this server's replica of the
+                // stream does not have it yet.
                 return Err(Stall::NotDurable);
             }
 
@@ -513,7 +517,7 @@ impl Consumer {
                     return Ok(Some(Candidate { message, count, origin: Origin::Redelivery }));
                 }
                 Err(error) => {
-                    // It stays pending, and is tried again when it expires.
+                    // The message stays pending, and is retried when its ack wait expires.
                     self.redelivery.pop();
                     return Err(self.lookup_failed(&error, &turn.store));
                 }
@@ -529,7 +533,7 @@ impl Consumer {
 
     fn lookup_failed(&mut self, error: &StoreError, store: &StoreRef<'_>) -> Stall {
         if store.lost().is_some() {
-            // Another replica sends the message again.
+            // Another replica will send the lost message to this server again.
             return Stall::NotDurable;
         }
         let text = format!(
@@ -565,7 +569,7 @@ impl Consumer {
         }
 
         if let Mode::Pull(pull) = &self.mode {
-            // One-shot requests end here, but not while only acknowledgements are missing.
+            // `no_wait` requests end here, unless the consumer only waits for acknowledgements.
             let ends = stall != Stall::MaxAckPending && pull.waiting.has_no_wait();
             let is_due = pull.next_check().is_some_and(|deadline| deadline <= turn.now);
             if ends || is_due {
@@ -575,7 +579,7 @@ impl Consumer {
     }
 }
 
-/// The reply subject of a delivery, cut off a buffer that others share. For `is_marked`, see
+/// Builds the reply subject of a delivery in a shared buffer. For `is_marked`, see
 /// [`Consumer::follow_epoch`].
 #[inline]
 fn ack_reply(
@@ -600,7 +604,7 @@ fn ack_reply(
     buffer.split().freeze()
 }
 
-/// Loads a message that the stream once had; `None` if it is gone for good.
+/// Loads a message that the stream once had. Returns `None` if it has been removed permanently.
 pub(super) fn load_known(
     store: &mut dyn Store,
     sequence: StreamSequence,

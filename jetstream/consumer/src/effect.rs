@@ -49,7 +49,7 @@ pub enum ConsumerEffect {
     /// Like [`ConsumerEffect::Acked`], for more messages than one turn can handle. A follower emits
     /// it too.
     AckedMany(Box<Acknowledged>),
-    /// `last_per_subject` has left out messages of this range, which the stream may have kept for
+    /// `last_per_subject` has skipped messages in this range, which the stream may have kept for
     /// the consumer. Only emitted for interest streams.
     Skipped {
         /// The first message to look at.
@@ -84,7 +84,7 @@ pub enum ConsumerEffect {
 }
 
 impl ConsumerEffect {
-    /// About how many bytes the effect keeps in memory while it waits.
+    /// Returns the approximate number of bytes that the effect keeps in memory while it waits.
     pub fn bytes(&self) -> u64 {
         let texts = match self {
             ConsumerEffect::Deliver(it) => {
@@ -115,11 +115,12 @@ impl ConsumerEffect {
 /// consumer adds to the header.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Delivery {
-    /// By which subject it is routed: the deliver subject, or the reply of a pull request.
+    /// The subject by which the message is routed: the deliver subject, or the reply subject of a
+    /// pull request.
     pub to: Bytes,
     /// Where the client acknowledges it.
     pub reply: Bytes,
-    /// The header, when it is not the stored one.
+    /// The header, if it differs from the stored header.
     pub(super) header: Option<Bytes>,
     /// Whether the payload is left out.
     pub(super) headers_only: bool,

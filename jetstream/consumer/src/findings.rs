@@ -1,4 +1,4 @@
-//! Why a consumer's messages are not processed.
+//! Diagnoses why a consumer's messages are not being processed.
 
 use super::Consumer;
 use jetstream_api::config::AckPolicy;
@@ -7,7 +7,8 @@ use jetstream_api::problem::{Finding, Kind};
 use jetstream_util::time::Timestamp;
 use std::time::Duration;
 
-/// A consumer with so many pending messages should deliver one within [`MAX_IDLE`].
+/// A consumer with at least this many pending messages should deliver a message within
+/// [`MAX_IDLE`].
 const LARGE_BACKLOG: u64 = 10_000;
 const MAX_IDLE: Duration = Duration::from_secs(60);
 
@@ -70,7 +71,8 @@ impl Consumer {
             last.is_none_or(|last| now.saturating_since(last) > time)
         };
         if self.is_at_max_ack_pending() {
-            // A busy consumer is at its limit all the time, and a job may take all of `ack_wait`.
+            // A busy consumer is always at its limit, and processing a job may take all of
+            // `ack_wait`.
             let ack_wait = Duration::from_nanos(self.config().ack_wait.unsigned_abs());
             let is_overdue = redelivered > 0 || none_within(self.last_delivery, ack_wait);
             return (is_overdue && none_within(self.last_ack, ack_wait)).then(|| {

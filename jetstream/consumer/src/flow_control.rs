@@ -25,7 +25,7 @@ pub(super) struct FlowControl {
 struct Request {
     /// Where the reply is sent.
     reply: Bytes,
-    /// Bytes it confirms.
+    /// The number of bytes that the reply confirms.
     bytes: u64,
 }
 
@@ -46,13 +46,14 @@ impl FlowControl {
 
     /// Counts a message that was sent; returns whether a request is due.
     ///
-    /// `wants_acks` asks for a request also because too many messages are not acknowledged.
+    /// With `wants_acks`, a request is also due because too many messages are unacknowledged.
     pub(super) fn sent(&mut self, bytes: u64, wants_acks: bool) -> bool {
         self.outstanding = self.outstanding.saturating_add(bytes);
         match &mut self.request {
             None => self.outstanding > self.window / 2 || wants_acks,
             Some(request) => {
-                // More went out than the window since the request: the reply confirms it too.
+                // More than a window has been sent since the request, so the reply confirms this
+                // message too.
                 if self.outstanding.saturating_sub(request.bytes) >= self.window {
                     request.bytes = request.bytes.saturating_add(bytes);
                 }
@@ -61,12 +62,12 @@ impl FlowControl {
         }
     }
 
-    /// A request was sent.
+    /// Records that a request was sent.
     pub(super) fn requested(&mut self, reply: Bytes) {
         self.request = Some(Request { reply, bytes: self.outstanding });
     }
 
-    /// A reply came; returns whether it answers the latest request.
+    /// Handles a reply. Returns whether it answers the latest request.
     pub(super) fn replied(&mut self, reply: &[u8]) -> bool {
         let Some(request) = self.request.take_if(|request| request.reply == reply) else {
             return false;

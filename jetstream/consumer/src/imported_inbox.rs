@@ -1,10 +1,12 @@
 //! The inbox of a client that pulls through a service import.
 //!
-//! The import replaces the reply subject by one that a wildcard of the client's server matches. On
-//! any other server it has interest for good, so only the inbox shows that the client has left.
+//! The import replaces the reply subject with a subject that a wildcard subscription of the
+//! client's server matches. On any other server, that subject always has interest, so only the
+//! original inbox shows that the client has left.
 //!
-//! Invariant: an inbox counts as closed only after it was seen open. Its interest can arrive after
-//! the request, on another connection, and that of an account behind a leafnode never does.
+//! Invariant: an inbox counts as closed only after it has been seen open. Its interest can arrive
+//! after the request, on another connection, and the interest of an account behind a leafnode never
+//! arrives.
 
 use super::ReplyInterest;
 use jetstream_api::headers;
@@ -16,7 +18,7 @@ use std::time::Duration;
 const IMPORT_REPLY_PREFIX: &[u8] = b"_R_.";
 /// The prefix of client libraries' inboxes. The rest is random.
 const INBOX_PREFIX: &str = "_INBOX";
-/// Longer than the inboxes of client libraries.
+/// The maximum length of an inbox. The inboxes of client libraries are shorter.
 const MAX_INBOX_BYTES: usize = 256;
 /// How long after its request an inbox without interest is looked up again.
 const RECHECK_AFTER: Duration = Duration::from_millis(100);
@@ -43,8 +45,8 @@ enum Seen {
 impl ImportedInbox {
     /// Returns the inbox of a request that has come through an import.
     ///
-    /// A leafnode can forge the header, to watch the subscriptions of another account. So it may
-    /// only name an importer, and a subject that cannot be guessed.
+    /// A leafnode could forge the header to watch the subscriptions of another account. The header
+    /// may therefore name only an importing account, and a subject that cannot be guessed.
     pub(super) fn of(
         reply: &[u8],
         header: &[u8],
@@ -83,7 +85,7 @@ impl ImportedInbox {
         self.seen == Seen::Open && self.has_interest(interest) == Some(false)
     }
 
-    /// The bytes of its names.
+    /// Returns the combined length of the account name and the subject.
     pub(super) fn size(&self) -> usize {
         self.account.len() + self.subject.len()
     }

@@ -1,6 +1,6 @@
 //! The timer after which a consumer that is not used is deleted.
 //!
-//! Invariant: it runs only if there is a threshold.
+//! Invariant: the timer runs only if there is a threshold.
 
 use jetstream_util::clock::ClockStep;
 use jetstream_util::time::Timestamp;
@@ -9,7 +9,8 @@ use std::time::Duration;
 /// The timer after which an unused consumer is deleted.
 #[derive(Default)]
 pub(super) struct InactivityTimer {
-    /// With jitter; zero for none. A `Duration` would take a word more.
+    /// The threshold including jitter, or zero if there is none. A `Duration` would be one word
+    /// larger.
     threshold_nanos: u64,
     deadline: Option<Timestamp>,
 }
@@ -25,7 +26,7 @@ impl InactivityTimer {
         Duration::from_nanos(self.threshold_nanos)
     }
 
-    /// When to look whether the consumer is still in use.
+    /// Returns the time of the next check whether the consumer is still in use.
     pub(super) fn deadline(&self) -> Option<Timestamp> {
         self.deadline
     }

@@ -1,7 +1,7 @@
-//! Which consumers of a stream get a message of a subject.
+//! Finds the consumers of a stream whose filters match a subject.
 //!
-//! A stream with many consumers would ask each of them for every message it stores. The index
-//! finds those whose filters match in the time it takes to walk the subject.
+//! Without the index, a stream would have to ask every consumer about every message that it stores.
+//! The index finds the matching consumers in time proportional to the length of the subject.
 
 use jetstream_api::config::ConsumerConfig;
 use jetstream_store::filter::STEPS_OF_A_MATCH;
@@ -10,7 +10,7 @@ use sublist::gsl::GenericSublist;
 /// The filter of consumers without filters.
 const EVERYTHING: &str = ">";
 
-/// Consumers by their filters. Consumers are known by a value of the driver's choice.
+/// An index of consumers by their filters. The driver chooses the value that identifies a consumer.
 #[derive(Clone, Debug)]
 pub struct FilterIndex<T> {
     list: GenericSublist<T>,
@@ -22,7 +22,7 @@ impl<T: Ord> Default for FilterIndex<T> {
     }
 }
 
-/// The filters of a consumer; one without any takes everything.
+/// Returns the filters of a consumer. A consumer without filters matches every subject.
 pub fn filters(config: &ConsumerConfig) -> impl Iterator<Item = &str> {
     let unfiltered = config.filters().next().is_none().then_some(EVERYTHING);
     config.filters().chain(unfiltered)
@@ -37,12 +37,12 @@ impl<T: Ord + Copy> FilterIndex<T> {
     /// Adds a consumer with its filters.
     pub fn insert(&mut self, id: T, config: &ConsumerConfig) {
         for filter in filters(config) {
-            // Configurations are checked: the list refuses none of their filters.
+            // The configuration is validated, so the list accepts all its filters.
             let _ = self.list.insert(filter.as_bytes(), id);
         }
     }
 
-    /// Takes a consumer out, given the configuration it was added with.
+    /// Removes a consumer, given the configuration with which it was added.
     pub fn remove(&mut self, id: T, config: &ConsumerConfig) {
         for filter in filters(config) {
             let _ = self.list.remove(filter.as_bytes(), &id);
@@ -55,7 +55,7 @@ impl<T: Ord + Copy> FilterIndex<T> {
         self.list.match_counting(subject, |id| visit(*id)) / STEPS_OF_A_MATCH
     }
 
-    /// Whether any consumer has this very filter.
+    /// Whether any consumer has exactly this filter.
     pub fn has_filter(&self, filter: &str) -> bool {
         self.list.has_subject(filter.as_bytes())
     }

@@ -36,7 +36,7 @@ pub struct ConsumerInfo {
     pub num_waiting: usize,
     /// Messages to be delivered.
     pub num_pending: u64,
-    /// The servers that have it, in a cluster.
+    /// The servers that host the consumer, in a cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster: Option<Box<ClusterInfo>>,
     /// Whether anybody listens on its deliver subject.
@@ -72,7 +72,7 @@ pub struct DeadLetterInfo {
     pub waiting: usize,
     /// Publishes that were refused or not answered.
     pub failed_attempts: u64,
-    /// Why the last failed publish failed.
+    /// The error of the last failed publish.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub last_error: String,
 }

@@ -123,7 +123,8 @@ pub use unserved::{Failure, OpenPull, Unserved};
 /// Looks up subscription interest in deliver and reply subjects.
 pub trait ReplyInterest {
     /// Whether `subject` has interest in the consumer's account. The reply subject of a recent
-    /// request from another cluster has, even if the interest itself is still on its way.
+    /// request from another cluster counts as having interest, even if the subscription has not
+    /// been propagated yet.
     fn has_interest(&self, subject: &[u8]) -> bool;
 
     /// Whether `account` imports a service of the consumer's account.
@@ -131,7 +132,7 @@ pub trait ReplyInterest {
         false
     }
 
-    /// Whether `subject` has interest in such an account; `None` if that is not known.
+    /// Whether `subject` has interest in an importing account; `None` if that is not known.
     fn has_interest_in(&self, _account: &str, _subject: &[u8]) -> Option<bool> {
         None
     }
@@ -161,7 +162,7 @@ pub struct Turn<'a> {
     pub interest: &'a dyn ReplyInterest,
     /// The last sequence that may be delivered: later ones are not durable yet.
     pub visible: StreamSequence,
-    /// What time it is.
+    /// The current time.
     pub now: Timestamp,
 }
 
@@ -171,10 +172,10 @@ pub struct NewConsumer {
     pub name: String,
     /// When it was created.
     pub created: DateTime,
-    /// The consumer's store, with the checked configuration. Consumers of mirrors and sources have
-    /// one in memory.
+    /// The consumer's store, with the validated configuration. Consumers of mirrors and sources
+    /// have a store in memory.
     pub store: ConsumerStore,
-    /// What the consumers of its account share.
+    /// The state that all consumers of the account share.
     pub context: Arc<ConsumerContext>,
     /// A random seed, different for each consumer.
     pub seed: u64,
@@ -184,8 +185,8 @@ pub struct NewConsumer {
     pub recovering: bool,
     /// Whether it starts as a follower.
     pub asleep: bool,
-    /// Whether its stream has replicas on other servers. A stream with `num_replicas` 1 has them
-    /// while it moves.
+    /// Whether the stream has replicas on other servers. A stream with `num_replicas` 1 has such
+    /// replicas while it is being moved.
     pub stream_is_replicated: bool,
 }
 
@@ -211,11 +212,11 @@ pub struct Consumer {
     subject_order: Option<Box<SubjectOrder>>,
     /// Whether a job must rebuild `subject_order`.
     index_state: IndexState,
-    /// Pending messages on their way to the `dead_letter_subject`, if there is one.
+    /// The pending messages that are being sent to the `dead_letter_subject`, if one is configured.
     dead_letters: Option<Box<DeadLetters>>,
     num_pending: NumPending,
-    /// The driver must count anew, which is too slow to do inline. In [`NumPending`] it would take
-    /// a word.
+    /// The driver must recount the pending messages, which is too slow to do inline. This flag is
+    /// not in [`NumPending`], where it would take a whole word.
     is_count_stale: bool,
     last_delivery: Option<Timestamp>,
     last_ack: Option<Timestamp>,
@@ -231,8 +232,8 @@ pub struct Consumer {
     caught_up: bool,
     /// When to check pending messages for an expired ack wait.
     pending_deadline: Option<Timestamp>,
-    /// Where the search for messages that were purged, or removed in bulk, goes on; zero if none is
-    /// unfinished.
+    /// The sequence at which the search for purged or bulk-removed messages continues; zero if no
+    /// search is in progress.
     removal_cursor: StreamSequence,
     /// Other unfinished work on all pending messages.
     passes: ThinVec<Pass>,
@@ -282,7 +283,7 @@ struct Pull {
 }
 
 impl Consumer {
-    /// Makes a consumer, or brings one back after a restart.
+    /// Creates a consumer, or recovers a consumer after a restart.
     ///
     /// # Errors
     /// Store errors from finding the start sequence or writing the first state.
@@ -359,9 +360,9 @@ impl Consumer {
         // A stream replica fetches missing messages from its peers, so it needs no correction.
         consumer.restore_or_select_start(turn, new.recovering && !new.stream_is_replicated)?;
         consumer.set_inactive_threshold();
-        // The next leader of a replicated one goes on counting its deliveries: its source is still
-        // connected, and a Go server would pass over messages until the new count has
-        // reached the old one.
+        // The next leader of a replicated consumer continues its consumer sequence. The source is
+        // still connected, and a Go server would skip messages until a restarted sequence has
+        // reached the old sequence.
         let takes_over = new.recovering && new.stream_is_replicated;
         if consumer.config().sourcing && !consumer.config().direct && !takes_over {
             consumer.reset_to(turn, None).map_err(|error| StoreError::Other(error.to_string()))?;
@@ -376,8 +377,8 @@ impl Consumer {
         Ok(consumer)
     }
 
-    /// Restores the state, or finds where to start. If the stream `may_have_lost` its last
-    /// messages, the state goes back to the last one that is stored.
+    /// Restores the state, or selects the start position. If the stream `may_have_lost` its last
+    /// messages, the state is rolled back to the last stored message.
     fn restore_or_select_start(
         &mut self,
         turn: &mut Turn<'_>,
@@ -392,7 +393,7 @@ impl Consumer {
         let delivered = self.progress.delivered().stream;
         let has_delivered = !self.progress.delivered().consumer.is_zero();
 
-        // A consumer goes on waiting for a start sequence or a reset that the stream has not reached.
+        // A consumer keeps waiting for a start or reset sequence that the stream has not reached.
         let before_start = StreamSequence::new(self.config().opt_start_seq.saturating_sub(1));
         let highest = if has_delivered { last } else { last.max(before_start) };
         if may_have_lost && highest < delivered && !self.store.state()?.is_reset_ahead() {
@@ -401,7 +402,7 @@ impl Consumer {
                  sequence of {last}",
                 self.label()
             ));
-            // A start or a reset may lie ahead of the stream, and proves nothing.
+            // A start or reset sequence may be ahead of the stream, so it does not prove a loss.
             if has_delivered {
                 self.effect(ConsumerEffect::DeliveredLost { last: delivered });
             }
@@ -411,8 +412,8 @@ impl Consumer {
         self.restore_skip_list(may_have_lost.then_some(last))
     }
 
-    /// Sets up the indexes, counts and timers. One that is `recovering` starts within a turn, and
-    /// leaves slow work for later.
+    /// Sets up the indexes, counts and timers. A consumer that is `recovering` starts within one
+    /// turn, and defers slow work.
     fn start(&mut self, turn: &mut Turn<'_>, active: bool, recovering: bool) {
         self.index_subjects(turn);
         self.configure_dead_letters(turn);
@@ -420,7 +421,7 @@ impl Consumer {
         self.look_for_gone_exhausted(turn);
 
         if recovering || self.skip_list.as_ref().is_some_and(|list| !list.is_built) {
-            // Lists and monitoring show this upper bound until a job has counted.
+            // Lists and monitoring show this upper bound until a job has computed the exact count.
             self.num_pending.set(turn.store.fast_state().messages);
             self.recount(turn);
         } else {
@@ -448,7 +449,7 @@ impl Consumer {
         }
     }
 
-    /// The configuration in force.
+    /// The current configuration.
     pub fn config(&self) -> &ConsumerConfig {
         self.store.config()
     }
@@ -484,7 +485,7 @@ impl Consumer {
         self.awaits_commit
     }
 
-    /// The effect that is next, if any.
+    /// Takes the next effect, if any.
     pub fn poll_effect(&mut self) -> Option<ConsumerEffect> {
         let effect = self.effects.pop_front();
         if effect.is_none() {
@@ -494,7 +495,7 @@ impl Consumer {
         effect
     }
 
-    /// When [`Consumer::tick`] has something to do, if ever.
+    /// Returns the time at which [`Consumer::tick`] is next due, if any.
     pub fn next_deadline(&self) -> Option<Timestamp> {
         if self.closed || self.is_asleep() {
             return None;
@@ -624,15 +625,15 @@ impl Consumer {
     pub fn end_write(&mut self) -> StoreResult<()> {
         let written = self.store.end_write();
         if written.is_ok() && self.store.is_written() {
-            // Acknowledgements that came during the write changed nothing, so no further write will
-            // follow.
+            // The acknowledgements that arrived during the write changed nothing, so no further
+            // write will follow. Confirm them now.
             self.confirmations.start_write();
         }
         for subject in self.confirmations.end_write(written.is_ok()) {
             self.send_confirmation(subject);
         }
 
-        // A failed write is tried again when it is due as usual.
+        // A failed write is retried at the usual time.
         if self.confirmations.is_waiting() && written.is_ok() {
             self.store.hurry();
         }
@@ -680,7 +681,7 @@ impl Consumer {
 
     /// Persists and proposes an acknowledgement.
     fn record_acked(&mut self, consumer: ConsumerSequence, stream: StreamSequence, now: Timestamp) {
-        // That a message was not pending is no error here.
+        // It is not an error here if the message was not pending.
         let _ = self.store.update_acks(consumer, stream);
         self.propose(ConsumerOp::Acked { consumer, stream });
         self.last_ack = Some(now);
@@ -716,7 +717,7 @@ impl Consumer {
         self.effect(ConsumerEffect::Warn(text));
     }
 
-    /// How the log names the consumer.
+    /// Returns the consumer's label for log messages.
     fn label(&self) -> String {
         format!("{} > {} > {}", self.context.account, self.stream(), self.name())
     }
@@ -731,7 +732,7 @@ impl Consumer {
         self.effect(ConsumerEffect::Advisory(Box::new(advisory)));
     }
 
-    /// Sends a header without a message.
+    /// Sends a status message, which has a header and no payload.
     fn send_status(&mut self, subject: Bytes, header: String) {
         let header = Bytes::from(header);
         self.effect(ConsumerEffect::Send { subject, reply: Bytes::new(), header });
@@ -788,7 +789,7 @@ impl Consumer {
         }
     }
 
-    /// How long to wait for an acknowledgement; `None` for ever.
+    /// How long to wait for an acknowledgement; `None` means forever.
     fn ack_wait(&self) -> Option<Duration> {
         limit(self.config().ack_wait).map(Duration::from_nanos)
     }
@@ -802,12 +803,12 @@ impl Consumer {
         self.max_ack_pending().is_some_and(|max| self.num_ack_pending() >= max)
     }
 
-    /// Messages that clients have got and not acknowledged.
+    /// Returns the number of messages that clients have received and not acknowledged.
     fn num_ack_pending(&self) -> usize {
         self.progress.pending.len().saturating_sub(self.num_held())
     }
 
-    /// Drops what refers to a message that was taken out of the pending ones.
+    /// Drops all references to a message that is no longer pending.
     fn forget_pending(&mut self, sequence: StreamSequence) {
         self.progress.unreached.remove(&sequence);
         self.free_subject(sequence);
@@ -816,7 +817,8 @@ impl Consumer {
         }
     }
 
-    /// Whether a pending message is with no client, so that it neither expires nor is redelivered.
+    /// Whether a pending message is held or is a dead letter. No client has such a message, so it
+    /// neither expires nor is redelivered.
     fn is_parked(&self, sequence: StreamSequence) -> bool {
         self.is_held(sequence) || self.is_dead_letter(sequence)
     }
@@ -836,7 +838,7 @@ impl Consumer {
         }
     }
 
-    /// Checks what the engine relies on; in debug builds. Its shard calls this after every entry.
+    /// Checks the consumer's invariants in debug builds. The shard calls this after every entry.
     pub fn check_invariants(&self) {
         if cfg!(debug_assertions) && !self.is_silent() {
             self.progress.check_invariants();
@@ -853,7 +855,7 @@ impl Consumer {
     }
 }
 
-/// Bytes that a rate limit lets through at once.
+/// Returns the burst size of a rate limit, in bytes.
 fn burst(stream: &StreamConfig, context: &ConsumerContext) -> u64 {
     const DEFAULT_MAX_PAYLOAD: u64 = 1 << 20;
     match u64::try_from(stream.max_msg_size) {

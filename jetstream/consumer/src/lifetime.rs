@@ -13,16 +13,17 @@ use jetstream_util::work_counter;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How long a consumer without a durable name lives unless it says otherwise.
+/// The default inactive threshold of a consumer without a durable name.
 const DEFAULT_THRESHOLD: Duration = Duration::from_secs(5);
 const DEFAULT_THRESHOLD_NANOS: i64 = 5_000_000_000;
 const MIN_JITTER_MILLIS: u64 = 100;
 const JITTER_MILLIS: u64 = 900;
-/// When a consumer whose deletion has not come decides about it again.
+/// The time after which a consumer checks its inactivity again if its requested deletion has not
+/// happened.
 const DELETION_RETRY: Duration = Duration::from_secs(30);
 
 impl Consumer {
-    /// Finds how long the consumer lives without use.
+    /// Computes how long the consumer may stay unused before it is deleted.
     pub(super) fn set_inactive_threshold(&mut self) {
         let millis = MIN_JITTER_MILLIS + self.random.below(JITTER_MILLIS);
         let jitter = Duration::from_millis(millis);
@@ -48,7 +49,7 @@ impl Consumer {
         self.inactivity.restart(now);
     }
 
-    /// A client answered a message: the consumer is in use.
+    /// Records that the consumer is in use, because a client has answered a message.
     pub(super) fn record_use(&mut self, now: Timestamp) {
         if let Mode::Pull(pull) = &mut self.mode {
             pull.last_used = now;
@@ -102,13 +103,15 @@ impl Consumer {
         }
     }
 
-    /// In a cluster the request may be lost, and a client may return before it is repeated.
+    /// Requests the consumer's deletion and schedules another check. In a cluster, the request may
+    /// be lost, and a client may return before it is repeated.
     fn request_deletion(&mut self, now: Timestamp) {
         self.effect(ConsumerEffect::Delete);
         self.inactivity.set_deadline(Some(now.saturating_add(DELETION_RETRY)));
     }
 
-    /// When to look again at a pull consumer that has had requests lately; `None` if it has not.
+    /// Returns the time of the next inactivity check for a pull consumer with recent requests, or
+    /// `None` if it has had none.
     fn in_use_until(&mut self, turn: &mut Turn<'_>, last_used: Timestamp) -> Option<Timestamp> {
         let threshold = self.inactivity.threshold();
         let due = last_used.saturating_add(threshold);
@@ -150,7 +153,7 @@ impl Consumer {
         }
     }
 
-    /// Stops the consumer, writing what is not yet written.
+    /// Stops the consumer and writes any unwritten state.
     ///
     /// # Errors
     /// The write failed; the consumer is stopped regardless.
@@ -179,14 +182,15 @@ impl Consumer {
         if self.announce_deletion(now) { self.store.delete() } else { Ok(()) }
     }
 
-    /// Deletes the consumer of a stream that is being deleted, and so removes the consumer's files.
+    /// Deletes the consumer of a stream that is being deleted. The stream's deletion removes the
+    /// consumer's files.
     pub fn delete_with_stream(&mut self, now: Timestamp) {
         self.announce_deletion(now);
         self.store.stream_deleted();
     }
 
-    /// Closes the consumer, and tells its clients that it is deleted. False if it was closed
-    /// already.
+    /// Closes the consumer, and tells its clients that it is deleted. Returns `false` if it was
+    /// already closed.
     fn announce_deletion(&mut self, now: Timestamp) -> bool {
         if std::mem::replace(&mut self.closed, true) {
             return false;

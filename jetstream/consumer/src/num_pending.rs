@@ -26,8 +26,8 @@ pub struct Count {
     from: StreamSequence,
     filter: SubjectFilter,
     last_per_subject: bool,
-    /// The initial messages that a `last_per_subject` consumer has left. It delivers every message
-    /// after them.
+    /// The initial messages that a `last_per_subject` consumer has not delivered yet. After them,
+    /// the consumer delivers every message.
     skip_list: Option<Box<SkipList>>,
 }
 
@@ -51,7 +51,8 @@ impl Count {
         Counted { count: self, pending, built }
     }
 
-    /// Builds the skip list of a restored consumer, unless a replay has yet to bring its messages.
+    /// Builds the skip list of a restored consumer, unless a replay has not yet restored its
+    /// messages.
     fn build_list(&self, store: &mut dyn Store) -> StoreResult<Option<SkipList>> {
         match &self.skip_list {
             Some(list) if !list.is_built && list.resume <= store.fast_state().last_seq => {
@@ -63,17 +64,19 @@ impl Count {
 
     fn pending(&self, list: Option<&SkipList>, store: &mut dyn Store) -> StoreResult<Pending> {
         let Some(list) = list else {
-            // With one message for each subject, counting the subjects is as exact and faster.
+            // With one message for each subject, counting the subjects is equally exact and faster.
             let by_subject = self.last_per_subject && store.config().max_msgs_per_subject == 1;
             return store.num_pending(self.from, &self.filter, by_subject);
         };
         if store.fast_state().last_seq <= list.resume {
-            // They are still the last of their subjects, which a store counts without lookups.
+            // The listed messages are still the last of their subjects, which a store counts
+            // without lookups.
             return store.num_pending(self.from, &self.filter, true);
         }
 
         let later = store.num_pending(self.from.max(list.resume.next()), &self.filter, false)?;
-        // Only a purge takes the messages of a bulk removal off the list.
+        // The list may contain messages that a bulk removal has deleted, because only a purge takes
+        // them off the list.
         let mut store = StoreRef::Free(store);
         let listed = list.sequences.keys().filter(|it| !is_gone(&mut store, **it)).count();
         Ok(Pending { total: later.total + listed as u64, ..later })
@@ -90,8 +93,8 @@ impl Count {
         all
     }
 
-    /// Whether [`Count::all`] surely reuses the result of `previous`. Skip lists are too long to be
-    /// compared in a turn.
+    /// Whether [`Count::all`] is certain to reuse the result of `previous`. Skip lists are too long
+    /// to compare within a turn.
     pub fn repeats(&self, previous: &Count) -> bool {
         self.skip_list.is_none() && self == previous
     }
@@ -124,12 +127,12 @@ impl NumPending {
         u64::try_from(self.count).unwrap_or(0)
     }
 
-    /// Counts a matching message, unless the last full count has.
+    /// Counts a matching message, unless the last full count has included it.
     pub(super) fn stored(&mut self, sequence: StreamSequence) {
         self.count += i64::from(sequence > self.counted_through);
     }
 
-    /// A message was delivered or removed.
+    /// Records that a message was delivered or removed.
     pub(super) fn decrement(&mut self) {
         self.count -= 1;
     }
@@ -138,7 +141,7 @@ impl NumPending {
         self.count = i64::try_from(count).unwrap_or(i64::MAX);
     }
 
-    /// The consumer is past `last`, the stream's last message.
+    /// Records that the consumer is past `last`, the stream's last message.
     pub(super) fn reached_end(&mut self, last: StreamSequence) {
         if self.count != 0 {
             self.count = 0;
@@ -169,7 +172,8 @@ impl Consumer {
         (self.is_count_stale && !self.closed).then(|| self.count_from(self.progress.next_stream))
     }
 
-    /// Applies the result of [`Consumer::wanted_count`], unless the consumer wants another by now.
+    /// Applies the result of [`Consumer::wanted_count`], unless the consumer now needs a different
+    /// count.
     pub fn take_count(&mut self, counted: Counted) {
         if self.wanted_count().is_some_and(|wanted| wanted == counted.count) {
             self.set_count(counted);
@@ -211,8 +215,8 @@ impl Consumer {
         first.clamp(StreamSequence::new(1), MAX_START)
     }
 
-    /// Runs an update or a reset with the count that was made for it, which is valid only that
-    /// long.
+    /// Runs an update or a reset with the count that was prepared for it. The count is valid only
+    /// during this call.
     pub fn with_count<R>(
         &mut self,
         counted: Option<Counted>,
@@ -224,7 +228,7 @@ impl Consumer {
         result
     }
 
-    /// Counts the messages to be delivered anew, or has the driver do it where that takes long.
+    /// Recounts the messages to be delivered, or asks the driver to do so if that would take long.
     pub(super) fn recount(&mut self, turn: &mut Turn<'_>) {
         let count = self.count_from(self.progress.next_stream);
         if let Some(prepared) =
@@ -239,7 +243,7 @@ impl Consumer {
         }
     }
 
-    /// Counts the messages to be delivered anew.
+    /// Recounts the messages to be delivered.
     pub(super) fn count_pending(&mut self, turn: &mut Turn<'_>) {
         let count = self.count_from(self.progress.next_stream);
         let counted = turn.store.with(|store| count.of(store));
@@ -262,8 +266,8 @@ impl Consumer {
         }
     }
 
-    /// What a bulk removal costs for the consumer's filters, in notifications: each is compared
-    /// with that of a purge, and a small stream is counted at once.
+    /// Returns the cost of a bulk removal for the consumer's filters, measured in notifications.
+    /// Each filter is compared with the filter of a purge, and a small stream is recounted inline.
     pub fn cost_of_filters(&self, store: &StoreRef<'_>) -> usize {
         let compared: usize =
             self.config().filters().map(|filter| 1 + filter.len() / BYTES_OF_A_MATCH).sum();

@@ -8,10 +8,10 @@ use jetstream_util::clock::ClockStep;
 use jetstream_util::time::Timestamp;
 use std::time::Duration;
 
-/// Shorter waits between replayed messages are left out.
+/// Shorter waits between replayed messages are skipped.
 const MIN_REPLAY_DELAY: Duration = Duration::from_millis(1);
 
-/// The pace of one consumer that has one.
+/// The pacing state of a consumer with a rate limit or replay at the original pace.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub(super) struct Pacing {
     rate: Option<TokenBucket>,
@@ -29,7 +29,7 @@ struct Replay {
     previous: Option<Timestamp>,
 }
 
-/// Bytes that may go out.
+/// A token bucket that holds the number of bytes that may be sent.
 #[derive(Clone, Copy, PartialEq, Debug)]
 struct TokenBucket {
     bytes_per_second: f64,
@@ -53,14 +53,14 @@ impl TokenBucket {
     }
 }
 
-/// Sizes and rates are far below what a float holds exactly, or need not be exact.
+/// Converts to a float. Sizes and rates are either small enough to be exact, or need not be exact.
 #[expect(clippy::cast_precision_loss, reason = "a rate need not be exact above 2^53")]
 fn as_f64(number: u64) -> f64 {
     number as f64
 }
 
 impl Pacing {
-    /// The wall clock was set.
+    /// Shifts the times after a step of the wall clock.
     pub(super) fn clock_stepped(&mut self, step: ClockStep) {
         step.shift(self.rate.iter_mut().map(|rate| &mut rate.filled));
         step.shift(self.held.iter_mut().map(|(_, until)| until));
@@ -99,12 +99,13 @@ impl Pacing {
         self.held.map(|(_, until)| until)
     }
 
-    /// Nothing is held back any more: the message is gone, or nobody takes it.
+    /// Forgets the message that is held back, because it was removed or has no receiver.
     pub(super) fn clear_held(&mut self) {
         self.held = None;
     }
 
-    /// Whether a message, stored at `stored`, may go out now; else it is held back.
+    /// Returns whether a message with the timestamp `stored` may be sent now. If not, it is held
+    /// back.
     pub(super) fn admit(
         &mut self,
         sequence: StreamSequence,
@@ -159,7 +160,7 @@ mod tests {
         assert!(!pacing.admit(2.into(), NOW, 250, after(249)));
         assert!(pacing.admit(2.into(), NOW, 250, after(250)));
         assert_eq!(pacing.deadline(), None);
-        // After a rest the burst is available again, but no more.
+        // After an idle period, the burst is available again, but not more than the burst.
         assert!(pacing.admit(3.into(), NOW, 500, after(10_000)));
         assert!(!pacing.admit(4.into(), NOW, 1, after(10_000)));
         pacing.set_rate(0, 0, NOW);

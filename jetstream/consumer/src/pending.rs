@@ -14,15 +14,15 @@ use std::time::Duration;
 
 /// Ack deadlines are delayed by this much, so that many expire together.
 const GRANULARITY: Duration = Duration::from_millis(1);
-/// The time allowed per pending message: with many of them, checks run less often than every
-/// millisecond.
+/// The estimated time to check one pending message. With many pending messages, checks run less
+/// often than every millisecond.
 const COST_OF_LOOKING: Duration = Duration::from_nanos(100);
 /// An ack floor this far behind the stream's first message is corrected.
 const FLOOR_DRIFT: u64 = 50;
 
 impl Consumer {
-    /// How long to wait for the acknowledgement of a message, given how often it was delivered
-    /// before; `None` for ever.
+    /// Returns how long to wait for the acknowledgement of a message, given its earlier deliveries;
+    /// `None` means forever.
     pub(super) fn ack_wait_of(&self, stream: StreamSequence) -> Option<Duration> {
         let wait = self.ack_wait()?;
         let backoff = &self.config().backoff;
@@ -32,7 +32,7 @@ impl Consumer {
         Some(Duration::from_nanos(u64::try_from(nanos).unwrap_or(0)))
     }
 
-    /// A message's wait starts at `from`.
+    /// Schedules the check for a message whose ack wait starts at `from`.
     pub(super) fn expect_ack(&mut self, stream: StreamSequence, from: Timestamp) {
         if let Some(wait) = self.ack_wait_of(stream) {
             let deadline = from.saturating_add(wait).saturating_add(GRANULARITY);
@@ -119,8 +119,8 @@ impl Consumer {
         self.pending_deadline = Some(self.pending_deadline.unwrap_or(usual).max(earliest));
     }
 
-    /// Forgets pending messages that are below the floor, or below the stream's first message.
-    /// False if there are more of them, and it must be called again.
+    /// Forgets pending messages that are below the floor or below the stream's first message.
+    /// Returns `false` if more remain and the call must be repeated.
     fn drop_outdated_pending(&mut self, turn: &mut Turn<'_>) -> bool {
         let first = turn.store.fast_state().first_seq.max(self.progress.floor.stream.next());
         let next =
@@ -145,7 +145,8 @@ impl Consumer {
     /// Gives up an expired message if it has reached `max_deliver`.
     ///
     /// This compares the number of redeliveries, so only consumers whose `max_deliver` is 1 or was
-    /// lowered give up here; others do when the message is next taken from the queue.
+    /// lowered give up here. Other consumers give up when the message is next taken from the
+    /// redelivery queue.
     fn gave_up_expired(&mut self, stream: StreamSequence, now: Timestamp) -> bool {
         if self.dead_letters.is_some() {
             return self.dead_letter_if_exhausted(stream, now);
@@ -165,7 +166,7 @@ impl Consumer {
         true
     }
 
-    /// Gives up a message that is to be delivered for the `count`th time, if that is too often.
+    /// Gives up a message if its `count`th delivery would exceed `max_deliver`.
     pub(super) fn gave_up_redelivery(
         &mut self,
         stream: StreamSequence,
@@ -185,8 +186,8 @@ impl Consumer {
         true
     }
 
-    /// Reports that a pending message has had its last delivery. It can have had more than
-    /// `max_deliver`, if an update has lowered that.
+    /// Reports that a pending message has had its last delivery. The message can have had more
+    /// deliveries than `max_deliver`, if an update has lowered that limit.
     pub(super) fn advise_exhausted(&mut self, stream: StreamSequence, now: Timestamp) {
         if self.progress.pending.contains_key(&stream) {
             let deliveries = self.progress.next_count(stream).saturating_sub(1);
@@ -195,7 +196,7 @@ impl Consumer {
         }
     }
 
-    /// Removes a message that reached `max_deliver` from the pending ones. It stays in
+    /// Removes a message that has reached `max_deliver` from the pending messages. It stays in
     /// `redelivered`, so that the stream keeps it.
     pub(super) fn give_up(&mut self, stream: StreamSequence, count: u64, now: Timestamp) {
         self.ready |= self.is_at_max_ack_pending();
@@ -211,7 +212,7 @@ impl Consumer {
         limit(self.config().max_deliver)
     }
 
-    /// Delivers all pending messages again: their client changed.
+    /// Redelivers all pending messages, because their client has changed.
     pub(super) fn expire_all_pending(&mut self, now: Timestamp) {
         self.passes.retain(|pass| !matches!(pass, Pass::Redeliver { .. }));
         self.redeliver_step(StreamSequence::ZERO, self.progress.delivered().stream, now);
@@ -266,8 +267,8 @@ impl Consumer {
         self.removal_cursor = StreamSequence::ZERO;
     }
 
-    /// Corrects the ack floor after bulk removals: messages below the stream's first are no longer
-    /// pending. False if there are more of them, and it must be called again.
+    /// Corrects the ack floor after bulk removals: messages below the stream's first message are no
+    /// longer pending. Returns `false` if more remain and the call must be repeated.
     pub(super) fn check_floor(&mut self, turn: &mut Turn<'_>) -> bool {
         let first = turn.store.fast_state().first_seq;
         let floor = self.progress.floor.stream;
@@ -304,8 +305,9 @@ impl Consumer {
         true
     }
 
-    /// Forgets how often messages were delivered that are gone from the stream. Those that remain
-    /// stay known even below the floor: they may be past their last delivery.
+    /// Forgets the delivery counts of messages that have been removed from the stream. The counts
+    /// of the remaining messages are kept even below the floor, because those messages may have
+    /// reached `max_deliver`.
     pub(super) fn forget_removed_redeliveries(&mut self, turn: &mut Turn<'_>) {
         let first = turn.store.fast_state().first_seq;
         if !self.progress.redelivered.take_below(&first).is_empty() {
@@ -314,7 +316,7 @@ impl Consumer {
         }
     }
 
-    /// Messages to be delivered, held ones included.
+    /// Returns the number of messages to be delivered, including held messages.
     pub(super) fn num_pending(&self) -> u64 {
         self.num_pending.get() + self.num_held() as u64
     }

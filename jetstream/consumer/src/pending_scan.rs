@@ -18,11 +18,13 @@ pub(super) enum Pass {
     Expire { from: StreamSequence },
     /// Redelivering the messages that went to the former deliver subject or MQTT connection.
     Redeliver { from: StreamSequence, through: StreamSequence },
-    /// Finding until when clients may be working on messages; `latest` is the result so far.
+    /// Finding the latest time until which clients may be processing messages; `latest` is the
+    /// result so far.
     FindActivity { from: StreamSequence, latest: Timestamp },
-    /// Giving up messages that left the stream while the consumer did not run.
+    /// Giving up messages that were removed from the stream while the consumer was not running.
     DropGone,
-    /// Forgetting messages that have had their last delivery, and have left the middle of the stream.
+    /// Forgetting messages that have had their last delivery and were removed from the middle of
+    /// the stream.
     DropGoneExhausted { from: StreamSequence },
     /// Ending the dead letters of a consumer that has switched them off.
     EndDeadLetters(Unsettled),

@@ -24,11 +24,11 @@ pub(super) struct Pin {
     group: String,
     /// When the client was pinned.
     pub(super) since: Timestamp,
-    /// When it is given up, unless the client asks again.
+    /// When the pin expires, unless the client sends another request.
     pub(super) deadline: Option<Timestamp>,
 }
 
-/// A request that takes a message.
+/// The request that is selected to receive a message.
 pub(super) struct SelectedRequest {
     /// Where the message goes, and what is left of the request.
     pub(super) served: Served,
@@ -37,14 +37,15 @@ pub(super) struct SelectedRequest {
     pub(super) pin_id: Option<String>,
 }
 
-/// What is to happen to the request at the front.
+/// The decision about the request at the front of the queue.
 enum Verdict {
     Serve,
-    /// It keeps its turn until its receiver has room.
+    /// The request stays at the front until its receiver has room.
     Wait,
-    /// It waits for another message.
+    /// The request waits for another message.
     Rotate,
-    /// It ends, with this status and its remaining counts; without one for lack of interest.
+    /// The request ends with this status and its remaining counts. There is no status if its reply
+    /// subject lacks interest.
     End(Option<&'static str>),
 }
 
@@ -85,7 +86,7 @@ impl Consumer {
         }
     }
 
-    /// Decides about the request at the front; `None` when there is none.
+    /// Decides what to do with the request at the front. Returns `None` if the queue is empty.
     fn validate_front(
         &mut self,
         turn: &mut Turn<'_>,
@@ -126,13 +127,15 @@ impl Consumer {
         }
 
         if request.bytes > 0 && size > request.bytes {
-            // A client that was about to be pinned is not: it cannot take the message.
+            // A client that was about to be pinned stays unpinned, because it cannot take the
+            // message.
             return Some(Verdict::End(Some("409 Message Size Exceeds MaxBytes")));
         }
         if !request.has_interest(turn.interest) {
             return Some(Verdict::End(None));
         }
-        // A lone request is at the front, which each turn checks at its start.
+        // A single request needs no check here, because each turn checks the front request at its
+        // start.
         if pull.waiting.len() > 1 && turn.interest.is_backed_up(&request.reply) {
             return Some(Verdict::Wait);
         }
@@ -183,8 +186,8 @@ impl Consumer {
         format!("{PIN_ID}: {}\r\n{PIN_TIME_LEFT}: {left}\r\n", pin.id)
     }
 
-    /// Takes over the former leader's pin from the first request that names it: a resent request
-    /// does so in its `header`, and a request of the pinned client by its id.
+    /// Adopts the former leader's pin from the first request that names it. A resent request names
+    /// the pin in its `header`, and a request of the pinned client names it by its id.
     pub(super) fn inherit_pin(&mut self, request: &PriorityRequest, header: &[u8], now: Timestamp) {
         let named = headers::value(header, PIN_ID).unwrap_or(request.id.as_bytes());
         let Some(id) = self.inheritable_pin().filter(|id| id.as_bytes() == named) else { return };
@@ -198,7 +201,8 @@ impl Consumer {
         }
     }
 
-    /// The id that the last leader has pinned, until this replica decides anything as leader.
+    /// Returns the id that the previous leader has pinned, until this replica makes its own
+    /// decision as leader.
     pub(super) fn inheritable_pin(&self) -> Option<&str> {
         self.committed.as_ref()?.pin.as_deref()
     }
@@ -249,7 +253,8 @@ impl Consumer {
         }
     }
 
-    /// The pinned client asked again, unless the `header` shows that its request was only resent.
+    /// Renews the pin after a request of the pinned client, unless `header` shows that the request
+    /// was only resent.
     pub(super) fn keep_pin(&mut self, group: &str, header: &[u8], now: Timestamp) {
         if pin_time_left(header).is_some() {
             return;
@@ -263,14 +268,14 @@ impl Consumer {
         }
     }
 
-    /// The pinned client did not ask again in time.
+    /// Ends the pin, because the pinned client has sent no request in time.
     pub(super) fn pin_timed_out(&mut self, now: Timestamp) {
         let Mode::Pull(pull) = &mut self.mode else { return };
         let Some(pin) = pull.pin.take() else { return };
         self.announce_unpinned(pin.group, "timeout", now);
     }
 
-    /// An operator unpins the client of a group. There need not be one.
+    /// Unpins the client of a group at an operator's request. No client needs to be pinned.
     pub fn unpin(&mut self, group: &str, now: Timestamp) {
         if let Mode::Pull(pull) = &mut self.mode {
             pull.pin = None;

@@ -3,7 +3,7 @@
 //! The consumer's store holds the recorded part of the same state. This view may be ahead: a
 //! filtered consumer's next sequence can be far beyond its last delivery.
 //!
-//! Invariants ([`Progress::check_invariants`]): the floors are below what comes next; a message
+//! Invariants ([`Progress::check_invariants`]): the floors are below the next sequences; a message
 //! is pending only if it was delivered.
 
 use super::ack_all::Acknowledged;
@@ -24,14 +24,15 @@ pub(super) struct Progress {
     pub(super) floor: SequencePair,
     /// Messages delivered and not acknowledged.
     pub(super) pending: PendingMap,
-    /// How often messages were delivered again; never 0.
+    /// The redelivery count of each redelivered message; never 0.
     pub(super) redelivered: PagedMap<StreamSequence, u64>,
-    /// Pending messages whose only delivery reached nobody, so that the next one is their first.
+    /// Pending messages whose only delivery reached nobody, so that their next delivery counts as
+    /// the first.
     pub(super) unreached: PagedMap<StreamSequence, ()>,
 }
 
 impl Progress {
-    /// A consumer that starts at a message.
+    /// Returns the progress of a consumer that starts at the message `first`.
     pub(super) fn starting_at(first: StreamSequence) -> Self {
         Progress {
             next_stream: first,
@@ -41,10 +42,10 @@ impl Progress {
         }
     }
 
-    /// A consumer as its store remembers it.
+    /// Restores the progress from a stored state.
     pub(super) fn restored(state: &ConsumerState) -> Self {
-        // The state comes from a file: what contradicts itself is read so that nothing is skipped
-        // that could be pending.
+        // The state comes from a file. Resolve any contradiction so that no possibly pending
+        // message is skipped.
         let last = state.pending.last_key_value().map(|(last, _)| *last).unwrap_or_default();
         let delivered = SequencePair {
             stream: state.delivered.stream.max(last),
@@ -63,7 +64,7 @@ impl Progress {
         }
     }
 
-    /// What a store is to remember.
+    /// Returns the state to store.
     pub(super) fn to_state(&self) -> ConsumerState {
         ConsumerState {
             delivered: self.delivered(),
@@ -75,7 +76,7 @@ impl Progress {
         }
     }
 
-    /// The last delivery, or just before the first.
+    /// Returns the position of the last delivery, or the position just before the first delivery.
     pub(super) fn delivered(&self) -> SequencePair {
         SequencePair {
             consumer: self.next_consumer.previous(),
@@ -103,7 +104,7 @@ impl Progress {
         }
     }
 
-    /// Takes back a delivery that reached nobody.
+    /// Undoes a delivery that reached nobody.
     pub(super) fn forget_delivery(&mut self, sequence: StreamSequence) {
         match self.redeliveries(sequence) {
             0 => self.unreached.insert(sequence, ()),
@@ -112,7 +113,7 @@ impl Progress {
         }
     }
 
-    /// A message was delivered; one that was delivered before keeps its number.
+    /// Records a delivery. A message that was delivered before keeps its consumer sequence.
     pub(super) fn track(
         &mut self,
         stream: StreamSequence,
@@ -123,13 +124,14 @@ impl Progress {
         self.pending.insert(stream, PendingDelivery { sequence, timestamp: now });
     }
 
-    /// Moves the floor after a message, which was pending, was taken out.
+    /// Raises the floor after a pending message was removed.
     pub(super) fn raise_floor(&mut self, consumer: ConsumerSequence, stream: StreamSequence) {
         if self.pending.is_empty() {
             self.floor = self.delivered();
         } else if consumer == self.floor.consumer.next() {
             self.floor = SequencePair { consumer, stream };
-            // Mostly nothing is pending below, and the next one is the first.
+            // Usually no earlier message is pending, so the next pending message is the first
+            // entry.
             let next = match self.pending.first_key_value() {
                 Some((first, _)) if *first <= stream => self.pending.range(stream.next()..).next(),
                 first => first,
@@ -146,7 +148,8 @@ impl Progress {
     }
 
     /// Lowers a new floor to below the deliveries that stay pending. A redelivery has a higher
-    /// consumer sequence than they have, and their acknowledgements would count as repeated.
+    /// consumer sequence than those deliveries, and a floor above them would make their
+    /// acknowledgements look like duplicates.
     pub(super) fn below_pending(&self, floor: SequencePair) -> SequencePair {
         let Some((_, next)) = self.pending.range(floor.stream.next()..).next() else {
             return floor;
@@ -167,7 +170,8 @@ impl Progress {
         Acknowledged::new(self.pending.take_below(&above), self.redelivered.take_below(&above))
     }
 
-    /// Takes the messages past `max_deliver` up to `last` that precede all pending ones.
+    /// Takes the messages up to `last` that have reached `max_deliver` and precede all pending
+    /// messages.
     pub(super) fn take_exhausted(&mut self, last: StreamSequence) -> Acknowledged {
         let pending =
             self.pending.first_key_value().map_or(StreamSequence::MAX, |(first, _)| *first);
@@ -194,7 +198,7 @@ impl Progress {
         }
     }
 
-    /// Checks what the structure relies on.
+    /// Panics if an invariant is broken.
     pub(super) fn check_invariants(&self) {
         self.pending.check_invariants();
         self.redelivered.check_invariants();

@@ -18,16 +18,18 @@ use std::time::Duration;
 /// The shortest interval between searches of a full queue for expired requests.
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Each expiry or heartbeat visits all waiting requests, so the next visit waits this long for each
-/// of them: 10 ms at the default `max_waiting`.
+/// Each expiry or heartbeat scans all waiting requests, so the next scan is delayed by this much
+/// for each request. The total is 10 ms at the default `max_waiting`.
 const CHECK_INTERVAL_PER_REQUEST: Duration = Duration::from_micros(20);
 
-/// So many waiting requests are visited whenever a client asks: the default `max_waiting`.
+/// Up to this many waiting requests, the default `max_waiting`, are scanned on every request of a
+/// client.
 const MAX_ALWAYS_CHECKED: usize = 512;
-/// The highest rank number of a request.
+/// The largest priority value of a request.
 const MAX_PRIORITY: i64 = 9;
 
-/// Client libraries recognise the first words, and pull again later.
+/// The status when the account's working memory is full. Client libraries recognise its first
+/// words, and pull again later.
 const OUT_OF_MEMORY: &str = "409 Exceeded MaxWaiting - the account's working memory is full";
 
 /// The status line for a refused request.
@@ -52,8 +54,8 @@ impl Pull {
 }
 
 impl Consumer {
-    /// A client asks for messages, or sent `+NXT`: `reply` is where they go. A request without
-    /// one is ignored.
+    /// Handles a pull request or `+NXT`. The messages are sent to `reply`. A request without a
+    /// reply subject is ignored.
     pub fn pull(&mut self, turn: &mut Turn<'_>, reply: &[u8], header: &[u8], body: &[u8]) {
         if reply.is_empty() || self.closed {
             return;
@@ -93,7 +95,8 @@ impl Consumer {
                 absent.remove_replaced(tag);
             }
             if pull.waiting.len() > MAX_ALWAYS_CHECKED {
-                // This counts as a visit of all requests, which limits how often a client can cause one.
+                // This counts as a scan of all requests, which limits how often a client can cause
+                // a scan.
                 self.check_waiting(turn.interest, turn.now, false);
             }
         }
@@ -135,14 +138,15 @@ impl Consumer {
 
         let Some(pull) = self.as_pull() else { return Ok(()) };
         if pull.waiting.add(waiting).is_err() {
-            // A client with heartbeats notices by itself, and should not retry at once.
+            // A client with heartbeats notices the refusal itself, and should not retry
+            // immediately.
             let is_notified = request.heartbeat.is_zero();
             return if is_notified { Err("409 Exceeded MaxWaiting".to_owned()) } else { Ok(()) };
         }
         pull.last_used = now;
         self.ready = true;
 
-        // The client has already waited for a part of the interval.
+        // For a resent request, the client has already waited for a part of the heartbeat interval.
         if next_heartbeat.is_some() && has_flag(header, RESENT) {
             self.send_status(Bytes::copy_from_slice(reply), self.heartbeat_header());
         }
@@ -238,7 +242,7 @@ impl Consumer {
             request.expires.is_none().then_some("404 No Messages")
         } else {
             let wanted = match self.as_pull().filter(|pull| !pull.may_check(turn.now)) {
-                // Each wants at least one message.
+                // Each request wants at least one message.
                 Some(pull) => pull.waiting.len() as i64,
                 None => self.check_waiting(turn.interest, turn.now, false),
             };
@@ -305,7 +309,8 @@ impl Consumer {
     /// Drops the requests with this reply subject, which reaches nobody.
     pub(super) fn drop_requests(&mut self, reply: &[u8], turn: &Turn<'_>) {
         let Mode::Pull(pull) = &mut self.mode else { return };
-        // A subscriber that may not get the message would ask for it without end.
+        // Keep the requests only if their client is absent. For a subscriber that may not receive
+        // the message, delivery would be retried endlessly.
         let is_absent = !turn.interest.has_interest(reply);
         let mut absent = Vec::new();
         pull.waiting.retain(|request| {
@@ -322,7 +327,8 @@ impl Consumer {
         self.send_status(request.reply.clone(), ended(request, reason));
     }
 
-    /// A request got a message: if that was the last and more bytes were asked for, says so.
+    /// Sends `409 Batch Completed` if a request has received its last message and still has bytes
+    /// left.
     pub(super) fn finish_request(&mut self, served: Served) {
         if served.remaining <= 0 && served.bytes > 0 {
             let header = status_with_counts("409 Batch Completed", served.remaining, served.bytes);
@@ -330,11 +336,12 @@ impl Consumer {
         }
     }
 
-    /// The header of a heartbeat: where the consumer is.
+    /// Returns the header of a heartbeat, which reports the consumer's position.
     pub(super) fn heartbeat_header(&self) -> String {
         let mut delivered = self.progress.delivered();
         if self.awaits_durable() {
-            // A mirror or source of any server asks again when it seems to have missed a delivery.
+            // Report a missed delivery, which makes a mirror or source on any server repeat its
+            // request.
             delivered.consumer = self.progress.next_consumer;
         }
         format!(

@@ -29,13 +29,15 @@ impl Consumer {
         self.set_active(active, now);
     }
 
-    /// Whether this interest makes all pending messages due. A resumed MQTT session gets them first
-    /// [MQTT-4.4.0-1], and only the consumer knows those that were still under way.
+    /// Whether this change of interest makes all pending messages due. A resumed MQTT session must
+    /// receive them first [MQTT-4.4.0-1], and only the consumer knows which messages were still in
+    /// transit.
     pub fn must_resend(&self, active: bool) -> bool {
         if !self.config().is_mqtt() || self.progress.pending.is_empty() {
             false
         } else if self.config().deliver_group.is_empty() {
-            // Also for a new leader: what the former one has not sent may fill the client's window.
+            // This also applies to a new leader: messages that the former leader has not sent may
+            // fill the client's window.
             active && !self.is_active()
         } else {
             // While a group has members, they may be working on the messages.
@@ -65,7 +67,7 @@ impl Consumer {
         limit(self.config().idle_heartbeat).map(Duration::from_nanos)
     }
 
-    /// The next heartbeat is due after a whole interval without messages.
+    /// Schedules the next heartbeat, which is due after a whole interval without messages.
     pub(super) fn restart_heartbeat(&mut self, now: Timestamp) {
         let interval = self.heartbeat_interval();
         if let Mode::Push(push) = &mut self.mode {
@@ -142,7 +144,7 @@ impl Consumer {
     }
 
     /// Handles a delivery to `to` that reached nobody. This ends a pull request even if it seems to
-    /// have interest, or it would get the same message forever.
+    /// have interest; otherwise the request would get the same message forever.
     pub fn delivery_failed(&mut self, turn: &mut Turn<'_>, stream: StreamSequence, to: &[u8]) {
         self.drop_requests(to, turn);
         if self.closed || !self.progress.pending.contains_key(&stream) {
@@ -154,8 +156,8 @@ impl Consumer {
         }
         self.progress.forget_delivery(stream);
         if self.config().is_push() {
-            // It expires like others that are not acknowledged, and is sent to whoever listens
-            // by then.
+            // The message expires like any unacknowledged message, and is then sent to whoever
+            // subscribes at that time.
             let active = turn.interest.has_interest(to);
             self.set_active(false, turn.now);
             self.set_active(active, turn.now);

@@ -1,14 +1,14 @@
 //! Messages to be delivered again, in the order in which they are due.
 //!
-//! A late acknowledgement can remove a message from any position, so each has a ticket that tells
-//! its place.
+//! A late acknowledgement can remove a message from any position, so each message has a ticket that
+//! gives its position in the queue.
 
 use super::pending_scan::MAX_CHECKED_PER_TURN;
 use crate::store::paged_map::PagedMap;
 use jetstream_api::types::StreamSequence;
 use jetstream_util::work_counter;
 
-/// A queue without duplicates. Invariant: what is boxed has members.
+/// A queue without duplicates. Invariant: the boxed queue is never empty.
 #[derive(Debug, Default)]
 pub(super) struct RedeliveryQueue(Option<Box<Queue>>);
 
@@ -41,7 +41,7 @@ impl RedeliveryQueue {
         queue.next_ticket += 1;
     }
 
-    /// The message that is next.
+    /// Returns the next message.
     pub(super) fn front(&self) -> Option<StreamSequence> {
         let Queue { by_ticket, tickets, stale, .. } = self.0.as_deref()?;
         let is_queued = |(ticket, sequence): &(&u64, &StreamSequence)| {
@@ -50,14 +50,14 @@ impl RedeliveryQueue {
         by_ticket.iter().find(is_queued).map(|(_, sequence)| *sequence)
     }
 
-    /// Takes the message out that is next.
+    /// Removes and returns the next message.
     pub(super) fn pop(&mut self) -> Option<StreamSequence> {
         let sequence = self.front()?;
         self.remove(sequence);
         Some(sequence)
     }
 
-    /// Takes a message out; returns whether it was queued.
+    /// Removes a message. Returns whether it was queued.
     pub(super) fn remove(&mut self, sequence: StreamSequence) -> bool {
         let Some(queue) = &mut self.0 else { return false };
         let Some(ticket) = queue.tickets.remove(&sequence) else { return false };
@@ -107,7 +107,7 @@ impl RedeliveryQueue {
         self.0 = None;
     }
 
-    /// Checks what the structure relies on.
+    /// Panics if an invariant is broken.
     pub(super) fn check_invariants(&self) {
         let Some(Queue { by_ticket, tickets, stale, .. }) = self.0.as_deref() else { return };
         let all = || stale.iter().chain([tickets]);

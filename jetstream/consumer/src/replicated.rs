@@ -1,9 +1,9 @@
 //! A consumer with replicas on several servers.
 //!
-//! The leader delivers and proposes every change of state ([`ConsumerEffect::Propose`]); its driver
-//! holds back what follows from a change until the RAFT group has committed it. Every replica keeps
-//! the committed state ([`Consumer::apply_committed`]), and the next leader starts from it.
-//! Followers are asleep: they do nothing else.
+//! The leader delivers messages and proposes every change of state ([`ConsumerEffect::Propose`]).
+//! Its driver holds back the effects that follow a change until the RAFT group has committed the
+//! change. Every replica keeps the committed state ([`Consumer::apply_committed`]), and the next
+//! leader starts from that state. Followers are *asleep*: they do nothing else.
 
 use super::pending_scan::MAX_CHECKED_PER_TURN;
 use super::{Acknowledged, Consumer, ConsumerEffect, Mode, OpenPull};
@@ -33,8 +33,8 @@ pub enum ConsumerOp {
         /// The time of the delivery.
         timestamp: Timestamp,
     },
-    /// A message has reached `max_deliver`, and is no longer pending. A replica cannot tell that from
-    /// the count, because an update of `max_deliver` has no place in the consumer's log.
+    /// A message has reached `max_deliver`, and is no longer pending. A replica cannot infer this
+    /// from the count, because updates of `max_deliver` are not in the consumer's log.
     Exhausted {
         /// The number of the message's first delivery.
         consumer: ConsumerSequence,
@@ -52,7 +52,8 @@ pub enum ConsumerOp {
         /// The message.
         stream: StreamSequence,
     },
-    /// A delivered message is forgotten where an acknowledgement would remove it or earlier ones.
+    /// A delivered message is forgotten. This is used where an acknowledgement would wrongly remove
+    /// the message or earlier messages.
     Dropped(StreamSequence),
     /// A run of deliveries begins, or goes on after a reset.
     Run {
@@ -93,7 +94,8 @@ impl ConsumerOp {
             }
             ConsumerOp::Dropped(stream) => store.drop_unacknowledged(*stream),
             ConsumerOp::Run { run, next } => {
-                // A replay may meet a later state, about which this says nothing.
+                // During a replay, the state may already be newer, and this operation then does not
+                // apply to it.
                 if store.state().is_ok_and(|state| state.delivered.stream < *next) {
                     store.set_run(Some(*run));
                 }
@@ -114,7 +116,7 @@ impl ConsumerOp {
     }
 }
 
-/// The place for a state that another thread encodes.
+/// A slot for a state that another thread encodes.
 type EncodedState = Arc<OnceLock<Bytes>>;
 
 /// The committed state of a replicated consumer.
@@ -124,12 +126,12 @@ pub(super) struct CommittedState {
     pub(super) store: ConsumerStore,
     /// This replica is a follower.
     pub(super) asleep: bool,
-    /// Nanoseconds to add to a time of the leader's clock. Never positive: a leader whose clock is
-    /// behind cannot be told from an entry that is applied late.
+    /// Nanoseconds to add to a time of the leader's clock. Never positive, because a leader whose
+    /// clock is behind cannot be distinguished from an entry that is applied late.
     pub(super) clock_offset: i64,
     /// The encoding of `store`'s state, which a job fills in. Every change of the state drops it.
     pub(super) encoded: Option<EncodedState>,
-    /// The only pin that this replica may take over as leader. No snapshot has it.
+    /// The only pin that this replica may adopt as leader. It is not part of snapshots.
     pub(super) pin: Option<Box<str>>,
 }
 
@@ -185,8 +187,8 @@ impl Consumer {
         Ok(())
     }
 
-    /// The messages past `max_deliver` that the consumer has forgotten at its start, because the
-    /// stream begins after them.
+    /// Returns the messages past `max_deliver` that the consumer has forgotten when it started,
+    /// because the stream begins after them.
     fn exhausted_dropped_since(&self, before: &ConsumerState) -> Vec<StreamSequence> {
         let forgotten = before.redelivered.keys().copied();
         let forgotten = forgotten.take_while(|it| !self.progress.redelivered.contains_key(it));
@@ -206,7 +208,8 @@ impl Consumer {
         }
     }
 
-    /// Like [`Consumer::propose_dropped`] for known messages, which it also takes out of the store.
+    /// Like [`Consumer::propose_dropped`], for the given messages. Also removes them from the
+    /// store.
     pub(super) fn record_dropped(&mut self, dropped: &[StreamSequence]) {
         for &stream in dropped {
             if let Some(delivery) = self.store.remove_pending(stream) {
@@ -217,7 +220,8 @@ impl Consumer {
 
     /// The messages that were pending `before`, and are not now.
     fn dropped_since(&self, before: &ConsumerState) -> Vec<(StreamSequence, ConsumerSequence)> {
-        // Nothing was added, so the search can end after so many. They are mostly the first ones.
+        // No message was added, so the search can end after this many. They are usually the first
+        // entries.
         let count = before.pending.len().saturating_sub(self.progress.pending.len());
         let mut left = self.progress.pending.keys().peekable();
         let dropped = before.pending.iter().filter(|(stream, _)| {
@@ -250,7 +254,7 @@ impl Consumer {
         matches!(&self.mode, Mode::Pull(pull) if !pull.waiting.is_empty())
     }
 
-    /// The last delivery, if another server needs nothing else to go on from there.
+    /// Returns the last delivery, if that is all that another server needs in order to continue.
     pub fn position(&self) -> Option<SequencePair> {
         (self.config().ack_policy == AckPolicy::None).then(|| self.progress.delivered())
     }
@@ -292,7 +296,7 @@ impl Consumer {
         self.committed.as_ref().map(|committed| &committed.store)
     }
 
-    /// Replaces the encoding of the present committed state, and returns the former one.
+    /// Replaces the encoding of the current committed state, and returns the previous encoding.
     pub fn replace_encoded(&mut self, encoded: Option<EncodedState>) -> Option<EncodedState> {
         std::mem::replace(&mut self.committed.as_mut()?.encoded, encoded)
     }
@@ -351,7 +355,8 @@ impl Consumer {
                     && let Ok(state) = store.state()
                 {
                     match policy {
-                        // What this consumer never delivered may be for another one.
+                        // A message that this consumer has never delivered may belong to another
+                        // consumer.
                         AckPolicy::Explicit | AckPolicy::None => {
                             let was_delivered = state.pending.contains_key(stream)
                                 || state.redelivered.contains_key(stream);
@@ -375,7 +380,8 @@ impl Consumer {
                                 let exhausted = state.redelivered.range(..below).map(|(at, _)| *at);
                                 gone.extend(exhausted.filter(|at| !state.pending.contains_key(at)));
                             }
-                            // The state forgets the named message even behind a pending one.
+                            // The state forgets the acknowledged message even if an earlier message
+                            // is pending.
                             if *stream >= below
                                 && state.redelivered.contains_key(stream)
                                 && !state.pending.contains_key(stream)

@@ -24,7 +24,7 @@ const FIELDS: [(&str, Kind); 1] = [("seq", Kind::Integer("uint64", 0, i64::MAX))
 /// The sequence in a reset request, if it has one.
 ///
 /// # Errors
-/// `10025` when that is not JSON of the request.
+/// `10025` if the body is not a valid JSON request.
 pub fn sequence_of(body: &[u8]) -> Result<Option<StreamSequence>, ApiError> {
     let mut sequence = 0;
     if !body.is_empty() {
@@ -60,7 +60,7 @@ impl Consumer {
             Err(error) => (Some(error), None, StreamSequence::ZERO),
         };
         let response = ResetResponse { r#type: RESET_TYPE, error, info, reset_seq };
-        // Texts and numbers always have a JSON form.
+        // Strings and numbers can always be encoded as JSON.
         (gojson::to_vec(&response).unwrap_or_default(), response.error.is_none())
     }
 
@@ -82,7 +82,7 @@ impl Consumer {
     /// Returns the first message that is delivered next.
     ///
     /// # Errors
-    /// `10204` where the consumer's deliver policy forbids it.
+    /// `10204` if the consumer's deliver policy forbids the reset.
     pub fn reset(
         &mut self,
         turn: &mut Turn<'_>,
@@ -94,8 +94,8 @@ impl Consumer {
     }
 
     /// Resets the durable consumer of a mirror or source that waits for the reply to its request. A
-    /// leader that applied the request as a follower has not done so, and a Go server takes all
-    /// that the reply shows as delivered for stored.
+    /// leader that applied the request as a follower has not reset the consumer, and a Go server
+    /// assumes that it has stored all messages that the reply shows as delivered.
     ///
     /// # Errors
     /// `10012` if the stream cannot be searched for the requested start.
@@ -124,7 +124,7 @@ impl Consumer {
         } else if let Ok(time) = DateTime::parse(start) {
             turn.store.with(|store| store.sequence_from_time(time.to_timestamp()))?
         } else {
-            // No server has written this value.
+            // The value is malformed, so it does not come from a server.
             return Ok(None);
         };
         let first = sequence.max(turn.store.fast_state().first_seq);
@@ -132,7 +132,8 @@ impl Consumer {
     }
 
     /// Logs a failure of [`Consumer::earlier_start`], and returns the error that makes the source
-    /// ask again. After a success it would skip the messages below the ack floor.
+    /// repeat its request. After a successful reply, the source would skip the messages below the
+    /// ack floor.
     pub(super) fn start_not_found(&mut self, error: &StoreError) -> ApiError {
         self.warn(format!(
             "JetStream consumer '{}' could not find its new start: {error}",
@@ -199,7 +200,8 @@ impl Consumer {
         first
     }
 
-    /// Proposes a reset to `first`. That ends any run, so one that survives is recorded again.
+    /// Proposes a reset to `first`. A reset ends any run of deliveries, so a run that continues is
+    /// recorded again.
     pub(super) fn propose_reset(&mut self, first: StreamSequence, run: Option<DeliveryRun>) {
         self.propose(ConsumerOp::Reset(first, Bytes::new()));
         if let Some(run) = run {

@@ -12,7 +12,8 @@ impl Consumer {
         self.retention = retention;
     }
 
-    /// The store that a successor starts from: that of its replicas, or else its own.
+    /// Returns the store from which a successor starts: the committed store if replicated, or else
+    /// the consumer's own store.
     fn recorded(&self) -> &ConsumerStore {
         self.committed_store().unwrap_or(&self.store)
     }
@@ -23,8 +24,9 @@ impl Consumer {
         state.delivered.stream.max(state.ack_floor.stream)
     }
 
-    /// The lowest sequence that the stream may have kept for this consumer. The ack floor passes
-    /// messages that reach `max_deliver`, and those that `last_per_subject` leaves out.
+    /// Returns the lowest sequence that the stream may have kept for this consumer. It can be below
+    /// the ack floor, which advances past messages that reach `max_deliver` or that
+    /// `last_per_subject` skips.
     pub fn first_retained(&self) -> StreamSequence {
         if self.awaits_durable() {
             return StreamSequence::ZERO;
@@ -35,13 +37,13 @@ impl Consumer {
         exhausted.into_iter().chain(skipped).fold(state.ack_floor.stream.next(), Ord::min)
     }
 
-    /// Whether a message of this subject is still needed here.
+    /// Whether this consumer still needs the message with this sequence and subject.
     pub fn needs(&self, sequence: StreamSequence, subject: &[u8]) -> bool {
         if !self.filter.matches(subject) {
             return false;
         }
         if self.awaits_durable() {
-            // No acknowledgement has told which of its deliveries were stored.
+            // No acknowledgement shows which of the consumer's deliveries its reader has stored.
             return true;
         }
         if let Some(is_needed) = self.committed_needs(sequence) {
@@ -54,10 +56,10 @@ impl Consumer {
         is_awaited || progress.redelivered.contains_key(&sequence)
     }
 
-    /// Whether a job is in the consumer's [`DeliveryRun`]. If the consumer takes such a job and
-    /// does not need it, it has acknowledged it.
+    /// Whether a job is in the consumer's [`DeliveryRun`]. If such a job matches the consumer's
+    /// filters and is no longer needed, the consumer has acknowledged it.
     pub fn has_in_run(&self, job: StreamSequence) -> bool {
-        // A closed consumer vouches for no job, so the job stays.
+        // A closed consumer proves no acknowledgement, so the job is kept.
         self.recorded().state().is_ok_and(|state| {
             state.run.is_some_and(|run| run.filters == self.filter_digest && run.first <= job)
                 && job <= state.delivered.stream
@@ -76,21 +78,22 @@ impl Consumer {
     /// Persists and proposes a run that goes on at `next`.
     pub(super) fn record_run(&mut self, run: DeliveryRun, next: StreamSequence) {
         self.store.set_run(Some(run));
-        // Without acknowledgements, a Go server would take the entry for an invalid delivery.
+        // For a consumer without acknowledgements, a Go server would mistake the entry for an
+        // invalid delivery.
         if self.config().ack_policy != AckPolicy::None {
             self.propose(ConsumerOp::Run { run, next });
         }
     }
 
-    /// Ends the run before the consumer passes jobs under other filters. The replicas need not
-    /// know: their position moves only with the next delivery, which begins a new run, and a
-    /// [`ConsumerOp::Dropped`] takes its job out of the old one.
+    /// Ends the run before the consumer skips jobs under different filters. The replicas need not
+    /// be told: their position moves only with the next delivery, which begins a new run, and a
+    /// [`ConsumerOp::Dropped`] removes its job from the old run.
     pub(super) fn end_run_of_other_filters(&mut self) {
         let run = self.store.run().filter(|run| run.filters == self.filter_digest);
         self.store.set_run(run);
     }
 
-    /// The current run, unless a reset to `next` passes or forgets one of its jobs.
+    /// Returns the current run, unless a reset to `next` skips or forgets one of its jobs.
     pub(super) fn run_after_reset(&self, next: StreamSequence) -> Option<DeliveryRun> {
         let progress = &self.progress;
         self.store.run().filter(|run| {

@@ -1,5 +1,5 @@
 //! Lookups of the next message that are too slow for a turn ([`jetstream_store::read_budget`]). The
-//! driver repeats them in a job. A timer repeats those that have failed.
+//! driver repeats such a lookup in a job. A timer retries lookups that have failed.
 
 use super::subject_order::IndexState;
 use super::{Consumer, Turn};
@@ -21,19 +21,19 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How a consumer makes its next lookup.
 #[derive(Debug, Default)]
 pub(super) enum Reading {
-    /// It gives up if it would take long.
+    /// The lookup gives up if it would take long.
     #[default]
     Quick,
-    /// The last one gave up, and the driver has not taken it yet.
+    /// The last lookup gave up, and the driver has not taken it over yet.
     Wanted(Box<SlowRead>),
-    /// A job has loaded what it needs. It does not give up again, even if that was evicted since,
-    /// unless a costly filter has far to search.
+    /// A job has loaded the data that the lookup needs. The lookup does not give up again, even if
+    /// the data has been evicted since, unless an expensive filter requires a long search.
     Prepared,
     /// A lookup, a count or the indexing has just failed. The next tick sets the time of the retry.
     Failed,
     /// Nothing is delivered before the retry at this time.
     RetryAt(Timestamp),
-    /// The receiver has too much waiting. Nothing is delivered before the next check at this time.
+    /// The receiver is backed up. Nothing is delivered before the next check at this time.
     BackedUpUntil(Timestamp),
 }
 
@@ -50,8 +50,8 @@ impl SlowRead {
         self.filter.cost() > MAX_COST_OF_SHORT_READ
     }
 
-    /// Searches, in files for a block or two. Returns a sequence before which nothing matches;
-    /// `None` after an error.
+    /// Runs the search, which covers one or two blocks of a file store. Returns a sequence before
+    /// which nothing matches, or `None` after an error.
     pub fn run(&self, store: &mut dyn Store) -> Option<StreamSequence> {
         let mut allowance = MAX_SEARCHED_PER_TURN;
         let search = store.search_next(&self.filter, self.start, &mut allowance).ok()?;
@@ -77,7 +77,7 @@ impl Reading {
         matches!(self, Reading::Wanted(_))
     }
 
-    /// Takes the lookup that has given up, if any. The next one does not give up.
+    /// Takes the lookup that has given up, if any. The next lookup does not give up.
     pub(super) fn take_wanted(&mut self) -> Option<SlowRead> {
         match std::mem::take(self) {
             Reading::Wanted(read) => {
@@ -139,8 +139,8 @@ impl Consumer {
         }
     }
 
-    /// Whether a lookup has given up. If the driver does not take it, the next
-    /// [`Consumer::deliver`] makes it.
+    /// Whether a lookup has given up. If the driver does not take it over, the next
+    /// [`Consumer::deliver`] runs it inline.
     pub fn has_slow_read(&self) -> bool {
         self.reading.is_wanted()
             || self.dead_letters.as_ref().is_some_and(|letters| letters.reading.is_wanted())
@@ -155,8 +155,8 @@ impl Consumer {
     /// since.
     pub fn end_slow_read(&mut self, read: &SlowRead, next: Option<StreamSequence>) {
         let Some(next) = next else {
-            // The next lookup meets the error itself, but a costly one may give up before it, and
-            // would start job after job.
+            // The next lookup gets the error itself. But an expensive lookup may give up before it
+            // reaches the error, and would then start one job after another.
             if read.is_long() && matches!(self.reading, Reading::Prepared) {
                 self.reading = Reading::Failed;
             }

@@ -1,10 +1,12 @@
 //! The consumer of a mirror or source, after a change of its stream's retention or epoch.
 //!
-//! A limits stream gives such a reader a direct consumer, and any other stream a durable. Only the
-//! reader knows what it has stored, so it has to ask for the other kind itself:
+//! A limits stream gives such a reader a direct consumer, and any other stream gives it a durable
+//! consumer. Only the reader knows what it has stored, so after a change of retention it must
+//! request the other kind itself:
 //!
-//! * A direct consumer stops delivering, holds its messages, and has its reader ask again.
-//! * A durable serves its reader until that asks again for any reason.
+//! * A direct consumer stops delivering, retains its messages, and makes its reader repeat the
+//!   request.
+//! * A durable consumer serves its reader until the reader repeats its request for any reason.
 //!
 //! Both expire once their reader has left.
 
@@ -15,8 +17,8 @@ use jetstream_store::epochs::EpochId;
 use jetstream_util::time::Timestamp;
 use std::time::Duration;
 
-/// How long a consumer of the former kind outlives its reader's subscription. That covers two of
-/// the reader's longest waits between requests.
+/// How long a consumer of the outdated kind outlives its reader's subscription. This covers twice
+/// the reader's longest wait between requests.
 pub const OUTDATED_THRESHOLD: Duration = Duration::from_secs(300);
 
 /// What the reader of a push consumer knows of the stream's epochs. A restart or a new leader of the
@@ -35,11 +37,11 @@ impl Consumer {
         }
     }
 
-    /// Compares the stream's `newest` epoch with what a mirror or source was told. While they
-    /// differ, everything that the consumer sends has a mark, which makes a reader on one of our
-    /// servers ask again. A single notice could be lost, and a Go server would store a header with
-    /// the message. So a delivery is marked by a leading zero in its delivery count, which all other
-    /// readers ignore.
+    /// Compares the stream's `newest` epoch with the epoch that a mirror or source was told. While
+    /// they differ, the consumer marks everything that it sends, which makes a reader on one of our
+    /// servers repeat its request. A single notice could be lost, and a Go server would store an
+    /// extra header with the message. A delivery is therefore marked by a leading zero in its
+    /// delivery count, which all other readers ignore.
     pub fn follow_epoch(&mut self, newest: impl FnOnce() -> EpochId) {
         let (config, is_asleep) = (self.config(), self.is_asleep());
         let serves_copy = config.sourcing || config.ack_policy == AckPolicy::FlowControl;
@@ -81,7 +83,8 @@ impl Consumer {
             && (self.awaits_durable() || !self.is_active())
     }
 
-    /// The inactive threshold that applies in place of the configured one, if any; zero for never.
+    /// Returns the inactive threshold that overrides the configured threshold, if any. Zero means
+    /// never.
     pub(super) fn threshold_of_source(&self) -> Option<Duration> {
         if !self.config().is_source_durable() {
             self.awaits_durable().then_some(OUTDATED_THRESHOLD)

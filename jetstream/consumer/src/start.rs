@@ -19,19 +19,20 @@ use sublist::subject::subject_has_wildcard;
 
 /// The maximum number of subjects of a stream in which a wildcard is searched within a turn.
 const MAX_SUBJECTS: u64 = 2_048;
-/// The most that a consumer which has lost its state starts before the time of its creation.
+/// The maximum margin by which a consumer that has lost its state starts before its creation time.
 const MAX_CLOCK_SKEW: Duration = Duration::from_secs(30);
 
 /// The last message of each subject, as it was when the consumer was made.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct SkipList {
-    /// The first message that was listed, or where a restored consumer has gone on.
+    /// The first message that was listed, or the position at which a restored consumer has resumed.
     pub(super) first: StreamSequence,
     /// The stream's last sequence at that time; delivery continues after it.
     pub(super) resume: StreamSequence,
     /// The messages still to be delivered.
     pub(super) sequences: PagedMap<StreamSequence, ()>,
-    /// Where the check for purged messages goes on; zero if none is unfinished.
+    /// The sequence at which the check for purged messages continues; zero if no check is in
+    /// progress.
     pub(super) purge_cursor: StreamSequence,
     /// Only `resume` is stored. After a restart, the next count finds `sequences` again.
     pub(super) is_built: bool,
@@ -59,8 +60,8 @@ impl SkipList {
     }
 }
 
-/// The highest start sequence: one past the last that a stream can have. A stored state with a
-/// higher one could not be decoded.
+/// The highest start sequence: one past the last sequence that a stream can have. A stored state
+/// with a higher sequence could not be decoded.
 pub(super) const MAX_START: StreamSequence = StreamSequence::new(MAX_SEQUENCE + 1);
 
 impl Consumer {
@@ -70,7 +71,8 @@ impl Consumer {
         config.filters().next().is_some() || config.deliver_policy == DeliverPolicy::ByStartTime
     }
 
-    /// Whether a new consumer's searches fit into a turn. It tries them, which loads no block.
+    /// Whether a new consumer's searches fit into a turn. This tries the searches, without loading
+    /// any block.
     pub fn starts_quickly(config: &ConsumerConfig, store: &mut dyn Store) -> bool {
         let state = store.fast_state();
         let filter = SubjectFilter::any(config.filters());
@@ -92,9 +94,10 @@ impl Consumer {
             && quickly(store, &mut { ALLOWANCE / 4 }, search).is_some()
     }
 
-    /// The state for a consumer that has lost its own, and has not seen the messages after `seen`.
-    /// The policies that start at the stream's end would skip those. `None` if its policy will do.
-    /// `created` may be ahead of the time stamps of messages by `clock_skew`, as far as is known.
+    /// Returns the starting state for a consumer that has lost its state and has not seen the
+    /// messages after `seen`. Deliver policies that start at the stream's end would skip those
+    /// messages. Returns `None` if the consumer's policy already gives a safe start. `clock_skew`
+    /// is the known amount by which `created` may be ahead of the timestamps of messages.
     pub fn state_after_loss(
         config: &ConsumerConfig,
         created: Timestamp,
@@ -102,7 +105,8 @@ impl Consumer {
         seen: StreamSequence,
         store: &mut dyn Store,
     ) -> StoreResult<Option<ConsumerState>> {
-        // An interest stream still has what was not acknowledged, and removes what is skipped.
+        // An interest stream still has all unacknowledged messages, and removes the messages that
+        // are skipped.
         let is_interest = store.config().retention == RetentionPolicy::Interest;
         let seen = if is_interest { StreamSequence::ZERO } else { seen };
         let starts_at_end = match config.deliver_policy {
@@ -120,8 +124,8 @@ impl Consumer {
             return Ok(None);
         }
 
-        // An interest stream would lose what is skipped, so it does not rely on a known skew. What
-        // `last_per_subject` skips is superseded.
+        // An interest stream would lose the skipped messages, so it does not rely on the known
+        // skew. The messages that `last_per_subject` skips are superseded anyway.
         let may_lose = is_interest && config.deliver_policy != DeliverPolicy::LastPerSubject;
         let margin = if may_lose { MAX_CLOCK_SKEW } else { clock_skew.min(MAX_CLOCK_SKEW) };
         let missed = store.sequence_from_time(created.saturating_sub(margin))?.max(seen.next());
@@ -134,8 +138,9 @@ impl Consumer {
         Ok((missed < chosen).then(|| Progress::starting_at(missed).to_state()))
     }
 
-    /// Has a restored `last_per_subject` consumer go on with its initial messages. `lost_after` is
-    /// the stream's last sequence, if other messages may get the later ones.
+    /// Makes a restored `last_per_subject` consumer continue with its initial messages.
+    /// `lost_after` is the stream's last sequence, if later sequences may be reused for other
+    /// messages.
     pub(super) fn restore_skip_list(
         &mut self,
         lost_after: Option<StreamSequence>,
@@ -159,7 +164,7 @@ impl Consumer {
         Ok(())
     }
 
-    /// Finds the first message, and remembers it.
+    /// Selects and records the first message to deliver.
     pub(super) fn select_start(&mut self, turn: &mut Turn<'_>) -> StoreResult<()> {
         let state = turn.store.fast_state();
         let chosen =
@@ -175,8 +180,8 @@ impl Consumer {
             chosen.max(state.first_seq)
         };
 
-        // A mirror or source skips to its consumer's start. That must not pass removed sequences
-        // that are not durable, because the stream uses them again after a crash.
+        // A mirror or source skips to its consumer's start. The start must not be past removed
+        // sequences that are not durable, because the stream reuses them after a crash.
         if config.is_internal() && first == state.first_seq {
             let passed = first.previous().min(turn.visible);
             first = passed.next().max(StreamSequence::new(config.opt_start_seq));

@@ -15,7 +15,7 @@ use jetstream_util::work_counter;
 use std::ops::Bound::{Excluded, Included, Unbounded};
 use sublist::subject::Tokenized;
 
-/// How what was purged relates to what the consumer delivers.
+/// How the purged subjects overlap with the consumer's filters.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Purged {
     /// No purged subject matches the consumer's filters.
@@ -27,8 +27,8 @@ enum Purged {
 }
 
 impl Consumer {
-    /// The stream stored a message. To be called for every message whose subject matches, in
-    /// order; for others it costs one comparison.
+    /// Handles a message that the stream has stored. Call this in order for every message whose
+    /// subject matches. A call for another message costs one comparison.
     pub fn stored(&mut self, sequence: StreamSequence, subject: &[u8]) {
         if self.is_silent() || !self.filter.matches(subject) {
             return;
@@ -51,22 +51,22 @@ impl Consumer {
         self.filter.matches(subject)
     }
 
-    /// What matching that subject costs, in ordinary matches.
+    /// Returns the cost of matching this subject, measured in ordinary matches.
     #[inline]
     pub fn cost_of_match(&self, subject: &[u8]) -> usize {
         self.filter.cost() + subject.len() / BYTES_OF_A_MATCH
     }
 
-    /// Whether it has unacknowledged deliveries or a skip list. After a filter change, these may be
-    /// on subjects that no longer match.
+    /// Whether the consumer has unacknowledged deliveries or a skip list. After a filter change,
+    /// these may be on subjects that no longer match.
     pub fn holds_deliveries(&self) -> bool {
         !self.progress.pending.is_empty()
             || !self.progress.redelivered.is_empty()
             || self.skip_list.is_some()
     }
 
-    /// Handles a message that was deleted, expired, or pushed out by a limit. To be called where
-    /// the subject matches, or [`Consumer::holds_deliveries`].
+    /// Handles a message that was deleted, has expired, or was displaced by a limit. Call this if
+    /// the subject matches, or if [`Consumer::holds_deliveries`] is true.
     pub fn removed(&mut self, turn: &mut Turn<'_>, sequence: StreamSequence, subject: &[u8]) {
         if self.is_silent() {
             return;
@@ -91,7 +91,8 @@ impl Consumer {
         if let Some(resume) = self.skip_list.as_ref().map(|list| list.resume)
             && sequence <= resume
         {
-            // Of what was there at the start, only the last of each subject are counted.
+            // Of the messages that existed at the consumer's start, only the last of each subject
+            // is counted.
             if self.skip(sequence) {
                 self.num_pending.decrement();
             }
@@ -100,9 +101,10 @@ impl Consumer {
         }
     }
 
-    /// Many messages went away at once, from the start of the stream or anywhere in it. False if
-    /// the call must be repeated before anything else happens to consumer or stream: many pending
-    /// messages are checked in parts. `is_listed` says that [`Consumer::purged`] has had the messages.
+    /// Handles a bulk removal, from the start of the stream or anywhere in it. Many pending
+    /// messages are checked in parts, so this returns `false` if the call must be repeated before
+    /// anything else happens to the consumer or the stream. `is_listed` means that
+    /// [`Consumer::purged`] has received the list of the messages.
     pub fn removed_many(&mut self, turn: &mut Turn<'_>, is_listed: bool) -> bool {
         if self.is_silent() {
             self.removal_cursor = StreamSequence::ZERO;
@@ -154,8 +156,8 @@ impl Consumer {
         }
     }
 
-    /// Has all replicas forget a part of the redeliveries below the stream's first message. False
-    /// if there may be more.
+    /// Makes all replicas forget a part of the redelivery counts below the stream's first message.
+    /// Returns `false` if more may remain.
     fn propose_removed_redeliveries(&mut self, turn: &mut Turn<'_>) -> bool {
         let first = turn.store.fast_state().first_seq;
         let gone = self.progress.redelivered.range(..first).take(MAX_CHECKED_PER_TURN);
@@ -174,9 +176,10 @@ impl Consumer {
         gone.len() < MAX_CHECKED_PER_TURN
     }
 
-    /// The stream was purged: all of it, or messages of `purged` only, of which `first` is the
-    /// first that is left, or comes next. False if the call must be repeated, as for
-    /// [`Consumer::removed_many`]. The `listed` messages replace a count that would take long.
+    /// Handles a purge of the whole stream, or only of the subjects in `purged`. `first` is the
+    /// first remaining sequence for those subjects, or the next sequence. Returns `false` if the
+    /// call must be repeated, as [`Consumer::removed_many`] does. The `listed` messages replace a
+    /// recount that would take long.
     pub fn purged(
         &mut self,
         turn: &mut Turn<'_>,
@@ -203,7 +206,7 @@ impl Consumer {
             && self.config().deliver_policy != DeliverPolicy::LastPerSubject
             && self.count_from(self.progress.next_stream).takes_long(&turn.store);
         if uses_list && from.is_zero() && kind != Purged::Nothing {
-            // The consumer may skip messages whose removal it has yet to hear of.
+            // The consumer may skip messages whose removal has not been reported to it yet.
             self.is_count_stale |= self.progress.next_stream < first;
             for (sequence, subject) in listed.into_iter().flatten() {
                 self.uncount_removed(*sequence, subject);
@@ -235,7 +238,7 @@ impl Consumer {
         true
     }
 
-    /// How much of what the consumer delivers is part of `purged`.
+    /// Returns how much of the consumer's filters the filter `purged` covers.
     fn share_of(&self, purged: &str) -> Purged {
         let mut filters = self.config().filters().map(str::as_bytes).peekable();
         if filters.peek().is_none() {
@@ -271,7 +274,7 @@ impl Consumer {
         progress.next_stream = progress.next_stream.max(first);
         let is_behind = progress.floor.stream < first;
         if !look && !is_replica {
-            // Nothing of what the consumer delivers is left below.
+            // No message that matches the consumer's filters remains below `first`.
             progress.redelivered.take_below(&first);
         }
 
@@ -343,8 +346,8 @@ impl Consumer {
         self.record_state("purge");
     }
 
-    /// Of the last messages of each subject, those that were purged are not delivered. False if
-    /// more are to be checked.
+    /// Removes purged messages from the skip list, so that they are not delivered. Returns `false`
+    /// if more remain to be checked.
     fn drop_purged_skips(&mut self, turn: &mut Turn<'_>, first: StreamSequence) -> bool {
         let Some(list) = &mut self.skip_list else { return true };
         list.sequences.take_below(&first);
@@ -361,7 +364,7 @@ impl Consumer {
     }
 }
 
-/// Whether a message is gone for good. A store knows that without reading it.
+/// Whether a message has been removed permanently. A store knows this without reading the message.
 pub(super) fn is_gone(store: &mut StoreRef<'_>, sequence: StreamSequence) -> bool {
     store.with(|store| quickly(store, &mut 0, |store| load_known(store, sequence)))
         == Some(Ok(None))

@@ -1,11 +1,11 @@
 //! Order per key: at most N messages of one subject are unacknowledged, while other subjects go on
 //! (docs/extensions.md).
 //!
-//! A message whose subject is at the limit is *held*. The Go server's state has no place for a
-//! message that was passed over, so a held message is recorded as pending with the delivery time
+//! A message whose subject is at the limit is *held*. The Go server's state format cannot represent
+//! a skipped message, so a held message is recorded as pending with the delivery time
 //! [`NEVER_DELIVERED`]. It thus survives restarts, reaches replicas, keeps the ack floor below it
-//! and stays in a work queue; a Go server takes it for expired. [`SubjectOrder`] is an index over
-//! the pending messages and is rebuilt from them. Its size depends on them alone, not on how many
+//! and stays in a work queue; a Go server treats it as expired. [`SubjectOrder`] is an index over
+//! the pending messages and is rebuilt from them. Its size depends only on them, not on how many
 //! subjects the stream has.
 
 use super::pending_scan::MAX_CHECKED_PER_TURN;
@@ -20,8 +20,8 @@ use jetstream_store::error::StoreResult;
 use jetstream_store::read_budget::{ALLOWANCE, quickly};
 use jetstream_util::work_counter;
 
-/// The hash of a subject. Two subjects with one hash would share a limit, which keeps the order of
-/// both.
+/// The hash of a subject. Two subjects with the same hash would share a limit, which still
+/// preserves the order of both.
 type Key = u64;
 
 /// The pending messages of a consumer by subject.
@@ -46,9 +46,9 @@ pub(super) struct SubjectOrder {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum IndexState {
     Current,
-    /// Building it takes long, and the driver has not taken that yet.
+    /// Building the index takes long, and the driver has not taken over that work yet.
     Wanted,
-    /// A job builds it.
+    /// A job is building the index.
     Building,
     /// A pending message could not be read.
     Failed,
@@ -146,7 +146,8 @@ impl SubjectOrder {
         }
     }
 
-    /// A message is not pending any more: its slot goes to the next message of its subject.
+    /// Removes a message that is no longer pending. Its slot goes to the next message of its
+    /// subject.
     fn remove(&mut self, sequence: StreamSequence) {
         let Some(key) = self.keys.remove(&sequence) else { return };
         if self.blocked.remove(&(key, sequence)).is_some() {
@@ -168,15 +169,15 @@ impl SubjectOrder {
         }
     }
 
-    /// How many pending messages it knows.
+    /// Returns the number of indexed pending messages.
     pub(super) fn len(&self) -> usize {
         self.keys.len()
     }
 }
 
 impl Consumer {
-    /// Builds the index from the configuration and the pending messages, if it is needed. If that
-    /// takes long, the driver is asked to.
+    /// Builds the index from the configuration and the pending messages, if an index is needed. If
+    /// that would take long, the driver is asked to build it.
     pub(super) fn index_subjects(&mut self, turn: &mut Turn<'_>) {
         let pending = &self.progress.pending;
         let is_few = pending.len() <= MAX_CHECKED_PER_TURN;
@@ -185,7 +186,7 @@ impl Consumer {
             self.index_state = IndexState::Current;
             return;
         }
-        // The driver then gives it a turn as soon as the index is built.
+        // The driver then gives the consumer a turn as soon as the index is built.
         self.index_state = IndexState::Wanted;
         self.ready = true;
         let is_short = pending.is_empty() || (is_few && !turn.store.is_leased());
@@ -217,7 +218,7 @@ impl Consumer {
         Some(Indexing { order, pending: self.progress.pending.clone() })
     }
 
-    /// Takes the result of [`Indexing::run`], unless the consumer wants another by now.
+    /// Applies the result of [`Indexing::run`], unless the consumer now needs a different index.
     pub fn take_index(&mut self, built: Index) {
         if self.index_state != IndexState::Building {
             return;
@@ -238,7 +239,7 @@ impl Consumer {
         }
     }
 
-    /// Pending messages that no client has got yet.
+    /// Returns the number of pending messages that no client has received yet.
     pub(super) fn num_held(&self) -> usize {
         self.subject_order.as_ref().map_or(0, |order| order.held())
     }

@@ -18,7 +18,8 @@ const CONSUMER_DELETED: &str = "NATS/1.0 409 Consumer Deleted\r\n\r\n";
 /// The header block of the status for a request that no subscriber has received.
 pub const NO_RESPONDERS: &str = "NATS/1.0 503\r\n\r\n";
 
-/// What it takes to end the pull requests with one reply subject after their leader is gone.
+/// The information that is needed to end the pull requests with one reply subject after their
+/// leader is gone.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct OpenPull {
     /// The reply subject.
@@ -77,14 +78,14 @@ struct Message {
     payload: Bytes,
 }
 
-/// Why an [`Unserved`] request reaches no leader.
+/// The reason why an [`Unserved`] request reaches no leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Failure {
     /// No leader has been elected.
     NoLeader,
     /// The consumer's only server is down or out of reach.
     ServerDown,
-    /// The request cannot wait: too many requests do, or the consumer is unknown.
+    /// The request cannot wait, because too many requests are waiting or the consumer is unknown.
     Unavailable,
     /// The consumer no longer exists.
     Deleted,
@@ -123,7 +124,7 @@ impl Unserved {
         Unserved { reply: request.reply, content: Content::Interrupted { status, is_awaited } }
     }
 
-    /// About the bytes of memory that the request takes.
+    /// Returns the approximate memory size of the request, in bytes.
     pub fn size(&self) -> usize {
         let content = match &self.content {
             Content::Acknowledgement(message) | Content::Pull(message, _) => {
@@ -143,8 +144,8 @@ impl Unserved {
         Some(Duration::from_nanos(request.expires?.max(0).unsigned_abs()))
     }
 
-    /// The reply subject of an interrupted request whose client may be reconnecting, and may still
-    /// count on the request afterwards: one with an owner and heartbeats.
+    /// Returns the reply subject of an interrupted request that has an owner and heartbeats. Its
+    /// client may be reconnecting, and may still rely on the request afterwards.
     pub fn awaited_reply(&self) -> Option<&[u8]> {
         matches!(self.content, Content::Interrupted { is_awaited: true, .. })
             .then_some(&self.reply[..])

@@ -19,14 +19,14 @@ use std::time::Duration;
 const CHANGED_WAIT_DELAY: Duration = Duration::from_millis(100);
 
 impl Consumer {
-    /// Takes over a checked configuration with its defaults.
+    /// Applies a validated configuration that includes its defaults.
     ///
     /// When the deliver subject or group changes, the driver watches the new one for interest and
     /// reports it with [`Consumer::interest_changed`].
     ///
     /// # Errors
-    /// What cannot change (`10012`, `10013`, `10116`); `10012` after a failed read or write;
-    /// `10149` when the consumer is closed.
+    /// `10012`, `10013` or `10116` for a field that cannot be changed; `10012` after a failed read
+    /// or write; `10149` if the consumer is closed.
     pub fn update_config(
         &mut self,
         turn: &mut Turn<'_>,
@@ -49,9 +49,9 @@ impl Consumer {
         Ok(())
     }
 
-    /// Takes over a configuration that the meta group has committed. Its leader has checked the
-    /// change; a replica that refused it now, because somebody has subscribed to the old deliver
-    /// subject since, would differ from the others for good.
+    /// Applies a configuration that the meta group has committed. The meta leader has checked the
+    /// change. If a replica refused it now, because a client has since subscribed to the old
+    /// deliver subject, the replica would differ from the others permanently.
     ///
     /// # Errors
     /// `10012` with the text of a failed write.
@@ -84,7 +84,8 @@ impl Consumer {
         Ok(())
     }
 
-    /// The [`Consumer::earlier_start`] of `new`, if that is a source's request for its durable.
+    /// Returns the [`Consumer::earlier_start`] of `new`, if `new` is a source's request for its
+    /// durable consumer.
     fn requested_start(
         &self,
         new: &ConsumerConfig,

@@ -1,8 +1,9 @@
 //! Pull requests waiting for messages.
 //!
-//! Requests are served round robin: the one at the front gets a message and, if it wants more,
-//! goes to the end; with priorities, to the end of those that rank alike. The number of requests
-//! is bounded by the consumer's `max_waiting`, and their size by the account's working memory.
+//! Requests are served round robin. The request at the front gets a message and, if it wants more,
+//! moves to the end of the queue. With priorities, it moves behind the requests of the same rank.
+//! The number of requests is bounded by the consumer's `max_waiting`, and their size by the
+//! account's working memory.
 
 use super::imported_inbox::ImportedInbox;
 use super::priority::PIN_ID_LEN;
@@ -17,7 +18,7 @@ use std::time::Duration;
 
 /// The maximum number of requests that wait, whatever `max_waiting` says.
 const MAX_WAITING: usize = 65_536;
-/// The bytes that a request takes besides its texts.
+/// The size of a request without its strings, in bytes.
 const REQUEST_BYTES: usize = 256;
 /// Sizes are counted in this unit, so that their sum fits into the 32 bits that a consumer can spare.
 const UNIT_BYTES: usize = 64;
@@ -27,7 +28,7 @@ const UNIT_BYTES: usize = 64;
 pub(super) struct WaitingRequest {
     /// Where messages go.
     pub(super) reply: Bytes,
-    /// Where they go from there, if the request has come through an import.
+    /// The client's original inbox, if the request has come through an import.
     pub(super) inbox: Option<Box<ImportedInbox>>,
     /// The tag that its owner has given it, if it has an owner.
     pub(super) tag: Option<PullTag>,
@@ -37,9 +38,9 @@ pub(super) struct WaitingRequest {
     pub(super) delivered: u64,
     /// Bytes still wanted; 0 for any number.
     pub(super) bytes: i64,
-    /// When it ends.
+    /// When the request expires.
     pub(super) expires: Option<Timestamp>,
-    /// When it came.
+    /// When the request arrived.
     pub(super) received: Timestamp,
     /// Time between heartbeats; zero for none.
     pub(super) heartbeat: Duration,
@@ -47,7 +48,7 @@ pub(super) struct WaitingRequest {
     pub(super) next_heartbeat: Option<Timestamp>,
     /// Whether it ends when there is nothing to deliver.
     pub(super) no_wait: bool,
-    /// How it takes part in a priority group.
+    /// The request's parameters for its priority group.
     pub(super) priority: Option<Box<PriorityRequest>>,
 }
 
@@ -67,7 +68,7 @@ impl WaitingRequest {
             && !self.inbox.as_ref().is_some_and(|inbox| inbox.is_closed(interest))
     }
 
-    /// Where it ranks: requests without a group come last.
+    /// Returns the request's rank. Requests without a group come last.
     fn rank(&self) -> i64 {
         self.priority.as_ref().map_or(i64::MAX, |request| request.priority)
     }
@@ -112,7 +113,7 @@ impl WaitingRequest {
 #[derive(Debug, Default)]
 pub(super) struct WaitingQueue {
     requests: VecDeque<WaitingRequest>,
-    /// How many may wait.
+    /// The maximum number of waiting requests.
     max: u32,
     /// Whether they are ordered by rank.
     ranked: bool,
@@ -120,7 +121,7 @@ pub(super) struct WaitingQueue {
     no_wait: u32,
     /// The sum of [`WaitingRequest::size`].
     size: u32,
-    /// Not later than the first moment at which something is due.
+    /// A lower bound for the next expiry or heartbeat.
     deadline: Option<Timestamp>,
 }
 
@@ -131,11 +132,11 @@ pub(super) struct Served {
     pub(super) reply: Bytes,
     /// Messages still wanted; below 1 when the request is done.
     pub(super) remaining: i64,
-    /// Bytes still wanted; 0 also for any number.
+    /// The number of bytes still wanted. It is also 0 if the request has no byte limit.
     pub(super) bytes: i64,
 }
 
-/// The requests are too many.
+/// The error for a full queue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct Full;
 
@@ -184,7 +185,7 @@ impl WaitingQueue {
         self.deadline
     }
 
-    /// The wall clock was set.
+    /// Shifts the times of the requests after a step of the wall clock.
     pub(super) fn clock_stepped(&mut self, step: ClockStep) {
         for request in &mut self.requests {
             step.shift([&mut request.received]);
@@ -246,7 +247,8 @@ impl WaitingQueue {
         self.release_spare_room();
     }
 
-    /// An idle consumer holds no memory for requests, and the working memory counts no empty slots.
+    /// Frees spare capacity. An idle consumer should hold no memory for requests, and empty slots
+    /// are not charged to the working memory.
     fn release_spare_room(&mut self) {
         let len = self.requests.len();
         if len == 0 || self.requests.capacity() > 4 * len.max(16) {
@@ -254,13 +256,14 @@ impl WaitingQueue {
         }
     }
 
-    /// Counts a message of `size` bytes for the front request, and moves it on or takes it out.
+    /// Counts a message of `size` bytes for the front request, and then requeues or removes the
+    /// request.
     pub(super) fn serve_front(&mut self, size: i64, now: Timestamp) -> Option<Served> {
         let request = self.requests.front_mut()?;
         if request.bytes > 0 {
             request.bytes = request.bytes.saturating_sub(size).max(0);
             if request.bytes == 0 {
-                // Just this one fits.
+                // This message is the last that fits.
                 request.remaining = 1;
             }
         }
@@ -287,8 +290,8 @@ impl WaitingQueue {
         Some(served)
     }
 
-    /// Gives every request to `keep`, which may change it; those it does not keep are taken out.
-    /// Then the deadline is exact.
+    /// Passes every request to `keep`, which may change it, and removes the requests for which
+    /// `keep` returns `false`. The deadline is exact afterwards.
     pub(super) fn retain(&mut self, mut keep: impl FnMut(&mut WaitingRequest) -> bool) {
         self.requests.retain_mut(&mut keep);
         self.size = self.requests.iter().map(WaitingRequest::size).fold(0, u32::saturating_add);
@@ -316,7 +319,7 @@ impl WaitingQueue {
         std::mem::take(&mut self.requests)
     }
 
-    /// Checks what the structure relies on.
+    /// Panics if an invariant is broken.
     pub(super) fn check_invariants(&self) {
         assert!(self.requests.len() <= self.max.max(1) as usize);
         assert_eq!(self.no_wait as usize, self.requests.iter().filter(|r| r.no_wait).count());

@@ -184,7 +184,8 @@ fn outcome(subject: Bytes, published: Published) -> Traced {
         Published::Duplicate(_) => {
             Traced { subject: Bytes::new(), ..told("msgid is duplicate".to_owned()) }
         }
-        // This check fails before the message's place in the stream is known.
+        // This check fails before the stream has determined the message's subject, so the trace
+        // shows none.
         Published::Refused(error) if error.is(ErrorKind::InsufficientResources) => {
             Traced { error: text(&error), ..Traced::default() }
         }

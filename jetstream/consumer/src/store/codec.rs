@@ -24,7 +24,8 @@ use jetstream_util::work_counter;
 
 const MAGIC: u8 = 22;
 const VERSION: u8 = 2;
-/// Our extension, behind the last entry, where the Go server and version 0.1 do not look.
+/// The tag of our extension. It follows the last entry, where the Go server and version 0.1 stop
+/// reading.
 const STREAM_END: u8 = 1;
 const SECOND: i64 = 1_000_000_000;
 
@@ -71,8 +72,8 @@ pub fn encode(state: &ConsumerState, now: Timestamp) -> Vec<u8> {
 /// Reads an encoded state.
 ///
 /// # Errors
-/// [`StoreError::UnsupportedVersion`]; [`StoreError::CorruptState`] for anything else that is not
-/// a state. Redelivered entries that break off are left out without an error.
+/// [`StoreError::UnsupportedVersion`]; [`StoreError::CorruptState`] for any other invalid input.
+/// Truncated redelivery entries are omitted without an error.
 pub fn decode(bytes: &[u8]) -> StoreResult<ConsumerState> {
     let [MAGIC, version, input @ ..] = bytes else { return Err(StoreError::CorruptState) };
     if !(1..=VERSION).contains(version) {
@@ -82,8 +83,8 @@ pub fn decode(bytes: &[u8]) -> StoreResult<ConsumerState> {
     decode_fields(input, *version).ok_or(StoreError::CorruptState)
 }
 
-/// The earliest time at which a state can have been encoded, by the clock of its writer. Only a
-/// state with pending messages has one.
+/// Returns the earliest time at which a state can have been encoded, by the clock of its writer.
+/// Only a state with pending messages records that time.
 pub fn encoded_at(bytes: &[u8]) -> Option<Timestamp> {
     let [MAGIC, VERSION, input @ ..] = bytes else { return None };
     let input = &mut &*input;
@@ -114,7 +115,7 @@ fn decode_fields(mut input: &[u8], version: u8) -> Option<ConsumerState> {
         ..ConsumerState::default()
     };
 
-    // Like the redelivered entries, a count that breaks off counts as none.
+    // As with the redelivery entries, a truncated count is read as zero.
     let pending = take_uvarint(input).unwrap_or(0);
     if pending > 0 {
         let base = take_varint(input)?;

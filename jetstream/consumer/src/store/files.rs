@@ -1,14 +1,14 @@
 //! The directory of a consumer: `meta.inf`, `meta.sum`, `meta.key` and `o.dat`.
 //!
-//! Every file is replaced as a whole. With encryption, `meta.inf`
-//! and `o.dat` are sealed with the consumer's seed, which lies sealed in `meta.key`.
+//! Every file is replaced as a whole. With encryption, `meta.inf` and `o.dat` are encrypted with
+//! the consumer's seed, which is stored encrypted in `meta.key`.
 //!
 //! Opening a new consumer does not wait for the disk: its files are created, and
 //! [`ConsumerFiles::job`] syncs them. An ephemeral consumer's files need not be durable before the
 //! API responds; they are synced with its first state.
 //!
-//! Invariant: `meta.sum` is empty until the other files are durable. That fact tells files that a
-//! power loss has torn from corrupt files. A Go server only requires that `meta.sum` exists.
+//! Invariant: `meta.sum` is empty until the other files are durable. This distinguishes files that
+//! a power loss has torn from corrupt files. A Go server only requires that `meta.sum` exists.
 
 use super::codec;
 use super::state::ConsumerState;
@@ -31,7 +31,7 @@ const META_KEY: &str = "meta.key";
 const STATE: &str = "o.dat";
 /// Holds the state while keys are being changed.
 const STATE_SIDE: &str = "o.dat.new";
-/// About what a pending or redelivered message takes in an encoded state.
+/// The approximate size of a pending or redelivered message in an encoded state.
 const BYTES_PER_MESSAGE: u64 = 8;
 
 /// Fills a buffer with randomness.
@@ -42,7 +42,7 @@ pub type RandomSource = Box<dyn Fn(&mut [u8]) + Send + Sync>;
 pub struct ConsumerDirectory {
     /// The file system.
     pub disk: SharedDisk,
-    /// The directory `obs` of the stream, with one for each of them.
+    /// The stream's `obs` directory, which has a subdirectory for each consumer.
     pub path: PathBuf,
     /// The stream's name.
     pub stream: String,
@@ -70,13 +70,13 @@ pub struct ConsumerFiles {
     first: Option<Box<FirstWrites>>,
     /// The [`codec::encoded_at`] of the state that was read, until its times are converted.
     pub(super) written: Option<Timestamp>,
-    /// The write that was started and not ended.
+    /// The write that is in progress.
     pub(super) under_way: Option<Arc<DiskJob>>,
     /// Whether the opening has replaced files that were torn before their first sync.
     pub(super) was_torn: bool,
 }
 
-/// What the next job does before anything else.
+/// The writes that the next job performs first.
 #[derive(Debug, Default)]
 struct FirstWrites {
     job: DiskJob,
@@ -91,10 +91,12 @@ struct FirstWrites {
 }
 
 impl ConsumerFiles {
-    /// Opens a consumer's directory, making what is missing, and reads the state if it has one.
+    /// Opens a consumer's directory, creates any missing files, and reads the state if there is
+    /// one.
     ///
-    /// Files in the clear are encrypted when there are keys now; files of another cipher or of
-    /// the previous key are written anew. A directory that cannot be filled is removed again.
+    /// Unencrypted files are encrypted if keys are now configured. Files that use another cipher or
+    /// the previous key are rewritten. If the files of a directory cannot be created, the directory
+    /// is removed again.
     pub(super) fn open(
         directory: Arc<ConsumerDirectory>,
         name: &str,
@@ -158,7 +160,7 @@ impl ConsumerFiles {
         Ok(())
     }
 
-    /// Has the next job make the directory durable, and write `sum` to `meta.sum`.
+    /// Makes the next job sync the directory, and write `sum` to `meta.sum`.
     fn queue_first_sync(&mut self, sum: Vec<u8>, config: &ConsumerConfig) {
         let is_awaited = self.is_synced() && config.is_durable();
         let path = self.path();
@@ -266,7 +268,7 @@ impl ConsumerFiles {
         Ok(())
     }
 
-    /// Opens `meta.key`; true when key and files must be written anew.
+    /// Opens `meta.key`. Returns `true` if the key and the files must be rewritten.
     fn open_key(&mut self) -> StoreResult<bool> {
         let Some(encryption) = &self.directory.encryption else {
             let encrypted = self.exists(META_KEY)?;
@@ -296,7 +298,7 @@ impl ConsumerFiles {
         format!("{}.{}", self.directory.stream, self.name)
     }
 
-    /// The stored state in the clear; `None` when there is none.
+    /// Returns the decrypted stored state, or `None` if there is none.
     fn read_state(&self) -> StoreResult<Option<Vec<u8>>> {
         let Some(stored) = self.read(STATE)?.filter(|bytes| !bytes.is_empty()) else {
             return Ok(None);
@@ -307,7 +309,7 @@ impl ConsumerFiles {
             let side = self.read(STATE_SIDE)?.and_then(|side| key.open(&side).ok());
             let plain = side.ok_or_else(|| StoreError::Other(error.to_string()))?;
 
-            // Complete it, because the next change overwrites the side file.
+            // Complete the interrupted change, because the next change overwrites the side file.
             let (disk, dir) = (&self.directory.disk, self.path());
             disk.rename(&dir.join(STATE_SIDE), &dir.join(STATE))
                 .and_then(|()| disk.sync_dir(&dir))
@@ -372,8 +374,8 @@ impl ConsumerFiles {
         self.first.as_ref().is_some_and(|first| first.is_awaited)
     }
 
-    /// Writes what is to be written, with the state if there is a new one. The job encodes it,
-    /// which can take long.
+    /// Returns the job for all queued writes, including `state` if there is a new state. The job
+    /// encodes the state, which can take long.
     pub(super) fn job(&mut self, state: Option<ConsumerState>, now: Timestamp) -> DiskJob {
         let mut job = self.first.take().map(|first| self.first_job(*first)).unwrap_or_default();
 
@@ -413,7 +415,7 @@ impl ConsumerFiles {
         job
     }
 
-    /// What went wrong with the state's file.
+    /// Converts an I/O error of the state file.
     pub(super) fn state_error(&self, error: &io::Error) -> StoreError {
         self.error(STATE, error)
     }

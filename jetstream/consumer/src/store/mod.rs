@@ -30,7 +30,7 @@ use state::{ConsumerState, PendingDelivery};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Least time between two writes of the state.
+/// The minimum time between two writes of the state.
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 /// See [`ConsumerStore::linger`].
 const LINGER: Duration = Duration::from_millis(10);
@@ -44,7 +44,7 @@ pub struct ConsumerStore {
     files: Option<Box<ConsumerFiles>>,
     /// Whether the state differs from what was written.
     dirty: bool,
-    /// Whether the state was taken over from elsewhere, or is in the files.
+    /// Whether the state was set explicitly or read from the files.
     was_set: bool,
     /// When the next write may happen.
     write_from: Timestamp,
@@ -60,12 +60,12 @@ impl ConsumerStore {
         Self::with(name, config, |_| Ok((None, None)))
     }
 
-    /// A store in files, made or recovered.
+    /// Creates or recovers a store in files.
     ///
     /// # Errors
-    /// [`StoreError::BadConsumerConfig`] for a name that is no file name; what keeps the directory
-    /// from being made or read; [`StoreError::CorruptState`] and [`StoreError::UnsupportedVersion`]
-    /// for a state that cannot be understood.
+    /// [`StoreError::BadConsumerConfig`] if the name is not a valid file name; any error from
+    /// creating or reading the directory; [`StoreError::CorruptState`] or
+    /// [`StoreError::UnsupportedVersion`] if the state cannot be decoded.
     pub fn in_files(
         directory: Arc<ConsumerDirectory>,
         name: &str,
@@ -123,12 +123,12 @@ impl ConsumerStore {
         Ok(&self.state)
     }
 
-    /// The state, or the one with which the store was closed.
+    /// Returns the state, also after the store has been closed.
     pub fn last_state(&self) -> &ConsumerState {
         &self.state
     }
 
-    /// The configuration in force.
+    /// The current configuration.
     pub fn config(&self) -> &ConsumerConfig {
         &self.config
     }
@@ -143,7 +143,7 @@ impl ConsumerStore {
         self.files.as_ref().is_some_and(|files| files.was_torn)
     }
 
-    /// Sets where the consumer starts, which is to be written at once.
+    /// Sets the consumer's start position, and makes a write due immediately.
     ///
     /// # Errors
     /// The write failed.
@@ -159,7 +159,7 @@ impl ConsumerStore {
         self.changed(changed, ());
     }
 
-    /// Forgets everything and starts anew, which is to be written at once.
+    /// Clears the state and restarts at `sequence`, and makes a write due immediately.
     ///
     /// # Errors
     /// The write failed.
@@ -196,7 +196,7 @@ impl ConsumerStore {
         self.changed(former != run, ());
     }
 
-    /// A message was delivered: `count` times by now, the last time at `timestamp`.
+    /// Records the `count`th delivery of a message, which happened at `timestamp`.
     ///
     /// # Errors
     /// [`StoreError::NoAckPolicy`] for a redelivery by a consumer without acknowledgements.
@@ -230,11 +230,11 @@ impl ConsumerStore {
         self.changed(changed, Ok(()))
     }
 
-    /// A message was acknowledged.
+    /// Records the acknowledgement of a message.
     ///
     /// # Errors
-    /// [`StoreError::NoAckPolicy`], and [`StoreError::MessageNotFound`] when it was not pending;
-    /// then its count of redeliveries is forgotten all the same.
+    /// [`StoreError::NoAckPolicy`], or [`StoreError::MessageNotFound`] if the message was not
+    /// pending. In the latter case, its redelivery count is still forgotten.
     pub fn update_acks(
         &mut self,
         consumer: ConsumerSequence,
@@ -254,7 +254,7 @@ impl ConsumerStore {
     }
 
     /// Forgets an unacknowledged message that the stream may still have. The run then begins after
-    /// it, or it would prove an acknowledgement.
+    /// the message; otherwise the run would wrongly prove an acknowledgement.
     pub(super) fn drop_unacknowledged(&mut self, stream: StreamSequence) {
         self.remove_pending(stream);
         let rest = self.run().map(|run| DeliveryRun { first: run.first.max(stream.next()), ..run });
@@ -274,8 +274,9 @@ impl ConsumerStore {
         self.changed(!self.state.pending.is_empty(), ());
     }
 
-    /// Moves the times of a state that was just read back by as much as the clock is behind its
-    /// writer's. That calls for no write: the times in the file may be the right ones.
+    /// If the clock is behind the clock that wrote the state that was just read, shifts the state's
+    /// times back by the difference. This causes no write, because the times in the file may be the
+    /// correct ones.
     pub fn convert_stored_times(&mut self, now: Timestamp) {
         if let Some(written) = self.files.as_mut().and_then(|files| files.written.take()) {
             self.state.pending.shift(offset_from(written, now));
@@ -288,10 +289,11 @@ impl ConsumerStore {
         self.changed(changed, ());
     }
 
-    /// Takes over a state that is not older, except for its [`ConsumerState::stream_end`].
+    /// Adopts a state that is not older than the current state, except for its
+    /// [`ConsumerState::stream_end`].
     ///
     /// # Errors
-    /// What is wrong with the state, and [`StoreError::OldUpdate`].
+    /// The errors of an invalid state, and [`StoreError::OldUpdate`].
     pub fn update(&mut self, state: ConsumerState) -> StoreResult<()> {
         self.check_open()?;
         state.check()?;
@@ -303,7 +305,7 @@ impl ConsumerStore {
         self.changed(true, Ok(()))
     }
 
-    /// Takes over a state, even an older one, which is to be written at once.
+    /// Adopts a state, even an older state, and makes a write due immediately.
     ///
     /// # Errors
     /// The state is invalid, or the write failed.
@@ -315,7 +317,7 @@ impl ConsumerStore {
         self.write(now)
     }
 
-    /// Takes over a configuration, which is to be written at once.
+    /// Adopts a configuration, and makes a write due immediately.
     ///
     /// # Errors
     /// [`StoreError::Closed`].
@@ -335,13 +337,13 @@ impl ConsumerStore {
         change(&mut self.config);
     }
 
-    /// When [`ConsumerStore::start_write`] has something to write, if it has. While a write is
-    /// under way, there is none.
+    /// Returns the time at which [`ConsumerStore::start_write`] is next due. Returns `None` if
+    /// nothing has changed, or while a write is in progress.
     pub fn next_deadline(&self) -> Option<Timestamp> {
         (self.has_changes() && !self.closed && !self.is_writing()).then_some(self.write_from)
     }
 
-    /// The wall clock was set.
+    /// Shifts the time of the next write after a step of the wall clock.
     pub fn clock_stepped(&mut self, step: ClockStep) {
         step.shift([&mut self.write_from]);
     }
@@ -372,7 +374,8 @@ impl ConsumerStore {
         self.files.as_ref().is_some_and(|files| files.under_way.is_some())
     }
 
-    /// Replaces the write that is under way, and returns the former. Only files are written.
+    /// Replaces the write that is in progress, and returns the previous write. A store in memory
+    /// has no writes.
     fn replace_write(&mut self, job: Option<Arc<DiskJob>>) -> Option<Arc<DiskJob>> {
         std::mem::replace(&mut self.files.as_mut()?.under_way, job)
     }
@@ -392,8 +395,8 @@ impl ConsumerStore {
         self.write_from == Timestamp::ZERO
     }
 
-    /// Before a delivery: lets its write wait a little. An acknowledgement that follows at once
-    /// then need not wait for that write before its own.
+    /// Delays the write for an upcoming delivery slightly. An acknowledgement that follows
+    /// immediately then does not have to wait for that write before its own write.
     pub fn linger(&mut self, now: Timestamp) {
         if !self.dirty && !self.is_hurried() {
             self.postpone(now.saturating_add(LINGER));
@@ -402,7 +405,7 @@ impl ConsumerStore {
 
     /// Starts to write the state if that is due. Run the job on any thread, then call
     /// [`ConsumerStore::end_write`]. `durable` is the stream's last durable sequence, if a crash
-    /// could take later messages.
+    /// could lose later messages.
     pub fn start_write(
         &mut self,
         durable: Option<StreamSequence>,
@@ -437,7 +440,7 @@ impl ConsumerStore {
         Err(files.state_error(&failure.error()))
     }
 
-    /// The state is to be written at once.
+    /// Makes a write of the state due immediately.
     fn write(&mut self, now: Timestamp) -> StoreResult<()> {
         let Some(files) = &mut self.files else { return Ok(()) };
         self.write_from = Timestamp::ZERO;
@@ -449,7 +452,7 @@ impl ConsumerStore {
         Ok(())
     }
 
-    /// Writes what is not yet written, and closes the store. Doing so again does nothing.
+    /// Writes any unwritten changes, and closes the store. Repeated calls do nothing.
     ///
     /// # Errors
     /// The write failed; the store is closed regardless.
@@ -464,7 +467,7 @@ impl ConsumerStore {
         if self.closed {
             return None;
         }
-        // What failed is written again now.
+        // If that write has failed, its changes are written again now.
         let _ = self.end_write();
         self.hurry();
         let job = self.start_write(None, now);

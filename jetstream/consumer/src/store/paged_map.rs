@@ -1,8 +1,8 @@
 //! The ordered map for a consumer's pending messages, of which there may be millions.
 //!
-//! A shard must copy, split and drop such a map within one turn, which takes a `BTreeMap` tens of
-//! milliseconds for a million entries. Here these cost one step for each page, and copies share a
-//! page until one of them changes it.
+//! A shard must copy, split and drop such a map within one turn, and a `BTreeMap` with a million
+//! entries needs tens of milliseconds for that. Here, these operations cost one step for each page,
+//! and copies share a page until one of them changes it.
 //!
 //! Invariants: a page's bound is at most its first key, and above all keys of earlier pages; only
 //! the sole page may be empty; no page has more than [`PAGE`] entries.
@@ -13,12 +13,13 @@ use std::ops::{Bound, RangeBounds};
 use std::sync::Arc;
 use thin_vec::ThinVec;
 
-/// The maximum number of entries of a page. Tests need many pages of few entries.
-/// Debug builds have small pages, so that the tests of all crates cross their boundaries.
+/// The maximum number of entries of a page. Debug builds have small pages, so that the tests of all
+/// crates cross page boundaries.
 const PAGE: usize = if cfg!(debug_assertions) { 8 } else { 256 };
 /// The capacity up to which an emptied page is kept for the next entry.
 const KEPT: usize = 16;
-/// The pages up to which a map is checked, since that happens after every call of a consumer.
+/// The maximum number of pages of a map whose invariants are checked. The check runs after every
+/// call of a consumer.
 const MAX_CHECKED_PAGES: usize = 8;
 
 /// A map with the methods of `BTreeMap` that consumers need. Adding at the end and removing at the
@@ -102,7 +103,8 @@ impl<K: Copy + Ord, V: Clone> PagedMap<K, V> {
         let position = self.page_of(&key);
         let is_last = position + 1 >= self.pages.len();
         let page = self.pages.get_mut(position);
-        // Entries that come in order leave full pages.
+        // Start a new page instead of splitting, so that entries in ascending order leave full
+        // pages.
         let follows = |page: &Page<K, V>| is_last && page.search(&key) == Err(PAGE);
         let Some(page) = page.filter(|page| !follows(page)) else {
             self.pages.push(Page::new(key, VecDeque::from([(key, value)])));

@@ -7,11 +7,11 @@ use jetstream_util::time::Timestamp;
 use std::fmt;
 use std::ops::RangeBounds;
 
-/// The delivery time of a message that order per key holds back: the epoch, which survives the
-/// rounding to seconds in files. It is never shifted.
+/// The delivery time of a message that order per key holds back. It is the Unix epoch, which
+/// survives the rounding to seconds in files, and it is never shifted.
 pub(crate) const NEVER_DELIVERED: Timestamp = Timestamp::from_nanos(0);
 
-/// A delivery time, `nanos` later.
+/// Returns a delivery time shifted by `nanos`.
 pub(crate) fn moved(time: Timestamp, nanos: i64) -> Timestamp {
     match time.nanos().saturating_add(nanos) {
         _ if time == NEVER_DELIVERED => time,

@@ -1,8 +1,9 @@
 //! The part of a work queue in which a consumer's position proves acknowledgements.
 //!
-//! A job that its consumer has passed and does not await was acknowledged, or else skipped: by a
-//! reset, or under another filter. The consumer's state tells them apart by its [`DeliveryRun`].
-//! The Go server and version 0.1 ignore that and drop it, so their states prove nothing.
+//! If a consumer is past a job and does not await its acknowledgement, the job was either
+//! acknowledged, or skipped by a reset or under another filter. The [`DeliveryRun`] in the
+//! consumer's state distinguishes these cases. The Go server and version 0.1 ignore and drop the
+//! run, so their states prove no acknowledgement.
 
 use jetstream_api::config::ConsumerConfig;
 use jetstream_api::types::StreamSequence;
@@ -18,8 +19,8 @@ const TAG: u8 = 2;
 pub struct DeliveryRun {
     /// The first job of the run.
     pub first: StreamSequence,
-    /// The digest of the filters. A configuration is stored and replicated apart from the state, so
-    /// it may be older or newer.
+    /// The digest of the filters. The configuration is stored and replicated separately from the
+    /// state, so it may be older or newer than the state.
     pub filters: u64,
 }
 

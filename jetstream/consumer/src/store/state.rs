@@ -18,22 +18,22 @@ pub struct PendingDelivery {
     pub timestamp: Timestamp,
 }
 
-/// How far a consumer has come.
+/// The delivery and acknowledgement progress of a consumer.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ConsumerState {
     /// The last delivery.
     pub delivered: SequencePair,
     /// Everything up to here is acknowledged.
     pub ack_floor: SequencePair,
-    /// What is delivered above the floor and not acknowledged.
+    /// The messages above the floor that are delivered and not acknowledged.
     pub pending: PendingMap,
-    /// How often messages were delivered again.
+    /// The redelivery count of each redelivered message.
     pub redelivered: PagedMap<StreamSequence, u64>,
-    /// The stream's next sequence when the start was set, if the position alone would mislead;
-    /// else zero. See [`ConsumerState::is_reset_ahead`] and [`ConsumerState::last_initial`].
-    /// The Go server and version 0.1 drop it.
+    /// The stream's next sequence at the time when the start was set, if the position alone would
+    /// be misleading; otherwise zero. See [`ConsumerState::is_reset_ahead`] and
+    /// [`ConsumerState::last_initial`]. The Go server and version 0.1 drop this field.
     pub stream_end: StreamSequence,
-    /// Where a consumer of a work queue is known to have skipped no job.
+    /// The range in which a consumer of a work queue is known to have skipped no job.
     pub run: Option<DeliveryRun>,
 }
 
@@ -69,7 +69,7 @@ impl ConsumerState {
         !self.delivered.consumer.is_zero() || !self.delivered.stream.is_zero()
     }
 
-    /// Whether the parts fit each other.
+    /// Checks that the fields are consistent with each other.
     ///
     /// # Errors
     /// [`StoreError::SequencesExhausted`], [`StoreError::BadConsumerAckFloor`],
@@ -111,8 +111,9 @@ impl ConsumerState {
         self.pending.take_below(&self.ack_floor.stream.next());
     }
 
-    /// Takes back the skips beyond the stream's `durable` sequence. A filter or a purge moves a
-    /// consumer past unsynced messages, and recovery would report those as delivered and lost.
+    /// Undoes the skips beyond the stream's `durable` sequence. A filter or a purge moves a
+    /// consumer past unsynced messages, and recovery would report those messages as delivered and
+    /// lost.
     pub(super) fn undo_skips_after(&mut self, durable: StreamSequence) {
         // Without a delivery, the position is the consumer's start, which may lie ahead.
         let has_delivery = !self.delivered.consumer.is_zero();
@@ -122,7 +123,7 @@ impl ConsumerState {
         }
     }
 
-    /// How many entries it has. Encoding takes time in proportion.
+    /// Returns the number of entries. The time to encode the state is proportional to it.
     pub fn entries(&self) -> usize {
         self.pending.len() + self.redelivered.len()
     }
@@ -176,7 +177,7 @@ impl ConsumerState {
         if count != 1 && !acknowledges {
             return Err(StoreError::NoAckPolicy);
         }
-        // A replayed log may tell of deliveries that are long acknowledged.
+        // A replayed log may contain deliveries that were acknowledged long ago.
         if consumer <= self.ack_floor.consumer {
             return Ok(false);
         }
@@ -209,15 +210,16 @@ impl ConsumerState {
         Ok(true)
     }
 
-    /// The sequence below which an acknowledgement of policy `all` finishes every delivery. One
-    /// that does not raise the floor covers only messages past `max_deliver`.
+    /// Returns the sequence below which an acknowledgement of policy `all` completes every
+    /// delivery. An acknowledgement that does not raise the floor covers only messages past
+    /// `max_deliver`.
     pub(crate) fn acked_below(
         &self,
         consumer: ConsumerSequence,
         stream: StreamSequence,
     ) -> StreamSequence {
         if consumer.is_zero() {
-            // No client has sent this: the server forgets a message that is gone.
+            // This does not come from a client: the server is forgetting a removed message.
             return StreamSequence::ZERO;
         }
         let raises_floor = consumer > self.ack_floor.consumer && self.pending.contains_key(&stream);
@@ -257,14 +259,15 @@ impl ConsumerState {
         (true, Ok(()))
     }
 
-    /// Raises the floor after one message was acknowledged, for a consumer that acknowledges each.
+    /// Raises the floor after one message was acknowledged, for a consumer with explicit
+    /// acknowledgements.
     fn raise_floor(
         &mut self,
         consumer: ConsumerSequence,
         stream: StreamSequence,
         pending: PendingDelivery,
     ) {
-        // What counts is the first delivery, when that is known.
+        // Use the consumer sequence of the first delivery, if it is known.
         let consumer =
             if pending.sequence.is_zero() { consumer } else { consumer.min(pending.sequence) };
         if self.pending.is_empty() {
@@ -277,13 +280,13 @@ impl ConsumerState {
         }
     }
 
-    /// The floor lies just before the next message that is pending.
+    /// Sets the floor to just before the next pending message.
     fn raise_floor_to_next_pending(&mut self) {
         let from = self.ack_floor.stream.next();
         if from > self.delivered.stream {
             return;
         }
-        // Mostly nothing is pending below, and the next one is the first.
+        // Usually no earlier message is pending, so the next pending message is the first entry.
         let next = match self.pending.first_key_value() {
             Some((first, _)) if *first < from => self.pending.range(from..).next(),
             first => first,

@@ -12,7 +12,7 @@ use jetstream_store::Access;
 use jetstream_store::error::StoreResult;
 use jetstream_util::time::Timestamp;
 
-/// A mirror that is at most about this many messages behind may answer direct gets for its origin.
+/// A mirror that is fewer than this many messages behind may answer direct gets for its origin.
 const CAUGHT_UP: u64 = 10;
 
 impl Stream {

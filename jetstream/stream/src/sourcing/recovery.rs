@@ -94,8 +94,8 @@ impl Stream {
         let mut filter = self.filter_for(&wanted);
         let mut span_start = StreamSequence::new(u64::MAX);
         while !wanted.is_empty() && !next.is_zero() {
-            // Without this shortcut, a source that has never sent a message would cause a read of
-            // the whole stream.
+            // Skip the spans without a wanted source. Otherwise a source that has never sent a
+            // message would cause a read of the whole stream.
             if next < span_start {
                 let is_wanted = |header: &[u8]| {
                     let Some((from, _)) = stored_from(header, &known) else { return false };
