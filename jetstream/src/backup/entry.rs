@@ -13,7 +13,7 @@ pub const MAGIC: &[u8; 8] = b"NATSARC1";
 /// The longest name.
 const MAX_NAME_LEN: u64 = 1 << 20;
 
-/// Why a backup cannot be read, as a text for the client.
+/// The reason why a backup cannot be read, as a text for the client.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct BackupError(pub String);
@@ -24,7 +24,7 @@ impl BackupError {
         BackupError(text.to_string())
     }
 
-    /// The error for a file that a tar of a stream does not have.
+    /// The error for a file that does not belong in the tar of a stream.
     pub(crate) fn unexpected_content() -> BackupError {
         BackupError::new("unexpected content")
     }
@@ -35,7 +35,7 @@ impl BackupError {
     }
 }
 
-/// What an entry says of its content.
+/// The header of an entry, which describes its content.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct EntryHeader {
     /// The subject of a message, else the name of the entry.
@@ -46,7 +46,7 @@ pub struct EntryHeader {
     pub sequence: u64,
     /// Bytes of a message's header block.
     pub header_len: u64,
-    /// Bytes that follow it.
+    /// The length of the payload, which follows the header block.
     pub payload_len: u64,
 }
 
@@ -71,7 +71,8 @@ impl EntryHeader {
         self.header_len.saturating_add(self.payload_len)
     }
 
-    /// Takes a header off the front of `input`; `None`, with `input` unchanged, if it is cut short.
+    /// Parses a header from the front of `input`. Returns `None` and leaves `input` unchanged if
+    /// the header is incomplete.
     ///
     /// # Errors
     /// The header is malformed.

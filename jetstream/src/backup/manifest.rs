@@ -11,11 +11,11 @@ use jetstream_util::time::{DateTime, Timestamp};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// What a backup says of its stream.
+/// The state of the stream, as recorded in a backup.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct BackupState {
-    /// Messages it holds.
+    /// The number of messages.
     pub messages: u64,
     /// The size of the messages in bytes, as the original stream accounted for it.
     pub bytes: u64,
@@ -23,7 +23,7 @@ pub struct BackupState {
     pub first_seq: u64,
     /// The last sequence, whether or not it still has a message.
     pub last_seq: u64,
-    /// Consumers that follow.
+    /// The number of consumer entries that follow.
     pub consumer_count: u64,
     /// When the stream was created; not in backups of the Go server.
     pub created: Option<DateTime>,
@@ -45,7 +45,7 @@ struct WrittenState<'a> {
 }
 
 impl BackupState {
-    /// The JSON for a stream that was created at that time.
+    /// Encodes the stream's state and creation time as JSON.
     pub(super) fn write(
         state: &StreamState,
         created: Timestamp,
@@ -74,11 +74,11 @@ impl BackupState {
 pub struct ConsumerBackup {
     /// The consumer's name.
     pub name: String,
-    /// When it was created, if the backup tells.
+    /// The consumer's creation time, if the backup records it.
     pub created: Option<DateTime>,
     /// The consumer's configuration.
     pub config: ConsumerConfig,
-    /// How far it has come.
+    /// The consumer's delivery and acknowledgement state.
     pub state: ConsumerState,
 }
 
@@ -154,7 +154,7 @@ pub fn read_consumer_state(json: &[u8]) -> Result<ConsumerState, BackupError> {
 }
 
 impl ConsumerBackup {
-    /// The JSON, cut to a stream that ends with `last`.
+    /// Encodes the consumer as JSON, with its sequences capped at `last`, the end of the stream.
     pub(super) fn write(&self, last: StreamSequence) -> Vec<u8> {
         let cut = |pair: SequencePair| SequencePair { stream: pair.stream.min(last), ..pair };
         let ConsumerState { delivered, ack_floor, pending, redelivered, stream_end, .. } =

@@ -5,9 +5,9 @@
 //! backup that arrives in chunks. Neither depends on the storage type, so a file stream can be
 //! restored as a memory stream. [`TarReader`] decodes the format of earlier versions.
 //!
-//! We add fields that the Go server ignores: the creation times of the stream and its consumers, and
-//! the stream's epochs, which tell its copies where to resume. With the positions in its own
-//! sources, a restored stream resumes those where they were.
+//! We add fields that the Go server ignores: the creation times of the stream and its consumers,
+//! the stream's epochs, and its positions in its own sources. The epochs tell mirrors and sources
+//! of the stream where to resume, and the positions let a restored stream resume its own sources.
 
 mod entry;
 mod manifest;

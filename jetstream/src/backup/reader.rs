@@ -47,8 +47,8 @@ enum Expected {
     Nothing,
 }
 
-/// Reads a backup. Call [`BackupReader::feed`] with what arrives, and [`BackupReader::next_item`]
-/// until there is nothing more.
+/// Reads a backup. Pass each chunk to [`BackupReader::feed`], then call [`BackupReader::next_item`]
+/// until it returns `None`.
 #[derive(Debug)]
 pub struct BackupReader {
     decoder: StreamDecoder,
@@ -56,7 +56,8 @@ pub struct BackupReader {
 }
 
 impl BackupReader {
-    /// A reader that refuses larger messages, counting header and payload together.
+    /// Creates a reader that refuses messages whose header and payload together exceed
+    /// `max_message_bytes`.
     pub fn new(max_message_bytes: u64) -> BackupReader {
         BackupReader {
             decoder: StreamDecoder::default(),
@@ -81,10 +82,10 @@ impl BackupReader {
         self.entries.is_complete()
     }
 
-    /// The next item, if it has arrived as a whole.
+    /// Returns the next item, if it has arrived completely.
     ///
     /// # Errors
-    /// What is wrong with the backup; the reader is of no further use then.
+    /// The backup is invalid. The reader cannot be used afterwards.
     pub fn next_item(&mut self) -> Result<Option<BackupItem>, BackupError> {
         loop {
             let item = self.entries.next_item()?;
@@ -99,10 +100,10 @@ impl BackupReader {
     }
 }
 
-/// Reads a backup that its caller decompresses, and so can bound the memory of.
+/// Reads a backup that the caller decompresses, so that the caller can bound the memory use.
 #[derive(Debug)]
 pub(crate) struct EntryReader {
-    /// What was decompressed and not used yet.
+    /// The decompressed input that has not been consumed yet.
     input: BytesMut,
     max_message_bytes: u64,
     expected: Expected,
@@ -146,7 +147,7 @@ impl EntryReader {
         }
     }
 
-    /// The next item, if it has arrived as a whole.
+    /// Returns the next item, if it has arrived completely.
     pub(crate) fn next_item(&mut self) -> Result<Option<BackupItem>, BackupError> {
         if self.expected == Expected::Magic {
             if self.input.len() < MAGIC.len() {
@@ -183,7 +184,7 @@ impl EntryReader {
         self.item(entry, content).map(Some)
     }
 
-    /// Checks an entry before its content is waited for.
+    /// Validates an entry's header before waiting for its content.
     fn check(&self, entry: &EntryHeader) -> Result<(), BackupError> {
         let is_form = match self.expected {
             Expected::State if entry.name != b"state.json" => {

@@ -4,9 +4,9 @@
 //! ```text
 //! meta.inf | meta.sum | msgs/N.blk, ascending | msgs/index.db | obs/NAME/{meta.inf,meta.sum,o.dat}
 //! ```
-//! Blocks also hold the records of removed messages. Which those are follows from later tombstones
-//! and from the index, so it is known only at the end ([`Removals`]). The index can only take
-//! messages away: none of its counts is used.
+//! Blocks also hold the records of removed messages. Later tombstones and the index show which
+//! messages were removed, so this is known only at the end ([`Removals`]). The index can only mark
+//! messages as removed: none of its counts is used.
 
 use super::{BackupError, BackupMessage, ConsumerBackup};
 use bytes::{Bytes, BytesMut};
@@ -33,7 +33,8 @@ const MAX_META_BYTES: u64 = 8 << 20;
 const STATE_EXPANSION: u64 = 8;
 /// Bytes of memory for one block of a decoded index, or for one node of a [`SequenceSet`].
 const NODE_BYTES: u64 = 128;
-/// How many blocks an index may list beyond those of the archive: the stream goes on meanwhile.
+/// How many more blocks an index may list than the archive has. The stream keeps growing while the
+/// archive is written.
 const MAX_EXTRA_BLOCKS: u64 = 1_024;
 
 /// What a tar holds.
@@ -65,8 +66,8 @@ enum File {
     ConsumerState,
 }
 
-/// Reads a decompressed tar. Call [`TarReader::feed`] with what arrives, [`TarReader::next_item`]
-/// until there is nothing more, and at the end [`TarReader::finish`].
+/// Reads a decompressed tar. Pass each chunk to [`TarReader::feed`], then call
+/// [`TarReader::next_item`] until it returns `None`. At the end, call [`TarReader::finish`].
 #[derive(Debug, Default)]
 pub struct TarReader {
     archive: ArchiveReader,
@@ -96,13 +97,13 @@ pub struct TarReader {
 #[derive(Debug)]
 pub struct Removals {
     evidence: Evidence,
-    /// The index shows that the stream had a first sequence, which a new one has not.
+    /// The index shows that the stream had a first sequence. A new stream has none.
     pub has_first: bool,
     /// The stream's last sequence.
     pub last: StreamSequence,
     /// The time of the last sequence, if the archive has it.
     pub last_time: Option<Timestamp>,
-    /// Why the messages may differ from those that the stream had.
+    /// The reasons why the messages may differ from those that the stream had.
     pub warnings: Vec<&'static str>,
 }
 
@@ -138,8 +139,8 @@ impl TarReader {
         self.is_complete
     }
 
-    /// About how much memory the reader holds, or will need to decode what it holds. The archive
-    /// decides that, so the caller must bound it.
+    /// Returns the approximate memory that the reader holds, or will need to decode its input. The
+    /// archive controls this amount, so the caller must bound it.
     pub fn memory_bytes(&self) -> u64 {
         let expansion = if matches!(self.file, File::ConsumerState) { STATE_EXPANSION } else { 1 };
         let nodes = self.blocks + self.tombstones.nodes() as u64;
@@ -147,10 +148,10 @@ impl TarReader {
         kept + self.content.len() as u64 * expansion
     }
 
-    /// The next item, if it has arrived as a whole.
+    /// Returns the next item, if it has arrived completely.
     ///
     /// # Errors
-    /// What is wrong with the archive; the reader is of no further use then.
+    /// The archive is invalid. The reader cannot be used afterwards.
     pub fn next_item(&mut self) -> Result<Option<TarItem>, BackupError> {
         loop {
             if let Some(message) = self.next_message()? {
@@ -194,8 +195,8 @@ impl TarReader {
         let index = self.decode_index()?;
         let has_first = index.as_ref().is_some_and(|index| index.first_seq > 0);
 
-        // An index that was written after the blocks were read counts messages as removed whose
-        // successors are not in the archive.
+        // Use the index only if it matches the last block. An index that was written after the
+        // blocks were read may mark messages as removed whose successors are not in the archive.
         let end = (self.last_block, self.last_checksum);
         let evidence = match index {
             Some(mut index) if (index.last_block, index.last_checksum) == end => {
@@ -246,7 +247,7 @@ impl TarReader {
                     self.warnings.insert("it is from before 2.10, so removed messages may return");
                     File::Unused
                 }
-                // Subjects and timers follow from the messages.
+                // The subject and timer indexes are rebuilt from the messages.
                 Some((_, "fss" | "db")) => File::Unused,
                 _ => return Err(BackupError::unexpected_content()),
             },

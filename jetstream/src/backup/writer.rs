@@ -36,7 +36,7 @@ pub struct BackupWriter {
 }
 
 impl BackupWriter {
-    /// A backup of a stream that was created at that time, with these consumers.
+    /// Creates the backup of a stream with the given creation time and consumers.
     pub fn new(
         frozen: Frozen,
         consumers: Vec<ConsumerBackup>,

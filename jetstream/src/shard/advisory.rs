@@ -1,4 +1,4 @@
-//! Advisories that are about no single stream or consumer.
+//! Advisories that do not concern a single stream or consumer.
 //!
 //! Invariant: an advisory in a tenant's account is built only if its subject has interest there.
 
@@ -12,7 +12,7 @@ use serde::Serialize;
 
 const AUDIT_SUBJECT: &str = "$JS.EVENT.ADVISORY.API";
 
-/// The fields that every advisory begins with, and its own.
+/// The fields that every advisory begins with, followed by its specific fields.
 #[derive(Serialize)]
 struct Advisory<T> {
     r#type: String,

@@ -19,8 +19,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use thin_vec::ThinVec;
 
-/// The most different counts of one job. Each may search the whole stream, and the long jobs of
-/// other accounts get their turn only between two jobs.
+/// The maximum number of distinct counts in one job. Each count may search the whole stream, and
+/// the long jobs of other accounts can run only between two jobs.
 const MAX_COUNTS_PER_JOB: usize = 16;
 
 /// A consumer and the engine's state for it.
@@ -35,14 +35,15 @@ pub struct ConsumerEntry {
     /// read before it has the reply, and messages that are not acknowledged in time are
     /// redelivered.
     pub(super) unannounced: bool,
-    /// What the cluster waits for, or the consumer waits for from the cluster.
+    /// The consumer's state during a change of its role in the cluster.
     pub(super) handover: Handover,
-    /// The consumer may have run before, here or elsewhere. If it has no state, it has lost it.
+    /// The consumer may have run before, here or elsewhere. If it has no state, that state was
+    /// lost.
     pub(crate) has_run: bool,
     /// On the leader of a replicated consumer: the proposals, and the output that waits for their
     /// commit.
     pub(super) unsent: Option<Box<Unsent>>,
-    /// What its info shows of the cluster, if there is one.
+    /// The cluster information for the consumer's info, in a cluster.
     pub(super) cluster: Option<Box<ClusterInfo>>,
 }
 
@@ -50,7 +51,7 @@ pub struct ConsumerEntry {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Handover {
     None,
-    /// A job has created it. It delivers nothing until
+    /// A job has created the consumer. It delivers nothing until
     /// [`StreamEntry::host_consumer`](crate::shard::StreamEntry::host_consumer) has returned it.
     Created,
     /// The consumer is elected, and sleeps until a job has found its start.
@@ -95,7 +96,7 @@ impl ConsumerEntry {
         self.consumer.wanted_count().is_some()
     }
 
-    /// Sets what its next infos show of the cluster.
+    /// Sets the cluster information for the consumer's next infos.
     pub fn show(&mut self, cluster: ClusterInfo) {
         self.cluster = Some(Box::new(cluster));
     }
@@ -107,7 +108,8 @@ impl ConsumerEntry {
 /// each change of a configuration.
 #[derive(Default)]
 pub struct ConsumerSet {
-    /// Boxed: a consumer is large, and a growing map has room for twice as many as there are.
+    /// The entries are boxed, because a consumer is large and a growing map has up to twice the
+    /// capacity that it needs.
     by_id: ById<ConsumerId, Box<ConsumerEntry>>,
     by_name: BTreeMap<String, ConsumerId>,
     /// The consumers that serve mirrors and sources.
@@ -121,8 +123,9 @@ pub struct ConsumerSet {
     filters: FilterIndex<ConsumerId>,
     /// The consumers that may hold deliveries which their filters do not match any more.
     refiltered: BTreeSet<ConsumerId>,
-    /// The consumer that last still needed a message which another one had acknowledged. It is
-    /// checked first next time, because consumers mostly follow each other.
+    /// The consumer that most recently still needed a message that another consumer had
+    /// acknowledged. It is checked first next time, because consumers usually advance in the same
+    /// order.
     last_needed_by: ConsumerId,
     /// The consumers whose pending messages must be counted or indexed, which takes long.
     uncounted: BTreeSet<ConsumerId>,
@@ -147,8 +150,8 @@ impl ConsumerSet {
         }
         if config.mem_storage && !config.direct {
             self.volatile.insert(id);
-            // MQTT creates its consumers again before any client can acknowledge, but never those
-            // of a session that has ended meanwhile.
+            // MQTT recreates its consumers before any client can acknowledge, but never recreates
+            // the consumers of a session that has ended in the meantime.
             let is_mqtt = config.is_mqtt();
             if config.is_durable() && config.deliver_policy != DeliverPolicy::New && !is_mqtt {
                 self.volatile_durables.insert(id);
@@ -173,7 +176,7 @@ impl ConsumerSet {
         Some(entry)
     }
 
-    /// Follows a consumer's change from the configuration `old`.
+    /// Updates the indexes after a consumer's configuration has changed from `old`.
     pub(crate) fn reindex(&mut self, id: ConsumerId, old: &ConsumerConfig) {
         let Some(entry) = self.by_id.get(&id) else { return };
         self.filters.remove(id, old);
@@ -294,8 +297,8 @@ impl ConsumerSet {
         &self.offline
     }
 
-    /// Records why a consumer could not be opened, or with `None` that it is not offline. One that
-    /// runs is never offline.
+    /// Records the reason why a consumer could not be opened, or with `None` that it is not
+    /// offline. A running consumer is never offline.
     pub(crate) fn set_offline(
         &mut self,
         name: &str,
@@ -309,7 +312,8 @@ impl ConsumerSet {
         stream.set_has_offline_consumer(!self.offline.is_empty());
     }
 
-    /// Records a consumer that [needs a job](Consumer::needs_task). Returns whether that is new.
+    /// Records a consumer that [needs a job](Consumer::needs_task). Returns `false` if it was
+    /// already recorded.
     pub(crate) fn record_uncounted(&mut self, id: ConsumerId) -> bool {
         self.uncounted.insert(id)
     }
@@ -394,8 +398,8 @@ impl ConsumerSet {
         &self.remote
     }
 
-    /// Visits the consumers whose filters match a subject. Returns the cost in ordinary matches,
-    /// including one match by each of them.
+    /// Visits the consumers whose filters match a subject. Returns the cost, measured in ordinary
+    /// matches, including one match for each visited consumer.
     pub(crate) fn matching(
         &mut self,
         subject: &[u8],
@@ -430,7 +434,8 @@ impl ConsumerSet {
         cost
     }
 
-    /// Whether any consumer takes a message, and whether one still needs it.
+    /// Returns whether any consumer's filter matches a message, and whether any consumer still
+    /// needs the message.
     pub(crate) fn demand(&mut self, sequence: StreamSequence, subject: &[u8]) -> Demand {
         let mut last = self.last_needed_by;
         if let Some(entry) = self.get(last)
@@ -454,7 +459,8 @@ impl ConsumerSet {
         Demand { cost, ..demand }
     }
 
-    /// The position of the furthest consumer. Each needs all later messages that it takes.
+    /// Returns the position of the furthest consumer. Every consumer needs all later messages that
+    /// match its filters.
     pub fn furthest_position(&self) -> StreamSequence {
         self.values().map(|entry| entry.consumer.recorded_position()).max().unwrap_or_default()
     }

@@ -1,4 +1,4 @@
-//! What the work on one stream may use of its shard.
+//! The parts of a shard that the work on one stream may use.
 
 use super::api::overload::Requests;
 use super::backup::snapshot::Snapshots;
@@ -23,8 +23,9 @@ use jetstream_util::time::Timestamp;
 
 /// The services of a shard, during one call from its driver.
 ///
-/// Invariant: it leads to no stream. So the work on a stream cannot change another one, or remove
-/// its own. What needs the whole shard is queued as a job or a step.
+/// Invariant: the context gives no access to any stream. The work on a stream therefore cannot
+/// change another stream, or remove its own stream. Work that needs the whole shard is queued as a
+/// job or a step.
 pub struct ShardContext<'a> {
     pub(super) now: Timestamp,
     pub(super) out: &'a mut dyn Host,
@@ -48,7 +49,7 @@ pub struct ShardContext<'a> {
 }
 
 impl ShardContext<'_> {
-    /// Queues a job that waits for the disk, and whose end nothing waits for.
+    /// Queues a job that waits for the disk. Nothing waits for its completion.
     pub fn spawn_write(&mut self, write: impl FnOnce() + Send + 'static) {
         self.jobs.spawn(JobClass::Short, "", write, |_, (), _, _| {});
     }
@@ -143,7 +144,8 @@ mod tests {
         assert!(bench.engine.needs_restart());
     }
 
-    /// A sync that has found the disk full cannot be repeated, but counted as a passing error.
+    /// Regression test: a sync that has found the disk full cannot be retried, but was treated as a
+    /// transient error.
     #[test]
     fn a_stream_heals_or_asks_for_a_restart_whichever_call_finds_the_disk_full() {
         let needs_restart = |call: u64| {

@@ -96,13 +96,13 @@ impl Account {
     }
 }
 
-/// The accounts of a shard. Others can only read an [`Account`].
+/// The accounts of a shard. Other modules can only read an [`Account`].
 ///
-/// Invariant: the catalog and the host's API subscriptions agree with these, and every change of
-/// [`AccountsInUse`] is reported.
+/// Invariant: the catalog and the host's API subscriptions agree with these accounts, and every
+/// change of [`AccountsInUse`] is reported.
 pub struct Accounts {
     by_name: BTreeMap<String, Account>,
-    /// An account has gained or lost JetStream, its first stream or its last.
+    /// An account has gained or lost JetStream, gained its first stream, or lost its last stream.
     is_changed: bool,
     api_counts: Cell<(u64, u64)>,
     shard: ShardId,
@@ -155,8 +155,8 @@ impl Accounts {
         changes_tiers
     }
 
-    /// An account whose first limits are refused gets no API here: another server may have the
-    /// room.
+    /// Removes the API of an account whose initial limits are refused. Another server may have room
+    /// for the account.
     pub(crate) fn refuse(&mut self, name: &str, out: &mut dyn Host) {
         if self.get(name).is_some_and(|account| !account.enabled) {
             self.set_api(name, false, out);
@@ -194,7 +194,7 @@ impl Accounts {
         self.get(account).is_some_and(|account| account.enabled && account.recovery.is_none())
     }
 
-    /// Replaces an account's recovery, and returns the former.
+    /// Replaces an account's recovery state, and returns the previous state.
     pub(crate) fn replace_recovery(
         &mut self,
         name: &str,
@@ -203,7 +203,7 @@ impl Accounts {
         std::mem::replace(&mut self.by_name.get_mut(name)?.recovery, new)
     }
 
-    /// Records the stream that runs under a name, or that none does any more.
+    /// Records the stream that runs under a name, or with `None` that no stream does.
     pub(crate) fn set_stream(&mut self, account: &str, name: &str, id: Option<StreamId>) {
         let Some(Account { streams, .. }) = self.by_name.get_mut(account) else { return };
         let was_empty = streams.is_empty();
@@ -317,7 +317,7 @@ impl Accounts {
     ) -> Option<AccountInfo> {
         let state = self.by_name.get(account)?;
         let mut tiers = BTreeMap::new();
-        // Streams outlive a tier that new claims have removed.
+        // Streams keep running after new account claims have removed their tier.
         let counts = streams.iter().flat_map(|sums| sums.0.keys().copied());
         let removed = counts.filter(|count| state.usage.tier(*count).is_none()).map(|count| Tier {
             name: usage::tier_name(count),

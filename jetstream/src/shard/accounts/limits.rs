@@ -1,7 +1,7 @@
 //! Limits of accounts that change while the server runs.
 //!
-//! Invariant: an account whose new limits are refused keeps its former ones, and one that is
-//! removed keeps its files.
+//! Invariant: an account whose new limits are refused keeps its previous limits, and an account
+//! that is removed keeps its files.
 
 use super::account::AccountSpec;
 use crate::shard::{AccountOpener, Closing, Host, OpenedAccount, Shard, StreamKey};
@@ -14,8 +14,8 @@ impl Shard {
     /// accept and deliver nothing until it is enabled again.
     ///
     /// # Errors
-    /// When the limits exceed what the server has; the account keeps its previous limits. An
-    /// account that had none gets no API here: another server may have the room.
+    /// The limits exceed the server's capacity. The account keeps its previous limits. An account
+    /// that had no limits gets no API here, because another server may have room for it.
     pub fn set_account(
         &mut self,
         spec: AccountSpec,
@@ -27,9 +27,9 @@ impl Shard {
         verdict
     }
 
-    /// The part of [`Shard::set_account`] that one shard does for all: it asks the catalog whether
-    /// the server can cover the account's limits. Reservations change at any time, so shards that
-    /// decided separately could disagree.
+    /// The part of [`Shard::set_account`] that one shard runs on behalf of all shards: it asks the
+    /// catalog whether the server can cover the account's limits. Reservations can change at any
+    /// time, so shards that decided separately could disagree.
     ///
     /// # Errors
     /// When the limits exceed what a single server has.
@@ -93,8 +93,8 @@ impl Shard {
         }
     }
 
-    /// A bounded part of [`Shard::remove_account`]. The caller closes what it returns, on any
-    /// thread, and calls again. `None` when the account is gone.
+    /// Runs a bounded part of [`Shard::remove_account`]. The caller closes the returned files, on
+    /// any thread, and calls again. Returns `None` when the account is gone.
     pub fn remove_account_step(
         &mut self,
         name: &str,
@@ -190,7 +190,7 @@ mod tests {
         for number in 0..100 {
             bench.create(&format!("t{number}"), "");
         }
-        // Not written yet when the account goes.
+        // This acknowledgement is not written yet when the account is removed.
         assert_eq!(bench.request_in("$G", "$JS.API.CONSUMER.MSG.NEXT.s.c000", "", "1"), ["x"]);
         let ack = bench.world.sent.iter().rfind(|(_, reply, ..)| reply.starts_with("$JS.ACK."));
         let ack = ack.expect("a delivery").1.clone();
@@ -207,7 +207,8 @@ mod tests {
         let opened = engine.account_opener(&global()).expect("it is gone").open(*now);
         engine.apply_opened_account(global(), true, Some(opened), *now, world);
         loop {
-            // Its name is free until its turn comes.
+            // The stream's name is not yet taken before its turn, but the creation must still be
+            // refused.
             assert_eq!(code(&bench.create("t99", r#","subjects":["other"]"#)), 10039);
             let (engine, world) = (&mut bench.engine, &mut bench.world);
             let (taken, has_more) =

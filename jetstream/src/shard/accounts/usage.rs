@@ -1,13 +1,13 @@
 //! Usage, limits and reservations of accounts and the server.
 //!
-//! Every stored message changes these numbers and is checked against them, on all shards at once.
-//! So each shard counts in a cache line of its own, and takes a *lease* on somewhat more than it
-//! holds. While the sum of the leases is within a limit, a check reads only that sum, which changes
-//! once in [`LEASE_BYTES`]. Nearer to the limit it adds up the exact counts. Shards that store at
-//! the same moment can pass a limit by one message each.
+//! Every stored message changes these numbers and is checked against them, on all shards
+//! concurrently. Each shard therefore counts in its own cache line, and takes a *lease* on somewhat
+//! more than it holds. While the sum of the leases is within a limit, a check reads only that sum,
+//! which changes once every [`LEASE_BYTES`]. Close to the limit, a check adds up the exact counts.
+//! Shards that store at the same moment can exceed a limit by one message each.
 //!
-//! Other servers report their usage with a delay. So a check also counts what the other replicas of
-//! this server's streams must hold.
+//! Other servers report their usage with a delay, so a check also counts the bytes that the other
+//! replicas of this server's streams must hold.
 //!
 //! Invariant: a shard's lease is never less than what it holds.
 
@@ -58,12 +58,12 @@ impl ByStorage {
     }
 }
 
-/// The count of one shard, which alone writes it. Processors fetch cache lines in pairs.
+/// The counters of one shard, which only that shard writes. Processors fetch cache lines in pairs.
 #[derive(Debug, Default)]
 #[repr(align(128))]
 struct Share {
     held: ByStorage,
-    /// What the other replicas of the shard's streams hold once they have caught up.
+    /// The bytes that the other replicas of the shard's streams hold once they have caught up.
     copies: ByStorage,
     /// At least `held` and `copies` together.
     leased: ByStorage,
@@ -76,7 +76,7 @@ struct Share {
 pub struct Bytes {
     /// Bytes that belong to no shard: reservations, and archives that are being restored.
     common: ByStorage,
-    /// By shard; one that has stored nothing here has none.
+    /// The counters of each shard. A shard that has stored nothing here has no counters.
     shares: Box<[OnceLock<Box<Share>>]>,
     /// The sum of the shards' leases.
     leased: ByStorage,
@@ -159,7 +159,8 @@ impl Bytes {
         self.add_with_copies(shard, storage, delta, 0);
     }
 
-    /// Adds or subtracts bytes of a stream with so many `replicas` on the calling shard.
+    /// Adds or subtracts bytes of a stream with the given number of `replicas` on the calling
+    /// shard.
     pub(crate) fn add_replicated(
         &self,
         shard: ShardId,
@@ -216,7 +217,7 @@ pub struct ServerUsage {
     pub reserved: Bytes,
     /// The byte limits.
     max: ByStorage,
-    /// The consumer limit of streams that have no other.
+    /// The default consumer limit, for streams without another limit.
     max_consumers: AtomicI64,
     /// See [`Resources::is_disk_full`].
     pub(crate) is_disk_full: AtomicBool,
@@ -235,12 +236,13 @@ impl ServerUsage {
         self.max.get(storage)
     }
 
-    /// The consumer limit of streams that have no other; no limit if zero or less.
+    /// Returns the default consumer limit for streams without another limit. Zero or less means no
+    /// limit.
     pub fn max_consumers(&self) -> i64 {
         self.max_consumers.load(Ordering::Relaxed)
     }
 
-    /// Sets the consumer limit of streams that have no other.
+    /// Sets the default consumer limit for streams without another limit.
     pub fn set_max_consumers(&self, count: i64) {
         self.max_consumers.store(count, Ordering::Relaxed);
     }
@@ -383,8 +385,8 @@ impl Claim {
     /// Raises the claim to `bytes`, if it is lower.
     ///
     /// # Errors
-    /// When the server or the account lacks the room. The claim then stays as it was, so that the
-    /// refused bytes keep nobody else from storing.
+    /// The server or the account lacks room. The claim is then unchanged, so that the refused bytes
+    /// do not prevent others from storing.
     pub fn raise(&mut self, bytes: u64) -> Result<(), ApiError> {
         let bytes = i64::try_from(bytes).map_err(|_| exceeded(self.storage))?;
         let more = bytes.saturating_sub(self.bytes).max(0);
@@ -493,7 +495,7 @@ impl StreamResources {
 /// The bytes that a stream reserves in its account: for one replica with tiers, otherwise for all
 /// replicas.
 pub fn account_reservation(config: &StreamConfig, tiered: bool) -> i64 {
-    // A stream without a limit still needs something.
+    // A stream without a limit still needs at least one byte.
     let bytes = if config.max_bytes < 0 { 1 } else { config.max_bytes };
     if tiered { bytes } else { bytes.saturating_mul(config.num_replicas.max(1)) }
 }

@@ -3,8 +3,8 @@
 //! The shard that receives such a request validates it, gathers the data from all shards
 //! ([`Exchange::gather`]), and then answers. It serves other requests meanwhile.
 //!
-//! Invariant: a reply covers all shards, and a purge leaves the files of a stream that was created
-//! after it had passed.
+//! Invariant: a reply covers all shards, and a purge keeps the files of a stream that was created
+//! after the purge had finished on its shard.
 
 use super::info::InfoOptions;
 use super::request::{ApiResult, PendingRequest, Request, Served};
@@ -85,7 +85,8 @@ pub(super) fn stream_names(
     })
 }
 
-/// The shards are asked twice: for their names, which decide the page, and for that page's infos.
+/// Lists streams. The shards are asked twice: first for their stream names, which determine the
+/// page, and then for the infos on that page.
 pub(super) fn stream_list(
     request: &Request<'_>,
     page: PageRequest,
@@ -162,7 +163,8 @@ impl Shard {
         Ok(None)
     }
 
-    /// Deletes this shard's streams of an account, one in each turn. Then the next shard follows.
+    /// Deletes this shard's streams of an account, one in each turn, and then passes the purge to
+    /// the next shard.
     fn purge_shard(&mut self, mut purge: Purge, now: Timestamp, out: &mut dyn Host) {
         // Streams that do not run yet would be missed.
         let is_settled = check_not_opening(&self.catalog, &purge.account);
@@ -223,15 +225,15 @@ fn check_not_opening(catalog: &Catalog, account: &str) -> ApiResult<()> {
     Ok(())
 }
 
-/// Removes the directory of a purged account. It stays if a shard has created a stream since its
-/// part of the purge: that stream's messages are acknowledged.
+/// Removes the directory of a purged account. The directory stays if a shard has created a stream
+/// since its part of the purge, because that stream's messages have been acknowledged.
 fn remove_account_directory(
     account: &str,
     cx: &mut ShardContext<'_>,
 ) -> ApiResult<Option<SyncTarget>> {
     check_not_opening(cx.catalog, account)?;
     let dir = cx.settings.paths().account(account);
-    // The Go server would take a hidden directory among the accounts for one of them.
+    // The Go server would mistake a hidden directory among the account directories for an account.
     let place = cx.settings.store_dir.join(SCRATCH_DIR);
     let hide = || hide_dir_in(cx.files.disk(), &dir, &place, paths::PURGED.as_ref());
     let hidden = cx.catalog.remove_unused_directories(account, hide).transpose();

@@ -28,7 +28,7 @@ impl<'a> ReplyTo<'a> {
         ReplyTo { account, reply }
     }
 
-    /// Answers the request for a stream or consumer with its info, once that survives a power loss.
+    /// Answers the request for a stream or consumer with its info, once the change is durable.
     /// `request` is the subject and the client of the request.
     pub fn announce(
         self,
@@ -65,8 +65,8 @@ impl<'a> ReplyTo<'a> {
             }
             AssetId::Consumer(id) => {
                 let Some(mut info) = entry.consumer_info(id, true, cx) else { return };
-                // A replicated consumer has begun to deliver by now. Clients count on `num_pending`
-                // from before that.
+                // A replicated consumer has already begun to deliver. Clients expect the
+                // `num_pending` from before the first delivery.
                 let unsent = entry.consumers.get_mut(id).and_then(|it| it.unsent.as_mut());
                 if let Some(first) =
                     unsent.and_then(|unsent| unsent.first_info.take()).filter(|_| is_new)
@@ -115,7 +115,7 @@ impl<'a> ReplyTo<'a> {
     }
 }
 
-/// What the reply to a request for a stream or consumer says.
+/// The outcome that the reply to a request for a stream or consumer reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Announcement {
     /// The asset was created.

@@ -1,6 +1,6 @@
 //! Requests about consumers.
 //!
-//! Invariant: the reply to a change of a durable consumer waits until that is durable, and a
+//! Invariant: the reply to a change of a durable consumer waits until the change is durable, and a
 //! refused creation leaves no files.
 
 use super::request::{ApiResult, Request, Served};
@@ -101,7 +101,7 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
         if config.name.is_empty() && config.is_durable() {
             config.name.clone_from(&name);
         }
-        // A damaged consumer may be replaced, but not one whose state may be intact.
+        // A corrupt consumer may be replaced, but an unreadable consumer's state may be intact.
         if let Some(reason @ Unusable::Unreadable(_)) = entry.consumers.offline().get(&name) {
             return Err(ErrorKind::ConsumerOfflineReason.with(reason));
         }
@@ -172,11 +172,13 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
         }
         let ConsumerApi { entry, request, cx } = self;
         let id = named(entry, request)?;
-        // The sync is needed even with a `sync_interval`, or the journal would bring the consumer back
-        // after a mere kill. A consumer without a durable name may have any `inactive_threshold`.
+        // The sync is needed even with a `sync_interval`, or the journal would restore the consumer
+        // after a process kill. It is also needed for a consumer without a durable name, which may
+        // have any `inactive_threshold`.
         let outlives = entry.consumers.get(id).is_some_and(|it| it.consumer.store().is_in_files());
         if let Err(error) = entry.remove_consumer(id, cx) {
-            // A restart may bring it back, so it stays known and the request can be repeated.
+            // A restart may restore the consumer, so keep it as offline. The request can then be
+            // retried.
             let reason = Unusable::Unreadable(format!("its deletion has failed: {error}"));
             entry.set_consumer_offline(request.call.consumer(), Some(reason), cx);
             return Err(ErrorKind::StreamGeneral.with(error));
@@ -236,7 +238,8 @@ impl<'a, 'cx> ConsumerApi<'a, 'cx> {
     }
 }
 
-/// What the reply to a request for the consumer `id` tells a mirror or source of its origin.
+/// Returns the header that describes the origin to a mirror or source, in the reply to its request
+/// for the consumer `id`.
 fn origin_header(entry: &mut StreamEntry, id: ConsumerId, requested: &ConsumerConfig) -> Vec<u8> {
     if requested.sourcing {
         source_consumers::tell_history(entry, id)
@@ -303,7 +306,7 @@ pub(super) fn reset(
 
     let prepare = move |store: &mut dyn Store| {
         let counted = count.of(store);
-        // The reset repeats this lookup, and finds its block loaded or meets the error.
+        // The reset repeats this lookup, and then finds its block loaded or gets the same error.
         if let Some(time) = time {
             let _ = store.sequence_from_time(time);
         }
@@ -367,7 +370,7 @@ mod tests {
             ("d", "", both, 0),
             ("new", "update", r#""durable_name":"new","ack_policy":"explicit""#, 10149),
             ("e", "create", r#""name":"e","ack_policy":"explicit","filter_subject":"one""#, 0),
-            // An ephemeral one of the same configuration exists as well.
+            // An ephemeral consumer with the same configuration also exists.
             ("e", "create", r#""name":"e","ack_policy":"explicit","filter_subject":"one""#, 10148),
             ("e", "unknown", r#""name":"e","ack_policy":"explicit""#, 10025),
         ] {

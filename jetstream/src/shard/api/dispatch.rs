@@ -1,7 +1,7 @@
 //! Requests to the API: from the subject to the handler.
 //!
 //! Each request is parsed into a [`Command`] and handled once. Most handlers get only the entry of
-//! their stream. One that needs a job hands the rest of its work to [`Request::on_store`].
+//! their stream. A handler that needs a job passes the rest of its work to [`Request::on_store`].
 //!
 //! Invariant: a request passes the queue limits and the parser before any handler sees it. Only the
 //! reset of a consumer that runs here goes straight to that consumer.
@@ -27,8 +27,8 @@ use jetstream_util::time::Timestamp;
 pub(crate) const LONG_BODY: usize = 16 << 10;
 
 impl Shard {
-    /// Handles an API request. A job parses one with a long body, which then goes behind whatever
-    /// waits for its stream.
+    /// Handles an API request. A request with a long body is parsed by a job, and is then queued
+    /// behind the other input for its stream.
     pub(crate) fn api(
         &mut self,
         account: &str,
@@ -225,7 +225,8 @@ fn execute_on(api: StreamApi<'_, '_>, command: Command) -> Served {
     }
 }
 
-/// What a subject asks for, in the system account or another one; `None` if it gets no reply.
+/// Returns the call that a subject requests, in the system account or another account. Returns
+/// `None` if the request gets no reply.
 fn call_of(subject: &str, is_system: bool) -> Option<Call<'_>> {
     match Call::parse(subject) {
         call if !is_system => call.filter(|_| !is_served_by_asset(subject.as_bytes())),

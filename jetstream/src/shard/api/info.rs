@@ -107,7 +107,7 @@ pub struct StreamView {
     pub placement: Option<Placement>,
     /// The retention policy that was requested, which may not be in force yet.
     pub retention: RetentionPolicy,
-    /// Why reads could be stale, if the stream asks for strong ones.
+    /// The reason why reads could be stale, if the stream is configured for strong reads.
     pub stale_reads: Option<String>,
 }
 
@@ -116,10 +116,10 @@ type SubjectTotal = (Box<[u8]>, u64);
 
 /// The number of subjects on a page, so that none exceeds [`MAX_SUBJECTS_PAGE_BYTES`].
 ///
-/// It is the same at every offset, because nats.js asks for multiples of the first page's limit.
-/// Halving keeps it from changing with every new subject.
+/// The number is the same at every offset, because nats.js asks for multiples of the first page's
+/// limit. It is reduced by halving, so that it does not change with every new subject.
 pub(crate) fn subjects_per_page(all: &[SubjectTotal]) -> usize {
-    // The bytes before each subject, and those of all.
+    // The byte offset of each subject, and the total size.
     let (mut starts, mut bytes) = (vec![0_usize], 0_usize);
     for (subject, _) in all {
         bytes += json_bytes(subject);

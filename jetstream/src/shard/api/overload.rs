@@ -1,10 +1,10 @@
 //! Dropping messages and requests when more arrive at once than may wait.
 //!
-//! The limits count what waited together: everything dispatched to a shard at the same time, or as
-//! one backlog ([`Shard::set_backlog`](crate::shard::Shard::set_backlog)). A stream has limits only
-//! where the operator set them, because the shard's inbox is bounded already: it pauses clients,
-//! and refuses what routes and gateways bring. Requests always have limits; here those within the
-//! limit are served, where the Go server drops these too.
+//! The limits count the input that has waited together: everything that is dispatched to a shard at
+//! the same time, or as one backlog ([`Shard::set_backlog`](crate::shard::Shard::set_backlog)). A
+//! stream has limits only if the operator has set them, because the shard's inbox is already
+//! bounded: it pauses clients, and refuses messages from routes and gateways. Requests always have
+//! limits. We serve the requests within the limit, whereas the Go server drops those too.
 
 use crate::shard::Settings;
 use crate::shard::advisory::DroppedRequests;
@@ -66,7 +66,8 @@ struct RequestBurst {
     by_account: BTreeMap<String, u64>,
 }
 
-/// Requests of an account that are served although other accounts have filled the queue.
+/// The number of requests of an account that are served even if other accounts have filled the
+/// queue.
 const SPARED_REQUESTS: u64 = 64;
 
 impl RequestBurst {
@@ -87,7 +88,8 @@ impl RequestBurst {
 /// Invariant: each dropped request is reported once.
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
-    /// When the driver took the messages that it is handing in, if it needs several turns for them.
+    /// The time at which the driver took the current backlog, if it needs several turns to dispatch
+    /// it.
     backlog: Option<Timestamp>,
     changes: RequestBurst,
     infos: RequestBurst,
@@ -102,7 +104,7 @@ impl Requests {
         step.shift(self.backlog.iter_mut());
     }
 
-    /// When a message that is dispatched now counts as arrived.
+    /// Returns the arrival time of a message that is dispatched now.
     pub(crate) fn arrival(&self, now: Timestamp) -> Timestamp {
         self.backlog.unwrap_or(now)
     }
@@ -111,8 +113,8 @@ impl Requests {
         self.backlog = taken;
     }
 
-    /// Counts a request against the queue limits. Returns whether to serve it. One that needs all
-    /// shards is dropped unless the shard `can_gather`.
+    /// Counts a request against the queue limits. Returns whether to serve it. A request that needs
+    /// all shards is dropped unless the shard `can_gather`.
     pub(crate) fn takes(
         &mut self,
         account: &str,

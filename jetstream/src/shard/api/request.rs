@@ -1,4 +1,4 @@
-//! An API request on its way to its reply.
+//! An API request in progress, and its reply.
 //!
 //! Invariant: every reply leaves through [`Request::reply`], which also counts and audits it.
 
@@ -107,7 +107,7 @@ pub(crate) struct Request<'a> {
     pub account: &'a str,
     pub subject: &'a str,
     pub header: &'a [u8],
-    /// The message of which subject and header are parts.
+    /// The message that contains the subject and the header.
     pub message: &'a Incoming,
     pub requester: &'a dyn Requester,
     pub call: Call<'a>,
@@ -286,7 +286,7 @@ impl PendingRequest {
         Request::new(&self.account, subject, call, &self.message, &self.requester)
     }
 
-    /// Replies with an error, or with a body once the removal beside it is durable.
+    /// Replies with an error, or with a body once the accompanying removal is durable.
     pub(crate) fn respond(
         &self,
         outcome: ApiResult<(impl Serialize, Option<SyncTarget>)>,
@@ -330,8 +330,8 @@ impl ShardContext<'_> {
         self.audit(replied);
     }
 
-    /// Sends a cluster's reply after half a second, so that a better one from another server
-    /// arrives first.
+    /// Sends a cluster's reply after half a second, so that a better reply from another server can
+    /// arrive first.
     pub fn reply_later(&mut self, reply: &Bytes, json: Vec<u8>) {
         self.replies.delay(self.settings.replies_in(""), reply, &json, self.now);
     }

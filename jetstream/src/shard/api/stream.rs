@@ -1,6 +1,6 @@
 //! Requests about streams.
 //!
-//! Invariant: the reply to a change waits until that is durable.
+//! Invariant: the reply to a change waits until the change is durable.
 
 use super::consumer::ConsumerApi;
 use super::info::{InfoOptions, filter_of, page_of_subjects, subjects_per_page};
@@ -28,8 +28,8 @@ use jetstream_store::message::StoredMessage;
 use jetstream_store::read_budget::{ALLOWANCE, briefly, quickly};
 use jetstream_stream::{Following, PurgedStore, find_message, read_following};
 
-/// A job lists the subjects of a stream with more bytes. All of them may be in subjects, and JSON
-/// may need six for each.
+/// The subjects of a stream that is larger than this are listed by a job. All the stream's bytes
+/// may be in subjects, and JSON escaping may expand each byte to six.
 const MAX_LISTED_BYTES: u64 = 512 << 10;
 
 /// The handlers of one request about a running stream.
@@ -83,7 +83,8 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
             if !all.is_empty() {
                 let part;
                 (page, part) = Page::of(&all, requested.offset, subjects_per_page(&all));
-                // Only here is a page beyond the end shown with the requested offset.
+                // Unlike other lists, this list reports the requested offset for a page beyond the
+                // end.
                 page.offset = usize::try_from(requested.offset).unwrap_or(0);
                 info.state.subjects = page_of_subjects(part);
             }
@@ -144,7 +145,7 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
         })
     }
 
-    /// The lookup is tried here, then in a short job, then in a long one.
+    /// Gets a message. The lookup is tried inline, then in a short job, and then in a long job.
     pub(super) fn get_message(self, get: GetRequest) -> Served {
         let StreamApi { entry, request, cx } = self;
         if let Some(count) = headers::value(&request.message.header, headers::GET_FOLLOWING) {
@@ -173,7 +174,7 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
     }
 }
 
-/// The response to a removal, which waits until that is durable.
+/// Returns the response to a removal, which waits until the removal is durable.
 fn removal_response(request: &Request<'_>, outcome: ApiResult<impl serde::Serialize>) -> Served {
     Ok(Some(match outcome {
         Ok(body) => request.response(body).once_durable(Some(SyncTarget::Messages)),
@@ -264,7 +265,8 @@ mod tests {
     use crate::shard::tests::*;
     use serde_json::json;
 
-    /// Clients that ask for page after page take the offset of the reply for that of their request.
+    /// Clients that page through the subjects assume that the reply has the offset of their
+    /// request.
     #[test]
     fn a_page_of_subjects_behind_the_end_has_the_offset_asked_for() {
         both(|server, storage| {

@@ -1,8 +1,8 @@
 //! Streams and consumers that a cluster has assigned to this server. The meta group has already
 //! validated and committed their existence and configuration.
 //!
-//! Invariant: the files of a stream that has data or cannot be read are never replaced. A call
-//! that is repeated creates nothing twice.
+//! Invariant: the files of a stream that has data or cannot be read are never replaced. Repeating a
+//! call never creates anything twice.
 
 use crate::shard::api::announce::{RemovalReply, ReplyTo};
 use crate::shard::assets::create::NewStream;
@@ -24,7 +24,8 @@ impl Shard {
     /// separately. A replica stays idle until the cluster drives it. Returns the stream's id, and
     /// whether it is new.
     ///
-    /// A replica's damaged metadata is written anew. The caller must know that the files are its own.
+    /// A replica's corrupt metadata is rewritten. The caller must know that the files belong to
+    /// this stream.
     ///
     /// A job opens or creates its files. [`ShardEvent::Ready`](crate::shard::ShardEvent::Ready)
     /// then follows, and the assignment must be carried out again.
@@ -136,7 +137,7 @@ impl Shard {
         let (entry, mut cx) = self.split(id, now, out);
         let awaited = entry.zip(id).and_then(|(entry, id)| {
             let name = entry.consumers.get(id)?.consumer.name().to_owned();
-            // Files that stay have no assignment, so they are orphans.
+            // Any remaining files have no assignment, so they are treated as orphans.
             let _ = entry.remove_consumer(id, &mut cx);
             // A replica may have files from the time when it was unreplicated.
             cx.files.remove_stored_consumer(&entry.account, &entry.name, &name, cx.out);
@@ -158,8 +159,8 @@ impl Shard {
             })
     }
 
-    /// Has a job open or create the files of an assigned stream. Returns whether that job still
-    /// runs.
+    /// Starts a job that opens or creates the files of an assigned stream. Returns whether that job
+    /// is still running.
     fn open_ahead(
         &mut self,
         account: &str,
@@ -240,7 +241,7 @@ impl Shard {
     /// The stored configuration of a stream; `None` if it has no directory.
     ///
     /// # Errors
-    /// It has one that cannot be used.
+    /// The stream has a directory that cannot be used.
     pub fn stored_stream(
         &self,
         account: &str,
@@ -272,9 +273,9 @@ impl Shard {
         Ok(running.chain(self.files.subdirectories(&dir)?).collect())
     }
 
-    /// Moves the directory of a stream that does not run to `to`. The stream [is
-    /// opening](crate::shard::Openings::is_opening) until a job has made that durable: a power
-    /// loss must not undo the move when another stream has taken its place.
+    /// Moves the directory of a stream that is not running to `to`. The stream [is
+    /// opening](crate::shard::Openings::is_opening) until a job has made the move durable: a power
+    /// loss must not undo the move after another stream has taken its place.
     ///
     /// # Errors
     /// When it cannot be renamed. A failure of the job is logged.

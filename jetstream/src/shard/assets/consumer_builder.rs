@@ -1,8 +1,8 @@
-//! Making the engine of a consumer. Every consumer is made here: a new one alone or in a cluster, a
-//! recovered one, and the successor of a replica.
+//! Constructs the engine of a consumer. Every consumer is constructed here: a new consumer on a
+//! single server or in a cluster, a recovered consumer, and the successor of a replica.
 //!
-//! Invariant: the state in a consumer's own store wins over the one that it is given to start with.
-//! Only a replica that does not lead takes that as committed.
+//! Invariant: the state in a consumer's own store takes precedence over the given starting state.
+//! Only a follower uses the given state as its committed state.
 
 use crate::shard::ShardContext;
 use crate::shard::recovery::files::open_consumer;
@@ -19,7 +19,7 @@ use jetstream_stream::Stream;
 use jetstream_util::time::{DateTime, Timestamp};
 use std::sync::Arc;
 
-/// What opens a consumer's own store, on any thread.
+/// The parameters for opening a consumer's own store on any thread.
 pub(crate) struct ConsumerFiles {
     pub directory: Arc<ConsumerDirectory>,
     /// The storage type of the consumer's stream.
@@ -43,7 +43,8 @@ impl ConsumerFiles {
     }
 }
 
-/// What a consumer takes from its stream and its shard, so that any thread can make it.
+/// The data that a consumer needs from its stream and its shard, so that any thread can construct
+/// it.
 pub(crate) struct ConsumerBuilder {
     name: String,
     created: DateTime,
@@ -82,8 +83,8 @@ impl ConsumerBuilder {
         ConsumerBuilder { recovering, asleep, ..self }
     }
 
-    /// Makes a consumer on an open store, which a replica has in memory. It starts with `state`,
-    /// unless the store has one.
+    /// Constructs a consumer on an open store, which is in memory for a replica. The consumer
+    /// starts with `state`, unless the store already has a state.
     pub(crate) fn build(
         self,
         messages: StoreRef<'_>,

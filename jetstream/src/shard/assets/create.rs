@@ -1,8 +1,9 @@
 //! Creating streams.
 //!
-//! Creating a file waits for the file system's journal, which is slow while other streams sync. So
-//! a job creates the files of a new stream. The catalog has its name and subjects meanwhile, and
-//! requests about it wait. For a cluster, see [`Shard::host_stream`].
+//! Creating a file waits for the file system's journal, which is slow while other streams sync. A
+//! job therefore creates the files of a new stream. Meanwhile the catalog reserves the stream's
+//! name and subjects, and requests about the stream wait. For a cluster, see
+//! [`Shard::host_stream`].
 
 use crate::shard::Unusable;
 use crate::shard::accounts::usage::StreamResources;
@@ -50,7 +51,7 @@ impl Creations {
     }
 }
 
-/// What a stream is made of, besides its store.
+/// The properties of a new stream, besides its store.
 pub(crate) struct NewStream<'a> {
     pub account: &'a str,
     pub config: StreamConfig,
@@ -66,7 +67,7 @@ struct Creation {
     /// `None` for a mirror that starts over.
     requester: Option<PendingRequest>,
     store: Arc<PendingStore>,
-    /// The stream without metadata whose files it takes over.
+    /// The offline stream without metadata whose files the new stream takes over.
     replaced: Option<OfflineStream>,
     _charge: Charge,
 }
@@ -186,8 +187,8 @@ impl Shard {
         Ok(None)
     }
 
-    /// Adds a stream whose files a job was to create, and answers. Waits for the files if the job
-    /// has not finished.
+    /// Adds a stream whose files a job is creating, and answers the request. Waits for the files if
+    /// the job has not finished.
     pub(crate) fn end_creation(&mut self, name: StreamKey, now: Timestamp, out: &mut dyn Host) {
         let Some(Creation { config, created, requester, store, replaced, .. }) =
             self.creations.0.remove(&name)
@@ -211,7 +212,7 @@ impl Shard {
         self.dispatch_requests(name, now, out);
     }
 
-    /// The reply to a stream's creation, which is sent when that is durable.
+    /// Returns the reply to a stream's creation, which is sent once the creation is durable.
     fn creation_response(
         &mut self,
         request: &Request<'_>,
@@ -226,9 +227,9 @@ impl Shard {
 
     /// A function that creates the store of a stream that the catalog has recorded, on any thread.
     ///
-    /// A replica's store is synced at once, because its next sync may be minutes away. Until then
-    /// its metadata has no name that a Go server reads, and a power loss may take its directory,
-    /// with the only copy of its unreplicated consumers.
+    /// A replica's store is synced immediately, because its next sync may be minutes away. Until a
+    /// sync, its metadata is not under a file name that a Go server reads, and a power loss may
+    /// remove its directory, including the only copy of its unreplicated consumers.
     pub(crate) fn store_creator(
         &self,
         new: &NewStream<'_>,
@@ -264,7 +265,8 @@ impl Shard {
         }
     }
 
-    /// Starts a new stream with its store. If there is none, the catalog forgets the stream.
+    /// Starts a new stream with its store. If the store could not be created, the catalog forgets
+    /// the stream.
     pub(crate) fn add_new_stream(
         &mut self,
         new: NewStream<'_>,
@@ -296,7 +298,8 @@ impl Shard {
                 let reason = Unusable::Unreadable("it is opened at the next start".to_owned());
                 entry.set_consumer_offline(&name, Some(reason), cx);
             }
-            // Nothing says which consumers the messages of a former stream had.
+            // It is unknown which consumers the messages of a former stream had, so keep the
+            // messages.
             entry.sync.kept.through = entry.stream.last_sequence();
             entry.is_new = !is_replica && entry.stream.config().storage == StorageType::File;
             entry.write_stream(cx, |entry, cx| {
@@ -420,8 +423,8 @@ mod tests {
         assert!(!watched.bench.engine.backlog.has_names());
     }
 
-    /// Power is lost at every call of a creation. Whatever it leaves, the same can be created after
-    /// it, and is there after the next loss.
+    /// Loses power at every disk call of a creation. Whatever files remain, the same asset can be
+    /// created afterwards, and survives the next power loss.
     #[test]
     #[ignore = "long"]
     fn a_creation_that_was_cut_short_can_be_repeated() {

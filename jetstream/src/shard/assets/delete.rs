@@ -1,8 +1,8 @@
 //! Deleting and stopping streams.
 //!
-//! A stream may have very many consumers, so they leave in steps. Meanwhile the stream is
-//! suspended: it stores, delivers and removes nothing, so no message is removed because the
-//! consumer that needs it has left already.
+//! A stream may have very many consumers, so they are removed in steps. Meanwhile the stream is
+//! suspended: it stores, delivers and removes nothing. This prevents a message from being removed
+//! just because the consumer that needs it has already been removed.
 //!
 //! Invariant: a stream leaves the shard after its last consumer, and frees its name and subjects
 //! only then.
@@ -51,8 +51,8 @@ impl Shard {
         );
     }
 
-    /// Deletes a stream with its consumers. `then` gets what a reply must wait for until that is
-    /// durable, if anything. A stream with few consumers and no job is gone when this returns.
+    /// Deletes a stream with its consumers. `then` gets the sync that a reply must wait for, if
+    /// any. A stream with few consumers and no job is gone when this returns.
     pub(crate) fn delete_stream(
         &mut self,
         id: StreamId,
@@ -69,7 +69,8 @@ impl Shard {
         };
 
         let end = move |shard: &mut Shard, (), now, out: &mut dyn Host| {
-            // In a cluster the requests that wait are dropped: the stream may go on elsewhere.
+            // In a cluster, the waiting requests are dropped, because the stream may continue on
+            // another server.
             let is_alone = shard.settings().clustered.is_none();
             let entry = shard.streams.get_mut(id).filter(|_| is_alone);
             let name =
@@ -142,8 +143,8 @@ impl Shard {
         closing.run_now(&mut self.context(now, out));
     }
 
-    /// Begins to stop a stream, while others are served. Its files are closed once it neither runs
-    /// nor [`is_opening`](crate::shard::Openings::is_opening).
+    /// Begins to stop a stream, while other streams are served. The stream's files are closed once
+    /// it is neither running nor [`is_opening`](crate::shard::Openings::is_opening).
     pub fn start_unloading(&mut self, id: StreamId, now: Timestamp, out: &mut dyn Host) {
         let entry = self.streams.get(id).filter(|entry| entry.queue.phase() != Phase::Ending);
         let Some(key) = entry.map(StreamEntry::key) else { return };
@@ -214,7 +215,7 @@ mod tests {
         bench.engine.check_invariants();
     }
 
-    /// They used to be dropped with the stream.
+    /// Regression test: these requests used to be dropped with the stream.
     #[test]
     #[ignore = "long"]
     fn requests_that_wait_behind_a_deletion_are_answered_in_order() {
@@ -259,7 +260,8 @@ mod tests {
         assert_eq!((&state["messages"], &state["consumer_count"]), (&1.into(), &CONSUMERS.into()));
     }
 
-    /// The second deletion used to remove the hidden files of the first one itself.
+    /// Regression test: the second deletion used to remove the hidden files of the first deletion
+    /// itself.
     #[test]
     fn a_stream_is_deleted_again_before_its_old_files_are_gone() {
         let disk = Arc::new(SimDisk::new(1));

@@ -29,7 +29,7 @@ const STREAM_CLOSED: &str = "stream closed";
 /// A stream that is not opened.
 pub(crate) struct OfflineStream {
     pub config: StreamConfig,
-    /// Why it is offline.
+    /// The reason why the stream is offline.
     pub reason: String,
     pub dir: PathBuf,
     /// The stream's consumers, each with its own offline reason, if it has one.
@@ -48,8 +48,8 @@ pub(crate) struct StoredConsumer {
     pub offline: Option<String>,
 }
 
-/// Why a stored asset with this metadata is offline; `strict` is the result of decoding it with
-/// unknown fields refused.
+/// Returns the reason why a stored asset with this metadata is offline, if it is. `strict` is the
+/// result of decoding the asset with unknown fields refused.
 fn reason(metadata: &Metadata, strict: Result<(), String>) -> Option<String> {
     if level::supports(metadata) {
         return strict.err().map(|error| format!("decoding error: {error}"));
@@ -66,13 +66,13 @@ fn reason(metadata: &Metadata, strict: Result<(), String>) -> Option<String> {
     })
 }
 
-/// Why a stream with this `meta.inf` is offline.
+/// Returns the reason why a stream with this `meta.inf` is offline, if it is.
 pub(crate) fn stream_reason(json: &[u8], config: &StreamConfig) -> Option<String> {
     let strict = decode::<IgnoredAny>(json, &shapes::STREAM_META, true).map(|_| ());
     reason(&config.metadata, strict)
 }
 
-/// Why a consumer with this `meta.inf` is offline.
+/// Returns the reason why a consumer with this `meta.inf` is offline, if it is.
 pub(crate) fn consumer_reason(json: &[u8], meta: &ConsumerMeta) -> Option<String> {
     let strict = decode::<IgnoredAny>(json, &shapes::CONSUMER_META, true).map(|_| ());
     reason(&meta.config.metadata, strict)
@@ -133,7 +133,8 @@ impl OfflineStream {
 
 /// The offline streams of a shard.
 ///
-/// Invariant: none of them runs, and the catalog keeps their names and subjects taken.
+/// Invariant: none of these streams is running, and the catalog keeps their names and subjects
+/// reserved.
 #[derive(Default)]
 pub(crate) struct OfflineStreams {
     streams: BTreeMap<StreamKey, OfflineStream>,
@@ -159,7 +160,7 @@ impl OfflineStreams {
         self.unlisted.insert(account.to_owned(), reason);
     }
 
-    /// Why the streams of an account are unknown, if they are.
+    /// Returns the reason why the streams of an account could not be listed, if any.
     pub(crate) fn unlisted(&self, account: &str) -> Option<&str> {
         self.unlisted.get(account).map(String::as_str)
     }
@@ -184,7 +185,7 @@ impl OfflineStreams {
     }
 
     /// Frees the name of a stream that lacks its metadata, if a stream with `config` would find its
-    /// messages. The caller inserts it again if that creation fails.
+    /// messages. If that creation fails, the caller inserts the offline stream again.
     pub(crate) fn take_for_creation(
         &mut self,
         account: &str,

@@ -1,7 +1,8 @@
-//! The copy of a replica's [`StoreTail`] that outlives another crash, after the store was cut back.
+//! The saved copy of a replica's [`StoreTail`], which survives another crash after the store has
+//! been truncated.
 //!
-//! It is staged like an atomic batch. So it is encrypted like the stream, and goes when that starts
-//! as an unreplicated one.
+//! The copy is staged like an atomic batch. It is therefore encrypted like the stream, and is
+//! removed when the stream starts unreplicated.
 //!
 //! Invariant: the copy only grows, until the stream's own store is synced or the disk is full.
 
@@ -17,7 +18,7 @@ use jetstream_stream::context::StagingArea;
 use jetstream_util::time::Timestamp;
 use std::path::PathBuf;
 
-/// The stage of a batch has a longer name.
+/// The name of the staging store. It cannot collide with that of a batch, which is longer.
 const NAME: &str = "tail";
 
 /// The copy of one replica's tail, which need not exist; see the module.
@@ -36,16 +37,16 @@ impl SavedTail {
         SavedTail { files: files.clone(), staging, dir: paths::batches(&dir).join(NAME), now }
     }
 
-    /// False if there is surely no copy.
+    /// Returns `false` only if there is certainly no copy.
     pub fn may_exist(&self) -> bool {
         self.files.exists(&self.dir) != Ok(false)
     }
 
-    /// Adds `tail` to the copy, and returns all that both have. It waits for the disk.
+    /// Adds `tail` to the copy, and returns the messages of both. This waits for the disk.
     ///
     /// # Errors
-    /// The disk fails. If it is only full, the replica goes on without a copy: nothing else could
-    /// make room.
+    /// The disk fails. If the disk is only full, the replica continues without a copy, because
+    /// nothing else could free space.
     pub fn merge(mut self, tail: StoreTail, is_mirror: bool) -> StoreResult<StoreTail> {
         if tail.is_empty() && !self.may_exist() {
             return Ok(tail);
@@ -63,7 +64,8 @@ impl SavedTail {
         Ok(tail.joined(saved))
     }
 
-    /// Syncs the replica's `store`, which has all that it needs of the copy, and removes the copy.
+    /// Syncs the replica's `store`, which now has all messages that it needs from the copy, and
+    /// removes the copy.
     ///
     /// # Errors
     /// The disk fails.

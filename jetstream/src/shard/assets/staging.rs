@@ -1,4 +1,4 @@
-//! The stores in which the atomic batches of a stream in files wait for their commit.
+//! The staging stores in which the atomic batches of a file stream wait for their commit.
 //!
 //! Invariant: the stage of a batch that is partly stored stays until the rest is stored too.
 
@@ -47,15 +47,16 @@ impl FileStaging {
         }
     }
 
-    /// Completes the batch that a stream was committing when the server stopped, and drops other
-    /// ones.
+    /// Completes the batch that a stream was committing when the server stopped, and drops all
+    /// other batches.
     pub(crate) fn recover(mut self, stream: &mut Stream, out: &mut dyn Host) {
         if let Err(error) = self.finish_batch(stream) {
-            // The stage is kept: the next start may be able to read it to its end.
+            // Keep the staging store, because the next startup may be able to read it completely.
             let label = format!("'{} > {}'", self.account, stream.config().name);
             out.log(Level::Warn, &format!("  Error recovering a batch of stream {label}: {error}"));
             if error.is_io() {
-                // Behind another message, the batch could never be completed.
+                // Stop the stream: if another message were stored, the batch could never be
+                // completed.
                 stream.start_failed(error);
             }
         } else {
@@ -123,7 +124,8 @@ mod tests {
         }
     }
 
-    /// A stream whose last sequence had no message was taken for one without an unfinished batch.
+    /// Regression test: a stream whose last sequence had no message was assumed to have no
+    /// unfinished batch.
     #[test]
     #[ignore = "long"]
     fn a_batch_with_unwanted_messages_is_whole_or_absent_after_a_fault_at_any_call() {
@@ -134,7 +136,8 @@ mod tests {
                 let config = r#","subjects":["a","b"],"retention":"interest","max_bytes":100000"#;
                 bench.create("S", &format!(r#"{config},"allow_atomic":true"#));
                 bench.consumer("S", "c", r#","filter_subject":"a""#);
-                // This one looks unfinished, and must not be completed from the next one's stage.
+                // This batch looks unfinished, and must not be completed from the next batch's
+                // staging store.
                 publish_batch(&mut bench, &["a", "b"]);
                 bench.settle();
 
@@ -159,8 +162,9 @@ mod tests {
         }
     }
 
-    /// A batch was half moved into its stream when the power went. A disk that fails while the rest
-    /// is moved must not cost the rest: its stage was removed once the start was over.
+    /// A batch was half committed when power was lost. A disk failure during its recovery must not
+    /// lose the rest of the batch. The staging store used to be removed at the end of startup
+    /// regardless.
     #[test]
     #[ignore = "long"]
     fn a_batch_whose_recovery_failed_keeps_its_stage() {
@@ -171,7 +175,7 @@ mod tests {
             bench.api("STREAM.INFO.S", "")["state"]["messages"].as_u64().unwrap_or(0)
         };
         let mut failed_recoveries = 0;
-        // What a power loss leaves is for the disk's seed to say.
+        // The disk's seed determines which writes survive a power loss.
         let (mut seed, mut step) = (0, 0);
         while seed < 8 {
             let disk = SimDisk::new(seed * 1_000 + step);
@@ -223,7 +227,8 @@ mod tests {
         assert!(failed_recoveries > 0, "the case came up");
     }
 
-    /// A batch found the stage of its predecessor, which was not synced yet, and was refused.
+    /// Regression test: a batch found the unsynced staging store of its predecessor, and was
+    /// refused.
     #[test]
     fn pipelined_batches_may_have_the_same_id_and_sync_only_in_jobs() {
         let mut watched = Watched::new();

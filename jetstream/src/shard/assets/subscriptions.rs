@@ -64,7 +64,7 @@ impl ShardContext<'_> {
             return;
         }
 
-        // Only the completion of a job can reach other streams. Until then,
+        // Other streams can be reached only from the completion of a job. Until then,
         // `Subscriptions::redirect_get` keeps the mirrors from answering.
         let owner = account.to_owned();
         self.jobs.spawn(
@@ -113,7 +113,8 @@ impl Subscriptions {
         self.changes.is_some()
     }
 
-    /// Follows the stream's configuration and role. [`Subscriptions::apply_changes`] must follow.
+    /// Updates the subscriptions to match the stream's configuration and role. Call
+    /// [`Subscriptions::apply_changes`] afterwards.
     pub(crate) fn update(&mut self, stream: &Stream, cx: &mut ShardContext<'_>) {
         let config = stream.config();
         // In a cluster, rate limits follow the assignments, which every server has.
@@ -355,7 +356,7 @@ impl SubjectChanges {
         // Drops run first, so one cannot undo an addition that is still pending.
         let pending: HashSet<&String> = self.added.iter().collect();
         let must_drop = |subject: &&String| !has.contains(subject) && !pending.contains(subject);
-        // Drop the newest first, so that each is found at once.
+        // Drop the newest subjects first, so that each lookup finds its subject immediately.
         self.dropped.extend(before.iter().rev().filter(must_drop).cloned());
         self.added.retain(|subject| has.contains(subject));
         self.added.extend(after.iter().filter(|s| !had.contains(s)).cloned());

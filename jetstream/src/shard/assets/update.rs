@@ -1,4 +1,4 @@
-//! Giving a stream's store a new configuration, alone or in a cluster.
+//! Applies a new configuration to a stream's store, on a single server or in a cluster.
 //!
 //! Invariant: the store of a replica keeps its [`Limits`] until an entry of its log changes them.
 
@@ -12,7 +12,7 @@ use jetstream_util::time::Timestamp;
 /// The configuration that a stream must adopt, and the outcome of storing the new configuration.
 pub(crate) type Updated = (StreamConfig, StoreResult<()>);
 
-/// A stream's new configuration on its way to the store.
+/// A stream's new configuration that has not been stored yet.
 pub(crate) struct StreamUpdate {
     config: StreamConfig,
     limits: Limits,
@@ -21,7 +21,7 @@ pub(crate) struct StreamUpdate {
 }
 
 impl StreamUpdate {
-    /// A replica that stays one `follows_log`.
+    /// `follows_log` is true for a replica that remains a replica after the update.
     pub(crate) fn new(stream: &Stream, config: StreamConfig, follows_log: bool) -> StreamUpdate {
         let limits = if follows_log { stream.limits_in_force() } else { Limits::of(&config) };
         let expires_first = follows_log && stream.leads() && raises_age(stream.config(), &config);
@@ -42,11 +42,13 @@ impl StreamUpdate {
     pub(crate) fn store(self, store: &mut dyn Store, now: Timestamp) -> Updated {
         let mut update = || {
             if self.expires_first {
-                // An update expires what is due, which a Go follower may have done already.
+                // Updating with the old configuration expires the messages that are due, as a Go
+                // follower may already have done.
                 store.update_config(store.config().clone(), now)?;
             }
             store.update_config(self.limits.applied_to(&self.config), now)?;
-            // A replica may not sync for minutes, and recovery expires by the age that it finds.
+            // A replica may not sync for minutes, and recovery expires messages by the `max_age`
+            // that it finds on disk.
             if self.follows_log { store.sync().map(drop) } else { Ok(()) }
         };
         let stored = update();

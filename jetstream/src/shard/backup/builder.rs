@@ -40,13 +40,13 @@ use std::sync::Arc;
 
 /// By how much a stored message can exceed `max_payload`: a server adds headers of its own.
 const ADDED_HEADER_BYTES: u64 = 8 << 10;
-/// A consumer's state with more entries keeps only those of messages that the stream has. A real
-/// consumer can have a few others, for messages that were removed a moment ago.
+/// A consumer state with more entries than this keeps only the entries of messages that the stream
+/// has. A genuine consumer can have a few other entries, for messages that were just removed.
 const MAX_UNCHECKED_ENTRIES: usize = 64;
 /// Bytes of memory for a pending or redelivered entry of a consumer.
 const ENTRY_BYTES: u64 = 32;
-/// What a long gap between two messages takes: a store starts a new block for it. A shorter one
-/// counts a byte for [`SKIPPED_PER_BYTE`] sequences.
+/// The bytes charged for a long gap between two messages, for which a store starts a new block. A
+/// shorter gap is charged one byte for every [`SKIPPED_PER_BYTE`] sequences.
 const GAP_BYTES: u64 = 4 << 10;
 const SKIPPED_PER_BYTE: u64 = 16;
 
@@ -72,7 +72,7 @@ impl Plan {
     }
 }
 
-/// A stream that is complete, but not in its place.
+/// A stream that is complete, but has not been moved to its final directory.
 pub(super) struct Complete {
     plan: Plan,
     /// The store of a stream that has no files.
@@ -80,7 +80,7 @@ pub(super) struct Complete {
     contents: Contents,
 }
 
-/// A stream that was opened in its place.
+/// A stream that was opened in its final directory.
 pub(super) struct Placed {
     pub store: Box<dyn Store>,
     pub contents: Contents,
@@ -92,12 +92,12 @@ pub(super) struct Contents {
     pub created: DateTime,
     /// The last message that may look unneeded although nobody has acknowledged it.
     pub kept_through: StreamSequence,
-    /// The stream has another configuration than it had before.
+    /// The stream is restored with a different configuration than it had.
     pub is_updated: bool,
     pub consumers: Vec<StoredConsumer>,
     /// The stores of the consumers without files.
     pub consumers_in_memory: Vec<ConsumerStore>,
-    /// Why the messages may differ from those of the stream that the backup was taken of.
+    /// The reasons why the messages may differ from those of the original stream.
     pub warnings: Vec<&'static str>,
     /// Drop this once the stream counts its own bytes.
     pub claim: Claim,
@@ -133,13 +133,14 @@ pub(super) struct StreamBuilder {
     /// The backup's epochs. A tar and a backup of the Go server have none.
     epochs: EpochRecord,
     is_updated: bool,
-    /// Whether a malformed TTL fails the restore. The Go server takes a tar with one.
+    /// Whether a malformed TTL fails the restore. The Go server accepts a malformed TTL in a tar.
     checks_ttls: bool,
     /// The next sequence to be stored or skipped.
     next: StreamSequence,
     /// The last sequence, if the backup has announced it.
     last: StreamSequence,
-    /// The backup's positions. They are set last, as each message sets its source back.
+    /// The backup's source positions. They are set last, because each stored message moves its
+    /// source's position back.
     sources: Option<ExportedPositions>,
     stored_bytes: u64,
     memory_bytes: u64,
@@ -238,8 +239,9 @@ impl StreamBuilder {
         })
     }
 
-    /// The bytes of all messages that were stored. Those that a limit has displaced since count
-    /// too, because they stay on the disk until the stream is complete. So do nearly empty blocks.
+    /// Returns the bytes of all messages that were stored, plus the overhead of nearly empty
+    /// blocks. Messages that a limit has since displaced count too, because they stay on disk until
+    /// the stream is complete.
     pub(super) fn stored_bytes(&self) -> u64 {
         match &self.filled {
             Filled::Files(store) => self.stored_bytes + store.surcharge_bytes(),
@@ -247,7 +249,7 @@ impl StreamBuilder {
         }
     }
 
-    /// About how much memory the consumers and the gaps between the messages take.
+    /// Returns the approximate memory that the consumers and the gaps between the messages take.
     pub(super) fn memory_bytes(&self) -> u64 {
         self.memory_bytes
     }
@@ -259,8 +261,9 @@ impl StreamBuilder {
         now: Timestamp,
     ) -> Result<(), ApiError> {
         let ConsumerBackup { name, created, mut config, state } = backup;
-        // A mirror or source may still listen on the old subject, and would acknowledge new messages
-        // under sequences that it knows. Silence makes it ask, and so learn of the restore.
+        // A mirror or source may still listen on the old subject, and would acknowledge new
+        // messages under sequences that it has already seen. With a new subject, it gets no
+        // deliveries, repeats its request, and so learns of the restore.
         if config.sourcing && config.is_push() && name.starts_with("JS_") {
             config.deliver_subject.push('R');
         }
@@ -326,7 +329,8 @@ impl StreamBuilder {
         let stream = &StreamConfig { max_consumers, ..plan.config.clone() };
         let limits = &plan.consumer_limits;
 
-        // The stream may be restored with another number of replicas, which 0 follows.
+        // The stream may be restored with a different number of replicas. A consumer with 0
+        // inherits that number.
         let must_match = stream.retention != RetentionPolicy::Limits;
         if config.num_replicas > stream.num_replicas
             || (must_match && (1..stream.num_replicas).contains(&config.num_replicas))
@@ -436,7 +440,8 @@ impl StreamBuilder {
         let state = self.filled.store().fast_state();
         self.epochs.restored_through = Some(state.last_seq.get());
         if plan.config.mirror.is_none() {
-            // A crash may keep the stream's next messages without their own epoch.
+            // After a crash, the stream's next messages may have survived without the record of
+            // their epoch.
             let id = EpochId::first(self.created.to_timestamp());
             self.epochs.own.begin(id, state.last_seq.next().get());
         }
@@ -471,7 +476,7 @@ impl StreamBuilder {
         Ok(Complete { plan, memory, contents })
     }
 
-    /// Removes the messages that the stream of a tar did not have any more.
+    /// Removes the messages that had been removed from the stream of a tar.
     fn remove(&mut self, removals: &Removals, now: Timestamp) -> StoreResult<()> {
         let mut from = StreamSequence::new(1);
         while let Some(sequence) = self.filled.store().next_sequence_from(from) {
@@ -489,19 +494,19 @@ impl StreamBuilder {
             self.filled.store().purge()?;
         }
         if let Some(time) = removals.last_time.filter(|_| self.last >= self.next) {
-            // A skipped sequence has no time of its own, but that of a removed message has.
+            // A skipped sequence has no timestamp, but the sequence of a removed message has one.
             self.skip_to(self.last, now)?;
             self.store_next(NewMessage { subject: b"_", ..NewMessage::default() }, time, now)?;
             self.filled.store().remove(self.last)?;
         } else if self.stored_bytes == 0 && self.last >= self.next {
-            // Unlike a skip, this gives no time to a stream that never had a message.
+            // Unlike a skip, this sets no timestamp on a stream that never had a message.
             self.next = self.last.next();
             self.filled.store().compact(self.next)?;
         }
         Ok(())
     }
 
-    /// Gives the filled store the settings that it was filled without.
+    /// Applies the settings that were disabled while the store was being filled.
     fn configure(&mut self, config: &StreamConfig, now: Timestamp) -> StoreResult<()> {
         self.filled.drop_effects();
         let store = self.filled.store();
@@ -541,8 +546,8 @@ impl Complete {
         let update = |mut store: Box<dyn Store>| {
             if is_changed {
                 store.update_config(config.clone(), now)?;
-                // Also with a `sync_interval`: files with another time of creation belong to
-                // another stream, so a start would set them aside.
+                // Sync even with a `sync_interval`. Files with a different creation time belong to
+                // another stream, so the next startup would set them aside.
                 store.sync()?;
             }
             Ok(store)
@@ -591,7 +596,7 @@ mod tests {
     use crate::shard::tests::backups::{backup, state};
     use crate::shard::tests::*;
 
-    /// One such message made every backup of its stream useless.
+    /// Regression test: one such message made every backup of its stream useless.
     #[test]
     fn a_message_that_was_published_to_a_wildcard_is_restored() {
         for mut bench in [Bench::new(), Bench::with_archives(Arc::new(SimDisk::new(1)))] {

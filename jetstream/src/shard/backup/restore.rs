@@ -42,7 +42,8 @@ use std::time::Duration;
 
 /// How long the client may take for a chunk.
 const CHUNK_WAIT: Duration = Duration::from_secs(5);
-/// Restores of one account on a shard. On a single server they count as streams only when they end.
+/// The maximum number of concurrent restores of one account on a shard. On a single server, they
+/// count as streams only when they end.
 const MAX_RESTORES: usize = 64;
 /// Bytes of chunks that may wait to be unpacked. Clients wait for each one to be acknowledged, or
 /// for a few together.
@@ -52,8 +53,8 @@ const DISCARDED_CHUNK: &[u8] = b"-";
 
 /// The restores of a shard.
 ///
-/// Invariant: one leaves only by [`Restoring::close`], which frees its subscription, timer
-/// and unpacked files.
+/// Invariant: a restore is removed only by [`Restoring::close`], which frees its subscription,
+/// timer and unpacked files.
 #[derive(Default)]
 pub(crate) struct Restores {
     running: BTreeMap<RestoreId, Box<Restoring>>,
@@ -103,10 +104,12 @@ pub(crate) struct Restoring {
     /// See [`Budget::free_memory`].
     free_memory: u64,
     has_job: bool,
-    /// Chunks with their reply subjects; the first one is being unpacked. An empty one is the end.
+    /// The chunks with their reply subjects. The first chunk is being unpacked. An empty chunk
+    /// marks the end.
     chunks: VecDeque<(Bytes, Bytes)>,
     waiting_bytes: usize,
-    /// Why the restore has failed. The client gets the error after it has sent everything.
+    /// The reason why the restore has failed. The client gets the error after it has sent
+    /// everything.
     failed: Option<ApiError>,
     /// The stream is being moved into place, and its name is reserved.
     is_placed: bool,
@@ -250,7 +253,7 @@ impl Restoring {
     /// Ends a restore whose client has stopped sending chunks.
     pub(crate) fn tick(&mut self, cx: &mut ShardContext<'_>) {
         if self.deadline > cx.now || !self.chunks.is_empty() {
-            // While chunks wait to be unpacked, the delay is not the client's.
+            // While chunks wait to be unpacked, the client is not responsible for the delay.
             let deadline = self.deadline.max(cx.now.saturating_add(CHUNK_WAIT));
             return cx.schedule.arm(Asset::Restore(self.id), Some(deadline));
         }
@@ -306,7 +309,7 @@ impl Restoring {
         self.discard_unpacked(cx);
     }
 
-    /// Has other threads free what was unpacked. No other restore gets the directory's name.
+    /// Frees the unpacked data on other threads. No other restore reuses the directory's name.
     fn discard_unpacked(&mut self, cx: &mut ShardContext<'_>) {
         if let Some(unpacker) = self.unpacker.take() {
             cx.jobs.spawn_free(&self.account, unpacker);
@@ -627,7 +630,7 @@ impl Shard {
 }
 
 impl ShardContext<'_> {
-    /// Deletes the store of a stream that was restored in vain.
+    /// Deletes the store of a restored stream that could not be added.
     fn discard_store(&mut self, account: &str, mut store: Box<dyn Store>) {
         // Report only the first error.
         if let Ok(Some(removal)) = store.start_delete() {
@@ -715,7 +718,7 @@ mod tests {
         let (_, archive) = bench.snapshot("S", "");
         bench.api("STREAM.DELETE.S", "");
         let config = r#"{"config":{"name":"S"}}"#;
-        // No more chunks come, after so many that some of it is unpacked.
+        // The client stops sending after enough chunks that a part of the archive is unpacked.
         bench.create("L", "");
         let mut random = 1u64;
         for _ in 0..300 {
@@ -741,12 +744,12 @@ mod tests {
         bench.chunk(&to, &archive[..2000]);
         bench.publish_in("$G", &to, "", "", &archive[2000..]);
         assert_eq!(leftovers(&disk), 0);
-        // It ends too early.
+        // The archive ends too early.
         let to = bench.start_restore("S", config);
         bench.chunk(&to, &archive[..2000]);
         let response = bench.chunk(&to, b"");
         assert!(response.contains("\"err_code\":10062"), "{response}");
-        // It is damaged.
+        // The archive is corrupt.
         let mut damaged = archive.clone();
         damaged[30] ^= 0x55;
         let response = bench.restore("S", config, &damaged);

@@ -71,7 +71,7 @@ impl Allowance {
         Some(Allowance { counters: counters.clone(), kept_bytes: 0 })
     }
 
-    /// Sets the bytes of removed messages that the snapshot keeps.
+    /// Sets the size of the removed messages that the snapshot keeps.
     fn keep(&mut self, bytes: i64) {
         let more = bytes - std::mem::replace(&mut self.kept_bytes, bytes);
         if more != 0 {
@@ -144,8 +144,8 @@ impl<'a> End<'a> {
 
 /// The snapshots that a shard sends.
 ///
-/// Invariant: one leaves only by [`Snapshot::end`], which notifies its receiver and frees
-/// its subscription, timer and files.
+/// Invariant: a snapshot is removed only by [`Snapshot::end`], which notifies its receiver and
+/// frees its subscription, timer and files.
 #[derive(Default)]
 pub(crate) struct Snapshots {
     by_id: BTreeMap<SnapshotId, Box<Snapshot>>,
@@ -280,7 +280,7 @@ impl Snapshot {
         }
 
         if error.is_some() || is_last {
-            // If the archive has met damage, the store's maintenance has become due.
+            // If reading the archive has found corruption, the store's maintenance is now due.
             cx.schedule.arm(Asset::Stream(self.stream), Some(cx.now));
         }
         if let Some(error) = error {
@@ -324,7 +324,7 @@ impl Snapshot {
             SnapshotPhase::Sending if self.free_slots == 0 => {
                 self.end(End::NoFlowResponse, cx);
             }
-            // Slots are free, so the delay is this server's.
+            // Slots are free, so this server is responsible for the delay.
             SnapshotPhase::Sending => self.wait(ACK_WAIT, cx),
         }
     }
@@ -391,7 +391,7 @@ impl Captured {
         if is_tar { Captured::Tar(Vec::new()) } else { Captured::Backup(Vec::new()) }
     }
 
-    /// Adds a consumer, unless it serves a mirror or source: those recreate theirs.
+    /// Adds a consumer, unless it serves a mirror or source, which recreates its consumer itself.
     fn add(&mut self, consumer: &Consumer) {
         match self {
             _ if consumer.config().direct => {}
@@ -456,8 +456,8 @@ impl TarEntry {
 }
 
 impl ShardContext<'_> {
-    /// Says whether the cluster has servers before 2.15. A restore may be placed on one of them, so
-    /// backups are written in the tar format then, which every version reads.
+    /// Sets whether the cluster has servers older than 2.15. A restore may be placed on such a
+    /// server, so backups are then written in the tar format, which every version reads.
     pub fn set_old_peers(&mut self, has_old_peers: bool) {
         self.snapshots.has_old_peers = has_old_peers;
     }
@@ -483,9 +483,9 @@ impl ShardContext<'_> {
         }
     }
 
-    /// Limits the removed messages that an account's snapshots keep to its storage limit: a slow
-    /// client must not fill the disk. Over the limit, ends the snapshot on this shard that keeps
-    /// the most.
+    /// Limits the removed messages that an account's snapshots keep to its storage limit, so that a
+    /// slow client cannot fill the disk. Above the limit, this ends the snapshot on this shard that
+    /// keeps the most bytes.
     pub(crate) fn bound_kept_messages(&mut self, entry: &StreamEntry) {
         let keeping = self
             .snapshots
@@ -529,7 +529,7 @@ pub(crate) fn start(
     let too_many = || ErrorKind::StreamSnapshot.with("too many snapshots in progress");
     let allowance = Allowance::take(&account.counters).ok_or_else(too_many)?;
 
-    // The form of servers before 2.15 cannot hold a stream in memory.
+    // The format of servers before 2.15 cannot represent a memory stream.
     let in_files = entry.stream.config().storage == StorageType::File;
     let mut captured =
         Captured::new(cx.settings.tar_backups || (cx.snapshots.has_old_peers && in_files));

@@ -1,7 +1,7 @@
 //! Reads a client's upload, a backup in either format, and hands its items to a [`StreamBuilder`].
 //!
-//! Invariant: no file of an upload reaches the disk. What the upload has made the server store or
-//! hold in memory is charged to its [`Budget`] before more of it is decompressed.
+//! Invariant: no file of an upload reaches the disk. The storage and memory that an upload has used
+//! are charged to its [`Budget`] before more of it is decompressed.
 
 use super::builder::{Complete, Plan, StreamBuilder, failed};
 use crate::backup::{BackupError, BackupItem, EntryReader, MAGIC, TarItem, TarReader};
@@ -14,19 +14,20 @@ use jetstream_util::work_counter;
 
 /// Bytes that one step decompresses or stores; its last chunk or message may exceed this.
 const BYTES_AT_A_TIME: usize = 1 << 20;
-/// What a consumer counts as in a step: it has files that are synced.
+/// The cost of a consumer within a step. It is high because the consumer's files are synced.
 const CONSUMER_COST: usize = BYTES_AT_A_TIME / 16;
-/// What any other item counts as in a step, besides a message's own bytes.
+/// The cost of any other item within a step, in addition to a message's own bytes.
 const ITEM_COST: usize = 64;
-/// Memory that is not charged, so that a stream that fills its account can be restored. One restore
-/// of an account on a shard has this much.
+/// Memory that is not charged, so that a stream that fills its account can be restored. Only one
+/// restore of an account on a shard gets this amount.
 pub(super) const FREE_MEMORY: u64 = 8 << 20;
 /// Memory that is not charged to each of the account's other restores.
 pub(super) const FREE_MEMORY_OF_OTHERS: u64 = 256 << 10;
 /// The memory that a restore may hold beyond the size of its messages, whatever room it has.
 const MAX_MEMORY: u64 = 256 << 20;
 
-/// What a restore may take. Its messages and its memory both count as the stream's storage.
+/// The resource limits of a restore. Its messages and its memory both count as the stream's
+/// storage.
 pub(super) struct Budget {
     pub storage: StorageType,
     /// Bytes that no other stream has reserved.
@@ -174,7 +175,7 @@ impl Unpacker {
         self.budget.charge(stored, buffers + self.reader.memory_bytes() + kept)
     }
 
-    /// Adds the next item to the stream, and returns what it counts as in a step.
+    /// Adds the next item to the stream, and returns its cost within a step.
     fn take_item(&mut self, now: Timestamp) -> Result<Option<usize>, ApiError> {
         let plan = &self.plan;
         let item = match &mut self.reader {
@@ -276,8 +277,8 @@ mod tests {
         assert_eq!(leftovers(&disk), 0);
     }
 
-    /// The name in an archived consumer's metadata became its directory, which went when it
-    /// expired.
+    /// Regression test: the name in an archived consumer's metadata was used as its directory,
+    /// which was removed when the consumer expired.
     #[test]
     fn consumers_of_a_file_archive_are_validated() {
         let mut bench = Bench::on(Arc::new(SimDisk::new(1)));

@@ -1,4 +1,5 @@
-//! The accounts of a server, and what it has promised them.
+//! The accounts of a server, and the storage that the server has promised them through their
+//! limits.
 //!
 //! Invariant: an account's promise lasts as long as any shard serves it.
 
@@ -55,7 +56,8 @@ impl Catalog {
         known.limits.clone()
     }
 
-    /// Records that `shard` has dropped an account. With the last shard its promise ends.
+    /// Records that `shard` has dropped an account. The account's promise ends when the last shard
+    /// drops it.
     pub(crate) fn forget_account(&self, account: &str, shard: ShardId) {
         let mut accounts = self.accounts.lock();
         if let Some(known) = accounts.get_mut(account)

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// See the module.
+/// The table of names for direct gets; see the module documentation.
 #[derive(Default)]
 pub(crate) struct GetNames {
     table: Mutex<Table>,

@@ -1,19 +1,19 @@
 //! The catalog: the state and decisions that all shards of one server share.
 //!
-//! It has the accounts and their limits (`accounts`), and the configuration of every stream
-//! ([`Assignments`]). Its `planner` checks a request to create, update or restore a stream against
-//! all of these, and records the assignment before it unlocks. So of two requests that exclude each
-//! other, exactly one succeeds.
+//! The catalog has the accounts and their limits (`accounts`), and the configuration of every
+//! stream ([`Assignments`]). Its `planner` checks a request to create, update or restore a stream
+//! against all of these, and records the assignment before it releases the lock. Of two conflicting
+//! requests, exactly one therefore succeeds.
 //!
-//! The catalog has no thread: it runs on that of the stream's shard, which then applies the
-//! assignment at once.
+//! The catalog has no thread of its own. It runs on the thread of the stream's shard, which then
+//! applies the assignment immediately.
 //!
 //! Publishes, acknowledgements, pulls, direct gets and requests about consumers never take this
 //! lock.
 //!
 //! Invariants: a stream is assigned from before its files are created until its subscriptions have
-//! ended; no thread waits for the disk while it holds the assignments, and the only lock that it
-//! takes then is that of the accounts.
+//! ended. A thread that holds the lock of the assignments never waits for the disk, and takes no
+//! other lock than that of the accounts.
 
 mod accounts;
 mod get_names;
@@ -67,7 +67,7 @@ pub(crate) struct AccountCounters {
     pub api_total: AtomicU64,
     /// API responses that were errors.
     pub api_errors: AtomicU64,
-    /// The recent errors among them that may be a problem.
+    /// The recent API errors that may indicate a problem.
     pub failures: Mutex<Counters>,
     /// Snapshots in progress.
     pub snapshots: AtomicUsize,
@@ -107,7 +107,7 @@ struct Assignment {
     is_offline: bool,
 }
 
-/// The shared value of that name, or a new one if it has no holder.
+/// Returns the shared value with this name, or a new value if nobody holds one.
 fn shared<T>(all: &Mutex<BTreeMap<String, Weak<T>>>, name: &str, new: impl Fn() -> T) -> Arc<T> {
     let mut all = all.lock();
     all.get(name).and_then(Weak::upgrade).unwrap_or_else(|| {
@@ -171,7 +171,7 @@ impl Catalog {
         account: &str,
         remove: impl FnOnce() -> T,
     ) -> Option<T> {
-        // In this order: an opening ends after its streams are assigned.
+        // The order of these checks matters: an opening ends only after its streams are assigned.
         let is_used = || {
             self.is_opening(account)
                 || self
@@ -187,12 +187,13 @@ impl Catalog {
         if is_used() { None } else { Some(remove()) }
     }
 
-    /// Records that an account's streams are being opened for a shard. False if they are already.
+    /// Records that an account's streams are being opened for a shard. Returns `false` if they are
+    /// already being opened.
     pub(crate) fn begin_opening(&self, account: &str, shard: usize) -> bool {
         self.opening.lock().insert((account.to_owned(), shard))
     }
 
-    /// The streams that were opened for a shard are assigned, or closed again.
+    /// Records that the streams that were opened for a shard have been assigned or closed again.
     pub(crate) fn end_opening(&self, account: &str, shard: usize) {
         self.opening.lock().remove(&(account.to_owned(), shard));
     }
@@ -258,7 +259,8 @@ impl Assignments {
         }
         let key = before.and_then(|before| before.key);
         let assignment = Assignment { config: config.clone(), key, is_offline };
-        // In this order the reservation never looks smaller than it is.
+        // Add the new reservation before releasing the old one, so that the total never looks too
+        // small.
         assignment.reserve(&self.usage, 1);
         if let Some(before) = streams.by_name.insert(config.name.clone(), assignment) {
             before.reserve(&self.usage, -1);
@@ -380,8 +382,8 @@ mod tests {
         assert_eq!(server.publish("x.y", "")["stream"], c);
     }
 
-    /// A stream subscribes to a hundred subjects a turn. The others were free for the taking
-    /// meanwhile.
+    /// A stream subscribes to a hundred subjects in each turn. Another stream used to be able to
+    /// take the remaining subjects in the meantime.
     #[test]
     fn subjects_are_taken_before_their_stream_has_subscribed_to_them() {
         let (mut server, [a, b, _]) = (Server::new(), names());
@@ -393,7 +395,7 @@ mod tests {
         assert_eq!((code(&server.respond(&first)), code(&server.respond(&second))), (0, 10065));
     }
 
-    /// Each shard runs on a thread. What is asserted holds for every interleaving.
+    /// Each shard runs on its own thread. The assertions hold for every interleaving.
     #[test]
     #[ignore = "long"]
     fn of_streams_that_race_for_one_subject_one_at_a_time_has_it() {

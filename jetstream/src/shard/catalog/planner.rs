@@ -30,7 +30,7 @@ pub(in crate::shard) enum Scope<'a> {
     Cluster(&'a dyn CatalogView),
 }
 
-/// What there is under the name that a request is about.
+/// The stream that exists under the name in a request, if any.
 pub(in crate::shard) enum Existing<'a> {
     Nothing,
     Running(&'a StreamConfig),
@@ -38,7 +38,7 @@ pub(in crate::shard) enum Existing<'a> {
     Unavailable,
 }
 
-/// Plans the streams of one account. It sees no shard.
+/// Plans the streams of one account. It has no access to any shard.
 pub(in crate::shard) struct Planner<'a> {
     catalog: &'a Catalog,
     account: &'a str,
@@ -46,7 +46,7 @@ pub(in crate::shard) struct Planner<'a> {
     limits: Option<Arc<Tiers>>,
 }
 
-/// The streams of one account as configurations refer to them.
+/// The streams of one account that a configuration can refer to.
 struct Visible<'a> {
     scope: Scope<'a>,
     account: &'a str,
@@ -100,9 +100,8 @@ impl Planner<'_> {
         Ok(planned)
     }
 
-    /// Plans an update of a running stream on a single server, and records the assignment. The
-    /// store may take long to follow, and no other stream must take the subjects or bytes
-    /// meanwhile.
+    /// Plans an update of a running stream on a single server, and records the assignment. Updating
+    /// the store may take long, and no other stream may take the subjects or bytes in the meantime.
     pub(crate) fn assign_update<'c>(
         &self,
         old: &StreamConfig,
@@ -112,8 +111,8 @@ impl Planner<'_> {
     ) -> Result<StreamConfig, ApiError> {
         let mut assignments = self.catalog.assignments();
         let planned = self.update(Scope::Server(&assignments), old, consumers, requested, pedantic);
-        // A request that had to wait for the store, and fails now, gives back what it took the
-        // first time.
+        // If a request had to wait for the store and now fails, this releases the subjects and
+        // bytes that its first attempt has reserved.
         assignments.assign(self.account, planned.as_ref().unwrap_or(old));
         planned
     }
@@ -194,7 +193,7 @@ impl Planner<'_> {
         let streams = Visible { scope, account: self.account };
         let reserved = streams.config(&old.name).unwrap_or(old).max_bytes;
         let added = config.max_bytes.max(0).saturating_sub(reserved.max(0)).max(0);
-        // With another number of replicas, a stream is new in its tier.
+        // If its number of replicas changes, a stream may count as new in its tier.
         let is_new = config.num_replicas > old.num_replicas
             || (self.is_tiered() && config.num_replicas < old.num_replicas);
         self.check_limits(scope, &config, added, is_new)?;
@@ -210,8 +209,8 @@ impl Planner<'_> {
         Ok(config)
     }
 
-    /// Checks an update of the stream `name` that finds no stream or names another one. The errors
-    /// of its configuration come first.
+    /// Checks an update of the stream `name` if that stream does not exist, or the configuration
+    /// has a different name. Errors in the configuration take precedence.
     pub(crate) fn validate_update(
         &self,
         scope: Scope<'_>,
@@ -247,8 +246,8 @@ impl Planner<'_> {
         self.with_context(scope, requested, pedantic, |context| validate(requested, context))
     }
 
-    /// The last checks of a new stream: the filters of its origins are subjects, and its own
-    /// overlap with no other's.
+    /// Runs the last checks of a new stream: the filters of its origins must be valid subjects, and
+    /// its own subjects must not overlap with those of another stream.
     pub(crate) fn check_subjects(
         &self,
         scope: Scope<'_>,
@@ -311,7 +310,8 @@ impl Planner<'_> {
         limits.get(UNTIERED).or_else(|| limits.get(&usage::tier_name(config.num_replicas)))
     }
 
-    /// The account's streams in the tier of `config`, except that of its name.
+    /// Returns the account's streams in the tier of `config`, except the stream that `config`
+    /// names.
     fn others_in_tier<'s>(
         &'s self,
         scope: Scope<'s>,
@@ -379,7 +379,7 @@ fn with_level(requested: &StreamConfig) -> StreamConfig {
     config
 }
 
-/// A single server has no replicas.
+/// Refuses more than one replica, which a single server does not support.
 pub(in crate::shard) fn check_replicas(config: &StreamConfig) -> Result<(), ApiError> {
     if config.num_replicas > 1 {
         return Err(ErrorKind::StreamReplicasNotSupported.into());
@@ -413,8 +413,8 @@ mod tests {
         }
     }
 
-    /// A stream that was told by an update to have three replicas could not be opened by the
-    /// Go server.
+    /// Regression test: after an update had set three replicas, the Go server could not open the
+    /// stream.
     #[test]
     fn only_a_stream_of_a_cluster_has_several_replicas() {
         let mut server = TestServer::new();

@@ -72,7 +72,7 @@ pub(crate) fn complete_consumer(
 /// Whether an existing consumer already matches the request.
 ///
 /// # Errors
-/// When it does not, and the request allows only creation.
+/// The consumer differs, and the request allows only creation.
 pub(crate) fn matches_existing(
     config: &mut ConsumerConfig,
     current: &ConsumerConfig,
@@ -151,8 +151,8 @@ impl ShardContext<'_> {
     ) -> Result<PlannedConsumer, ApiError> {
         let CreateConsumerRequest { stream_name, mut config, action, pedantic } = requested;
         let stream = view.stream(account, &stream_name).ok_or(ErrorKind::StreamNotFound)?;
-        // A consumer counts in the tier of its own replicas; that of a mirror or source has the
-        // stream's.
+        // A consumer counts in the tier of its own replica count. The consumer of a mirror or
+        // source uses the stream's replica count.
         let replicas = if config.sourcing { stream.num_replicas } else { config.replicas(stream) };
         let usage = self.accounts.get(account).map(|state| &state.usage);
         if usage.is_some_and(|usage| usage.tier(replicas).is_none()) {
@@ -186,7 +186,8 @@ impl ShardContext<'_> {
         };
 
         if let Some(current) = current {
-            // An update gives a consumer from before API levels its level.
+            // An update adds the API level to a consumer that was created before API levels
+            // existed.
             let gets_level = action != ConsumerAction::Create
                 && current.metadata.get(level::REQUIRED_LEVEL).is_none();
             if matches_existing(&mut config, current, action)? && !gets_level {
@@ -246,7 +247,7 @@ mod tests {
             let body = format!(r#"{{"name":"S","subjects":["S"],"consumer_limits":{limits}}}"#);
             assert_ne!(code(&bench.api("STREAM.UPDATE.S", &body)), 0, "{limits}");
         }
-        // A consumer that the new limits allow does not stand in the way.
+        // A consumer that is within the new limits does not prevent the update.
         bench.create("T", "");
         bench.consumer("T", "c", "");
         let body =

@@ -1,5 +1,5 @@
-//! When the journal gets a checkpoint. Any shard may have written to it, so each keeps a timer, and
-//! the first one that is due runs the job.
+//! Schedules the checkpoints of the journal. Any shard may have written to the journal, so each
+//! shard keeps a timer, and the first shard whose timer is due runs the job.
 
 use crate::shard::scheduler::job::JobClass;
 use crate::shard::{Level, ShardContext};
@@ -8,10 +8,10 @@ use jetstream_util::clock::ClockStep;
 use jetstream_util::time::Timestamp;
 use std::time::Duration;
 
-/// How long files may rely on the journal. Each busy one costs a sync in this time.
+/// How long files may rely on the journal. Each busy file costs one sync in this interval.
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Invariant: it runs only for the segment in which it was started.
+/// Invariant: the timer runs only for the journal segment in which it was started.
 #[derive(Default)]
 pub(crate) struct CheckpointTimer {
     at: Option<Timestamp>,

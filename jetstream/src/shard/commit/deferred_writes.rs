@@ -16,7 +16,8 @@ const MAX_ENTRIES: usize = 1_024;
 pub(crate) struct DeferredWrites(Vec<ConsumerId>);
 
 impl DeferredWrites {
-    /// Defers a consumer's write until `until` at most, if it is due, small, and not awaited.
+    /// Defers a consumer's write until `until` at the latest, if the write is due and small, and no
+    /// reply waits for it.
     pub(crate) fn offer(
         &mut self,
         id: ConsumerId,

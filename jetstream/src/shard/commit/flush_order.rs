@@ -1,14 +1,16 @@
-//! Keeps the files of a replica's unreplicated consumers from getting ahead of its own.
+//! Keeps the files of a replica's unreplicated consumers from getting ahead of the replica's own
+//! files.
 //!
-//! A replica delivers messages that only its log and its write buffer have. After a kill, a Go
-//! server opens such a consumer before it replays the log, and rewinds it to the end of the blocks.
-//! The flush costs no sync; after a power loss, `--recover` names the consumers that are ahead.
+//! A replica delivers messages that are only in its log and its write buffer. After a kill, a Go
+//! server opens such a consumer before it replays the log, and rewinds the consumer to the end of
+//! the blocks. The replica therefore flushes its buffer first, which costs no sync. After a power
+//! loss, `--recover` lists the consumers that are ahead.
 //!
 //! Invariant: unless the disk refuses it, the buffer is written before a consumer's state is.
 
 use jetstream_stream::Stream;
 
-/// When a replica's buffer is written early.
+/// Decides when a replica's write buffer is flushed early.
 #[derive(Default, Debug)]
 pub(crate) struct FlushOrder {
     /// A consumer has had its state in files since the stream was opened.
@@ -22,7 +24,8 @@ impl FlushOrder {
         flush(stream);
     }
 
-    /// Call this before a job gets the store. States are written meanwhile, and cannot wait for it.
+    /// Call this before a job gets the store. Consumer states are written during the job, and
+    /// cannot wait for the store.
     pub(crate) fn before_lease(&self, stream: &mut Stream) {
         if self.is_needed {
             flush(stream);

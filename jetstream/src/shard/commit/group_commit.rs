@@ -1,8 +1,9 @@
 //! Group commits: stored data becomes durable, then the replies that waited for it are sent.
 //!
 //! The shard never waits for the disk here. A stream that has stored something gets a flush, which
-//! another thread runs; data stored meanwhile waits for the next one. A consumer's state is written
-//! in the same way. Small flushes join in one [`Job`], and share a sync of the journal.
+//! another thread runs; data that is stored meanwhile waits for the next flush. A consumer's state
+//! is written in the same way. Small flushes are combined into one [`Job`], and share a sync of the
+//! journal.
 
 use super::checkpoint::CheckpointTimer;
 use super::deferred_writes::DeferredWrites;
@@ -32,14 +33,14 @@ const WAIT_FOR_STORE: Duration = Duration::from_millis(100);
 /// How long after its last sync an idle stream keeps its [`Reservation`].
 const RESERVED_FOR: Duration = Duration::from_secs(60);
 
-/// A stream's sync job, of which it has at most one.
+/// The kind of a stream's current sync job. A stream has at most one.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
 enum SyncJob {
     #[default]
     None,
     /// A periodic sync, for which no reply waits.
     Background,
-    /// Replies wait for its end.
+    /// A sync for which replies wait.
     Awaited,
 }
 
@@ -49,7 +50,7 @@ pub(crate) struct SyncState {
     /// Something was stored that is not committed yet.
     is_dirty: bool,
     job: SyncJob,
-    /// When what was acknowledged without a sync gets one.
+    /// When to sync the data that was acknowledged without a sync.
     late_at: Option<Timestamp>,
     reservation: Reservation,
     pub(crate) kept: KeptMessages,
@@ -71,14 +72,13 @@ impl SyncState {
     }
 }
 
-/// The directory from which entries were removed: its account, and the removal that replies wait
-/// for.
+/// A directory from which entries were removed: its account, and the removal that replies wait for.
 pub(crate) type Vacated = (String, RemovalId);
 
 /// What the next commit has to write.
 ///
 /// Invariant: a dirty stream is in `dirty`, unless replies wait for its job or the stream is busy.
-/// The end of either adds it.
+/// The stream is added when that job ends, or when it is no longer busy.
 #[derive(Default)]
 pub(crate) struct GroupCommit {
     dirty: Vec<StreamId>,
@@ -94,7 +94,7 @@ pub(crate) struct GroupCommit {
 }
 
 impl GroupCommit {
-    /// Sets whether only a restart lets a stream store messages again.
+    /// Sets whether a stream needs a restart before it can store messages again.
     pub(crate) fn set_broken(&mut self, id: StreamId, is_broken: bool) {
         if is_broken {
             self.broken.insert(id);
@@ -130,18 +130,18 @@ impl GroupCommit {
         }
     }
 
-    /// Has the next commit write a consumer's state.
+    /// Makes the next commit write a consumer's state.
     pub(crate) fn hurry(&mut self, consumer: ConsumerId) {
         self.hurried.push(consumer);
     }
 
-    /// Has the next commit sync a directory. Returns the removal that all its entries share until
-    /// then.
+    /// Makes the next commit sync a directory. Returns the removal id that all removals from the
+    /// directory share until then.
     pub(super) fn vacate(&mut self, dir: PathBuf, new: impl FnOnce() -> Vacated) -> RemovalId {
         self.vacated.entry(dir).or_insert_with(new).1
     }
 
-    /// Has a stream synced at `at`, unless that is due sooner.
+    /// Schedules a sync of a stream at `at`, unless one is due sooner.
     pub(crate) fn sync_later(&mut self, id: StreamId, state: &mut SyncState, at: Timestamp) {
         if state.late_at.is_none_or(|known| at < known) {
             if let Some(known) = state.late_at.replace(at) {
@@ -238,8 +238,9 @@ impl StreamEntry {
         });
     }
 
-    /// Starts a sync, with the deferred writes of consumers. Returns `false` if all is durable,
-    /// or if nothing waits for the sync and a steady flow brings the next one soon.
+    /// Starts a sync, together with the deferred writes of consumers. Returns `false` if everything
+    /// is durable, or if nothing waits for the sync and a steady flow of messages will soon cause
+    /// the next sync.
     fn start_needed_sync(&mut self, cx: &mut ShardContext<'_>) -> bool {
         let has_messages = self.stream.last_sequence() > self.stream.committed_sequence();
         let is_awaited = has_messages
@@ -293,12 +294,14 @@ impl StreamEntry {
             && stream.write_error().is_none()
     }
 
-    /// Has a job write the new messages and reserve their sequences, or else sync them.
+    /// Starts a job that writes the new messages and reserves their sequences. If the reservation
+    /// fails, the job syncs the messages instead.
     fn commit_with_reservation(&mut self, cx: &mut ShardContext<'_>) {
         let last = self.stream.last_sequence();
         let dir = cx.files.stream_dir(&self.account, &self.name);
         let reserve = self.sync.reservation.extend(cx.files.disk().clone(), dir, last);
-        // The flush comes first: it may have the gap that the former reservation calls for.
+        // Flush first, because the store's buffer may hold the gap that the previous reservation
+        // requires.
         let commit = move |store: &mut dyn Store| match store.flush().map(|()| reserve()) {
             Ok(Some(reserved)) => (Some(reserved), Ok(last)),
             Ok(None) => (None, store.sync()),
@@ -315,7 +318,7 @@ impl StreamEntry {
             cx,
             |entry, (reserved, committed), cx| {
                 entry.sync.reservation.extended(reserved);
-                // The stream keeps the error.
+                // The stream remembers any error.
                 let _ = entry.stream.synced(committed);
                 if !entry.responses.is_empty() {
                     entry.mark_dirty(cx);
@@ -325,9 +328,9 @@ impl StreamEntry {
         );
     }
 
-    /// Completes an interrupted batch, then leaves out the sequences whose messages a power loss or
-    /// damage may have taken. Call this when a stored, unreplicated stream has begun: before its
-    /// consumers are open, an interest stream would drop the rest of the batch.
+    /// Completes an interrupted batch, then skips the sequences whose messages may have been lost
+    /// to a power failure or corruption. Call this once a stored, unreplicated stream has begun.
+    /// Before its consumers are open, an interest stream would drop the rest of the batch.
     pub fn recover_last_writes(&mut self, cx: &mut ShardContext<'_>) {
         self.change_stream(cx, |entry, cx| {
             let dir = cx.files.stream_dir(&entry.account, &entry.name);
@@ -369,7 +372,7 @@ impl StreamEntry {
         Some(Arc::new(job))
     }
 
-    /// Syncs what was acknowledged without a sync, now that the interval is over.
+    /// Syncs the data that was acknowledged without a sync, at the end of the sync interval.
     pub(crate) fn sync_late(&mut self, cx: &mut ShardContext<'_>) {
         self.sync.late_at = None;
         if !matches!(self.store_state(), StoreState::Free(_)) || self.sync.job != SyncJob::None {
@@ -385,7 +388,8 @@ impl StreamEntry {
         } else if let Some(release) = self.release_reservation(None, cx)
             && let StoreState::Free(store) = self.store_state()
         {
-            // The lease keeps the next reservation behind this. A file that stays costs only a gap.
+            // The lease orders the next reservation after this release. If the file remains, that
+            // only causes a gap in the sequences.
             store.spawn(Cost::Waits, move |_| drop(release.run()), cx, |_, (), _| {});
         }
         kept::tick(self, cx);

@@ -44,7 +44,7 @@ pub(crate) enum SyncTarget {
     Consumer(ConsumerId),
     /// A consumer that was created; it starts delivering after the reply is sent.
     Creation(ConsumerId),
-    /// What a replicated consumer has proposed so far.
+    /// The operations that a replicated consumer has proposed so far.
     Proposals(ConsumerId),
     /// The removal of a stream or a consumer.
     Removal(RemovalId),
@@ -77,7 +77,7 @@ pub(crate) struct PendingReply {
     /// If set, this is not a reply but a mark that tells the cluster that all earlier changes are
     /// durable.
     mark: Option<GroupId>,
-    /// Counts it in [`PendingReplies`] while it is held.
+    /// Counts the reply in [`PendingReplies`] while it is held.
     _charge: Option<Charge>,
 }
 
@@ -193,7 +193,7 @@ const DELAY: Duration = Duration::from_millis(500);
 /// The maximum number of delayed replies.
 const MAX_DELAYED: usize = 10_000;
 
-/// How long after a failure the hidden directories of a deletion are removed again.
+/// The delay before a failed removal of hidden directories is retried.
 const RETRY_REMOVAL_AFTER: Duration = Duration::from_secs(10);
 
 /// The hidden directories of a deletion that has failed.
@@ -203,7 +203,7 @@ struct FailedRemoval {
     hidden: Vec<PathBuf>,
 }
 
-/// A reply that waits for its time.
+/// A reply that is delayed until a given time.
 struct Delayed {
     at: Timestamp,
     account: String,
@@ -224,7 +224,8 @@ pub(crate) struct PendingReplies {
     /// The replies that wait for each removal from the disk.
     removals: ById<RemovalId, ThinVec<PendingReply>>,
     last_removal: RemovalId,
-    /// In the order in which they are due. Each has a directory on the disk, which bounds them.
+    /// The failed removals, in the order in which they are due. Each has a directory on disk, which
+    /// bounds their number.
     failed_removals: VecDeque<FailedRemoval>,
     /// In the order in which they are due.
     delayed: VecDeque<Delayed>,
@@ -352,7 +353,8 @@ impl StreamEntry {
             }
             SyncTarget::Proposals(id) => {
                 if let Some(unsent) = self.consumers.get_mut(id).and_then(|it| it.unsent.as_mut()) {
-                    // A commit needs input, which the limit of held replies would stop.
+                    // Do not count this reply. A commit needs input, which the limit on held
+                    // replies would block.
                     response._charge = None;
                     return unsent.reply_when_committed(response, cx.out);
                 }
@@ -388,15 +390,15 @@ impl StreamEntry {
 }
 
 impl ShardContext<'_> {
-    /// Hides a stream's directory at once, and removes it in a job; returns what a reply must wait
-    /// for.
+    /// Hides a stream's directory immediately, and removes it in a job. Returns the sync that a
+    /// reply must wait for.
     pub(crate) fn discard_dir(&mut self, account: &str, dir: &Path) -> io::Result<SyncTarget> {
         let removal = hide_dir(self.files.disk(), dir, dir.file_name().unwrap_or_default())?;
         Ok(self.start_removal(account, Arc::new(removal)))
     }
 
-    /// Queues the disk job that completes a removal; returns what a reply must wait for. That is
-    /// only the sync: the files are unlinked afterwards, which may take seconds.
+    /// Queues the disk job that completes a removal. Returns the sync that a reply must wait for.
+    /// The reply does not wait for the files to be unlinked afterwards, which may take seconds.
     pub(crate) fn start_removal(&mut self, account: &str, disk: Arc<DiskJob>) -> SyncTarget {
         let hidden = disk.split_off_removals();
         let id = self.replies.begin_removal();
@@ -410,7 +412,7 @@ impl ShardContext<'_> {
             && let Some(FailedRemoval { account, hidden, .. }) =
                 self.replies.failed_removals.pop_front()
         {
-            // The rename must be durable before any file goes.
+            // The rename must be durable before any file is removed.
             let mut sync = DiskJob::default();
             for parent in hidden.iter().filter_map(|dir| dir.parent()) {
                 sync.sync_dir(self.files.disk().clone(), parent.to_path_buf());
@@ -435,7 +437,8 @@ impl ShardContext<'_> {
     }
 
     /// Runs `disk`, sends the replies that wait for the removal, and then unlinks the `hidden`
-    /// directories, unless `disk` was that unlinking. After a failure, all that is repeated later.
+    /// directories, unless `disk` has already done so. After a failure, all these steps are retried
+    /// later.
     fn spawn_removal(
         &mut self,
         class: JobClass,
@@ -466,8 +469,8 @@ impl ShardContext<'_> {
                 cx.spawn_removal(JobClass::Unlink, vacated, Arc::new(unlinking), hidden);
             }
 
-            // Until its last removal the account's directory is not empty, and may take long to
-            // list.
+            // Wait for the account's last removal. Until then, its directory is not empty, and
+            // listing it may take long.
             if !cx.jobs.has_unlinks(&account) {
                 cx.catalog.remove_unused_directories(&account, || {
                     cx.files.remove_empty_dirs(&account, cx.out)
@@ -480,12 +483,12 @@ impl ShardContext<'_> {
         });
     }
 
-    /// Has a job remove a temporary directory, if it exists.
+    /// Starts a job that removes a temporary directory, if it exists.
     pub(crate) fn remove_temporary(&mut self, account: &str, dir: PathBuf) {
         if self.files.exists(&dir) != Ok(false) {
             let mut removal = DiskJob::default();
             removal.remove_dir(self.files.disk().clone(), dir);
-            // A failure is not repeated, because the name may be in use again by then.
+            // A failed removal is not retried, because the name may be in use again by then.
             let vacated = (account.to_owned(), self.replies.begin_removal());
             self.spawn_removal(JobClass::Unlink, vacated, Arc::new(removal), Vec::new());
         }

@@ -1,9 +1,10 @@
 //! `reserved.db`: the sequences that an unreplicated stream may give out before it syncs them.
 //!
-//! With a `sync_interval`, a power loss takes messages whose sequences clients, mirrors and sources
-//! have seen. The stream then goes on behind its reservation, so that no sequence stands for two
-//! messages. The [side file](SideFile) has two lines: the last reserved sequence, and the name of the
-//! [page cache](jetstream_disk::Disk::cache_id), which tells a kill from a power loss.
+//! With a `sync_interval`, a power loss can remove messages whose sequences clients, mirrors and
+//! sources have seen. The stream then continues after its reservation, so that no sequence is used
+//! for two messages. The [side file](SideFile) has two lines: the last reserved sequence, and the
+//! id of the [page cache](jetstream_disk::Disk::cache_id), which distinguishes a process kill from
+//! a power loss.
 //!
 //! Invariant: a sequence is acknowledged or delivered only when its message or its reservation is
 //! durable.
@@ -15,8 +16,8 @@ use jetstream_store::error::StoreResult;
 use jetstream_store::file::disk_error;
 use std::path::{Path, PathBuf};
 
-/// The sequences of a first reservation. Each further one has twice as many, so that a slow stream
-/// gets a small gap, and a fast one seldom waits for a sync.
+/// The number of sequences in the first reservation. Each further reservation is twice as large, so
+/// that a slow stream gets a small gap, and a fast stream seldom waits for a sync.
 const MIN_COUNT: u64 = 1 << 10;
 const MAX_COUNT: u64 = 1 << 20;
 
@@ -39,8 +40,8 @@ impl Reservation {
         self.may_have_file
     }
 
-    /// Reads what an earlier run has left for a stream that ends with `stored`. Returns the last
-    /// sequence that it may have given out.
+    /// Reads the reservation of the previous run, for a stream that ends with `stored`. Returns the
+    /// last sequence that the previous run may have assigned.
     pub(super) fn recover(
         &mut self,
         disk: &dyn Disk,
