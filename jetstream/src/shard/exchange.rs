@@ -4,9 +4,9 @@
 //! stream, with its consumers, and the driver hands every request about a stream to that shard
 //! ([`shard_of_request`]). So a client's publishes and requests for one stream keep their order.
 //!
-//! A shard never touches another one. For a reply that needs all shards, it sends each a
-//! [`ShardMessage`] and continues; their parts come back the same way ([`Exchange::gather`]). The
-//! driver must deliver the messages from one shard to another in order.
+//! A shard never accesses another shard. For a reply that needs all shards, it sends each a
+//! [`ShardMessage`] and continues; their parts come back the same way. This is called a *gathering*
+//! ([`Exchange::gather`]). The driver must deliver the messages from one shard to another in order.
 
 use super::scheduler::job::Continuation;
 use super::{Host, Shard};
@@ -19,8 +19,8 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Gatherings of one shard that the others work on at the same time. A part can be a page of stream
-/// infos.
+/// The maximum number of one shard's gatherings that the other shards work on at the same time.
+/// Each part can be as large as a page of stream infos.
 const MAX_ACTIVE: usize = 16;
 /// Bytes of requests that may wait for a gathering on one shard; further ones are dropped.
 const MAX_WAITING_BYTES: usize = 64 << 20;
@@ -60,8 +60,9 @@ impl ShardId {
 /// Which of `count` shards holds a stream. Nothing on the disk depends on it: `count` may differ at
 /// each start.
 ///
-/// Names that end in consecutive numbers, as those of partitions do, go to consecutive shards. A
-/// plain hash would put seven of eight such streams on one of two shards every fourteenth time.
+/// Names that end in consecutive numbers, such as the names of partitions, go to consecutive
+/// shards. With two shards and eight such streams, a plain hash would put seven or more streams on
+/// the same shard in one case out of fourteen.
 pub fn shard_of_stream(account: &str, stream: &str, count: usize) -> usize {
     if count <= 1 {
         return 0;
@@ -71,7 +72,8 @@ pub fn shard_of_stream(account: &str, stream: &str, count: usize) -> usize {
     let (stem, number) = number.map_or((stream, 0), |number| (stem, number));
     let (round, place) = (number / count as u64, number % count as u64);
     let sum = crc32c::crc32c_append(crc32c::crc32c(account.as_bytes()), stem.as_bytes());
-    // Each round starts at another shard, or numbers in steps of ten could all get the same one.
+    // Each round starts at a different shard. Otherwise numbers in steps of ten could all map to
+    // the same shard.
     let first = super::Random::new(u64::from(sum).wrapping_add(round << 32)).next() % count as u64;
     usize::try_from((first + place) % count as u64).unwrap_or(0)
 }
@@ -149,8 +151,9 @@ impl Exchange {
         }
     }
 
-    /// Whether so many requests wait for the other shards that another one must be dropped. Holding
-    /// back the inbox instead would let one account's lists stop the publishers of all.
+    /// Whether so many requests wait for the other shards that the next request must be dropped.
+    /// Pausing the inbox instead would let one account's list requests stop the publishers of all
+    /// accounts.
     pub(super) fn is_full(&self) -> bool {
         self.waiting_bytes > MAX_WAITING_BYTES
     }
@@ -187,8 +190,8 @@ impl Exchange {
         std::mem::take(&mut self.outbox)
     }
 
-    /// Has every shard run `query`, and then this one `completion` with the results in any order.
-    /// `bytes` is the memory that `completion` holds meanwhile.
+    /// Runs `query` on every shard, and then `completion` on this shard with the results in any
+    /// order. `bytes` is the memory that `completion` holds meanwhile.
     pub(super) fn gather<T: Send + 'static>(
         &mut self,
         bytes: usize,

@@ -142,8 +142,8 @@ pub trait Host {
     fn send_system(&mut self, subject: &str, payload: &[u8]);
 
     /// Whether the subject has interest in the account. Once an account's costly lookups have used
-    /// up the turn, the driver says so of every subject, and that it is
-    /// [backed up](Host::is_backed_up). So callers need only bound the number of their calls.
+    /// up the turn, the driver reports every subject as having interest and as [backed
+    /// up](Host::is_backed_up). Callers therefore only need to bound the number of their calls.
     fn has_interest(&self, account: &str, subject: &[u8]) -> bool;
 
     /// Like [`Host::has_interest`], but `None` once the account's lookups have used up the turn.
@@ -168,31 +168,34 @@ pub trait Host {
         false
     }
 
-    /// Whether somebody subscribes to exactly this subject, as the leader of a consumer does to
-    /// that of its pull requests. Subscriptions behind a suspect link do not count.
+    /// Whether somebody subscribes to exactly this subject, as the leader of a consumer does for
+    /// its pull requests. Subscriptions behind a suspect link do not count.
     fn has_literal_interest(&self, account: &str, subject: &[u8]) -> bool {
         self.has_interest(account, subject)
     }
 
     /// Sets whether clients' messages for a consumer's
-    /// [address](jetstream_api::consumer::subjects::address) go to [`Target::Fallback`] while no leader
-    /// subscribes to them. [`ANY_ADDRESS`](jetstream_api::consumer::subjects::ANY_ADDRESS) takes those for
-    /// other addresses that reach nobody at all. A driver without clients ignores it.
+    /// [address](jetstream_api::consumer::subjects::address) go to [`Target::Fallback`] while no
+    /// leader subscribes to them. [`ANY_ADDRESS`](jetstream_api::consumer::subjects::ANY_ADDRESS)
+    /// catches the messages for other addresses that reach no subscriber at all. A driver without
+    /// clients ignores this call.
     fn set_fallback(&mut self, _account: &str, _address: &str, _is_wanted: bool) {}
 
     /// Sets whether leafnodes are told of interest in a subject even while nobody subscribes to it,
     /// so that their messages reach a [fallback](Host::set_fallback), which must be set first.
     fn announce_to_leafnodes(&mut self, _account: &str, _subject: &str, _is_wanted: bool) {}
 
-    /// Tells the other servers that a target's subscriptions have ended. Here they go on until they
-    /// are unsubscribed, for the messages in transit. A driver without links ignores it.
+    /// Tells the other servers that a target's subscriptions have ended. On this server, they stay
+    /// active until they are unsubscribed, for the messages in transit. A driver without links
+    /// ignores this call.
     fn retract(&mut self, _target: Target) {}
 
     /// Records whether other servers have replicas of an asset, which can serve its clients while
     /// this shard hangs. A driver without threads ignores it.
     fn set_replicated(&mut self, _asset: AssetId, _is_replicated: bool) {}
 
-    /// Whether a write or a sync has hung for seconds. A driver without a clock never knows.
+    /// Whether a write or a sync has hung for seconds. A driver without a clock always returns
+    /// `false`.
     fn has_stalled_disk(&self) -> bool {
         false
     }
@@ -203,11 +206,11 @@ pub trait Host {
     }
 
     /// Reports that a routed server belongs to another cluster of the same name, so that it is not
-    /// redialed when it is lost. The report is repeated while that is so.
+    /// redialed when its route is lost. The report is repeated while the condition lasts.
     fn report_foreign_server(&mut self, _server_id: &str) {}
 
     /// Whether the driver has queued so much for a subscriber of `subject` that consumers must not
-    /// deliver to it now. A driver without queues never has.
+    /// deliver to it now. A driver without queues always returns `false`.
     fn is_backed_up(&self, _account: &str, _subject: &[u8]) -> bool {
         false
     }
@@ -249,9 +252,9 @@ pub trait Host {
     /// [`RateLimit`](jetstream_api::rate_limit::RateLimit). A driver without publishers ignores the report.
     fn stream_changed(&mut self, _account: &str, _stream: &str, _config: Option<&StreamConfig>) {}
 
-    /// Lets local publishers send a stream so many more bytes of
-    /// [large payloads](jetstream_api::rate_limit::MIN_CREDITED_BYTES). A driver without publishers ignores
-    /// it.
+    /// Lets local publishers send `bytes` more of [large
+    /// payloads](jetstream_api::rate_limit::MIN_CREDITED_BYTES) to a stream. A driver without
+    /// publishers ignores this call.
     fn grant_credit(&mut self, _account: &str, _stream: &StreamConfig, _bytes: u64) {}
 
     /// The bytes of an account's messages that the driver has not dispatched to this shard yet.
@@ -263,8 +266,8 @@ pub trait Host {
     /// stream's account.
     fn count_replicated(&mut self, _account: &str, _messages: usize, _bytes: usize) {}
 
-    /// Whether the shard has worked for long enough in this turn. A driver without a clock never
-    /// says so.
+    /// Whether the shard has worked for long enough in this turn. A driver without a clock always
+    /// returns `false`.
     fn is_turn_over(&self) -> bool {
         false
     }
@@ -275,7 +278,7 @@ pub trait Host {
         self.warn_rate_limited(&format!("{}: {account} {subject}", reason.effect()));
     }
 
-    /// Logs a warning that any message can cause, unless the same one was logged lately.
+    /// Logs a warning that any message can cause, unless the same warning was logged recently.
     fn warn_rate_limited(&mut self, text: &str) {
         self.log(Level::Warn, text);
     }

@@ -1,7 +1,8 @@
 //! The ids of a shard's streams, consumers and other things that messages and jobs refer to.
 //!
-//! Invariant: a shard draws them from one [`IdSource`], so no number is used twice, not even for
-//! another kind. A message for something that is gone finds nothing, and [`ClientId`]s are unique.
+//! Invariant: a shard takes all ids from one [`IdSource`], so no number is used twice, not even for
+//! another kind of id. A message for a removed object therefore matches nothing, and [`ClientId`]s
+//! are unique.
 
 use super::ClientId;
 use std::cmp::Ordering;
@@ -126,7 +127,7 @@ impl From<ConsumerId> for AssetId {
     }
 }
 
-/// Who watches the interest in a deliver subject.
+/// The watcher of the interest in a deliver subject.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Watcher {
     /// A push consumer.

@@ -1,7 +1,7 @@
 //! The search for problems among the streams and consumers of a server's shards.
 //!
-//! Invariant: the steps on a shard together visit each asset that exists throughout, and one step
-//! visits a bounded number. None reads a store or wakes a RAFT group.
+//! Invariant: the steps on a shard together visit each asset that exists throughout the search, and
+//! one step visits a bounded number of assets. No step reads a store or wakes a RAFT group.
 
 use super::{ConsumerId, Shard, StreamId};
 use jetstream_api::problem::{Finding, Kind};
@@ -11,7 +11,8 @@ use std::sync::atomic::Ordering;
 
 /// The most streams and consumers that one step visits.
 const MAX_VISITED_PER_STEP: usize = 256;
-/// The most findings of one kind in one account: all of 100,000 consumers may be idle.
+/// The maximum number of findings of one kind in one account. An account may have 100,000 idle
+/// consumers.
 const MAX_OF_KIND: usize = 1000;
 /// How many consumers a [`TopConsumers`] holds.
 const TOP_CONSUMERS: usize = 20;
@@ -35,8 +36,8 @@ impl TopConsumers {
     }
 }
 
-/// One search. Its driver calls [`Inspection::step`] with one shard after the other, with each
-/// until [`Inspection::is_between_shards`].
+/// One search for problems. The driver visits the shards in turn, and calls [`Inspection::step`]
+/// with each shard until [`Inspection::is_between_shards`].
 #[derive(Default)]
 pub struct Inspection {
     /// What is still to be visited on the current shard.

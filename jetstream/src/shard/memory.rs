@@ -5,8 +5,8 @@
 use super::{Host, Shard, StreamId};
 use jetstream_util::time::Timestamp;
 
-/// Stores that release memory in one turn even if the turn is over, so that a round keeps up with
-/// publishers.
+/// The minimum number of stores that release memory in one turn, even if the turn is over, so that
+/// a round keeps up with publishers.
 const MIN_STORES_PER_TURN: usize = 32;
 
 /// The stores of a shard that still have to release memory.
@@ -41,7 +41,7 @@ pub(super) fn evict(shard: &mut Shard, now: Timestamp, out: &mut dyn Host) {
             return;
         }
         evictions.round = budget.rounds();
-        // A store that a job has is left to the next round.
+        // A store that is leased to a job is left to the next round.
         let mut ranked: Vec<_> = streams
             .values_mut()
             .filter_map(|entry| {

@@ -143,7 +143,8 @@ pub struct Shard {
     for_cluster: ClusterOutbox,
 }
 
-/// Streams and consumers up to which debug builds check in every turn: a check visits all of them.
+/// The number of streams and consumers up to which debug builds check the invariants in every turn.
+/// A check visits all of them.
 const CHECKED_IN_EVERY_TURN: usize = 32;
 
 impl Shard {
@@ -241,7 +242,7 @@ impl Shard {
         &self.openings
     }
 
-    /// What the cluster has not taken yet.
+    /// Returns the events and proposals that the cluster has not taken yet.
     pub fn outbox(&mut self) -> &mut ClusterOutbox {
         &mut self.for_cluster
     }
@@ -291,7 +292,8 @@ impl Shard {
         Some(&mut self.entry_mut(id)?.stream)
     }
 
-    /// [`StreamEntry::can_apply`]. Nothing waits for a stream that is gone.
+    /// Calls [`StreamEntry::can_apply`]. Returns `true` for a stream that is gone, so that nothing
+    /// waits for it.
     pub fn can_apply(&self, id: StreamId) -> bool {
         self.entry(id).is_none_or(StreamEntry::can_apply)
     }
@@ -368,7 +370,7 @@ impl Shard {
     /// Checks that accounts, streams, consumers, counters and assignments agree with each other.
     ///
     /// # Panics
-    /// When they do not: that is a defect of the engine.
+    /// If they disagree, which is a defect of the engine.
     pub fn check_invariants(&self) {
         let running = self.accounts.hosted_streams();
         for StreamKey { account, name } in &running {
@@ -390,7 +392,8 @@ impl Shard {
         assert_eq!(self.replies.publish_acks(), held, "pending acknowledgements");
     }
 
-    /// The sizes of what is empty on a shard without streams; for simulations.
+    /// Returns the sizes of the tables that must be empty on a shard without streams. Simulations
+    /// use this.
     pub fn table_sizes(&self) -> [(&'static str, usize); 5] {
         [
             ("streams", self.streams.len()),
@@ -402,14 +405,14 @@ impl Shard {
     }
 
     /// Checks the invariants in debug builds. The driver calls this after every call of the engine;
-    /// the entries for messages, jobs and time also begin with it. A shard with `n` assets, if
-    /// those are many, is checked every `n`th time.
+    /// the entry points for messages, jobs and time also call it first. A shard with a large number
+    /// `n` of assets is checked only on every `n`th call.
     #[inline]
     pub fn debug_check(&self) {
         self.debug_check_with(|| ());
     }
 
-    /// Like [`Shard::debug_check`], and runs `check` whenever that checks.
+    /// Like [`Shard::debug_check`], and also runs `check` whenever the invariants are checked.
     #[inline]
     pub fn debug_check_with(&self, check: impl FnOnce()) {
         if !cfg!(debug_assertions) {

@@ -1,4 +1,4 @@
-//! What monitoring shows.
+//! The data for the monitoring endpoints.
 //!
 //! Invariant: the parts of a report together show each consumer that existed throughout, and each
 //! part is bounded.
@@ -22,7 +22,7 @@ use std::ops::Bound;
 
 /// The maximum number of streams and consumers that one call of [`Shard::account_detail`] shows.
 const MAX_SHOWN_PER_TURN: usize = 128;
-/// The cost of showing one, in subject comparisons.
+/// The cost of showing one stream or consumer, measured in subject comparisons.
 const STEPS_OF_A_DETAIL: usize = 100;
 
 /// All accounts together.
@@ -191,7 +191,7 @@ pub struct Unhealthy {
 }
 
 impl Unhealthy {
-    /// The last of these names that is not empty (account, stream, consumer) is unknown.
+    /// Reports that the last non-empty name among account, stream and consumer is unknown.
     pub fn not_found(names: [&str; 3]) -> Unhealthy {
         let [account, stream, consumer] = names.map(quote);
         let text = match names {
@@ -280,7 +280,7 @@ impl Shard {
         };
         let limit = |storage| {
             let limits = account.limits.get(UNTIERED);
-            // No limit shows as the largest number.
+            // An absent limit is shown as the largest number.
             limits.map_or(0, |limits| usage::storage_limit(limits, storage)).cast_unsigned()
         };
 
@@ -352,8 +352,8 @@ impl Shard {
         (page, None)
     }
 
-    /// Checks that all of this shard's stored assets are present and working; an empty name stands
-    /// for all.
+    /// Checks that all of this shard's stored assets are present and working. An empty name selects
+    /// all.
     ///
     /// # Errors
     /// The problems, in the order in which they were found.
@@ -372,7 +372,8 @@ impl Shard {
                 continue;
             }
             if !state.enabled {
-                // An operator takes a healthy server as the sign to discard the previous key.
+                // An operator takes a healthy server as the signal to discard the previous
+                // encryption key.
                 let mut own = stored.of(name).iter().filter(|it| self.shard.holds(name, it));
                 if let Some(old) = own.find(|it| self.files.needs_previous_key(name, it)) {
                     let text = format!(

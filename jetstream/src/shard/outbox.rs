@@ -1,4 +1,4 @@
-//! What a shard has for the cluster layer around it.
+//! The output of a shard for the cluster layer around it.
 
 use crate::shard::{AssetId, ConsumerId, DecodedState, GroupId, JobId, StreamId, StreamKey};
 use jetstream_api::error::ApiError;
@@ -8,8 +8,8 @@ use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_stream::{NotApplied, Outbound};
 use std::collections::{BTreeSet, VecDeque};
 
-/// How many messages a committed deletion or purge has removed, or the error for its client; or why
-/// the entry must be applied again.
+/// The result of a committed deletion or purge. The inner result is the number of removed messages,
+/// or the error for the client. The outer error is the reason why the entry must be applied again.
 pub type Removed = Result<Result<u64, ApiError>, NotApplied>;
 
 /// The result of a job that the cluster has asked for, or a request to the cluster.
@@ -32,7 +32,7 @@ pub enum ShardEvent {
     /// The consumer with this id could not find its start: see
     /// [`StreamEntry::lead_consumer`](crate::shard::StreamEntry::lead_consumer).
     NotLed(ConsumerId, StoreError),
-    /// A job has read a block of this group's stream, whose other replicas are about to go.
+    /// A job has read a block of this group's stream, whose other replicas are about to be removed.
     Verified(GroupId, StoreResult<Option<Scrubbed>>),
     /// Whether a job has written what an asset needs before it loses this group's log.
     Saved(GroupId, bool),
@@ -47,13 +47,13 @@ pub enum ShardEvent {
     Removed(StreamId, Removed),
     /// A job has made a replica follow a snapshot.
     Followed(StreamId, StoreResult<()>),
-    /// A job has put so many lost messages back.
+    /// A job has restored this many lost messages.
     Repaired(StreamId, StoreResult<u64>),
 }
 
-/// What the cluster has not taken yet.
+/// The events and proposals that the cluster has not taken yet.
 ///
-/// Invariant: events leave once, in the order in which they happened.
+/// Invariant: each event is taken once, in the order in which the events happened.
 #[derive(Default)]
 pub struct ClusterOutbox {
     events: VecDeque<ShardEvent>,

@@ -26,7 +26,7 @@ pub struct Settings {
     pub domain: Option<String>,
     /// Whether requests with unknown fields are refused.
     pub strict: bool,
-    /// What streams promise whose metadata does not say.
+    /// The default guarantees, for streams whose metadata does not override them.
     pub guarantees: Guarantees,
     /// Encryption at rest.
     pub keys: Option<Keys>,
@@ -43,11 +43,11 @@ pub struct Settings {
     pub max_payload: u64,
     /// Bytes that may wait for a client.
     pub max_pending: u64,
-    /// Longest time for which message ids are remembered, in nanoseconds; 0 for any.
+    /// The maximum duplicate window, in nanoseconds; 0 for no limit.
     pub max_duplicate_window: i64,
-    /// Messages delivered and not acknowledged, of one consumer; 0 or less for any.
+    /// The maximum number of unacknowledged messages of one consumer; 0 or less for no limit.
     pub max_ack_pending: i64,
-    /// Messages of one pull request; 0 or less for any.
+    /// The maximum number of messages in one pull request; 0 or less for no limit.
     pub max_request_batch: i64,
     /// The consumer limit of a stream for which neither it nor its account sets one; no limit if
     /// zero or less.

@@ -21,7 +21,7 @@ pub(super) enum Asset {
     Restore(RestoreId),
 }
 
-/// Invariant: an asset has one entry at most, the one that `armed` has.
+/// Invariant: an asset has at most one entry, which is the entry in `armed`.
 #[derive(Debug, Default)]
 pub(super) struct Schedule {
     entries: BTreeSet<(Timestamp, Asset)>,

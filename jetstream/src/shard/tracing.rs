@@ -1,6 +1,6 @@
-//! Traced messages for streams. They wait for jobs like other messages, and their traces with them.
+//! Traced messages for streams. They wait for jobs like other messages, together with their traces.
 //!
-//! Invariant: a trace is reported once, also if its stream goes first.
+//! Invariant: a trace is reported exactly once, even if its stream is removed first.
 
 use jetstream_api::message::Incoming;
 use jetstream_api::message::Traced;

@@ -1,4 +1,4 @@
-//! The calls of a shard's driver: each finds the owner of a message, timer, step or job.
+//! The entry points for a shard's driver. Each finds the owner of a message, timer, step or job.
 //!
 //! Invariant: work and timers that do not fit into a turn stay queued or due.
 
@@ -97,7 +97,8 @@ impl Shard {
         }
     }
 
-    /// The interest in the deliver subject of a consumer or a snapshot may have changed.
+    /// Handles a possible change of the interest in the deliver subject of a consumer or a
+    /// snapshot.
     pub fn interest_changed(
         &mut self,
         watcher: Watcher,
@@ -115,8 +116,8 @@ impl Shard {
         }
     }
 
-    /// The messages that follow were all taken from the inbox at `taken`, and count together
-    /// against the queue limits however many turns they take. `None` ends that.
+    /// Declares that the following messages were all taken from the inbox at `taken`. They count
+    /// together against the queue limits, however many turns they take. `None` ends the backlog.
     pub fn set_backlog(&mut self, taken: Option<Timestamp>) {
         self.requests.set_backlog(taken);
     }
@@ -133,7 +134,7 @@ impl Shard {
         self.run_exchange(now, out);
     }
 
-    /// Does what the exchange has for this shard.
+    /// Runs the calls that the exchange has queued for this shard.
     pub(super) fn run_exchange(&mut self, now: Timestamp, out: &mut dyn Host) {
         while let Some(call) = self.exchange.poll() {
             call(self, now, out);
@@ -145,7 +146,7 @@ impl Shard {
         !self.ready.is_empty()
     }
 
-    /// Gives the work that is queued a turn each. To be called while [`Shard::has_work`].
+    /// Gives each queued piece of work one turn. Call this while [`Shard::has_work`] is true.
     pub fn work(&mut self, now: Timestamp, out: &mut dyn Host) {
         self.debug_check();
         for served in 0..self.ready.len() {
@@ -176,7 +177,7 @@ impl Shard {
         }
     }
 
-    /// When [`Shard::tick`] has something to do.
+    /// Returns the time at which [`Shard::tick`] is next due.
     pub fn next_deadline(&self) -> Option<Timestamp> {
         let (delayed, drops) = (self.replies.deadline(), self.requests.deadline());
         [self.schedule.next(), self.commits.deadline(), delayed, drops].into_iter().flatten().min()
@@ -387,7 +388,8 @@ mod tests {
         }
     }
 
-    /// Set back by an hour, the clock kept everything that runs from ending for that hour.
+    /// Regression test: after the clock was set back by an hour, no running timer fired for that
+    /// hour.
     #[test]
     fn what_runs_ends_in_time_when_the_clock_is_set() {
         for seconds in [-3600, 3600] {

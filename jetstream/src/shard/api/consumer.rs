@@ -370,7 +370,8 @@ mod tests {
             ("d", "", both, 0),
             ("new", "update", r#""durable_name":"new","ack_policy":"explicit""#, 10149),
             ("e", "create", r#""name":"e","ack_policy":"explicit","filter_subject":"one""#, 0),
-            // An ephemeral consumer with the same configuration also exists.
+            // An ephemeral consumer is reported as already existing even if its configuration is
+            // the same.
             ("e", "create", r#""name":"e","ack_policy":"explicit","filter_subject":"one""#, 10148),
             ("e", "unknown", r#""name":"e","ack_policy":"explicit""#, 10025),
         ] {

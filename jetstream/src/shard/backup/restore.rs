@@ -630,7 +630,8 @@ impl Shard {
 }
 
 impl ShardContext<'_> {
-    /// Deletes the store of a restored stream that could not be added.
+    /// Deletes the store of a stream whose restore has failed after the stream was moved into
+    /// place.
     fn discard_store(&mut self, account: &str, mut store: Box<dyn Store>) {
         // Report only the first error.
         if let Ok(Some(removal)) = store.start_delete() {

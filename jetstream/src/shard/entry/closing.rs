@@ -1,6 +1,6 @@
-//! The end of a stream's entry: its consumers leave in steps, and then files are closed.
+//! Closing a stream's entry: its consumers are removed in steps, and then the files are closed.
 //!
-//! Invariant: consumers leave before their stream, which is suspended meanwhile.
+//! Invariant: consumers are removed before their stream, which is suspended meanwhile.
 
 use super::kept;
 use crate::shard::scheduler::run_queue::{MAX_CONSUMERS_PER_TURN, Progress};
@@ -62,8 +62,8 @@ impl Closing {
 }
 
 impl StreamEntry {
-    /// Deletes a bounded number of the consumers of a stream that is being deleted. Their files go
-    /// with the stream's.
+    /// Deletes a bounded number of the consumers of a stream that is being deleted. Their files are
+    /// removed together with the stream's files.
     pub(crate) fn dismiss_consumers(&mut self, cx: &mut ShardContext<'_>) -> Progress<()> {
         match self.queue.state() {
             StoreState::Free(()) if self.consumers.is_empty() => {}
@@ -88,15 +88,15 @@ impl StreamEntry {
         Progress::More
     }
 
-    /// Carries out a bounded number of the effects that a suspended stream has left, among them
-    /// changes of its usage. Returns whether that was all.
+    /// Carries out a bounded number of a suspended stream's remaining effects, including changes of
+    /// its usage. Returns whether all effects are done.
     fn drain_effects(&mut self, cx: &mut ShardContext<'_>) -> bool {
         self.pump_stream(cx);
         !self.is_cut_short
     }
 
-    /// Moves a bounded number of its consumers into `closing`. Returns whether the stream can
-    /// follow.
+    /// Moves a bounded number of the stream's consumers into `closing`. Returns whether the stream
+    /// itself can be moved next.
     pub(crate) fn unload_consumers(
         &mut self,
         closing: &mut Closing,
@@ -113,7 +113,7 @@ impl StreamEntry {
         self.consumers.is_empty() && self.drain_effects(cx)
     }
 
-    /// Keeps unloaded consumers until the stream follows, or the server stops.
+    /// Keeps the unloaded consumers until the stream is unloaded too, or the server stops.
     pub(crate) fn keep_closing(&mut self, mut closing: Closing) {
         self.closing.assets.append(&mut closing.assets);
     }

@@ -32,12 +32,13 @@ use jetstream_util::time::Timestamp;
 use std::collections::VecDeque;
 use std::task::Poll;
 
-/// Uncommitted proposals at which a consumer stops delivering.
+/// The number of uncommitted proposals at which a consumer stops delivering.
 const MAX_UNCOMMITTED: u64 = 16_384;
-/// The same in bytes of deliveries. They leave together when they are committed, and no receiver
-/// can hold them back then.
+/// The size of the uncommitted deliveries at which a consumer stops delivering. They are all sent
+/// together when they are committed, and no receiver can apply backpressure then.
 const MAX_UNSENT_BYTES: u64 = 8 << 20;
-/// Acknowledgements that gain nothing by waiting for more: they fill an append entry.
+/// The number of acknowledgements that fill an append entry, so that waiting for more gains
+/// nothing.
 const FULL_ENTRY: usize = 512;
 
 /// The number of entries above which a job encodes or decodes a consumer's state.
@@ -51,7 +52,7 @@ pub struct DecodedState {
 }
 
 impl DecodedState {
-    /// Decodes a snapshot. An error shows when it is restored.
+    /// Decodes a snapshot. Any error is reported when the state is restored.
     pub fn of(encoded: &[u8]) -> DecodedState {
         DecodedState { state: codec::decode(encoded), written: codec::encoded_at(encoded) }
     }
@@ -137,14 +138,16 @@ impl ConsumerEntry {
         if self.consumer.must_resend(active)
             && let Some(unsent) = &mut self.unsent
         {
-            // They would overtake earlier messages, and are resent with them.
+            // Drop the held deliveries. They would overtake earlier messages, and are resent
+            // together with those.
             unsent.effects.retain(|(_, effect)| !matches!(effect, ConsumerEffect::Deliver(_)));
             unsent.set_bytes(unsent.effects.iter().map(|(_, effect)| effect.bytes()).sum());
         }
         self.consumer.interest_changed(active, now);
     }
 
-    /// Whether all that the consumer has proposed is committed, and all that waited for it is sent.
+    /// Whether all the consumer's proposals are committed, and all effects that waited for them are
+    /// sent.
     pub fn is_drained(&self) -> bool {
         self.unsent.as_deref().is_none_or(|it| it.proposed <= it.committed && it.effects.is_empty())
     }
@@ -201,7 +204,7 @@ impl ConsumerEntry {
         self.consumer.has_waiting_requests()
     }
 
-    /// The last delivery, if another server needs nothing else to go on from there.
+    /// Returns the last delivery, if that is all that another server needs in order to continue.
     pub fn position(&self) -> Option<SequencePair> {
         self.consumer.position()
     }
@@ -250,7 +253,7 @@ impl ConsumerEntry {
         self.unsent.as_mut().is_some_and(|unsent| std::mem::take(&mut unsent.has_new_requests))
     }
 
-    /// Has a follower forget which client a former leader has pinned.
+    /// Makes a follower forget which client a former leader has pinned.
     pub fn forget_pin(&mut self) {
         if self.consumer.is_asleep() {
             self.consumer.set_inheritable_pin("");
@@ -269,8 +272,8 @@ impl ConsumerEntry {
         ready.or_else(|| Some(codec::encode(self.consumer.committed_state()?, now).into()))
     }
 
-    /// The work of [`ConsumerEntry::encode_state`], if the state is so large that a job should do
-    /// it.
+    /// Returns a function that does the work of [`ConsumerEntry::encode_state`], if the state is so
+    /// large that a job should encode it.
     pub fn slow_encoding(&self, now: Timestamp) -> Option<impl FnOnce() -> Vec<u8> + Send + use<>> {
         let state =
             self.consumer.committed_state().filter(|it| it.entries() > LARGE_STATE)?.clone();
@@ -280,8 +283,8 @@ impl ConsumerEntry {
 
 impl StreamEntry {
     /// Starts or stops delivering a consumer's messages. A former leader ends the pull requests
-    /// that it holds. A new consumer that must search for its start sleeps until a job has done so,
-    /// and reports an error of that with [`ShardEvent::NotLed`].
+    /// that it holds. A new consumer that must search for its start stays asleep until a job has
+    /// done the search. An error of that job is reported with [`ShardEvent::NotLed`].
     ///
     /// # Errors
     /// When reading messages to find the consumer's start fails.
@@ -338,16 +341,16 @@ impl StreamEntry {
         true
     }
 
-    /// Returns the function that creates a replica anew, as leader or follower, from its committed
-    /// state.
+    /// Returns the function that recreates a replica from its committed state, as leader or
+    /// follower.
     fn successor_of(
         &mut self,
         id: ConsumerId,
         leads: bool,
         cx: &mut ShardContext<'_>,
     ) -> StoreResult<impl FnOnce(StoreRef<'_>) -> StoreResult<Consumer> + Send + use<>> {
-        // Replicas in memory lose their state at every restart of all, and only an interest stream
-        // tells what they had acknowledged.
+        // Replicas in memory lose their state whenever all servers restart, and only an interest
+        // stream shows which messages they had acknowledged.
         let is_interest = self.stream.config().retention == RetentionPolicy::Interest;
         let recovers_backlog = leads
             && self.consumers.get(id).is_some_and(|entry| {
@@ -383,7 +386,7 @@ impl StreamEntry {
         })
     }
 
-    /// Puts the result of [`StreamEntry::successor_of`] in place.
+    /// Replaces a consumer with the result of [`StreamEntry::successor_of`].
     fn replace_consumer(
         &mut self,
         id: ConsumerId,
@@ -450,7 +453,7 @@ impl StreamEntry {
         }
     }
 
-    /// Has the cluster keep a request until the consumer has a leader.
+    /// Passes a request to the cluster, which keeps it until the consumer has a leader.
     pub(super) fn pass_on(&self, id: ConsumerId, request: Unserved, cx: &mut ShardContext<'_>) {
         let Some(entry) = self.consumers.get(id) else { return };
         let name = entry.name().to_owned();
@@ -458,9 +461,9 @@ impl StreamEntry {
     }
 
     /// Writes a replica's configuration to its directory, if its stream has interest or work-queue
-    /// retention. This server reads the configuration from the meta group. But a Go server
-    /// that takes over the directory reads it there before it hears from that group, and would
-    /// empty an interest stream that seems to have no consumers.
+    /// retention. This server reads the configuration from the meta group. But a Go server that
+    /// takes over the directory reads the configuration from the directory before it hears from the
+    /// meta group, and would empty an interest stream that seems to have no consumers.
     pub(crate) fn store_replica_config(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
         if !self.stream.removes_acknowledged()
             || self.stream.config().storage != StorageType::File
@@ -514,7 +517,7 @@ impl StreamEntry {
                 unsent.committed += 1;
             }
         }
-        // This policy leaves out messages that are older than the consumer.
+        // This deliver policy skips messages that are older than the consumer.
         if entry.consumer.config().deliver_policy == DeliverPolicy::LastPerSubject
             && let after = entry.consumer.recorded_position()
             && after > before.next()
@@ -553,7 +556,7 @@ impl StreamEntry {
     /// Restores a consumer's state from a snapshot.
     ///
     /// # Errors
-    /// When it could not be read, or contradicts itself.
+    /// The snapshot could not be decoded, or its state is inconsistent.
     pub fn restore_consumer_state(
         &mut self,
         id: ConsumerId,
@@ -567,7 +570,7 @@ impl StreamEntry {
     }
 
     /// Whether no client would notice if a consumer's proposals were committed a little later.
-    /// Those that remove messages from the stream are noticed.
+    /// Clients do notice proposals that remove messages from the stream.
     pub fn proposals_can_wait(&self, id: ConsumerId) -> bool {
         self.consumers.get(id).is_some_and(|entry| {
             entry.unsent.as_deref().is_some_and(Unsent::can_wait)
@@ -576,7 +579,7 @@ impl StreamEntry {
     }
 
     /// Whether a work queue may defer the removals that follow from a consumer's proposals. It may
-    /// not if a confirmation depends on one.
+    /// not if a confirmation depends on a removal.
     pub fn removals_can_wait(&self, id: ConsumerId) -> bool {
         self.stream.config().retention == RetentionPolicy::WorkQueue
             && self.consumers.get(id).is_some_and(|entry| {
@@ -595,7 +598,8 @@ impl StreamEntry {
     }
 
     /// Starts a job that writes the state of a replica to the consumer's own files, and then runs
-    /// `after_write`; [`ShardEvent::Saved`] follows with `mark`. False while enough such jobs run.
+    /// `after_write`; [`ShardEvent::Saved`] follows with `mark`. Returns `false` while the maximum
+    /// number of such jobs is running.
     pub fn save_consumer(
         &mut self,
         id: ConsumerId,
@@ -648,10 +652,10 @@ impl StreamEntry {
         self.saving.forget_result();
     }
 
-    /// Makes a consumer that is in no group a replica that does not lead yet, or an unreplicated
-    /// consumer. It keeps its state; clients with pull requests are told to ask again. A job writes
-    /// the state to the files, and then runs `after_write`. [`ShardEvent::Ready`] then follows, and
-    /// the assignment must be carried out again.
+    /// Converts a consumer that is in no RAFT group into a follower replica or an unreplicated
+    /// consumer. The consumer keeps its state; clients with pull requests are told to pull again. A
+    /// job writes the state to the files, and then runs `after_write`. [`ShardEvent::Ready`] then
+    /// follows, and the assignment must be carried out again.
     ///
     /// # Errors
     /// When its files cannot be read or written.
@@ -709,8 +713,8 @@ impl StreamEntry {
         Poll::Pending
     }
 
-    /// Replaces a consumer with one on `store`, and returns the former. A replica takes over the
-    /// former's state.
+    /// Replaces a consumer with a new consumer on `store`, and returns the old consumer. A replica
+    /// takes over the old consumer's state.
     fn restart_consumer(
         &mut self,
         id: ConsumerId,
@@ -743,7 +747,8 @@ mod tests {
     use jetstream_consumer::store::codec;
     use jetstream_util::work_counter;
 
-    /// A consumer with everything pending that has just gained its replicas, and leads them.
+    /// Returns a consumer with all messages pending that has just gained replicas and is their
+    /// leader.
     fn scaled_up(before_election: impl FnOnce(&mut Bench, ConsumerId)) -> (Bench, ConsumerId) {
         let mut bench = Bench::new().with_backlog(IN_MEMORY, EXPLICIT, 2);
         assert_eq!(bench.pull_all().len(), MESSAGES);

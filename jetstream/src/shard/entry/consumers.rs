@@ -1,7 +1,7 @@
 //! Creating, updating and deleting the consumers of a stream.
 //!
-//! Invariant: every consumer enters through [`StreamEntry::add_consumer`], and a refused request
-//! changes no other.
+//! Invariant: every consumer is added through [`StreamEntry::add_consumer`], and a refused request
+//! changes no other consumer.
 
 use super::effects::Listeners;
 use super::retention::retry_failed;
@@ -44,7 +44,7 @@ pub(crate) fn not_created(name: &str, error: &StoreError, out: &mut dyn Host) ->
     }
 }
 
-/// What a valid request for a consumer comes to, with its complete configuration.
+/// The action that a valid consumer request leads to, with the complete configuration.
 pub(crate) enum ConsumerPlan {
     Create(ConsumerConfig),
     Update(ConsumerId, ConsumerConfig),
@@ -103,7 +103,7 @@ impl StreamEntry {
         })
     }
 
-    /// Has `change` give a consumer a new configuration. Then updates the filter index, the
+    /// Calls `change` to give a consumer a new configuration. Then updates the filter index, the
     /// stream's interest and the delivery watch.
     fn change_consumer(
         &mut self,
@@ -127,7 +127,7 @@ impl StreamEntry {
         self.consumers.record_interest(config, &mut self.stream);
 
         if consumer.is_asleep() {
-            // A follower does not request this itself, and this server may lead the stream.
+            // A follower does not request this check itself, but this server may lead the stream.
             if !old.filters().eq(config.filters()) {
                 self.release_from(StreamSequence::ZERO, cx);
             }
@@ -140,13 +140,14 @@ impl StreamEntry {
         Ok(())
     }
 
-    /// Creates a consumer that a cluster has assigned, opens the one stored by an earlier run, or
-    /// updates the running one. A replica stays idle until the cluster drives it. A consumer that
-    /// has no state on this server yet starts with `initial`. [`StreamEntry::convert_consumer`]
-    /// must follow unless the consumer stays in its group.
+    /// Creates a consumer that a cluster has assigned, opens the consumer that an earlier run has
+    /// stored, or updates the running consumer. A replica stays idle until the cluster drives it. A
+    /// consumer that has no state on this server yet starts with `initial`.
+    /// [`StreamEntry::convert_consumer`] must be called afterwards unless the consumer stays in its
+    /// group.
     ///
-    /// `seen` says that the consumer has run before, up to that message at most. If it has lost its
-    /// state, it skips none of the later ones.
+    /// `seen` means that the consumer has run before, at most up to that message. If the consumer
+    /// has lost its state, it skips none of the later messages.
     ///
     /// A job creates a consumer that must search a large stream. [`ShardEvent::Ready`] or
     /// [`ShardEvent::Failed`] then follows, and the assignment must be carried out again.
@@ -180,13 +181,14 @@ impl StreamEntry {
             StoreState::Free(mut store) => {
                 !is_replica && !Consumer::starts_quickly(&config, store.get())
             }
-            // A stream that is busy is starting, and its consumers are not asked for again.
+            // A busy stream is starting, and its consumers will not be requested again, so no job
+            // may be used.
             StoreState::Lagging(_) | StoreState::Leased => false,
         };
 
         let (stored, is_damaged) = match cx.files.stored_consumer(&self.account, &self.name, name) {
             Ok(stored) => (stored, false),
-            // The assignment has all that the metadata had.
+            // The assignment contains everything that the lost metadata had.
             Err(Unusable::Incomplete(_) | Unusable::Damaged(_)) => (None, true),
             Err(error) => return Poll::Ready(Err(ErrorKind::ConsumerCreate.with(error))),
         };
@@ -199,7 +201,7 @@ impl StreamEntry {
         let has_config = is_there && stored.is_some_and(|stored| stored.config == config);
 
         if !is_replica && has_files(self.stream.config().storage, &config) {
-            // Its first state may be at the end of the stream.
+            // The consumer's first state may point to the end of the stream.
             self.sync.flush_order.before_state(&mut self.stream);
         }
         let files = self.consumer_files((name, created), config, cx);
@@ -221,7 +223,7 @@ impl StreamEntry {
             store.convert_stored_times(cx.now);
             store.state().ok().cloned()
         });
-        // No log has the initial state of a replica, so its files must.
+        // No log has the initial state of a replica, so the state must be saved in its files.
         let is_unsaved = is_replica && earlier.is_none() && initial.is_some();
 
         let clock_skew = self.stream.replica_status().clock_skew;
@@ -272,8 +274,8 @@ impl StreamEntry {
         Poll::Ready(Ok(id))
     }
 
-    /// Adds the consumer that a job of [`StreamEntry::host_consumer`] has created. That happens at
-    /// once, so that it misses no change of its stream.
+    /// Adds the consumer that a job of [`StreamEntry::host_consumer`] has created. It is added
+    /// immediately, so that it misses no change of its stream.
     fn add_created(
         &mut self,
         name: String,
@@ -294,7 +296,7 @@ impl StreamEntry {
         cx.for_cluster.push(event);
     }
 
-    /// What opens the store of one of its consumers.
+    /// Returns the parameters for opening the store of one of the stream's consumers.
     pub(crate) fn consumer_files(
         &mut self,
         (name, created): (&str, DateTime),
@@ -314,7 +316,7 @@ impl StreamEntry {
         opened: &mut Opened,
         cx: &mut ShardContext<'_>,
     ) -> Result<(), Unusable> {
-        // The Go server writes no time for some that have no name of their own.
+        // The Go server writes no creation time for some unnamed consumers.
         let created = if meta.created.is_zero() { cx.now.to_date_time() } else { meta.created };
         let own = opened.take_consumer(&self.account, &self.name, &name, &meta.config);
         let own =
@@ -330,8 +332,8 @@ impl StreamEntry {
         restored.map_err(|error| Unusable::of_consumer(&name, &error))
     }
 
-    /// Records why a consumer could not be opened, or with `None` that it runs or is deleted. An
-    /// interest stream keeps every message while any of its consumers is offline.
+    /// Records the reason why a consumer could not be opened, or with `None` that it is running or
+    /// deleted. An interest stream keeps every message while any of its consumers is offline.
     pub fn set_consumer_offline(
         &mut self,
         name: &str,
@@ -381,7 +383,7 @@ impl StreamEntry {
         id
     }
 
-    /// Subscribes for a consumer that delivers, or ends the subscriptions of one that does not.
+    /// Subscribes for a consumer that delivers, or ends the subscriptions of a follower.
     pub(crate) fn connect_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
         let Some(ConsumerEntry { consumer, .. }) = self.consumers.get(id) else { return };
         if consumer.is_asleep() {
@@ -404,8 +406,8 @@ impl StreamEntry {
         }
     }
 
-    /// The interest in a consumer's deliver subject may have changed. A wildcard subscriber does
-    /// not count: its messages would be treated as delivered.
+    /// Handles a possible change of the interest in a consumer's deliver subject. A wildcard
+    /// subscriber does not count, because the messages sent to it would be treated as delivered.
     pub(crate) fn interest_changed(
         &mut self,
         id: ConsumerId,
@@ -458,8 +460,8 @@ impl StreamEntry {
         deleted
     }
 
-    /// Carries out the last effects of a deleted consumer, and drops it. False if it has left
-    /// already.
+    /// Carries out the last effects of a deleted consumer, and drops it. Returns `false` if it was
+    /// already dropped.
     pub(crate) fn drop_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) -> bool {
         self.pump_consumer(id, cx);
         let Some(entry) = self.take_consumer(id, cx) else { return false };
@@ -563,8 +565,8 @@ mod tests {
         assert_eq!(code(&server.create_consumer("DESK", json!({"deliver_subject": "d"}))), 10026);
     }
 
-    /// In the Go server, a consumer's name that was too long deleted the stream called `obs` of the
-    /// same account.
+    /// In the Go server, a consumer name that was too long caused the deletion of the account's
+    /// stream called `obs`.
     #[test]
     fn a_consumer_that_is_refused_touches_nothing_else() {
         let mut server = TestServer::new();
@@ -577,7 +579,7 @@ mod tests {
         for kind in ["durable_name", "name"] {
             assert_eq!(code(&server.create_consumer("S", json!({kind: long}))), 10102);
         }
-        // One that is there already keeps its messages.
+        // An existing consumer keeps its messages.
         let message = server.pull_one("S", "C");
         server.ack(&message);
         let again = json!({"durable_name": "C", "ack_policy": "none"});

@@ -1,6 +1,6 @@
 //! Carrying out the effects of streams and consumers.
 //!
-//! Invariant: they are carried out in their order, and a bounded number in each turn.
+//! Invariant: effects are carried out in order, and only a bounded number in each turn.
 
 use super::notifications::Removal;
 use super::retention::Release;
@@ -90,8 +90,8 @@ impl StreamEntry {
         })
     }
 
-    /// Carries out a stream's pending effects. Use [`StreamEntry::change_stream`], unless they are
-    /// left from a job or an earlier turn, or may have to wait for a job.
+    /// Carries out a stream's pending effects. Use [`StreamEntry::change_stream`] instead, unless
+    /// the effects are left over from a job or an earlier turn, or may have to wait for a job.
     pub(super) fn pump_stream(&mut self, cx: &mut ShardContext<'_>) {
         let (mut cost, mut sent) = (0, 0);
         while cost < MAX_NOTIFIED_PER_TURN
@@ -163,7 +163,8 @@ impl StreamEntry {
                     self.notifications.begin_removal(Removal::Bulk { is_listed }, &self.consumers);
                 }
                 StreamEffect::Purged { filter, matching_first, last, listed, .. } => {
-                    // No matching message is left, so the next one follows the stream's last.
+                    // If no matching message is left, the next match can only come after the
+                    // stream's last message.
                     let first = if matching_first.is_zero() { last.next() } else { matching_first };
                     self.notifications
                         .begin_removal(Removal::Purge { filter, first, listed }, &self.consumers);
@@ -224,8 +225,8 @@ impl StreamEntry {
             self.mark_dirty(cx);
         }
 
-        // First, or a consumer's acknowledgements would come back here and do the next part in the
-        // same turn.
+        // Mark the lag first. Otherwise a consumer's acknowledgements would re-enter this function
+        // and run the next part in the same turn.
         if lags {
             self.queue.lag(cx.backlog, cx.ready);
         }
@@ -302,8 +303,8 @@ impl StreamEntry {
                     cx.out.send(account, from, message);
                 }
                 ConsumerEffect::ConfirmRemoval { job, subject } => finished.push((job, subject)),
-                // Not from the stream's client, which does not get its own messages: the consumer's
-                // stream may be the one that stores its dead letters.
+                // Do not send from the stream's client, which does not receive its own messages.
+                // The consumer's stream may be the stream that stores its dead letters.
                 ConsumerEffect::DeadLetter(letter) => {
                     let plain =
                         Outgoing::new(Cause::Copy, letter.subject.as_bytes(), &letter.payload);
@@ -335,8 +336,8 @@ impl StreamEntry {
                 }
                 ConsumerEffect::Acked { first, last } => acked.push((first, last)),
                 ConsumerEffect::AckedMany(all) => acked_in_bulk.push(all),
-                // Skipping acknowledges nothing, so it removes no more than a new leader or a
-                // start.
+                // Skipping acknowledges nothing, so it may remove only what a new leader or a
+                // startup would remove.
                 ConsumerEffect::Skipped { first, last } if self.stream.is_replicated() => {
                     self.stream.request_review(first, last);
                 }
@@ -444,7 +445,7 @@ impl StreamEntry {
     }
 }
 
-/// Confirms a worker's acknowledgement, or leaves that to the removal of its job.
+/// Confirms a worker's acknowledgement now, or holds the confirmation until its job is removed.
 fn confirm_job(
     entry: &mut StreamEntry,
     worker: ConsumerId,
@@ -467,8 +468,8 @@ fn confirm_job(
     }
 }
 
-/// Whether a change of filters is known to have left a worker's job to another consumer, for which
-/// the worker must not wait. It does not read the disk.
+/// Whether a change of filters is known to have passed a worker's job to another consumer. The
+/// worker must not wait for that consumer. This does not read the disk.
 fn has_passed_on(entry: &mut StreamEntry, worker: ConsumerId, job: StreamSequence) -> bool {
     if entry.consumers.len() < 2
         || !matches!(entry.store_state(), StoreState::Free(_))
@@ -476,7 +477,7 @@ fn has_passed_on(entry: &mut StreamEntry, worker: ConsumerId, job: StreamSequenc
     {
         return false;
     }
-    // The removal meets the same error, and reports it.
+    // The removal gets the same error, and reports it.
     let Ok(Some(subject)) = entry.stream.store().with(|store| store.subject_for_sequence(job))
     else {
         return false;
@@ -502,7 +503,7 @@ mod tests {
         assert!(all.eq(bench.sent_to("stored")));
     }
 
-    /// A full bucket refused its delete markers, and so stayed full for good.
+    /// Regression test: a full bucket refused its delete markers, and so stayed full permanently.
     #[test]
     fn a_message_expires_although_a_limit_refuses_its_marker() {
         let markers = r#""allow_msg_ttl":true,"subject_delete_marker_ttl":60000000000"#;

@@ -1,13 +1,14 @@
-//! `kept.db`: which messages the start of an unreplicated stream may remove.
+//! `kept.db`: which messages an unreplicated stream may remove at startup.
 //!
-//! A start removes what no consumer needs, to finish interrupted acknowledgements and deletions.
-//! That is right only if it knows all consumers, and it does not know those with `mem_storage` or
-//! those that a backup has left out. So it needs this file, or a cluster's assignments, to say that
-//! none is missing. A Go server ignores the file. A work queue has one only if a mirror or source
-//! shares the jobs of its workers.
+//! At startup, a stream removes the messages that no consumer needs, to finish interrupted
+//! acknowledgements and deletions. This is correct only if the stream knows all its consumers, and
+//! it does not know consumers with `mem_storage` or consumers that a backup has left out. It
+//! therefore needs this file, or a cluster's assignments, to confirm that no consumer is missing. A
+//! Go server ignores the file. A work queue has the file only if a mirror or source shares the jobs
+//! of its workers.
 //!
-//! Invariant: a file that is missing, unreadable or outdated keeps the messages. Until a change of
-//! the file is synced or has failed, the stream takes no input.
+//! Invariant: if the file is missing, unreadable or outdated, the messages are kept. The stream
+//! takes no input until a change of the file is synced or has failed.
 
 use super::retention::Release;
 use super::store_jobs::{Cost, Moment, StoreHandle};
@@ -28,13 +29,13 @@ use std::time::Duration;
 
 /// How long after a failure the file is written again.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// The most durables that the file names. It is written anew for each.
+/// The maximum number of durables in the file. The whole file is rewritten for each new durable.
 const MAX_DURABLES: usize = 1_024;
 
 /// The content of `kept.db`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 struct Record {
-    /// A start may remove only later messages.
+    /// Startup may remove only the messages after this sequence.
     through: StreamSequence,
     /// A consumer in memory may need any message.
     has_volatile: bool,
@@ -43,12 +44,13 @@ struct Record {
     /// The durables that mirrors and sources have yet to ask for, after a change to `interest`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     sources: Vec<String>,
-    /// The last sequence at a clean stop. If the stream ends elsewhere, another server has had it.
+    /// The last sequence at a clean stop. If the stream now ends at a different sequence, another
+    /// server has run it since.
     stopped_at: Option<StreamSequence>,
 }
 
 impl Record {
-    /// Whether the stored consumers are all that a stream had, which now ends at `last`.
+    /// Whether the stored consumers are all the consumers of the stream, which now ends at `last`.
     fn is_complete(&self, last: StreamSequence) -> bool {
         !self.has_volatile && self.stopped_at.is_none_or(|at| at == last)
     }
@@ -62,7 +64,7 @@ impl Record {
     }
 }
 
-/// A durable in memory, which its client may create again after a start. Its filters are left out,
+/// A durable in memory, which its client may recreate after a restart. Its filters are omitted,
 /// because the file is not encrypted.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 struct Durable {
@@ -83,12 +85,12 @@ impl Durable {
 /// What a stream knows of its `kept.db`.
 #[derive(Default, Debug)]
 pub(crate) struct KeptMessages {
-    /// A start removes no message up to this sequence.
+    /// Startup removes no message up to this sequence.
     pub(crate) through: StreamSequence,
-    /// The durables that a start has lost, by ascending [`Durable::through`].
+    /// The durables that were lost in a restart, by ascending [`Durable::through`].
     absent: Vec<Durable>,
-    /// The [`Record::sources`] whose direct consumers a start has lost. The stream keeps all messages
-    /// for them, also new ones.
+    /// The [`Record::sources`] whose direct consumers were lost in a restart. The stream keeps all
+    /// messages for them, including new messages.
     absent_sources: Vec<String>,
     started_at: Timestamp,
     stored: Option<Box<Record>>,
@@ -97,8 +99,8 @@ pub(crate) struct KeptMessages {
 }
 
 impl KeptMessages {
-    /// The last message that an absent durable may need. No other consumer releases one up to
-    /// there.
+    /// Returns the last message that an absent durable may need. No other consumer releases a
+    /// message up to this sequence.
     pub(super) fn awaited_through(&self) -> StreamSequence {
         self.absent.last().map_or(StreamSequence::ZERO, |durable| durable.through)
     }
@@ -119,8 +121,8 @@ impl FileChange {
         FileChange { change: job_for(entry, record, cx), removal: job_for(entry, None, cx) }
     }
 
-    /// Changes the file or else removes it, which needs no space. The inner result is that of the
-    /// change.
+    /// Changes the file. If that fails, removes the file, which needs no disk space. The inner
+    /// result is the result of the change.
     ///
     /// # Errors
     /// The former content may still be there.
@@ -176,7 +178,7 @@ pub(super) fn recover(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
     check(entry, cx);
 }
 
-/// Keeps the stored messages for those of the `durables` that the start has lost.
+/// Keeps the stored messages for the `durables` that were lost in the restart.
 fn await_durables(entry: &mut StreamEntry, durables: &[Durable], cx: &mut ShardContext<'_>) {
     let last = entry.stream.last_sequence();
     let mut absent: Vec<Durable> = durables
@@ -221,8 +223,8 @@ fn expire_durables(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
     }
 }
 
-/// Has the stream keep all messages until the absent sources have their durables, or for as long as
-/// their direct consumers would have waited.
+/// Makes the stream keep all messages until the absent sources have their durables, or for as long
+/// as their direct consumers would have waited.
 fn await_sources(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
     let until = entry.sync.kept.started_at.saturating_add(OUTDATED_THRESHOLD);
     let consumers = &entry.consumers;
@@ -240,8 +242,9 @@ fn await_sources(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
     }
 }
 
-/// Returns the change that must succeed before a consumer is created, if a start would otherwise
-/// remove its messages. One that only looks at the stream must work on a read-only disk too.
+/// Returns the change that must succeed before a consumer is created, if a restart would otherwise
+/// remove the consumer's messages. An ephemeral consumer without acknowledgements needs no change,
+/// because it must also work on a read-only disk.
 pub(crate) fn before_consumer(
     entry: &StreamEntry,
     config: &ConsumerConfig,
@@ -562,7 +565,7 @@ mod tests {
         assert_eq!(server.messages("S"), 2);
     }
 
-    /// Such a server leaves no file, or that of our last stop.
+    /// Such a server leaves no `kept.db`, or the file from our last stop.
     #[test]
     fn starts_after_the_crash_of_a_server_that_writes_no_record_remove_nothing() {
         for was_ours in [false, true] {
@@ -618,7 +621,7 @@ mod tests {
         server.publish_many("S", 3);
         server.down_while(|disk| {
             let dir = Path::new("/js/$G/streams/S");
-            // As a kill of this server has left it, before the other one ran.
+            // The file as a kill of this server has left it, before the other server ran.
             let former = super::Record::default().encode();
             disk.write_atomic(FILE.as_ref(), &former, Durability::Synced).expect("the disk works");
             let (path, hash) = (dir.join("msgs/index.db"), NamedHash::new("S"));

@@ -1,6 +1,7 @@
-//! The entries of a shard: each stream with its store and its consumers. No entry reaches another.
+//! The entries of a shard: each stream with its store and its consumers. No entry accesses another
+//! entry.
 //!
-//! Only this folder sees an entry's private parts, and calls one on behalf of another.
+//! Only this folder can see an entry's private parts, and it makes the calls between those parts.
 
 pub(crate) mod closing;
 pub(crate) mod consumer_replica;
@@ -51,13 +52,14 @@ use std::sync::Arc;
 use store_jobs::Maintenance;
 use thin_vec::ThinVec;
 
-/// The bytes from which a stream is large, however few messages it has.
+/// The size in bytes from which a stream counts as large, however few messages it has.
 const LARGE_BYTES: u64 = 8 << 20;
 
 /// A stream with its store and its consumers. It passes input and effects between the stream's
 /// engine, the consumers' engines and its other parts, each of which keeps its own state.
 ///
-/// Invariant: the stream's next effect is taken only when all consumers have had the last one.
+/// Invariant: the stream's next effect is taken only when all consumers have handled the previous
+/// effect.
 pub struct StreamEntry {
     pub(super) id: StreamId,
     pub(super) account: String,
@@ -84,9 +86,9 @@ pub struct StreamEntry {
     pub(super) used_bytes: i64,
     /// The directory of its consumers' files, once the first consumer is created.
     consumer_directory: Option<Arc<ConsumerDirectory>>,
-    /// What its info shows of the cluster, if there is one.
+    /// The cluster information for the stream's info, in a cluster.
     cluster: Option<Box<StreamView>>,
-    /// Consumers that have left it because it is being unloaded.
+    /// The consumers that have been removed from the stream because it is being unloaded.
     closing: Closing,
     pub(super) sync: SyncState,
     /// The stream's creation is not durable yet.
@@ -154,7 +156,7 @@ impl StreamEntry {
         &mut self.consumers
     }
 
-    /// Sets what the next infos of a stream show of the cluster.
+    /// Sets the cluster information for the stream's next infos.
     pub fn show_stream(&mut self, view: StreamView) {
         self.cluster = Some(Box::new(view));
     }
@@ -173,7 +175,7 @@ impl StreamEntry {
         self.stream_info(InfoOptions::REPORTED, cx)
     }
 
-    /// A consumer with its state; with `versions`, as responses show it.
+    /// Returns a consumer's info. With `versions`, it includes the version metadata of responses.
     pub fn consumer_info(
         &mut self,
         id: ConsumerId,
@@ -203,7 +205,8 @@ impl StreamEntry {
                 if let Some(entry) = id.and_then(|id| self.consumers.get(id))
                     && entry.consumer.config().takes_acks()
                 {
-                    // Followers get these too, if they have led any consumer of the stream.
+                    // A follower also receives these acknowledgements if its server has led any
+                    // consumer of the stream.
                     let is_led_elsewhere = !entry.serves_clients() && {
                         let config = entry.consumer.config();
                         let of_leader = leader_subscription(&self.name, entry.name(), config);
@@ -250,7 +253,7 @@ impl StreamEntry {
         }
     }
 
-    /// Whether the last turn has left effects that it can carry out now.
+    /// Whether the last turn has left effects that the stream can carry out now.
     pub(crate) fn has_effects(&self) -> bool {
         self.is_cut_short
             && self.queue.state() != StoreState::Leased
@@ -396,7 +399,7 @@ impl StreamEntry {
         let changes_retention = old.retention != config.retention;
         let becomes_interest = changes_retention && config.retention == RetentionPolicy::Interest;
         if old.num_replicas != config.num_replicas {
-            // That may be another tier.
+            // The new configuration may belong to another tier.
             cx.accounts.add_usage(&self.account, old, -self.used_bytes);
             cx.accounts.add_usage(&self.account, &config, self.used_bytes);
         }
@@ -495,7 +498,7 @@ impl StreamEntries {
         self.entries.insert(entry.id, Box::new(entry));
     }
 
-    /// Takes out an entry whose consumers have left.
+    /// Removes an entry whose consumers have all been removed.
     pub(super) fn remove(&mut self, id: StreamId) -> Option<Box<StreamEntry>> {
         self.entries.remove(&id).inspect(|entry| debug_assert!(entry.consumers.is_empty()))
     }
@@ -558,8 +561,9 @@ mod tests {
         assert_eq!(bench.engine.usage().reserved.get(StorageType::File), 0);
     }
 
-    /// Consumers went by the retention the stream had when they came: after an update to interest,
-    /// what they acknowledged stayed.
+    /// Regression test: consumers kept the retention policy that the stream had when they were
+    /// created. After an update to interest retention, their acknowledged messages were not
+    /// removed.
     #[test]
     fn updates_of_retention_reach_consumers() {
         let mut bench = Bench::new();

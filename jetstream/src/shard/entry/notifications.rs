@@ -1,4 +1,4 @@
-//! Notifications for all consumers of a stream, which take several turns if those are many.
+//! Notifications for all consumers of a stream. With many consumers, they take several turns.
 
 use crate::shard::{ConsumerId, ConsumerSet};
 use jetstream_api::config::RetentionPolicy;
@@ -18,7 +18,7 @@ pub(super) enum Removal {
     Purge { filter: SubjectFilter, first: StreamSequence, listed: Option<ListedMessages> },
 }
 
-/// What a stream's consumers have not been notified of.
+/// The pending notifications for a stream's consumers.
 ///
 /// Invariant: every consumer learns of a removal before the next one begins.
 #[derive(Default)]
@@ -45,8 +45,9 @@ impl Notifications {
         self.removal = Some(Box::new((removal, consumers.ids().collect())));
     }
 
-    /// Has the next consumer check a bounded number of its messages against the removal. Returns
-    /// the consumer and the cost; `None` if it is gone, or all have finished.
+    /// Lets the next consumer check a bounded number of its messages against the removal. Returns
+    /// the consumer and the cost, or `None` if that consumer is gone or all consumers have
+    /// finished.
     pub(super) fn notify_removal(
         &mut self,
         consumers: &mut ConsumerSet,

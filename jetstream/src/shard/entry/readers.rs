@@ -1,4 +1,4 @@
-//! Who may lease a stream's store next, in order to read.
+//! Decides which reader may lease a stream's store next.
 
 use crate::shard::scheduler::run_queue::{RunQueue, Runnable};
 use crate::shard::scheduler::store_queue::StoreQueue;
@@ -9,7 +9,7 @@ use jetstream_store::lease::StoreRef;
 /// time.
 const MAX_PREFETCHED: usize = 16;
 
-/// Who needs a job.
+/// The kind of reader that needs a job.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reader {
     /// The message whose turn it is.
@@ -20,31 +20,30 @@ pub(crate) enum Reader {
     Replica,
 }
 
-/// The turns of those who lease a stream's store to read.
+/// The order in which readers may lease a stream's store.
 ///
-/// Invariant: a reader that was refused has its turn before the replica's next, and the other way
-/// round.
+/// Invariant: a refused reader gets its turn before the replica's next turn, and vice versa.
 #[derive(Default)]
 pub(crate) struct Readers {
     /// Accesses whose blocks a job has loaded, and that were not repeated yet.
     prefetched: Vec<Access<'static>>,
-    /// Set if the replica has had the store since the last reader. It then leaves the store to the
-    /// readers that were refused, until the engine has served this many of its queue.
+    /// Set if the replica has leased the store since the last reader. The replica then yields to
+    /// the refused readers until the engine has served this many entries of its run queue.
     readers_first_until: Option<u64>,
-    /// The replica has been refused, and has not had a try with a free store since.
+    /// The replica was refused, and has not tried again with a free store since.
     is_replica_refused: bool,
 }
 
 impl Readers {
-    /// Whether a job should load blocks before `access`. Right after such a job the answer is no,
-    /// so that a block which cannot be loaded, or does not stay, stops nothing for good.
+    /// Whether a job should load blocks before `access`. Returns `false` right after such a job, so
+    /// that a block that cannot be loaded, or is evicted again, does not block the access forever.
     pub(super) fn needs_prefetch(&mut self, access: &Access<'_>, store: StoreRef<'_>) -> bool {
         let known = self.prefetched.iter().position(|known| known == access);
         if let Some(position) = known {
             self.prefetched.remove(position);
             return false;
         }
-        // A caller that meets a lease waits for the lease, and asks again.
+        // A caller that finds the store leased waits for the lease to end, and asks again.
         store.free().is_some_and(|store| !store.is_cached(access))
     }
 
@@ -71,7 +70,7 @@ impl Readers {
         }
     }
 
-    /// Whether the replica may lease the store, if that `is_free`.
+    /// Whether the replica may lease the store. `is_free` says whether the store is available.
     pub(super) fn admits_replica(&mut self, is_free: bool, ready: &RunQueue) -> bool {
         self.is_replica_refused = !is_free || self.readers_first_until > Some(ready.served());
         !self.is_replica_refused

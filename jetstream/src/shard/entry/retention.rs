@@ -2,8 +2,8 @@
 //!
 //! A large range takes several turns, and messages for the stream wait until it is done.
 //!
-//! Invariant: a message goes only while no consumer needs it, and a job only if a consumer has
-//! acknowledged it.
+//! Invariant: a message is removed only while no consumer needs it, and a job only if a consumer
+//! has acknowledged it.
 
 use super::kept;
 use super::store_jobs::Cost;
@@ -26,9 +26,11 @@ use sublist::gsl::SimpleSublist;
 
 /// The maximum number of messages that one turn checks for whether a consumer still needs them.
 const MAX_RELEASED_PER_TURN: usize = 250;
-/// The most [`FailedReleases`] of a stream. Further ones are left to its next start.
+/// The maximum number of [`FailedReleases`] of a stream. Further failures are handled at the next
+/// startup.
 const MAX_FAILED: usize = 65_536;
-/// Each retry adds a second to the time until the next, up to this: a bad disk is slow to fail.
+/// Each retry adds a second to the retry interval, up to this maximum, because a bad disk is slow
+/// to fail.
 const MAX_RETRY_SECONDS: u64 = 20;
 
 /// Messages that are still to be checked.
@@ -39,9 +41,9 @@ pub(crate) enum Release {
     Acknowledged(Box<Acknowledged>),
     /// The messages whose subjects no consumer takes. A job finds them.
     Unwanted,
-    /// No messages, but a job.
+    /// Not messages to check, but a job that prepares the next removal.
     Preparation(Preparation),
-    /// No messages, but the job of [`kept::update`].
+    /// Not messages to check, but the job of [`kept::update`].
     KeptMessages,
     /// The [`FailedReleases`], one after the other, until one fails again.
     Retry,
@@ -75,7 +77,7 @@ impl FailedReleases {
     }
 }
 
-/// Keeps a release for [`retry_failed`], if its error may pass.
+/// Keeps a release for [`retry_failed`], if its error is transient.
 fn keep_failed(
     entry: &mut StreamEntry,
     release: Release,
@@ -103,7 +105,7 @@ pub(crate) fn retry_failed(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
     entry.queue.push_release(Release::Retry, cx.backlog, cx.ready);
 }
 
-/// What a job does before a range goes on.
+/// The work that a job does before the check of a range continues.
 #[derive(Clone, Copy)]
 pub(crate) enum Preparation {
     /// The syncs that the next removal needs.
@@ -117,10 +119,11 @@ pub(crate) enum Preparation {
 pub(crate) struct Range {
     first: StreamSequence,
     last: StreamSequence,
-    /// Messages stay unless a consumer takes them, and jobs unless its state proves that it has
-    /// acknowledged them.
+    /// If set, a message is removed only if it matches a consumer, and a job only if that
+    /// consumer's state proves that it has acknowledged the job.
     only_consumed: bool,
-    /// The job that has prepared the first message. If it failed, a second one would fail too.
+    /// The job that has prepared the first message. If that job has failed, a second job would fail
+    /// too.
     prepared: Option<Preparation>,
 }
 
@@ -228,7 +231,7 @@ impl StreamEntry {
         self.resume_release(Release::acked(first, last), cx);
     }
 
-    /// After a change of a consumer's interest, checks an interest stream from `first` on.
+    /// Checks an interest stream from `first` on, after a change of a consumer's interest.
     pub(crate) fn release_from(&mut self, first: StreamSequence, cx: &mut ShardContext<'_>) {
         let stream = &mut self.stream;
         if stream.config().retention == RetentionPolicy::Interest {
@@ -241,8 +244,9 @@ impl StreamEntry {
         }
     }
 
-    /// Checks an unreplicated stream that was opened, or was a replica. It may have stopped between
-    /// an acknowledgement or a consumer's deletion and the removal of the messages.
+    /// Checks an unreplicated stream that was just opened, or was a replica until now. The stream
+    /// may have stopped after an acknowledgement or a consumer's deletion, before the messages were
+    /// removed.
     pub(crate) fn release_opened(&mut self, cx: &mut ShardContext<'_>) {
         if !self.stream.removes_acknowledged() || self.stream.is_replicated() {
             return;
@@ -264,7 +268,7 @@ impl StreamEntry {
         }
     }
 
-    /// Continues with a check that was put off.
+    /// Continues a deferred check.
     pub(crate) fn resume_release(&mut self, release: Release, cx: &mut ShardContext<'_>) {
         let cost = self.cost_by_size();
         let StoreState::Free(store) = self.store_state() else {
@@ -293,7 +297,7 @@ impl StreamEntry {
                 }
             }
             Release::Preparation(Preparation::Sync) => {
-                // The removal meets the same error again, and reports it.
+                // The removal gets the same error again, and reports it.
                 store.spawn(Cost::Waits, |store| store.prepare_removal(), cx, |_, _, _| {});
             }
             Release::Preparation(Preparation::Load(sequence)) => {

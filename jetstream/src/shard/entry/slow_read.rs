@@ -4,12 +4,12 @@
 //! or a removal has a job load the blocks that it needs, and is then handled again. Meanwhile the
 //! stream's other messages wait, as for any job.
 //!
-//! A reader that needs one job after the other must not keep the store to itself. So the messages
-//! and consumers that have waited for one of its jobs go before the next ([`super::readers`]). Only
-//! a get for the last messages of several subjects keeps the store, for at most 1,024 messages: its
-//! reply must be of one moment.
+//! A reader that needs many consecutive jobs must not monopolize the store. The messages and
+//! consumers that have waited for one of its jobs therefore go before its next job
+//! ([`super::readers`]). Only a get for the last messages of several subjects keeps the store, for
+//! at most 1,024 messages, because its reply must show a single point in time.
 //!
-//! Invariant: a message whose block a job has loaded is handled before any later one for its
+//! Invariant: a message whose block a job has loaded is handled before any later message for its
 //! stream.
 
 use super::readers::Reader;
@@ -34,12 +34,13 @@ const COST_OF_SENDING: usize = 1 << 10;
 pub(crate) const MAX_UNFINISHED: usize = 4_096;
 /// A larger request is refused if it would have to wait for its receiver.
 const MAX_HELD_REQUEST_BYTES: usize = 4 << 10;
-/// How often the gets that wait for their receivers are tried again, and how many of them.
+/// How often the gets that wait for their receivers are retried, and how many are retried at once.
 const RETRY_INTERVAL: Duration = Duration::from_millis(5);
 const MAX_RETRIED: usize = 256;
 
-/// Arms the timer that frees what quick reads have cached. In a stream that is only read, no write
-/// and no job arms it. Reads do not tell a store the time, so its own deadline may be long past.
+/// Arms the timer that frees the data that quick reads have cached. If a stream is only read, no
+/// write or job arms that timer. Reads do not pass the time to the store, so the store's own
+/// deadline may be long past.
 pub(crate) fn arm_after_reads(entry: &StreamEntry, cx: &mut ShardContext<'_>) {
     let idle_at = cx.now.saturating_add(DEFAULT_CACHE_EXPIRE);
     let deadline = entry.stream.next_deadline().map(|deadline| deadline.max(idle_at));
@@ -47,7 +48,7 @@ pub(crate) fn arm_after_reads(entry: &StreamEntry, cx: &mut ShardContext<'_>) {
 }
 
 impl StreamEntry {
-    /// Sends what follows from a direct get's `reading`. Returns its cost in bytes.
+    /// Sends the result of a direct get's `reading`. Returns its cost in bytes.
     fn send_reading(
         &mut self,
         get: &mut DirectGet,
@@ -118,15 +119,15 @@ impl StreamEntry {
         if !self.readers.needs_prefetch(&access, self.stream.store()) {
             return false;
         }
-        // Earlier entries must be finished before the store leaves.
+        // Earlier entries must be finished before the store is leased.
         self.end_applying(cx);
         let is_free = self.can_apply() && self.queue.can_lend_to_reader();
         !self.readers.admits_replica(is_free, cx.ready)
             || self.prefetch(access, Reader::Replica, cx)
     }
 
-    /// Starts a job for the lookup that a consumer has given up, or queues the consumer to try that
-    /// again.
+    /// Starts a job for the lookup that a consumer has given up, or queues the consumer to try
+    /// again later.
     pub(crate) fn spawn_lookup(&mut self, consumer: ConsumerId, cx: &mut ShardContext<'_>) {
         let can_lend = self.queue.can_lend_to_reader();
         let Some(entry) = self.consumers.get_mut(consumer) else { return };
@@ -146,7 +147,7 @@ impl StreamEntry {
         });
     }
 
-    /// A direct get; `subject` is the one at the end of the request's.
+    /// Handles a direct get. `subject` is the subject at the end of the request's subject, if any.
     pub(crate) fn direct_get(
         &mut self,
         message: &Incoming,
@@ -170,8 +171,8 @@ impl StreamEntry {
         self.send_direct(get, Reader::Message, cx);
     }
 
-    /// Whether a get's receiver is backed up. A few bytes ask for a megabyte, on a route that other
-    /// accounts need too.
+    /// Whether a get's receiver is backed up. A request of a few bytes can cause a reply of a
+    /// megabyte, on a route that other accounts need too.
     fn must_wait(&self, get: &DirectGet, cx: &ShardContext<'_>) -> bool {
         get.receiver_to_await().is_some_and(|reply| cx.out.is_backed_up(&self.account, reply))
     }
@@ -214,7 +215,8 @@ impl StreamEntry {
                 return self.hold_get(get, cx);
             }
 
-            // With a whole allowance, it would give up in the next turn too.
+            // If the read gives up with a full allowance, it would also give up in the next turn,
+            // so it needs a job.
             let is_deferred = allowance == ALLOWANCE
                 && (borrower == Reader::Message || self.queue.can_lend_to_reader());
             let StoreState::Free(mut store) = self.store_state() else { break };
@@ -245,8 +247,8 @@ impl StreamEntry {
         }
     }
 
-    /// Starts a job for the next lookup of a direct get: a short one, and a long one if that gives
-    /// up.
+    /// Starts a job for the next lookup of a direct get: first a short job, and then a long job if
+    /// the short job gives up.
     fn spawn_get(
         &mut self,
         get: DirectGet,
@@ -337,8 +339,8 @@ mod tests {
         assert_eq!(watched.bench.got("answer").len(), 1);
     }
 
-    /// A reader that needed a job for each block had the store lent again before anything that
-    /// waited was served.
+    /// Regression test: a reader that needed a job for each block leased the store again before any
+    /// waiting input was served.
     #[test]
     #[ignore = "long"]
     fn a_reader_of_many_blocks_lets_publishers_and_other_consumers_go_between_them() {
@@ -406,8 +408,8 @@ mod tests {
         assert_eq!(watched.bench.got("answer"), ["last"]);
     }
 
-    /// The reply went on in later turns. A put removed a listed message meanwhile, and the reply
-    /// ended with 404.
+    /// Regression test: the reply continued in later turns. Meanwhile a put removed a listed
+    /// message, and the reply ended with 404.
     #[test]
     #[ignore = "long"]
     fn the_last_messages_of_many_subjects_are_those_of_one_moment() {

@@ -1,6 +1,6 @@
-//! An origin's part when a mirror or source gets another consumer.
+//! The origin's side of replacing the consumer of a mirror or source.
 //!
-//! Invariant: a consumer makes way only for one that holds the same backlog.
+//! Invariant: a consumer is replaced only by a consumer that holds the same backlog.
 
 use super::retention::Release;
 use crate::shard::scheduler::store_queue::Phase;
@@ -22,7 +22,7 @@ pub(crate) fn tell_history(entry: &mut StreamEntry, id: ConsumerId) -> Vec<u8> {
     entry.stream.history_header(reader)
 }
 
-/// Has a consumer mark no deliveries until the stream begins another epoch.
+/// Stops a consumer from marking its deliveries until the stream begins another epoch.
 pub(crate) fn tell_epoch(entry: &mut StreamEntry, id: ConsumerId) {
     if let Some(told) = entry.consumers.get_mut(id) {
         told.consumer.tell_epoch(entry.stream.announced_epoch());

@@ -1,8 +1,9 @@
 //! Writing a replicated consumer's state to its own files, when the consumer gains or loses its
 //! RAFT log.
 //!
-//! A job does that. Nothing else may change the files meanwhile, so the cluster changes neither the
-//! consumer nor its stream while it [`is_saving`](crate::shard::StreamEntry::is_saving).
+//! A job writes the state. Nothing else may change the files meanwhile, so the cluster changes
+//! neither the consumer nor its stream while [`is_saving`](crate::shard::StreamEntry::is_saving) is
+//! true.
 
 use super::consumer_replica::LARGE_STATE;
 use crate::shard::assets::consumer_builder::ConsumerFiles;
@@ -16,8 +17,8 @@ use jetstream_util::time::Timestamp;
 use std::collections::VecDeque;
 use std::sync::{Arc, OnceLock, Weak};
 
-/// The maximum number of jobs that prepare scale-downs, for one stream. A state that waited for
-/// long would be stale.
+/// The maximum number of concurrent jobs that prepare scale-downs, for one stream. A state that had
+/// to wait long would be stale.
 const MAX_SAVING: usize = 2;
 
 /// The work on the files of a stream's replicated consumers.
@@ -27,7 +28,7 @@ const MAX_SAVING: usize = 2;
 pub(crate) struct StateWrites {
     /// The consumers whose jobs have not ended.
     running: Vec<ConsumerId>,
-    /// The consumer whose conversion has had its job, with its reopened files.
+    /// The consumer whose conversion job has finished, with its reopened files.
     result: Option<Box<(ConsumerId, StoreResult<ConsumerStore>)>>,
     /// Jobs that write configurations, by consumer.
     writes: VecDeque<(ConsumerId, Weak<DiskJob>)>,
@@ -72,7 +73,7 @@ impl StateWrites {
         self.running.push(id);
 
         let save = move || {
-            // What fails here is written again below.
+            // Anything that fails here is written again below.
             for job in writes.into_iter().chain(former.and_then(|mut it| it.start_stop(now))) {
                 let _ = job.run();
             }

@@ -1,6 +1,7 @@
 //! Jobs on a stream's store. The store is leased to the job, and the stream's input waits
-//! meanwhile. A job can be started only with a [`StoreHandle`], which a caller gets by matching
-//! [`StreamEntry::store_state`]. So each caller says what becomes of its work in the other states.
+//! meanwhile. A job can be started only with a [`StoreHandle`], which a caller gets by matching on
+//! [`StreamEntry::store_state`]. Each caller must therefore decide what happens to its work in the
+//! other states.
 //!
 //! Invariant: a store has at most one lease, and returns to its stream when that job is finished.
 
@@ -19,10 +20,10 @@ use jetstream_stream::{PurgedStore, count_expired};
 use jetstream_util::time::Timestamp;
 use std::sync::Arc;
 
-/// What work on a store costs.
+/// The cost of a piece of work on a store.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cost {
-    /// Next to nothing.
+    /// The work is negligible.
     Trivial,
     /// The work may wait for the disk, but computes little.
     Waits,
@@ -54,13 +55,13 @@ pub(crate) struct Maintenance {
 }
 
 impl Maintenance {
-    /// Whether it is due, and waits in the [`JobQueue`].
+    /// Whether the maintenance is due and waits in the [`JobQueue`].
     pub(crate) fn is_queued(&self) -> bool {
         self.is_queued
     }
 }
 
-/// A stream whose store is not leased. Starting a job uses the handle up.
+/// A stream whose store is not leased. Starting a job consumes the handle.
 pub(crate) struct StoreHandle<'a> {
     entry: &'a mut StreamEntry,
 }
@@ -148,7 +149,7 @@ impl StoreHandle<'_> {
         } else if !self.entry.notifications.has_removal()
             && let Some(last) = self.entry.stream.take_wanted_truncation()
         {
-            // The entry meets an error again.
+            // The entry gets any error again when it is reapplied.
             let truncate = move |store: &mut dyn Store| _ = store.truncate(last, now);
             self.spawn(cost, truncate, cx, |_, (), _| {});
         } else if let Some(access) = self.entry.stream.take_wanted_access() {
@@ -167,7 +168,8 @@ impl StoreHandle<'_> {
     /// Starts a job that removes the messages which a rollup has replaced, if there are any.
     fn start_rollup(self, cx: &mut ShardContext<'_>) {
         let Some(purge) = self.entry.stream.take_rollup() else { return };
-        // A consumer that came back after a power loss would miss the messages that went with it.
+        // Sync the consumers' directory first. A deleted consumer that reappeared after a power
+        // loss would miss the messages that were purged because of its deletion.
         let config = self.entry.stream.config();
         let consumers = (config.retention == RetentionPolicy::Interest
             && config.storage == StorageType::File
@@ -180,7 +182,7 @@ impl StoreHandle<'_> {
         });
 
         let remove = move |store: &mut dyn Store| {
-            // The purge meets the error too.
+            // The purge gets the same error.
             let _ = consumers.map(|(disk, dir)| disk.sync_dir(&dir));
             (PurgedStore::of(store, &purge), purge)
         };
@@ -196,7 +198,7 @@ impl StoreHandle<'_> {
         // The flush keeps the removals, even if an earlier sync still fails.
         let sync = |store: &mut dyn Store| store.flush().and_then(|()| store.sync());
         let done = move |entry: &mut StreamEntry, synced, cx: &mut ShardContext<'_>| {
-            // The stream keeps the error.
+            // The stream remembers any error.
             entry.is_new &= entry.stream.synced(synced).is_err();
             entry.release_of_stream(false, cx);
             entry.wake_waiting(cx);
@@ -208,7 +210,7 @@ impl StoreHandle<'_> {
     /// other input from the store meanwhile.
     pub(crate) fn spawn_commit(mut self, sync: Arc<DiskJob>, cx: &mut ShardContext<'_>) {
         let lease = self.lease(cx.backlog);
-        // The batch gets a failure from the disk job.
+        // The batch reads any failure from the disk job.
         let run = move || drop(sync.run());
         let job = Job::for_stream(self.entry.id, JobClass::Sync, run, move |entry, (), cx| {
             let Some(entry) = entry else { return };
@@ -238,19 +240,21 @@ impl StreamEntry {
         self.cost_of_scan(Cost::Waits)
     }
 
-    /// The cost of a change that grows with a stream, and syncs if that is in files.
+    /// Returns the cost of a change that grows with a stream, and needs a sync if the stream is in
+    /// files.
     pub(crate) fn cost_of_change(&self) -> Cost {
         self.cost_of_scan(if self.changes_slowly() { Cost::Waits } else { Cost::Trivial })
     }
 
-    /// The cost of an erasure. In files it waits for a checkpoint, which grows with the whole
-    /// server: as short jobs, one account's erasures could take all threads.
+    /// Returns the cost of an erasure. In a file stream, an erasure waits for a checkpoint, whose
+    /// cost grows with the whole server. If erasures were short jobs, one account could occupy all
+    /// threads with them.
     pub(crate) fn cost_of_erasure(&self) -> Cost {
         let in_files = self.stream.config().storage == StorageType::File;
         if in_files { Cost::Grows } else { self.cost_of_change() }
     }
 
-    /// Who has the store, with a handle if the stream has it.
+    /// Returns the state of the store, with a handle unless the store is leased.
     pub(crate) fn store_state(&mut self) -> StoreState<StoreHandle<'_>> {
         match self.queue.state() {
             StoreState::Free(()) => StoreState::Free(StoreHandle { entry: self }),
@@ -362,8 +366,8 @@ impl StreamEntry {
             && self.stream.is_maintenance_due(cx.now)
         {
             if self.maintenance.is_overdue && cx.jobs.can_maintain() {
-                // By the time a thread asks for a job, the next message would have leased the
-                // store.
+                // Create the job now. By the time a thread asks for a job, the next message would
+                // have leased the store.
                 if let Some(job) = self.maintenance_job(cx.now, cx.backlog, cx.jobs) {
                     cx.jobs.push(&self.account, job);
                 }
@@ -424,7 +428,7 @@ mod tests {
         (bench, job)
     }
 
-    /// Commits, and takes the job that is no sync.
+    /// Commits, and takes the job that is not a sync.
     fn take_job(bench: &mut Bench) -> Option<Job> {
         let Bench { engine, world, now, .. } = bench;
         engine.start_commit(*now, world);
@@ -455,7 +459,7 @@ mod tests {
         bench.end(&job);
         let response: Value = serde_json::from_str(&bench.sent_to("answer")[0]).expect("JSON");
         assert_eq!(response["purged"], 2, "{response}");
-        // What came later is there, in the order in which it came.
+        // The later input is handled in the order of its arrival.
         assert_eq!(bench.sent_to("stored"), [r#"{"stream":"s","seq":1201}"#]);
         assert_eq!(bench.sent_to("got"), ["new"]);
         let shown: Value = serde_json::from_str(&bench.sent_to("shown")[0]).expect("JSON");

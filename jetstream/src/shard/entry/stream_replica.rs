@@ -45,11 +45,11 @@ pub fn remove_absent(store: &mut dyn Store, state: &ReplicatedState) -> StoreRes
     store.sync_deleted(&state.deleted)
 }
 
-/// Has the replica of a mirror follow its leader's
-/// [`Withdrawal`](jetstream_stream::sourcing::Withdrawal).
+/// Applies the leader's [`Withdrawal`](jetstream_stream::sourcing::Withdrawal) to the replica of a
+/// mirror.
 pub fn withdraw_mirror(entry: &mut StreamEntry, is_stopped: bool, cx: &mut ShardContext<'_>) {
     entry.stream.withdraw(is_stopped, cx.now);
-    // A busy stream carries out its effects when it goes on.
+    // A busy stream carries out its effects when it resumes.
     if let StoreState::Free(_) = entry.store_state() {
         entry.pump_stream(cx);
     }
@@ -65,8 +65,9 @@ impl StreamEntry {
     /// Applies a committed configuration to a stream. The store of a replica that
     /// `stays_replicated` keeps its [`Limits`] until its log changes them.
     ///
-    /// A job does that for a stream that is large or in files, and reports an error with
-    /// [`ShardEvent::Failed`]. It has ended once the stream [`can_apply`](StreamEntry::can_apply).
+    /// For a stream that is large or in files, a job applies the configuration, and reports any
+    /// error with [`ShardEvent::Failed`]. The job has ended once the stream
+    /// [`can_apply`](StreamEntry::can_apply).
     ///
     /// # Errors
     /// When its store fails.
@@ -135,7 +136,7 @@ impl StreamEntry {
         }
     }
 
-    /// Ends a leader's subscriptions for publishes, or makes them again.
+    /// Ends or restores a leader's subscriptions for publishes.
     pub fn take_publishes(&mut self, takes: bool, cx: &mut ShardContext<'_>) {
         if takes {
             return self.update_subscriptions(cx);
@@ -173,9 +174,9 @@ impl StreamEntry {
         }
     }
 
-    /// Starts a job that syncs an unreplicated stream in files, which becomes a replica as soon as
-    /// that is done. Returns whether it did; [`ShardEvent::Ready`] then follows. An error shows in
-    /// [`StreamEntry::replicate_stream`].
+    /// Starts a job that syncs an unreplicated file stream, which becomes a replica as soon as the
+    /// sync is done. Returns whether a job was started; [`ShardEvent::Ready`] then follows.
+    /// [`StreamEntry::replicate_stream`] reports any error.
     pub fn spawn_replicate(&mut self, cx: &mut ShardContext<'_>) -> bool {
         let must_sync = |stream: &Stream| {
             !stream.is_replicated()
@@ -194,8 +195,9 @@ impl StreamEntry {
         true
     }
 
-    /// Starts a job that waits for the disk, and has the store to itself: the replica applies
-    /// nothing meanwhile. The event that it returns follows. False while the stream is busy.
+    /// Starts a job that waits for the disk and has exclusive use of the store, so the replica
+    /// applies nothing meanwhile. The event that the job returns is emitted afterwards. Returns
+    /// `false` while the stream is busy.
     pub fn spawn_job(
         &mut self,
         work: impl FnOnce(&mut dyn Store) -> Option<ShardEvent> + Send + 'static,
@@ -232,11 +234,12 @@ impl StreamEntry {
             entry.update_subscriptions(cx);
             entry.wake_waiting(cx);
         });
-        // The removals that were proposed or left to a review have ended with the log.
+        // The removals that were proposed or left to a review were dropped with the log, so check
+        // again.
         self.release_opened(cx);
     }
 
-    /// Sets a replica's standing, which pauses or resumes its consumers and direct gets.
+    /// Sets a replica's status, which pauses or resumes its consumers and direct gets.
     pub fn set_replica_status(&mut self, replica_status: ReplicaStatus, cx: &mut ShardContext<'_>) {
         let before = self.stream.replica_status();
         self.stream.set_replica_status(replica_status);
@@ -298,8 +301,8 @@ impl StreamEntry {
         Poll::Pending
     }
 
-    /// Applies a committed removal, which overwrites the message if `erase` is set. A job does one
-    /// that waits for the disk; [`ShardEvent::Removed`] then follows.
+    /// Applies a committed removal, which overwrites the message if `erase` is set. A removal that
+    /// waits for the disk runs in a job; [`ShardEvent::Removed`] then follows.
     pub fn remove_committed(
         &mut self,
         sequence: StreamSequence,
@@ -314,7 +317,7 @@ impl StreamEntry {
         let waits = in_files && (erase || self.stream.store().with(|store| store.removal_waits()));
         let is_stored = self.stream.begin_removal(sequence);
         if is_stored && waits {
-            // Earlier entries must be finished before the store leaves.
+            // Earlier entries must be finished before the store is leased.
             self.end_applying(cx);
             if !self.can_apply() {
                 return Poll::Ready(Err(NotApplied::Busy));
@@ -348,7 +351,7 @@ impl StreamEntry {
         expired: Expired,
         cx: &mut ShardContext<'_>,
     ) -> Poll<Removed> {
-        // Earlier entries must be finished before the store leaves.
+        // Earlier entries must be finished before the store is leased.
         self.end_applying(cx);
         if !self.can_apply() {
             return Poll::Ready(Err(NotApplied::Busy));
@@ -369,8 +372,8 @@ impl StreamEntry {
         self.change_store((is_slow, Cost::Waits), expire, finish, ShardEvent::Removed, cx)
     }
 
-    /// Has a replica take over a snapshot, see [`Stream::follow_snapshot`]. A job does slow
-    /// removals; [`ShardEvent::Followed`] then follows. Must be called only while
+    /// Makes a replica adopt a snapshot; see [`Stream::follow_snapshot`]. Slow removals run in a
+    /// job; [`ShardEvent::Followed`] then follows. Must be called only while
     /// [`StreamEntry::can_apply`].
     pub fn follow_snapshot(
         &mut self,
@@ -389,7 +392,8 @@ impl StreamEntry {
         self.change_store((is_slow, self.cost_by_size()), remove, finish, ShardEvent::Followed, cx)
     }
 
-    /// Has a stream's leader propose the limits of its configuration, unless the log has them.
+    /// Makes a stream's leader propose the limits of its configuration, unless the log already has
+    /// them.
     pub fn propose_limits(&mut self, cx: &mut ShardContext<'_>) {
         if self.stream.propose_limits() {
             cx.for_cluster.add_proposer(self.id);
@@ -401,7 +405,7 @@ impl StreamEntry {
     /// [`can_apply`](crate::shard::Shard::can_apply).
     ///
     /// # Errors
-    /// The stream's write error, which is how a failure of the job shows.
+    /// The stream's write error. A failure of the job is reported this way.
     pub fn enforce_limits(&mut self, limits: Limits, cx: &mut ShardContext<'_>) -> StoreResult<()> {
         self.end_applying(cx);
         let stream = &self.stream;
@@ -629,7 +633,8 @@ mod tests {
         }
     }
 
-    /// It would take the messages of a consumer that does not run here yet for unwanted.
+    /// Otherwise the review would treat the messages of a consumer that does not run here yet as
+    /// unwanted.
     #[test]
     fn a_review_waits_until_the_replica_is_consistent_and_knows_all_consumers() {
         for (is_consistent, knows_consumers) in [(true, false), (false, true), (true, true)] {
@@ -660,7 +665,7 @@ mod tests {
         }
     }
 
-    /// A schedule that fired during a scale-down never fired again.
+    /// Regression test: a schedule that fired during a scale-down never fired again.
     #[test]
     fn a_former_replica_publishes_the_timed_messages_that_no_log_has_committed() {
         let timers = [

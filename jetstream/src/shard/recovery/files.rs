@@ -33,8 +33,8 @@ const META_SUM: &str = "meta.sum";
 const META_KEY: &str = "meta.key";
 const CONSUMER_STATE: &str = "o.dat";
 
-/// Why the directory of a stream or consumer cannot be used. The text names the file, in a form
-/// that clients may see.
+/// The reason why the directory of a stream or consumer cannot be used. The text names the file, in
+/// a form that clients may see.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unusable {
     /// The metadata is missing, as after an interrupted creation or deletion.
@@ -43,7 +43,8 @@ pub enum Unusable {
     /// A file was read, and its content is wrong.
     #[error("{0}")]
     Damaged(String),
-    /// A file cannot be read or decrypted now. All of it may be intact, so nothing may change it.
+    /// A file cannot be read or decrypted now. The files may all be intact, so nothing may change
+    /// them.
     #[error("{0}")]
     Unreadable(String),
 }
@@ -68,28 +69,28 @@ impl Unusable {
 /// A stored consumer, or the name of its directory and why that cannot be used.
 pub(crate) type FoundConsumer = Result<StoredConsumer, (String, Unusable)>;
 
-/// A shard's store directory, and all that opening the files in it needs. Any thread may use a
-/// clone.
+/// A shard's store directory, and everything that is needed to open the files in it. Any thread may
+/// use a clone.
 #[derive(Clone)]
 pub struct Files {
     disk: SharedDisk,
     settings: Arc<Settings>,
     secrets: Secrets,
     parallel_for: ParallelFor,
-    /// Clients are being served, so reading a store must leave them processors.
+    /// Clients are being served, so reading a store must leave processors free for them.
     is_serving: bool,
     /// The rule with which stores are opened.
     age_rule: AgeRule,
-    /// The assignments are from before the start, and no meta leader has confirmed them.
+    /// The assignments date from before startup, and no meta leader has confirmed them.
     has_stale_assignments: bool,
-    /// The store may have the state of a cluster. Finding out visits every account.
+    /// Whether the store may contain the state of a cluster. Determining this visits every account.
     is_of_cluster: Arc<OnceLock<bool>>,
 }
 
 /// The contents of a stream's directory.
 pub(crate) struct FoundStream {
     pub meta: StreamMeta,
-    /// Why the stream cannot run on this server, if so.
+    /// The reason why the stream cannot run on this server, if any.
     pub offline: Option<String>,
     /// The stream's consumers, or the errors of reading them.
     pub consumers: Vec<FoundConsumer>,
@@ -195,7 +196,8 @@ impl Files {
     ) -> StoreResult<Box<dyn Store>> {
         let (mut first, mut wanted) = (stored.config.clone(), wanted.clone());
         if is_replica {
-            // Its log says where the limits changed, and what had expired by then.
+            // A replica's log records where the limits changed, and which messages had expired by
+            // then.
             wanted = Limits::of(&first).applied_to(&wanted);
             if raises_age(&first, &wanted) {
                 first.max_age = wanted.max_age;
@@ -209,7 +211,7 @@ impl Files {
         Ok(store)
     }
 
-    /// Opens the store of a stream whose metadata is damaged, and writes that anew.
+    /// Opens the store of a stream whose metadata is corrupt, and rewrites the metadata.
     pub(crate) fn reopen_damaged(
         &self,
         account: &str,
@@ -329,8 +331,8 @@ impl Files {
         }
     }
 
-    /// Whether a configured key opens a stored stream. `None` if there is no such key, or the stream
-    /// has no key file that can tell.
+    /// Whether a configured key opens a stored stream. Returns `None` if no key is configured, or
+    /// the stream has no key file that can answer this.
     ///
     /// # Errors
     /// The key file is unreadable.
@@ -386,7 +388,7 @@ impl Files {
 
         let offline = offline::consumer_reason(&content, &meta);
         let name = if meta.name.is_empty() { name } else { meta.name.clone() };
-        // The name decides what is deleted.
+        // The name determines which directory a deletion removes.
         if !jetstream_disk::is_file_name(&name) {
             return Err(Unusable::Damaged(format!(
                 "Invalid consumer name in metafile {:?}",
@@ -510,7 +512,7 @@ impl Files {
                 Err(Unusable::Incomplete(text(error)))
             }
             Err(error @ EncryptionError::BadKeySize) => Err(Unusable::Damaged(text(error))),
-            // Another key of the operator may open it.
+            // Another of the operator's keys may be able to open the file.
             Err(error) => Err(Unusable::Unreadable(text(error))),
         }
     }
@@ -566,8 +568,8 @@ mod tests {
     use crate::shard::tests::test_server::TestServer;
     use serde_json::json;
 
-    /// After some kills during updates, `meta.inf` was the new one and `meta.sum` the old one: the
-    /// stream was not found any more.
+    /// Regression test: after some kills during updates, `meta.inf` was new and `meta.sum` was old,
+    /// and the stream was no longer found.
     #[test]
     #[ignore = "long"]
     fn a_stream_is_there_whenever_its_update_is_cut_short() {

@@ -1,4 +1,4 @@
-//! The files of one stream, opened as at a start, but without a shard (docs/store.md).
+//! The files of one stream, opened as at startup, but without a shard (docs/store.md).
 //!
 //! Invariant: all writes go to an overlay, and no message expires.
 
@@ -54,7 +54,7 @@ impl StreamFiles {
             disk.rename(from, &dir)?;
         }
 
-        // With other keys than the stream has, recovery would convert every block.
+        // With different keys than the stream uses, recovery would convert every block.
         if let Some(file) = disk.read_if_exists(&dir.join("meta.key"))? {
             settings.keys = settings.keys.map(|keys| keys_in_use(keys, account, name, &file));
         } else if !disk
@@ -148,7 +148,7 @@ impl StreamFiles {
         self.files.stored_consumer(&self.account, &self.name, name)
     }
 
-    /// Whether a consumer's configuration has its checksum. A start does not compare them.
+    /// Whether a consumer's configuration matches its checksum. Startup does not compare them.
     ///
     /// # Errors
     /// Either cannot be read.
@@ -173,7 +173,8 @@ impl StreamFiles {
     }
 }
 
-/// Returns `keys` with the key and the cipher first that have sealed a stream's key file.
+/// Returns `keys`, reordered so that the key and cipher that have sealed a stream's key file come
+/// first.
 fn keys_in_use(keys: Keys, account: &str, stream: &str, file: &[u8]) -> Keys {
     for (current, previous) in [(&keys.current, &keys.previous), (&keys.previous, &keys.current)] {
         for cipher in [Cipher::ChaCha, Cipher::Aes] {

@@ -84,9 +84,9 @@ impl Files {
         Ok(entries)
     }
 
-    /// The accounts that may have a directory. A link counts only under the name of a `known`
-    /// account, or of one that an operator may have signed: any other may lead to a backup, or to
-    /// the streams of another account.
+    /// Returns the accounts that may have a directory. A link counts only if it has the name of a
+    /// `known` account, or of an account that an operator may have signed. Any other link may lead
+    /// to a backup, or to the streams of another account.
     ///
     /// # Errors
     /// The store cannot be listed.
@@ -125,8 +125,8 @@ impl Files {
         Ok(all)
     }
 
-    /// Whether a listed directory may be a link or a mount point. No interrupted creation leaves
-    /// one: if it has no files, their volume may not be mounted.
+    /// Whether a listed directory may be a link or a mount point. An interrupted creation leaves
+    /// neither, so if such a directory has no files, its volume may not be mounted.
     pub(super) fn may_be_elsewhere(&self, dir: &Path) -> bool {
         self.exists(dir) != Ok(true) || !matches!(self.disk().is_mount_point(dir), Ok(false))
     }
@@ -160,8 +160,8 @@ impl Files {
         Ok(true)
     }
 
-    /// Moves a consumer's directory to where no server reads it, in place of an earlier one of its
-    /// name. Returns the new path.
+    /// Moves a consumer's directory to a place that no server reads, replacing an earlier directory
+    /// of the same name. Returns the new path.
     pub(crate) fn set_consumer_aside(
         &self,
         account: &str,
@@ -177,11 +177,12 @@ impl Files {
         Ok(to)
     }
 
-    /// Removes what deletions that were cut short have left of purged accounts, and in a cluster of
-    /// streams. It waits for the disk, so it is for the start.
+    /// Removes the leftovers of interrupted deletions: of purged accounts, and in a cluster also of
+    /// streams. This waits for the disk, so call it only at startup.
     pub fn remove_hidden(&self, out: &mut dyn Host) {
         let store = &self.settings().store_dir;
-        // Earlier versions have hidden purged accounts among the others.
+        // Earlier versions hid the directories of purged accounts among the other account
+        // directories.
         for place in [&store.join(SCRATCH_DIR), store] {
             for dir in self.hidden_in(place, out) {
                 if label_of(&name_of(&dir)) == Some(paths::PURGED) {
@@ -222,12 +223,13 @@ impl Files {
         remove_dir_if_exists(self.disk().as_ref(), dir).map(drop).map_err(failed)
     }
 
-    /// Whether a hidden directory holds the stream that it is named after, or only remains of one.
+    /// Whether a hidden directory holds the stream that it is named after, or only the remains of a
+    /// stream.
     fn is_deleted_stream(&self, dir: &Path) -> std::io::Result<bool> {
         let name = name_of(dir);
         let Some(label) = label_of(&name) else { return Ok(false) };
 
-        // The checksum depends on the stream's name, so a copy under another one does not match.
+        // The checksum depends on the stream's name, so a copy under another name does not match.
         let read = |file| self.disk().read_if_exists(&dir.join(file));
         let entries = self.disk().list(dir)?;
         if let Some((meta, sum)) = read("meta.inf")?.zip(read("meta.sum")?) {
@@ -248,7 +250,7 @@ impl Files {
     /// The stored configuration of a consumer; `None` if it has no directory.
     ///
     /// # Errors
-    /// It has one that cannot be used.
+    /// The consumer has a directory that cannot be used.
     pub fn stored_consumer(
         &self,
         account: &str,
@@ -280,14 +282,14 @@ impl Files {
         }
     }
 
-    /// Removes an account's empty directories. That needs no sync: if they come back they are
-    /// empty, and the account's next stream syncs the new ones.
+    /// Removes an account's empty directories. This needs no sync: if they reappear after a power
+    /// loss, they are empty, and the account's next stream syncs the new directories.
     pub(crate) fn remove_empty_dirs(&self, account: &str, out: &mut dyn Host) {
         let streams = self.settings().paths().streams(account);
         let is_empty = |dir: &Path| self.disk().list(dir).is_ok_and(|entries| entries.is_empty());
         let own = self.settings().paths().account(account);
         for dir in [streams, own] {
-            // A mount point, or a link to another disk, is the operator's.
+            // A mount point, or a link to another disk, belongs to the operator.
             if !is_empty(&dir) || !matches!(self.disk().is_mount_point(&dir), Ok(false)) {
                 return;
             }
@@ -304,8 +306,9 @@ fn is_asset(entry: &DirEntry, disk: &dyn Disk, dir: &Path) -> bool {
     !entry.name.starts_with('.') && entry.may_hold_asset(disk, dir)
 }
 
-/// Drops the `names` that are no account's but lead to the directory of one, as the target of its
-/// link does. Its streams would count as orphans under such a name.
+/// Drops the `names` that do not belong to an account but lead to an account's directory, such as
+/// the target of an account's link. Under such a name, the account's streams would count as
+/// orphans.
 fn without_aliases(
     disk: &dyn Disk,
     store: &Path,
@@ -341,11 +344,11 @@ fn is_account_key(name: &str) -> bool {
     name.len() == 56 && name.starts_with('A') && name.bytes().all(is_base32)
 }
 
-/// The label in a name that [`hide_dir`](jetstream_disk::hide_dir) can have given.
+/// Returns the label in a name that [`hide_dir`](jetstream_disk::hide_dir) may have generated.
 fn label_of(hidden: &str) -> Option<&str> {
     let name = hidden.strip_prefix('.')?;
     let Some((label, number)) = name.split_once('.') else { return Some(name) };
-    // The number counts deletions that overlap. A larger one is rather a date.
+    // The number counts overlapping deletions. A larger number is more likely a date.
     number.parse::<u16>().is_ok().then_some(label)
 }
 
@@ -453,7 +456,8 @@ mod tests {
         assert_eq!(accounts, [key.as_str(), "linked", "team/a"]);
     }
 
-    /// A linked stream or consumer was left out, and the server was healthy.
+    /// Regression test: a linked stream or consumer was skipped, and the server reported itself as
+    /// healthy.
     #[test]
     fn any_directory_of_a_stream_may_be_a_link() {
         for linked in Path::new("/js/$G/streams/S/obs/c").ancestors().take(5) {

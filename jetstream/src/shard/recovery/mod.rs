@@ -30,7 +30,7 @@ use std::path::PathBuf;
 const OPENED_TOGETHER: usize = 256;
 /// Progress is logged after this many streams.
 const PROGRESS: usize = 1_000;
-/// Why a single server leaves a replica offline.
+/// The reason why a single server leaves a replica offline.
 const NEEDS_CLUSTER: &str = "it is a replica, and this server is in no cluster: start the server \
     with its cluster block, or see \"From a cluster to a single server\" in docs/cluster.md";
 
@@ -41,7 +41,7 @@ pub(crate) struct Recovery {
     opened: Opened,
     /// The stream whose consumers are being recovered.
     starting: Option<Starting>,
-    /// The streams that were begun, and those of the account on this shard.
+    /// The number of streams whose recovery has begun, and the account's total on this shard.
     done: usize,
     total: usize,
     _claim: Option<OpeningClaim>,
@@ -88,9 +88,9 @@ impl Starting {
     }
 }
 
-/// Sets aside a consumer that can never run again, or else leaves it offline. A damaged consumer of
-/// an interest stream stays too: its messages would go with it. If the consumer was never synced,
-/// a power loss has undone its creation, and only its messages stay.
+/// Sets aside a consumer that can never run again, or else leaves it offline. A corrupt consumer of
+/// an interest stream also stays offline, because its messages would be removed with it. If the
+/// consumer was never synced, a power loss has undone its creation, and only its messages are kept.
 fn give_up_consumer(
     entry: &mut StreamEntry,
     name: &str,
@@ -118,7 +118,8 @@ fn give_up_consumer(
     entry.set_consumer_offline(name, Some(error), cx);
 }
 
-/// Records that a former replica is the whole stream, so that a later cluster can take it over.
+/// Records that a former replica is now the only copy of the stream, so that a later cluster can
+/// take it over.
 fn make_unreplicated(
     store: &mut dyn Store,
     config: &mut StreamConfig,
@@ -188,14 +189,14 @@ impl Shard {
         has_more
     }
 
-    /// Serves an account's requests, now that its streams run on all shards. Before, a new stream
-    /// could take the name or the subjects of a stored one.
+    /// Begins to serve an account's requests, once its streams run on all shards. Any earlier, a
+    /// new stream could take the name or the subjects of a stored stream.
     pub fn end_recovery(&mut self, account: &str) {
         self.accounts.replace_recovery(account, None);
     }
 
-    /// Logs the accounts with streams whose key this start does not rotate, on whichever shard. It
-    /// waits for the disk, so it is for the start.
+    /// Logs the accounts that have streams whose key is not rotated at this startup, on any shard.
+    /// This waits for the disk, so call it only at startup.
     pub fn report_previous_keys(&self, out: &mut dyn Host) {
         if !self.settings().has_previous_key() {
             return;
@@ -208,7 +209,8 @@ impl Shard {
             }
         };
 
-        // The streams of a cluster's enabled accounts open later, and it is unhealthy until then.
+        // In a cluster, the streams of enabled accounts are opened later, and the server is
+        // unhealthy until then.
         streams.retain(|it| {
             (!self.accounts.is_enabled(&it.account) || self.settings().clustered.is_none())
                 && self.files.needs_previous_key(&it.account, &it.name)

@@ -1,5 +1,5 @@
-//! Opening the stored streams of an account that comes while the server runs, without holding the
-//! shard.
+//! Opens the stored streams of an account that is added while the server runs, without holding the
+//! shard's lock.
 //!
 //! A store without an index is read from end to end, which takes seconds. So the driver asks each
 //! shard for an [`AccountOpener`], runs it on a thread that holds no lock, and gives the result to
@@ -63,7 +63,7 @@ impl Drop for OpeningClaim {
 pub(crate) struct StreamDirs {
     pub paths: Vec<PathBuf>,
     pub warnings: Vec<String>,
-    /// Why the directories could not be listed.
+    /// The reason why the directories could not be listed.
     pub error: Option<Unusable>,
 }
 

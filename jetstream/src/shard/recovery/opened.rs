@@ -1,7 +1,7 @@
 //! Stores that other threads have opened ahead of the engine.
 //!
-//! Invariant: each is handed out once, and only for the account and the configuration that it was
-//! opened with.
+//! Invariant: each store is handed out once, and only for the account and the configuration with
+//! which it was opened.
 
 use super::files::{Files, FoundStream, Unusable, name_of, open_consumer, repaired};
 use jetstream_api::config::{ConsumerConfig, ConsumerMeta, StreamConfig};

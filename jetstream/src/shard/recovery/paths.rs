@@ -1,7 +1,7 @@
 //! Paths in the store directory.
 //!
-//! Invariant: they are those of a Go server, so that either can take over the other's directory.
-//! A name becomes part of a path only as a [`FileName`].
+//! Invariant: the paths are those of a Go server, so that either server can take over the other's
+//! directory. A name becomes part of a path only as a [`FileName`].
 
 use jetstream_disk::{FileName, SideFile};
 use std::path::{Path, PathBuf};
@@ -46,7 +46,7 @@ impl StorePaths<'_> {
     }
 }
 
-/// The directory of the consumers of a stream, wherever that is.
+/// Returns the consumers' directory of the stream in the directory `stream`.
 pub(crate) fn consumers(stream: &Path) -> PathBuf {
     stream.join("obs")
 }

@@ -108,8 +108,8 @@ impl Shard {
         }
     }
 
-    /// Serves the requests that are queued under a stream's name. Once that stream exists, the rest
-    /// wait for it, before any message for it.
+    /// Serves the requests that are queued under a stream's name. Once that stream exists, the
+    /// remaining requests move to its queue, ahead of any message for the stream.
     pub(crate) fn dispatch_requests(
         &mut self,
         name: StreamKey,
@@ -120,7 +120,7 @@ impl Shard {
             let mut queue = shard.backlog.unblock_name(&name);
             for dispatched in 0.. {
                 if shard.creations.contains(&name) {
-                    // The end of the creation resumes them.
+                    // The requests are resumed when the creation ends.
                     shard.backlog.block_name(name.clone(), queue);
                     return Progress::Done(());
                 }
@@ -138,7 +138,7 @@ impl Shard {
                 if dispatched == MAX_DISPATCHED_PER_TURN || (dispatched > 0 && out.is_turn_over()) {
                     break;
                 }
-                // Messages for the deleted stream find nothing.
+                // Messages for the deleted stream have no target any more.
                 if let Some(waiting) = queue.pop_front() {
                     shard.dispatch(waiting, now, out);
                 }

@@ -45,8 +45,8 @@ pub(crate) enum JobClass {
 }
 
 enum Work {
-    /// Writes of which a stream or consumer has at most one in flight, and keeps the result itself.
-    /// These are on the message path, so they have no closure.
+    /// Flushes, of which a stream or consumer has at most one in flight. The asset keeps the result
+    /// itself. Flushes are on the message path, so they have no closure.
     Flush {
         flushes: SmallVec<[(AssetId, Arc<DiskJob>); 1]>,
         shares_syncs: bool,
@@ -121,7 +121,7 @@ impl Job {
     /// Runs the job. A second call does nothing.
     pub fn run(&self) {
         match &self.work {
-            // The stream or consumer gets a failure from the disk job.
+            // The stream or consumer reads any failure from the disk job.
             Work::Flush { flushes, .. } => {
                 DiskJob::run_together(&flushes.iter().map(|(_, disk)| &**disk).collect::<Vec<_>>());
             }
@@ -153,7 +153,8 @@ impl Job {
         })
     }
 
-    /// What is left to do after the job has run; `None` before that, or the second time.
+    /// Takes the remaining work after the job has run. Returns `None` before the job has run, and
+    /// on the second call.
     pub(crate) fn take_outcome(&self) -> Option<Outcome> {
         match &self.work {
             Work::Flush { flushes, .. } => {

@@ -5,11 +5,13 @@ use crate::shard::{Host, Shard, StreamId};
 use jetstream_util::time::Timestamp;
 use std::collections::VecDeque;
 
-/// Long jobs that run at once, and as many unlinks. The other threads stay free to sync streams.
+/// The maximum number of long jobs that run at once, and likewise of unlinks. The other threads
+/// stay free to sync streams.
 const MAX_LONG: usize = 2;
-/// Jobs that may start while a long one could.
+/// The maximum number of jobs that may overtake a long job that is ready to start.
 const MAX_AHEAD_OF_LONG: usize = 8;
-/// State writes and archive reads that run at once: a thousand must not hold up syncs.
+/// The maximum number of state writes and archive reads that run at once, so that a thousand of
+/// them cannot delay syncs.
 const MAX_WRITING: usize = 3;
 /// Stores that run their maintenance at once.
 const MAX_MAINTENANCE: usize = 2;
@@ -27,12 +29,12 @@ pub(crate) struct JobQueue {
     short: VecDeque<Job>,
     writes: VecDeque<Job>,
     writing: usize,
-    /// Streams whose maintenance is due, and since when. Their jobs are made when a thread is free,
-    /// because a store is unavailable to its stream from then on.
+    /// The streams whose maintenance is due, and since when. Their jobs are created only when a
+    /// thread is free, because creating a job makes the store unavailable to its stream.
     maintenance_due: VecDeque<(StreamId, Timestamp)>,
     maintaining: usize,
     long: FairQueue,
-    /// Apart from `long`, so that nothing waits behind thousands of them.
+    /// Separate from `long`, so that nothing waits behind thousands of unlinks.
     unlinks: FairQueue,
 }
 
@@ -75,7 +77,7 @@ impl JobQueue {
         self.long.pop().or_else(|| self.unlinks.pop())
     }
 
-    /// Frees the place of a job that has run.
+    /// Frees the slot of a job that has run.
     pub(crate) fn finished(&mut self, class: JobClass) {
         let running = match class {
             JobClass::Sync | JobClass::Short => return,
@@ -107,7 +109,7 @@ impl JobQueue {
         if self.can_maintain() { self.maintenance_due.pop_front() } else { None }
     }
 
-    /// Counts a maintenance job from its creation, since it has the store already.
+    /// Counts a maintenance job as running from its creation, because it already has the store.
     pub(crate) fn begin_maintenance(&mut self) {
         self.maintaining += 1;
     }
@@ -140,7 +142,7 @@ impl JobQueue {
 struct FairQueue {
     accounts: VecDeque<(String, VecDeque<Job>)>,
     running: usize,
-    /// Other jobs that have started since one of these could have.
+    /// The number of other jobs that have overtaken a job of this queue that was ready to start.
     passed: usize,
 }
 
@@ -156,7 +158,8 @@ impl FairQueue {
         !self.accounts.is_empty() && self.running < MAX_LONG
     }
 
-    /// The next job if it has let enough others pass; otherwise counts one more of those.
+    /// Returns the next job if enough other jobs have overtaken it. Otherwise counts one more
+    /// overtaking job.
     fn pop_overdue(&mut self) -> Option<Job> {
         self.passed += usize::from(self.has_next());
         if self.passed > MAX_AHEAD_OF_LONG { self.pop() } else { None }

@@ -23,7 +23,7 @@ pub(crate) enum Progress<T> {
 pub(crate) type NextStep =
     Box<dyn FnMut(&mut Shard, Timestamp, &mut dyn Host) -> Progress<()> + Send>;
 
-/// Work for one turn. An id may outlive its asset, and then finds nothing.
+/// Work for one turn. An id may outlive its asset, in which case the work is skipped.
 pub(crate) enum Runnable {
     /// A consumer has something to deliver.
     Consumer(ConsumerId),
@@ -38,8 +38,8 @@ pub(crate) enum Runnable {
 
 /// The work that waits for a turn.
 ///
-/// Invariant: it is served first in, first out, so all that is queued now has had its turn once
-/// [`RunQueue::served`] has reached the present [`RunQueue::queued`].
+/// Invariant: the queue is first in, first out. All work that is queued now has had its turn once
+/// [`RunQueue::served`] has reached the current value of [`RunQueue::queued`].
 #[derive(Default)]
 pub(crate) struct RunQueue {
     ready: VecDeque<Runnable>,
@@ -70,12 +70,12 @@ impl RunQueue {
         self.ready.is_empty()
     }
 
-    /// How many were ever taken.
+    /// Returns the total number of entries that have been taken.
     pub(crate) fn served(&self) -> u64 {
         self.served
     }
 
-    /// How many were ever queued.
+    /// Returns the total number of entries that have been queued.
     pub(crate) fn queued(&self) -> u64 {
         self.served + self.ready.len() as u64
     }

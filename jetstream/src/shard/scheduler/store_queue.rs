@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// Bytes that may wait before nothing more is taken from the inbox.
 const MAX_WAITING_BYTES: u64 = 64 << 20;
-/// What a waiting message takes besides its own bytes.
+/// The memory overhead of a waiting message, in bytes.
 const OVERHEAD: usize = 256;
 
 /// The memory that a waiting message takes.
@@ -60,8 +60,8 @@ impl Waiting {
 pub(crate) struct Backlog {
     bytes: Meter,
     queues: Meter,
-    /// Requests about a stream that is being created, or that waited for one that is deleted now.
-    /// By account and name.
+    /// The requests about a stream that is being created, or that were waiting for a stream that
+    /// has since been deleted. They are keyed by account and name.
     by_name: BTreeMap<StreamKey, VecDeque<Waiting>>,
 }
 
@@ -110,7 +110,8 @@ impl Backlog {
         self.by_name.entry(name).or_default().push_back(waiting);
     }
 
-    /// Has the input of a deleted stream wait for its name. Returns that if there is any.
+    /// Makes the input of a deleted stream wait for the stream's name. Returns the name if there is
+    /// any input.
     pub(crate) fn keep_for_name(
         &mut self,
         name: StreamKey,
@@ -146,7 +147,8 @@ pub(crate) enum Phase {
     Ending,
 }
 
-/// Who has a stream's store. `H` is what a caller gets to use the store, where that is possible.
+/// Whether a stream's store is available. `H` is the handle with which a caller can use the store,
+/// where that is possible.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum StoreState<H> {
     /// The stream has its store, and can take new work.
@@ -154,7 +156,7 @@ pub(crate) enum StoreState<H> {
     /// The stream has its store, but is suspended, has unfinished work, or has not notified its
     /// consumers of all changes. Only work that it needs to catch up may use the store.
     Lagging(H),
-    /// A job has the store. The stream gets a turn when that returns.
+    /// A job has the store. The stream gets a turn when the store is returned.
     Leased,
 }
 
@@ -169,7 +171,7 @@ pub(crate) struct StoreQueue {
     /// Consumers and other work that wait: the next message is not durable yet, or a job has the
     /// store.
     parked: Vec<Runnable>,
-    /// No input waits for these, so they do not keep the queue open.
+    /// No input waits for these releases, so they do not keep the queue open.
     pub(crate) failed_releases: Option<Box<FailedReleases>>,
 }
 
@@ -179,13 +181,14 @@ struct Open {
     /// The stream has unfinished work, or its consumers have not been notified of all changes.
     lags: bool,
     waiting: VecDeque<Waiting>,
-    /// How many waiting inputs, and a turn more, come before the next reader may lease the store.
+    /// The number of waiting inputs, plus one turn, that go before the next reader may lease the
+    /// store.
     owed: usize,
     /// Writes that have finished.
     flushed: Vec<AssetId>,
     /// Consumers whose deadline has passed.
     due: Vec<ConsumerId>,
-    /// Messages that no consumer may need any more.
+    /// The messages that may no longer be needed by any consumer.
     releases: VecDeque<Release>,
     _count: Charge,
 }
@@ -226,7 +229,8 @@ impl StoreQueue {
         self.open.is_some()
     }
 
-    /// Who has the store. A stream whose store is not [`StoreState::Free`] is called busy.
+    /// Returns the state of the store. A stream whose store is not [`StoreState::Free`] is called
+    /// *busy*.
     pub(crate) fn state(&self) -> StoreState<()> {
         match &self.open {
             Some(open) if open.is_leased => StoreState::Leased,
@@ -245,7 +249,7 @@ impl StoreQueue {
         ready.push(Runnable::Stream(self.stream));
     }
 
-    /// Suspends the stream while consumers come or go.
+    /// Suspends the stream while consumers are added or removed.
     pub(crate) fn suspend(&mut self, phase: Phase, backlog: &Backlog) {
         let open = self.open(backlog);
         open.phase = phase;
@@ -364,7 +368,7 @@ impl StoreQueue {
         ready.wake(&mut self.parked);
     }
 
-    /// Lets everything that has waited for a reader's job go before the next such job.
+    /// Lets all input that has waited for a reader's job go before the next such job.
     pub(crate) fn owe_turn(&mut self) {
         if let Some(open) = &mut self.open {
             open.owed = open.waiting.len() + 1;
