@@ -1,4 +1,4 @@
-//! What a consumer costs: delivering and acknowledging, many filters, and many consumers.
+//! Benchmarks of a consumer: delivering and acknowledging, many filters, and many consumers.
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_main};
 use jetstream_api::config::{AckPolicy, ConsumerConfig, StorageType, StreamConfig};
@@ -45,7 +45,7 @@ fn put(store: &mut MemoryStore, subject: &str) -> u64 {
     stored.sequence.get()
 }
 
-/// A stream with messages of these subjects in turn.
+/// Returns a stream whose messages cycle through these subjects.
 fn filled(subjects: &[String], messages: usize) -> MemoryStore {
     let mut store = MemoryStore::new(stream_config()).expect("memory storage");
     for n in 0..messages {
@@ -99,7 +99,7 @@ fn consumer(store: &mut MemoryStore, config: ConsumerConfig, seed: u64) -> Consu
     consumer
 }
 
-/// Asks for everything, a thousand messages at a time; acknowledges what came.
+/// Pulls all messages, a thousand at a time, and acknowledges them if `acknowledges` is set.
 fn drain(store: &mut MemoryStore, consumer: &mut Consumer, acknowledges: bool) -> usize {
     let mut turn = Turn {
         store: StoreRef::Free(store),
@@ -201,7 +201,7 @@ fn sparse(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// What a consumer costs for each message its stream stores.
+/// Measures the cost to a consumer of each message that its stream stores.
 fn storing(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("stored");
     let thousand: Vec<String> = (0..1_000).map(|n| format!("orders.{n}")).collect();
@@ -228,7 +228,8 @@ fn storing(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// A thousand consumers of one stream: each gets every message, or each its own.
+/// Measures a thousand consumers of one stream. Either each gets every message, or each has its own
+/// subject.
 fn many_consumers(criterion: &mut Criterion) {
     const CONSUMERS: usize = 1_000;
     let mut group = criterion.benchmark_group("consumers=1000");
@@ -275,8 +276,8 @@ fn many_consumers(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// Makes consumers and lets them lie. What each holds is told by the growth of the process: run it
-/// alone (`-- idle`), so that no memory of other benches is used again.
+/// Creates consumers and leaves them idle. The growth of the process shows the memory of each
+/// consumer. Run this alone (`-- idle`), so that no memory of other benchmarks is reused.
 fn idling(criterion: &mut Criterion) {
     let mut store = filled(&["orders.new".to_owned()], 1);
     let before = resident_bytes();

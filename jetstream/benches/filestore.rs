@@ -1,4 +1,4 @@
-//! What a file stream costs its users: storing, and making durable what was stored.
+//! Benchmarks of a file stream: storing messages, and making them durable.
 //!
 //! `plain_file` writes the same bytes to a file in the same pieces, which is the best a store could
 //! do; `checksummed` also computes the checksums the format asks for.
@@ -247,7 +247,7 @@ fn searching(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// Several filters whose subjects come only behind thousands of blocks.
+/// Measures several filters whose first matches come only after thousands of blocks.
 fn searching_past_blocks(criterion: &mut Criterion) {
     const BLOCKS: usize = 4096;
     let mut group = criterion.benchmark_group("load_next");
@@ -279,8 +279,8 @@ fn searching_past_blocks(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// Maintenance of many blocks that are mostly deletes, as streams with one message a subject have
-/// them.
+/// Measures the maintenance of many blocks that hold mostly deleted messages, as in streams with
+/// one message per subject.
 fn compacting(criterion: &mut Criterion) {
     const HELD: u64 = 50_000;
     let scratch = tempfile::tempdir().expect("a directory");

@@ -1,9 +1,9 @@
-//! What an append takes beside writing the same bytes to a plain file, with the same writes and
-//! syncs.
+//! Compares an append with writing the same bytes to a plain file, with the same writes and syncs.
 //!
-//! Both go in turns, so that a busy machine is the same for both, and the least time of all rounds
-//! counts. Figures go to standard output: the processor time of this thread, the kernel's part
-//! included, and the time on the clock, which is what counts where the disk is waited for.
+//! The two alternate, so that a busy machine affects both equally, and the shortest time of all
+//! rounds is reported. Two figures go to standard output: the processor time of this thread,
+//! including its time in the kernel, and the wall-clock time, which matters when the thread waits
+//! for the disk.
 
 use jetstream_api::config::{StorageType, StreamConfig};
 use jetstream_disk::{DiskJob, RealDisk};
@@ -47,7 +47,7 @@ fn open(dir: &Path) -> Outcome<FileStore> {
     Ok(FileStore::open(options, config, NOW)?)
 }
 
-/// Nanoseconds that something took.
+/// The duration of a run, in nanoseconds.
 #[derive(Clone, Copy)]
 struct Taken {
     processor: u64,
@@ -62,7 +62,7 @@ impl Taken {
     }
 }
 
-/// Nanoseconds this thread had a processor.
+/// Returns the processor time of this thread, in nanoseconds.
 fn processor_nanoseconds() -> Outcome<u64> {
     let times = fs::read_to_string("/proc/thread-self/schedstat")?;
     Ok(times.split_whitespace().next().ok_or("no time")?.parse()?)
@@ -80,9 +80,9 @@ fn timed(work: impl FnOnce() -> Outcome<()>) -> Outcome<Taken> {
 enum Syncs {
     Never,
     AtTheEnd,
-    /// Before anything else is done.
+    /// After each thousand messages, before anything else is done.
     EachThousand,
-    /// While the next thousand is appended, as the server does it.
+    /// After each thousand messages, while the next thousand are appended, as in the server.
     EachThousandBeside,
 }
 
@@ -106,14 +106,14 @@ fn spawn_commit(
     Ok(())
 }
 
-/// One run of the store; what it makes is removed again.
+/// Runs the store once, and removes its files afterwards.
 fn store(dir: &Path, messages: usize, subjects: &[String], syncs: Syncs) -> Outcome<Taken> {
     let mut store = open(dir)?;
     let (jobs, waiting) = sync_channel::<Arc<DiskJob>>(1);
     let (tell, done) = sync_channel(1);
     let disk = std::thread::spawn(move || {
         for job in waiting {
-            // Whoever ends the sync is told what came of it.
+            // The caller that ends the sync gets the result.
             let _ = job.run();
             if tell.send(()).is_err() {
                 return;
@@ -156,11 +156,11 @@ fn store(dir: &Path, messages: usize, subjects: &[String], syncs: Syncs) -> Outc
     Ok(taken)
 }
 
-/// What the store writes at once while nothing is to be synced.
+/// The size of the store's writes while no sync is needed.
 const PIECE: usize = 256 << 10;
 
-/// Appends to a plain file, with records as long as the store's, of which `gathered` bytes are
-/// written at once.
+/// Appends records of the same length as the store's to a plain file, and writes `gathered` bytes
+/// at a time.
 fn plain(
     dir: &Path,
     messages: usize,
@@ -197,7 +197,8 @@ fn plain(
 }
 
 fn main() -> Outcome<()> {
-    // Tried out only, like criterion's benches with this argument: a small store will do.
+    // With this argument the benchmark is only smoke-tested, as in criterion, so a small store
+    // suffices.
     let tried_out = std::env::args().any(|argument| argument == "--test");
     let (messages, rounds) = if tried_out { (2_000, 1) } else { (1_000_000, 5) };
     let scratch = tempfile::tempdir()?;

@@ -1,6 +1,6 @@
-//! A file store of many messages on many subjects: what its users wait for, and what it takes to
-//! hold it. `FILESTORE_LARGE_MESSAGES` and `FILESTORE_LARGE_SUBJECTS` change the size,
-//! `FILESTORE_LARGE_CACHE` the bytes of loaded blocks that are kept.
+//! Measures the latencies and the memory of a file store with many messages on many subjects.
+//! `FILESTORE_LARGE_MESSAGES` and `FILESTORE_LARGE_SUBJECTS` change the size, and
+//! `FILESTORE_LARGE_CACHE` changes the bytes of loaded blocks that are kept.
 //!
 //! Every step runs once, since each is long enough by itself; the figures go to standard output.
 
@@ -32,7 +32,7 @@ impl RandomSource for Zeros {
     }
 }
 
-/// Numbers without order, the same in every run.
+/// A pseudo-random generator that yields the same numbers in every run.
 struct Numbers(u64);
 
 impl Numbers {
@@ -54,7 +54,7 @@ fn resident_megabytes() -> Outcome<f64> {
     Ok(kilobytes / 1024.0)
 }
 
-/// Nanoseconds this thread had a processor, so that a busy machine does not count.
+/// Returns the processor time of this thread in nanoseconds, which a busy machine does not distort.
 fn processor_nanoseconds() -> Outcome<f64> {
     let times = fs::read_to_string("/proc/thread-self/schedstat")?;
     Ok(times.split_whitespace().next().ok_or("no time")?.parse()?)
@@ -70,7 +70,7 @@ fn timed<T>(name: &str, count: u64, work: impl FnOnce() -> Outcome<T>) -> Outcom
     Ok(result)
 }
 
-/// As a server does it that has nothing else to open.
+/// Runs the calls in parallel, like a server that has no other stream to open.
 fn with_threads(count: usize, call: &(dyn Fn(usize) + Sync)) {
     std::thread::scope(|scope| {
         for number in 0..count {
@@ -100,7 +100,8 @@ fn is_test() -> bool {
     std::env::args().any(|argument| argument == "--test")
 }
 
-/// How often a call is repeated: `count` times, unless the bench is only tried out.
+/// Returns how often a call is repeated: `count` times, or less if the benchmark is only
+/// smoke-tested.
 fn times(count: u64) -> u64 {
     if is_test() { count / 100 } else { count }
 }
@@ -218,7 +219,8 @@ fn read(dir: &Path, cache: usize, total: u64, subjects: u64) -> Outcome<()> {
 }
 
 fn main() -> Outcome<()> {
-    // Tried out only, like criterion's benches with this argument: a small store will do.
+    // With this argument the benchmark is only smoke-tested, as in criterion, so a small store
+    // suffices.
     let (total, subjects) = if is_test() { (4_000, 2_000) } else { (10_000_000, 1_000_000) };
     let total = setting("FILESTORE_LARGE_MESSAGES", total);
     let subjects = setting("FILESTORE_LARGE_SUBJECTS", subjects);

@@ -1,4 +1,4 @@
-//! What a memory stream costs its users: storing, and finding the next message.
+//! Benchmarks of a memory stream: storing, and finding the next message.
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_main};
 use jetstream_api::config::{StorageType, StreamConfig};

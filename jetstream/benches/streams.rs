@@ -1,5 +1,5 @@
-//! What a stream costs the publishers: a message from the subscription to its acknowledgement,
-//! on a store in memory, so that the store's own cost is small.
+//! Measures the cost of a publish, from the subscription to the acknowledgement. The store is in
+//! memory, so that its own cost is small.
 
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput, criterion_main};
@@ -12,7 +12,7 @@ use std::hint::black_box;
 
 const NOW: Timestamp = Timestamp::from_seconds(1_700_000_000);
 const MESSAGES: usize = 100_000;
-/// Messages between two syncs, as a worker under load has them.
+/// The number of messages between two syncs, as is typical for a worker under load.
 const GROUP: usize = 256;
 
 fn stream(config: StreamConfig) -> Stream {

@@ -136,7 +136,7 @@ fn kind_of(name: &str) -> &'static str {
         .unwrap()
 }
 
-/// Opens copies of all directories, at last without their index files.
+/// Opens copies of all directories, and finally opens them without their index files.
 fn check_directories(samples: &Path) -> usize {
     let mut checked = 0;
     for entry in fs::read_dir(samples).unwrap() {
@@ -187,7 +187,7 @@ fn write_directory(dir: &Path, kind: &str, stop: bool) {
     fs::write(dir.join("state.json"), serde_json::to_vec_pretty(&state).unwrap()).unwrap();
 }
 
-/// A store in which most of what can happen has happened.
+/// Returns a store on which most kinds of operations have been performed.
 fn filled(dir: &Path, kind: &str) -> FileStore {
     let mut store = open(dir, kind);
     let now = Timestamp::from_nanos(NOW);
@@ -359,7 +359,7 @@ fn cut_and_damaged_archives_are_refused_or_bring_proper_messages_only() {
         let mut bad = archive.clone();
         bad[at] ^= 1 << (at % 8);
         let Ok((messages, ..)) = unpack(&bad, 512) else { continue };
-        // The compressed stream is checksummed, so that what passes differs in no content.
+        // The compressed stream is checksummed, so an accepted archive has the same content.
         assert_eq!(messages, expected.messages, "bit flipped at {at}");
     }
 }

@@ -27,7 +27,7 @@ fn sequence_sets_read_with_any_base() {
         set.check_invariants();
         assert_eq!(len, encoded.len());
         assert_eq!(set.iter().collect::<Vec<_>>(), json::<Vec<u64>>(&format!("{name}.json")));
-        // Ours is another tree of the same members, and as long.
+        // Our encoding is a different tree with the same members, and has the same length.
         let mut own = Vec::new();
         set.encode_into(&mut own);
         assert_eq!(own.len(), encoded.len());

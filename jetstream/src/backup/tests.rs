@@ -55,7 +55,7 @@ fn written(messages: &[BackupMessage], consumers: Vec<ConsumerBackup>, last: u64
     bytes
 }
 
-/// Everything in a backup that arrives in pieces of this size, and how it ends.
+/// Reads a backup in pieces of this size. Returns all its items, and the final result.
 fn read(backup: &[u8], piece: usize) -> (Vec<BackupItem>, Result<(), BackupError>) {
     let (mut reader, mut items) = (BackupReader::new(MAX_MESSAGE_BYTES), Vec::new());
     for piece in backup.chunks(piece) {
@@ -112,7 +112,7 @@ fn a_backup_can_be_read_in_pieces_of_any_size() {
     }
 }
 
-/// The stream goes on while its consumers are asked.
+/// The stream keeps growing while the states of its consumers are collected.
 #[test]
 fn consumers_are_never_ahead_of_the_stream() {
     let backup = written(&[message(1, "", "")], vec![consumer(3, 2)], 1);
@@ -144,7 +144,7 @@ fn a_backup_that_was_cut_is_not_complete() {
         encoder.finish(&mut archive);
         let (_, end) = read(&archive, usize::MAX);
         let text = end.expect_err("the end mark is missing").0;
-        // It ends between two entries, or in the midst of one.
+        // The backup ends between two entries, or in the middle of an entry.
         let is_clean = cut == 0 || cut == plain.len() - 5 || text == "unexpected EOF";
         assert!(is_clean || text == "EOF", "{cut}: {text}");
     }

@@ -1,4 +1,4 @@
-//! The engine on a simulated disk, with a recording outside.
+//! Tests of the engine on a simulated disk, with a host that records its calls.
 
 use jetstream_api::message::{Incoming, Outgoing};
 use jetstream_api::responses::Tiers;
@@ -54,7 +54,7 @@ pub(crate) mod sync_counts;
 pub(crate) mod system;
 pub(crate) mod transfers;
 
-/// What the engine asked for, with subscriptions by subject.
+/// A host that records the engine's calls, with the subscriptions by subject.
 #[derive(Default)]
 pub(crate) struct World {
     pub subscriptions: Vec<(String, String, Target)>,
@@ -136,7 +136,7 @@ impl RandomSource for Counting {
     }
 }
 
-/// An engine with its world, at a time that only goes on when told.
+/// An engine with its host, and a clock that only the test advances.
 pub(crate) struct Bench {
     pub engine: Shard,
     pub world: World,
@@ -264,7 +264,7 @@ impl Bench {
         }
     }
 
-    /// What is sent to a reply subject for a message.
+    /// Publishes a message, and returns the replies that are sent to its reply subject.
     pub(super) fn request_in(
         &mut self,
         account: &str,
@@ -455,8 +455,8 @@ fn push_consumers_deliver_while_somebody_listens() {
     assert_eq!(delivered(&bench), 1);
 }
 
-/// A consumer with a deliver group waited for a plain subscription, and never delivered to a group
-/// that came after it.
+/// Regression test: a consumer with a deliver group waited for a plain subscription, and never
+/// delivered to a group that subscribed later.
 #[test]
 fn push_consumers_of_a_queue_group_watch_its_members() {
     let mut bench = Bench::new();
@@ -474,14 +474,14 @@ fn push_consumers_of_a_queue_group_watch_its_members() {
     bench.engine.interest_changed(consumer, false, bench.now, &mut bench.world);
     bench.request("S", "2");
     assert_eq!(delivered(&bench), 1, "the members are gone");
-    // One that is there already counts at once.
+    // A group that already exists counts immediately.
     bench.world.listeners.push("there workers".to_owned());
     let created =
         bench.consumer("S", "r", r#","deliver_subject":"there","deliver_group":"workers""#);
     assert_eq!(created["push_bound"], true);
 }
 
-/// Nobody answered, as if there were no such consumer.
+/// Regression test: such requests got no reply, as if the consumer did not exist.
 #[test]
 fn pull_requests_to_a_push_consumer_are_refused() {
     let mut bench = Bench::new();
@@ -491,8 +491,8 @@ fn pull_requests_to_a_push_consumer_are_refused() {
     assert_eq!(response, ["NATS/1.0 409 Consumer is push based\r\n\r\n"]);
 }
 
-/// The subscriptions of a stream ended when it was sealed: publishers found no responders, where
-/// the Go server tells them why.
+/// Regression test: a stream unsubscribed when it was sealed. Publishers got "no responders",
+/// whereas the Go server sends them an error.
 #[test]
 fn publishers_to_a_sealed_stream_are_told() {
     let mut bench = Bench::new();

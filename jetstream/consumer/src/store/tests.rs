@@ -100,7 +100,7 @@ fn redelivery_keeps_the_first_delivery_and_refreshes_its_time() {
     store.update_delivered(4.into(), 1.into(), 4, later).expect("valid");
     store.update_delivered(5.into(), 1.into(), 2, later).expect("valid");
     assert_eq!(state(&store).redelivered, [(1.into(), 3)].into(), "counts only grow");
-    // The acknowledgement names the last delivery; the floor goes by the first.
+    // The acknowledgement names the last delivery, but the floor uses the first delivery.
     assert_eq!(ack(&mut store, 5, 1), Ok(()));
     assert_eq!(state(&store).ack_floor, pair(1, 1));
     assert!(state(&store).redelivered.is_empty());
@@ -351,7 +351,7 @@ proptest! {
             prop_assert_eq!(pending(&store).len(), outstanding.len());
             if let Some(first) = outstanding.first() {
                 prop_assert!(state(&store).ack_floor.stream.get() < first * 3);
-                // Nothing acknowledged is left above the floor but below the first pending one.
+                // The floor is directly below the first pending message.
                 prop_assert_eq!(state(&store).ack_floor.consumer.get(), first - 1);
             }
         }
@@ -601,8 +601,8 @@ fn deleting_removes_the_directory() {
     assert_eq!(store.delete(), Ok(()));
 }
 
-/// Power is lost at every call of a run that writes two states and changes the key; what is found
-/// afterwards is one of the states that were written, and never an error.
+/// Loses power at every disk call of a run that writes two states and changes the key. Recovery
+/// must find one of the written states, and never an error.
 #[test]
 fn power_loss_at_any_call_leaves_a_state_that_was_written() {
     let make = || {

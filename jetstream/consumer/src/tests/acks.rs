@@ -1,4 +1,4 @@
-//! What clients may answer, and what follows.
+//! The kinds of acknowledgements, and their effects.
 
 use super::*;
 use crate::advisory::DeliveryInfo;
@@ -47,7 +47,7 @@ fn acknowledging_all_takes_everything_up_to_the_message() {
     fixture.ack(4);
     assert_eq!(fixture.info().num_ack_pending, 1);
     assert_eq!(fixture.positions().1, (4, 4));
-    // Below the floor there is nothing left to do.
+    // An acknowledgement below the floor changes nothing.
     let got = fixture.last_of(2);
     fixture.answer_with_reply(&got.reply, "inbox", "");
     assert_eq!(fixture.take_statuses(), [("inbox".to_owned(), String::new())]);
@@ -332,7 +332,7 @@ fn samples_tell_how_long_acknowledging_took() {
     fixture.ack(1);
     let expected = Event::Acked { delivery: about(1, 1, 1), ack_time: 5_000_000 };
     assert_eq!(fixture.take_events(), [expected]);
-    // What was acknowledged already is not sampled again.
+    // A message that is already acknowledged is not sampled again.
     fixture.ack(1);
     assert!(fixture.take_events().is_empty());
 }
@@ -414,7 +414,7 @@ fn a_nak_survives_a_restart() {
     }
 }
 
-/// The stored state cut off the fraction of a second.
+/// Regression test: the stored state truncated the fraction of a second.
 #[test]
 fn a_restart_does_not_shorten_the_delay_of_a_nak() {
     let mut fixture = Fixture::new(pull(|_| {}));

@@ -1,4 +1,4 @@
-//! Changing a consumer, starting it anew, and changes of its stream.
+//! Updating and resetting a consumer, and changes of its stream.
 
 use super::*;
 use jetstream_api::config::DeliverPolicy;
@@ -388,7 +388,7 @@ fn consumer_below_the_stream_goes_on_at_its_first_message() {
     fixture.collect();
     let info = fixture.info();
     assert_eq!(info.num_ack_pending, 0);
-    // What was delivered stays what was delivered.
+    // The delivered position is unchanged.
     assert_eq!(info.delivered.sequence.stream.get(), 10);
     assert_eq!(fixture.consumer.progress.next_stream.get(), 1_000_000);
     fixture.take_got();
@@ -450,7 +450,8 @@ fn last_per_subject_counts_all_that_it_delivers_after_a_purge() {
     }
 }
 
-/// With policy `all`, followers were not told of a removed message behind one that is pending.
+/// Regression test: with policy `all`, followers were not told of a removed message that came after
+/// a pending message.
 #[test]
 fn committed_state_awaits_only_what_is_left_after_any_removal() {
     let cases = [(AckPolicy::All, true), (AckPolicy::All, false), (AckPolicy::Explicit, true)];

@@ -1,4 +1,4 @@
-//! What is under way when the wall clock is set lasts as long as it should.
+//! Running timers keep their duration when the wall clock is set.
 //!
 //! Deadlines used to stand still for an hour when the clock was set back by one, and all passed at
 //! once when it was set forward.

@@ -1,4 +1,4 @@
-//! What is delivered, in which order and form.
+//! Which messages are delivered, in which order and in which form.
 
 use super::*;
 use jetstream_api::config::{DeliverPolicy, ReplayPolicy};
@@ -282,7 +282,7 @@ fn replays_at_its_pace(ack_policy: AckPolicy) {
     assert!(fixture.take_sequences().is_empty());
     fixture.advance_millis(1);
     assert_eq!(fixture.take_sequences(), [4]);
-    // What comes from now on comes at once.
+    // From now on, new messages are delivered immediately.
     fixture.advance_millis(5_000);
     fixture.publish_many(2);
     assert_eq!(fixture.take_sequences(), [5, 6]);
@@ -554,7 +554,7 @@ fn consumer_that_has_caught_up_goes_straight_to_the_next_match() {
     assert_eq!(fixture.consumer.progress.next_stream.get(), 102);
     fixture.deliver();
     assert_eq!(fixture.take_sequences(), [1, 102, 103]);
-    // With another filter, what was passed over is delivered.
+    // With another filter, the skipped message is delivered.
     fixture.publish("b", "");
     let mut config = fixture.consumer.config().clone();
     config.filter_subject.clear();

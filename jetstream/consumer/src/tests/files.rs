@@ -7,7 +7,7 @@ use jetstream_store::RandomSource;
 use jetstream_store::file::{FileStore, FileStoreOptions};
 use std::path::PathBuf;
 
-/// As good as random for a test.
+/// A counter, which is random enough for a test.
 struct Counter(u8);
 
 impl RandomSource for Counter {
@@ -19,7 +19,7 @@ impl RandomSource for Counter {
     }
 }
 
-/// Opens stream and consumer as they lie on a disk.
+/// Opens the stream and the consumer that are stored on a disk.
 fn open(disk: &SimDisk, now: Timestamp) -> Fixture {
     let config = stream(|config| config.storage = StorageType::File);
     let created = START.to_date_time();
@@ -104,7 +104,7 @@ fn stream_that_lost_its_end_takes_the_consumer_back() {
         fixture.ack(sequence);
     }
     let now = close(fixture);
-    // The stream comes back from before, the consumer from after.
+    // The stream is recovered with an earlier state, and the consumer with a later state.
     let name = PathBuf::from("/jetstream/S/obs/C/o.dat");
     let state = jetstream_disk::Disk::read(&disk, &name).expect("a state");
     jetstream_disk::Disk::write_atomic(&kept, &name, &state, Durability::Synced).expect("written");
@@ -114,7 +114,7 @@ fn stream_that_lost_its_end_takes_the_consumer_back() {
     let lost = ConsumerEffect::DeliveredLost { last: 5.into() };
     assert_eq!(fixture.others, [ConsumerEffect::Warn(text.to_owned()), lost]);
     assert_eq!(fixture.positions(), ((5, 3), (5, 3)));
-    // What is stored now under sequences that were delivered once is not skipped.
+    // New messages that reuse previously delivered sequences are not skipped.
     fixture.publish_many(2);
     fixture.pull("r", "9");
     let numbers: Vec<_> = fixture.take_got().iter().map(Got::numbers).collect();
@@ -162,7 +162,7 @@ fn power_may_fail_after_any_operation() {
         for sequence in 1..=published {
             let acked = acknowledged.iter().find(|(acked, _)| *acked == sequence);
             if let Some((_, at)) = acked {
-                // What was written before the power failed stays acknowledged.
+                // An acknowledgement that was written before the power loss survives.
                 let is_written = crashed.saturating_since(*at) >= Duration::from_millis(140);
                 assert!(!is_written || !seen.contains(&sequence), "{stop}: {sequence}");
             } else {

@@ -1,4 +1,4 @@
-//! How long consumers live, rest, and how they end.
+//! Inactivity, pausing and deletion of consumers.
 
 use super::*;
 
@@ -111,7 +111,7 @@ fn message_at_work_keeps_a_pull_consumer_alive() {
     }));
     fixture.publish_many(1);
     fixture.pull("r", "1");
-    // Nobody asks again, but the message may still be acknowledged.
+    // No further request arrives, but the message may still be acknowledged.
     fixture.advance_millis(10_900);
     assert!(!asks_to_be_deleted(&fixture));
     fixture.ack(1);
@@ -146,7 +146,7 @@ fn creation_and_deletion_are_told() {
     let header = "NATS/1.0 409 Consumer Deleted\r\n\r\n".to_owned();
     let told = |to: &str| (to.to_owned(), header.clone(), String::new());
     assert_eq!(fixture.statuses, [told("a"), told("b")]);
-    // From now on it does nothing.
+    // From now on, the consumer does nothing.
     fixture.statuses.clear();
     fixture.pull("c", "1");
     fixture.publish("foo", "");
@@ -179,7 +179,7 @@ fn paused_consumer_delivers_nothing_until_its_time_has_come() {
     assert_eq!(fixture.take_events(), [Event::Pause { paused: true, until }]);
     fixture.publish_many(1);
     fixture.advance_millis(4_000);
-    // Not even redeliveries; but heartbeats go on, and acknowledgements count.
+    // Not even redeliveries are sent, but heartbeats continue and acknowledgements are accepted.
     assert!(fixture.take_got().is_empty());
     assert_eq!(fixture.take_statuses().len(), 4);
     fixture.ack_again(1);

@@ -1,4 +1,5 @@
-//! The engine against a memory store, without sockets and with time that only tests move.
+//! Tests of the engine on a memory store, without sockets, and with a clock that only the tests
+//! advance.
 
 mod acks;
 mod changes;
@@ -32,7 +33,7 @@ pub(super) const START: Timestamp = Timestamp::from_seconds(1_700_000_000);
 pub(super) const STREAM: &str = "S";
 pub(super) const NAME: &str = "C";
 
-/// Who listens: everybody, except on these subjects.
+/// Reports interest in every subject except these.
 #[derive(Default)]
 pub(super) struct Deaf(RefCell<BTreeSet<Vec<u8>>>);
 
@@ -87,7 +88,7 @@ pub(super) fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// The stream was purged: tells the consumer where that goes on.
+/// Tells the consumer that the stream was purged, and where it continues.
 pub(super) fn purged(consumer: &mut Consumer, turn: &mut Turn<'_>, subject: Option<&str>) {
     let state = turn.store.fast_state();
     let filter = SubjectFilter::new(subject.unwrap_or_default());
@@ -173,7 +174,7 @@ impl Fixture {
         Fixture::on(memory(stream(|_| {})), config)
     }
 
-    /// A consumer of a stream that may hold messages.
+    /// Creates a consumer on a stream that may already hold messages.
     pub(super) fn on(store: Box<dyn Store>, config: ConsumerConfig) -> Fixture {
         let config = checked(config, store.config());
         Fixture::with(store, new_consumer(config))
@@ -226,7 +227,7 @@ impl Fixture {
         self.deliver();
     }
 
-    /// Calls the consumer with a turn, and collects what it wants.
+    /// Calls the consumer with a turn, and collects its effects.
     pub(super) fn turn<T>(&mut self, call: impl FnOnce(&mut Consumer, &mut Turn<'_>) -> T) -> T {
         let mut turn = Turn {
             store: StoreRef::Free(&mut *self.store),
@@ -262,7 +263,7 @@ impl Fixture {
         }
     }
 
-    /// Stores a message and tells the consumer of all that follows.
+    /// Stores a message and passes all resulting effects to the consumer.
     pub(super) fn publish(&mut self, subject: &str, payload: &str) -> u64 {
         self.publish_with(subject, b"", payload)
     }
@@ -346,7 +347,7 @@ impl Fixture {
         self.respond(&got, "+ACK");
     }
 
-    /// Acknowledges a message that may have been delivered before this was last asked.
+    /// Acknowledges a message whose delivery the test may already have taken.
     pub(super) fn ack_again(&mut self, sequence: u64) {
         self.answer_with_reply(&format!("$JS.ACK.S.C.1.{sequence}.{sequence}.0.0"), "", "");
     }
@@ -376,17 +377,17 @@ impl Fixture {
         self.advance(Duration::from_millis(millis));
     }
 
-    /// The messages got since this was last asked.
+    /// Takes the messages received since the last call.
     pub(super) fn take_got(&mut self) -> Vec<Got> {
         std::mem::take(&mut self.got)
     }
 
-    /// Their stream sequences.
+    /// Takes the stream sequences of the messages received since the last call.
     pub(super) fn take_sequences(&mut self) -> Vec<u64> {
         self.take_got().iter().map(Got::sequence).collect()
     }
 
-    /// The first lines of the statuses since this was last asked, with their receivers.
+    /// Takes the first lines of the statuses sent since the last call, with their receivers.
     pub(super) fn take_statuses(&mut self) -> Vec<(String, String)> {
         let first_line = |(to, header, _): Status| {
             let line = header.lines().next().unwrap_or_default();
@@ -403,7 +404,7 @@ impl Fixture {
         self.turn(|consumer, turn| consumer.info(turn))
     }
 
-    /// Delivered and acknowledged positions as they are told: consumer, stream.
+    /// Returns the delivered and acknowledged positions from the info, each as (consumer, stream).
     pub(super) fn positions(&mut self) -> ((u64, u64), (u64, u64)) {
         let info = self.info();
         let pair =

@@ -1,5 +1,5 @@
-//! Random operations against a naive model: no message is lost, none is delivered against the
-//! rules, and what is counted is what there is.
+//! Random operations against a naive model: no message is lost, no delivery breaks the rules, and
+//! the counts are correct.
 
 use super::*;
 use proptest::prelude::*;
@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 const ACK_WAIT: Duration = Duration::from_millis(200);
 const SUBJECTS: [&str; 4] = ["a", "b.1", "b.2", "c"];
 
-/// What a test does. Numbers choose among what there is.
+/// An operation of the test. The numbers select among the available candidates.
 #[derive(Clone, Debug)]
 enum Operation {
     Publish(usize),
@@ -69,7 +69,7 @@ struct Model {
     next_consumer: u64,
     max_deliver: i64,
     max_ack_pending: usize,
-    /// Whether an acknowledgement takes all messages before it.
+    /// Whether an acknowledgement covers all earlier messages.
     takes_all: bool,
 }
 
@@ -98,7 +98,7 @@ impl Model {
         u64::try_from(self.max_deliver).is_ok_and(|max| known.delivered >= max)
     }
 
-    /// Takes note of what was delivered since.
+    /// Records the deliveries since the last call.
     fn observe(&mut self) {
         for got in self.fixture.take_got() {
             let (sequence, consumer, count, _) = got.numbers();
@@ -147,14 +147,14 @@ impl Model {
             .map(|(sequence, _)| *sequence)
     }
 
-    /// One of them, if there is any.
+    /// Picks one of the messages of [`Self::with_client`], if there is any.
     fn pick(&self, at: usize) -> Option<u64> {
         let count = self.with_client().count();
         if count == 0 { None } else { self.with_client().nth(at % count) }
     }
 
-    /// Whether a message is still to be settled. What was given up cannot be where that would
-    /// take others along.
+    /// Whether a message is still to be settled. A message that was given up cannot be settled if
+    /// its acknowledgement would also cover other messages.
     fn is_left(&self, known: &Known) -> bool {
         let is_open = known.matches && known.exists && !known.done;
         is_open && !(self.takes_all && self.is_past_last(known))
@@ -163,7 +163,7 @@ impl Model {
     fn respond(&mut self, sequence: u64, payload: &str) {
         let state = self.fixture.consumer.store().state().expect("open");
         let pending = state.pending.get(&sequence.into());
-        // What was given up has no delivery that could be named; any will do.
+        // A message that was given up has no known consumer sequence, so any number will do.
         let consumer = pending.map_or(1, |pending| pending.sequence.get());
         let subject = format!("$JS.ACK.S.C.1.{sequence}.{consumer}.0.0");
         self.fixture.turn(|consumer, turn| {
@@ -171,13 +171,15 @@ impl Model {
         });
     }
 
-    /// Acknowledges or terminates a message, and with it those before it where that is so.
+    /// Acknowledges or terminates a message, and also the earlier messages if the policy covers
+    /// them.
     fn settle(&mut self, sequence: u64, payload: &str) {
         let state = self.fixture.consumer.store().state().expect("open");
         let is_late = state.pending.keys().all(|pending| pending.get() > sequence)
             && !self.fixture.consumer.progress.floor.consumer.is_zero();
         if self.takes_all && !is_late && !state.pending.contains_key(&sequence.into()) {
-            // Given up: its delivery, which would have to be named, is not known any more.
+            // The message was given up, so the consumer sequence for its acknowledgement is no
+            // longer known.
             return;
         }
         self.respond(sequence, payload);
@@ -328,7 +330,7 @@ impl Model {
         self.fixture.turn(|consumer, turn| super::purged(consumer, turn, subject));
     }
 
-    /// The server starts again with what the consumer's store remembers.
+    /// Restarts the consumer from its stored state.
     fn restart(&mut self) {
         let config = self.fixture.consumer.config().clone();
         let state = self.fixture.consumer.store().state().expect("open").clone();
@@ -348,8 +350,8 @@ impl Model {
         };
         self.fixture.consumer = Consumer::new(&mut turn, new).expect("a consumer");
         self.fixture.collect();
-        // Messages that were not delivered again yet wait anew, or less; what failed is not known
-        // to have failed any more.
+        // Messages that were not redelivered yet restart their wait, or wait less. The consumer no
+        // longer knows which deliveries have failed.
         let state = self.fixture.consumer.store().state().expect("open").clone();
         for (sequence, known) in &mut self.messages {
             if let Some(pending) = state.pending.get(&(*sequence).into()) {
@@ -377,7 +379,7 @@ impl Model {
         }
         let info = self.fixture.info();
         assert_eq!((info.num_ack_pending, info.num_pending), (0, 0));
-        // Past messages that were given up the floor moves with the next acknowledgement only.
+        // The floor moves past messages that were given up only with the next acknowledgement.
         if self.max_deliver < 0 && !self.takes_all {
             assert_eq!(info.delivered.sequence.consumer, info.ack_floor.sequence.consumer);
         }

@@ -32,7 +32,7 @@ fn requests_must_name_a_group_of_the_consumer() {
         ]
     );
     fixture.pull("r", r#"{"batch":1,"group":"B"}"#);
-    // A request that is not JSON carries no group, and is not asked for one.
+    // A request that is not JSON carries no group, and is not required to have one.
     fixture.pull("plain", "1");
     assert_eq!(fixture.info().num_waiting, 2);
 }
@@ -137,7 +137,7 @@ fn pin_ends_when_the_client_does_not_ask_again() {
     let timeout = Event::Unpinned { account, group, reason: "timeout" };
     assert_eq!(events[0], timeout);
     assert!(matches!(&events[1], Event::Pinned { .. }));
-    // The old client learns of it.
+    // The previously pinned client is told that its pin has ended.
     fixture.pull("one", &format!(r#"{{"batch":1,"group":"A","id":"{id}"}}"#));
     assert_eq!(statuses(&mut fixture), ["one: 423 Nats-Pin-Id mismatch"]);
 }

@@ -200,7 +200,7 @@ fn requests_nobody_listens_for_make_room() {
     fixture.deaf.0.borrow_mut().insert(b"a".to_vec());
     fixture.pull("c", "1");
     assert_eq!(fixture.take_statuses(), [status("c", "409 Exceeded MaxWaiting")]);
-    // They are looked for once a second.
+    // The queue is searched for such requests once a second.
     fixture.advance_millis(1_001);
     fixture.pull("c", "1");
     assert!(fixture.take_statuses().is_empty());
@@ -237,7 +237,7 @@ fn byte_budget_is_spent_message_by_message() {
     let header = format!("NATS/1.0 409 Message Size Exceeds MaxBytes\r\n{}", counts(8, 10));
     assert_eq!(fixture.statuses, [("r".to_owned(), header, String::new())]);
     fixture.statuses.clear();
-    // Spent exactly, nothing is said.
+    // If the budget is spent exactly, no status is sent.
     fixture.pull("r", &format!(r#"{{"batch":10,"max_bytes":{size}}}"#));
     assert_eq!(fixture.take_sequences(), [4]);
     assert!(fixture.statuses.is_empty());
@@ -326,7 +326,7 @@ fn many_requests_that_are_over_leave_nothing_behind() {
         fixture.pull("r", r#"{"batch":50000000,"expires":100000000}"#);
     }
     assert_eq!(fixture.info().num_waiting, 100);
-    // Even if nobody looked after them in time.
+    // This holds even if their timer has not run yet.
     fixture.now = fixture.now.saturating_add(Duration::from_millis(200));
     assert_eq!(fixture.info().num_waiting, 0);
     assert_eq!(fixture.take_statuses().len(), 100);

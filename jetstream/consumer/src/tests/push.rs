@@ -67,7 +67,8 @@ fn with_full_window(subject: &str, group: &str) -> Fixture {
     fixture
 }
 
-/// A connection can NAK only what has reached it. The rest filled the window until the ack wait.
+/// A connection can NAK only the messages that have reached it. The other messages used to fill the
+/// window until the ack wait ended.
 #[test]
 fn a_resumed_mqtt_session_first_gets_all_that_is_pending_in_order() {
     for (subject, group, expected) in [
@@ -146,11 +147,11 @@ fn flow_control_asks_at_half_of_the_window_and_stalls_at_all_of_it() {
     fixture.deliver();
     assert_eq!(fixture.take_got().len(), 8);
     assert_eq!(request(&mut fixture), None);
-    // Heartbeats tell where the reply is awaited.
+    // Heartbeats name the subject on which the flow control reply is awaited.
     fixture.advance_millis(1_000);
     let (_, header, _) = fixture.statuses.remove(0);
     assert!(header.ends_with(&format!("Nats-Consumer-Stalled: {reply}\r\n\r\n")), "{header}");
-    // Only the latest request is answered.
+    // Only a reply to the latest request counts.
     fixture.turn(|consumer, turn| consumer.flow_control_reply(turn, b"$JS.FC.S.C.none", b""));
     fixture.deliver();
     assert!(fixture.take_got().is_empty());
@@ -206,7 +207,7 @@ fn acknowledgements_by_flow_control_are_asked_for_when_idle() {
     assert_eq!(request(&mut fixture), None);
     fixture.advance_millis(1_000);
     let reply = request(&mut fixture).expect("a request with the heartbeat");
-    // It is not asked again before the reply, nor delivered again.
+    // Until the reply arrives, the request is not repeated and no message is redelivered.
     fixture.advance_millis(60_000);
     assert_eq!(request(&mut fixture), None);
     assert_eq!(fixture.take_got().len(), 2);

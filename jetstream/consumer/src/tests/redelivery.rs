@@ -157,7 +157,7 @@ fn single_delivery_is_given_up_when_its_wait_ends() {
     let given_up = |stream_seq| Event::MaxDeliver { stream_seq, deliveries: 1 };
     assert_eq!(fixture.take_events(), [given_up(1), given_up(2)]);
     let info = fixture.info();
-    // What would only tell of messages that were given up is not told.
+    // `num_redelivered` is 0, because it would count only messages that were given up.
     assert_eq!((info.num_ack_pending, info.num_redelivered), (0, 0));
     fixture.publish_many(1);
     assert_eq!(fixture.take_got()[0].numbers(), (3, 3, 1, 0));
@@ -205,7 +205,7 @@ fn raised_max_deliver_does_not_bring_given_up_messages_back() {
     fixture.turn(|consumer, turn| consumer.update_config(turn, config)).expect("allowed");
     fixture.advance_millis(1_000);
     assert_eq!(fixture.take_got().len(), 1);
-    // New messages get what the new number says.
+    // The new limit applies to new messages.
     fixture.publish_many(1);
     fixture.advance_millis(2_000);
     assert_eq!(fixture.take_sequences(), [2; 5]);

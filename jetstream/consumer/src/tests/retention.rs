@@ -6,7 +6,7 @@ fn retaining(retention: RetentionPolicy, config: ConsumerConfig) -> Fixture {
     Fixture::on(memory(stream(|stream| stream.retention = retention)), config)
 }
 
-/// The messages the stream was told of.
+/// Returns the ranges that were reported to the stream as acknowledged.
 fn acked(fixture: &mut Fixture) -> Vec<(u64, u64)> {
     let range = |effect: ConsumerEffect| match effect {
         ConsumerEffect::Acked { first, last } => Some((first.get(), last.get())),
@@ -57,8 +57,9 @@ fn acknowledging_all_tells_what_was_pending_only() {
     assert!(needed(&fixture, "b", 7).is_empty());
 }
 
-/// The sequence that an acknowledgement names was taken for delivered. On a work queue, that
-/// removed what another consumer was to get, or nobody had asked for yet.
+/// Regression test: the sequence in an acknowledgement was assumed to have been delivered. On a
+/// work queue, that removed jobs that were meant for another consumer, or that nobody had pulled
+/// yet.
 #[test]
 fn only_delivered_messages_are_told_whatever_an_acknowledgement_names() {
     for ack_policy in [AckPolicy::Explicit, AckPolicy::All] {

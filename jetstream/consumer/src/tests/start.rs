@@ -18,7 +18,7 @@ fn filled() -> Box<dyn Store> {
     store
 }
 
-/// The positions a new consumer tells, and what it delivers.
+/// Returns the position that a new consumer reports, and the messages that it delivers.
 fn started(store: Box<dyn Store>, change: impl FnOnce(&mut ConsumerConfig)) -> (u64, Vec<u64>) {
     let mut fixture = Fixture::on(store, push(change));
     let info = fixture.info();
@@ -202,10 +202,11 @@ fn start_sequence_ahead_of_the_stream_survives_a_restart() {
     assert_eq!(fixture.take_sequences(), [4, 5]);
 }
 
-/// The list was only in memory, so superseded values followed a restart.
+/// Regression test: the skip list was only in memory, so superseded values were delivered after a
+/// restart.
 #[test]
 fn last_per_subject_delivers_the_same_wherever_a_restart_comes() {
-    // The last message that the restart leaves, and all deliveries.
+    // Each case has the last message that survives the restart, and all expected deliveries.
     for (kept, expected) in [(7, vec![1, 4, 5, 6, 7, 8, 9]), (4, vec![1, 3, 4, 5, 6])] {
         let most = if kept == 7 { 5 } else { 1 };
         for before in 0..=most {

@@ -169,7 +169,7 @@ fn work_queue_does_not_take_from_its_source_again() {
         server.publish(&format!("foo.{n}"), "");
         server.publish(&format!("bar.{n}"), "");
     }
-    // One is recovered before its origins, the other after them.
+    // One stream is recovered before its origins, and the other after them.
     for (name, left) in [("A", 0), ("D", 2)] {
         server.stream(json!({
             "name": name, "retention": "workqueue", "sources": [{"name": "C1"}, {"name": "C2"}]
@@ -291,7 +291,7 @@ fn compressed_and_encrypted_streams_take_new_keys() {
     }
 }
 
-/// Its state could not be read, and the consumer was deleted.
+/// Regression test: the state of such a consumer could not be read, and the consumer was deleted.
 #[test]
 fn consumers_that_start_behind_everything_are_there_again() {
     let mut server = TestServer::new();
@@ -307,7 +307,7 @@ fn consumers_that_start_behind_everything_are_there_again() {
     assert_eq!(server.info("S")["state"]["consumer_count"], 2);
 }
 
-/// The Go server writes year 1 for some consumers that have no name of their own.
+/// The Go server writes the year 1 as the creation time of some unnamed consumers.
 #[test]
 fn consumers_without_a_time_are_as_old_as_the_start() {
     let mut server = TestServer::new();
@@ -323,7 +323,8 @@ fn consumers_without_a_time_are_as_old_as_the_start() {
     assert!(created.as_str().is_some_and(|time| time.starts_with("20")), "{created}");
 }
 
-/// Messages below a first sequence that was configured later were removed at the next start.
+/// Regression test: messages below a `first_seq` that was configured later were removed at the next
+/// startup.
 #[test]
 fn a_first_sequence_is_for_new_streams() {
     let mut server = TestServer::new();
@@ -335,7 +336,8 @@ fn a_first_sequence_is_for_new_streams() {
     assert_eq!(server.publish("S", ""), 3);
 }
 
-/// A member that was started without its cluster block took writes, and differed from then on.
+/// Regression test: a member that was started without its cluster block accepted writes, and
+/// diverged from its peers.
 #[test]
 fn a_single_server_leaves_replicas_alone_while_it_has_the_state_of_a_cluster() {
     let meta_log = settings().paths().meta_log("SYS");
@@ -361,7 +363,8 @@ fn a_single_server_leaves_replicas_alone_while_it_has_the_state_of_a_cluster() {
     assert_eq!(server.messages("TEST"), 3);
 }
 
-/// The server was healthy and silent, so the operator discarded the only key of these streams.
+/// Regression test: the server was healthy and logged nothing, so the operator discarded the only
+/// key of these streams.
 #[test]
 fn a_rotation_that_misses_an_account_without_jetstream_says_so() {
     let disk = Arc::new(SimDisk::new(1));

@@ -1,4 +1,4 @@
-//! Whatever visits all pending messages of a consumer, or all keys that it has to deliver, takes
+//! Work that visits all pending messages of a consumer, or all keys that it has to deliver, runs in
 //! short turns.
 
 use super::*;
@@ -6,7 +6,7 @@ use jetstream_util::clock::WallClock;
 use jetstream_util::work_counter;
 
 pub(crate) const MESSAGES: usize = 20_000;
-/// A turn that visited half of the messages would take more.
+/// The step limit of a turn. A turn that visited half of the messages would exceed it.
 pub(crate) const MAX_STEPS: u64 = 9_000;
 
 fn config(rest: &str) -> String {
@@ -14,7 +14,7 @@ fn config(rest: &str) -> String {
 }
 
 impl Bench {
-    /// Adds the stream `s`, whose messages take turns at so many subjects.
+    /// Adds the stream `s`, whose messages cycle through the given number of subjects.
     pub(crate) fn with_backlog(mut self, stream: &str, consumer: &str, subjects: usize) -> Bench {
         self.create("o", r#","storage":"memory""#);
         self.create("s", &format!(r#","subjects":["s.>"]{stream}"#));
@@ -31,7 +31,7 @@ impl Bench {
         self
     }
 
-    /// Returns the ack subjects of what comes.
+    /// Pulls all messages, and returns their ack subjects.
     pub(crate) fn pull_all(&mut self) -> Vec<String> {
         self.world.sent.clear();
         self.in_short_turns("$JS.API.CONSUMER.MSG.NEXT.s.c", &MESSAGES.to_string());
@@ -179,8 +179,8 @@ fn a_task_indexes_many_pending_messages_for_order_per_key() {
     assert_eq!(bench.deliveries().len(), 3, "the waiting request gets the held message at once");
 }
 
-/// The consumer counted its messages, and gave up those that had expired meanwhile, in the turn
-/// that started it.
+/// Regression test: in the turn that started it, the consumer counted its messages and gave up
+/// those that had expired meanwhile.
 #[test]
 #[ignore = "long"]
 fn a_stored_consumer_starts_in_short_turns() {

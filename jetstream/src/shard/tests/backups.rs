@@ -1,4 +1,4 @@
-//! Backups in the format since 2.15, and what becomes of them.
+//! Taking and restoring backups in the format that is used since 2.15.
 
 use super::transfers::leftovers;
 use super::*;
@@ -49,7 +49,8 @@ pub(crate) fn noise(number: u64, len: usize) -> String {
     text
 }
 
-/// In the Go server, a key that is put anew while the backup is taken is missing from it.
+/// In the Go server, a key that is overwritten while the backup is taken is missing from the
+/// backup.
 #[test]
 #[ignore = "long"]
 fn what_changes_meanwhile_is_in_the_backup_as_it_was() {
@@ -191,7 +192,7 @@ fn backups_go_from_memory_to_files_and_back() {
     assert_eq!(code(&bench.api("CONSUMER.INFO.S.c", "")), 0);
 }
 
-/// What is above the last message, and what has run out, keeps its sequence.
+/// Sequences after the last message, and those of expired messages, stay used.
 #[test]
 fn sequences_without_messages_stay_used() {
     let mut bench = Bench::new();
@@ -216,7 +217,7 @@ fn sequences_without_messages_stay_used() {
     }
 }
 
-/// Nor does the Go server restore its own backup then.
+/// The Go server cannot restore its own backup in this case.
 #[test]
 fn a_first_sequence_that_was_configured_later_changes_nothing() {
     let mut bench = Bench::new();
@@ -360,8 +361,8 @@ fn a_refused_backup_leaves_nothing() {
     assert_eq!(code(&bench.restore("S", config, &whole)), 0);
 }
 
-/// A stream went through its messages for ever when its last sequence was the last number, and
-/// listed every one that was skipped.
+/// Regression test: when its last sequence was the largest number, a stream iterated over its
+/// messages forever, and listed every skipped sequence.
 #[test]
 fn the_last_sequences_there_are_do_no_harm() {
     let largest = jetstream_api::types::MAX_SEQUENCE;
@@ -441,13 +442,13 @@ fn a_backup_finds_room_or_is_refused() {
         let state = state(1, 1, 1, &format!(r#","bytes":{bytes}"#));
         backup(&[("state.json", 0, "", &state), ("S", 1, "", "x")], true)
     };
-    // A stream may reserve all there is, and have been as large.
+    // A stream may reserve all available space, and its backup may be that large.
     let config = format!(r#"{{"config":{{"name":"S","max_bytes":{limit}}}}}"#);
     let response = bench.restore("S", &config, &said(limit));
     assert_eq!(response["state"]["messages"], 1, "{response}");
     bench.api("STREAM.DELETE.S", "");
     assert_eq!(code(&bench.restore("S", &config, &said(limit + 1))), 10047);
-    // What one restore needs, another one does not find.
+    // The space that one restore claims is not available to another restore.
     let plain = |name: &str| format!(r#"{{"config":{{"name":"{name}"}}}}"#);
     let first = bench.start_restore("S", &plain("S"));
     let archive = said(limit - 1_000);
@@ -455,7 +456,7 @@ fn a_backup_finds_room_or_is_refused() {
     assert_eq!(code(&bench.restore("T", &plain("T"), &archive)), 10047);
     assert!(bench.chunk(&first, b"").contains("\"messages\":1"));
     assert_eq!(code(&bench.restore("T", &plain("T"), &archive)), 0, "it is not needed any more");
-    // What it says may be wrong.
+    // The size that a backup announces may be wrong.
     let text = noise(1, 900);
     let messages: Vec<_> = (1..=3).map(|sequence| ("S", sequence, "", text.as_str())).collect();
     let state = state(3, 1, 3, "");
@@ -491,7 +492,8 @@ fn the_blocks_of_a_sparse_backup_count_for_as_long_as_they_exist() {
     assert_eq!(used(&mut bench), 0);
 }
 
-/// The store did not learn of the damage, so every backup failed until a client read that block.
+/// Regression test: the store did not learn of the corruption, so every backup failed until a
+/// client read that block.
 #[test]
 fn damage_that_a_backup_meets_counts_as_lost_and_the_next_backup_works() {
     for is_tar in [false, true] {

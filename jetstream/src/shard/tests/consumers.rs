@@ -21,13 +21,13 @@ impl Bench {
         self.api(&format!("CONSUMER.INFO.{stream}.{name}"), "")
     }
 
-    /// Somebody subscribes to a deliver subject.
+    /// Subscribes a client to a deliver subject.
     fn listen(&mut self, subject: &str) {
         self.world.listeners.push(subject.to_owned());
         self.interest_changed(subject, true);
     }
 
-    /// Nobody is subscribed to it any more.
+    /// Unsubscribes all clients from a deliver subject.
     fn leave(&mut self, subject: &str) {
         self.world.listeners.retain(|listener| listener != subject);
         self.interest_changed(subject, false);
@@ -99,7 +99,7 @@ fn push_consumers_of_a_stream_are_checked() {
     assert_eq!(code_of(&format!(r#"{push},"max_waiting":100"#)), 10080);
     assert_eq!(code_of(push), 0);
     assert_eq!(code_of(push), 0, "the same again");
-    // Nobody listens there, so it may deliver elsewhere.
+    // The old deliver subject has no subscriber, so it may be changed.
     assert_eq!(code_of(&push.replace(r#""a""#, r#""d.d.d""#)), 0);
     assert_eq!(bench.consumer_info("W", "c")["config"]["deliver_subject"], "d.d.d");
 }
@@ -224,7 +224,7 @@ fn each_consumer_gets_what_its_filters_match() {
         bench.consumer("S", name, &rest);
         bench.listen(&format!("out.{name}"));
     }
-    // Mixed as well as the numbers allow.
+    // Interleave the subjects as far as their counts allow.
     for n in 0..300 {
         for (subject, count) in [("one", 50), ("two", 75), ("three", 250), ("four", 10)] {
             if n < count {
@@ -414,7 +414,7 @@ fn deleted_and_delivered_messages_leave_pending_exact() {
     bench.request("S", "3");
     assert_eq!(bench.request_in("$G", "$JS.API.CONSUMER.MSG.NEXT.S.c", "", "1"), ["2"]);
     assert_eq!(pending(&mut bench), 1);
-    // One that was delivered is not pending any more; one that was not is.
+    // A delivered message is no longer counted in `num_pending`, but an undelivered message is.
     bench.api("STREAM.MSG.DELETE.S", r#"{"seq":2}"#);
     assert_eq!(pending(&mut bench), 1);
     bench.api("STREAM.MSG.DELETE.S", r#"{"seq":3}"#);

@@ -1,5 +1,5 @@
-//! Backups that were damaged, or made by somebody who means harm: each is refused and leaves
-//! nothing, or becomes a stream that works.
+//! Corrupt and malicious backups: each is either refused and leaves nothing behind, or becomes a
+//! working stream.
 
 use super::backups::{backup, compressed};
 use super::requests::Choices;
@@ -24,7 +24,7 @@ const NUMBERS: [u64; 12] = [
     u64::MAX,
 ];
 
-/// What a stream's configuration may have besides.
+/// Optional fields for a stream's configuration.
 const OF_STREAMS: [&str; 22] = [
     r#""retention":"interest""#,
     r#""retention":"workqueue""#,
@@ -49,7 +49,7 @@ const OF_STREAMS: [&str; 22] = [
     r#""sources":[{"name":"B"}]"#,
     r#""max_consumers":1"#,
 ];
-/// What a consumer's configuration may have besides.
+/// Optional fields for a consumer's configuration.
 const OF_CONSUMERS: [&str; 14] = [
     r#""deliver_subject":"d""#,
     r#""deliver_subject":"d","flow_control":true,"idle_heartbeat":1000000000"#,
@@ -67,7 +67,7 @@ const OF_CONSUMERS: [&str; 14] = [
     r#""mem_storage":true"#,
 ];
 
-/// A few of these, each with a comma in front.
+/// Returns a few of the members in `all`, each with a leading comma.
 fn members(choices: &mut Choices<'_>, all: &[&str]) -> String {
     (0..choices.below(4)).map(|_| format!(",{}", choices.of(all))).collect()
 }
@@ -103,7 +103,7 @@ fn consumer(choices: &mut Choices<'_>, last: u64) -> String {
     format!(r#"{{"config":{{"ack_policy":"{acks}"{members}}},"state":{{{state}}}}}"#)
 }
 
-/// A backup in which much is right.
+/// Returns a forged backup that is mostly valid.
 fn forged(choices: &mut Choices<'_>) -> Vec<u8> {
     let mut sequence = if choices.one_in(3) { number(choices).max(1) } else { 1 };
     let first = sequence;
@@ -142,7 +142,8 @@ pub(super) fn plain(archive: &[u8]) -> Vec<u8> {
     plain
 }
 
-/// Changes some bytes below the compression, whose checksums would find them.
+/// Changes some bytes of the uncompressed data, because the compression's checksums would detect
+/// other changes.
 fn damaged(choices: &mut Choices<'_>, archive: &[u8]) -> Vec<u8> {
     let mut plain = plain(archive);
     for _ in 0..=choices.below(3) {
@@ -159,7 +160,7 @@ fn damaged(choices: &mut Choices<'_>, archive: &[u8]) -> Vec<u8> {
     compressed(&plain)
 }
 
-/// Does what clients do with a stream, whatever it answers.
+/// Sends typical client requests to a stream, and ignores the replies.
 fn use_stream(bench: &mut Bench) {
     bench.api("STREAM.INFO.A", r#"{"deleted_details":true,"subjects_filter":">"}"#);
     for subject in ["a", "a.b"] {
@@ -181,7 +182,7 @@ fn use_stream(bench: &mut Bench) {
     bench.check();
 }
 
-/// Restores an archive and uses what comes of it; whether there was a stream.
+/// Restores an archive and uses the resulting stream. Returns whether a stream was created.
 fn survives(seed: u64, choices: &mut Choices<'_>, archive: &[u8]) -> bool {
     let disk = Arc::new(SimDisk::new(seed));
     let mut bench = Bench::on(disk.clone());
@@ -213,7 +214,7 @@ fn survives(seed: u64, choices: &mut Choices<'_>, archive: &[u8]) -> bool {
     true
 }
 
-/// Runs many seeds; how many archives were taken.
+/// Runs many seeds. Returns the number of archives that were accepted.
 fn attack(make: impl Fn(&mut Choices<'_>) -> Vec<u8>) -> usize {
     let mut taken = 0;
     for seed in 0..400 {

@@ -1,5 +1,6 @@
-//! The server is killed, or the power goes, at every call to the disk that a request makes: what
-//! was confirmed before is there, and so is what the request did, if it was answered.
+//! The server is killed, or loses power, at every disk call that a request makes. Everything that
+//! was confirmed earlier must survive, and so must the request's change if the request was
+//! answered.
 
 use super::test_server::TestServer;
 use super::*;
@@ -13,14 +14,14 @@ use std::path::Path;
 /// How a run ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum End {
-    /// The process: what it wrote stays.
+    /// The process is killed: its writes survive.
     Killed,
-    /// The machine: what was not synced may be gone.
+    /// The machine loses power: unsynced writes may be lost.
     PowerLoss,
 }
 
-/// A server with a stream in files that has two messages and a consumer, and a stream that keeps
-/// what its consumer needs.
+/// Returns a server with a file stream that has two messages and a consumer, and an interest
+/// stream.
 fn prepare(disk: SharedDisk) -> Bench {
     let mut bench = Bench::on(disk);
     bench.create("S", r#","subjects":["s.*"]"#);
@@ -35,8 +36,8 @@ fn prepare(disk: SharedDisk) -> Bench {
     bench
 }
 
-/// Ends the server at each disk call of a request to the API, and gives what a new one finds to
-/// `check`, with the reply to the request, if it got one.
+/// Stops the server at each disk call of an API request. Calls `check` with a restarted server, and
+/// with the reply to the request if there was one.
 pub(crate) fn interrupt_everywhere(
     call: &str,
     body: &str,
@@ -48,7 +49,8 @@ pub(crate) fn interrupt_everywhere(
     interrupt(&format!("{call} {body}"), request, check);
 }
 
-/// Like [`interrupt_everywhere`], for what `request` publishes, with the reply subject `response`.
+/// Like [`interrupt_everywhere`], for the message that `request` publishes with the reply subject
+/// `response`.
 fn interrupt(
     name: &str,
     request: impl Fn(&mut Bench),
@@ -56,8 +58,8 @@ fn interrupt(
 ) {
     for end in [End::Killed, End::PowerLoss] {
         for chance in 0..6 {
-            // Without a journal, as when the disk has no room for it; with one that is empty; and
-            // with all in it.
+            // There are three cases: no journal, as when the disk has no room for one; an empty
+            // journal; and a journal that holds everything.
             let wrap = |disk: Arc<SimDisk>| -> SharedDisk {
                 if chance % 3 == 0 { disk } else { journaled(&disk) }
             };
@@ -92,7 +94,7 @@ fn interrupt(
     }
 }
 
-/// The directory of a deleted consumer was not synced before the reply.
+/// Regression test: the directory of a deleted consumer was not synced before the reply.
 #[test]
 #[ignore = "long"]
 fn a_consumer_whose_deletion_was_answered_does_not_come_back() {
@@ -109,7 +111,8 @@ fn a_consumer_whose_deletion_was_answered_does_not_come_back() {
     }
 }
 
-/// A start took a durable with `mem_storage` for deleted, and removed its messages.
+/// Regression test: startup treated a durable with `mem_storage` as deleted, and removed its
+/// messages.
 #[test]
 #[ignore = "long"]
 fn a_message_for_a_durable_in_memory_is_there_if_it_was_acknowledged() {
@@ -125,9 +128,9 @@ fn a_message_for_a_durable_in_memory_is_there_if_it_was_acknowledged() {
     });
 }
 
-/// The consumer's state was written and the removal of the message was not: it stayed in the work
-/// queue, and a new consumer got it again. What was acknowledged behind an open message was not
-/// looked at either.
+/// Regression test: the consumer's state was written, but the removal of the message was not. The
+/// message stayed in the work queue, and a new consumer got it again. Messages that were
+/// acknowledged after a pending message were not checked either.
 #[test]
 #[ignore = "long"]
 fn a_message_whose_acknowledgement_was_confirmed_does_not_come_back() {
@@ -179,7 +182,7 @@ fn sealed_with(cipher: Option<Cipher>) -> Settings {
     Settings { keys: cipher.map(keys), ..settings() }
 }
 
-/// Opens the stream `S` and its consumer `c` as a start with AES does, and returns the consumer's
+/// Opens the stream `S` and its consumer `c` as a startup with AES does, and returns the consumer's
 /// position in the stream.
 fn open_with_aes(disk: &Arc<SimDisk>, now: Timestamp) -> Result<u64, Box<dyn Error>> {
     let secrets: Secrets = Arc::new(|| Box::new(Counting(0)));

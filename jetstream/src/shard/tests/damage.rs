@@ -1,4 +1,4 @@
-//! What becomes of streams whose files were damaged while the server was down.
+//! Streams whose files were damaged while the server was down.
 
 use super::test_server::TestServer;
 use super::*;
@@ -138,7 +138,7 @@ fn messages_below_a_floor_found_at_the_start_are_removed() {
     for message in server.pull("TEST", "tap", json!({"batch": 10})) {
         server.ack(&message);
     }
-    // A state of which the removals did not reach the disk: all up to 90 is acknowledged.
+    // Write a state whose removals did not reach the disk: everything up to 90 is acknowledged.
     server.down_while(|disk| write(disk, "obs/tap/o.dat", &[22, 2, 90, 90, 90, 90, 0, 0]));
     assert_eq!(server.messages("TEST"), 10);
     assert_eq!(server.state("TEST")["first_seq"], 91);
@@ -260,7 +260,8 @@ fn a_torn_first_state_is_dropped_with_one_warning() {
     }
 }
 
-/// A consumer whose state could not be read was not there, and could not be made again either.
+/// Regression test: a consumer with an unreadable state was missing, and could not be recreated
+/// either.
 #[test]
 fn consumer_whose_state_is_damaged_is_deleted() {
     let mut server = TestServer::new();

@@ -1,10 +1,10 @@
-//! Streams and accounts with very many consumers come and go in short turns, and lose nothing
-//! meanwhile.
+//! Streams and accounts with very many consumers are added and removed in short turns, and lose
+//! nothing meanwhile.
 
 use super::*;
 
 pub(crate) const CONSUMERS: usize = 300;
-/// More acknowledgements than leave in one turn.
+/// More acknowledgements than can be sent in one turn.
 pub(crate) const MESSAGES: usize = 17_000;
 /// A turn that handled all consumers, or all streams, would take more than 500,000.
 pub(crate) const MAX_STEPS: u64 = 200_000;
@@ -61,8 +61,8 @@ fn an_account_is_purged_in_short_turns() {
     assert_eq!(Bench::on(disk).api("STREAM.NAMES", "")["total"], 0);
 }
 
-/// The server stopped after the states of the consumers were written, and before the messages were
-/// removed.
+/// Simulates a server that stopped after the states of the consumers were written, and before the
+/// messages were removed.
 #[test]
 #[ignore = "long"]
 fn what_nobody_needs_is_removed_in_short_turns_when_a_stream_is_opened() {
@@ -93,7 +93,7 @@ fn what_nobody_needs_is_removed_in_short_turns_when_a_stream_is_opened() {
         let config = jetstream_api::config::StreamConfig { retention, ..store.config().clone() };
         store.update_config(config, *now).expect("only the files change");
         engine.remove_account("$G", *now, world);
-        // A start needs this file. It keeps the first message, which is pending anyway.
+        // Startup needs this file. It keeps the first message, which is pending anyway.
         let dir = std::path::Path::new("/js/$G/streams/s");
         crate::shard::entry::kept::save_restored(engine.files().disk(), dir, 1.into())
             .expect("the disk works");

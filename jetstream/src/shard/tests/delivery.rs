@@ -1,9 +1,10 @@
-//! Consumers among clients: push and pull, filters, what counts as pending.
+//! Consumers as clients see them: push and pull, filters, and the pending count.
 
 use super::test_server::{Fields, Inbox, Message, TestServer, both};
 use serde_json::json;
 
-/// Checks messages of one subject: bodies that count up, consumer sequences from one number on.
+/// Checks messages of one subject: the bodies count up from `first_body`, and the consumer
+/// sequences from `first_sequence`.
 fn check(messages: &[Message], subject: &str, first_body: u64, first_sequence: u64) {
     for (n, message) in (0..).zip(messages) {
         assert_eq!(message.subject, subject);
@@ -251,7 +252,8 @@ fn pending_in_acks_and_info_follows_every_removal() {
         expect(server, "all", 0);
         server.publish_many("job.sew", 100);
         expect(server, "all", 99); // 202
-        // Removing what was delivered changes nothing, what was not does.
+        // Removing a delivered message does not change the count; removing an undelivered message
+        // does.
         server.delete_message("JOBS", 201);
         expect(server, "all", 98); // 203
         server.delete_message("JOBS", 250);
@@ -383,8 +385,8 @@ fn unacknowledged_messages_of_a_push_consumer_come_again_after_a_restart() {
     assert!(again.iter().all(|message| message.deliveries() > 1));
 }
 
-/// A message that goes away is told only to the consumers that take its subject, and to those that
-/// may have got it by an earlier filter.
+/// A removal is reported only to the consumers whose filters match its subject, and to those that
+/// may have received the message under an earlier filter.
 #[test]
 fn what_was_delivered_by_an_earlier_filter_is_no_longer_pending_once_deleted() {
     both(|server, storage| {
@@ -773,7 +775,8 @@ fn acknowledging_all_at_a_huge_first_sequence_ends() {
             for _ in 0..100 {
                 server.publish("foo.bar", "hello");
             }
-            // The last of ten is acknowledged by one, one in the middle by the other.
+            // One consumer acknowledges the last of ten messages, and the other a message in the
+            // middle.
             for (name, acked) in names.iter().rev().zip([5, 9]) {
                 let got = server.pull("TEST", name, json!({"batch": 10}));
                 assert_eq!(got.len(), 10);
@@ -798,7 +801,7 @@ fn last_per_subject_goes_on_behind_the_end_it_found() {
             "name": "test", "subjects": ["foo.>", "bar.>"], "storage": storage,
             "max_msgs_per_subject": 5
         }));
-        // A scattered order leaves gaps where the limit of subjects took messages.
+        // A scattered order leaves gaps where the per-subject limit has removed messages.
         let mut last = std::collections::BTreeMap::new();
         for n in 0..1000_u64 {
             let subject = format!("foo.{}", n * n * 7 % 101);
@@ -925,7 +928,8 @@ fn many_who_pull_get_every_message_once() {
     assert_eq!(sequences, (1..=750).collect::<Vec<u64>>());
 }
 
-/// Messages that were replaced while they waited for their next delivery stayed unacknowledged.
+/// Regression test: messages that were replaced while they waited for redelivery stayed
+/// unacknowledged.
 #[test]
 #[ignore = "long"]
 fn replaced_messages_are_awaited_no_more() {
@@ -1047,7 +1051,8 @@ fn acknowledging_steps_over_a_gap_at_once() {
     });
 }
 
-/// Somebody who looked at everything in an account had all idle consumers deliver to nobody.
+/// Regression test: a subscriber to all subjects of an account made all idle consumers deliver,
+/// although they had no real receiver.
 #[test]
 fn who_listens_to_everything_is_no_receiver() {
     let mut server = TestServer::new();
@@ -1120,7 +1125,8 @@ fn a_purge_drops_unacknowledged_messages_without_advisories() {
     }
 }
 
-/// The skipped sequence was dated back to a tenth of a second, and so before the stored message.
+/// Regression test: the time of the skipped sequence was rounded down to a tenth of a second, and
+/// so preceded the stored message.
 #[test]
 fn a_search_by_time_finds_a_message_before_one_without_interest() {
     both(|server, storage| {

@@ -1,6 +1,7 @@
-//! An error is never taken for "absent". Each call that a start and a workload make to the disk
-//! fails in turn, once and lastingly, and each file is damaged in turn. No reply is wrong, other
-//! streams go on, and after healing nothing that was acknowledged is missing.
+//! A disk error is never mistaken for absent data. Each disk call of a startup and a workload fails
+//! in turn, both once and persistently, and each file is corrupted in turn. No reply may be wrong,
+//! other streams must keep working, and no acknowledged data may be missing once the disk has
+//! recovered.
 //!
 //! A sample of the calls is tried by default, and all with `OUTAGE_STRIDE=1`.
 
@@ -103,7 +104,7 @@ impl Client {
         reply
     }
 
-    /// Sends a request whose reply must be a failure, or contain `right`.
+    /// Sends a request whose reply must be a failure, or contain the correct answer `right`.
     fn expect(
         &mut self,
         stream: &'static str,
@@ -184,7 +185,7 @@ impl Client {
         }
     }
 
-    /// Checks that only the streams have failed that need `path`.
+    /// Checks that only the streams that need `path` have failed.
     fn check_others(&mut self, path: &Path) {
         for stream in &self.failed {
             let dir = Path::new(STREAMS).join(stream);
@@ -199,7 +200,7 @@ fn fail_each_call(is_encrypted: bool, is_killed: bool) {
     let stride = std::env::var("OUTAGE_STRIDE").map_or(13, |it| it.parse().expect("a number"));
     let stored = prepared(is_encrypted, is_killed);
     let mut wrong = Vec::new();
-    // An odd stride alternates between failing once and lastingly.
+    // An odd stride alternates between single and persistent failures.
     for case in (0..).step_by(stride) {
         let (call, lasts) = (case / 2, case % 2 == 1);
         let disk = stored.fork(call);
@@ -265,7 +266,8 @@ fn each_file_and_directory_is_unreadable_during_one_run() {
     }
 }
 
-/// Only the damaged file's own content may be lost: once the bit is back, everything else is there.
+/// Only the corrupt file's own content may be lost: once the flipped bit is restored, all other
+/// data is intact.
 #[test]
 #[ignore = "long"]
 fn each_file_is_damaged_during_one_run() {
@@ -428,7 +430,8 @@ fn deny_first_block(server: &mut TestServer) {
     server.disk().deny(format!("{STREAMS}/S/msgs/1.blk"));
 }
 
-/// One failed read stopped the stream until a restart, and a rollup left the old value for good.
+/// Regression test: one failed read stopped the stream until a restart, and a rollup left the old
+/// value permanently.
 #[test]
 fn a_replaced_message_that_cannot_be_read_goes_later_and_the_stream_resumes() {
     let rollup = [("Nats-Rollup", "sub")];
@@ -454,7 +457,7 @@ fn a_replaced_message_that_cannot_be_read_goes_later_and_the_stream_resumes() {
     }
 }
 
-/// The message stayed, and the next consumer got it again.
+/// Regression test: the message was not removed, and the next consumer got it again.
 #[test]
 fn an_acknowledged_message_that_cannot_be_read_goes_later() {
     for (retention, is_replaced) in [("interest", false), ("workqueue", false), ("workqueue", true)]

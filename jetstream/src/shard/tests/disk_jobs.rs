@@ -8,7 +8,7 @@ use jetstream_store::Access;
 use jetstream_store::file::encryption::Cipher;
 use std::sync::mpsc;
 
-/// What was asked of the disk.
+/// Counts of the disk operations.
 #[derive(Clone, Copy, Default, Debug)]
 pub(crate) struct DiskWork {
     pub(crate) syncs: u64,
@@ -62,7 +62,7 @@ impl Watched {
         }
     }
 
-    /// The disk work that `action` and everything that follows from it do outside jobs.
+    /// Returns the disk work that `action` and all its consequences do outside jobs.
     pub(crate) fn under_lock(&mut self, action: impl FnOnce(&mut Watched)) -> DiskWork {
         let before = self.total();
         self.in_jobs = DiskWork::default();
@@ -89,8 +89,8 @@ impl Watched {
     }
 }
 
-/// The periodic sync and the sync for a reply each queued the same job. The second end then ran the
-/// next sync.
+/// Regression test: the periodic sync and the sync for a reply each queued the same job. The second
+/// completion then ran the next sync.
 #[test]
 fn a_stream_has_one_sync_job_although_its_interval_ends() {
     for is_periodic_first in [true, false] {
@@ -226,7 +226,7 @@ fn a_job_empties_an_interest_stream_that_loses_its_last_consumer() {
     assert_eq!(watched.messages(), 0);
 }
 
-/// The first removal after a limit had displaced a message synced twice.
+/// Regression test: the first removal after a limit had displaced a message synced twice.
 #[test]
 fn an_acknowledgement_in_a_full_work_queue_syncs_only_in_jobs() {
     let mut watched = Watched::new();
@@ -273,8 +273,8 @@ fn removals_from_a_bucket_at_its_limit_sync_only_in_jobs() {
     }
 }
 
-/// A subject's first and last block say nothing about the blocks between them, and one turn read
-/// them all.
+/// A subject's first and last block say nothing about the blocks between them. One turn used to
+/// read all those blocks.
 #[test]
 #[ignore = "long"]
 fn a_consumer_searches_a_few_blocks_in_each_turn() {
@@ -372,8 +372,8 @@ fn requests_of_an_account_are_served_although_another_one_has_filled_the_queue()
     assert_eq!((bench.got("A").len(), bench.got("B").len()), (3, 3));
 }
 
-/// Messages in a stream of three blocks. They take turns at 50 subjects, and the first has the
-/// subject `S.0`.
+/// The number of messages in a stream of three blocks. They cycle through 50 subjects, starting
+/// with `S.0`.
 pub(crate) const STORED: usize = 100;
 
 /// A stream whose blocks are neither loaded nor marked, as after a start.
@@ -416,7 +416,7 @@ impl Watched {
         }
     }
 
-    /// Checks that `action` has a job load a block, and itself reads no more than a few windows.
+    /// Checks that `action` makes a job load a block, and reads no more than a few windows itself.
     pub(crate) fn check_loads_in_jobs(&mut self, what: &str, action: impl FnOnce(&mut Watched)) {
         let work = self.under_lock(action);
         assert!(work.bytes_read < 1 << 20, "{what}: {work:?}");
@@ -473,7 +473,8 @@ fn an_atomic_batch_loads_blocks_only_in_jobs() {
     assert_eq!(watched.messages(), STORED);
 }
 
-/// The permission to load a block was left over from the first one, and used for the second.
+/// Regression test: the permission to load a block was left over from the first block, and was used
+/// for the second.
 #[test]
 #[ignore = "long"]
 fn an_atomic_batch_loads_one_block_after_the_other_in_jobs() {
@@ -522,7 +523,8 @@ fn a_get_of_one_block_does_not_wait_for_long_tasks() {
     assert_eq!(watched.numbers("answer"), [7]);
 }
 
-/// A cluster applies entries right after each turn of the engine, and so took the store every time.
+/// A cluster applies entries right after each turn of the engine, so the replica used to get the
+/// store every time.
 #[test]
 #[ignore = "long"]
 fn a_replica_and_its_consumer_take_turns_at_loading_blocks() {
@@ -566,7 +568,8 @@ fn a_replica_and_its_consumer_take_turns_at_loading_blocks() {
     assert!(borrowers.starts_with("rcrcr") || borrowers.starts_with("crcrc"), "{borrowers}");
 }
 
-/// Each get had the store lent before the maintenance was started, which then gave up.
+/// Regression test: each get leased the store before the maintenance could start, so the
+/// maintenance gave up.
 #[test]
 #[ignore = "long"]
 fn messages_expire_while_one_get_after_the_other_needs_a_task() {
@@ -617,8 +620,8 @@ fn unfinished_answers_to_gets_are_bounded_and_end_without_a_receiver() {
     assert!(!get(&mut bench, "answer", batch));
 }
 
-/// A turn that ended among the readers left the stream before some of them in the queue, and one
-/// took the store again.
+/// Regression test: a turn that ended between readers left the stream ahead of some of them in the
+/// queue, and one reader leased the store again.
 #[test]
 #[ignore = "long"]
 fn a_refused_replica_has_the_store_before_the_next_reader() {
@@ -676,14 +679,14 @@ impl Watched {
     }
 }
 
-/// What a trace was told about the stream `S`.
+/// Returns the error that a trace has reported for the stream `S`.
 fn error_of(trace: &mpsc::Receiver<(String, String)>) -> String {
     let (stream, error) = trace.try_recv().expect("a report");
     assert_eq!(stream, "S");
     error
 }
 
-/// The second trace had no outcome, because the store was lent.
+/// Regression test: the second trace had no outcome, because the store was leased.
 #[test]
 #[ignore = "long"]
 fn traced_messages_wait_for_blocks_in_order_and_keep_their_outcomes() {
@@ -759,8 +762,8 @@ fn jobs_write_the_keys_of_blocks_that_fill_within_one_turn() {
     assert_eq!((work.syncs, watched.messages()), (0, 4.into()));
 }
 
-/// Each commit read and verified a whole block in its step, to erase the acknowledged message in
-/// place.
+/// Regression test: each commit read and verified a whole block in its step, to erase the
+/// acknowledged message in place.
 #[test]
 fn a_work_queue_on_a_full_disk_makes_room_only_in_jobs() {
     let mut watched = Watched::new();
@@ -792,7 +795,7 @@ fn a_work_queue_on_a_full_disk_makes_room_only_in_jobs() {
         let state = Bench::on(disk).api("STREAM.INFO.S", "")["state"].clone();
         [&state["messages"], &state["last_seq"]].map(Value::as_u64)
     };
-    // The last record alone tells the last sequence, so it stays until a tombstone fits.
+    // Only the last record preserves the last sequence, so it stays until a tombstone fits.
     assert_eq!(after_power_loss(&watched.disk), [Some(1), Some(10)]);
     watched.disk.set_capacity(None);
     assert_eq!(watched.under_lock(|watched| watched.tick_after(2)).syncs, 0);

@@ -1,5 +1,5 @@
-//! Requests that change what is stored: the engine goes on while they wait for the disk, and what
-//! they answered survives a power loss.
+//! Requests that change stored data: the engine keeps running while they wait for the disk, and an
+//! answered change survives a power loss.
 
 use super::*;
 use crate::shard::scheduler::job::JobClass;
@@ -29,7 +29,8 @@ fn requests_wait_for_the_disk_beside_the_engine() {
         format!(r#"{{"stream_name":"S","config":{config}}}"#)
     };
     let (new, changed) = (durable("d", ""), durable("c", r#","description":"new""#));
-    // The request; what is asked after a power loss, and a part of the reply.
+    // Each case has the request, a query to send after a power loss, and a part of the expected
+    // reply.
     let requests = [
         ("STREAM.CREATE.N", r#"{"name":"N"}"#, "STREAM.INFO.N", r#""name":"N""#),
         ("STREAM.UPDATE.S", update, "STREAM.INFO.S", r#""description":"new""#),
@@ -90,7 +91,7 @@ fn consumers_that_do_not_outlive_their_use_are_made_without_a_sync() {
     let response = bench.api("CONSUMER.CREATE.S.e", body);
     assert_eq!(response["name"], "e");
     assert_eq!(syncs(&disk), before);
-    // The server may be killed all the same.
+    // The consumer still survives a kill of the server.
     drop(bench);
     let mut bench = Bench::on(disk);
     assert_eq!(bench.api("CONSUMER.INFO.S.e", "")["name"], "e");
@@ -112,7 +113,8 @@ fn a_consumer_is_told_of_when_its_stream_is_durable() {
     assert_eq!((bench.got("stream").len(), bench.got("consumer").len()), (1, 1));
 }
 
-/// Who takes down hundreds of consumers waited for a sync of each.
+/// Regression test: a client that deleted hundreds of consumers waited for a separate sync for
+/// each.
 #[test]
 fn deletions_of_consumers_share_a_sync() {
     let disk = Arc::new(SimDisk::new(1));
@@ -131,7 +133,7 @@ fn deletions_of_consumers_share_a_sync() {
     assert!(took <= 5, "{took} syncs");
 }
 
-/// The directory of the account was listed for each stream that was deleted.
+/// Regression test: the account's directory was listed for each deleted stream.
 #[test]
 #[ignore = "long"]
 fn deleting_a_stream_takes_as_long_beside_many_as_beside_few() {

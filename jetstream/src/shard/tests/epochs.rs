@@ -171,7 +171,7 @@ fn a_source_that_has_gone_back_knows_that_after_a_crash() {
     }
 }
 
-/// No stored message shows the position from which the source goes back.
+/// No stored message records the position from which the source is rewound.
 #[test]
 fn a_source_that_has_gone_back_from_a_dropped_message_knows_that_after_a_crash() {
     let mut server = TestServer::new();

@@ -88,7 +88,7 @@ fn subject_that_aged_out_leaves_a_marker_also_after_a_restart() {
 
 #[test]
 fn rollup_with_a_time_to_live_leaves_a_marker() {
-    // The age of the stream ends it first, or its own time does.
+    // The message expires first by the stream's `max_age`, or first by its own TTL.
     for (age, time) in [(1_000_000_000_u64, "2s"), (0, "1s")] {
         both(|server, storage| {
             server.stream(json!({

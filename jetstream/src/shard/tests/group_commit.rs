@@ -83,7 +83,7 @@ fn messages_are_delivered_once_they_are_durable() {
     let jobs = bench.start_commit();
     bench.work();
     assert_eq!(bench.got("inbox"), [""; 0]);
-    // A look that comes too early finds nothing either, and is no end.
+    // A pull request that arrives before the sync gets nothing either, and keeps waiting.
     bench.publish_in("$G", "$JS.API.CONSUMER.MSG.NEXT.S.c", "other", "", "5");
     bench.work();
     bench.finish(&jobs);
@@ -91,7 +91,8 @@ fn messages_are_delivered_once_they_are_durable() {
     assert_eq!(bench.got("inbox"), ["one"]);
 }
 
-/// Messages came while the reply waited for the disk, and were due again soon after it.
+/// Regression test: messages were delivered while the reply waited for the disk, and were due for
+/// redelivery soon after the reply.
 #[test]
 fn a_consumer_delivers_once_its_creation_was_answered() {
     let mut bench = Bench::new();
@@ -121,7 +122,7 @@ fn a_confirmed_acknowledgement_survives_a_power_loss() {
     bench.request("S", "two");
     bench.request_in("$G", "$JS.API.CONSUMER.MSG.NEXT.S.c", "", "1");
     let ack = bench.world.sent.last().map(|(_, reply, ..)| reply.clone()).expect("a delivery");
-    // What was written before is not what the confirmation waits for.
+    // The confirmation must wait for a new write, not for the earlier write.
     bench.after(1);
     bench.publish_in("$G", &ack, "confirmed", "", "+ACK");
     assert_eq!(bench.got("confirmed"), [""; 0]);
@@ -205,7 +206,7 @@ fn a_disk_that_does_not_keep_up_ends_the_intake() {
         bench.publish_in("$G", "S", "b", "", "x");
     }
     bench.publish_in("$G", "S", "b", "", "x");
-    // The first reply leaves; the others wait for another sync.
+    // The first reply is sent; the others wait for another sync.
     bench.finish(&jobs);
     assert!(bench.engine.is_congested());
     let jobs = bench.start_commit();
@@ -213,8 +214,8 @@ fn a_disk_that_does_not_keep_up_ends_the_intake() {
     assert!(!bench.engine.is_congested());
 }
 
-/// An acknowledgement that changed nothing and came during a write waited for the next write, and
-/// there was none.
+/// Regression test: an acknowledgement that changed nothing and arrived during a write waited for
+/// the next write, which never came.
 #[test]
 fn an_acknowledgement_that_changes_nothing_is_confirmed_by_the_write_under_way() {
     let mut bench = Bench::new();

@@ -33,7 +33,8 @@ fn an_origin_with_many_sources_is_compared_with_a_prefix_once() {
     assert_eq!(code(&bench.create("S", &format!(r#","sources":{}"#, json!(sources)))), 0);
 }
 
-/// All mixes of `s` and `*` in so many tokens, each followed by `tail` and a token of its own.
+/// Returns all combinations of `s` and `*` in `tokens` tokens, each followed by `tail` and a unique
+/// token.
 fn mixes(tokens: usize, tail: &str) -> Vec<String> {
     let mix = |n: usize| -> String {
         (0..tokens).map(|bit| if (n >> bit) & 1 == 1 { "*." } else { "s." }).collect()
@@ -100,7 +101,7 @@ fn the_consumers_of_a_limited_account_have_a_total_weight() {
     }
 }
 
-/// The allowance of a turn once counted subjects, whatever it cost to match one.
+/// The allowance of a turn once counted only subjects, regardless of the cost of matching them.
 #[test]
 #[ignore = "long"]
 fn searches_with_costly_filters_or_among_long_subjects_leave_the_turn() {
@@ -154,7 +155,7 @@ fn long_subjects_come_in_shorter_pages_that_all_have_the_same_limit() {
     server.store_directly("S", (0..100).map(|n| format!("s.a{n}")));
     server.store_directly("S", (0..100).map(|n| format!("s.b{n}{}", "<".repeat(30_000))));
 
-    // 93 of the long ones fit into a page.
+    // 93 of the long subjects fit into a page.
     for (offset, count) in [(0, 48), (192, 8)] {
         let info = server.api("STREAM.INFO.S", json!({"subjects_filter": ">", "offset": offset}));
         assert_eq!((&info["total"], &info["limit"]), (&json!(200), &json!(48)));

@@ -11,7 +11,7 @@ fn names_of_streams_are_single_tokens_without_wildcards() {
     let mut server = TestServer::new();
     for name in ["foo.bar", "foo.bar.", "foo.*", "foo.>", "*", ">", "*>", "a b", "a/b", "a\\b", ""]
     {
-        // The subject cannot carry such a name, so that the request never fits it.
+        // The subject cannot carry such a name, so the name in the body never matches the subject.
         let refused = server.api("STREAM.CREATE.x", json!({"name": name}));
         assert!(matches!(code(&refused), 10052 | 10056), "{name}: {refused}");
         assert_eq!(server.api("STREAM.NAMES", "")["total"], 0);
@@ -53,7 +53,7 @@ fn streams_of_an_account_share_no_subjects() {
             "{name}"
         );
     }
-    // An update may not take another's subjects either.
+    // An update may not take another stream's subjects either.
     server.stream(json!({"name": "other", "subjects": ["mine"]}));
     let refused = server.try_change("other", &json!({"subjects": ["mine", "job.old"]}));
     assert_eq!(code(&refused), 10065);
@@ -328,7 +328,7 @@ fn account_with_limits_counts_streams_and_consumers() {
     let large = json!({"name": "22", "storage": "memory", "max_bytes": 16384});
     assert_eq!(code(&server.create(large)), 10028);
     assert_eq!(code(&server.create(json!({"name": "22", "num_replicas": 10}))), 10052);
-    // The smaller of both limits counts, that of the account and that of the stream.
+    // The smaller of the account's limit and the stream's limit applies.
     for (of_stream, allowed) in [(-1, 10), (5, 5), (10, 10)] {
         server.stream(json!({
             "name": "22", "storage": "memory", "subjects": ["foo.22"], "max_consumers": of_stream
@@ -402,7 +402,8 @@ fn account_whose_tiers_do_not_fit_has_no_streams() {
     }
 }
 
-/// What a stream removed after it was configured for three replicas was taken off three times.
+/// Regression test: after a stream was configured for three replicas, its removed bytes were
+/// subtracted three times.
 #[test]
 fn streams_for_several_replicas_take_the_room_of_one_copy() {
     let limits = AccountLimits::UNLIMITED;
@@ -413,7 +414,7 @@ fn streams_for_several_replicas_take_the_room_of_one_copy() {
         for _ in 0..10 {
             server.publish("TEST", "message");
         }
-        // It was in a cluster before.
+        // Pretend that the stream was in a cluster before.
         server.down_while(|disk| reconfigure(disk, &json!({"num_replicas": 3})));
         server.change("TEST", &json!({"max_msgs_per_subject": 3}));
         let info = server.api("INFO", "");
@@ -437,8 +438,8 @@ fn a_stored_stream_beyond_the_size_limits_runs_and_can_be_corrected() {
     assert!(updated["error"].is_null(), "{updated}");
 }
 
-/// A Go server takes any number of subjects. Clients create their streams again when they start:
-/// that was refused for a stream of such a server, as if it were a new one.
+/// A Go server accepts any number of subjects, and clients recreate their streams when they start.
+/// That request used to be refused for a stream from a Go server, as if the stream were new.
 #[test]
 fn a_stream_with_more_subjects_than_allowed_can_be_created_again_as_it_is() {
     let mut server = TestServer::new();
@@ -608,7 +609,8 @@ fn fewer_messages_per_subject_give_usage_back_and_keep_every_subject() {
             "max_msgs_per_subject": 4, "allow_direct": true
         }));
         let value = "ABC".repeat(330);
-        // Keys come in a scattered order, so that what remains of each lies between others.
+        // Keys arrive in a scattered order, so that the remaining messages of each key lie between
+        // those of other keys.
         for n in 0..1000_u64 {
             server.publish(&format!("$KV.TEST.{:X}", n * 37 % 200), &value);
         }
@@ -650,7 +652,7 @@ fn streams_over_the_server_s_own_subjects_do_not_acknowledge() {
     for (gone, name, subject) in
         [("API", "EVENTS", "$JS.EVENT.>"), ("SYSTEM", "ACCOUNTS", "$SYS.ACCOUNT.>")]
     {
-        // The stream takes what the API is asked, and does not answer it.
+        // The stream captures the API request, and does not answer it.
         let responses = server.responses(&format!("$JS.API.STREAM.DELETE.{gone}"), "");
         assert_eq!(responses.len(), 1, "{responses:?}");
         server.stream(json!({"name": name, "subjects": [subject]}));
@@ -736,7 +738,7 @@ fn server_that_holds_more_than_it_may_takes_nothing_more() {
         let settings = Settings { max_memory: 1000, max_store: 1000, ..settings() };
         let mut server = TestServer::with(settings, &[("$G", tiers(AccountLimits::UNLIMITED))]);
         server.stream(json!({"name": "S", "storage": storage}));
-        // What passes the limit is still taken, and nothing after it.
+        // The message that exceeds the limit is still accepted, but no message after it.
         server.publish("S", &"x".repeat(1001));
         let refused = server.publish_with("S", &[], "x");
         assert_eq!(code(&refused), 10023, "{refused}");
@@ -775,8 +777,8 @@ fn sources_are_checked_the_same_with_an_empty_external() {
     }
 }
 
-/// The time of the first restart took its place in the Go server. Who sources the stream takes it
-/// for another one then.
+/// In the Go server, the time of the first restart replaced the creation time. A source of the
+/// stream then mistakes it for a different stream.
 #[test]
 fn a_stream_stays_as_old_as_it_is() {
     let mut server = TestServer::new();

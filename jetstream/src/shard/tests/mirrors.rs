@@ -23,7 +23,7 @@ fn header(server: &mut TestServer, stream: &str, sequence: u64) -> String {
     server.request(&format!("$JS.API.DIRECT.GET.{stream}"), &body).header
 }
 
-/// The stream and the sequence of the message a stored message is from.
+/// Returns the origin stream and origin sequence of a stored message.
 fn origin(server: &mut TestServer, stream: &str, sequence: u64) -> (String, u64) {
     let header = header(server, stream, sequence);
     let value = header.lines().find_map(|line| line.strip_prefix("Nats-Stream-Source: "));
@@ -51,7 +51,7 @@ fn mirrors_start_where_they_are_told_to() {
         mirror(server, "M1", json!({}));
         server.publish_many("red", 40);
         check(server, "M1", &[("messages", 40), ("first_seq", 1), ("last_seq", 40)]);
-        // What the origin loses stays in the mirror.
+        // Messages that the origin removes stay in the mirror.
         server.purge("S1", "");
         server.publish_many("green", 30);
         check(server, "M1", &[("messages", 70)]);
@@ -352,8 +352,8 @@ fn source_that_comes_back_goes_on_where_it_was() {
     });
 }
 
-/// Mirrors and sources of an origin that had not reached the start that was asked for got what came
-/// before it.
+/// Regression test: if an origin had not yet reached the requested start, its mirrors and sources
+/// got the messages before that start.
 #[test]
 fn nothing_before_the_start_that_is_asked_for_is_taken() {
     let start = json!({"name": "ORIGIN", "opt_start_seq": 20});
@@ -832,7 +832,7 @@ fn batches_are_followed_without_their_headers() {
     }
 }
 
-/// A consumer with a wildcard found nothing in a block that had left the cache.
+/// Regression test: a consumer with a wildcard found nothing in a block that had left the cache.
 #[test]
 fn consumer_of_a_mirror_finds_what_comes_after_a_long_rest() {
     let mut server = TestServer::new();

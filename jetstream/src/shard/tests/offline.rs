@@ -26,7 +26,7 @@ pub(crate) fn level(meta: &mut Value) {
     meta["metadata"]["_nats.req.level"] = json!("99");
 }
 
-/// Streams `S` and `T` with a consumer each, stored; then changed.
+/// Stores the streams `S` and `T` with one consumer each, and then applies `change` to the disk.
 pub(crate) fn stored(change: impl FnOnce(&SimDisk)) -> (Arc<SimDisk>, Bench) {
     let disk = Arc::new(SimDisk::new(1));
     let mut bench = Bench::on(disk.clone());
@@ -42,7 +42,8 @@ pub(crate) fn stored(change: impl FnOnce(&SimDisk)) -> (Arc<SimDisk>, Bench) {
 }
 
 impl Bench {
-    /// The reply that comes after half a second, and not at once.
+    /// Returns the reply to a request, and checks that it arrives after half a second, not
+    /// immediately.
     fn late(&mut self, call: &str, body: &str) -> Value {
         let subject = format!("$JS.API.{call}");
         assert_eq!(self.request_in("$G", &subject, "", body), [] as [String; 0], "{call}");

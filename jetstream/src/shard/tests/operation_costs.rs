@@ -1,4 +1,4 @@
-//! The cost of an operation follows the size of its result, not the size of the stream.
+//! The cost of an operation depends on the size of its result, not on the size of the stream.
 //!
 //! Every operation of the API runs on two streams that exceed the cache, one ten times as large as
 //! the other, after the caches have expired. The costs are the bytes read from the disk and the steps
@@ -20,14 +20,14 @@ const SUBJECTS: u64 = 1_200;
 /// The messages of each subject, which are spread evenly over the stream.
 const VERSIONS: u64 = 4;
 const PAYLOAD_BYTES: usize = 300;
-/// So many messages are stored in each millisecond.
+/// The number of messages that are stored in each millisecond.
 const PER_MILLISECOND: u64 = 100;
 /// The larger stream may read this much more: the blocks at the same places differ, and the Bloom
 /// filters pass some blocks in error.
 const SLACK_BYTES: u64 = 48 << 10;
 const SLACK_STEPS: u64 = 6_000;
 
-/// What the cost of an operation may follow.
+/// The quantity with which the cost of an operation may grow.
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Follows {
     /// The result, which has the same size in both streams.
@@ -600,7 +600,7 @@ fn changes_cost_what_they_change() {
     check_costs(&bucket, &[], &[CHANGES]);
 }
 
-/// Each purge made every consumer count its messages again.
+/// Regression test: each purge made every consumer recount its messages.
 #[test]
 #[ignore = "long"]
 fn a_purge_beside_a_lagging_consumer_costs_what_it_removes() {
@@ -626,8 +626,8 @@ fn a_purge_beside_a_lagging_consumer_costs_what_it_removes() {
     check_costs(&json!({}), &[], &[PURGES]);
 }
 
-/// The first rollup made the consumers count. A count that had seen the second rollup was then
-/// reduced by that rollup's messages again.
+/// Regression test: the first rollup made the consumers recount. A count that already included the
+/// second rollup was then reduced by that rollup's messages again.
 #[test]
 fn two_rollups_of_a_batch_leave_every_pending_count_right() {
     let mut server = TestServer::new();

@@ -1,13 +1,13 @@
-//! Which stream a source means, and how far it has come: origins that are made anew, positions that
-//! outlive their messages.
+//! The identity of a source's origin, and the source's position in it: recreated origins, and
+//! positions that outlive their messages.
 
 use super::backups::{backup, state};
 use super::test_server::{TestServer, both};
 use super::*;
 use serde_json::json;
 
-/// A consumer that was provided delivers to the same subject again when it is made anew with its
-/// stream: its messages were passed over, and acknowledged.
+/// A provided consumer that is recreated with its stream delivers to the same subject again. Its
+/// messages used to be skipped and acknowledged.
 #[test]
 fn a_provided_consumer_that_counts_anew_loses_nothing() {
     let mut server = TestServer::new();
@@ -55,8 +55,8 @@ fn origins(server: &mut TestServer, stream: &str) -> Vec<u64> {
     found
 }
 
-/// A stream that sourced another one ignored all messages after that one was made anew, until it
-/// had got as far as the one before.
+/// Regression test: after its origin was recreated, a sourcing stream ignored all messages until
+/// the new origin had reached the old origin's sequence.
 #[test]
 #[ignore = "long"]
 fn an_origin_that_is_made_anew_is_taken_from_its_start() {
@@ -88,7 +88,7 @@ fn an_origin_that_is_made_anew_is_taken_from_its_start() {
             server.api("STREAM.DELETE.O", "");
             server.seconds(1);
             origin(&mut server);
-            // It notices that the consumer is silent, and asks for it.
+            // The source notices that the consumer is silent, and requests it again.
             server.seconds(60);
             server.publish_many("foo", 5);
             server.seconds(1);
@@ -127,7 +127,7 @@ fn a_stream_tells_who_sources_it_which_one_it_is() {
     server.stream(json!({"name": "O", "subjects": ["foo"]}));
     let created = server.info("O")["created"].as_str().expect("a time").to_owned();
     let identity = jetstream_util::base62::short_hash(&created);
-    // As the Go server makes it of that time.
+    // This is the identity that the Go server computes for that time.
     let known = jetstream_util::base62::short_hash("2026-08-21T10:00:00.123456789Z");
     assert_eq!(known, "b8CXINeR");
     let ask = |server: &mut TestServer, call: &str, config: Value, fields: &[(&str, &str)]| {
@@ -147,7 +147,7 @@ fn a_stream_tells_who_sources_it_which_one_it_is() {
     let text = format!("consumer's stream identity does not match: {identity}");
     assert_eq!(error["error"]["description"], text);
     assert_eq!(refused.field(field), "");
-    // Other consumers have nothing to do with it.
+    // The identity does not apply to other consumers.
     let durable = json!({"durable_name": "C"});
     let response = ask(&mut server, "CONSUMER.CREATE.O.C", durable, &[(field, "other")]);
     assert!(response.body.contains("\"created\"") && response.header.is_empty(), "{response:?}");
@@ -176,7 +176,8 @@ fn a_direct_consumer_can_be_reset() {
     assert_eq!(again, [2, 3]);
 }
 
-/// After a purge and a restart, sourcing began again from a time, or from the beginning.
+/// Regression test: after a purge and a restart, sourcing restarted from a time, or from the
+/// beginning.
 #[test]
 fn positions_of_sources_outlive_their_messages() {
     both(|server, storage| {
@@ -204,7 +205,8 @@ fn positions_of_sources_outlive_their_messages() {
     });
 }
 
-/// What was stored after the file was written is read again, even if it was removed since.
+/// Messages that were stored after the file was written are read again, even if they have been
+/// removed since.
 #[test]
 fn positions_are_found_after_a_crash() {
     let mut server = TestServer::new();
@@ -214,7 +216,7 @@ fn positions_are_found_after_a_crash() {
     server.consumer("S", json!({"durable_name": "C", "ack_policy": "explicit"}));
     server.seconds(1);
     server.publish_many("foo", 3);
-    // The index is written now and then, and what tells of the sources with it.
+    // The index is written periodically, together with the positions of the sources.
     server.seconds(300);
     server.publish_many("foo", 4);
     server.seconds(1);
@@ -238,8 +240,8 @@ fn positions_are_found_after_a_crash() {
     assert!(left[0].starts_with("O 8 "), "{left:?}");
 }
 
-/// Clients could say that a message came from a source, and so mislead the stream about how far it
-/// has come.
+/// Regression test: clients could claim that a message came from a source, and so mislead the
+/// stream about its position in that source.
 #[test]
 fn only_sources_say_where_messages_come_from() {
     let mut server = TestServer::new();
@@ -250,7 +252,7 @@ fn only_sources_say_where_messages_come_from() {
     let refused = server.publish_with("foo", &[field], "");
     assert_eq!(refused["error"]["err_code"], 10227);
     assert_eq!(refused["error"]["description"], "message stream source header is not allowed");
-    // Without a value it says nothing.
+    // The header is harmless without a value.
     assert_eq!(server.publish_with("foo", &[("Nats-Stream-Source", "")], "")["seq"], 1);
     let batch = [("Nats-Batch-Id", "b"), ("Nats-Batch-Sequence", "1"), ("Nats-Batch-Commit", "1")];
     let [id, sequence, commit] = batch;
@@ -259,7 +261,7 @@ fn only_sources_say_where_messages_come_from() {
     assert_eq!(server.messages("S"), 1);
 }
 
-/// Such a backup does not say which stream it was taken of.
+/// Such a backup does not record the identity of its stream.
 #[test]
 fn a_source_starts_over_in_a_backup_of_the_go_server_also_after_a_power_loss() {
     let mut server = TestServer::new();
@@ -283,7 +285,8 @@ fn a_source_starts_over_in_a_backup_of_the_go_server_also_after_a_power_loss() {
     assert_eq!(origins(&mut server, "ALL"), [1, 2, 3, 1, 2, 3]);
 }
 
-/// After a start, the time of the stream's last message stood in for that of the source's.
+/// Regression test: after a restart, the time of the stream's last message was used instead of the
+/// time of the source's last message.
 #[test]
 fn a_source_goes_back_once_in_a_restored_origin_whatever_else_its_stream_stores() {
     for stop in [TestServer::restart, TestServer::crash] {
@@ -310,7 +313,7 @@ fn a_source_goes_back_once_in_a_restored_origin_whatever_else_its_stream_stores(
         server.seconds(30);
         assert_eq!(server.messages("ALL"), 5 + 1 + 4);
 
-        // No message is left to tell that the position is one in the restored origin.
+        // No message is left to show that the position refers to the restored origin.
         server.purge("ALL", "");
         stop(&mut server);
         server.publish("S", "");
@@ -319,7 +322,7 @@ fn a_source_goes_back_once_in_a_restored_origin_whatever_else_its_stream_stores(
     }
 }
 
-/// The update was accepted, and ignored.
+/// Regression test: the update was accepted, but ignored.
 #[test]
 fn a_source_that_has_copied_nothing_follows_an_update_of_its_start() {
     for retention in ["limits", "workqueue"] {

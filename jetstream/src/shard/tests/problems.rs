@@ -13,7 +13,8 @@ fn findings(server: &mut TestServer) -> Vec<Finding> {
     inspection.finish().0
 }
 
-/// Calls `work` and searches for problems every two seconds. Returns each different list in turn.
+/// Calls `work` and searches for problems every two seconds. Returns the sequence of problem lists,
+/// without consecutive duplicates.
 fn lists(server: &mut TestServer, rounds: u64, work: impl Fn(&mut TestServer, u64)) -> Vec<String> {
     let mut lists = Vec::new();
     for round in 0..rounds {
@@ -152,7 +153,7 @@ fn a_copy_reports_what_its_origin_has_discarded_during_an_outage() {
         for is_mirror in [false, true] {
             let mut server = TestServer::new();
             server.stream(json!({"name": "EDGE", "subjects": ["edge.>"], limit: 2}));
-            // What is gone before the copy exists is no loss.
+            // Messages that are removed before the copy exists do not count as lost.
             server.publish_many("edge.rare", 5 * copied_before);
             let mut origin = origin.clone();
             origin["name"] = "EDGE".into();

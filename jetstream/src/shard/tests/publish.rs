@@ -169,7 +169,7 @@ fn repeated_ids_are_known_by_window_across_restarts_and_purges() {
         server.restart();
         assert_eq!(server.messages("DeDupe"), 5);
     }
-    // A purge does not make them unknown.
+    // A purge does not make the stream forget the ids.
     server.purge("DeDupe", "");
     publish(&mut server, 8, "id8", true);
     assert_eq!(server.messages("DeDupe"), 0);
@@ -263,7 +263,7 @@ fn full_stream_that_discards_new_still_replaces_on_full_subjects() {
             }
             assert_eq!(server.messages("TEST"), held, "{subject} {count}");
         }
-        // What would go is smaller than what would come.
+        // The message that would be replaced is smaller than the new message.
         assert_eq!(server.refusal("bar", &"X".repeat(300)), "maximum bytes exceeded");
         assert_eq!(server.refusal("x", "XX"), "maximum messages exceeded");
     });
@@ -447,7 +447,7 @@ fn counters_stay_within_payload_and_message_size() {
     assert_eq!(add(&mut server, "-2")["val"], "-1");
     assert_eq!(code(&add(&mut server, &format!("-{large}"))), 10054);
     assert_eq!(add(&mut server, "1")["val"], "0");
-    // Just the size of a message with one digit.
+    // This is exactly the size of a message with one digit.
     server.change("TEST", &json!({"max_msg_size": 37}));
     assert_eq!(add(&mut server, "1")["val"], "1");
     assert_eq!(code(&add(&mut server, "10")), 10054);

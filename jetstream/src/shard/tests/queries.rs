@@ -1,4 +1,4 @@
-//! Questions to streams: their messages, subjects and state.
+//! Queries for the messages, subjects and state of streams.
 
 use super::test_server::{TestServer, both};
 use super::*;
@@ -148,8 +148,8 @@ fn direct_gets_are_switched_on_and_off() {
     }
 }
 
-/// Asks for several messages, and checks them with what they tell of the others: the sequences,
-/// how many were left before the first, the last marker.
+/// Requests several messages, and checks their sequences, their pending counts and the end-of-batch
+/// marker. `left` is the number of matching messages before the first is sent.
 fn check_batch(server: &mut TestServer, body: Value, mut left: u64, expected: &[u64]) {
     let got = server.responses("$JS.API.DIRECT.GET.TEST", &body.to_string());
     assert_eq!(got.len(), expected.len() + 1, "{body}");
@@ -323,7 +323,7 @@ fn many_last_messages_are_got_in_pages() {
             if batch > 0 {
                 request["batch"] = batch.into();
             }
-            // Pages know what was sent before only by where they start.
+            // A page knows which messages were sent before only from its start sequence.
             let got = server.responses("$JS.API.DIRECT.GET.TEST", &request.to_string());
             assert_eq!(got.len() as u64, page + 1, "{request}");
             for (message, sequence) in got.iter().zip(&sequences) {

@@ -1,5 +1,5 @@
-//! Random requests and messages: every reply is one of the Go server's, nothing is created in
-//! part, and what is stored comes back.
+//! Random requests and messages: every reply is one that the Go server also sends, nothing is
+//! partly created, and stored data is recovered.
 
 use super::requests::Choices;
 use super::*;

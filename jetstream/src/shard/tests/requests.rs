@@ -1,8 +1,8 @@
-//! Requests and messages as a client might send them that means no good: known and unknown fields,
-//! values of wrong types, huge numbers, headers of all features. Whoever has choices to make can
-//! use it: a generator of random numbers, or a fuzzer's input.
+//! Generates the requests and messages of a malicious client: known and unknown fields, values of
+//! wrong types, huge numbers, and the headers of all features. Any source of choices can drive it,
+//! such as a random number generator or a fuzzer's input.
 
-/// What is sent.
+/// A generated message.
 #[derive(Debug)]
 pub(crate) struct Message {
     pub subject: String,
@@ -10,7 +10,7 @@ pub(crate) struct Message {
     pub body: Vec<u8>,
 }
 
-/// Makes one choice out of so many; each is at least one.
+/// A source of choices. It picks one of the given number of options, which is at least one.
 pub(crate) struct Choices<'a>(pub &'a mut dyn FnMut(usize) -> usize);
 
 const STREAMS: [&str; 4] = ["A", "B", "C", "a b"];
@@ -203,17 +203,17 @@ const HEADER_VALUES: [&str; 18] = [
 ];
 
 impl Choices<'_> {
-    /// A number below another one.
+    /// Returns a number below `count`.
     pub(crate) fn below(&mut self, count: usize) -> usize {
         (self.0)(count.max(1)).min(count.saturating_sub(1))
     }
 
-    /// True once in so many times.
+    /// Returns `true` once in `count` times.
     pub(crate) fn one_in(&mut self, count: usize) -> bool {
         self.below(count) == 0
     }
 
-    /// One of these.
+    /// Picks one element of `all`.
     pub(crate) fn of<'a>(&mut self, all: &[&'a str]) -> &'a str {
         all.get(self.below(all.len())).copied().unwrap_or_default()
     }
@@ -251,7 +251,7 @@ impl Choices<'_> {
         bytes
     }
 
-    /// A header block with fewer fields than that, or none.
+    /// Returns a header block with fewer than `max` fields, or an empty header.
     pub(crate) fn header(&mut self, max: usize) -> String {
         let mut header = String::new();
         for _ in 0..self.below(max) {

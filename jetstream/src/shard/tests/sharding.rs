@@ -1,10 +1,11 @@
-//! Several shards of one server: what spans them. The tests choose the order in which shards run.
+//! Behaviour that spans several shards of one server. The tests choose the order in which shards
+//! run.
 
 use super::*;
 
 pub(crate) const SHARDS: usize = 3;
 
-/// The shards of one server, each with an outside of its own.
+/// The shards of one server, each with its own host.
 pub(crate) struct Server {
     pub shards: Vec<(Shard, World)>,
     pub now: Timestamp,
@@ -83,7 +84,8 @@ impl Server {
         is_admitted
     }
 
-    /// Hands a message to the shards that get it, and no more. Returns its reply subject.
+    /// Passes a message to the shards that subscribe to it, without running them further. Returns
+    /// its reply subject.
     pub(crate) fn send_in(&mut self, account: &str, subject: &str, body: &str) -> String {
         self.requests += 1;
         let reply = format!("_INBOX.{}", self.requests);
@@ -106,7 +108,7 @@ impl Server {
         self.send_in("$G", &format!("$JS.API.{call}"), body)
     }
 
-    /// Delivers what one shard has for the others. Whether there was anything.
+    /// Delivers one shard's messages for the other shards. Returns whether there were any.
     pub(crate) fn deliver_from(&mut self, shard: usize) -> bool {
         let messages = self.shards[shard].0.take_shard_messages();
         let any = !messages.is_empty();
@@ -131,7 +133,7 @@ impl Server {
         }
     }
 
-    /// The one answer to a request, when everything has settled.
+    /// Returns the only reply to a request, once everything has settled.
     pub(crate) fn respond(&mut self, reply: &str) -> Value {
         self.settle();
         let sent = self.shards.iter().flat_map(|(_, world)| &world.sent);
@@ -260,7 +262,7 @@ fn sources_are_checked_against_streams_of_other_shards() {
 #[test]
 fn streams_come_back_on_any_number_of_shards() {
     let disk = Arc::new(SimDisk::new(1));
-    // What one shard has reserved at the start must not keep the next from admitting the account.
+    // One shard's reservations at startup must not keep the next shard from admitting the account.
     let settings = Settings { max_store: 12_000, ..settings() };
     let limits = AccountLimits { max_storage: 12_000, ..AccountLimits::UNLIMITED };
     for (start, count) in [3, 1, 8, 2].into_iter().enumerate() {
@@ -311,8 +313,8 @@ fn snapshots_of_all_shards_count_against_their_account() {
     assert_eq!(codes.iter().filter(|code| **code == 0).count(), 16, "{codes:?}");
 }
 
-/// An account that came with a reload or a login used to have its stores opened under the locks of
-/// the shards.
+/// The stores of an account that was added by a reload or a login used to be opened under the locks
+/// of the shards.
 #[test]
 fn the_streams_of_an_account_that_comes_back_are_opened_beside_the_shards() {
     let disk = Arc::new(SimDisk::new(1));

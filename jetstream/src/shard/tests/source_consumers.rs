@@ -1,4 +1,5 @@
-//! The consumer that `T` has on its origin `O`, through the settings and updates of both.
+//! The consumer that the stream `T` has on its origin `O`, under various settings and updates of
+//! both streams.
 
 use super::test_server::TestServer;
 use serde_json::{Value, json};
@@ -15,7 +16,7 @@ fn sources(filters: &[&str]) -> Value {
     filters.iter().map(|filter| json!({"name": "O", "filter_subject": filter})).collect()
 }
 
-/// `T` as a mirror, and with a source.
+/// Returns two configurations of `T`: as a mirror, and with a source.
 fn copies() -> [Value; 2] {
     [
         json!({"name": "T", "mirror": {"name": "O"}}),
@@ -23,7 +24,7 @@ fn copies() -> [Value; 2] {
     ]
 }
 
-/// Asks for a consumer as a source does that never subscribes.
+/// Requests a consumer like a source, but never subscribes to it.
 fn ask_and_leave(server: &mut TestServer) {
     let config = json!({
         "name": "JS_SRC_away", "deliver_subject": "nobody", "direct": true, "sourcing": true,
@@ -79,7 +80,7 @@ fn the_durable_of_a_source_outlasts_the_inactive_threshold_of_its_origin() {
     let mut server = with_origin("interest");
     server.change("O", &json!({"consumer_limits": {"inactive_threshold": 10 * SECOND}}));
     ask_and_leave(&mut server);
-    // As a Go server leaves one.
+    // A durable as a Go server leaves it behind.
     let inherited = json!({
         "durable_name": "JS_SRC_old", "deliver_subject": "nobody", "sourcing": true,
         "ack_policy": "flow_control", "inactive_threshold": 10 * SECOND
@@ -91,7 +92,8 @@ fn the_durable_of_a_source_outlasts_the_inactive_threshold_of_its_origin() {
     assert_eq!(server.messages("O"), 1);
 }
 
-/// Only its first request was exempt from the rule that consumers of a work queue share no subject.
+/// Regression test: only the source's first request was exempt from the rule that consumers of a
+/// work queue share no subject.
 #[test]
 fn a_filtered_source_resumes_beside_a_worker() {
     let mut server = with_origin("workqueue");
@@ -104,8 +106,8 @@ fn a_filtered_source_resumes_beside_a_worker() {
     assert_eq!(server.messages("T"), 1);
 }
 
-/// After a change to `interest` the copy had no durable. After the change back, its next request
-/// was taken for an update of the durable, and refused.
+/// Regression test: after a change to `interest`, the copy had no durable. After the change back,
+/// its next request was mistaken for an update of the durable, and refused.
 #[test]
 #[ignore = "long"]
 fn the_consumer_of_a_copy_follows_the_retention_of_its_origin() {
@@ -118,7 +120,8 @@ fn the_consumer_of_a_copy_follows_the_retention_of_its_origin() {
             server.change("O", &json!({"retention": retention}));
             for restarts in [false, true] {
                 if restarts {
-                    // Or the copy would subscribe to its former durable's subject again.
+                    // With the same seed, the copy would subscribe to its former durable's subject
+                    // again.
                     server.seed += 1;
                     server.restart();
                 }
@@ -150,7 +153,8 @@ fn a_change_to_interest_keeps_what_a_full_copy_has_refused() {
     assert_eq!((server.messages("T"), server.messages("O")), (4, 0));
 }
 
-/// The copy asked again before flow control came, so it acknowledged only every 1,000 messages.
+/// Regression test: the copy repeated its request before flow control arrived, so it acknowledged
+/// only every 1,000 messages.
 #[test]
 #[ignore = "long"]
 fn an_origin_releases_what_a_full_copy_has_stored() {
@@ -214,7 +218,8 @@ fn a_copy_misses_nothing_if_its_origin_restarts_right_after_a_change_to_interest
     }
 }
 
-/// An origin's name that occurs twice renames the consumer, which was deleted with its backlog.
+/// If an origin's name occurs twice, the consumer is renamed. The consumer used to be deleted
+/// together with its backlog.
 #[test]
 #[ignore = "long"]
 fn a_source_keeps_its_backlog_when_others_come_and_go() {
@@ -265,7 +270,8 @@ fn copied_jobs_go_with_the_last_durable_that_has_held_them() {
     assert_eq!(server.messages("O"), 1);
 }
 
-/// The durable went back to the start, and delivered again what another consumer still held.
+/// Regression test: the durable went back to the start, and redelivered messages that another
+/// consumer still retained.
 #[test]
 fn a_source_with_a_wider_filter_stores_nothing_twice() {
     for retention in ["interest", "workqueue"] {
@@ -288,7 +294,7 @@ fn a_source_with_a_wider_filter_stores_nothing_twice() {
     }
 }
 
-/// The request succeeded, and the durable went on after its ack floor.
+/// Regression test: the request succeeded, and the durable continued after its ack floor.
 #[test]
 fn a_source_asks_again_if_its_origin_cannot_search_for_its_start() {
     let mut server = with_origin("workqueue");
@@ -322,7 +328,7 @@ fn with_finished_jobs() -> (TestServer, Value) {
     (server, source)
 }
 
-/// Its position went with its filters, so it started over.
+/// Regression test: a source lost its position when its filters changed, and started over.
 #[test]
 #[ignore = "long"]
 fn an_edited_source_repeats_no_finished_job() {

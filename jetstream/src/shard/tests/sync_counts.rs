@@ -1,4 +1,5 @@
-//! How many syncs everyday requests take with the journal, and that they are enough.
+//! The number of syncs that common requests take with the journal, and checks that these syncs are
+//! sufficient.
 
 use super::*;
 use jetstream_disk::{Disk, JOURNAL_DIR};
@@ -157,7 +158,7 @@ fn an_erased_message_is_not_left_in_the_journal() {
     assert!(!journal_has(&disk, "a secret"));
 }
 
-/// They once took all threads of a shard, and other accounts' publishes waited for seconds.
+/// Erasures once took all threads of a shard, and other accounts' publishes waited for seconds.
 #[test]
 fn few_erasures_run_at_once() {
     let (mut bench, _) = with_queue();

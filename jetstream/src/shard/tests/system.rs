@@ -1,4 +1,4 @@
-//! The system account, and what is dropped when too much comes at once.
+//! The system account, and the dropping of input under overload.
 
 use super::*;
 
@@ -77,7 +77,7 @@ fn a_backlog_counts_against_the_queue_limit_however_many_turns_it_takes() {
 }
 
 impl Bench {
-    /// The error that a publisher is told.
+    /// Publishes a message, and returns the error in the reply.
     pub(crate) fn api_error(&mut self, subject: &str, body: &str) -> Value {
         let response: Value = serde_json::from_str(&self.request(subject, body)).expect("JSON");
         response["error"].clone()
@@ -89,9 +89,9 @@ impl Bench {
     }
 }
 
-/// A volume was filled by large messages. After the next start it took no small ones, and nothing
-/// could be removed from it but whole streams: the half of a message was in the way, and was taken
-/// for damage.
+/// Regression test: a volume was filled by large messages. After a restart, it accepted no small
+/// messages, and only whole streams could be removed from it. A half-written message was in the
+/// way, and was mistaken for corruption.
 #[test]
 #[ignore = "long"]
 fn a_full_volume_takes_small_messages_and_removals_over_restarts() {
@@ -124,7 +124,7 @@ fn a_full_volume_takes_small_messages_and_removals_over_restarts() {
             assert_eq!(bench.api("STREAM.INFO.S", "")["state"]["messages"], held);
         }
         assert!(bench.stores("s.small", "fits"), "{reports_room}");
-        // Somebody else takes what is left.
+        // Another process uses up the remaining space.
         disk.fill_up();
         assert_eq!(bench.api_error("s.small", &large)["err_code"], 10077);
         for (call, body) in [
@@ -144,7 +144,7 @@ fn a_full_volume_takes_small_messages_and_removals_over_restarts() {
     }
 }
 
-/// Messages that the system had not taken were acknowledged.
+/// Regression test: messages that the operating system had not accepted were acknowledged.
 #[test]
 fn a_full_disk_is_told_to_publishers_who_wait_for_no_sync() {
     let disk = Arc::new(SimDisk::new(1));
@@ -160,8 +160,8 @@ fn a_full_disk_is_told_to_publishers_who_wait_for_no_sync() {
     assert!(bench.stores("S", "x"));
 }
 
-/// A stream that needed a new file while the process had no descriptor left took nothing more until
-/// the server was started again.
+/// Regression test: a stream that needed a new file while the process had no file descriptor left
+/// accepted no more messages until a restart.
 #[test]
 fn streams_go_on_when_there_are_descriptors_again() {
     for max in 0..4 {
@@ -187,7 +187,8 @@ fn streams_go_on_when_there_are_descriptors_again() {
     }
 }
 
-/// Of 1,500 streams that were published to at once, 16 never answered again: each kept a file open.
+/// Regression test: of 1,500 streams that were published to at once, 16 never answered again,
+/// because each stream kept a file open.
 #[test]
 fn more_streams_than_descriptors_are_served_together() {
     const DESCRIPTORS: usize = 16;
@@ -210,8 +211,8 @@ fn more_streams_than_descriptors_are_served_together() {
     }
 }
 
-/// The two highest bits of a sequence tell in files what kind of record it is: messages with such
-/// sequences were acknowledged, and gone after a restart.
+/// In files, the two highest bits of a sequence encode the kind of record. Messages with such
+/// sequences used to be acknowledged, and were gone after a restart.
 #[test]
 fn sequences_that_cannot_be_kept_are_refused() {
     const LAST: u64 = (1 << 62) - 1;
@@ -251,7 +252,7 @@ fn a_full_disk_stops_the_streams_that_write_to_it_only() {
     assert!(bench.request("M", "stored").contains("\"seq\":1"));
     let wrong = bench.engine.check_health("", "", "").expect_err("it is told");
     assert!(wrong[0].error.contains("'$G > S' write error"), "{wrong:?}");
-    // What is stored can be read, and deleted to make room.
+    // Stored messages can still be read, and deleted to make room.
     assert!(bench.api("STREAM.MSG.GET.S", r#"{"seq":1}"#)["error"].is_null());
     assert_eq!(bench.api("STREAM.DELETE.S", "")["success"], true);
     disk.set_capacity(None);
@@ -259,7 +260,7 @@ fn a_full_disk_stops_the_streams_that_write_to_it_only() {
     assert!(bench.request("S", "stored").contains("\"seq\":1"));
 }
 
-/// Streams that met a full disk took nothing until the server was started again.
+/// Regression test: streams that had found the disk full accepted nothing until a restart.
 #[test]
 fn streams_go_on_when_a_full_disk_has_room_again() {
     for ends in ["by itself", "by a purge"] {
@@ -294,7 +295,7 @@ fn streams_go_on_when_a_full_disk_has_room_again() {
     }
 }
 
-/// Nobody may see a part of a batch, also not when the disk had room for a part only.
+/// A partial batch must never be visible, even if the disk had room for only a part of it.
 #[test]
 #[ignore = "long"]
 fn batches_that_met_a_full_disk_are_stored_whole_or_not_at_all() {

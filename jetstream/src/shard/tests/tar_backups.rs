@@ -1,4 +1,5 @@
-//! Restores of the tar format, and what an upload in either format can make a server hold.
+//! Restores of the tar format, and the resources that an upload in either format can make a server
+//! use.
 
 use super::backups::{backup, compressed, state};
 use super::corrupt_backups::plain;

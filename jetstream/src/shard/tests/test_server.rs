@@ -1,5 +1,6 @@
-//! The engine among clients: what it sends finds its own subscriptions and those of the test, as
-//! it would in the accounts of a server. Time goes on only when told.
+//! An engine with simulated clients. Messages that the engine sends are routed to its own
+//! subscriptions and to those of the test, as in the accounts of a server. Only the test advances
+//! the clock.
 
 use super::*;
 use crate::shard::{StreamEntry, Watcher};
@@ -21,7 +22,7 @@ impl Message {
         self.header.lines().find_map(|line| line.strip_prefix(&start)).unwrap_or_default()
     }
 
-    /// The status of a message without payload: what stands behind the version.
+    /// Returns the status of a message without payload, which is the text after the version.
     pub(crate) fn status(&self) -> &str {
         self.header.lines().next().unwrap_or_default().trim_start_matches("NATS/1.0").trim()
     }
@@ -74,7 +75,7 @@ struct Subscription {
     to: To,
 }
 
-/// Where a consumer delivers, and whether it knows of somebody there.
+/// The deliver subject of a consumer, and whether the consumer knows of a subscriber.
 struct Watched {
     account: String,
     subject: String,
@@ -88,7 +89,7 @@ struct Router {
     subscriptions: Vec<Subscription>,
     /// Account, the subject by which it is routed, the message.
     queue: VecDeque<(String, String, Message)>,
-    /// What consumers watch.
+    /// The deliver subjects that consumers watch.
     watched: BTreeMap<Watcher, Watched>,
     arrived: Vec<VecDeque<Message>>,
     turn: usize,
@@ -101,7 +102,7 @@ impl Router {
         })
     }
 
-    /// Whether somebody gets what is delivered there: members of the group, if there is one.
+    /// Whether a watched deliver subject has a subscriber, in the deliver group if there is one.
     fn is_wanted(&self, watched: &Watched) -> bool {
         self.subscriptions.iter().any(|s| {
             s.account == watched.account
@@ -110,7 +111,8 @@ impl Router {
         })
     }
 
-    /// Who gets a message: all plain subscriptions, and one of each queue group.
+    /// Returns the receivers of a message: all plain subscriptions, and one member of each queue
+    /// group.
     fn receivers(&mut self, account: &str, subject: &str) -> Vec<To> {
         self.turn += 1;
         let mut plain = Vec::new();
@@ -212,12 +214,13 @@ impl Host for Router {
     fn log(&mut self, _: Level, _: &str) {}
 }
 
-/// An engine among clients. Unless a name says otherwise, everything happens in account `$G`.
+/// An engine with simulated clients. Unless a method's name says otherwise, everything happens in
+/// the account `$G`.
 pub(crate) struct TestServer {
     pub engine: Shard,
     router: Router,
     pub now: Timestamp,
-    /// The seed of the next start. With the same one, an engine repeats its random subjects.
+    /// The seed of the next startup. With the same seed, an engine repeats its random subjects.
     pub seed: u64,
     disk: Arc<SimDisk>,
     settings: Settings,
@@ -299,7 +302,7 @@ impl TestServer {
         self.revive();
     }
 
-    /// The power goes, and comes back; clients stay.
+    /// Simulates a power loss and a restart. The clients stay subscribed.
     pub(crate) fn crash(&mut self) {
         self.disk.power_loss();
         self.revive();
@@ -311,7 +314,7 @@ impl TestServer {
         self.restart();
     }
 
-    /// Stops, and starts again when something has been done to the disk.
+    /// Stops the server, applies `change` to the disk, and starts the server again.
     pub(crate) fn down_while(&mut self, change: impl FnOnce(&SimDisk)) {
         self.engine.stop(self.now, &mut self.router);
         self.run();
@@ -319,7 +322,7 @@ impl TestServer {
         self.revive();
     }
 
-    /// Has a stream use up sequences without messages.
+    /// Makes a stream skip `count` sequences.
     pub(crate) fn skip(&mut self, stream: &str, count: u64) {
         let id = self.engine.hosted("$G", stream).expect("a stream");
         let entry = self.engine.streams.get_mut(id).expect("a stream");
@@ -380,7 +383,7 @@ impl TestServer {
         &self.disk
     }
 
-    /// Does everything there is to do now.
+    /// Runs all work that is currently pending.
     pub(crate) fn run(&mut self) {
         loop {
             while let Some((account, to, message)) = self.router.queue.pop_front() {
@@ -431,7 +434,7 @@ impl TestServer {
         }
     }
 
-    /// Lets time pass; what falls due happens at its moment.
+    /// Advances the clock, and runs each timer at its deadline.
     pub(crate) fn after(&mut self, time: Duration) {
         let end = self.now.saturating_add(time);
         for _ in 0..100_000 {
@@ -544,7 +547,7 @@ impl TestServer {
         self.request_with(subject, &[], body)
     }
 
-    /// Publishes; the acknowledgement.
+    /// Publishes a message, and returns the acknowledgement.
     pub(crate) fn publish_with(
         &mut self,
         subject: &str,
@@ -555,21 +558,21 @@ impl TestServer {
         serde_json::from_str(&response).unwrap_or_else(|e| panic!("{e}: {response}"))
     }
 
-    /// Publishes a message that must be stored; its sequence.
+    /// Publishes a message that must be stored, and returns its sequence.
     pub(crate) fn publish(&mut self, subject: &str, body: &str) -> u64 {
         let ack = self.publish_with(subject, &[], body);
         assert!(ack["error"].is_null(), "{subject}: {ack}");
         ack["seq"].as_u64().expect("a sequence")
     }
 
-    /// Publishes as often.
+    /// Publishes `count` messages.
     pub(crate) fn publish_many(&mut self, subject: &str, count: u64) {
         for n in 1..=count {
             self.publish(subject, &n.to_string());
         }
     }
 
-    /// The text of the error a publish is answered with.
+    /// Publishes a message that must be refused, and returns the error text.
     pub(crate) fn refusal(&mut self, subject: &str, body: &str) -> String {
         let ack = self.publish_with(subject, &[], body);
         ack["error"]["description"].as_str().unwrap_or_else(|| panic!("{ack}")).to_owned()
@@ -595,7 +598,7 @@ impl TestServer {
         self.api_in("$G", call, body)
     }
 
-    /// What the API answers to the creation of a stream.
+    /// Requests the creation of a stream, and returns the response.
     pub(crate) fn create(&mut self, config: Value) -> Value {
         let name = config["name"].as_str().expect("a name").to_owned();
         self.api(&format!("STREAM.CREATE.{name}"), config)
@@ -608,13 +611,13 @@ impl TestServer {
         created
     }
 
-    /// What the API answers to an update.
+    /// Requests the update of a stream, and returns the response.
     pub(crate) fn update(&mut self, config: Value) -> Value {
         let name = config["name"].as_str().expect("a name").to_owned();
         self.api(&format!("STREAM.UPDATE.{name}"), config)
     }
 
-    /// Updates a stream with these fields besides those it has, which must succeed.
+    /// Updates these fields of a stream and keeps the others. The update must succeed.
     pub(crate) fn change(&mut self, stream: &str, fields: &Value) {
         let updated = self.try_change(stream, fields);
         assert!(updated["error"].is_null(), "{updated}");
@@ -628,7 +631,7 @@ impl TestServer {
         self.update(config)
     }
 
-    /// What the API answers to the creation of a consumer.
+    /// Requests the creation of a consumer, and returns the response.
     pub(crate) fn create_consumer(&mut self, stream: &str, config: Value) -> Value {
         let name = [&config["name"], &config["durable_name"]].into_iter().find_map(Value::as_str);
         let call = match name {
@@ -638,7 +641,7 @@ impl TestServer {
         self.api(&call, serde_json::json!({"stream_name": stream, "config": config}))
     }
 
-    /// Creates a consumer, which must succeed; its name.
+    /// Creates a consumer, which must succeed, and returns its name.
     pub(crate) fn consumer(&mut self, stream: &str, config: Value) -> String {
         let created = self.create_consumer(stream, config);
         assert!(created["error"].is_null(), "{created}");
@@ -682,7 +685,7 @@ impl TestServer {
         assert_eq!(deleted["success"], true, "{deleted}");
     }
 
-    /// What a pull request is answered with at once.
+    /// Sends a pull request, and returns the immediate replies.
     pub(crate) fn pull(
         &mut self,
         stream: &str,

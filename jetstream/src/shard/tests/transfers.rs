@@ -6,7 +6,8 @@ use jetstream_store::file::encryption::Cipher;
 
 const BACKUP: &str = "backup";
 
-/// What of a snapshot has arrived: chunks with their replies, and the header of the end.
+/// The received part of a snapshot: the chunks with their reply subjects, and the header of the
+/// final message.
 #[derive(Default, Debug)]
 struct Arrived {
     chunks: Vec<(String, Vec<u8>)>,
@@ -88,7 +89,7 @@ impl Bench {
         String::from_utf8_lossy(&responses[0].3).into_owned()
     }
 
-    /// Restores an archive; the last reply.
+    /// Restores an archive, and returns the last reply.
     pub(crate) fn restore(&mut self, stream: &str, body: &str, archive: &[u8]) -> Value {
         let to = self.start_restore(stream, body);
         for chunk in archive.chunks(700) {
@@ -200,7 +201,7 @@ fn archives_become_streams_in_memory_too() {
     let restored = bench.restore("S", config, &archive);
     assert_eq!(code(&restored), 0, "{restored}");
     let mut after = bench.api("STREAM.INFO.S", r#"{"deleted_details":true}"#)["state"].clone();
-    // The storages account differently for a message.
+    // The two storage types count a message's bytes differently.
     for state in [&mut before, &mut after] {
         state["bytes"] = Value::Null;
     }
@@ -280,8 +281,8 @@ fn a_snapshot_waits_a_moment_for_its_receiver_and_ends_without_it() {
 fn a_snapshot_waits_for_a_subscription_of_its_own() {
     let mut bench = Bench::new();
     bench.with_data();
-    // Somebody gets it, as a client does that has one subscription for all answers: those chunks
-    // would be lost.
+    // A wildcard subscription matches, like that of a client with one subscription for all replies.
+    // Chunks that are sent to it would be lost.
     bench.world.listeners.push("*".to_owned());
     bench.api("STREAM.SNAPSHOT.S", r#"{"deliver_subject":"backup"}"#);
     assert_eq!(bench.arrived().chunks.len(), 0);
@@ -315,7 +316,7 @@ fn snapshot_requests_are_checked() {
     assert_eq!(response["error"]["description"], "snapshot failed: no impl");
 }
 
-/// Reading and compressing a block held up every other stream.
+/// Regression test: reading and compressing a block blocked every other stream.
 #[test]
 fn others_are_served_while_a_snapshot_is_read() {
     let mut bench = Bench::new();

@@ -1,10 +1,10 @@
-//! No request and no message makes a turn of the engine long: each part of the API, each field of a
-//! configuration and each header gets the costliest content that we know of. What is measured is
-//! the work of each call of the engine, in steps ([`jetstream_util::work_counter`]); what jobs do is
-//! no part of it.
+//! No request and no message may make a turn of the engine long. Each part of the API, each field
+//! of a configuration and each header is tested with the costliest content that we know of. The
+//! tests measure the work of each call of the engine in steps ([`jetstream_util::work_counter`]),
+//! without the work of jobs.
 //!
-//! A fifth of a megabyte is enough, and may take a fourth of the steps: what grows faster than its
-//! length shows all the same, and the test is over sooner.
+//! The inputs have a fifth of a megabyte, and may take a fourth of the steps that a megabyte may
+//! take. Superlinear costs still show at that size, and the test finishes sooner.
 //!
 //! One message of 40 bytes once stopped JetStream for seconds, for all accounts.
 
@@ -19,7 +19,7 @@ pub(crate) const MAX_STEPS: u64 = 2_500_000;
 const LENGTH: usize = 200_000;
 
 impl Bench {
-    /// Serves a message to its end; the steps of the longest call of the engine.
+    /// Serves a message completely, and returns the steps of the longest call of the engine.
     pub(crate) fn longest_turn(&mut self, subject: &str, header: &str, body: &str) -> u64 {
         self.longest_turn_in("$G", subject, header, body)
     }
@@ -76,7 +76,7 @@ impl Bench {
     }
 }
 
-/// So many texts that they have this length, as a list in JSON.
+/// Returns a JSON list with enough generated texts to reach `LENGTH` bytes.
 fn list(text: impl Fn(usize) -> String) -> String {
     let (mut list, mut count) = ("[".to_owned(), 0);
     while list.len() < LENGTH {
@@ -98,7 +98,7 @@ fn subjects() -> Vec<String> {
         let token = |bit: usize| if n >> bit & 1 == 1 { "*." } else { "a." };
         (0..14).map(token).collect()
     };
-    // As many as there may be, which fill the largest request.
+    // The maximum number of subjects, which fill the largest request.
     let max = |text: &dyn Fn(usize) -> String| {
         let all: Vec<String> = (0..10_000).map(|n| format!("\"{}\"", text(n))).collect();
         format!("[{}]", all.join(","))
@@ -147,7 +147,7 @@ fn configurations_of_streams_take_short_turns() {
         format!(r#""description":"{long}""#),
         format!(r#""republish":{{"src":">","dest":"{long}"}}"#),
         format!(r#""subject_transform":{{"src":">","dest":"{long}"}}"#),
-        // Each one takes over what stands before it.
+        // Each repeated field is merged with the value before it.
         format!(
             r#""placement":{{"tags":{}}}{}"#,
             quoted(|n| n.to_string()),
@@ -336,8 +336,7 @@ fn headers_take_short_turns() {
     }
 }
 
-/// A chunk of some hundred bytes can hold thousands of files, or be followed by gigabytes of
-/// nothing.
+/// A chunk of a few hundred bytes can hold thousands of files, or expand to gigabytes of padding.
 #[test]
 #[ignore = "long"]
 fn archives_are_unpacked_in_short_parts() {
@@ -378,7 +377,7 @@ fn archives_are_unpacked_in_short_parts() {
     }
 }
 
-/// What everyday calls cost a turn does not grow with the stream.
+/// The cost of common calls within a turn does not grow with the stream.
 #[test]
 #[ignore = "long"]
 fn large_streams_take_short_turns() {
@@ -425,8 +424,8 @@ fn large_streams_take_short_turns() {
     }
 }
 
-/// What falls due in a store is no work of a turn: blocks that are rewritten, the index file,
-/// messages whose time is over.
+/// A store's maintenance does not run within a turn: rewriting blocks, writing the index file, and
+/// expiring messages.
 #[test]
 #[ignore = "long"]
 fn upkeep_takes_short_turns() {
@@ -444,7 +443,8 @@ fn upkeep_takes_short_turns() {
     }
 }
 
-/// Who leaves a large stream that keeps what is needed, or acknowledges all of it at once.
+/// A consumer of a large stream that keeps only needed messages is deleted, or acknowledges all
+/// messages at once.
 #[test]
 #[ignore = "long"]
 fn what_nobody_needs_is_removed_in_short_turns() {
@@ -483,7 +483,8 @@ fn batches_take_short_turns() {
         let header = |number: usize, more: &str| {
             format!("NATS/1.0\r\nNats-Batch-Id: b\r\nNats-Batch-Sequence: {number}\r\n{more}\r\n")
         };
-        // What the first one expects of many subjects takes long to find.
+        // The first message expects a last sequence for a wildcard subject, which is slow to look
+        // up.
         let expected = "Nats-Expected-Last-Subject-Sequence: 1200\r\n\
                         Nats-Expected-Last-Subject-Sequence-Subject: s.*\r\n";
         let mut longest = bench.longest_turn("s.1", &header(1, expected), "x");
@@ -503,7 +504,7 @@ fn batches_take_short_turns() {
     }
 }
 
-/// A publisher may expect something of the last message of many subjects.
+/// A publisher may expect a last sequence for a wildcard that matches many subjects.
 #[test]
 #[ignore = "long"]
 fn the_last_message_of_many_subjects_is_looked_for_beside_the_engine() {
@@ -529,7 +530,7 @@ fn the_last_message_of_many_subjects_is_looked_for_beside_the_engine() {
     }
 }
 
-/// What consumers have to deliver is counted anew where they cannot follow.
+/// Consumers recount their pending messages after a change that they cannot track incrementally.
 #[test]
 #[ignore = "long"]
 fn consumers_are_counted_beside_the_engine() {
@@ -567,7 +568,7 @@ fn consumers_are_counted_beside_the_engine() {
     }
 }
 
-/// A stream that keeps only what is needed from now on looks at all its messages.
+/// A stream that begins to keep only needed messages must check all its messages.
 #[test]
 #[ignore = "long"]
 fn a_changed_retention_takes_short_turns() {
@@ -605,8 +606,8 @@ fn searches_among_many_subjects_take_short_turns() {
     }
 }
 
-/// A consumer without a limit had all its pending messages checked in one turn: half a second for a
-/// million.
+/// Regression test: a consumer without a limit checked all its pending messages in one turn, which
+/// took half a second for a million messages.
 #[test]
 #[ignore = "long"]
 fn many_pending_messages_expire_and_are_removed_in_short_turns() {

@@ -409,7 +409,8 @@ fn raised_ttl_counts_towards_the_size_of_a_batch() {
     assert_eq!(bytes_stored(needed - 1), 0);
 }
 
-/// `eob` added its header after the limits were checked, and the store refused the last message.
+/// Regression test: `eob` added its header after the limits were checked, and the store refused the
+/// last message.
 #[test]
 fn batch_is_whole_or_absent_at_every_max_bytes() {
     for (end, count) in [("1", 3), ("eob", 2)] {
@@ -480,7 +481,7 @@ fn counters_in_a_batch_build_on_each_other() {
     assert_eq!(bench.payload_of(3), r#"{"val":"5"}"#);
     let response = commit(&mut bench, &[("foo.a", &[("Nats-Incr", "1")]), ("foo.a", &[])]);
     is_error(&response, ErrorKind::MessageIncrMissing);
-    // What a batch that came to nothing would have added is forgotten.
+    // The increments of the failed batch are forgotten.
     commit(&mut bench, &[("foo.a", &[("Nats-Incr", "1")])]);
     assert_eq!(bench.payload_of(5), r#"{"val":"14"}"#);
 }
@@ -794,7 +795,8 @@ fn batched_message_for_nobody_is_counted() {
 }
 
 proptest! {
-    /// Whatever is sent in whatever order, a stream holds whole batches, one after the other.
+    /// Whatever is sent in whatever order, a stream holds only complete batches, without
+    /// interleaving.
     #[test]
     #[ignore = "long"]
     fn atomic_batches_are_whole_or_not_there(
@@ -804,7 +806,7 @@ proptest! {
         let mut next = [1; 3];
         let mut committed = 0;
         for (batch, number, end) in steps {
-            // Mostly the number that comes next, now and then any.
+            // Usually send the next batch sequence, and occasionally an arbitrary one.
             let number = if end == 3 { number } else { next[batch] };
             let fields: &[(&str, &str)] = match end {
                 1 => &[(COMMIT, "1")],

@@ -72,7 +72,7 @@ fn request(bench: &mut Bench) -> Request {
     requests.remove(0)
 }
 
-/// Has the stream receive something, and gives what it does then.
+/// Passes a message to the stream, and returns the resulting effects.
 fn receive(
     bench: &mut Bench,
     on: SubscriptionId,
@@ -114,7 +114,8 @@ fn connect(bench: &mut Bench, request: &Request, delivered: u64) -> Subscription
         .expect("a subscription")
 }
 
-/// Delivers a message the origin has at `number`, as its consumer's `delivery`.
+/// Delivers the origin's message with the sequence `number`, under the consumer sequence
+/// `delivery`.
 fn deliver(
     bench: &mut Bench,
     on: SubscriptionId,
@@ -291,7 +292,7 @@ fn mirror_goes_on_after_its_last_message() {
     bench.stream.start(now);
     let requested = request(&mut bench);
     assert_eq!(requested.config()["opt_start_seq"], 51);
-    // What it delivered to nobody is skipped.
+    // The sequences up to the consumer's start are skipped.
     let on = connect(&mut bench, &requested, 60);
     deliver(&mut bench, on, "foo", 61, 1, &[]);
     assert_eq!(bench.held(), [50, 61]);
@@ -421,7 +422,8 @@ fn late_reply_counts_unless_a_repetition_redirects_its_consumer() {
     }
 }
 
-/// An origin in another account could have the stream take the deliveries of a private consumer.
+/// Otherwise an origin in another account could make the stream take the deliveries of a private
+/// consumer.
 #[test]
 fn origin_chooses_only_among_the_deliver_subjects_that_were_requested() {
     for is_forged in [true, false] {
@@ -539,7 +541,7 @@ fn older_origin_is_asked_for_a_plain_consumer() {
             Inbound { payload: Bytes::from(body.clone()), ..Inbound::default() },
             bench.now,
         );
-        // A server of version 2.14 does not tell which stream the origin is.
+        // A server of version 2.14 does not report the origin's identity.
         let between = request(&mut bench);
         assert_eq!(between.message.header, "NATS/1.0\r\nNats-Required-Api-Level: 4\r\n\r\n");
         assert_eq!(between.config(), first.config());
@@ -594,7 +596,8 @@ fn provided_consumer_is_reset_and_must_use_flow_control() {
     }
 }
 
-/// While it waited to ask again, up to two minutes, it did not notice that the consumer was back.
+/// Regression test: while the link waited up to two minutes for its next attempt, it did not notice
+/// that the consumer was back.
 #[test]
 fn provided_consumer_that_is_heard_of_is_asked_at_once() {
     let consumer =
@@ -969,7 +972,8 @@ fn mirror_out_of_step_starts_over() {
     assert_eq!(bench.held(), [1]);
 }
 
-/// Messages that took longer than three heartbeats each were dropped, and crossed the link again.
+/// Regression test: messages that each took longer than three heartbeats were dropped, and crossed
+/// the link again.
 #[test]
 fn slow_deliveries_keep_their_consumer() {
     for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
@@ -1068,7 +1072,7 @@ fn a_full_copy_waits_for_flow_control_until_its_next_request() {
     }
 }
 
-/// A copy that has the messages 1 to 3, and asks for its durable consumer again.
+/// Returns a copy that has the messages 1 to 3, and is requesting its durable consumer again.
 fn asking_again(config: StreamConfig) -> (Bench, Request) {
     let mut bench = Bench::new(config);
     let asked = request(&mut bench);
@@ -1080,7 +1084,7 @@ fn asking_again(config: StreamConfig) -> (Bench, Request) {
     (bench, asked)
 }
 
-/// An error of a megabyte for each source made the stream's info take gigabytes.
+/// Regression test: an error of a megabyte for each source made the stream's info take gigabytes.
 #[test]
 fn a_link_keeps_no_long_text_of_its_origin() {
     type Attack = fn(&mut Bench, &Request, &str);
@@ -1124,7 +1128,8 @@ fn a_link_keeps_no_long_text_of_its_origin() {
     }
 }
 
-/// The copy passed over the new messages of a restored work queue, and acknowledged them.
+/// Regression test: the copy skipped the new messages of a restored work queue, and acknowledged
+/// them.
 #[test]
 fn a_durable_consumer_that_starts_again_is_asked_for_again() {
     for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
@@ -1145,7 +1150,8 @@ fn a_durable_consumer_that_starts_again_is_asked_for_again() {
     }
 }
 
-/// What an origin says that has these epochs, and messages from `first` to `last`.
+/// Returns the history that an origin with these epochs and the messages from `first` to `last`
+/// reports.
 fn history(epochs: &str, (first, last): (u64, u64), is_writer: bool) -> String {
     serde_json::json!({ "epochs": epochs, "first": first, "last": last, "is_writer": is_writer })
         .to_string()
@@ -1242,7 +1248,7 @@ fn a_copy_neither_stores_nor_acknowledges_after_the_mark_of_a_new_epoch() {
     }
 }
 
-/// A Go server does not say that it has lost its messages.
+/// A Go server does not report that it has lost its messages.
 #[test]
 fn a_later_message_under_a_known_sequence_is_stored_or_not_acknowledged() {
     for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
@@ -1293,7 +1299,8 @@ fn a_refused_message_shows_in_the_info_until_the_copy_is_past_it() {
     }
 }
 
-/// It went back to its stored position, and proposed the messages in flight again.
+/// Regression test: the leader went back to its stored position, and proposed the messages in
+/// flight again.
 #[test]
 fn a_leader_keeps_the_position_of_its_source_after_a_failed_read() {
     for stops in [false, true] {

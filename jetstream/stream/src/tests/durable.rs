@@ -39,7 +39,7 @@ fn in_files() -> StreamConfig {
     validate(&requested, &ConfigContext::default()).expect("valid")
 }
 
-/// Starts the server on what the disk has.
+/// Opens the stream that is stored on the disk.
 fn open(disk: &SimDisk, config: StreamConfig) -> StoreResult<Stream> {
     let store = FileStore::open(options(disk, PathBuf::from(DIR)), config.clone(), START)?;
     let mut staging = FileStaging(disk.clone());
@@ -64,7 +64,7 @@ fn publish(stream: &mut Stream, fields: &[(&str, &str)], payload: &str) -> Publi
     stream.publish(message, START)
 }
 
-/// The replies that leave now.
+/// Takes the replies that are ready to be sent.
 fn responses(stream: &mut Stream) -> Vec<String> {
     std::iter::from_fn(|| stream.poll_effect())
         .filter_map(|effect| match effect {
@@ -89,8 +89,9 @@ fn payloads(stream: &mut Stream) -> Vec<String> {
         .collect()
 }
 
-/// Runs `work` until the power fails at each disk call in turn, several times each with another
-/// part of what was unsynced kept, and gives what was answered and what a restart finds to `check`.
+/// Runs `work` with a power loss at each disk call in turn. Each call is tried several times, and
+/// each time a different part of the unsynced data survives. Calls `check` with the replies that
+/// were sent, and with the stream after a restart.
 fn lose_power_everywhere(
     work: impl Fn(&mut Stream, &mut Vec<String>),
     check: impl Fn(&[String], &[String], &str),
@@ -109,7 +110,7 @@ fn lose_power_everywhere(
             let mut stream = open(&disk, in_files()).expect("opens after power came back");
             let found = payloads(&mut stream);
             check(&told, &found, &format!("power lost at call {call}, chance {chance}"));
-            // What was there stays there.
+            // The recovered messages survive the next write and restart.
             publish(&mut stream, &[], "after");
             stream.sync().expect("in order");
             drop(stream);

@@ -62,8 +62,8 @@ impl Stream {
         published
     }
 
-    /// Stores a message that [`check`](Stream::check) let through, answers its publisher, and
-    /// carries out what its header asks for.
+    /// Stores a message that has passed [`check`](Stream::check), replies to its publisher, and
+    /// carries out the actions that its header requests.
     pub(crate) fn apply(
         &mut self,
         proposal: &Proposal,
@@ -117,7 +117,7 @@ impl Stream {
     }
 }
 
-/// A stream with a clock, whose store is always durable, and all that came out of it.
+/// A stream with a clock and a store that is always durable. It records all the stream's output.
 pub(super) struct Bench {
     pub(super) stream: Stream,
     pub(super) now: Timestamp,
@@ -153,7 +153,7 @@ impl Bench {
             .collect()
     }
 
-    /// Publishes with a reply, and gives what became of the message and what was sent.
+    /// Publishes with a reply subject, and returns the outcome and the messages that were sent.
     pub(super) fn publish_all(
         &mut self,
         subject: &str,
@@ -172,7 +172,7 @@ impl Bench {
         (published, self.sent())
     }
 
-    /// Publishes and gives the text of the one answer; empty when there is none.
+    /// Publishes, and returns the text of the only reply, or an empty text if there is none.
     pub(super) fn ack(&mut self, subject: &str, fields: &[(&str, &str)], payload: &str) -> String {
         let (_, sent) = self.publish_all(subject, fields, payload, "reply");
         let mut responses = sent.into_iter().filter(|message| message.subject == "reply");
@@ -237,7 +237,7 @@ impl Bench {
         String::from_utf8(self.load(number).payload().to_vec()).expect("text")
     }
 
-    /// The sequences held.
+    /// Returns the sequences of the stored messages.
     pub(super) fn held(&mut self) -> Vec<u64> {
         let state = self.stream.store().with(|store| store.state());
         (state.first_seq.get().max(1)..=state.last_seq.get())
@@ -245,7 +245,7 @@ impl Bench {
             .collect()
     }
 
-    /// Lets time pass, doing what falls due at the moment it does.
+    /// Advances the clock, and runs each timer at its deadline.
     pub(super) fn wait(&mut self, time: Duration) {
         let end = self.now.saturating_add(time);
         while let Some(deadline) = self.stream.next_deadline().filter(|deadline| *deadline <= end) {

@@ -51,7 +51,7 @@ fn answers_wait_until_what_they_speak_of_is_durable() {
     };
     publish(&mut bench, "a");
     publish(&mut bench, "b");
-    // The repeated message is only as durable as the one it repeats.
+    // The reply to a duplicate must wait until the original message is durable.
     assert_eq!(publish(&mut bench, "b"), Published::Duplicate(sequence(2)));
     assert_eq!(sends(&mut bench), 0);
     assert!(bench.stream.has_pending_replies());
@@ -111,7 +111,7 @@ fn repeated_id_is_answered_with_the_first_sequence_until_the_window_closes() {
     assert_eq!(bench.ack("foo", &[(ID, "a")], ""), r#"{"stream":"S","seq":2}"#);
 }
 
-/// An account with 20 MB of storage got error 10002 after 164,000 ids.
+/// Regression test: an account with 20 MB of storage got error 10002 after 164,000 ids.
 #[test]
 #[ignore = "long"]
 fn message_ids_may_exceed_a_small_storage_limit_but_are_bounded() {
@@ -284,7 +284,7 @@ fn record_that_no_file_can_hold_is_refused() {
         max_bytes: -1,
         ..config(&["foo"])
     };
-    // The store is one in memory: the rule must hold before the store is asked.
+    // The store is a memory store, so the rule must be checked before the store is called.
     let store = MemoryStore::new(super::config(&["foo"])).expect("memory storage");
     let mut stream = Stream::new(config, START, Box::new(store), StreamContext::default());
     let large = |len: usize| Inbound {
@@ -439,7 +439,8 @@ fn republished_message_tells_where_it_is_stored_and_comes_before_the_ack() {
     );
 }
 
-/// A stream that captured them refused them, and nobody was told.
+/// Regression test: a stream that captured the republished messages refused them, and nobody was
+/// told.
 #[test]
 fn republished_messages_have_no_conditions() {
     for fields in [

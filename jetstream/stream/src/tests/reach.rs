@@ -1,4 +1,5 @@
-//! An account that could publish on one subject of a stream purged, copied and wrote all others.
+//! An import limits the subjects that its messages may affect. An account that could publish on one
+//! subject of a stream used to be able to purge, copy and write all other subjects.
 
 use super::*;
 use jetstream_api::stream::reach::Reach;

@@ -55,7 +55,7 @@ fn schedule_headers_are_checked_in_order() {
     }
 }
 
-/// Such a schedule was acknowledged and dropped.
+/// Regression test: such a schedule was acknowledged and then dropped.
 #[test]
 fn an_interest_stream_refuses_a_schedule_that_it_would_not_keep() {
     let retention = jetstream_api::config::RetentionPolicy::Interest;
@@ -118,7 +118,7 @@ fn repeating_schedule_goes_on_until_it_is_ended() {
     assert_eq!(bench.held(), [2, 3, 4]);
 }
 
-/// Why a stream refuses all messages.
+/// The reason why a stream refuses all messages.
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum Limit {
     Lifted,
@@ -192,7 +192,8 @@ fn last_message_of_an_expired_subject_leaves_a_marker() {
     bench.wait(seconds(5));
     bench.put("foo.a");
     bench.wait(seconds(8));
-    // The older message of a just went; the only one of b became a marker.
+    // The older message of `foo.a` was simply removed; the only message of `foo.b` was replaced by
+    // a marker.
     assert_eq!(bench.held(), [3, 4]);
     assert_eq!(bench.load(4).subject(), b"foo.b");
     assert_eq!(

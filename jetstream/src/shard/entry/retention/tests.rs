@@ -160,7 +160,7 @@ fn durable_without_a_listener_keeps_messages_until_it_is_deleted() {
         server.publish("KEPT", "M3");
         server.publish("KEPT", "M4");
         assert_eq!(server.messages("KEPT"), 2);
-        // It goes on elsewhere.
+        // The durable continues on another deliver subject.
         let inbox = server.subscribe("b");
         server.consumer("KEPT", durable("early", "b", "none"));
         let bodies: Vec<String> = server.take(inbox).into_iter().map(|m| m.body).collect();
@@ -356,8 +356,8 @@ fn given_up_message_stays_in_an_interest_stream() {
     }
 }
 
-/// Those on subjects that nobody took yet were removed at the next start, as far as the consumers
-/// of others had come.
+/// Regression test: messages on subjects without a consumer were removed at the next startup, up to
+/// the position of the consumers of other subjects.
 #[test]
 fn a_work_queue_keeps_what_waits_for_a_consumer_over_a_restart() {
     let mut server = TestServer::new();
@@ -498,8 +498,8 @@ fn messages_are_still_there_when_they_left_the_cache() {
     }
 }
 
-/// A stream that sourced one subject of a work queue emptied the others in the Go server: it
-/// acknowledges all up to a message.
+/// In the Go server, a stream that sourced one subject of a work queue also emptied the other
+/// subjects, because a source acknowledges everything up to a message.
 #[test]
 fn a_source_takes_only_its_subjects_off_a_work_queue() {
     both(|server, storage| {
@@ -518,7 +518,7 @@ fn a_source_takes_only_its_subjects_off_a_work_queue() {
     });
 }
 
-/// What a consumer got before its filter was narrowed is still its own.
+/// Messages that a consumer received before its filter was narrowed still belong to that consumer.
 #[test]
 fn messages_of_a_former_filter_can_be_acknowledged() {
     for policy in ["explicit", "all"] {
