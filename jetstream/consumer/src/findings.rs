@@ -21,7 +21,8 @@ impl Consumer {
         is_shown.then(|| [self.num_pending(), self.num_ack_pending() as u64, redelivered])
     }
 
-    /// Returns what is wrong with the consumer, without its names.
+    /// Returns the consumer's problems. The findings do not include the names of the stream and the
+    /// consumer.
     pub fn findings(&mut self, now: Timestamp) -> Vec<Finding> {
         let mut findings = self.check_failures(now);
         findings.extend(self.obstacle(now));

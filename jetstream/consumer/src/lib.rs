@@ -601,7 +601,8 @@ impl Consumer {
         self.store.postpone(until);
     }
 
-    /// Follows a change of its stream's `sync_interval`. The path must be the same.
+    /// Replaces the directory settings after a change of the stream's `sync_interval`. The path
+    /// must be the same.
     pub fn set_directory(&mut self, directory: &Arc<store::files::ConsumerDirectory>) {
         self.store.set_directory(directory);
     }

@@ -214,7 +214,7 @@ impl Consumer {
         }
     }
 
-    /// Tells the followers who is pinned now, so that none of them takes over a revoked id.
+    /// Tells the followers which client is pinned now, so that no follower adopts a revoked id.
     fn record_pin(&mut self) {
         self.set_inheritable_pin("");
         if !self.is_asleep() {

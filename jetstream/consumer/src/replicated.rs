@@ -417,8 +417,8 @@ impl Consumer {
         }
     }
 
-    /// Takes over the pin and the times of the last delivery and acknowledgement from the consumer
-    /// that this one replaces when the leadership changes.
+    /// Copies the pin and the times of the last delivery and acknowledgement from `before`, which
+    /// this consumer replaces when the leadership changes.
     pub fn inherit_activity(&mut self, before: &Consumer) {
         self.last_delivery = before.last_delivery;
         self.last_ack = before.last_ack;

@@ -75,7 +75,7 @@ impl Consumer {
         }
     }
 
-    /// Persists and proposes a run that goes on at `next`.
+    /// Persists and proposes a run that continues at `next`.
     pub(super) fn record_run(&mut self, run: DeliveryRun, next: StreamSequence) {
         self.store.set_run(Some(run));
         // For a consumer without acknowledgements, a Go server would mistake the entry for an

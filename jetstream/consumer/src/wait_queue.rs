@@ -103,7 +103,7 @@ impl WaitingRequest {
         self.expires.into_iter().chain(self.next_heartbeat).chain(recheck).min()
     }
 
-    /// The id of the pin it was given, empty for none.
+    /// Returns the request's pin id, or an empty string if it has none.
     pub(super) fn pin_id(&self) -> &str {
         self.priority.as_ref().map_or("", |request| &request.id)
     }

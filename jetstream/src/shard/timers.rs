@@ -61,7 +61,7 @@ impl Schedule {
         Some((at, asset))
     }
 
-    /// Follows a step of the wall clock: deadlines that may now be due sooner move earlier.
+    /// Handles a step of the wall clock: deadlines that may now be due sooner are moved earlier.
     pub(super) fn clock_stepped(&mut self, step: ClockStep) {
         step.hasten(self.armed.values_mut());
         self.entries = self.armed.iter().map(|(asset, at)| (*at, *asset)).collect();

@@ -296,7 +296,7 @@ impl Stream {
 
     /// Completes the rollups of the last write, in case a crash has happened before their purges.
     pub fn finish_rollups(&mut self) {
-        // A copy may have stored a rollup while its configuration allowed none.
+        // A mirror may have stored a rollup while its configuration did not allow rollups.
         if self.allows_rollup()
             && self.config.mirror.is_none()
             && let Err(error) = self.defer_last_rollups()

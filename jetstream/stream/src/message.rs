@@ -176,7 +176,7 @@ pub enum StreamEffect {
         /// Signed change in bytes.
         delta: i64,
     },
-    /// Subscribe to this subject in the stream's account, and hand what comes in to
+    /// Subscribe to this subject in the stream's account, and pass the incoming messages to
     /// [`Stream::received`](super::Stream::received).
     Subscribe {
         /// The subscription.

@@ -169,8 +169,8 @@ impl Stream {
         Some(Lookup { subject: Bytes::copy_from_slice(subject), sequence: None, suspended: None })
     }
 
-    /// What checking and storing a message needs from the stream's files; `None` if it only
-    /// appends.
+    /// Returns the access to the stream's files that checking and storing a message needs, or
+    /// `None` if it only appends.
     pub fn access_of<'a>(
         &self,
         subject: &'a [u8],

@@ -21,11 +21,11 @@ const TOO_LARGE: &str = "maximum payload exceeded";
 /// The progress of a traced message.
 #[derive(Debug)]
 pub(super) enum Tracing {
-    /// It waits for a lookup, and is checked in the next part.
+    /// The message waits for a lookup, and is checked in the next part.
     Suspended {
         only: bool,
     },
-    /// It is published like any other message, on this subject.
+    /// The message is published like any other message, on this subject.
     Publishing(Bytes),
     Done(Traced),
 }

@@ -20,7 +20,7 @@ pub(crate) fn moved(time: Timestamp, nanos: i64) -> Timestamp {
     }
 }
 
-/// Pending messages by stream sequence. Copying and splitting cost what they do for a [`PagedMap`].
+/// Pending messages by stream sequence. Copying and splitting cost the same as for a [`PagedMap`].
 #[derive(Clone, Default)]
 pub struct PendingMap {
     entries: PagedMap<StreamSequence, PendingDelivery>,

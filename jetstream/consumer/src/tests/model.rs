@@ -147,7 +147,7 @@ impl Model {
             .map(|(sequence, _)| *sequence)
     }
 
-    /// Picks one of the messages of [`Self::with_client`], if there is any.
+    /// Picks one of the messages that `with_client` returns, if there is any.
     fn pick(&self, at: usize) -> Option<u64> {
         let count = self.with_client().count();
         if count == 0 { None } else { self.with_client().nth(at % count) }

@@ -80,11 +80,11 @@ pub struct Bytes {
     shares: Box<[OnceLock<Box<Share>>]>,
     /// The sum of the shards' leases.
     leased: ByStorage,
-    /// What the other servers of a cluster hold.
+    /// The bytes on the other servers of a cluster.
     remote: ByStorage,
 }
 
-/// What an account holds of one tier on one server.
+/// An account's usage of one tier on one server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TierBytes {
     /// The tier.

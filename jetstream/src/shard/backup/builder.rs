@@ -305,8 +305,8 @@ impl StreamBuilder {
         Ok(())
     }
 
-    /// Validates a consumer as a create request would, but accepts what an update of its stream
-    /// would have kept.
+    /// Validates a consumer as a create request would, but also accepts a consumer that an update
+    /// of its stream would have kept.
     fn check_consumer(
         &self,
         plan: &Plan,

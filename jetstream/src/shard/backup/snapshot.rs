@@ -182,7 +182,7 @@ pub(crate) struct Snapshot {
     /// Bytes that the stream held.
     bytes: u64,
     deliver_subject: String,
-    /// What the subjects of acknowledgements start with.
+    /// The prefix of the acknowledgement subjects.
     ack_prefix: String,
     chunk_bytes: usize,
     free_slots: usize,

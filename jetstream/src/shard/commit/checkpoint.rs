@@ -19,7 +19,7 @@ pub(crate) struct CheckpointTimer {
 }
 
 impl CheckpointTimer {
-    /// Follows the journal's state. Returns whether a checkpoint is due.
+    /// Updates the timer from the journal's state. Returns whether a checkpoint is due.
     fn poll(&mut self, (need, segment): (CheckpointNeed, u64), now: Timestamp) -> bool {
         if std::mem::replace(&mut self.segment, segment) != segment || need == CheckpointNeed::None
         {

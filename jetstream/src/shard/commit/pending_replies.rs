@@ -317,7 +317,7 @@ impl PendingReplies {
 }
 
 impl StreamEntry {
-    /// Sends a reply when what it waits for is durable.
+    /// Holds a reply until the change that it waits for is durable.
     pub(crate) fn hold(
         &mut self,
         awaited: SyncTarget,
@@ -422,8 +422,8 @@ impl ShardContext<'_> {
         }
     }
 
-    /// Records a removal from a directory; returns what a reply must wait for. All removals from
-    /// one directory until the next commit share a sync.
+    /// Records a removal from a directory. Returns the sync that a reply must wait for. All
+    /// removals from one directory until the next commit share a sync.
     pub(crate) fn sync_removal(&mut self, account: &str, dir: PathBuf) -> SyncTarget {
         let new = || (account.to_owned(), self.replies.begin_removal());
         SyncTarget::Removal(self.commits.vacate(dir, new))

@@ -613,8 +613,8 @@ impl StreamEntry {
             })
     }
 
-    /// Starts the job of [`StateWrites::begin`](super::state_writes::StateWrites::begin). False if
-    /// the consumer is gone.
+    /// Starts the job of [`StateWrites::begin`](super::state_writes::StateWrites::begin). Returns
+    /// `false` if the consumer is gone.
     fn spawn_save(
         &mut self,
         id: ConsumerId,

@@ -364,7 +364,7 @@ fn has_messages_through(entry: &StreamEntry, last: StreamSequence) -> bool {
     state.messages > 0 && state.first_seq <= last
 }
 
-/// What the file must contain now; `None` if the stream needs none.
+/// Returns the record that the file must contain now, or `None` if the stream needs no file.
 fn wanted(entry: &StreamEntry, cx: &ShardContext<'_>) -> Option<Record> {
     let StreamEntry { stream, consumers, sync, .. } = entry;
     if stream.is_replicated() {

@@ -37,7 +37,7 @@ const MAX_RETRY_SECONDS: u64 = 20;
 pub(crate) enum Release {
     /// A range of sequences.
     Range(Range),
-    /// What is left of an acknowledgement of many messages.
+    /// The remainder of an acknowledgement of many messages.
     Acknowledged(Box<Acknowledged>),
     /// The messages whose subjects no consumer takes. A job finds them.
     Unwanted,
@@ -50,7 +50,7 @@ pub(crate) enum Release {
 }
 
 impl Release {
-    /// What [`StreamEntry::release_acked`] checks.
+    /// Returns the release for a range that [`StreamEntry::release_acked`] checks.
     pub(crate) fn acked(first: StreamSequence, last: StreamSequence) -> Release {
         Release::Range(Range { first, last, only_consumed: false, prepared: None })
     }

@@ -1,8 +1,8 @@
 //! Reads that are too slow for a turn, done by jobs (see [`jetstream_store::read_budget`]).
 //!
-//! A direct get or a consumer repeats its lookup in a job, and goes on with the result. A publish
-//! or a removal has a job load the blocks that it needs, and is then handled again. Meanwhile the
-//! stream's other messages wait, as for any job.
+//! A direct get or a consumer repeats its lookup in a job, and continues with the result. For a
+//! publish or a removal, a job loads the needed blocks, and the message is then handled again.
+//! Meanwhile the stream's other messages wait, as for any job.
 //!
 //! A reader that needs many consecutive jobs must not monopolize the store. The messages and
 //! consumers that have waited for one of its jobs therefore go before its next job
@@ -74,8 +74,8 @@ impl StreamEntry {
         cost
     }
 
-    /// Starts a job that loads the blocks which `access` needs. False if the stream is busy, and no
-    /// job has started.
+    /// Starts a job that loads the blocks which `access` needs. Returns `false` without starting a
+    /// job if the stream is busy.
     fn prefetch(
         &mut self,
         access: Access<'_>,

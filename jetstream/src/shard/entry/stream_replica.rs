@@ -212,8 +212,8 @@ impl StreamEntry {
         true
     }
 
-    /// Starts a job that repairs a replica; [`ShardEvent::Repaired`] follows. False while the
-    /// stream is busy.
+    /// Starts a job that repairs a replica; [`ShardEvent::Repaired`] follows. Returns `false` while
+    /// the stream is busy.
     pub fn spawn_repair(&mut self, repairs: Repairs, cx: &mut ShardContext<'_>) -> bool {
         let repair = move |store: &mut dyn Store| (repairs.apply_to(store), repairs);
         let cost = self.cost_by_size();

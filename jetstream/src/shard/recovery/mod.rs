@@ -224,7 +224,8 @@ impl Shard {
         }
     }
 
-    /// Starts one stream, or a bounded number of its consumers. False if nothing was left.
+    /// Starts one stream, or a bounded number of its consumers. Returns `false` if nothing was left
+    /// to start.
     fn recover_step(
         &mut self,
         account: &str,

@@ -299,15 +299,16 @@ impl StoreQueue {
         Some((std::mem::take(&mut open.flushed), std::mem::take(&mut open.due)))
     }
 
-    /// Keeps a finished write for [`StoreQueue::end_lag`]. False if the stream is not busy.
+    /// Keeps a finished write for [`StoreQueue::end_lag`]. Returns `false` if the stream is not
+    /// busy.
     pub(crate) fn defer_flush(&mut self, flush: AssetId) -> bool {
         let Some(open) = self.busy() else { return false };
         open.flushed.push(flush);
         true
     }
 
-    /// Keeps a consumer whose deadline has passed for [`StoreQueue::end_lag`]. False if the stream
-    /// is not busy.
+    /// Keeps a consumer whose deadline has passed for [`StoreQueue::end_lag`]. Returns `false` if
+    /// the stream is not busy.
     pub(crate) fn defer_tick(&mut self, consumer: ConsumerId) -> bool {
         let Some(open) = self.busy() else { return false };
         open.due.push(consumer);

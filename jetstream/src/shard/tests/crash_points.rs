@@ -20,8 +20,8 @@ enum End {
     PowerLoss,
 }
 
-/// Returns a server with a file stream that has two messages and a consumer, and an interest
-/// stream.
+/// Returns a server with three file streams, each with messages and a consumer: a limits stream, an
+/// interest stream and a work queue.
 fn prepare(disk: SharedDisk) -> Bench {
     let mut bench = Bench::on(disk);
     bench.create("S", r#","subjects":["s.*"]"#);

@@ -83,7 +83,8 @@ fn messages_are_delivered_once_they_are_durable() {
     let jobs = bench.start_commit();
     bench.work();
     assert_eq!(bench.got("inbox"), [""; 0]);
-    // A pull request that arrives before the sync gets nothing either, and keeps waiting.
+    // A pull request that arrives before the sync gets nothing either, and does not end the wait
+    // for the sync.
     bench.publish_in("$G", "$JS.API.CONSUMER.MSG.NEXT.S.c", "other", "", "5");
     bench.work();
     bench.finish(&jobs);

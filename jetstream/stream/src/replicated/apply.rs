@@ -118,7 +118,7 @@ impl Stream {
         self.replica.as_ref().map_or(self.last_sequence, |replica| replica.position)
     }
 
-    /// The sequence of a message in the log; 0 for one that is applied already.
+    /// Returns the stream sequence of a message in the log, or 0 if the message is already applied.
     fn sequence_of(&self, committed: &ReplicatedMessage) -> StreamSequence {
         let failed = self.replica.as_ref().map_or(0, |replica| replica.failed);
         let sequence =
@@ -417,7 +417,7 @@ impl Stream {
         }
     }
 
-    /// Stores a message at the next sequence. False if all replicas refuse it.
+    /// Stores a message at the next sequence. Returns `false` if all replicas refuse the message.
     fn store_committed(
         &mut self,
         committed: &ReplicatedMessage,

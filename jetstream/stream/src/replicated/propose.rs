@@ -253,8 +253,8 @@ impl Stream {
         self.replica.as_mut()?.leader.as_deref_mut()
     }
 
-    /// The bytes of the messages among the changes that [`Stream::take_proposals`] has; `None` if
-    /// it has none, or only removals that wait for the next message.
+    /// Returns the size of the messages that [`Stream::take_proposals`] would return. Returns
+    /// `None` if there are no proposals, or only removals that wait for the next message.
     pub fn proposed_bytes(&self) -> Option<u64> {
         let leader = self.leader().filter(|leader| !leader.proposals.is_empty())?;
         let can_wait = leader.deferred == leader.proposals.len()
@@ -591,7 +591,8 @@ impl Stream {
         Ok(())
     }
 
-    /// The earliest time stamp that this leader gives a new message. A mirror gives none.
+    /// Returns the earliest timestamp that this leader gives a new message. A mirror assigns no
+    /// timestamps.
     pub(crate) fn timestamp_floor(&self) -> Option<Timestamp> {
         self.leader().filter(|_| self.config.mirror.is_none()).map(|leader| leader.latest)
     }
@@ -759,7 +760,7 @@ impl Stream {
         Ok(())
     }
 
-    /// Proposes epochs. The caller goes on to propose a message or a gap.
+    /// Proposes epochs. The caller then proposes a message or a gap.
     pub(crate) fn propose_epochs(&mut self, changes: EpochRecord) {
         if let Some(leader) = self.leader_mut() {
             leader.proposals.push(Change::Epochs(Box::new(changes)));
@@ -819,7 +820,7 @@ impl Stream {
             return false;
         }
 
-        // Other replicas must keep what this one has only lost.
+        // Other replicas must keep the messages that this replica has lost rather than removed.
         let first = self.store.fast_state().first_seq;
         let first = self.store.lost().map_or(first, |(lost, _)| lost.min(first));
         leader.limits = limits;

@@ -142,7 +142,7 @@ impl Stream {
         })
     }
 
-    /// The sequence at which [`Stream::retention_scan_step`] goes on.
+    /// Returns the sequence at which [`Stream::retention_scan_step`] continues.
     pub fn review_position(&self) -> Option<StreamSequence> {
         self.replica.as_ref()?.review.map(|(first, _)| first).filter(|_| self.has_review())
     }

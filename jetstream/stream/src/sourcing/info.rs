@@ -70,7 +70,8 @@ fn finding_of(link: &Link) -> Option<Finding> {
 }
 
 impl Stream {
-    /// Returns what is wrong with the mirror or the sources, without the stream's name.
+    /// Returns the problems of the mirror or the sources. The findings do not include the stream's
+    /// name.
     pub(crate) fn origin_findings(&self) -> impl Iterator<Item = Finding> {
         let links = self.sourcing.mirror().into_iter().chain(self.sourcing.sources());
         links.filter_map(finding_of).take(MAX_REPORTED_ORIGINS)

@@ -75,7 +75,7 @@ pub(super) fn deliver_subject(kind: Kind, source: &StreamSource, random: &mut Ra
     }
 }
 
-/// What the reply subject of a request for a consumer starts with: `$JSC.R`, or in version 2
+/// Returns the prefix of the reply subject of a request for a consumer: `$JSC.R`, or in version 2
 /// `$JSC.R.<origin's domain or _>.<account hash>.<origin>.<consumer>`.
 pub(super) fn reply_prefix(
     source: &StreamSource,
