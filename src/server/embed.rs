@@ -1,7 +1,7 @@
-//! The server as a part of another program; see docs/embedding.md.
+//! Embeds the server in another program; see docs/embedding.md.
 //!
-//! Unlike the `nats-server` command, nothing here touches what belongs to the process: signals, the
-//! panic hook, the allocator, resource limits or the exit status.
+//! Unlike the `nats-server` command, nothing here changes process-wide state: signals, the panic
+//! hook, the allocator, resource limits or the exit status.
 
 #[doc(inline)]
 pub use nats_base::config::options::Options;
@@ -40,7 +40,8 @@ use std::{fmt, io};
 /// How often [`EmbeddedServer::wait_until_ready`] checks.
 const READY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// Why a configuration, a start or a reload failed, in the words of the command.
+/// An error from parsing a configuration, starting or reloading. The text is the one that the
+/// `nats-server` command prints.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Error(String);
@@ -51,12 +52,12 @@ impl Error {
     }
 }
 
-/// A configuration. Defaults are applied, and the whole is validated, by a start or a reload.
+/// A server configuration. Defaults and validation are applied at startup or on reload.
 #[derive(Default)]
 pub struct Config {
     /// The options, which the program may change.
     pub options: Options,
-    /// The warnings of the text, for the log.
+    /// The warnings from parsing the configuration, to be logged.
     report: Report,
 }
 
@@ -102,7 +103,7 @@ impl Config {
     }
 }
 
-/// What a server is started with. All but the configuration lasts through reloads.
+/// The settings for starting a server. A reload replaces only the configuration.
 #[must_use]
 pub struct Builder {
     config: Config,
@@ -128,8 +129,9 @@ impl Builder {
         Builder { log: Some(Box::new(sink)), ..self }
     }
 
-    /// Lets `decide` admit clients in place of the configured users, tokens and callouts; `None`
-    /// refuses one. It is asked again at each reload. It runs on a reactor, so it must not block.
+    /// Authenticates clients with `decide` instead of the configured users, tokens and callouts.
+    /// Returning `None` rejects the client. `decide` is called again on each reload. It runs on a
+    /// reactor, so it must not block.
     pub fn authenticator(
         self,
         decide: impl Fn(&LoginRequest<'_>) -> Option<Grant> + Send + Sync + 'static,
@@ -148,7 +150,7 @@ impl Builder {
         log.configure(&log_options(&self.config.options)).map_err(Error::of)?;
         let options = Arc::new(self.config.validated(&log).map_err(Error)?);
 
-        // From here on, an early return stops what has started.
+        // From here on, an early return shuts down whatever has been started.
         let embedded =
             EmbeddedServer(Server::new(options.clone(), log.clone()).map_err(Error::of)?);
         let server = &embedded.0;
@@ -216,7 +218,7 @@ impl EmbeddedServer {
     /// Waits until `/healthz` would succeed: JetStream has recovered and, in a cluster, is current.
     ///
     /// # Errors
-    /// What is still wrong after `timeout`.
+    /// Returns the remaining health error after `timeout`.
     pub fn wait_until_ready(&self, timeout: Duration) -> Result<(), Error> {
         let began = Instant::now();
         loop {
@@ -235,7 +237,8 @@ impl EmbeddedServer {
     /// Applies another configuration, by the rules of SIGHUP.
     ///
     /// # Errors
-    /// It is invalid, or changes what cannot be reloaded. Nothing is changed then.
+    /// The configuration is invalid, or changes an option that cannot be reloaded. In both cases
+    /// nothing is changed.
     pub fn reload(&self, config: impl Into<Config>) -> Result<(), Error> {
         let mut config = config.into();
         config.options.no_client_port = self.0.core().options().no_client_port;

@@ -1,4 +1,4 @@
-//! Why a server does not start.
+//! Startup errors.
 
 use nats_base::advertise::HostPortError;
 use nats_base::listen::ListenError;
@@ -6,7 +6,7 @@ use nats_services::monitor::service::MonitorError;
 use parser::compat::quote::quote;
 use std::io;
 
-/// What went wrong at start.
+/// The reason why the server failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// A listener could not be opened; the text is what the Go server prints.
@@ -18,7 +18,8 @@ pub enum StartError {
     /// `client_advertise` is not a valid address.
     #[error("Error setting server INFO with ClientAdvertise value of {0}, err={1}")]
     Advertise(String, HostPortError),
-    /// Accounts, TLS or another port cannot work; the text is what the Go server prints.
+    /// The accounts, TLS or another port could not be set up; the text is what the Go server
+    /// prints.
     #[error("{0}")]
     Other(String),
     /// The Unix socket at that path could not be opened.
@@ -27,7 +28,7 @@ pub enum StartError {
     /// JetStream cannot run; the text is what the Go server prints.
     #[error("Can't start JetStream: {0}")]
     JetStream(String),
-    /// The system refused a thread, a poll or randomness.
+    /// The operating system failed to provide a thread, a poll instance or random bytes.
     #[error("{0}")]
     System(#[from] io::Error),
 }

@@ -1,4 +1,4 @@
-//! The whole server, and its life: start, reload, stop.
+//! The top-level server and its lifecycle: startup, reload and shutdown.
 
 pub mod build_output;
 pub mod embed;
@@ -25,7 +25,7 @@ use nats_services::server::ServerServices;
 use parking_lot::Mutex;
 use std::sync::{Arc, OnceLock};
 
-/// A server: the layers below, and what starts, reloads and stops them.
+/// A server. It owns the lower layers, and starts, reloads and stops them.
 pub struct Server {
     services: Arc<ServerServices>,
     /// Held during a reload.

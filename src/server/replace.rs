@@ -1,4 +1,4 @@
-//! What a reload replaces in the server.
+//! The parts of the server that a reload replaces.
 
 use super::Server;
 use nats_base::config::options::Options;

@@ -1,4 +1,4 @@
-//! The start of a server: services first, then the listeners and the reactors, then the links.
+//! Server startup: services first, then the listeners and the reactors, then the links.
 
 use super::reload::certificates::CertificateFiles;
 use super::reload::reload;
@@ -64,10 +64,10 @@ impl Server {
         started
     }
 
-    /// Serves the profiling port, if one is configured; the first thing a server does.
+    /// Opens the profiling port, if one is configured. This is the first step of startup.
     ///
     /// # Errors
-    /// The text of the failure.
+    /// Returns the error message.
     pub fn start_profiling(self: &Arc<Server>) -> Result<(), String> {
         if let Some((port, thread)) = profile::service::start(self.services().core())? {
             self.core().lifetime.add_thread(thread);
@@ -122,12 +122,12 @@ impl Server {
             (Listener::Gateway, self.open_gateways(&options)?),
             (Listener::Route, self.open_cluster(&options)?),
         ];
-        // Routes, gateways and leafnodes have their TLS only now.
+        // The TLS configurations of routes, gateways and leafnodes do not exist before this point.
         self.start_staples(&self.connections().all_tls());
 
         for (index, mut reactor) in reactors.into_iter().enumerate() {
             reactor.core().keep_descriptors(limits::kept_descriptors().0);
-            // The first reactor accepts for all.
+            // The first reactor accepts connections for all reactors.
             for (listener, socket) in listeners.drain(..) {
                 if let Some(socket) = socket {
                     reactor.core().listen(listener.id(), socket)?;
@@ -183,7 +183,7 @@ impl Server {
         Ok(TcpListener::from_std(listener))
     }
 
-    /// Starts the thread that deals with the claims of accounts, in operator mode.
+    /// Starts the thread that loads account claims in operator mode.
     fn start_account_loader(self: &Arc<Server>) -> io::Result<()> {
         let Some(resolver) = self.resolver.lock().take() else { return Ok(()) };
         let operators = self.core().authenticator().operators().cloned();

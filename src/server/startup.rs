@@ -1,4 +1,4 @@
-//! From options to a running server, and from signals to its end.
+//! Starts a server from its options, and handles signals until shutdown.
 
 mod check;
 mod migration;
@@ -37,7 +37,7 @@ fn has_plaintext_password(o: &Options) -> bool {
     let maps_certificates = o.tls.as_ref().is_some_and(|tls| tls.verify_and_map);
     (!o.password.is_empty() && plain(&o.password))
         || o.users.iter().any(|user| {
-            // Such a user is known by its certificate.
+            // Such a user authenticates with a certificate.
             let by_certificate = user.password.is_empty()
                 && maps_certificates
                 && user.allowed_connection_types.allows(ConnectionType::Standard);
@@ -99,8 +99,8 @@ fn handle_signal(server: &Arc<Server>, log: &Logger, signal: ServerSignal) {
     }
 }
 
-/// Runs a server until it is told to stop. `options` are those of flags and file, their defaults
-/// not set yet; `launch` says how the process was started.
+/// Runs a server until it is told to stop. `options` come from the flags and the configuration
+/// file, without defaults applied; `launch` says how the process was started.
 ///
 /// # Errors
 /// Returns the exit status and message if the server cannot start.
@@ -116,7 +116,7 @@ pub fn run(mut options: Options, launch: Launch) -> Result<(), Exit> {
     outcome
 }
 
-/// The part of [`run`] that has a log.
+/// The part of [`run`] that follows opening the log.
 fn serve(options: Options, launch: Launch, log: Arc<Logger>) -> Result<(), Exit> {
     let target = Arc::new(Mutex::new(SignalReceiver::default()));
     let signals = {
@@ -186,7 +186,7 @@ fn serve(options: Options, launch: Launch, log: Arc<Logger>) -> Result<(), Exit>
     }
 
     {
-        // Under the lock, so that later signals wait: a stop must not overtake a reload.
+        // Hold the lock so that later signals wait: a shutdown must not overtake a reload.
         let mut target = target.lock();
         target.server = Some(server.clone());
         for signal in std::mem::take(&mut target.early) {

@@ -1,4 +1,4 @@
-//! The end of a server: lame duck mode and shutdown.
+//! Lame duck mode and shutdown.
 
 use super::Server;
 use nats_base::closed::ClosedState;
@@ -30,7 +30,8 @@ impl Server {
         self.close_mqtt_clients();
         self.hand_over_leadership();
         if self.core().client_count() > 0 && self.receives_for_cluster() {
-            // The other clusters dial another server while the clients are still here.
+            // Let the other clusters connect to another server while this server's clients are
+            // still connected.
             self.connections().reactors.notify_all(|| ReactorMessage::CloseInboundGateways);
             std::thread::sleep(GATEWAY_PAUSE);
         }
@@ -62,7 +63,7 @@ impl Server {
         self.core().lifetime.end_shutdown();
     }
 
-    /// Closes the MQTT connections while JetStream and links can still take their wills.
+    /// Closes the MQTT connections while JetStream and links can still accept their will messages.
     fn close_mqtt_clients(&self) {
         let Some(idle) = self.connections().mqtt().map(|mqtt| mqtt.stop()) else { return };
         for client in self.core().clients() {
@@ -70,11 +71,11 @@ impl Server {
                 self.core().close_client(&client, ClosedState::ServerShutdown);
             }
         }
-        // JetStream may be out of reach.
+        // JetStream may be unreachable.
         let _ = idle.recv_timeout(MAX_WILL_WAIT);
     }
 
-    /// Whether other clusters reach the other servers of this one through this server.
+    /// Returns whether other clusters reach the other servers of this cluster through this server.
     fn receives_for_cluster(&self) -> bool {
         let links = &self.core().links;
         links.of_kind(Kind::Gateway).iter().any(|link| link.shown.accepted)
@@ -92,8 +93,8 @@ impl Server {
         self.core().lifetime.wait_for_shutdown();
     }
 
-    /// Enters lame duck mode: no new clients, the present ones are told and then closed one by one
-    /// within the configured time, and the server shuts down. Blocks until done.
+    /// Enters lame duck mode: stops accepting clients, notifies the connected clients, closes them
+    /// one by one within the configured time, and shuts down. Blocks until done.
     pub fn lame_duck_shutdown(self: &Arc<Server>) {
         if !self.core().lifetime.begin_lame_duck() {
             return;

@@ -1,4 +1,4 @@
-//! The server as its services see it: the connections, with the services that run.
+//! The services layer of the server: the connections layer plus the running services.
 
 use super::callout::thread::CalloutThread;
 use super::jetstream::{self, Handle};
@@ -116,7 +116,7 @@ impl ServerServices {
         Ok(())
     }
 
-    /// Ends JetStream; what is stored stays.
+    /// Stops JetStream. Stored data is kept.
     pub fn stop_jetstream(&self) {
         let handle = self.jetstream.write().take();
         if let Some(handle) = handle {

@@ -18,7 +18,8 @@ type Stamp = Option<(u64, u64, u64, i64, i64)>;
 #[derive(Debug, Default)]
 pub(crate) struct CertificateFiles {
     seen: Vec<Stamp>,
-    /// The last attempt has failed. Its cause may end without a new stamp, as by a change of owner.
+    /// Whether the last attempt failed. The cause may be fixed without changing the stamp, for
+    /// example by `chown`.
     has_failed: bool,
 }
 
@@ -121,7 +122,7 @@ fn renew(server: &Arc<Server>) -> Result<(), String> {
 mod tests {
     use super::CertificateFiles;
 
-    /// A new key that belonged to root was not loaded after `chown`.
+    /// Regression test: a new key file owned by root was not loaded after `chown` made it readable.
     #[test]
     fn a_failed_renewal_is_repeated_and_reported_once() {
         let mut files = CertificateFiles::default();

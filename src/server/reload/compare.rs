@@ -34,7 +34,7 @@ fn refused(field: &str, old: impl Display, new: impl Display) -> String {
     format!("config reload not supported for {field}: old={old}, new={new}")
 }
 
-/// Refuses any change of that option.
+/// Returns an error if the option has changed.
 fn fixed<T: PartialEq + Display>(field: &str, old: &T, new: &T) -> Result<(), String> {
     if old == new { Ok(()) } else { Err(refused(field, old, new)) }
 }
@@ -43,7 +43,7 @@ fn fixed_duration(field: &str, old: Duration, new: Duration) -> Result<(), Strin
     if old == new { Ok(()) } else { Err(refused(field, duration(old), duration(new))) }
 }
 
-/// A map as the Go server prints one.
+/// Formats a map as the Go server does.
 fn map_text(map: &BTreeMap<String, impl Display>) -> String {
     let entries: Vec<String> = map.iter().map(|(key, value)| format!("{key}:{value}")).collect();
     format!("map[{}]", entries.join(" "))
@@ -64,7 +64,7 @@ impl Changes {
     }
 }
 
-/// A block of which nothing may change: refuses with the name of the field.
+/// Rejects a change to any of the listed fields of a block. The error names the field.
 macro_rules! fixed_fields {
     ($block:literal, $old:expr, $new:expr, $($name:literal $field:ident,)*) => {
         $(if $old.$field != $new.$field {
@@ -73,7 +73,8 @@ macro_rules! fixed_fields {
     };
 }
 
-/// The name of the system account as the Go server keeps it: an account called `$SYS` is one.
+/// Returns the system account's name as the Go server sees it: an account named `$SYS` counts as
+/// the system account.
 fn system_account(o: &Options) -> &str {
     if o.system_account.is_empty() && o.accounts.iter().any(|a| a.name == DEFAULT_SYSTEM_ACCOUNT) {
         DEFAULT_SYSTEM_ACCOUNT
@@ -144,7 +145,7 @@ fn compare_listening(
 ) -> Result<(), String> {
     fixed("ServerName", &old.server_name, &new.server_name)?;
     fixed("Host", &old.host, &new.host)?;
-    // A port chosen by the system stays what it is.
+    // A port chosen by the operating system is kept.
     if !new.port.is_random() && !new.no_client_port {
         fixed("Port", &i64::from(running.port), &new.port.configured())?;
     }
@@ -546,7 +547,7 @@ mod tests {
 
     const RUNNING: Running = Running { port: 4222, jetstream: false };
 
-    /// What becomes of a change of the default options.
+    /// Returns the result of comparing the default options with an edited copy.
     fn changed(edit: impl FnOnce(&mut Options)) -> Result<Vec<Change>, String> {
         let old = Options::with_defaults();
         let mut new = old.clone();

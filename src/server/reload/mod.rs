@@ -162,7 +162,8 @@ fn switch_to(server: &Arc<Server>, mut new: Options) -> Result<(), String> {
             _ => {}
         }
     }
-    // Also without such a change: the remote by which the server extends a domain may be new.
+    // Do this even if no such option changed: the reload may have added the remote through which
+    // the server extends a domain.
     if server.services().jetstream().is_none() {
         nats_services::jetstream::route_api(server.services(), false);
     }
@@ -197,7 +198,7 @@ fn switch_to(server: &Arc<Server>, mut new: Options) -> Result<(), String> {
     Ok(())
 }
 
-/// The options that the server would start with now.
+/// Loads the options that the server would use if it started now.
 fn load(server: &Server) -> Result<Options, String> {
     let without_file = "can only reload config when a file is provided using -c or --config";
     if server.core().options().config_file.is_empty() {

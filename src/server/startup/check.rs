@@ -216,7 +216,7 @@ fn check_files(options: &Options) -> Vec<Finding> {
     found
 }
 
-/// Whether a file can be written, or made where none is.
+/// Checks that the file can be written, or created if it does not exist.
 fn can_write(path: &Path) -> Result<(), String> {
     let refused = |error: nix::Error| nats_base::process::errno::error_text(&error.into());
     if path.is_dir() {

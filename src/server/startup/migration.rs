@@ -38,11 +38,12 @@ const DAY: Duration = Duration::from_secs(86_400);
 const EXPIRY_DAYS: u64 = 30;
 /// A hard limit of open files below this is reported, whatever `max_connections` is.
 const FEW_FILES: u64 = 4096;
-/// Free disk below this is reported, as is less than a tenth of what is stored.
+/// Free disk space is reported if it is below this size, or below a tenth of the stored data.
 const LITTLE_DISK_BYTES: u64 = 1 << 30;
 /// A Go server of 2.15 allows a stream this many consumers, unless a limit is configured.
 const GO_MAX_CONSUMERS: usize = 1000;
-/// A line about a breaking difference names this many of the users, accounts or assets affected.
+/// The maximum number of affected users, accounts or assets named in a line about a breaking
+/// difference.
 const MAX_NAMED: usize = 20;
 /// Directories that the operating system may clear.
 const TEMPORARY: [&str; 4] = ["/tmp", "/var/tmp", "/dev/shm", "/run"];
@@ -51,7 +52,7 @@ const STORE_KEYS: &str = "jetstream.store_dir|store_dir|storedir|jetstream";
 /// The kinds of notes, in the order in which they are printed.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum NoteKind {
-    /// This server would not serve something that is there.
+    /// This server would not serve part of the existing deployment.
     Problem,
     /// A difference can break this deployment, depending on what its clients and peers do.
     MayBreak,
@@ -79,12 +80,12 @@ impl NoteKind {
 struct Notes {
     places: KeyPositions,
     lines: Vec<(NoteKind, String)>,
-    /// Who is affected by each breaking difference. A difference gets one line for all of them.
+    /// The names affected by each breaking difference. Each difference is printed as one line.
     affected: BTreeMap<&'static str, BTreeSet<String>>,
 }
 
 impl Notes {
-    /// Adds a line, with the place of the first of `keys` that the configuration has.
+    /// Adds a line, with the location of the first of `keys` that appears in the configuration.
     fn add(&mut self, kind: NoteKind, keys: &str, text: &str) {
         let place = self.places.find(keys).map(|place| format!(" ({place})")).unwrap_or_default();
         self.lines.push((kind, format!("{text}{place}")));
@@ -217,7 +218,7 @@ fn tls_blocks(options: &Options) -> impl Iterator<Item = (&'static str, &TlsOpti
 }
 
 fn check_tls_block(keys: &str, tls: &TlsOptions, options: &Options, notes: &mut Notes) {
-    // Without stapling no responder is asked.
+    // Disable stapling, so that no OCSP responder is contacted.
     let alone = Options { ocsp: None, ..options.clone() };
     if let Ok(made) = ServerTls::new(tls, &alone, &Ocsp::new(Arc::new(Logger::new()))) {
         for warning in &made.warnings {
@@ -279,7 +280,8 @@ fn check_jetstream(options: &Options, notes: &mut Notes) {
 }
 
 fn check_store(survey: &Survey, options: &Options, notes: &mut Notes) {
-    // The files of a running server change while they are read, and its journal all the time.
+    // The files of a running server may change while they are read, and its journal changes
+    // constantly.
     for finding in survey.findings.damages() {
         if survey.used_by.is_some() && finding.asset == cluster::inspect::JOURNAL {
             continue;

@@ -129,7 +129,7 @@ impl StoreArguments {
 }
 
 impl End {
-    /// The last sequence of a store that is wanted.
+    /// Returns the last sequence in the store that the arguments select.
     pub(super) fn in_store(&self, store: &mut dyn Store) -> StoreResult<StreamSequence> {
         let last = self.to_seq.map_or(StreamSequence::MAX, StreamSequence::new);
         let Some(time) = self.to_time else { return Ok(last) };

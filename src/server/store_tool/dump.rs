@@ -35,7 +35,8 @@ struct MessageLine<'a> {
     content: Content<'a>,
 }
 
-/// A message. A part that is not UTF-8 is written in Base64, under a name that says so.
+/// A message. A part that is not UTF-8 is written in Base64, under a field name that indicates the
+/// encoding.
 struct Content<'a> {
     time: Timestamp,
     subject: &'a [u8],
@@ -188,7 +189,8 @@ fn dump_log(
     Ok(())
 }
 
-/// Decodes an entry. Both servers begin the name of a consumer's group with `C`.
+/// Decodes an entry. In both this server and the Go server, the name of a consumer's group starts
+/// with `C`.
 fn describe(group: &str, entry: &Entry) -> Result<Value, Failure> {
     let data = &entry.data;
     let is_consumer = group.starts_with('C');

@@ -20,7 +20,7 @@ use std::io::Read;
 use std::path::{Component, Path, PathBuf};
 
 const ARCHIVE: &str = "stream.arc.s2";
-/// Written last, so that an interrupted export is no backup.
+/// This file is written last, so that an interrupted export does not look like a complete backup.
 const MANIFEST: &str = "backup.json";
 const WRITE_BYTES: usize = 1 << 20;
 
@@ -63,7 +63,8 @@ pub(super) fn export(
     Ok(())
 }
 
-/// The directory of a stream's backup. Orphans stay apart, so that an account restores as a whole.
+/// Returns the directory for a stream's backup. Orphans go to a separate directory, so that an
+/// account can be restored as a whole.
 fn target(output: &Path, place: &StreamPlace) -> PathBuf {
     match place.orphan() {
         Some(orphan) => output.join("orphans").join(orphan),
@@ -71,7 +72,7 @@ fn target(output: &Path, place: &StreamPlace) -> PathBuf {
     }
 }
 
-/// Refuses to replace a backup, and to write into the store directory by whichever path.
+/// Fails if the export would overwrite a backup, or write into the store directory by any path.
 fn check_target(dir: &Path, store_dir: &Path) -> Result<(), Error> {
     let absolute = std::path::absolute(dir)?;
     let existing = absolute.ancestors().find(|above| above.exists()).unwrap_or(&absolute);

@@ -26,12 +26,13 @@ const FAILURE_STATUS: u8 = 2;
 
 #[derive(Debug, thiserror::Error)]
 enum Error {
-    /// The command cannot do what it was asked for.
+    /// The command cannot carry out the request.
     #[error("{0}")]
     Refused(String),
     #[error("cannot write: {0}")]
     Output(#[from] io::Error),
-    /// One stream or log cannot be read. That is damage, and the command goes on with the next.
+    /// One stream or log cannot be read. This is reported as corruption, and the command continues
+    /// with the next one.
     #[error("{0}")]
     Unreadable(#[from] cluster::inspect::Failure),
 }
@@ -46,12 +47,12 @@ impl From<StoreError> for Error {
 pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     match execute(&Arguments::parse_from(arguments).command) {
         Ok(status) => status,
-        // The reader, such as `head`, has seen enough.
+        // The reader, such as `head`, has closed the pipe.
         Err(Error::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => {
             ExitCode::from(FAILURE_STATUS)
         }
         Err(error) => {
-            // Nobody is left to be told of a closed stream.
+            // If standard error is closed, there is nowhere to report that.
             let _ = writeln!(io::stderr(), "nats-server store: {error}");
             ExitCode::from(FAILURE_STATUS)
         }
@@ -70,7 +71,7 @@ fn execute(command: &Command) -> Result<ExitCode, Error> {
     };
     let closed = session.close(report.findings());
 
-    // The findings may tell why the command has failed.
+    // The findings may explain why the command failed.
     out.flush()?;
     if done.is_err() || matches!(command, Command::Dump(_)) {
         report.print(command.source().json, &mut io::stderr())?;

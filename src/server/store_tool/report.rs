@@ -26,12 +26,13 @@ impl Report {
         &mut self.findings
     }
 
-    /// Adds a table. Each row is an object, of which `columns` names the fields for people.
+    /// Adds a table. Each row is an object; `columns` names the fields shown in human-readable
+    /// output.
     pub(super) fn add(&mut self, name: &'static str, columns: &'static str, rows: Vec<Value>) {
         self.tables.push(Table { name, columns, rows });
     }
 
-    /// Prints the tables, which it gives up, and the findings.
+    /// Prints the tables and the findings. The tables are consumed.
     pub(super) fn print(&mut self, as_json: bool, out: &mut dyn Write) -> io::Result<()> {
         let tables = std::mem::take(&mut self.tables).into_iter();
         if as_json {

@@ -19,7 +19,7 @@ const BAR: &str = "{spinner} {prefix} {msg} {wide_bar} {percent}% {elapsed}";
 /// How much of a stream is read when it is opened.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Depth {
-    /// As much as a start reads.
+    /// Only the data that is read at startup.
     Recover,
     /// Every block.
     Verify,
@@ -32,7 +32,7 @@ pub(super) struct OpenDirectory<'a> {
     source: &'a StoreArguments,
     dir: PathBuf,
     inspector: Inspector,
-    /// On standard error, if that is a terminal.
+    /// Drawn on standard error, if that is a terminal.
     bar: ProgressBar,
 }
 
@@ -94,7 +94,7 @@ impl<'a> OpenDirectory<'a> {
         self.inspector.streams().filter(is_selected).collect()
     }
 
-    /// Opens and visits each selected stream. One that cannot be read becomes a finding.
+    /// Opens and visits each selected stream. An unreadable stream is recorded as a finding.
     pub(super) fn each_stream(
         &self,
         depth: Depth,
@@ -127,7 +127,8 @@ impl<'a> OpenDirectory<'a> {
         Ok(())
     }
 
-    /// Fails if a server has started on the directory meanwhile: the tool does not keep one out.
+    /// Fails if a server has started on the directory in the meantime. The tool does not prevent
+    /// that.
     pub(super) fn close(self, findings: &mut Findings) -> Result<(), Error> {
         self.bar.finish_and_clear();
         self.inspector.finish(findings);
@@ -139,7 +140,8 @@ pub(super) fn refused(path: &Path, why: impl Display) -> Error {
     Error::Refused(format!("{}: {why}", path.display()))
 }
 
-/// Whether the accounts are one level further down. An account may be called `jetstream` too.
+/// Returns whether the account directories are one level below `dir`. An account may also be named
+/// `jetstream`.
 fn is_store_dir(dir: &Path) -> bool {
     let inner = dir.join(STORE_DIR_NAME);
     inner.is_dir() && !(dir.ends_with(STORE_DIR_NAME) && inner.join("streams").is_dir())

@@ -1,4 +1,4 @@
-//! The authorization callout: a service decides who a connection is.
+//! The authorization callout: an external service authenticates connections.
 //!
 //! * [`request`]: builds the request to the service;
 //! * [`response`]: validates its response;

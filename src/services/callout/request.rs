@@ -84,7 +84,7 @@ fn token_of(client: &ClientShared, o: &ConnectOptions) -> String {
 fn tls(server: &ServerCore, client: &ClientShared) -> Option<TlsInformation> {
     let state = client.tls()?;
     let options = server.options();
-    // Each port has a block of its own.
+    // Each port has its own TLS block.
     let block = match client.kind {
         ConnectionType::Websocket | ConnectionType::MqttWs | ConnectionType::LeafnodeWs => {
             &options.websocket.tls
@@ -108,8 +108,8 @@ fn tls(server: &ServerCore, client: &ClientShared) -> Option<TlsInformation> {
     Some(information)
 }
 
-/// Returns the chains from the client's certificate to a trusted certificate, in PEM. There are none
-/// if the certificate has expired or lost its authority since the handshake.
+/// Returns the chains from the client's certificate to a trusted certificate, in PEM. There is no
+/// chain if the certificate has expired or its CA is no longer trusted since the handshake.
 fn verified_chains(presented: &[Box<[u8]>], ca: Option<&[u8]>) -> Option<Vec<Vec<String>>> {
     let presented = trust::parse_all(presented).ok()?;
     let trust = TrustStore::new(ca).ok()?;

@@ -21,42 +21,42 @@ use std::sync::Arc;
 
 /// What a response must match: its signer, the user and the server.
 pub(crate) struct Expectation<'a> {
-    /// The account in which the service was asked.
+    /// The account in which the request was sent to the service.
     pub account: &'a str,
-    /// The key under which the user is to be known.
+    /// The public key that identifies the user.
     pub user_key: &'a str,
     /// The server's id.
     pub server_id: &'a str,
-    /// Who may answer.
+    /// The keys that may sign the response.
     pub authority: Authority<'a>,
     /// How the client connected.
     pub arrival: Arrival,
-    /// What time it is.
+    /// The current time.
     pub now: Timestamp,
 }
 
 /// How a client connected, which its user's claims may restrict.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Arrival {
-    /// What kind of connection it is.
+    /// The connection type.
     pub kind: ConnectionType,
     /// The client's address.
     pub address: IpAddr,
-    /// A trusted proxy is required, whatever the service says.
+    /// A trusted proxy is required, regardless of the service's response.
     pub proxy_required: bool,
     /// The client came through a trusted proxy.
     pub trusted_proxy: bool,
 }
 
-/// Who may answer.
+/// The keys that may sign a response.
 pub(crate) enum Authority<'a> {
-    /// This key signs the user.
+    /// This key must sign the user JWT.
     Issuer(&'a str),
-    /// The account, which may put users into these others.
+    /// The service's account, and the other accounts in which it may place users.
     Account(&'a Trust, &'a [String]),
 }
 
-/// Why a connection is refused: the state in which it is closed, and the reason for the log.
+/// A rejected login: the state in which the connection is closed, and the reason for the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Refusal {
     /// The state in which the connection is closed.
@@ -89,7 +89,7 @@ pub(crate) struct ValidatedResponse {
 /// Decrypts a sealed response.
 pub(crate) type Open<'a> = &'a dyn Fn(&[u8]) -> Result<Vec<u8>, String>;
 
-/// Checks a reply. `open` is there if the request was sealed.
+/// Validates a response. `open` is given if the request was encrypted.
 ///
 /// # Errors
 /// Returns the reason if the connection is refused.

@@ -1,7 +1,7 @@
-//! The thread that asks authorization services and waits for their replies.
+//! The thread that sends requests to authorization services and waits for their responses.
 //!
-//! The accounts of the services take [turns](TenantQueues): a tenant decides how many logins there
-//! are, and how long the permissions in its responses take to compile.
+//! The services' accounts take [turns](TenantQueues), because a tenant controls how many logins
+//! there are, and how long the permissions in its responses take to compile.
 
 use super::XKEY_HEADER;
 use super::request::build;
@@ -36,7 +36,7 @@ const SEAL_VERSION: &[u8] = b"xkv1";
 const SEAL_HEAD_BYTES: usize = SEAL_VERSION.len() + 24;
 /// How long the thread works before it looks for new requests and responses.
 const TURN: Duration = Duration::from_millis(2);
-/// The responses that may wait for one account's turn.
+/// The maximum size of the responses queued for one account.
 const MAX_QUEUED_BYTES: usize = 128 * 1024 * 1024;
 /// How long a login may wait for its account's turn, unless the timeout for logins is longer.
 const MAX_QUEUED_TIME: Duration = Duration::from_secs(10);
@@ -75,14 +75,15 @@ impl Pending {
     }
 }
 
-/// The next step of a login. A connection has at most one.
+/// The next step of a login. A connection has at most one step queued.
 enum Work {
     Ask(Box<CalloutRequest>),
-    /// Resumes the request with that reply subject, which does not time out meanwhile.
+    /// Resumes the request with that reply subject. The request does not time out while it is
+    /// queued.
     Resume(Vec<u8>, Box<Pending>, Input),
 }
 
-/// What a request has waited for.
+/// The input that a request was waiting for.
 enum Input {
     Response(Vec<u8>),
     Fetched(Fetched),
@@ -104,9 +105,9 @@ struct Thread {
     clients: HashMap<u32, CalloutClient>,
     /// The pending requests, by reply subject.
     pending: HashMap<Vec<u8>, Pending>,
-    /// No pending request has an earlier deadline.
+    /// A lower bound on the deadlines of the pending requests.
     next_expiry: Option<Instant>,
-    /// The work by the account of its service, with the time when it was queued.
+    /// Queued work by service account, with the time when each item was queued.
     queues: TenantQueues<(Instant, Work)>,
 }
 
@@ -176,7 +177,8 @@ impl Thread {
                 }
             }
 
-            // Before the work: a response that arrives meanwhile is not late.
+            // Expire requests before doing the work, so that a response that arrives during the
+            // work does not count as late.
             self.expire();
             self.serve_accounts();
             if wake == Wake::Closed {
@@ -195,7 +197,7 @@ impl Thread {
         let now = Instant::now();
         match ask.callout_target.policy.account(self.context.server()) {
             Some(account) => self.queues.push_uncounted(account.id, (now, Work::Ask(ask)), now),
-            // It is refused at once.
+            // The login is rejected immediately.
             None => self.ask(ask),
         }
     }
@@ -211,7 +213,7 @@ impl Thread {
         }
     }
 
-    /// Does waiting work for one [`TURN`].
+    /// Processes queued work for one [`TURN`].
     fn serve_accounts(&mut self) {
         let timeout = Duration::from_millis(self.context.server().settings().auth_timeout_ms);
         let mut began = Instant::now();

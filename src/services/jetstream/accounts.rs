@@ -1,9 +1,10 @@
-//! Changes of accounts while the server runs: a reload, or claims that are fetched or updated.
+//! Applies account changes while the server runs: after a reload, or when claims are fetched or
+//! updated.
 //!
-//! An account may bring or take away many stored streams, and a store without an index takes
-//! seconds to open. So changes pass through the thread `jetstream-open`, one after the other. It
-//! opens and closes the stores while the shards go on, and has each shard start or stop the streams
-//! a bounded part at a time. In a cluster the assignments decide what is opened.
+//! Adding or removing an account may start or stop many stored streams, and a store without an
+//! index takes seconds to open. The thread `jetstream-open` therefore applies the changes one at a
+//! time. It opens and closes the stores while the shards keep running, and has each shard start or
+//! stop the streams in bounded steps. In a cluster, the assignments decide which stores are opened.
 
 use super::Handle;
 use super::worker::now;
@@ -22,15 +23,16 @@ use std::time::Duration;
 /// How often the thread checks whether JetStream has stopped while it waits for a shard.
 const STOP_CHECK: Duration = Duration::from_millis(50);
 
-/// A change that waits for those before it.
+/// A queued account change.
 pub(super) type AccountCommand = Box<dyn FnOnce(&Handle) + Send>;
 
 /// Opened streams by shard, and by the position of their account in the change.
 type OpenedAccounts = BTreeMap<(usize, usize), OpenedAccount>;
 
-/// New limits of accounts, on their way to all shards.
+/// New account limits to be applied on all shards.
 struct AccountChanges {
-    /// The accounts, and whether each is admitted. The first shard to get there decides for all.
+    /// The accounts, and whether each is admitted. The first shard to process an account decides
+    /// for all shards.
     accounts: Vec<(AccountSpec, OnceLock<bool>)>,
     opened: Mutex<OpenedAccounts>,
 }
@@ -58,8 +60,8 @@ impl AccountChanges {
 }
 
 impl Handle {
-    /// Tells all shards what accounts may do from now on. `done` is called when they know, or
-    /// JetStream has stopped meanwhile. Returns `false` if it had stopped before.
+    /// Sends the accounts' new limits to all shards. `done` is called when the shards have applied
+    /// them, or when JetStream stops. Returns `false` if JetStream had already stopped.
     pub fn set_accounts(
         &self,
         accounts: Vec<AccountSpec>,
@@ -133,7 +135,7 @@ impl Handle {
         Some(())
     }
 
-    /// Opens the streams that these accounts would bring back. `None` if JetStream stops.
+    /// Opens the stored streams of these accounts. Returns `None` if JetStream stops.
     fn open_stored(&self, accounts: &[AccountSpec]) -> Option<OpenedAccounts> {
         let mut opened = OpenedAccounts::new();
         if self.settings.clustered.is_some() {
@@ -165,8 +167,8 @@ impl Handle {
     fn unload_account(&self, name: &str) -> Option<()> {
         let parallel_for =
             self.on_shard(0, |engine, _, _| engine.engine().files().parallel_for().clone())?;
-        // The first shard holds the account's subscription to the API. It goes first, so that
-        // requests stop early.
+        // The first shard holds the account's API subscription, so it is unloaded first to stop
+        // requests early.
         for shard in 0..self.shards.len() {
             let mut warnings: Vec<String> = Vec::new();
             loop {
@@ -210,8 +212,8 @@ impl Handle {
         }
     }
 
-    /// Whether a shard may still answer. A reply may bring files that must be closed, so none is
-    /// given up earlier.
+    /// Returns whether a shard may still reply. A reply may contain files that must be closed, so
+    /// callers keep waiting as long as this is true.
     fn has_workers(&self) -> bool {
         *self.running.lock() > 1
     }

@@ -1,17 +1,18 @@
-//! Messages that a shard has taken from an inbox and not yet handed to its engine.
+//! Messages that a shard has taken from an inbox and not yet passed to its engine.
 //!
-//! An inbox holds up to 8 MiB, which is tens of milliseconds of work, and seconds if they are
-//! requests. So a pass dispatches only what fits into a slice of time, and accounts take turns: a
-//! message waits behind those of its own account, not behind another one's flood.
+//! An inbox holds up to 8 MiB, which is tens of milliseconds of work, or seconds if the messages
+//! are requests. A pass therefore dispatches only what fits into a time slice, and accounts take
+//! turns: a message waits behind the messages of its own account, but not behind a flood from
+//! another account.
 //!
-//! A *round* is what was there when it began. Batches that arrive during it are served too, but do
-//! not prolong it.
+//! A *round* consists of the batches that were queued when it began. Batches that arrive during a
+//! round are served too, but do not prolong it.
 //!
-//! In a cluster, the system account carries the requests of other accounts, from other servers and
-//! from the meta shard. Each counts as a message of the account that it is for.
+//! In a cluster, the system account relays the requests of other accounts, from other servers and
+//! from the meta shard. A relayed request counts as a message of the account that it is for.
 //!
-//! Invariants: the messages of an account keep their order. A message of the system account itself
-//! overtakes nothing and is not overtaken, because it may be about any account.
+//! Invariants: the messages of an account keep their order. The system account's own messages are
+//! never reordered with any other message, because they may concern any account.
 
 use ahash::RandomState;
 use nats_core::internal::{Batch, Inbox, Received};
@@ -22,11 +23,12 @@ use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// The cost, in bytes stored, after which the clock is read again and the next account follows:
-/// some 20 small messages.
+/// The cost, in stored bytes, after which the clock is read again and the next account is served:
+/// about 20 small messages.
 pub(super) const COST_BETWEEN_CHECKS: usize = 8 << 10;
 
-/// The id of the account whose messages a lane holds. `None` keeps the order with all others.
+/// The id of the account whose messages a lane holds. Messages in the lane `None` keep their order
+/// relative to all other messages.
 type LaneKey = Option<u32>;
 
 /// Consecutive messages of a batch that are for one lane, and not dispatched yet.
@@ -68,7 +70,8 @@ pub(super) struct Backlog {
     lanes: HashMap<LaneKey, VecDeque<Run>, RandomState>,
     /// The lanes in the order of their turns.
     turns: VecDeque<LaneKey>,
-    /// The number of the first batch after the round, and how many of the round are unfinished.
+    /// The number of the first batch after the round, and the number of unfinished batches in the
+    /// round.
     round_end: u64,
     left_in_round: usize,
 }
@@ -99,12 +102,12 @@ impl Backlog {
         self.batches.is_empty()
     }
 
-    /// Whether everything that was there when the last round began is dispatched.
+    /// Returns whether all batches of the last round have been dispatched.
     pub fn is_round_over(&self) -> bool {
         self.left_in_round == 0
     }
 
-    /// Whether a message of the system account keeps others from their turns.
+    /// Returns whether a message of the system account is blocking other accounts' messages.
     pub fn has_barrier(&self) -> bool {
         !self.arrived.is_empty()
     }
@@ -126,7 +129,7 @@ impl Backlog {
         self.admit();
     }
 
-    /// Splits a batch into runs, at least one.
+    /// Splits a batch into one or more runs.
     fn add_runs(&mut self, number: u64, batch: &Batch) {
         let mut rest = Run { lane: None, batch: number, messages: 0..batch.len() };
         let Some(server) = &self.server else { return self.arrived.push_back(rest) };
@@ -135,7 +138,7 @@ impl Backlog {
             return self.arrived.push_back(Run { lane: batch.account(), ..rest });
         }
 
-        // A flood repeats one client's details, which are then parsed once.
+        // A flood of requests repeats the same client details, so parse them only once.
         let mut last_info = None;
         let mut last_owner = None;
         for (at, message) in batch.iter().enumerate() {
@@ -157,10 +160,10 @@ impl Backlog {
         self.arrived.push_back(rest);
     }
 
-    /// Moves runs into their lanes, up to one that must wait for all before it.
+    /// Moves runs into their lanes, stopping at a run that must wait for all earlier runs.
     fn admit(&mut self) {
         while let Some(key) = self.arrived.front().map(|next| next.lane) {
-            // The lane without an account never runs beside another one.
+            // The lane without an account is never served together with another lane.
             if self.turns.front().is_some_and(|other| other.is_none() != key.is_none()) {
                 return;
             }
@@ -172,9 +175,9 @@ impl Backlog {
         }
     }
 
-    /// Dispatches messages until the round is over or `is_over` says so; at least one. `dispatch`
-    /// returns the cost of a message. A finished batch goes back to the inbox, which then has room
-    /// for more.
+    /// Dispatches at least one message, and continues until the round ends or `is_over` returns
+    /// `true`. `dispatch` returns the cost of a message. A finished batch is returned to the inbox,
+    /// which frees room there.
     pub fn serve(
         &mut self,
         mut is_over: impl FnMut() -> bool,
@@ -260,8 +263,8 @@ mod tests {
             Rig { senders, publisher: Publisher::new(server), inbox, backlog }
         }
 
-        /// Hands over batches. The first letter of a subject is its account. After a colon, it
-        /// names the account that it claims to be a request of.
+        /// Sends batches. The first letter of a subject names its account. A letter after a colon
+        /// names the account whose request the message claims to relay.
         fn send(&mut self, batches: &[&str]) {
             for batch in batches {
                 for subject in batch.split(' ') {
@@ -280,7 +283,7 @@ mod tests {
             }
         }
 
-        /// The subjects of one pass, which has time for two messages.
+        /// Runs a pass that has time for two messages, and returns their subjects.
         fn pass(&mut self) -> String {
             let mut subjects = Vec::new();
             self.backlog.refill();
@@ -307,7 +310,7 @@ mod tests {
         assert!(rig.backlog.is_empty() && rig.inbox.pending_bytes() == 0);
     }
 
-    /// A message waited for up to 8 MiB of another account.
+    /// Regression test: a message waited behind up to 8 MiB from another account.
     #[test]
     fn accounts_take_turns() {
         let mut rig = Rig::new();
@@ -317,7 +320,8 @@ mod tests {
         assert_eq!(rig.passes(), ["a4 a5", "b2 b3", "a6 a7", "a8"]);
     }
 
-    /// One account's 2,000 gets of a large message held the publishes of all others for seconds.
+    /// Regression test: one account's 2,000 gets of a large message delayed the publishes of all
+    /// other accounts for seconds.
     #[test]
     fn relayed_requests_and_mixed_batches_wait_in_the_lanes_of_their_accounts() {
         let mut rig = Rig::new();

@@ -1,8 +1,9 @@
-//! The subjects of a domain: mappings to those of the API, in every account.
+//! The subject mappings from a JetStream domain to the API, which every account gets.
 
 use nats_core::account::DOMAIN_SUBJECTS;
 
-/// The mappings of a domain in the system account, whose users ask servers behind leafnodes.
+/// Returns the domain's mappings for the system account, whose users send requests to servers
+/// behind leafnodes.
 pub(super) fn of_system(domain: &str) -> Vec<(String, String)> {
     vec![(format!("$JS.{domain}.API.>"), "$JS.API.>".to_owned())]
 }

@@ -38,11 +38,11 @@ use sublist::Subscription as _;
 
 type Map<K, V> = HashMap<K, V, RandomState>;
 
-/// The lowest bits of a tag tell what its number stands for; they are zero where it has to be
-/// looked up.
+/// The lowest bits of a tag give the kind of target that its number identifies. They are zero if
+/// the target has to be looked up.
 const KIND_BITS: u32 = 4;
 
-/// Subscriptions that are ended at a time.
+/// The maximum number of subscriptions removed in one turn.
 const MAX_ENDED_PER_TURN: usize = 500;
 
 /// The subscriptions, watches and internal clients that a shard's engine has asked for.
@@ -54,18 +54,18 @@ pub(super) struct Subscriptions {
     accounts: Map<String, Arc<Account>>,
     clients: Map<(String, ClientId), Arc<Client>>,
     system: Option<Arc<Client>>,
-    /// The tags of targets that have no tag by themselves, never used twice.
+    /// The last tag allocated to a target whose tag cannot be computed. Tags are never reused.
     last_tag: u64,
     tags: Map<Target, u64>,
     targets: Map<u64, Target>,
     pub held: Arc<ShardInterests>,
-    /// Subscriptions of streams that are gone and had very many, until they are ended.
+    /// Subscriptions that remain to be removed, from deleted streams that had very many.
     ending: Vec<Interest>,
     /// This shard's subscription for [`Target::Fallback`], by the name of the account.
     fallbacks: Map<String, Fallback>,
     /// The watches of consumers, with their accounts.
     watches: Map<u64, (Arc<Account>, Arc<Watch>)>,
-    /// The client that sent last: most messages come from the same one.
+    /// Caches the last sender, because most messages come from the same client.
     last_sender: Option<(String, ClientId, Arc<Client>)>,
     /// Other servers have JetStream too.
     clustered: bool,
@@ -74,7 +74,7 @@ pub(super) struct Subscriptions {
     pub budget: MatchBudget,
 }
 
-/// A shard's subscription in [`Account::fallbacks`]. It ends when this is dropped.
+/// A shard's subscription in [`Account::fallbacks`]. Dropping this value unsubscribes.
 struct Fallback {
     account: Arc<Account>,
     subscription: Arc<Subscription>,
@@ -90,12 +90,12 @@ impl Drop for Fallback {
     }
 }
 
-/// The tag of a target that is known by one number. Consumers are many and have several: none is
-/// kept for them.
+/// Computes the tag of a target that one number identifies. There are many consumers with several
+/// tags each, so their tags are not stored.
 fn tag_of(target: Target) -> Option<u64> {
     let (kind, id) = match target {
         Target::Cluster | Target::Forwarded | Target::Fallback | Target::Source(..) => return None,
-        // All shards know it by the same tag.
+        // All shards use the same tag for the API.
         Target::Api => (14, 0),
         Target::Publish(id) => (1, id.get()),
         Target::DirectGet(id) => (2, id.get()),
@@ -181,7 +181,7 @@ impl Subscriptions {
         }
     }
 
-    /// What a message with that tag is for.
+    /// Returns the target of messages with that tag.
     pub fn target(&self, tag: u64) -> Option<Target> {
         target_of(tag).or_else(|| self.targets.get(&tag).copied())
     }
@@ -239,7 +239,7 @@ impl Subscriptions {
         Some(client)
     }
 
-    /// Ends a bounded number of unwanted subscriptions. Returns whether more are left.
+    /// Removes a bounded number of obsolete subscriptions. Returns whether more are left.
     pub fn end_some(&mut self) -> bool {
         let rest = self.ending.len().saturating_sub(MAX_ENDED_PER_TURN);
         self.ending.drain(rest..).for_each(Interest::end);
@@ -301,8 +301,8 @@ impl<'a> Driver<'a> {
     }
 }
 
-/// Whether anybody would get a message. The API's `$JS.API.>` matches pull requests and direct gets
-/// too, but takes none of them.
+/// Returns whether a message on `subject` would have a receiver. The API's `$JS.API.>` also matches
+/// pull requests and direct gets, but does not serve them.
 fn has_interest(account: &Account, subject: &[u8]) -> bool {
     if !jetstream_api::subjects::is_served_by_asset(subject) {
         // A request from another cluster can overtake the interest in its reply subject.
@@ -316,13 +316,14 @@ fn has_interest(account: &Account, subject: &[u8]) -> bool {
 
 impl Host for Driver<'_> {
     fn send(&mut self, account: &str, from: ClientId, message: Outgoing<'_>) -> bool {
-        // No clone of the server here: all shards would write its reference count for every
-        // message.
+        // Do not clone the server's `Arc` here: all shards would write its reference count for
+        // every message.
         let is_known = self.subscriptions.client(self.publisher.server(), account, from).is_some();
         let Subscriptions { last_sender, budget, .. } = &mut *self.subscriptions;
         let Some((.., client)) = last_sender.as_ref().filter(|_| is_known) else { return false };
 
-        // A group in its owner's account would lose its leader behind deferred messages.
+        // A RAFT group that uses its owner's account would lose its leader if its messages queued
+        // behind deferred messages.
         if from.is_group() {
             return send_now(self.publisher, client, message);
         }
@@ -443,7 +444,8 @@ impl Host for Driver<'_> {
         }
 
         let tag = subscriptions.tag(target);
-        // Requests that only a stream or consumer answers find no responder without it.
+        // A request that only a stream or consumer answers must get "no responders" if that asset
+        // does not exist.
         let is_service = target == Target::Api;
         let is_system = subscriptions.system.as_ref().is_some_and(|c| c.account().name == account);
         let refuses = (is_service && !is_system).then_some(is_served_by_asset as fn(&[u8]) -> bool);
@@ -469,7 +471,8 @@ impl Host for Driver<'_> {
                 && interest.subscription().subject() == subject.as_bytes()
                 && interest.account().name == account
         };
-        // Of very many, those that came last go first.
+        // Search from the end: when there are very many subscriptions, the newest are removed
+        // first.
         if let Some(held) = self.subscriptions.held.lock().get_mut(&(tag >> KIND_BITS))
             && let Some(at) = held.iter().rposition(is_match)
         {
@@ -537,7 +540,7 @@ impl Host for Driver<'_> {
         let Some(Delivery { subject, queue }) = delivery else { return false };
         let Some(account) = subscriptions.accounts.get(account) else { return false };
         let (subject, queue) = (subject.as_bytes(), queue.map(str::as_bytes));
-        // A deliver subject is literal, which was checked.
+        // A deliver subject has already been validated as literal.
         let Ok(watch) = subscriptions.inbox.watch(account, subject, queue, tag) else {
             return false;
         };
@@ -552,8 +555,8 @@ impl Host for Driver<'_> {
         let is_awaited = |found: Arc<Account>| {
             found.trust().is_none() || found.is_opening.load(Ordering::Relaxed)
         };
-        // The account loader tells the engine what the claims allow; the log says if there are
-        // none.
+        // The account loader passes the claims' limits to the engine, and logs if there are no
+        // claims.
         nkey::is_public(KeyType::Account, account)
             && server.account(account).is_none_or(is_awaited)
             && server.fetch_account_then(account.to_owned(), Box::new(|_| {}))
@@ -651,7 +654,8 @@ impl Host for Driver<'_> {
     }
 }
 
-/// The stream that a line of the engine names, as `'ACCOUNT > STREAM'` or `'ACCOUNT > STREAM > …'`.
+/// Returns the stream named in a log line of the engine, as `'ACCOUNT > STREAM'` or
+/// `'ACCOUNT > STREAM > …'`.
 fn stream_in(text: &str) -> About<'_> {
     let named = text.split('\'').skip(1).step_by(2).find_map(|quoted| quoted.split_once(" > "));
     let Some((account, rest)) = named else { return About::default() };

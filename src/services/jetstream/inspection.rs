@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 pub use super::store_lock::check_unused;
 
-/// The directory of the accounts of a server with these options.
+/// Returns the directory that contains the account directories of a server with these options.
 pub fn store_dir(options: &Options) -> PathBuf {
     let (StoreDir::Lasting(dir) | StoreDir::Temporary(dir)) = settings::store_dir(options);
     dir

@@ -1,8 +1,9 @@
-//! The subscriptions of a shard, where another thread can reach them while the shard hangs.
+//! A shard's subscriptions, kept where another thread can reach them while the shard hangs.
 //!
-//! A shard writes to its stores under its lock, so a frozen file system stops it. Its groups then
-//! elect other leaders, but its subscriptions would go on taking a share of the direct gets, and
-//! fill its inbox. Those of unreplicated assets stay: their messages can only wait.
+//! A shard writes to its stores while holding its lock, so a frozen file system blocks the shard.
+//! Its RAFT groups then elect other leaders, but its subscriptions would keep receiving a share of
+//! the direct gets, and fill its inbox. The subscriptions of unreplicated assets are kept, because
+//! no other server can serve their messages.
 
 use super::driver::target_of;
 use ::sublist::SublistError;
@@ -14,10 +15,10 @@ use smallvec::SmallVec;
 use std::collections::{BTreeSet, HashMap};
 
 pub(super) type Interests = SmallVec<[Interest; 2]>;
-/// The subscriptions of each stream and consumer, by what their tags have in common.
+/// The subscriptions of each stream and consumer, keyed by the number that their tags share.
 type ByNumber = HashMap<u64, Interests, RandomState>;
 
-/// The subscriptions of a shard. Nobody holds their lock during a call to the disk.
+/// The subscriptions of a shard. Their lock is never held during disk I/O.
 #[derive(Default)]
 pub(super) struct ShardInterests(Mutex<InterestsState>);
 
@@ -42,7 +43,7 @@ impl ShardInterests {
         }
     }
 
-    /// Leaves the clients of replicated assets to the other servers.
+    /// Suspends the subscriptions of replicated assets, so that other servers serve their clients.
     pub fn suspend(&self) {
         let state = &mut *self.0.lock();
         if std::mem::replace(&mut state.is_suspended, true) {

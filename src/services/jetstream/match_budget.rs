@@ -1,4 +1,4 @@
-//! Each account's share of the matching in one pass of a shard.
+//! Limits the subject matching that each account may cause in one pass of a shard.
 //!
 //! The engine budgets its turns by messages. But an account's subscriptions decide what it costs to
 //! send one, or to look up its interest, and that may be milliseconds. So the driver does both
@@ -24,28 +24,31 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// A call of up to so many steps is not charged: the engine's own budgets allow for it.
+/// A call of up to this many steps is not charged, because the engine's own budgets allow for it.
 const FREE_STEPS: usize = 256;
-/// What an account may spend in a pass on messages, and again on lookups: a few milliseconds.
+/// The steps that an account may spend on messages in one pass, and separately on lookups: a few
+/// milliseconds.
 const BUDGET_STEPS: usize = 250_000;
-/// The most that one lookup is charged. A consumer needs three in one pass to serve a pull request.
+/// The maximum charge for one lookup. A consumer needs three lookups in one pass to serve a pull
+/// request.
 const MAX_LOOKUP_STEPS: usize = BUDGET_STEPS / 4;
-/// Sending so many deferred bytes counts as a step, so that cheap messages end a turn too.
+/// Sending this many deferred bytes counts as one step, so that cheap messages also end a turn.
 const BYTES_PER_STEP: usize = 16;
 
-/// What a deferred message takes besides its parts.
+/// The memory overhead of a deferred message.
 const OVERHEAD_BYTES: usize = 256;
-/// Consumers wait while their account has more deferred deliveries. They have a limit of their own,
-/// so that consumers and publishers do not starve each other.
+/// Consumers wait while their account has more than this many bytes of deferred deliveries.
+/// Deliveries have a separate limit, so that consumers and publishers do not starve each other.
 const MAX_DELIVERY_BYTES: usize = 256 << 10;
-/// With more deferred bytes, the account's input is slowed down.
+/// Above this many deferred bytes, the account's input is throttled.
 const THROTTLE_BYTES: usize = 1 << 20;
-/// With more deferred bytes, the account's consumers and direct gets wait.
+/// Above this many deferred bytes, the account's consumers and direct gets wait.
 const BACKED_UP_BYTES: usize = 4 << 20;
-/// With more deferred bytes, further messages are dropped. Timers cannot be slowed down.
+/// Above this many deferred bytes, further messages are dropped. This is needed because timers
+/// cannot be throttled.
 const MAX_DEFERRED_BYTES: usize = 64 << 20;
 
-/// A reply of more bytes is not queued on a link that is nearly full.
+/// A reply larger than this is not queued on a link that is nearly full.
 const LARGE_REPLY_BYTES: usize = 4 << 10;
 
 /// The budgets of one shard; see the module.
@@ -138,8 +141,8 @@ impl MatchBudget {
     }
 
     /// Call this before dispatching a message of the account. If the account is far behind, this
-    /// spends its turn on deferred messages and returns true. Its input then fills the inbox, which
-    /// holds its publishers back.
+    /// spends its turn on deferred messages and returns true. The account's input then fills the
+    /// inbox, which applies backpressure to its publishers.
     pub fn throttle(&mut self, publisher: &mut Publisher, account: &Account) -> bool {
         let behind = self.over_budget(account).filter(|it| it.deferred_bytes > THROTTLE_BYTES);
         let Some(charged) = behind else { return false };
@@ -259,7 +262,8 @@ impl Deferred {
         match self {
             Deferred::Message(from, cause, parts) => {
                 let [to, subject, reply, header, payload] = parts.each_ref().map(Vec::as_slice);
-                // Whatever their size: together, the deferred messages could overrun a link.
+                // Check messages of every size: together, the deferred messages could overrun a
+                // link.
                 if !publisher.would_overrun_link(from.account(), to, header.len() + payload.len()) {
                     publish(
                         publisher,
@@ -273,12 +277,12 @@ impl Deferred {
     }
 }
 
-/// Sends a message whatever it costs. Returns whether it had a receiver.
+/// Sends a message regardless of the budget. Returns whether it had a receiver.
 #[inline]
 pub(super) fn send_now(publisher: &mut Publisher, from: &Client, message: Outgoing<'_>) -> bool {
     let bytes = message.header.len() + message.payload.len();
     let is_large_reply = bytes > LARGE_REPLY_BYTES && message.reply.is_empty();
-    // Nothing paces such replies. Losing one is better than losing the link and its queue.
+    // Such replies have no flow control. Dropping one is better than losing the link and its queue.
     if is_large_reply && publisher.would_overrun_link(from.account(), message.to, bytes) {
         return false;
     }
@@ -287,8 +291,8 @@ pub(super) fn send_now(publisher: &mut Publisher, from: &Client, message: Outgoi
 
 #[inline]
 fn publish(publisher: &mut Publisher, from: &Client, message: Outgoing<'_>) -> bool {
-    // A backup or another account's origin may have written the header, and the next server would
-    // publish a trace where that says.
+    // The header may come from a backup or from another account's origin stream, and the next
+    // server would publish a trace to the subject that the header names.
     let untraced = message_trace::disabled_in(message.header);
     let sent = Message {
         subject: message.subject,
@@ -296,7 +300,8 @@ fn publish(publisher: &mut Publisher, from: &Client, message: Outgoing<'_>) -> b
         header: untraced.as_deref().unwrap_or(message.header),
         body: message.payload,
     };
-    // A stream that stores the deliveries paces the consumer as it paces a client.
+    // A stream that stores the deliveries applies backpressure to the consumer, as it does to a
+    // client.
     let bytes = sent.header.len() + sent.body.len();
     if message.cause == Cause::Delivery
         && bytes >= MIN_CREDITED_BYTES

@@ -1,10 +1,10 @@
-//! JetStream of this server: from its configuration to its threads.
+//! Runs JetStream on this server: its configuration and its threads.
 //!
-//! The streams are spread over shards, each an engine ([`jetstream::shard::Shard`]) with an inbox
-//! and a worker. What a shard's streams and consumers subscribe to arrives in its inbox; the worker
-//! hands all of it to the engine, commits once, and sends what the engine says: the streams share a
-//! sync for all that was queued. Other threads ask the workers by [`Handle::ask`] and
-//! [`Handle::call_all`], and read counters that these keep.
+//! The streams are spread over shards. Each shard is an engine ([`jetstream::shard::Shard`]) with
+//! an inbox and a worker. Messages for a shard's streams and consumers arrive in its inbox. The
+//! worker passes them to the engine, commits once, and sends the engine's output, so the streams
+//! share one sync for all queued messages. Other threads query the workers with [`Handle::ask`] and
+//! [`Handle::call_all`], and read counters that the workers update.
 
 mod accounts;
 mod backlog;
@@ -52,21 +52,21 @@ use store_lock::StoreLock;
 /// How long monitoring waits for the worker.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a server that stops waits for the successors of its consumers, and how often it looks.
+/// How long a stopping server waits for its consumers' new leaders, and how often it checks.
 const MAX_HAND_OVER: Duration = Duration::from_secs(2);
 const HAND_OVER_CHECK: Duration = Duration::from_millis(5);
 
 /// The error text for a system account that is configured with JetStream.
 pub const NOT_FOR_SYSTEM: &str = "Not allowed to enable JetStream on the system account";
 
-/// What the worker is asked to do with the engine.
+/// A function that the worker runs on the engine.
 type ShardCall = Box<dyn FnOnce(&mut ServerShard, Timestamp, &mut dyn Host) + Send>;
 
-/// JetStream as other threads see it.
+/// The interface to JetStream for other threads.
 pub struct Handle {
     settings: Settings,
     usage: Arc<ServerUsage>,
-    /// By shard; at least one.
+    /// One handle for each shard. Never empty.
     shards: Box<[ShardHandle]>,
     /// Held while a call goes to all shards, so that all get such calls in the same order.
     broadcasting: Mutex<()>,
@@ -89,8 +89,8 @@ pub struct Handle {
     end: Condvar,
 }
 
-/// A shard as other threads see it. Its worker writes here in every pass, so no cache line is
-/// shared.
+/// The state of a shard that other threads can read. The worker writes it in every pass, so it
+/// shares no cache line.
 #[repr(align(128))]
 struct ShardHandle {
     questions: CommandQueue<ShardCall>,
@@ -111,9 +111,9 @@ struct Accounts {
 /// Numbers that monitoring shows.
 #[derive(Default)]
 pub struct Counts {
-    /// Replies of the API.
+    /// The number of API responses.
     pub api_total: AtomicU64,
-    /// Replies of the API that were errors.
+    /// The number of API responses that were errors.
     pub api_errors: AtomicU64,
 }
 
@@ -163,12 +163,12 @@ impl Handle {
         &self.usage
     }
 
-    /// Messages and requests that wait for the workers.
+    /// Returns the number of messages and requests queued for the workers.
     pub fn waiting(&self) -> usize {
         self.shards.iter().map(|shard| shard.questions.inbox().waiting()).sum()
     }
 
-    /// How long the disk took to make something durable, each time.
+    /// Returns the histogram of disk sync durations.
     pub fn sync_durations(&self) -> Snapshot {
         self.disk_times.syncs().snapshot()
     }
@@ -192,7 +192,7 @@ impl Handle {
             .fold(LongestStep::default(), LongestStep::max)
     }
 
-    /// Replies of the API, and how many of them were errors.
+    /// Returns the number of API responses, and how many of them were errors.
     pub fn api_counts(&self) -> (u64, u64) {
         let load = |n: &AtomicU64| n.load(Ordering::Relaxed);
         self.shards.iter().fold((0, 0), |(total, errors), ShardHandle { counts, .. }| {
@@ -226,8 +226,8 @@ impl Handle {
         self.shards.iter().any(|shard| shard.needs_restart.load(Ordering::Relaxed))
     }
 
-    /// Whether the store directory was deleted, moved or replaced since the start. This asks the
-    /// disk, unless that has stalled.
+    /// Returns whether the store directory was deleted, moved or replaced since startup. This
+    /// accesses the disk, unless the disk has stalled.
     pub fn has_lost_store(&self) -> bool {
         let dir = &self.settings.store_dir;
         !self.has_stalled_disk() && self.lock.lock().as_ref().is_some_and(|it| it.is_displaced(dir))
@@ -243,8 +243,8 @@ impl Handle {
         self.shards.len()
     }
 
-    /// Asks the first shard, which like all knows the accounts, and in a cluster runs the meta
-    /// group. See [`Handle::call_shard`].
+    /// Queries the first shard. Like every shard it knows the accounts, and in a cluster it also
+    /// runs the meta group. See [`Handle::call_shard`].
     pub fn ask<T: Send + 'static>(
         &self,
         question: impl FnOnce(&mut ServerShard, Timestamp, &mut dyn Host) -> T + Send + 'static,
@@ -252,8 +252,8 @@ impl Handle {
         self.call_shard(0, question)
     }
 
-    /// Has a shard's worker look at its engine between two passes. `None` if it does not come to it
-    /// in time, or has ended.
+    /// Has a shard's worker run a function on its engine between two passes. Returns `None` on
+    /// timeout, or if the worker has stopped.
     pub fn call_shard<T: Send + 'static>(
         &self,
         shard: usize,
@@ -262,7 +262,8 @@ impl Handle {
         self.shards.get(shard)?.post(question)?.recv_timeout(REPLY_TIMEOUT).ok()
     }
 
-    /// Asks all shards at once. The replies by shard; `None` unless all answer in time.
+    /// Queries all shards at once. Returns the replies by shard, or `None` unless all shards reply
+    /// in time.
     pub fn call_all<T: Send + 'static>(
         &self,
         question: impl FnOnce(&mut ServerShard, Timestamp, &mut dyn Host) -> T + Clone + Send + 'static,
@@ -274,7 +275,7 @@ impl Handle {
         self.broadcast(question)?.into_iter().map(wait).collect()
     }
 
-    /// Leaves a question for every shard. `None` if one has ended.
+    /// Queues a call for every shard. Returns `None` if a shard has stopped.
     fn broadcast<T: Send + 'static>(
         &self,
         question: impl FnOnce(&mut ServerShard, Timestamp, &mut dyn Host) -> T + Clone + Send + 'static,
@@ -283,8 +284,8 @@ impl Handle {
         self.shards.iter().map(|shard| shard.post(question.clone())).collect()
     }
 
-    /// In a cluster, hands over everything that this server leads. Returns when the successors lead
-    /// and have the waiting requests, or are too late for them.
+    /// In a cluster, transfers all leaderships of this server. Returns when the new leaders have
+    /// taken over and have received the waiting requests, or on timeout.
     pub fn hand_over_leadership(&self) {
         if self.settings.clustered.is_none() {
             return;
@@ -305,19 +306,20 @@ impl Handle {
         }
     }
 
-    /// [`ServerShard::needs_own_meta_group`], as recent as [`Handle::meta`].
+    /// Returns [`ServerShard::needs_own_meta_group`] as last published, like [`Handle::meta`].
     pub fn needs_own_meta_group(&self) -> bool {
         self.needs_own_meta_group.load(Ordering::Relaxed)
     }
 
-    /// Whether the system account's last connection to a hub was kept from extending its domain.
+    /// Returns whether the system account's last connection to a hub was prevented from extending
+    /// the hub's domain.
     pub fn has_refused_extension(&self) -> bool {
         self.has_refused_extension.load(Ordering::Relaxed)
     }
 
     /// Tells the shards about a leafnode connection to a hub.
     pub fn hub_event(&self, event: HubEvent) {
-        // A worker that has ended leads nothing.
+        // A stopped worker leads no group, so it need not be told.
         let (account, delay) = match event {
             HubEvent::ExtensionRefused => {
                 self.has_refused_extension.store(true, Ordering::Relaxed);
@@ -365,15 +367,15 @@ impl Handle {
 }
 
 impl ShardHandle {
-    /// Leaves a question for the worker. Returns where the reply will come; `None` if the worker
-    /// has ended.
+    /// Queues a call for the worker. Returns the channel for the reply, or `None` if the worker has
+    /// stopped.
     fn post<T: Send + 'static>(
         &self,
         question: impl FnOnce(&mut ServerShard, Timestamp, &mut dyn Host) -> T + Send + 'static,
     ) -> Option<Receiver<T>> {
         let (response, replied) = sync_channel(1);
         let question: ShardCall = Box::new(move |engine, now, out| {
-            // Whoever asked may have given up, or wants no reply.
+            // The caller may have timed out, or may not need a reply.
             let _ = response.send(question(engine, now, out));
         });
         self.questions.send(question).ok().map(|()| replied)
@@ -389,14 +391,14 @@ pub fn is_enabled_for(server: &ServerServices, account: &str) -> bool {
             .any(|spec| spec.name == account && spec.limits.is_some())
 }
 
-/// The accounts that something is stored for, whether they are known or not.
+/// Returns the accounts that have stored data, including accounts that the server does not know.
 ///
 /// # Errors
 /// The store directory cannot be listed.
 pub fn stored_accounts(handle: &Handle) -> Result<Vec<String>, String> {
     let found = subdirectories(&RealDisk, &handle.settings().store_dir)
         .map_err(|error| format!("JetStream cannot list its store directory: {error}"))?;
-    // A broken link may lead to streams too.
+    // A broken symbolic link may also stand for an account with streams.
     let names = found.into_iter().map(|it| it.unwrap_or_else(|link| link.name));
     Ok(names.filter(|name| may_be_account(name)).collect())
 }
@@ -409,7 +411,8 @@ pub fn follow_accounts(server: &ServerServices) {
         return;
     }
     let mut accounts = settings::accounts(server.core(), &server.core().options());
-    // Accounts that lose JetStream go first: others may need what they had reserved.
+    // Process accounts that lose JetStream first, because other accounts may need their
+    // reservations.
     accounts.sort_by_key(|spec| spec.limits.is_some());
     let names: Vec<String> = accounts.iter().map(|spec| spec.name.clone()).collect();
     handle.keep_accounts(names);
@@ -459,9 +462,9 @@ pub fn fetch_stored_accounts(server: &ServerServices) {
     }
 }
 
-/// Directs the accounts' requests to this server's JetStream if that `runs_here`, and otherwise to
-/// the servers of its cluster or domain. Call it before JetStream starts and after it has stopped:
-/// a request that went both ways would be served twice.
+/// Routes the accounts' API requests to this server's JetStream if `runs_here`, and otherwise to
+/// the servers of its cluster or domain. Call this before JetStream starts and after it has
+/// stopped: a request that went both ways would be served twice.
 pub fn route_api(server: &ServerServices, runs_here: bool) {
     let core = server.core();
     let options = core.options();
@@ -477,10 +480,10 @@ pub fn route_api(server: &ServerServices, runs_here: bool) {
     }
 }
 
-/// Starts JetStream where it is configured. Returns when everything stored is back.
+/// Starts JetStream if it is configured. Returns when all stored data has been recovered.
 ///
 /// # Errors
-/// What keeps it from starting, as the Go server words it.
+/// Returns the reason why JetStream cannot start, worded as in the Go server.
 pub fn start(server: &Arc<ServerServices>) -> Result<Option<Arc<Handle>>, StartError> {
     let options = server.core().options();
     route_api(server, options.jetstream.enabled);

@@ -1,4 +1,5 @@
-//! `--recover`: the part of a start that a Go server cannot do, without serving or reaching peers.
+//! `--recover`: performs the startup recovery that a Go server cannot do, without serving clients
+//! or contacting peers.
 
 use super::inspection::inspect;
 use super::settings::{self, StoreDir};

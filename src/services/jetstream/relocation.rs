@@ -1,11 +1,12 @@
-//! Stores of servers before 2.2.3, which had the accounts beside the `jetstream` directory.
+//! Migrates the stores of servers before 2.2.3, which kept account directories next to the
+//! `jetstream` directory.
 
 use super::StartError;
 use nats_base::nkey::{KeyType, is_public};
 use nats_core::server::ServerCore;
 use std::path::Path;
 
-/// Moves what looks like an account's directory from beside `dir` into it, if `dir` is empty.
+/// If `dir` is empty, moves its sibling directories that look like account directories into it.
 ///
 /// # Errors
 /// When a directory cannot be moved.

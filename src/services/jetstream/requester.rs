@@ -1,4 +1,4 @@
-//! Who sent a request, as advisories tell it.
+//! Describes the sender of a request for advisories.
 
 use jetstream::shard::Requester;
 use nats_core::internal::Received;

@@ -19,13 +19,13 @@ pub(super) struct ApiRouter {
     /// By shard; at least one.
     inboxes: Vec<Arc<Inbox>>,
     is_clustered: bool,
-    /// The id that the API has in each account, on all shards. So the API never takes a reply of
-    /// its own for a request, whatever reply subject a client has chosen.
+    /// The API's client id in each account, shared by all shards. This ensures that the API never
+    /// mistakes its own reply for a request, whatever reply subject a client has chosen.
     client_ids: Mutex<HashMap<String, u64>>,
 }
 
 impl ApiRouter {
-    /// Empty inboxes for so many shards.
+    /// Creates a router with an empty inbox for each shard.
     pub fn new(shards: usize, is_clustered: bool) -> Arc<ApiRouter> {
         let inboxes = (0..shards.max(1)).map(|_| Inbox::with_priority()).collect();
         Arc::new(ApiRouter { inboxes, is_clustered, client_ids: Mutex::default() })

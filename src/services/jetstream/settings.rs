@@ -36,12 +36,12 @@ const FALLBACK_STORE: i64 = 1 << 40;
 /// The smallest default of `max_cache_memory`: two blocks of the largest size.
 const MIN_CACHE_BYTES: u64 = 16 << 20;
 
-/// Why JetStream did not start.
+/// The reason why JetStream did not start.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct StartError(pub String);
 
-/// The settings of this server. The store directory is made, and checked.
+/// Returns the settings of this server. Also creates and checks the store directory.
 pub(super) fn of(server: &ServerCore, options: &Options) -> Result<Settings, StartError> {
     let o = &options.jetstream;
     refuse_tpm(o)?;
@@ -65,7 +65,8 @@ pub(super) fn of(server: &ServerCore, options: &Options) -> Result<Settings, Sta
     };
     let max_memory = o.memory_limit().unwrap_or_else(of_machine);
     let of_disk = || {
-        // What is stored already counts as free, or the limit would fall with each start.
+        // Data that is already stored counts as free space. Otherwise the limit would shrink with
+        // each restart.
         let room = |free: i64| free.saturating_add(stored_bytes(&store_dir));
         free_disk(&store_dir).map_or(FALLBACK_STORE, |free| three_quarters(room(free)))
     };
@@ -151,7 +152,7 @@ pub(super) fn shards(options: &Options) -> usize {
     options.jetstream.shards.unwrap_or_else(processors).clamp(1, MAX_SHARDS)
 }
 
-/// Refuses a cluster whose servers could not find each other, or could not talk.
+/// Rejects a cluster configuration in which the servers could not find each other or communicate.
 pub(super) fn check_cluster(server: &ServerCore, options: &Options) -> Result<(), StartError> {
     let has_others = !options.routes.is_empty()
         || options.gateway.port.is_set()
@@ -168,7 +169,7 @@ pub(super) fn check_cluster(server: &ServerCore, options: &Options) -> Result<()
     Err(StartError(problem.to_owned()))
 }
 
-/// What JetStream has to know of the cluster, if there is one.
+/// Returns JetStream's cluster settings, or `None` if the server is not clustered.
 pub(super) fn of_cluster(server: &ServerCore, options: &Options) -> Option<ClusterSettings> {
     if !is_clustered(options) {
         return None;
@@ -197,8 +198,8 @@ pub(super) fn of_cluster(server: &ServerCore, options: &Options) -> Option<Clust
     })
 }
 
-/// Enough for a stream's proposals in flight, in its log and again in its store, but no more than a
-/// sixteenth of the disk.
+/// Returns the disk space to reserve: enough for a stream's proposals in flight, in both its log
+/// and its store, but at most a sixteenth of the disk.
 fn disk_reserve_bytes(options: &Options) -> u64 {
     const MAX_BYTES: u64 = 64 << 20;
     let (StoreDir::Lasting(dir) | StoreDir::Temporary(dir)) = store_dir(options);
@@ -254,7 +255,7 @@ pub(super) fn keys(o: &JetStreamOptions) -> Option<Keys> {
     })
 }
 
-/// What the banner says of encryption.
+/// Returns the name of the cipher for the startup banner.
 pub(super) fn encryption_name(settings: &Settings) -> Option<&'static str> {
     settings.keys.as_ref().map(|keys| match keys.cipher {
         Cipher::ChaCha => "ChaCha20-Poly1305",
@@ -277,7 +278,7 @@ fn refuse_tpm(o: &JetStreamOptions) -> Result<(), StartError> {
 /// Where streams are stored.
 pub(super) enum StoreDir {
     Lasting(PathBuf),
-    /// The system may empty it.
+    /// The operating system may clear this directory.
     Temporary(PathBuf),
 }
 
@@ -287,7 +288,7 @@ pub(super) fn store_dir(options: &Options) -> StoreDir {
         return StoreDir::Lasting(Path::new(&options.store_dir).join(NAME));
     }
 
-    // What systemd keeps for a service. It may name several directories.
+    // The state directory that systemd provides. The variable may name several directories.
     let state = std::env::var("STATE_DIRECTORY").unwrap_or_default();
     if let Some(state) = state.split(':').next().filter(|state| state.starts_with('/')) {
         return StoreDir::Lasting(Path::new(state).join(NAME));
@@ -302,8 +303,8 @@ pub(super) fn store_dir(options: &Options) -> StoreDir {
     })
 }
 
-/// What would keep JetStream from starting, as far as options and the directory tell; nothing is
-/// changed.
+/// Checks the options and the store directory for errors that would prevent JetStream from
+/// starting. Changes nothing.
 pub fn check(options: &Options) -> Result<(), StartError> {
     refuse_tpm(&options.jetstream)?;
     let (StoreDir::Lasting(dir) | StoreDir::Temporary(dir)) = store_dir(options);
@@ -316,7 +317,7 @@ pub fn check(options: &Options) -> Result<(), StartError> {
         .map_err(|_| StartError("storage directory is not writable".to_owned()))
 }
 
-/// Makes the directory if it is not there, and proves that files can be made in it.
+/// Creates the directory if it is missing, and verifies that files can be created in it.
 fn prepare_store_dir(dir: &Path) -> Result<(), StartError> {
     let text = |error: &std::io::Error| {
         let path = dir.display();
@@ -337,7 +338,7 @@ fn prepare_store_dir(dir: &Path) -> Result<(), StartError> {
     if std::fs::File::create(&probe).is_err_and(|error| !jetstream_disk::is_full(&error)) {
         return Err(StartError("storage directory is not writable".to_owned()));
     }
-    // A probe that cannot be removed is found, and not minded, at the next start.
+    // A leftover probe file does no harm at the next startup.
     let _ = std::fs::remove_file(&probe);
     Ok(())
 }
@@ -362,9 +363,9 @@ pub(super) fn free_disk(dir: &Path) -> Option<i64> {
     i64::try_from(DiskSpace::of(dir).ok()?.free_bytes).ok()
 }
 
-/// Bytes that the files of a store directory take on the disk, as far as they can be seen. Those of
-/// consumers are left out: they count towards no limit, and visiting them would add a third to the
-/// start of a server that has many.
+/// Returns the disk space used by the accessible files of a store directory. Consumer files are
+/// skipped: they count towards no limit, and visiting them would lengthen startup by a third on a
+/// server with many consumers.
 pub(super) fn stored_bytes(dir: &Path) -> i64 {
     const BLOCK_BYTES: u64 = 512;
     let is_of_consumers = |path: &Path| {
@@ -391,7 +392,7 @@ pub(super) fn stored_bytes(dir: &Path) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
-/// What JetStream has to know of an account.
+/// Returns the description of an account that JetStream needs.
 pub(crate) fn account_spec(
     account: &Account,
     options: &Options,
@@ -411,10 +412,10 @@ pub(crate) fn account_spec(
     }
 }
 
-/// The accounts that may use JetStream, and those that may not: the system's is among these.
+/// Returns all accounts, with or without JetStream. The system account is listed without JetStream.
 pub(super) fn accounts(server: &ServerCore, options: &Options) -> Vec<AccountSpec> {
     let system = server.system_account_name();
-    // Mappings alone make the global account no configured one.
+    // The global account does not count as configured just because it has mappings.
     let is_configured = |name: &str| name != system && name != GLOBAL_ACCOUNT;
     let configured: Vec<_> = options.accounts.iter().filter(|a| is_configured(&a.name)).collect();
     let everybody = |limits| Tiers::from([(usage::UNTIERED.to_owned(), limits)]);
@@ -505,8 +506,8 @@ mod tests {
         }
     }
 
-    /// The limit that follows from the room on the disk fell with every start, until streams could
-    /// not be changed any more.
+    /// Regression test: the limit derived from free disk space shrank with every restart, until
+    /// streams could no longer be updated.
     #[test]
     fn what_is_stored_counts_as_room() {
         let store = tempfile::tempdir().expect("a directory");

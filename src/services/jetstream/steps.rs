@@ -6,11 +6,12 @@ use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// A step that lasts this long hangs. Steps may wait for the disk, and a restart does not help one
-/// that is merely slow.
+/// A step that lasts this long is considered stuck. Steps may wait for the disk, and a restart does
+/// not help if the disk is merely slow.
 const STUCK_AFTER: Duration = Duration::from_secs(30);
 
-/// The longest steps by two clocks. They need not be the same step.
+/// The longest step durations by wall clock and by processor time. They may come from different
+/// steps.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LongestStep {
     /// By the wall clock, which includes waiting for a processor and for the disk.
@@ -20,7 +21,7 @@ pub struct LongestStep {
 }
 
 impl LongestStep {
-    /// The longer of both, by each clock.
+    /// Returns the maximum for each clock.
     #[must_use]
     pub fn max(self, other: LongestStep) -> LongestStep {
         LongestStep {
@@ -42,9 +43,9 @@ pub(super) struct StepStart {
 pub(super) struct StepTimer {
     wall: AtomicU64,
     processor: AtomicU64,
-    /// Processor time costs a system call, so it is only read once somebody has asked.
+    /// Reading processor time costs a system call, so it is measured only after the first query.
     is_watched: AtomicBool,
-    /// When the step began that is under way. Only probes contend for the lock.
+    /// The start time of the current step. Only probes contend for this lock.
     began: Mutex<Option<Instant>>,
 }
 

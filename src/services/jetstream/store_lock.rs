@@ -1,8 +1,8 @@
-//! One server at a time on a store directory.
+//! Ensures that only one server at a time uses a store directory.
 //!
-//! Two servers on one directory overwrite each other's messages. The directory itself is locked:
-//! the kernel ends the lock with the process, however that ends, and no file is left for the
-//! Go server to wonder about. The Go server locks nothing: its processes are found by the files
+//! Two servers on one directory would overwrite each other's messages. The lock is on the directory
+//! itself: the kernel releases it when the process ends for any reason, and no lock file is left to
+//! confuse a Go server. The Go server takes no lock, so its processes are detected by the files
 //! that they have open for writing, as far as `/proc` shows them.
 
 use super::StartError;
@@ -14,19 +14,22 @@ use std::fs::{self, File, Metadata};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// Open files of other processes that are looked at, at most: some tenths of a second.
+/// The maximum number of other processes' open files to inspect. This takes a few tenths of a
+/// second.
 const MAX_FILES: usize = 100_000;
 
 /// Keeps other servers off a store directory.
 #[derive(Debug)]
 pub(super) enum StoreLock {
     Locked(Flock<File>),
-    /// The file system knows no locks. The open directory still tells whether it is displaced.
+    /// The file system does not support locks. The open directory is still used to detect that it
+    /// was moved or replaced.
     Unsupported(File),
 }
 
 impl StoreLock {
-    /// Whether `dir` no longer leads to the locked directory. Another error proves nothing.
+    /// Returns whether `dir` no longer refers to the locked directory. Unrelated I/O errors are
+    /// inconclusive.
     pub(super) fn is_displaced(&self, dir: &Path) -> bool {
         let held = match self {
             StoreLock::Locked(directory) => directory.metadata(),
@@ -40,10 +43,10 @@ impl StoreLock {
     }
 }
 
-/// Takes the store directory for this server. Nothing is held if it cannot be opened.
+/// Locks the store directory for this server. Returns `None` if the directory cannot be opened.
 ///
 /// # Errors
-/// When another process has it.
+/// Another process uses the directory.
 pub(super) fn take(dir: &Path, warn: impl FnOnce(String)) -> Result<Option<StoreLock>, StartError> {
     let locked = File::open(dir)
         .map_err(|error| error.raw_os_error().map_or(Errno::EIO, Errno::from_raw))
@@ -127,7 +130,8 @@ fn writer(dir: &Path) -> Option<u32> {
     None
 }
 
-/// Whether both are the same file: a process in a container may call another one the same.
+/// Returns whether both are the same file. A process in a container may use the same path for a
+/// different file.
 fn is_same(one: Option<Metadata>, other: Option<Metadata>) -> bool {
     let file_id = |found: Metadata| (found.dev(), found.ino());
     one.map(file_id).is_some_and(|one| other.map(file_id) == Some(one))

@@ -1,5 +1,5 @@
-//! What is in a store directory, for `--migrate`. The survey only reads, so another server may be
-//! running on the directory.
+//! Describes the contents of a store directory, for `--migrate`. The survey only reads, so another
+//! server may be running on the directory.
 
 use super::inspection::{inspect, store_dir};
 use super::{settings, store_lock};
@@ -26,7 +26,7 @@ pub struct Survey {
     pub has_journal: bool,
     /// The streams that are stored here or that the cluster has, by `account > stream`.
     pub streams: BTreeMap<String, SurveyedStream>,
-    /// What could not be read. The other fields lack its contents.
+    /// The parts that could not be read. Their contents are missing from the other fields.
     pub findings: Findings,
 }
 
@@ -80,7 +80,7 @@ impl Survey {
         self.streams.insert(place.to_string(), SurveyedStream { account, config, consumers });
     }
 
-    /// Replicated consumers and assets in memory have no files.
+    /// Adds assets from the assignments: replicated consumers and in-memory assets have no files.
     fn add_assigned(&mut self, assignments: &Assignments) {
         for assigned in assignments.all() {
             let own = &assigned.assignment.stream.config;

@@ -1,4 +1,4 @@
-//! A disk that counts how long it takes to make something durable, and notices when it hangs.
+//! A disk wrapper that measures sync durations and detects stalled calls.
 
 use jetstream_disk::{DirEntry, Disk, DiskFile, Metadata, OpenMode, RealDisk};
 use nats_base::histogram::{FIRST_NANOS, Histogram, Snapshot};
@@ -10,15 +10,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// A mean time of syncs that leaves a client which waits for each reply fewer than 200 a second.
+/// The mean sync time at which the disk counts as slow: a client that waits for each reply gets
+/// fewer than 200 replies per second.
 const SLOW_SYNC: Duration = Duration::from_millis(5);
 /// How many syncs are needed before the disk is reported as slow.
 const MIN_SYNCS: u64 = 1_000;
-/// A call has stalled when its clients have given up, plus a multiple of the mean time of a sync.
+/// A call counts as stalled after this time (when clients have timed out), plus a multiple of the
+/// mean sync time.
 const STALLED_AFTER: Duration = Duration::from_secs(5);
 const STALLED_FACTOR: u32 = 10;
 
-/// The disk of the machine. What it measures are nanoseconds.
+/// The machine's disk, with durations measured in nanoseconds.
 #[derive(Debug)]
 pub(super) struct TimedDisk {
     disk: RealDisk,
@@ -37,7 +39,7 @@ impl TimedDisk {
     }
 }
 
-/// How long the disk's syncs have taken, and since when its present calls are under way.
+/// The durations of completed syncs, and the start times of calls in progress.
 #[derive(Debug)]
 pub(super) struct DiskTimes {
     syncs: Histogram,
@@ -179,7 +181,7 @@ impl Disk for TimedDisk {
     }
 }
 
-/// Notices, once, that the disk is slow.
+/// Detects a slow disk, and reports it only once.
 #[derive(Default)]
 pub(super) struct SlowSyncs {
     calls: AtomicU64,

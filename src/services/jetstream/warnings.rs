@@ -1,5 +1,5 @@
-//! Sums up a shard's warnings and errors of one kind: an outage concerns each of its thousands of
-//! groups alike.
+//! Summarises a shard's repeated warnings and errors, because an outage affects each of its
+//! thousands of groups in the same way.
 //!
 //! Invariant: every warning is either logged or counted in a later summary.
 
@@ -10,20 +10,21 @@ use std::time::{Duration, Instant};
 /// How many warnings of one kind are logged in a period.
 const MAX_LOGGED: u64 = 25;
 const PERIOD: Duration = Duration::from_secs(10);
-/// A tenant's text can make up any number of kinds. Beyond so many, only the server's opening words
-/// tell warnings apart, and beyond twice as many nothing does.
+/// Text chosen by a tenant can create any number of kinds. Above this many kinds, warnings are
+/// distinguished only by the server's opening words. Above twice as many, they are not
+/// distinguished at all.
 const MAX_KINDS: usize = 64;
 const MAX_KIND_CHARS: usize = 256;
 
 /// The warnings of the current period.
 #[derive(Default)]
 pub(super) struct Warnings {
-    /// By kind: their number, and the first that was left out.
+    /// For each kind: the number of warnings, and the first suppressed warning.
     kinds: BTreeMap<String, (u64, Option<String>)>,
     ends: Option<Instant>,
 }
 
-/// A text without its numbers, and without what stands in quotes or brackets.
+/// Returns the text without numbers, and without quoted or bracketed parts.
 fn kind_of(text: &str) -> String {
     let outside = text.split(['\'', '"', '[', ']']).step_by(2);
     outside
@@ -59,7 +60,7 @@ impl Warnings {
         self.ends
     }
 
-    /// Ends the period, and returns a line for each kind of which warnings were left out.
+    /// Ends the period, and returns a summary line for each kind that had suppressed warnings.
     pub fn take_summaries(&mut self) -> impl Iterator<Item = String> + use<> {
         std::mem::take(self).kinds.into_values().filter_map(|(count, example)| {
             let more = count.saturating_sub(MAX_LOGGED);

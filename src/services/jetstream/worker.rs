@@ -1,7 +1,7 @@
 //! The threads that drive the shards.
 //!
 //! Each shard is an engine with its own inbox, lock, subscriptions and threads. A thread serves one
-//! shard and never takes the lock of another: what shards tell each other goes through their mail.
+//! shard and never takes another shard's lock: shards communicate only through message queues.
 //!
 //! A few threads share a shard's engine, one at a time, and none keeps its lock while it waits for
 //! the disk. In a pass, a thread hands messages to the engine, starts the commits, lets consumers
@@ -13,12 +13,11 @@
 //! RAFT messages and other traffic between servers have a priority inbox. Every pass reads it
 //! first, also while the engine is congested and takes nothing from clients.
 //!
-//! Invariants: only the thread that holds the engine takes batches and hands output over, so
-//! everything keeps its order; at least one thread is in no job; the thread that keeps the
-//! deadlines never runs one.
+//! Invariants: only the thread that holds the engine takes batches and hands output over, which
+//! preserves ordering; at least one thread is not running a job; the timer thread never runs a job.
 //!
-//! While a client that is sent messages takes them too slowly, no more are read from the stores for
-//! a moment: they would only move from the disk into memory.
+//! When a client reads its messages too slowly, the shard briefly stops reading from the stores,
+//! because the messages would only move from disk into memory.
 
 use super::backlog::{Backlog, COST_BETWEEN_CHECKS};
 use super::driver::{Driver, Subscriptions, watcher_of};
@@ -61,38 +60,38 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 /// How long a pass works on each of priority messages, other messages and deliveries. Timers get
 /// half of that, the end of a job and the commit a quarter.
 const SLICE: Duration = Duration::from_millis(2);
-/// How long questions wait for the end of a round. One account's flood must not fail the probes.
+/// How long queries wait for the end of a round. One account's flood must not make probes fail.
 const MAX_QUESTION_WAIT: Duration = Duration::from_millis(500);
 /// How often a clustered server looks for shards that hang on a stalled disk, and how long it waits
 /// for the lock of each.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 const HUNG_AFTER: Duration = Duration::from_millis(200);
-/// What handing in a message costs besides its bytes.
+/// The fixed cost of dispatching a message, in addition to its size.
 const COST_OF_MESSAGE: usize = 256;
-/// Longest that deliveries wait for one slow client.
+/// The maximum time that deliveries wait for one slow client.
 const HOLD: Duration = Duration::from_millis(10);
-/// How often slow clients are looked at meanwhile.
+/// How often slow clients are checked during that time.
 const HOLD_CHECK: Duration = Duration::from_millis(1);
 /// How long a shard that stops goes on sending deferred messages.
 const MAX_DRAIN: Duration = Duration::from_secs(1);
-/// Most threads that take turns at one shard. All but one can wait for the disk at the same time:
-/// syncs of different streams share the journal's commit. A shard starts with one, and gets another
-/// whenever its last free thread takes a job. The engine runs at most nine jobs other than syncs
-/// and short ones at once.
+/// The maximum number of worker threads of one shard. All but one can wait for the disk at the same
+/// time, and syncs of different streams share the journal's commit. A shard starts with one thread,
+/// and gets another whenever its last free thread takes a job. The engine runs at most nine jobs at
+/// once, not counting syncs and short jobs.
 const THREADS: usize = 12;
-/// So many of a shard's turn takers never end: one serves while the other syncs.
+/// The number of a shard's worker threads that never exit: one serves while the other syncs.
 const KEPT_THREADS: usize = 2;
-/// The others end after this long without a turn, which frees their stacks and their caches in the
-/// allocator.
+/// Additional threads exit after being idle for this long, which frees their stacks and allocator
+/// caches.
 const MAX_IDLE: Duration = Duration::from_secs(5);
 
-/// Randomness of the system.
+/// The operating system's random number generator.
 pub(super) struct SystemRandom;
 
 impl RandomSource for SystemRandom {
     fn fill(&mut self, buffer: &mut [u8]) {
-        // The start has shown that there is some; without it, what is erased is overwritten with
-        // what was there, and nonces would repeat: better to stop.
+        // Startup has verified that randomness is available. Without it, erasing would overwrite
+        // data with the same data, and nonces would repeat, so stopping is safer.
         if let Err(error) = getrandom::fill(buffer) {
             panic!("no randomness from the system: {error}");
         }
@@ -150,7 +149,7 @@ fn take_part<'scope>(
                 take_part(scope, idle, next, count, call);
                 idle.fetch_add(1, Ordering::Relaxed);
             };
-            // Where the system gives no thread, the others do its part.
+            // If a thread cannot be spawned, the other threads do its share.
             if std::thread::Builder::new().spawn_scoped(scope, help).is_err() {
                 idle.fetch_add(1, Ordering::Relaxed);
             }
@@ -159,11 +158,12 @@ fn take_part<'scope>(
     }
 }
 
-/// What the threads of one shard own together.
+/// The state shared by the threads of one shard.
 struct WorkerPool {
     worker: Mutex<Worker>,
     inbox: Arc<Inbox>,
-    /// Threads that have run a job, and wait for the engine to report its end.
+    /// The number of threads that have finished a job and are waiting for the engine to report the
+    /// result.
     returning: AtomicUsize,
 }
 
@@ -176,10 +176,10 @@ struct Worker {
     handle: Arc<Handle>,
     /// The number of the shard.
     shard: usize,
-    /// Traffic between servers, and everything else.
+    /// The backlog of traffic between servers, and the backlog of all other messages.
     priority: Backlog,
     backlog: Backlog,
-    /// Questions that came with the backlog's round, and are answered after it.
+    /// Queries that arrived with the backlog's current round, and are answered after that round.
     questions: Vec<ShardCall>,
     round_began: Instant,
     /// The inbox was not read because the engine was congested.
@@ -190,11 +190,11 @@ struct Worker {
     changed: Vec<(u64, bool)>,
     /// Threads that have not ended.
     threads: usize,
-    /// Threads that were started to take turns.
+    /// The number of worker threads that were started, not counting the timer thread.
     turn_takers: usize,
     /// Threads that are running a job.
     in_jobs: usize,
-    /// When the thread that looks after the time is woken.
+    /// The time at which the timer thread will be woken.
     armed: Option<Timestamp>,
     /// The traces that the engine has completed.
     traces: (mpsc::Sender<Box<Tracer>>, mpsc::Receiver<Box<Tracer>>),
@@ -364,7 +364,7 @@ fn watch(
     }
 }
 
-/// Brings back what is stored, account by account.
+/// Recovers the stored data, account by account.
 fn recover(server: &ServerServices, workers: &mut [Worker]) -> Result<(), String> {
     if let Some(first) = workers.first_mut() {
         first.drive(|engine, _, out| engine.engine().files().remove_hidden(out));
@@ -424,14 +424,14 @@ fn log_banner(server: &ServerServices, settings: &Settings) {
 }
 
 impl WorkerPool {
-    /// Starts the thread that looks after the time, and the first one that takes turns.
+    /// Starts the timer thread and the first worker thread.
     fn start(self: &Arc<WorkerPool>) -> io::Result<()> {
         let mut worker = self.worker.lock();
         worker.publisher.server().lifetime.add_inbox(self.inbox.clone());
         let pool = self.clone();
         worker.spawn(move || pool.keep_time())?;
         self.add_turn_taker(&mut worker)?;
-        // What the recovery left to do.
+        // Run the work that recovery has left pending.
         self.inbox.wake();
         Ok(())
     }
@@ -444,7 +444,7 @@ impl WorkerPool {
         Ok(())
     }
 
-    /// A thread that serves and syncs.
+    /// Runs a worker thread, which serves the shard and runs its jobs.
     fn take_turns(self: &Arc<WorkerPool>, max_idle: Option<Duration>) {
         loop {
             match self.inbox.wait_for_turn(max_idle) {
@@ -463,8 +463,7 @@ impl WorkerPool {
         self.end();
     }
 
-    /// The thread that looks after the time. It leaves jobs to the others, so that it is never
-    /// late.
+    /// Runs the timer thread. It leaves jobs to the other threads, so that timers are never late.
     fn keep_time(&self) {
         while self.inbox.wait_for_deadline() {
             let mut worker = self.worker.lock();
@@ -495,7 +494,7 @@ impl WorkerPool {
             {
                 worker.in_jobs += 1;
                 if worker.in_jobs == worker.turn_takers {
-                    // Where the system gives no thread, the shard is served when a job has ended.
+                    // If no thread can be spawned, the shard is served when a job finishes.
                     let _ = self.add_turn_taker(&mut worker);
                 }
                 let more = more || worker.can_run_job();
@@ -538,7 +537,8 @@ impl WorkerPool {
         self.returning.load(Ordering::Relaxed) > 0
     }
 
-    /// The last thread to end stops the engine: no job is under way then.
+    /// Records a thread's exit. The last thread to exit stops the engine, because no job is running
+    /// then.
     fn end(&self) {
         let mut worker = self.worker.lock();
         worker.threads -= 1;
@@ -596,7 +596,8 @@ impl Worker {
         }
     }
 
-    /// Logs how many warnings were left out, if that is due `now`, or without a time at the end.
+    /// Logs the number of suppressed warnings if a summary is due at `now`. At shutdown, `now` is
+    /// `None` and the summary is always logged.
     fn sum_up_warnings(&mut self, now: Option<Instant>) {
         let warnings = &mut self.subscriptions.warnings;
         if warnings.deadline().is_some_and(|due| now.is_none_or(|now| due <= now)) {
@@ -616,9 +617,8 @@ impl Worker {
         self.engine.has_jobs() && self.in_jobs + 1 < THREADS
     }
 
-    /// Dispatches a bounded part of what has come, and carries out a bounded part of what follows.
-    /// Returns whether there is more to do that need not wait for anything. The shard is held since
-    /// `locked`.
+    /// Dispatches a bounded part of the input, and performs a bounded part of the resulting work.
+    /// Returns whether more work is ready to run. `locked` is the time when the shard was locked.
     fn pass(&mut self, inbox: &Arc<Inbox>, locked: StepStart) -> bool {
         if self.backlog.is_round_over() {
             self.round_began = locked.wall;
@@ -632,8 +632,8 @@ impl Worker {
             engine.engine_mut().interest_changed(watcher_of(tag), active, time, &mut out);
         }
 
-        // A shard that is stopping hears no peer. Its timers would call elections, and keep it busy
-        // for ever.
+        // A stopping shard receives nothing from its peers. Its timers would start elections, and
+        // keep it busy forever.
         let is_due = |engine: &ServerShard| {
             !inbox.is_closed() && engine.next_deadline().is_some_and(|deadline| deadline <= time)
         };
@@ -644,7 +644,7 @@ impl Worker {
 
         out.turn_ends = Some(Instant::now() + SLICE / 4);
         engine.start_commit(time, &mut out);
-        // Before the hand-over, which may forward requests that count on these commands.
+        // Send the commands before the hand-over, which may forward requests that depend on them.
         self.send_commands();
         self.release_pages();
 
@@ -680,7 +680,7 @@ impl Worker {
         self.send_shard_messages();
         self.send_commands();
 
-        // Taking the inbox has consumed the wake-up for a question that came just before.
+        // Draining the inbox may have consumed the wake-up for a query that arrived just before.
         let is_requested = !self.handle.shards[self.shard].questions.is_empty();
         let has_subscriptions_to_end = self.subscriptions.end_some();
         let delivers = self.engine.has_work() && self.slow.is_empty();
@@ -708,7 +708,8 @@ impl Worker {
 
     /// After a round of the memory budget, keeps the allocator from holding what the round freed.
     fn release_pages(&mut self) {
-        /// Fewer unused pages are reused soon, and faulting them in again costs time.
+        /// Below this amount, unused pages are kept: they are reused soon, and faulting them in
+        /// again costs time.
         const MIN_UNUSED_BYTES: u64 = 16 << 20;
         let budget = &self.engine.engine().settings().memory_budget;
         let round = budget.rounds();
@@ -723,8 +724,8 @@ impl Worker {
     fn dispatch(&mut self, inbox: &Arc<Inbox>) -> Timestamp {
         let is_new_round = self.backlog.is_round_over();
         if is_new_round {
-            // Before the inbox: a reply then counts every message that was handed over before the
-            // question was asked.
+            // Take the queries before the inbox, so that a reply reflects every message that was
+            // handed over before the query.
             self.questions = self.handle.shards[self.shard].questions.take();
         }
 
@@ -734,7 +735,7 @@ impl Worker {
         } else {
             self.backlog.refill();
         }
-        // After the inbox, whose wake-up covers both.
+        // Check this after the main inbox, whose wake-up covers both inboxes.
         if self.priority.is_empty() && inbox.priority().pending_bytes() > 0 {
             self.priority.refill();
         }
@@ -756,13 +757,14 @@ impl Worker {
         }
 
         let mut out = Driver::new(subscriptions, publisher);
-        // Taken after the messages and carried out before them: an interest stream must know of a
-        // new consumer before it gets that consumer's first message.
+        // Commands are taken after the messages and executed before them: an interest stream must
+        // know of a new consumer before it gets that consumer's first message.
         for command in handle.shards[*shard].commands.take() {
             engine.carry_out(command, time, &mut out);
         }
 
-        // Other accounts would wait for the slowed one behind a barrier, and so would a shutdown.
+        // Do not throttle if other accounts, or a shutdown, would have to wait for the throttled
+        // account.
         let may_throttle =
             out.subscriptions.budget.has_deferred() && !backlog.has_barrier() && !inbox.is_closed();
         for (messages, throttles) in [(priority, false), (&mut *backlog, may_throttle)] {
@@ -811,7 +813,7 @@ impl Worker {
         }
     }
 
-    /// Has the clock wake when the engine is due, or slow clients are to be looked at.
+    /// Arms the timer for the engine's next deadline, or for the next check of slow clients.
     fn set_clock(&mut self, inbox: &Inbox) {
         let look = (!self.slow.is_empty()).then(|| now().saturating_add(HOLD_CHECK));
         let summary = self
@@ -839,7 +841,7 @@ impl Worker {
         self.slow.is_empty() && self.engine.has_work()
     }
 
-    /// Leaves the report of the meta group for `/varz` and `STATSZ`, which must not wait for the
+    /// Publishes the meta group's report for `/varz` and `STATSZ`, which must not wait for the
     /// engine.
     fn publish_meta(&mut self) {
         let Some(fingerprint) = self.engine.meta_fingerprint() else { return };
@@ -899,10 +901,11 @@ fn receive(
         header: message.header_bytes(),
         payload: message.body_bytes(),
     };
-    // A get with wildcards may use up the allowance of a whole turn. JSON can escape them.
+    // A get with wildcards may use up the budget of a whole turn. In JSON, the wildcards may be
+    // escaped.
     let has_wildcard = |text: &[u8]| memchr::memchr3(b'*', b'>', b'\\', text).is_some();
     let cost = match target {
-        // One of these can create files or apply many entries.
+        // One such message can create files or apply many entries.
         Target::Api | Target::Forwarded | Target::Group(_) | Target::Cluster => COST_BETWEEN_CHECKS,
         Target::DirectGet(_) if has_wildcard(&incoming.payload) => COST_BETWEEN_CHECKS,
         Target::DirectGetLast(_) if has_wildcard(&incoming.subject) => COST_BETWEEN_CHECKS,

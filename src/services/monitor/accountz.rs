@@ -1,4 +1,4 @@
-//! `/accountz`: the accounts, and all about one of them.
+//! `/accountz`: the list of accounts, or the details of one account.
 
 use super::jetstream::running;
 use crate::server::ServerServices;
@@ -79,7 +79,8 @@ fn revocations(revoked: &BTreeMap<String, i64>) -> BTreeMap<String, Time> {
     revoked.iter().map(|(key, seconds)| (key.clone(), at(*seconds))).collect()
 }
 
-/// A destination of a mapping. The weights of a mapping add up: each is the upper end of a share.
+/// A destination of a mapping. The weights are cumulative: each is the upper bound of the
+/// destination's share.
 #[derive(Clone, Debug, Serialize)]
 struct DestinationInfo {
     subject: String,
@@ -95,7 +96,7 @@ struct Latency {
     results: String,
 }
 
-/// A percentage, or `headers` where requests ask for it.
+/// A percentage, or `headers` if request headers control the sampling.
 #[derive(Clone, Debug, Serialize)]
 #[serde(untagged)]
 enum Sampling {
@@ -231,7 +232,7 @@ fn exports(definition: &Definition) -> Vec<ExportInfo> {
     definition.service_exports.iter().map(|e| ExportInfo::of_service(e)).chain(streams).collect()
 }
 
-/// The imports in force.
+/// Returns the active imports.
 fn imports(account: &Account) -> Vec<ImportInfo> {
     let streams = account.stream_imports();
     let mut all: Vec<ImportInfo> = streams
@@ -294,10 +295,10 @@ pub(crate) struct Accountz {
     account_detail: Option<AccountInfo>,
 }
 
-/// Takes the snapshot: of that account, or the names of all if `name` is empty.
+/// Returns the details of the named account, or all account names if `name` is empty.
 ///
 /// # Errors
-/// The text of the 400 answer.
+/// Returns the body of the 400 response.
 pub(crate) fn accountz(server: &ServerServices, name: &str) -> Result<Accountz, String> {
     let mut document = Accountz {
         server_id: server.core().info().server_id.clone(),

@@ -56,7 +56,8 @@ impl AccountStat {
         let connections = account.client_count();
         let traffic = &account.traffic;
 
-        // The account's own counters have what came from links, but not what went to them.
+        // The account's own counters include traffic received from links, but not traffic sent to
+        // links.
         let (msgs, bytes) =
             sent.iter().fold((0, 0), |(msgs, bytes), link| (msgs + link.msgs, bytes + link.bytes));
         let mut sent = data(&traffic.out_messages, &traffic.out_bytes, sent);
@@ -87,7 +88,8 @@ pub(crate) struct Accstatz {
 }
 
 impl Accstatz {
-    /// The statistics of these accounts; those without connections are in it if `unused` is set.
+    /// Returns the statistics of these accounts. Accounts without connections are included if
+    /// `unused` is set.
     pub(crate) fn of(server: &ServerCore, accounts: Vec<Arc<Account>>, unused: bool) -> Accstatz {
         let used = accounts.iter().filter(|a| unused || a.is_used());
         Accstatz {
@@ -103,7 +105,7 @@ impl Accstatz {
     }
 }
 
-/// Takes the snapshot; accounts without connections are in it if `unused` is set.
+/// Takes the snapshot. Accounts without connections are included if `unused` is set.
 pub(crate) fn accstatz(server: &ServerServices, unused: bool) -> Accstatz {
     Accstatz::of(server.core(), server.core().accounts(), unused)
 }

@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
-/// Connections on a page, and subscriptions on one of `/subsz`, if nothing else is asked for.
+/// The default page size, for connections here and for subscriptions in `/subsz`.
 pub const DEFAULT_LIMIT: usize = 1024;
 
 /// Which connections are asked for.
@@ -38,7 +38,7 @@ pub enum StateFilter {
     Closed,
     /// Both open and closed connections.
     All,
-    /// No connections, which a request through the system account can ask for.
+    /// No connections. Only a request through the system account can select this.
     None,
 }
 
@@ -95,12 +95,12 @@ impl Sort {
     }
 }
 
-/// What is asked of `/connz`.
+/// The options of a `/connz` request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConnzOptions {
     /// The name of an order, empty for the default.
     pub sort: String,
-    /// Show whom the connections were authenticated as.
+    /// Show the identity that each connection authenticated with.
     pub auth: bool,
     /// Show the subjects of each connection's subscriptions.
     pub subscriptions: bool,
@@ -120,18 +120,19 @@ pub struct ConnzOptions {
     pub account: String,
     /// Only connections of this MQTT client, unless empty.
     pub mqtt_client: String,
-    /// Only open connections with a subscription that has a subject in common with this one;
-    /// needs an account. Empty or `>` for all.
+    /// Only open connections with a subscription that overlaps this subject; requires an account.
+    /// Empty or `>` for all.
     pub filter_subject: String,
-    /// Ends the page early when its connections take so many bytes of JSON. It has at least one.
+    /// Ends the page early once its connections take this many bytes of JSON. A page has at least
+    /// one connection.
     pub page_bytes: Option<usize>,
 }
 
 impl ConnzOptions {
-    /// From the parameters of an HTTP request.
+    /// Parses the parameters of an HTTP request.
     ///
     /// # Errors
-    /// The text of the 400 answer.
+    /// Returns the body of the 400 response.
     pub fn from_query(query: &Query) -> Result<ConnzOptions, String> {
         let auth = parameters::bool(query, "auth")?;
         let subscriptions = parameters::subscriptions(query)?;
@@ -266,10 +267,10 @@ enum ListedConnection {
     Closed(Arc<ClosedClient>),
 }
 
-/// What can be read of a connection without a lock.
+/// The connection's values that can be read without a lock.
 struct ConnectionFigures {
     kind: &'static str,
-    /// By which protocol the client speaks.
+    /// The client's protocol.
     client_type: &'static str,
     peer: SocketAddr,
     start: SystemTime,
@@ -378,7 +379,8 @@ impl ListedConnection {
         }
     }
 
-    /// The certificates that the client presented; of closed connections they are not kept.
+    /// Returns the certificates that the client presented. They are not kept for closed
+    /// connections.
     fn certificates(&self) -> &[PeerCertificate] {
         match self {
             ListedConnection::Open(c) => c.tls().map_or(&[], |tls| &tls.certificates),
@@ -394,7 +396,7 @@ impl ListedConnection {
     }
 }
 
-/// What connections are compared by, smallest first.
+/// The sort key of a connection, in ascending order.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct SortKey(i128, &'static str);
 
@@ -414,7 +416,8 @@ impl SortKey {
             Sort::MessagesFrom => -i128::from(figures.received.0),
             Sort::BytesFrom => -i128::from(figures.received.1),
             Sort::Last => -epoch_nanos(figures.last_activity),
-            // Longest idle first is least recently active first, also if that is in the future.
+            // Sorting by the oldest last activity gives the longest idle first, even if that time
+            // is in the future.
             Sort::Idle => epoch_nanos(figures.last_activity),
             Sort::Stop => -figures.stop.map_or(0, epoch_nanos),
             Sort::Rtt => -nanos(figures.rtt),
@@ -423,7 +426,7 @@ impl SortKey {
     }
 }
 
-/// The first bytes as a number that compares like them.
+/// Returns the first bytes of the id as a number that sorts in the same order.
 fn sid_prefix(sid: &[u8]) -> u128 {
     let mut bytes = [0; 16];
     bytes.iter_mut().zip(sid).for_each(|(to, from)| *to = *from);
@@ -442,7 +445,7 @@ fn epoch_nanos(at: SystemTime) -> i128 {
 /// Takes the snapshot.
 ///
 /// # Errors
-/// The text of the 400 answer.
+/// Returns the body of the 400 response.
 pub fn connz(server: &ServerServices, options: &ConnzOptions) -> Result<Connz, String> {
     let sort = Sort::parse(&options.sort)?;
     if options.state != StateFilter::Closed && matches!(sort, Sort::Stop | Sort::Reason) {
@@ -505,7 +508,7 @@ pub fn connz(server: &ServerServices, options: &ConnzOptions) -> Result<Connz, S
     Ok(document)
 }
 
-/// The connections asked for, and how many there are before filters other than the account's.
+/// Returns the selected connections, and their total number with only the account filter applied.
 fn choose(
     server: &ServerCore,
     options: &ConnzOptions,
@@ -681,7 +684,8 @@ fn describe(
     info
 }
 
-/// Between a microsecond and a millisecond the Go server drops what is below a microsecond.
+/// Formats a round-trip time. Like the Go server, truncates values between a microsecond and a
+/// millisecond to whole microseconds.
 fn rtt_text(rtt: Duration) -> String {
     let nanos = u64::try_from(rtt.as_nanos()).unwrap_or(u64::MAX);
     let shown = if (1_001..1_000_000).contains(&nanos) { nanos - nanos % 1_000 } else { nanos };

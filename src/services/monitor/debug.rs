@@ -1,4 +1,4 @@
-//! `/stacksz` and `/debug/vars`: a look at the process.
+//! `/stacksz` and `/debug/vars`: diagnostics of the process.
 
 use nats_base::config::cli::redact_arguments;
 use nats_base::process::allocator::Heap;
@@ -8,8 +8,8 @@ use serde::Serialize;
 use std::fmt::Write;
 use std::fs;
 
-/// The threads of the process, one paragraph each, in the place of the Go server's goroutines:
-/// number, state, name, and what it waits for in the kernel where the system tells.
+/// Lists the threads of the process in place of the Go server's goroutines. Each thread gets a
+/// paragraph with its id, state, name and, if available, the kernel function in which it waits.
 pub(crate) fn stacks() -> Vec<u8> {
     let mut out = String::new();
     for Thread { id, name, state, wait } in threads() {
@@ -35,7 +35,7 @@ pub(crate) struct Thread {
     pub wait: String,
 }
 
-/// The threads of the process by number; none where the system does not tell.
+/// Returns the threads of the process by id, or none if the operating system does not list them.
 pub(crate) fn threads() -> Vec<Thread> {
     let mut ids: Vec<u64> = fs::read_dir("/proc/self/task")
         .into_iter()
@@ -75,8 +75,8 @@ const SIZE_CLASSES: usize = 61;
 /// How many pauses of the garbage collector the Go runtime remembers.
 const PAUSES: usize = 256;
 
-/// Memory statistics under the names that scrapers of the Go server's runtime know. The allocator
-/// tells what it holds, or else the system does; what only a garbage collector has is zero.
+/// Memory statistics under the Go runtime's names, which scrapers expect. The values come from the
+/// allocator, or else from the operating system. Garbage collector values are zero.
 #[derive(Clone, Debug, Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct MemoryStatistics {

@@ -1,4 +1,4 @@
-//! Which request gets which document.
+//! Routes requests to endpoints.
 
 use super::connz::{ConnzOptions, connz};
 use super::healthz::{HealthzOptions, healthz};

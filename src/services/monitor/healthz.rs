@@ -15,14 +15,14 @@ use std::time::Instant;
 /// The error when the engine is too busy for a check.
 const NO_RESPONSE: &str = "JetStream does not answer";
 
-/// What is asked of `/healthz`.
+/// The options of a `/healthz` request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HealthzOptions {
-    /// Stop when JetStream is found enabled.
+    /// Check only that JetStream is enabled.
     pub js_enabled_only: bool,
-    /// Stop when the server itself is found healthy.
+    /// Check no further than the server's own health.
     pub js_server_only: bool,
-    /// Stop after the JetStream cluster's meta layer.
+    /// Check no further than the JetStream cluster's meta layer.
     pub js_meta_only: bool,
     /// Check this account only.
     pub account: String,
@@ -145,7 +145,7 @@ fn unknown_accounts(server: &ServerCore, handle: &Handle) -> Vec<HealthError> {
         Ok(names) => names,
         Err(error) => return vec![HealthError::new(ErrorType::JetStream, error)],
     };
-    // A name with slashes is a directory for each part.
+    // An account name with slashes is stored as nested directories.
     let is_parent =
         |dir: &str| server.accounts().iter().any(|it| it.name.split('/').next() == Some(dir));
     names.retain(|name| server.account(name).is_none() && !is_parent(name));
@@ -156,8 +156,8 @@ fn unknown_accounts(server: &ServerCore, handle: &Handle) -> Vec<HealthError> {
     names.into_iter().map(error).collect()
 }
 
-/// The name of a thread that is stuck. The liveness probe leaves out the thread `system`, which may
-/// wait for a long reload, and `mqtt`, without which all other clients are served.
+/// Returns the name of a stuck thread. The liveness probe ignores the thread `system`, which may
+/// wait for a long reload, and the thread `mqtt`, which other clients do not need.
 fn stuck_thread(server: &ServerServices, options: &HealthzOptions, now: Instant) -> Option<String> {
     if let Some(index) = server.connections().reactors.stuck(now) {
         return Some(format!("reactor-{index}"));
@@ -227,7 +227,7 @@ fn check(server: &ServerServices, options: &HealthzOptions) -> Result<(), Health
         return Ok(());
     }
 
-    // Before the shards are asked: they may hang on the disk too.
+    // Check this before querying the shards, because they may hang on the disk too.
     if handle.has_stalled_disk() {
         return Err(unavailable(jetstream_error("JetStream cannot write: its disk has stalled")));
     }

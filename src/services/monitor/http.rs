@@ -1,16 +1,16 @@
 //! One HTTP/1.1 connection of the monitoring server, without the socket.
 //!
-//! The driver dispatches what it read with [`HttpConnection::receive`], then calls
-//! [`HttpConnection::next_event`] until it returns None, answering each request in order with
-//! [`super::response::Response::encode`] before it asks for the next. It arms a timer for
-//! [`HttpConnection::deadline`] and closes the connection without a word when that passes. After
-//! an event or answer that ends the connection it sends what is pending, shuts its side down and
-//! drops the engine.
+//! The driver passes the bytes that it has read to [`HttpConnection::receive`], and then calls
+//! [`HttpConnection::next_event`] until that returns `None`. It answers each request with
+//! [`super::response::Response::encode`] before it asks for the next one. The driver arms a timer
+//! for [`HttpConnection::deadline`], and closes the connection silently when the timer expires.
+//! After an event or response that ends the connection, the driver sends the pending output, shuts
+//! its side down and drops the engine.
 //!
-//! Request bodies are skipped, not used. Bounds: a head of [`MAX_HEAD_BYTES`] and
-//! [`MAX_HEADERS`] headers, a body of [`MAX_SKIPPED_BODY_BYTES`] (beyond it the request is
-//! answered and the connection ends). The inbox holds at most a head and what one read brought;
-//! the driver must not read on while requests wait.
+//! Request bodies are skipped. A head is limited to [`MAX_HEAD_BYTES`] and [`MAX_HEADERS`] headers.
+//! If a body exceeds [`MAX_SKIPPED_BODY_BYTES`], the request is answered and the connection is
+//! closed. The inbox holds at most one head and the data of one read; the driver must stop reading
+//! while requests are waiting.
 
 use std::time::{Duration, Instant};
 
@@ -29,7 +29,8 @@ pub(crate) const MAX_HEADERS: usize = 16 * 1024;
 /// Largest body skipped to keep a connection.
 pub(crate) const MAX_SKIPPED_BODY_BYTES: u64 = 256 << 10;
 
-/// Longest a head may take: from accept for the first, from its first byte for later ones.
+/// The timeout for receiving a head. It runs from accept for the first request, and from the first
+/// byte for later requests.
 pub(crate) const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What the engine asks of its driver.
@@ -58,7 +59,7 @@ enum ParseStep {
     Wait(ParsePhase),
     /// A request is to be answered.
     Deliver(Request),
-    /// The connection ends with this.
+    /// Send these bytes, then close the connection.
     Reject(Vec<u8>),
 }
 
@@ -103,8 +104,8 @@ impl HttpConnection {
         }
     }
 
-    /// The next thing to do, or None when more input is needed. `now` is when the head of a
-    /// request already waiting in the inbox counts as begun.
+    /// Returns the next event, or `None` if more input is needed. `now` counts as the start time of
+    /// a request head that is already in the inbox.
     pub(crate) fn next_event(&mut self, now: Instant) -> Option<Event> {
         loop {
             let step = match std::mem::replace(&mut self.phase, ParsePhase::Ended) {
@@ -132,7 +133,7 @@ impl HttpConnection {
         }
     }
 
-    /// Parses a head once it is complete; the phase it leads to has the body.
+    /// Parses a head once it is complete. The next phase handles the body.
     fn step_head(&mut self) -> ParseStep {
         if !self.first_line_checked {
             let Some(end) = memchr::memchr(b'\n', &self.inbox) else {
@@ -205,7 +206,7 @@ fn with_reason(status: &str, reason: &str) -> Vec<u8> {
     rejection(&status, &status)
 }
 
-/// Refuses what is not even the beginning of a request without waiting for more of it.
+/// Rejects input that cannot be the start of a request, without waiting for more data.
 fn check_first_line(line: &[u8]) -> Result<(), Vec<u8>> {
     let line = line.strip_suffix(b"\r").unwrap_or(line);
     let version = line.rsplit(|&b| b == b' ').next().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! What several documents show of JetStream.
+//! The JetStream sections that several monitoring documents share.
 
 use crate::jetstream::Handle;
 use crate::server::ServerServices;
@@ -52,7 +52,7 @@ pub(crate) struct Stats {
     api: ApiStats,
 }
 
-/// `limits {}`, as far as they are set.
+/// The values of `limits {}` that are set.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub(crate) struct Limits {
     #[serde(skip_serializing_if = "is_default")]
@@ -82,7 +82,7 @@ pub(crate) fn config(server: &ServerCore, handle: &Handle) -> Config {
         max_memory: handle.usage().max(StorageType::Memory),
         max_storage: handle.usage().max(StorageType::File),
         store_dir: settings.store_dir.display().to_string(),
-        // `always` has the default beside it, as in the Go server.
+        // With `always`, the default interval is shown, as in the Go server.
         sync_interval: if o.sync_interval.is_configured() {
             nanos(o.sync_interval.duration())
         } else {
@@ -90,7 +90,8 @@ pub(crate) fn config(server: &ServerCore, handle: &Handle) -> Config {
         },
         sync_always: settings.guarantees.commit.interval().is_none(),
         domain: o.domain.clone(),
-        // The Go server forgets it where a limit is left to the machine; tools show it.
+        // The Go server omits this flag if a limit is derived from the machine, and tools display
+        // it.
         compress_ok: o.max_memory.number() > 0 && o.max_store.number() > 0,
         unique_tag: o.unique_tag.clone(),
         strict: settings.strict,
@@ -172,7 +173,7 @@ pub(crate) fn running(server: &ServerServices) -> Option<Arc<Handle>> {
     server.jetstream().filter(|handle| handle.is_enabled())
 }
 
-/// The bytes that can still be written to the file system of the store, if it tells.
+/// Returns the free space on the store's file system, if it is known.
 pub(crate) fn free_disk(handle: &Handle) -> Option<u64> {
     RealDisk.free_bytes(&handle.settings().store_dir)
 }

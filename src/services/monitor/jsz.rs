@@ -11,7 +11,7 @@ use parser::compat::quote::quoted;
 use serde::Serialize;
 use std::time::SystemTime;
 
-/// What is asked of `/jsz`.
+/// The options of a `/jsz` request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JszOptions {
     /// Answer only as the leader of the JetStream cluster.
@@ -20,7 +20,7 @@ pub struct JszOptions {
     pub wanted: DetailOptions,
 }
 
-/// Why there is no document.
+/// The reason why no document can be returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum JszError {
     /// Only the meta leader was asked, and this server is not the leader.
@@ -55,7 +55,7 @@ pub struct RequestedDetails {
     pub stream_leader_only: bool,
     /// Where the page starts.
     pub offset: i64,
-    /// How many accounts fit: 0 for the default, less for all of them.
+    /// The page size in accounts: 0 for the default, negative for all accounts.
     pub limit: i64,
 }
 
@@ -261,10 +261,11 @@ fn set_name_tag(server: &ServerCore, detail: &mut AccountDetail) {
     }
 }
 
-/// What `/jsz` shows of one account.
+/// Returns the `/jsz` details of one account.
 ///
 /// # Errors
-/// The text of the reply: JetStream is off, does not answer, or is not for that account.
+/// Returns the error text if JetStream is disabled, does not respond, or is not enabled for the
+/// account.
 pub fn jsz_of_account(
     server: &ServerServices,
     name: &str,

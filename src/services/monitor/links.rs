@@ -250,7 +250,7 @@ struct GatewayAccount {
     listed: Listed,
 }
 
-/// What is asked for at `/gatewayz`.
+/// The options of a `/gatewayz` request.
 #[derive(Clone, Debug, Default)]
 pub struct GatewayzOptions {
     /// The name of one gateway; empty for all.

@@ -1,12 +1,12 @@
-//! `/metrics`: the server's figures as text, in the format that is asked for ([`Format`]). The
-//! Go server has no such endpoint; names and labels are those of `prometheus-nats-exporter`, so
-//! that dashboards and alerts for it work.
+//! `/metrics`: the server's metrics as text, in the requested [`Format`]. The Go server has no such
+//! endpoint. Names and labels match `prometheus-nats-exporter`, so that existing dashboards and
+//! alerts work.
 //!
-//! `prefix` replaces the first part of all names, as the exporter's option of that name does;
-//! `connections=true` adds figures of each connection (at most [`MAX_CONNECTIONS`]),
-//! `accounts=true` limits and state of each account, and `consumers=true` the figures of each
-//! consumer of JetStream: they are left out unless asked for because each of them makes new series.
-//! Accounts are shown up to [`MAX_ACCOUNTS`].
+//! `prefix` replaces the first part of all names, like the exporter's option of that name.
+//! `connections=true` adds metrics for each connection (at most [`MAX_CONNECTIONS`]),
+//! `accounts=true` adds the limits and state of each account, and `consumers=true` adds metrics for
+//! each JetStream consumer. These are off by default, because every such object creates new series.
+//! At most [`MAX_ACCOUNTS`] accounts are shown.
 //!
 //! Every family has a line in `metrics/help.txt`.
 //!
@@ -51,7 +51,7 @@ pub(crate) use families::Format;
 const MAX_ACCOUNTS: usize = 1000;
 /// The maximum number of connections shown, if they are requested.
 const MAX_CONNECTIONS: i64 = 10_000;
-/// The first part of names, unless another is asked for; JetStream has its own.
+/// The default prefix of metric names. JetStream has its own prefix.
 const SERVER_PREFIX: &str = "gnatsd";
 
 /// The first bucket of byte histograms.
@@ -87,18 +87,18 @@ impl Scrape {
         self.families.gauge(SERVER_PREFIX, figure, &self.labels, value);
     }
 
-    /// Every number in a document.
+    /// Adds a metric for every number in a document.
     fn numbers(&mut self, endpoint: &str, fields: &Map<String, Value>) {
         self.families.numbers(SERVER_PREFIX, endpoint, &self.labels, fields);
     }
 
-    /// A text, as a label of a sample that is always 1.
+    /// Adds a string as the label of a sample whose value is always 1.
     fn text(&mut self, figure: &str, value: &str) {
         let labels = [("server_id", &*self.name), ("value", value)];
         self.families.gauge(SERVER_PREFIX, figure, &labelled(&labels), 1);
     }
 
-    /// Texts of a document, by their names.
+    /// Adds the named string fields of a document.
     fn texts(&mut self, endpoint: &str, fields: &Map<String, Value>, names: &[&str]) {
         for name in names {
             let value = fields.get(*name).and_then(Value::as_str).unwrap_or_default();
@@ -114,7 +114,7 @@ impl Scrape {
 /// Takes the snapshot.
 ///
 /// # Errors
-/// The text of the 400 answer.
+/// Returns the body of the 400 response.
 pub(crate) fn metrics(
     server: &ServerServices,
     query: &Query,
@@ -154,7 +154,8 @@ pub(crate) fn metrics(
         each_connection(&mut figures, server)?;
     }
 
-    // Waiting for a silent shard would time the scrape out, and hide the problem from the alerts.
+    // Waiting for an unresponsive shard would time the scrape out, and hide the problem from
+    // alerts.
     if !report.has_silent_shard {
         jetstream::all(&mut figures, server, consumers);
     }
@@ -280,7 +281,7 @@ fn accounts(figures: &mut Scrape, server: &ServerServices) {
     }
 }
 
-/// State and limits of an account, and where they stand in `/accountz`.
+/// The metric names for an account's state and limits, and their locations in `/accountz`.
 const ACCOUNT_DETAILS: [(&str, &str); 15] = [
     ("client_connections", "/client_connections"),
     ("leafnode_connections", "/leafnode_connections"),

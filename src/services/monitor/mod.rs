@@ -8,7 +8,7 @@
 //! * [`response`]: what is sent back, byte for byte;
 //! * [`request`]: a parsed request, its path and its query;
 //! * [`parameters`]: the typed query parameters and their error texts;
-//! * [`endpoints`]: which request gets which document.
+//! * [`endpoints`]: routes requests to documents.
 //!
 //! Documents, each a plain structure with the fields of the Go server in its order, built from a
 //! snapshot of the server: [`varz`], [`connz`], [`subsz`], [`accountz`], [`accstatz`], [`healthz`],
@@ -75,7 +75,7 @@ counted! {
     Healthz "/healthz",
 }
 
-/// What monitoring keeps for itself between requests.
+/// The state that monitoring keeps between requests.
 #[derive(Default)]
 pub struct Monitor {
     requests: [AtomicU64; COUNTED_PATHS.len()],
@@ -101,7 +101,8 @@ impl Monitor {
         }
     }
 
-    /// Requests so far, by the path without the base path; endpoints never asked for are absent.
+    /// Returns the request counts by path, without the base path. Endpoints without requests are
+    /// absent.
     pub fn requests(&self) -> BTreeMap<&'static str, u64> {
         COUNTED_PATHS
             .iter()

@@ -20,7 +20,7 @@ pub enum Subscriptions {
 /// Parses a boolean parameter.
 ///
 /// # Errors
-/// The text to answer with.
+/// Returns the body of the 400 response.
 pub fn bool(query: &Query, name: &str) -> Result<bool, String> {
     match query.get(name) {
         "1" | "t" | "T" | "TRUE" | "true" | "True" => Ok(true),
@@ -35,7 +35,7 @@ pub fn bool(query: &Query, name: &str) -> Result<bool, String> {
 /// Parses a signed integer parameter.
 ///
 /// # Errors
-/// The text to answer with.
+/// Returns the body of the 400 response.
 pub fn int(query: &Query, name: &str) -> Result<i64, String> {
     match query.get(name) {
         "" => Ok(0),
@@ -46,7 +46,7 @@ pub fn int(query: &Query, name: &str) -> Result<i64, String> {
 /// Parses an unsigned integer parameter.
 ///
 /// # Errors
-/// The text to answer with.
+/// Returns the body of the 400 response.
 pub fn uint64(query: &Query, name: &str) -> Result<u64, String> {
     let value = query.get(name);
     if value.is_empty() {
@@ -60,7 +60,7 @@ pub fn uint64(query: &Query, name: &str) -> Result<u64, String> {
 /// Parses the `subs` parameter of endpoints that also accept `detail`.
 ///
 /// # Errors
-/// The text to answer with.
+/// Returns the body of the 400 response.
 pub fn subscriptions(query: &Query) -> Result<Subscriptions, String> {
     if query.get("subs").eq_ignore_ascii_case("detail") {
         return Ok(Subscriptions::Detail);
@@ -84,7 +84,7 @@ fn number_error(
     format!("Error decoding {kind} for '{name}': strconv.{function}: parsing {value}: {reason}")
 }
 
-/// Checks the length of a subject that a request has compared with every subscription.
+/// Checks the length of a filter subject, which will be compared with every subscription.
 ///
 /// # Errors
 /// The text of the reply.

@@ -1,4 +1,4 @@
-//! `/ipqueuesz`: what waits for the threads of the server.
+//! `/ipqueuesz`: the lengths of the server's internal queues.
 
 use super::jetstream::running;
 use super::jsz::{RequestedDetails, account_details};
@@ -19,8 +19,8 @@ pub(crate) struct Queue {
 /// Queues of the Go server that are always empty here, because one thread does their work directly.
 const EMPTY: [&str; 3] = ["SendQ", "System recvQ Pings", "delayed API responses"];
 
-/// The queues whose name contains `filter`, and of those the ones that are not empty, unless all
-/// are asked for. A request by message is in the queue of requests itself.
+/// Returns the queues whose name contains `filter`. Empty queues are omitted unless all are
+/// requested. A request that arrives as a NATS message is itself counted in the request queue.
 pub(crate) fn queues(
     server: &ServerServices,
     all: bool,
@@ -53,8 +53,8 @@ pub(crate) fn queues(
     queues
 }
 
-/// The queues that the Go server has for each stream and consumer. What waits for those waits in
-/// the one inbox, so these are always empty.
+/// Returns the names of the Go server's queues for each stream and consumer. Here their messages
+/// wait in a shared inbox, so these queues are always empty.
 fn of_streams(server: &ServerServices, handle: &Handle) -> impl Iterator<Item = String> {
     let requested = RequestedDetails {
         accounts: true,

@@ -117,7 +117,7 @@ mod tests {
         for _ in 0..2 * DOCUMENT_THREADS {
             let (release, responses) = (release.clone(), responses.clone());
             let slow = move |response: RenderedResponse| {
-                // Until nobody can say anything any more.
+                // Block until all senders are dropped.
                 let _ = release.lock().recv();
                 responses.send(response.bytes).expect("somebody waits");
             };

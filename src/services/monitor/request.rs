@@ -1,4 +1,4 @@
-//! A monitoring request: method, path and query, and what its reply has to obey.
+//! A monitoring request: method, path, query, and the properties that affect the response.
 
 use super::response::Response;
 use nats_base::config::text::clean_path;
@@ -44,7 +44,7 @@ pub struct Request {
     pub raw_query: String,
     /// The decoded query.
     pub query: Query,
-    /// The kinds of answer that the peer prefers, as sent.
+    /// The `Accept` header, as sent.
     pub accept: String,
     /// Whether the peer speaks HTTP/1.1 rather than 1.0.
     pub is_http11: bool,
@@ -80,7 +80,7 @@ impl Request {
         Some((raw_path.to_owned(), path, raw_query.to_owned()))
     }
 
-    /// Finds what is asked for below the base path (see [`normalize_base_path`]).
+    /// Resolves the request's path relative to the base path (see [`normalize_base_path`]).
     pub fn resolve(&self, base_path: &str) -> Resolution {
         if self.raw_path == "*" && self.method == Method::Options {
             return Resolution::Answer(Response::options());
@@ -108,11 +108,11 @@ impl Request {
     }
 }
 
-/// What a request is for.
+/// The result of resolving a request's path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Resolution {
-    /// An endpoint, by its path without the base path, such as `/varz`; the root is `/`. Nothing
-    /// says that it exists.
+    /// An endpoint, by its path without the base path, such as `/varz`; the root is `/`. The
+    /// endpoint may not exist.
     Endpoint(String),
     /// The reply is already known.
     Answer(Response),

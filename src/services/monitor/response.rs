@@ -66,7 +66,7 @@ pub struct Response {
     status: Status,
     /// Headers set by the handler, sorted by name.
     headers: Vec<(&'static str, String)>,
-    /// A content type derived from the body, which goes behind the length.
+    /// A content type derived from the body. This header follows `Content-Length`.
     sniffed_type: Option<&'static str>,
     body: Vec<u8>,
 }
@@ -118,7 +118,7 @@ impl Response {
         Response::new(Status::NotFound, &headers, b"404 page not found\n".to_vec())
     }
 
-    /// Sends the peer elsewhere; a short page goes with it for those who asked with GET.
+    /// Returns a redirect. For a GET request it includes a short HTML body.
     pub(super) fn redirect(location: &str, method: Method) -> Self {
         let location = location.replace('"', "%22");
         let mut headers = Vec::new();
@@ -136,7 +136,7 @@ impl Response {
         Response::new(Status::Ok, &[], Vec::new())
     }
 
-    /// Appends the reply to a request; true when the connection is to be closed behind it.
+    /// Appends the response to `out`. Returns whether the connection must be closed afterwards.
     pub fn encode(&self, request: &Request, now: SystemTime, out: &mut Vec<u8>) -> bool {
         let is_head = request.method == Method::Head;
         let has_length =
@@ -180,7 +180,8 @@ impl Response {
     }
 }
 
-/// The reply to what is not a request this server understands; the connection ends with it.
+/// Returns the response to a request that the server cannot parse. The connection is closed
+/// afterwards.
 pub(super) fn rejection(status: &str, body: &str) -> Vec<u8> {
     format!("HTTP/1.1 {status}\r\nContent-Type: {TEXT}\r\nConnection: close\r\n\r\n{body}")
         .into_bytes()

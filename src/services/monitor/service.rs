@@ -27,8 +27,8 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// Connections served at a time. It keeps scrapers gone wrong from using up the descriptors that
-/// clients need.
+/// The maximum number of concurrent connections. It prevents misbehaving scrapers from using up the
+/// file descriptors that clients need.
 const MAX_CONNECTIONS: usize = 1024;
 /// Output above which the next request of a connection waits.
 const PENDING_BYTES: usize = 64 * 1024;
@@ -198,7 +198,7 @@ pub(crate) struct MonitorConnection {
 }
 
 impl MonitorConnection {
-    /// Tells a peer of the HTTPS port that speaks TLS from one that speaks HTTP.
+    /// Detects whether a peer of the HTTPS port speaks TLS or plain HTTP.
     fn sniff(&mut self, server: &ServerServices, io: &mut Io<'_>, bytes: &[u8]) -> Taken {
         let mut taken = Taken { used: 0, wanted: HTTP_VERB_BYTES, more: false, secure: false };
         let Some(is_plain) = is_plain_http(bytes) else { return taken };
@@ -336,7 +336,7 @@ impl Service for MonitorService {
             core.with(self, token, |_, _, io| io.close(false));
         }
 
-        // Failing to switch off the delay of small packets is no reason to refuse.
+        // A failure to set `TCP_NODELAY` is no reason to reject the connection.
         let _ = stream.set_nodelay(true);
         let limits = Limits { max_pending_bytes: usize::MAX, write_deadline_ms: WRITE_DEADLINE_MS };
         let made = core.adopt(stream, limits, |io| {
@@ -409,7 +409,7 @@ impl Service for MonitorService {
 
     fn timer(&mut self, peer: &mut MonitorConnection, io: &mut Io<'_>, kind: u8) {
         match (kind, peer.phase) {
-            // The handshake is part of the time for the first request.
+            // The handshake counts towards the timeout for the first request.
             (
                 TIMER_HEAD,
                 ConnectionPhase::Open | ConnectionPhase::Sniffing | ConnectionPhase::Handshake,

@@ -1,4 +1,4 @@
-//! `/subsz`: statistics of the subscriptions, and the subscriptions.
+//! `/subsz`: subscription statistics, and the list of subscriptions.
 
 use super::connz::DEFAULT_LIMIT;
 use super::parameters;
@@ -13,7 +13,7 @@ use serde::Serialize;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-/// What is asked of `/subsz`.
+/// The options of a `/subsz` request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SubszOptions {
     /// List the subscriptions.
@@ -29,10 +29,10 @@ pub(crate) struct SubszOptions {
 }
 
 impl SubszOptions {
-    /// From the parameters of an HTTP request.
+    /// Parses the parameters of an HTTP request.
     ///
     /// # Errors
-    /// The text of the 400 answer.
+    /// Returns the body of the 400 response.
     pub(crate) fn from_query(query: &Query) -> Result<SubszOptions, String> {
         Ok(SubszOptions {
             subscriptions: parameters::bool(query, "subs")?,
@@ -102,7 +102,7 @@ pub(crate) struct Subsz {
 /// Takes the snapshot.
 ///
 /// # Errors
-/// The text of the 400 answer.
+/// Returns the body of the 400 response.
 pub(crate) fn subsz(server: &ServerCore, options: &SubszOptions) -> Result<Subsz, String> {
     parameters::check_filter(&options.test)?;
     let test = options.test.as_bytes();
@@ -133,7 +133,7 @@ pub(crate) fn subsz(server: &ServerCore, options: &SubszOptions) -> Result<Subsz
         }
 
         let tag = account.name_tag();
-        // Only what is on the page is kept: there may be millions.
+        // Keep only the subscriptions on the requested page: there may be millions.
         let before = total;
         let (seen, shown) = account.sublist().scan(
             || (before, Vec::new()),

@@ -4,7 +4,7 @@ use nats_base::process::usage::{CpuMeter, ProcessStat, uptime};
 use parking_lot::Mutex;
 use std::time::{Duration, Instant};
 
-/// Readings closer than this to the last one do not change the load.
+/// The CPU load is not recomputed if the last reading is more recent than this.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A sample of the process's resource usage.

@@ -1,8 +1,8 @@
-//! `/varz`: the server as a whole.
+//! `/varz`: general information about the server.
 //!
-//! Every request builds the document from the options in force and the counters. The Go server
-//! keeps its first document and renews parts of it, which cannot be told from this except that its
-//! fields that no reload changes are those of the start.
+//! Every request builds the document from the current options and counters. The Go server instead
+//! keeps its first document and updates parts of it. The only visible difference is that fields
+//! which no reload updates keep their startup values there.
 
 use super::jetstream::{JetStream, running};
 use crate::server::ServerServices;
@@ -31,8 +31,8 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Instant, SystemTime};
 
-/// Defines a document, or a part of one, together with how it is made: its fields in the order of
-/// the JSON, each with where its value comes from.
+/// Defines a document, or a part of one, and its constructor. The fields are listed in JSON order,
+/// each with the expression that computes it.
 macro_rules! document {
     (
         $(#[$meta:meta])*
@@ -179,8 +179,8 @@ document! {
 }
 
 document! {
-    /// What the Go server does not have (docs/extensions.md). Each is shown only where it is in
-    /// use.
+    /// Fields that the Go server does not have (docs/extensions.md). Each is shown only if its
+    /// feature is in use.
     struct Extensions(server: &ServerServices, o: &Options) with {
         let stats = &server.core().stats;
         let [violations, delays, requests] =
@@ -273,8 +273,8 @@ impl ByKind {
     }
 }
 
-/// The Go server's waits for its limit of concurrent disk operations. This server has no such
-/// limit, so all are 0.
+/// The Go server's statistics on waiting for its limit of concurrent disk operations. This server
+/// has no such limit, so all values are 0.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 struct DiskIoWait {
     waiters: i64,
@@ -344,7 +344,7 @@ document! {
         #[serde(skip_serializing_if = "is_default")]
         reject_unknown: bool = g.reject_unknown,
         #[serde(skip_serializing_if = "is_default")]
-        // The Go server shows those of the cluster here.
+        // The Go server shows the cluster's write settings here.
         write_deadline: i64 = nanos(o.cluster.write_deadline),
         #[serde(skip_serializing_if = "str::is_empty")]
         write_timeout: &'static str = write_timeout(o.cluster.write_timeout),
@@ -386,7 +386,7 @@ document! {
         #[serde(skip_serializing_if = "is_default")]
         tls_ocsp_peer_verify: bool = verifies_ocsp(l.tls.as_ref()),
         #[serde(skip_serializing_if = "is_default")]
-        // The Go server shows those of the cluster here.
+        // The Go server shows the cluster's write settings here.
         write_deadline: i64 = nanos(o.cluster.write_deadline),
         #[serde(skip_serializing_if = "str::is_empty")]
         write_timeout: &'static str = write_timeout(o.cluster.write_timeout),
@@ -519,7 +519,7 @@ impl RemoteGateway {
     }
 }
 
-/// The port that was chosen where any was allowed, or else the configured one.
+/// Returns the bound port if a random port was configured, and otherwise the configured port.
 fn listening(port: config::options::listen::Port, address: Option<SocketAddr>) -> i64 {
     let chosen = address.filter(|_| port.is_random());
     chosen.map_or(port.configured(), |address| address.port().into())
@@ -555,7 +555,7 @@ fn traffic(t: &Traffic) -> [i64; 4] {
     [load(&t.in_messages), load(&t.in_bytes), load(&t.out_messages), load(&t.out_bytes)]
 }
 
-/// Messages and bytes received and delivered: of everything, and of clients alone.
+/// Returns the messages and bytes received and delivered: in total, and for clients only.
 pub fn totals(server: &ServerServices) -> ([i64; 4], [i64; 4]) {
     let stats = &server.core().stats;
     let clients = traffic(&stats.client_traffic);

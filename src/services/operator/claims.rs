@@ -49,7 +49,8 @@ pub(crate) fn verify(
     Ok(claims)
 }
 
-/// Whether a token has claims of that account which were valid until they expired.
+/// Returns whether a token contains claims for that account which are valid except that they have
+/// expired.
 #[must_use]
 pub(crate) fn has_expired(operators: &Operators, account: &str, token: &str, now: i64) -> bool {
     decode_account(token).is_ok_and(|AccountClaims { base, .. }| {
@@ -139,7 +140,7 @@ pub(crate) fn trace_destination(claims: &AccountClaims) -> AccountDestination {
     AccountDestination { subject: trace.destination.clone(), sampling: sampling.unwrap_or(100) }
 }
 
-/// The account's mappings; those that cannot be made are left out.
+/// Returns the account's mappings. Invalid mappings are skipped.
 #[must_use]
 pub(crate) fn mappings(claims: &AccountClaims, cluster: &str) -> Option<Mappings> {
     let mut possible = Vec::new();
@@ -235,7 +236,7 @@ fn service_export(
 }
 
 fn stream_import(import: &Import) -> Wanted<StreamImport> {
-    // The old form is a prefix.
+    // In the old format, `to` is a prefix.
     let prefix = if import.local_subject.is_empty() { import.to.clone() } else { String::new() };
     let wanted = StreamImport {
         account: import.account.clone(),
@@ -326,7 +327,7 @@ impl ActivationCheck<'_> {
     }
 }
 
-/// When the first of the account's activations ends, in seconds since the epoch.
+/// Returns when the account's next activation expires, in seconds since the epoch.
 #[must_use]
 pub(crate) fn next_activation_end(definition: &Definition, now: i64) -> Option<i64> {
     let streams = definition.stream_imports.iter().map(|w| &w.token);
@@ -336,7 +337,7 @@ pub(crate) fn next_activation_end(definition: &Definition, now: i64) -> Option<i
     ends.filter(|end| *end > now).min()
 }
 
-/// The accounts whose claims are needed for those of an account.
+/// Returns the accounts from which this account imports. Their claims must be loaded too.
 pub(crate) fn exporters(claims: &AccountClaims) -> impl Iterator<Item = &str> {
     claims.account.imports.iter().map(|import: &import_export::Import| import.account.as_str())
 }
@@ -476,7 +477,7 @@ mod tests {
         assert_eq!(measured(false), Vec::<String>::new());
     }
 
-    /// An activation for `p.*` admitted an import of `p.>`.
+    /// Regression test: an activation for `p.*` allowed an import of `p.>`.
     #[test]
     fn an_activation_admits_an_import_only_if_it_matches_all_its_messages() {
         use ::sublist::subject::match_literal;

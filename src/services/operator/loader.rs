@@ -120,9 +120,9 @@ impl Applier<'_> {
     }
 }
 
-/// Prepares the system account at startup with its claims. If they are missing and the resolver is
-/// not a memory resolver, it trusts only the account's own key, so that its users can push claims.
-/// Returns whether the claims are still to be fetched.
+/// Applies the system account's claims at startup. If the claims are missing and the resolver is
+/// not a memory resolver, the account trusts only its own key, so that its users can push claims.
+/// Returns whether the claims still have to be fetched.
 ///
 /// # Errors
 /// Returns a message for the operator.
@@ -171,8 +171,8 @@ struct AccountLoader {
     subscriptions: Vec<internal::Interest>,
     /// The next expiry of each account or of one of its activations, in seconds since the epoch.
     due: BTreeMap<String, i64>,
-    /// The last JWT of each deleted account. A peer that missed the deletion still hands it out, so
-    /// only other claims bring the account back.
+    /// The last JWT of each deleted account. A peer that missed the deletion still serves that JWT,
+    /// so only different claims restore the account.
     deleted: BTreeMap<String, String>,
     next_bootstrap: Option<Instant>,
     next_check: Option<Instant>,
@@ -186,7 +186,7 @@ struct AccountLoader {
     delayed: VecDeque<requests::DelayedReply>,
 }
 
-/// Starts the account loader. It takes requests when this returns.
+/// Starts the account loader. The loader is ready for requests when this returns.
 ///
 /// # Errors
 /// The system cannot create a thread.
@@ -585,7 +585,7 @@ impl AccountLoader {
     }
 }
 
-/// Passes the fetches of logins to the loader's thread.
+/// Forwards the account fetches that logins trigger to the loader's thread.
 struct QueuedFetcher(Arc<CommandQueue<Command>>);
 
 impl AccountFetcher for QueuedFetcher {

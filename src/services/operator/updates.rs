@@ -39,7 +39,7 @@ struct UpdateFailure<'a> {
 /// The outcome of a request: the account if it is about one, the response text and the result.
 pub(crate) type UpdateOutcome<Text = &'static str> = (String, Text, Result<(), String>);
 
-/// Where claims of an account are sent.
+/// The subjects on which an account's claims are pushed.
 pub(crate) const SUBJECTS: [&str; 2] =
     ["$SYS.ACCOUNT.*.CLAIMS.UPDATE", "$SYS.REQ.ACCOUNT.*.CLAIMS.UPDATE"];
 

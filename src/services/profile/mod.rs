@@ -16,17 +16,17 @@ use sampler::{FREQUENCY, Sampler};
 use std::io::Write as _;
 use std::time::SystemTime;
 
-/// A profile that is being made. There is one at a time.
+/// A CPU profile in progress. Only one can run at a time.
 pub(crate) struct CpuProfile {
     sampler: Sampler,
     begun: SystemTime,
 }
 
 impl CpuProfile {
-    /// Begins to take samples. The thread that calls this is left out.
+    /// Starts sampling all threads except the calling thread.
     ///
     /// # Errors
-    /// When another profile is being made, or the system does not let it take samples.
+    /// Another profile is in progress, or the operating system does not allow sampling.
     pub(crate) fn start() -> Result<CpuProfile, String> {
         Ok(CpuProfile { sampler: Sampler::start()?, begun: SystemTime::now() })
     }

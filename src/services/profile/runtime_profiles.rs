@@ -19,13 +19,13 @@ use std::time::{Duration, SystemTime};
 /// A snapshot profile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SnapshotProfile {
-    /// What was allocated.
+    /// Allocated memory.
     Allocs,
-    /// Waiting.
+    /// Blocking.
     Block,
-    /// Threads and what they do.
+    /// Threads and their states.
     Goroutine,
-    /// What is in use.
+    /// Memory in use.
     Heap,
     /// Waiting for locks.
     Mutex,
@@ -90,7 +90,7 @@ impl SnapshotProfile {
             return debug::stacks();
         }
         let mut out = format!("{} profile: {}\n", self.name(), self.description());
-        // A String takes every write.
+        // Writing to a `String` cannot fail.
         match self {
             SnapshotProfile::Heap | SnapshotProfile::Allocs => match Heap::read() {
                 None => out.push_str("the allocator does not tell\n"),

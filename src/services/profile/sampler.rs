@@ -16,21 +16,21 @@ use std::ptr::null_mut;
 use std::sync::atomic::{AtomicPtr, AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// Samples a second of processor time.
+/// The number of samples per second of processor time.
 pub(super) const FREQUENCY: i64 = 100;
 /// The maximum number of frames of a sample; outer frames beyond that are dropped.
 const MAX_FRAMES: usize = 128;
-/// Words of a record: a quarter of an hour of processor time with stacks of 45 frames.
+/// The size of a record in words: enough for 15 minutes of processor time with stacks of 45 frames.
 const RECORD_WORDS: usize = 1 << 22;
-/// Libraries whose code is not interrupted for a sample: unwinding may need what they hold.
+/// Libraries in which no samples are taken, because unwinding may need a lock that they hold.
 const LEFT_OUT: [&str; 4] = ["libc", "libgcc", "libpthread", "[vdso]"];
 
 /// The record that is being written, if one is.
 static RECORD: AtomicPtr<Record> = AtomicPtr::new(null_mut());
-/// How many threads may be writing.
+/// The number of threads that may be writing to the record.
 static WRITING: AtomicUsize = AtomicUsize::new(0);
 
-/// Samples, each as the number of its frames, its thread and its frames.
+/// The recorded samples. Each consists of its frame count, its thread id and its frames.
 struct Record {
     words: Vec<AtomicUsize>,
     next: AtomicUsize,
@@ -48,7 +48,7 @@ pub(super) type Samples = BTreeMap<Stack, u64>;
 pub(super) struct Stack {
     /// The thread id.
     pub thread: i32,
-    /// Addresses of the instructions that come next.
+    /// The address of the next instruction in each frame.
     pub frames: Vec<usize>,
 }
 
@@ -59,7 +59,7 @@ impl Sampler {
     /// Starts sampling all threads but the calling one.
     ///
     /// # Errors
-    /// When there is one already, or the system refuses.
+    /// Another sampler is running, or a system call fails.
     pub(super) fn start() -> Result<Sampler, String> {
         let own_thread = platform::thread_id().ok_or("cpu profiling needs Linux")?;
         let zeroes = ManuallyDrop::new(vec![0_usize; RECORD_WORDS]);
@@ -72,7 +72,7 @@ impl Sampler {
 
         let order = Ordering::SeqCst;
         if RECORD.compare_exchange(null_mut(), record, order, order).is_err() {
-            // SAFETY: nobody else has seen it.
+            // SAFETY: the pointer was never shared with another thread.
             drop(unsafe { Box::from_raw(record) });
             return Err("cpu profiling already in use".to_owned());
         }
@@ -101,7 +101,8 @@ impl Sampler {
         while WRITING.load(Ordering::SeqCst) > 0 {
             std::thread::sleep(Duration::from_millis(1));
         }
-        // SAFETY: it came from a box, and was reached through RECORD alone: nobody has it any more.
+        // SAFETY: the pointer came from a box and was reachable only through RECORD, so no other
+        // thread has it any more.
         (!record.is_null()).then(|| unsafe { Box::from_raw(record) })
     }
 }
@@ -114,20 +115,20 @@ impl Drop for Sampler {
 
 fn handle(handler: SigHandler, flags: SaFlags) -> Result<(), Errno> {
     let action = SigAction::new(handler, flags, SigSet::empty());
-    // SAFETY: the handler does only what it may (see `take_sample`), and nobody else uses this
-    // signal.
+    // SAFETY: the handler does only what is allowed in a signal handler (see `take_sample`), and
+    // nothing else uses this signal.
     unsafe { sigaction(Signal::SIGPROF, &action) }.map(drop)
 }
 
-/// Has a signal sent each time the process has used so many microseconds; 0 for none.
+/// Arms a timer that sends a signal after every `microseconds` of processor time. 0 disarms it.
 fn set_timer(microseconds: i32) -> Result<(), Errno> {
     let time = libc::timeval { tv_sec: 0, tv_usec: microseconds.into() };
     let timer = libc::itimerval { it_interval: time, it_value: time };
-    // SAFETY: the timer is read, and there is no place for the old one.
+    // SAFETY: the call only reads `timer`, and the pointer for the old value is null.
     Errno::result(unsafe { libc::setitimer(libc::ITIMER_PROF, &timer, null_mut()) }).map(drop)
 }
 
-/// Where the libraries are whose code is left out.
+/// Returns the address ranges of the libraries in which no samples are taken.
 fn code_left_out() -> Vec<Range<usize>> {
     let maps = std::fs::read_to_string("/proc/self/maps").unwrap_or_default();
     let code = maps.lines().filter_map(|line| {
@@ -142,14 +143,14 @@ fn code_left_out() -> Vec<Range<usize>> {
     code.collect()
 }
 
-/// What a thread does when the signal interrupts it. It must not allocate, nor wait for what the
-/// interrupted code may hold.
+/// The signal handler. It must not allocate, or wait for a lock that the interrupted code may hold.
 extern "C" fn take_sample(_: c_int, _: *mut siginfo_t, context: *mut c_void) {
     let errno = Errno::last_raw();
     WRITING.fetch_add(1, Ordering::SeqCst);
     // SAFETY: the record is not freed as long as WRITING is not zero.
     if let Some(record) = unsafe { RECORD.load(Ordering::SeqCst).as_ref() } {
-        // SAFETY: this is a handler with SA_SIGINFO, and the context is its own.
+        // SAFETY: this is a handler with SA_SIGINFO, and `context` is the argument that it
+        // received.
         record.record(unsafe { platform::interrupted_at(context) }.unwrap_or(0));
     }
     WRITING.fetch_sub(1, Ordering::SeqCst);
@@ -165,8 +166,8 @@ impl Record {
 
         let mut frames = [0; MAX_FRAMES];
         let mut count = 0;
-        // SAFETY: others may unwind at the same time, for which this takes no lock of its own. The
-        // code that was interrupted is none that unwinding waits for.
+        // SAFETY: other threads may unwind at the same time, and this call takes no lock of its
+        // own. The interrupted code is not in a library that unwinding waits for.
         unsafe {
             backtrace::trace_unsynchronized(|frame| {
                 let instruction = frame.ip() as usize;
@@ -232,7 +233,7 @@ mod tests {
             }
         });
         let thread = told.recv().expect("its id");
-        // Other tests are busy too, and may have had all the samples of a try.
+        // Other tests use the processor too, and may get all samples of one attempt.
         let found = (0..1000).any(|_| {
             let sampler = Sampler::start().expect("samples");
             assert!(Sampler::start().is_err(), "one at a time");
@@ -263,7 +264,7 @@ mod tests {
         };
         record.record(6);
         assert_eq!(record.samples(), Samples::new());
-        // There are no frames at this address, so it is one itself.
+        // No stack frame has this address, so the address is recorded as the only frame.
         for _ in 0..3 {
             record.record(9);
         }

@@ -1,7 +1,7 @@
 //! The profiling port: HTTP below `/debug/`, for `go tool pprof` and the like.
 //!
-//! A profile takes as long as it is told to, so each connection has a thread of its own while it is
-//! served. Bounds: [`MAX_CONNECTIONS`] connections, [`MAX_SECONDS`] a profile.
+//! A profile runs for the requested duration, so each connection is served by its own thread. The
+//! limits are [`MAX_CONNECTIONS`] connections, and [`MAX_SECONDS`] for one profile.
 
 use super::CpuProfile;
 use super::runtime_profiles::SnapshotProfile;
@@ -24,7 +24,7 @@ use std::time::{Duration, Instant, SystemTime};
 const MAX_CONNECTIONS: usize = 8;
 /// The longest profile, in seconds.
 const MAX_SECONDS: u64 = 300;
-/// The length of a profile if nothing is said, in seconds.
+/// The default duration of a profile, in seconds.
 const DEFAULT_SECONDS: u64 = 30;
 /// How long a peer may take to send a request, and to take a reply.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -36,7 +36,7 @@ fn index() -> Response {
     for named in SnapshotProfile::ALL {
         let name = named.name();
         let description = named.description();
-        // A String takes every write.
+        // Writing to a `String` cannot fail.
         let _ = writeln!(page, "<li><a href=\"{name}?debug=1\">{name}</a>: {description}</li>");
     }
     page.push_str(
@@ -58,7 +58,7 @@ impl ProfilePort {
     /// Closes the port. Profiles that are being made end early.
     pub fn close(&self) {
         self.closing.store(true, Ordering::Relaxed);
-        // Wakes the thread that accepts; if that fails, so does accepting.
+        // Wake the accepting thread. If connecting fails, accepting fails too.
         let _ = TcpStream::connect_timeout(&self.address, PEER_TIMEOUT);
     }
 }
@@ -66,7 +66,7 @@ impl ProfilePort {
 /// Listens on the configured port, if there is one, and serves it from a new thread.
 ///
 /// # Errors
-/// The text of the failure.
+/// Returns the error message.
 pub fn start(server: &Arc<ServerCore>) -> Result<Option<(ProfilePort, JoinHandle<()>)>, String> {
     let options = server.options();
     if !options.prof_port.is_set() {
@@ -91,7 +91,7 @@ fn accept(listener: &TcpListener, closing: &Arc<AtomicBool>) {
             return;
         }
         let Ok(stream) = stream else {
-            // There are too many open files; it may pass.
+            // There are too many open files, which may be temporary.
             std::thread::sleep(TICK);
             continue;
         };
@@ -103,7 +103,7 @@ fn accept(listener: &TcpListener, closing: &Arc<AtomicBool>) {
         let closing = closing.clone();
         let held = ConnectionGuard(open.clone());
         let thread = std::thread::Builder::new().name("profile".into());
-        // Without a thread the connection is closed with what the closure holds.
+        // If the thread cannot be spawned, dropping the closure closes the connection.
         let _ = thread.spawn(move || {
             let _held = held;
             // An I/O error only ends this connection.
@@ -205,7 +205,7 @@ fn profile(seconds: &str, closing: &AtomicBool) -> Response {
         Ok(profile) => profile,
         Err(text) => return failed(text),
     };
-    // Beginning may take a while: symbols are read.
+    // Starting may take a while, because symbols are read.
     let end = Instant::now() + Duration::from_secs(seconds.min(MAX_SECONDS));
     while Instant::now() < end && !closing.load(Ordering::Relaxed) {
         std::thread::sleep(TICK.min(end.saturating_duration_since(Instant::now())));

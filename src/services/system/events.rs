@@ -1,4 +1,4 @@
-//! What is published in the system account. Field order is that of the JSON.
+//! The events published in the system account. Fields are in JSON order.
 
 use crate::monitor::accstatz::{AccountStat, MessagesBytes};
 use nats_base::closed::ClosedState;
@@ -89,7 +89,7 @@ impl Ended {
 /// The subject of authentication error events inside an account.
 pub(crate) const ACCOUNT_AUTH_ERROR_SUBJECT: &str = "$SYS.ACCOUNT.CLIENT.AUTH.ERR";
 
-/// What all typed events begin with.
+/// The fields that all typed events start with.
 #[derive(Clone, Debug, Serialize)]
 struct Typed {
     #[serde(rename = "type")]
@@ -108,7 +108,7 @@ pub(crate) struct LeafnodeEvent<'a> {
     pub acc: &'a str,
 }
 
-/// A client that was let in.
+/// The event for a client that has logged in.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct ConnectEvent {
     #[serde(flatten)]
@@ -124,7 +124,7 @@ impl ConnectEvent {
     }
 }
 
-/// A client that has gone, or was refused.
+/// The event for a client that has disconnected or was rejected.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct DisconnectEvent {
     #[serde(flatten)]
@@ -177,7 +177,7 @@ impl ConnectionsEvent {
     }
 }
 
-/// All accounts that have connections, but the global one.
+/// Returns all accounts that have connections, except the global account.
 pub(crate) fn accounts_in_use(server: &ServerCore) -> Vec<Arc<Account>> {
     let mut accounts = server.accounts();
     let global = server.global_account().id;

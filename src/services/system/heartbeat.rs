@@ -32,7 +32,7 @@ impl Heartbeat {
         if now < self.next {
             return Vec::new();
         }
-        // Beats that were missed are not made up for.
+        // Missed heartbeats are skipped.
         self.next = now + INTERVAL;
         accounts_in_use(server)
     }
@@ -49,7 +49,7 @@ mod tests {
         ServerCore::new(options, Arc::new(Logger::new())).expect("a server")
     }
 
-    /// Looks every second, and counts how often an account was told of.
+    /// Polls the heartbeat once for each second, and counts how often an account is reported.
     fn told(heartbeat: &mut Heartbeat, server: &ServerCore, from: Instant, seconds: u64) -> usize {
         let times = (1..=seconds).map(|s| from + Duration::from_secs(s));
         times.map(|now| heartbeat.due(now, server).iter().filter(|a| a.name == "A").count()).sum()

@@ -68,7 +68,7 @@ const SHUTDOWN_WAIT: Duration = Duration::from_secs(1);
 
 /// An event or task for the system thread.
 pub(crate) enum Command {
-    /// A client was let in.
+    /// A client has logged in.
     Connected(Box<ClientInfo>),
     /// A client connection ended.
     Disconnected(Box<Ended>),
@@ -78,7 +78,7 @@ pub(crate) enum Command {
     AccountAuthError(Box<Ended>, Arc<Account>),
     /// An account's connections have changed.
     Connections(Box<AccountStat>),
-    /// A service was measured.
+    /// A service's latency was measured.
     Latency(Box<LatencyReport>),
     /// Half of a cross-server latency measurement.
     HalfLatency(Box<PartialLatency>),
@@ -88,7 +88,7 @@ pub(crate) enum Command {
     AccountUsed(String),
     /// Send the server's statistics.
     Statsz,
-    /// Send the server's statistics now, and then as often as after a start.
+    /// Send the server's statistics now, and then at the short intervals used after startup.
     RestartStatsz,
     /// A client's certificate, or one in its chain, failed the OCSP check.
     Ocsp(Box<OcspEvent>),
@@ -100,12 +100,12 @@ pub(crate) enum Command {
     Status(Box<status::StatusReply>),
     /// Send a request to another server.
     Request(Box<OutgoingRequest>),
-    /// Announce the end; the sender is dropped when that is done.
+    /// Announce the shutdown. The sender is dropped when that is done.
     Shutdown(mpsc::Sender<()>),
 }
 
 impl Command {
-    /// The bytes of the texts that clients have chosen.
+    /// Returns the total size of the client-controlled strings.
     fn text_bytes(&self) -> usize {
         match self {
             Command::Connected(client) => client.text_bytes(),
@@ -131,7 +131,8 @@ impl Waiting {
     fn push(&mut self, command: Command) -> bool {
         let text_bytes = self.text_bytes + command.text_bytes();
         let is_full = self.commands.len() >= MAX_WAITING || text_bytes > MAX_WAITING_BYTES;
-        // Status replies have a bound of their own, which counts on their arrival.
+        // Status replies are never dropped: they have their own limit, which relies on every reply
+        // arriving.
         if is_full && !matches!(command, Command::Status(_)) {
             return false;
         }
@@ -147,7 +148,7 @@ pub(crate) struct Profiled {
     pub reply: Vec<u8>,
     /// The header of the request.
     pub header: Vec<u8>,
-    /// The profile, or the text of what went wrong.
+    /// The profile, or an error message.
     pub outcome: Result<Vec<u8>, String>,
 }
 
@@ -211,7 +212,7 @@ impl System {
         self.others.store(count, Ordering::Relaxed);
     }
 
-    /// Whether the thread does not finish an event or a request.
+    /// Returns whether the thread is stuck on an event or a request.
     pub(crate) fn is_stuck(&self, now: Instant) -> bool {
         self.progress.is_stuck(now)
     }
@@ -262,8 +263,8 @@ impl System {
         self.enqueue(Command::Statsz);
     }
 
-    /// Broadcasts the server's statistics as often as after a start. A new name of the cluster
-    /// closes all routes, so a single broadcast would reach no other server.
+    /// Broadcasts the server's statistics at the short intervals used after startup. Renaming the
+    /// cluster closes all routes, so a single broadcast would reach no other server.
     pub fn restart_stats(&self) {
         self.enqueue(Command::RestartStatsz);
     }

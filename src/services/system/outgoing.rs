@@ -8,7 +8,7 @@ use std::io::Read;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::Instant;
 
-/// Asks for a compressed reply: a large one shares its route with RAFT.
+/// Requests a compressed reply, because a large reply shares its route with RAFT traffic.
 pub(super) const HEADER: &[u8] = b"NATS/1.0\r\nAccept-Encoding: snappy\r\n\r\n";
 /// The largest reply, after decompression.
 const MAX_REPLY_BYTES: u64 = 64 << 20;

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 /// The interval of checks for silent servers.
 const CHECK_INTERVAL: Duration = Duration::from_secs(90);
-/// A server that has said nothing for so long is gone.
+/// A server that has been silent for this long is considered gone.
 const SILENCE: Duration = Duration::from_secs(150);
 /// How long other servers may take to count subscribers.
 const COUNT_TIME: Duration = Duration::from_millis(500);
@@ -42,7 +42,7 @@ pub(super) struct RemoteServers {
     servers: HashMap<String, Instant>,
     next_check: Instant,
     counts: Vec<Count>,
-    /// Measurements of services that wait for the other server's part.
+    /// Latency measurements that wait for the other server's half.
     pub halves: PartialLatencies,
 }
 
@@ -52,7 +52,7 @@ struct Named {
     id: String,
 }
 
-/// A message that says which server it comes from.
+/// A message that identifies the server that sent it.
 #[derive(Deserialize)]
 struct Stamped {
     server: Named,
@@ -68,7 +68,7 @@ struct ReportedConnections {
     leafnodes: usize,
 }
 
-/// A question for the number of subscribers.
+/// A request for the number of subscribers.
 #[derive(Serialize)]
 struct SubscriberQuery<'a> {
     acc: &'a str,
@@ -164,7 +164,7 @@ impl SystemThread<'_> {
         if id.is_empty() || id == self.server().core().info().server_id {
             return;
         }
-        // Accounts that nobody here uses are not loaded for this.
+        // Do not load an account just for this event.
         if let Some(account) = self.server().core().account(&reported.acc) {
             let connections =
                 Connections { clients: reported.conns, leafnodes: reported.leafnodes };
@@ -174,7 +174,8 @@ impl SystemThread<'_> {
         self.record_alive(&id);
     }
 
-    /// The account has its first connection here: asks the others how many they have.
+    /// Asks the other servers for their connection counts, when the account gets its first local
+    /// connection.
     pub(super) fn request_connections(&mut self, account: &str) {
         if account == GLOBAL_ACCOUNT || self.others.servers.is_empty() {
             return;

@@ -8,7 +8,7 @@ use parser::compat::json_read::{INT, Kind, Value};
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Options(Vec<(&'static str, Value)>);
 
-/// An option: its place in the Go server's structures, and its type.
+/// An option: its path in the Go server's structures, and its type.
 pub(crate) type Field = (&'static str, Kind);
 
 /// A number without a sign.
@@ -27,9 +27,9 @@ macro_rules! filter_fields {
     };
 }
 
-/// The filter of requests with other options.
+/// The server filter of requests that also have other options.
 const FILTER: [Field; 6] = filter_fields!("EventFilterOptions.");
-/// The filter of requests without.
+/// The server filter of requests that have no other options.
 const BARE_FILTER: [Field; 6] = filter_fields!("");
 
 /// The name of an option in JSON.
@@ -42,7 +42,7 @@ impl Options {
     /// that of the Go server's structure. An empty body has no options.
     ///
     /// # Errors
-    /// The text of the reply.
+    /// Returns the error text for the response.
     pub(crate) fn decode(body: &[u8], name: &str, own: &[Field]) -> Result<Options, String> {
         Options::decode_fields(body, name, &[own, &FILTER].concat())
     }
@@ -50,7 +50,7 @@ impl Options {
     /// Decodes a request that has only the server filter.
     ///
     /// # Errors
-    /// The text of the reply.
+    /// Returns the error text for the response.
     pub(crate) fn decode_filter(body: &[u8]) -> Result<Options, String> {
         Options::decode_fields(body, "EventFilterOptions", &BARE_FILTER)
     }
@@ -84,12 +84,12 @@ impl Options {
         self.0.iter().find(|(known, _)| *known == name).map(|(_, value)| value)
     }
 
-    /// A switch; off unless given.
+    /// Returns a boolean option, or `false` if it is absent.
     pub(crate) fn switch(&self, name: &str) -> bool {
         matches!(self.get(name), Some(Value::Bool(true)))
     }
 
-    /// A text; empty unless given.
+    /// Returns a string option, or an empty string if it is absent.
     pub(crate) fn text(&self, name: &str) -> String {
         match self.get(name) {
             Some(Value::Text(text)) => text.clone(),
@@ -97,7 +97,7 @@ impl Options {
         }
     }
 
-    /// A number; zero unless given.
+    /// Returns a numeric option, or zero if it is absent.
     pub(crate) fn number(&self, name: &str) -> i64 {
         match self.get(name) {
             Some(Value::Integer(number)) => *number,
@@ -105,7 +105,7 @@ impl Options {
         }
     }
 
-    /// A list of texts; empty unless given.
+    /// Returns a list of strings, which is empty if the option is absent.
     pub(crate) fn texts(&self, name: &str) -> &[String] {
         match self.get(name) {
             Some(Value::Texts(texts)) => texts,

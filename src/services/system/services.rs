@@ -1,4 +1,4 @@
-//! The services of the system account: which subject asks for what, and the replies.
+//! The services of the system account: their subjects and responses.
 
 use super::Profiled;
 use super::events::{ConnectionsEvent, server_subject};
@@ -40,7 +40,7 @@ use serde::Serialize;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What a subscription is for. Its number is the tag of the subscription.
+/// The service that a subscription belongs to. Its discriminant is the subscription's tag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Service {
     Idz,
@@ -123,7 +123,7 @@ const ACCOUNT_SERVICES: [(&str, Service); 7] = [
     ("CONNS", Service::AccountConns),
 ];
 
-/// The account in `$SYS.REQ.ACCOUNT.<account>.<service>`, counted from 0.
+/// The zero-based index of the account token in `$SYS.REQ.ACCOUNT.<account>.<service>`.
 const ACCOUNT_TOKEN: usize = 3;
 
 /// The largest document that a tenant gets. It crosses the system account's route in one piece.
@@ -131,7 +131,7 @@ const MAX_TENANT_REPLY_BYTES: usize = 16 * 1024 * 1024;
 /// A tenant's page of connections ends at this size.
 const TENANT_PAGE_BYTES: usize = 4 * 1024 * 1024;
 
-/// Whom a request is served for.
+/// The origin of a request.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Requester {
     /// A user of the system account, or a server.
@@ -179,7 +179,7 @@ fn subscriptions(server: &ServerCore) -> Vec<(String, Service)> {
         (format!("$SYS.REQ.SERVER.{id}.LDM"), Service::Ldm),
         (format!("$SYS.REQ.SERVER.{id}.PROBLEMZ"), Service::Problemz),
         ("$SYS.REQ.SERVER.PING.PROBLEMZ".to_owned(), Service::Problemz),
-        // It has no ping, for which every server would ask all others.
+        // This service has no ping subject, because every server would then query all others.
         (format!("$SYS.REQ.SERVER.{id}.STATUSZ"), Service::Statusz),
     ]);
     all
@@ -238,7 +238,7 @@ impl Service {
 pub(super) fn subscribe(server: &ServerServices, client: &Arc<Client>) -> Vec<Interest> {
     let mut interests = Vec::new();
     for (at, (subject, service)) in subscriptions(server.core()).into_iter().enumerate() {
-        // The Go server's first one has number 2.
+        // The Go server's first subscription has number 2.
         tracing::subscribed(server.core(), &subject, at + 2);
         let options = SubscribeOptions::of(service.receiver());
         match client.subscribe_as(subject.as_bytes(), None, service as u64, options) {
@@ -314,7 +314,7 @@ struct ServiceRequest<'a> {
 }
 
 impl ServiceRequest<'_> {
-    /// Decodes the options, and asks `then` if the request is for this server.
+    /// Decodes the options, and calls `then` if the request is for this server.
     fn with(
         &self,
         name: &str,
@@ -427,7 +427,8 @@ impl ServiceRequest<'_> {
 
     fn account_statz(&self, account: Option<String>) -> ServiceOutcome {
         self.with("AccountStatzEventOptions", &requests::STATZ, |o| {
-            // An option, because every account imports this service, also on a Go server.
+            // This is an option of an existing service because every account imports that service,
+            // even on a Go server.
             if let Some(account) = account.as_deref().filter(|_| o.switch("problems")) {
                 return data(&self.server.monitor.problems.latest().for_tenant(account));
             }
@@ -447,7 +448,8 @@ impl ServiceRequest<'_> {
         })
     }
 
-    /// Decodes a request that names a connection, and asks `then` if it is for this server.
+    /// Decodes a request that names a connection, and calls `then` if the request is for this
+    /// server.
     fn about_client(&self, name: &str, then: fn(&Self, u64) -> ServiceOutcome) -> ServiceOutcome {
         match Options::decode_bare(self.message.body, name, &requests::CID) {
             Ok(o) => self.filtered(|_| then(self, u64::try_from(o.number("cid")).unwrap_or(0))),
@@ -798,7 +800,7 @@ pub(super) fn reply_with_status(thread: &mut SystemThread<'_>, done: StatusReply
     respond(thread, &done.request.reply, &done.request.header, outcome);
 }
 
-/// A profile, or why there is none.
+/// A profile, or the error that prevented it.
 #[derive(Serialize)]
 struct Profile {
     profile: Option<String>,

@@ -90,7 +90,8 @@ impl RouteStat {
     }
 }
 
-/// Another cluster: what went out on the connection to it, and what came in on those from it.
+/// The traffic with another cluster: sent on the outbound connection, and received on the inbound
+/// connections.
 #[derive(Clone, Debug, Serialize)]
 struct GatewayStat {
     gwid: u64,

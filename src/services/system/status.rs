@@ -45,7 +45,7 @@ impl StatusRequests {
     /// Queues a request, for which a [`Command::Status`] follows.
     ///
     /// # Errors
-    /// The text of the refusal.
+    /// Returns the reason why the request is rejected.
     pub(super) fn submit(&mut self, request: StatusRequest) -> Result<(), String> {
         if self.unanswered >= MAX_UNANSWERED {
             return Err("too many requests".to_owned());

@@ -1,6 +1,6 @@
-//! The system account's thread: it publishes events in the order queued, responses in request
-//! order, and statistics when they are due. What it does for other accounts comes after that, in
-//! [turns](TenantQueues).
+//! The system account's thread. It publishes events in the order queued, responses in request
+//! order, and statistics when they are due. Work for other accounts has lower priority, and is done
+//! in [turns](TenantQueues).
 
 use super::events::{
     ACCOUNT_AUTH_ERROR_SUBJECT, ConnectEvent, ConnectionsEvent, DisconnectEvent, Ended,
@@ -36,7 +36,7 @@ use std::time::{Duration, Instant};
 
 /// How long the thread works for other accounts before it looks at its inbox again.
 const TENANTS_TURN: Duration = Duration::from_millis(2);
-/// The requests and events that may wait for one account.
+/// The maximum size of the requests and events queued for one account.
 const MAX_TENANT_BYTES: usize = 32 * 1024 * 1024;
 
 /// Work whose cost depends on the state of an account.
@@ -138,7 +138,7 @@ impl SystemThread<'_> {
         self.send_json(cause, subject, &message);
     }
 
-    /// Sends the statistics to all who listen, unless that was done just now.
+    /// Broadcasts the statistics, unless they were broadcast very recently.
     pub(super) fn broadcast_stats(&mut self) {
         if self.leaving || !self.schedule.admits(Instant::now()) {
             return;
@@ -183,7 +183,7 @@ impl SystemThread<'_> {
         Ok(())
     }
 
-    /// Publishes a measurement in the account of the service, when that has its turn.
+    /// Publishes a latency measurement in the service's account, during that account's turn.
     pub(super) fn publish_latency(&mut self, report: LatencyReport) {
         let (account, bytes) = (report.account.clone(), report.text_bytes());
         self.defer(&account, TenantWork::Latency(Box::new(report)), bytes);
@@ -259,7 +259,7 @@ impl SystemThread<'_> {
                 let bytes = ended.client.text_bytes();
                 let work = TenantWork::AuthError(ended, account.clone());
                 if self.server.core().is_system_account(&account) {
-                    // It keeps its place among the other events of that account.
+                    // This keeps the event in order with the account's other events.
                     self.serve_tenant(work);
                 } else {
                     self.defer(&account, work, bytes);
@@ -358,7 +358,7 @@ pub(super) fn run(
     interests: Vec<Interest>,
 ) {
     let random = |bytes: &mut [u8]| {
-        // Ids need not be secrets; without randomness they are still different on this server.
+        // Event ids need not be secret. Without randomness they are still unique on this server.
         let _ = getrandom::fill(bytes);
     };
     let now = Instant::now();

@@ -49,13 +49,13 @@ pub(super) struct UserInfo {
     user_name: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     permissions: Option<Shown>,
-    /// Nanoseconds, in whole seconds.
+    /// In nanoseconds, but always a whole number of seconds.
     #[serde(skip_serializing_if = "is_default")]
     expires: i64,
 }
 
 impl UserInfo {
-    /// About the user of a connection.
+    /// Describes the user of a connection.
     pub(super) fn of(server: &ServerCore, client: &ClientShared) -> UserInfo {
         let details = client.details();
         let token = details.token.unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Answers of a service, good and bad.
+//! Tests of valid and invalid responses from a callout service.
 
 use super::*;
 use nats_base::jwt::account::Scope;
@@ -185,7 +185,7 @@ fn a_sealed_answer_is_opened() {
     };
     let validated = case.validate_bytes(b"sealed", Some(good), Authority::Issuer(&issuer));
     assert_eq!(validated, Ok("APP".to_owned()));
-    // One that is not sealed is taken as it is.
+    // An unencrypted response is accepted without decryption.
     let never: Open<'_> = &|_| Err("no".to_owned());
     let validated = case.validate_bytes(body.as_bytes(), Some(never), Authority::Issuer(&issuer));
     assert_eq!(validated, Ok("APP".to_owned()));
@@ -246,8 +246,8 @@ fn with_claims_the_users_signer_must_be_one_of_the_accounts() {
     );
 }
 
-/// What a scope demanded of its users, and revocations of everybody, did not hold for those whom a
-/// service lets in.
+/// Regression test: the restrictions of a scope, and revocations of all users, were not applied to
+/// users admitted by a callout service.
 #[test]
 fn a_scope_and_revocations_restrict_the_services_users() {
     let case = Case::new();

@@ -1,4 +1,4 @@
-//! The budget as the engine meets it, through the driver.
+//! Tests the budget through the driver, as the engine uses it.
 
 use super::*;
 use crate::jetstream::driver::{Driver, Subscriptions};
@@ -19,7 +19,8 @@ struct Rig {
     inbox: Arc<Inbox>,
 }
 
-/// A subject that takes every branch of [`Rig::add_overlapping`], and matches none.
+/// Returns a subject that visits every trie branch of [`Rig::add_overlapping`], and matches no
+/// subscription.
 fn costly(number: usize) -> String {
     format!("{}{number}", "a.".repeat(208))
 }
@@ -100,7 +101,7 @@ impl Rig {
     }
 }
 
-/// The acknowledgements of one sync once stopped a shard for half a minute.
+/// Regression test: the acknowledgements of one sync blocked a shard for half a minute.
 #[test]
 fn costly_messages_leave_in_turns_and_in_order_while_other_accounts_go_on() {
     let mut rig = Rig::new();
@@ -139,7 +140,8 @@ fn cheap_calls_and_the_system_account_are_not_charged() {
     assert!(rig.subscriptions.budget.accounts.get_mut().is_empty());
 }
 
-/// The info of a consumer once matched the reply subjects of all its waiting pulls in one turn.
+/// Regression test: a consumer info request matched the reply subjects of all waiting pull requests
+/// in one turn.
 #[test]
 fn beyond_the_budget_for_lookups_requests_are_kept_and_not_served() {
     let mut rig = Rig::new();

@@ -1,5 +1,4 @@
-//! Families of samples as text: each has one buffer, into which its samples are written as they
-//! come.
+//! Encodes metric families as text. Each family has one buffer, to which its samples are appended.
 
 use super::help;
 use nats_base::histogram::Snapshot;
@@ -7,17 +6,17 @@ use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 use std::fmt::{Display, Write};
 
-/// How the text is to be written.
+/// The output format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Format {
-    /// The text format of Prometheus, which everybody reads.
+    /// The Prometheus text format, which every scraper supports.
     Prometheus,
-    /// OpenMetrics, for those who ask for it.
+    /// OpenMetrics, used if the scraper requests it.
     OpenMetrics,
 }
 
 impl Format {
-    /// What the peer prefers of the two, by its `Accept` header.
+    /// Returns the format that the `Accept` header prefers.
     pub(crate) fn preferred(accept: &str) -> Format {
         let mut best = (0.0, Format::Prometheus);
         for kind in accept.split(',') {
@@ -102,7 +101,7 @@ pub(super) fn name_part(text: &str) -> String {
     text.trim_matches('/').chars().map(good).collect()
 }
 
-/// Writes a sample. A String takes every write.
+/// Writes a sample. Writing to a `String` cannot fail.
 fn write_sample(out: &mut String, name: &str, labels: &str, value: impl Display) {
     for part in [name, "{", labels, "} "] {
         out.push_str(part);
@@ -136,7 +135,7 @@ impl Families {
         write_sample(samples, &name, labels, value);
     }
 
-    /// A gauge of many things of a kind, each with its labels.
+    /// Adds a gauge with one sample for each item, each with its own labels.
     pub(super) fn gauges<T, V: Display>(
         &mut self,
         prefix: &str,
@@ -161,7 +160,7 @@ impl Families {
         write_sample(samples, &format!("{name}_total"), labels, value);
     }
 
-    /// A histogram; `unit` is how many of its values make one of those that are shown.
+    /// Adds a histogram. Its values are divided by `unit` for display.
     pub(super) fn histogram(
         &mut self,
         prefix: &str,
@@ -182,7 +181,7 @@ impl Families {
         write_sample(samples, &format!("{name}_count"), labels, snapshot.count);
     }
 
-    /// Every number in a document under the names of its fields, as the exporter does it.
+    /// Adds every number in a document, named after its field as in the exporter.
     pub(super) fn numbers(
         &mut self,
         prefix: &str,

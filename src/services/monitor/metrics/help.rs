@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::sync::LazyLock;
 
 const TEXTS: &str = include_str!("help.txt");
-/// The families of the monitoring endpoints share the text of this one.
+/// The families of all monitoring endpoints share this family's help text.
 const HTTP_REQUESTS: &str = "varz_http_req_stats";
 
 /// The text of the family `prefix_rest`.

@@ -1,6 +1,5 @@
-//! The figures of JetStream, by the names and labels of the exporter: of the server, of accounts,
-//! of streams (at most [`MAX_STREAMS`]), and where that is asked for of consumers (at most
-//! [`MAX_CONSUMERS`]).
+//! JetStream metrics, with the exporter's names and labels: for the server, accounts, streams (at
+//! most [`MAX_STREAMS`]) and, on request, consumers (at most [`MAX_CONSUMERS`]).
 
 use super::families::{Families, Labels, labelled};
 use super::{MAX_ACCOUNTS, NANOS_PER_SECOND, Scrape, fields};
@@ -12,14 +11,15 @@ use nats_connections::mqtt::names::SESSIONS;
 use serde_json::Value;
 use std::time::SystemTime;
 
-/// The first part of names, unless another is asked for.
+/// The default prefix of metric names.
 pub(super) const PREFIX: &str = "jetstream";
 /// The maximum number of streams shown, ordered by account and name.
 pub(super) const MAX_STREAMS: usize = 1000;
 /// The maximum number of consumers shown, if they are requested.
 pub(super) const MAX_CONSUMERS: usize = 10_000;
 
-/// What the exporter calls the figures of an account, and where they stand in its details.
+/// The exporter's names for the metrics of an account, and their locations in the account's
+/// details.
 const ACCOUNT: [(&str, &str); 4] = [
     ("max_memory", "/reserved_memory"),
     ("max_storage", "/reserved_storage"),
@@ -88,8 +88,8 @@ fn sorted<'a>(labels: &Labels<'a>, more: &Labels<'a>) -> Vec<(&'a str, &'a str)>
     all
 }
 
-/// Adds all JetStream metrics. Those that a silent shard would falsify are left out, so that the
-/// scrape still brings the others.
+/// Adds all JetStream metrics. Metrics that an unresponsive shard would falsify are omitted, so
+/// that the scrape still returns the others.
 pub(super) fn all(figures: &mut Scrape, server: &ServerServices, consumers: bool) {
     let Ok(document) = jsz(server, &JszOptions::default()) else { return };
     let document = Value::Object(fields(&document));

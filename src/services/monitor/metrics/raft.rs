@@ -35,7 +35,7 @@ pub(super) fn all(
     server: &str,
     consumers: bool,
 ) {
-    // Shards take from common budgets. The meta group counts as a stream.
+    // All shards share these budgets. The meta group counts as a stream.
     let budgets = Arc::new(
         [MAX_STREAMS + 1, if consumers { MAX_CONSUMERS } else { 0 }].map(AtomicUsize::new),
     );

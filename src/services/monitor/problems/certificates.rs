@@ -12,15 +12,15 @@ use std::time::{Duration, SystemTime};
 /// A certificate with fewer days left is a problem.
 const MIN_DAYS: i64 = 14;
 
-/// The ends of the certificates in use.
+/// The expiry times of the certificates in use.
 ///
-/// Invariant: they are parsed once for each version of the options.
+/// Invariant: the certificates are parsed once for each version of the options.
 #[derive(Default)]
 pub(crate) struct Certificates(Mutex<(Weak<Options>, Arc<[Expiry]>)>);
 
 struct Expiry {
     file: String,
-    /// Whom the `tls {}` block that names the file is for.
+    /// The port or remote whose `tls {}` block names the file.
     block: &'static str,
     end: SystemTime,
 }
@@ -46,8 +46,8 @@ impl Certificates {
     }
 }
 
-/// A chain expires with the first of its certificates, and a set of authorities with the last: such
-/// a set often keeps an old certificate beside its successor.
+/// A chain expires with its earliest certificate, and a CA bundle with its latest, because a bundle
+/// often keeps an old certificate next to its successor.
 fn of_block(block: &'static str, tls: &TlsOptions) -> Vec<Expiry> {
     let ends = |pem: &[u8]| chain(pem).into_iter().filter_map(|der| expiry(&der));
     let chains = tls.certificates.iter().map(|pair| (&pair.cert_file, ends(&pair.chain).min()));

@@ -1,8 +1,8 @@
 //! The one list of this server's problems, which the status page, the system account, the metrics
 //! and the log all show (docs/runbook.md).
 //!
-//! The thread `problems` makes a [`survey`] every few seconds, and its [`tracker`] turns the
-//! findings that last into problems. Readers get the latest list, so no request gives a shard work.
+//! The thread `problems` runs a [`survey`] every few seconds, and its [`tracker`] turns persistent
+//! findings into problems. Readers get the latest list, so requests cause no work for the shards.
 
 pub(crate) mod certificates;
 mod survey;
@@ -32,8 +32,8 @@ const MAX_PROBE_PAUSE: Duration = Duration::from_secs(5 * 60);
 /// The most problems in one reply.
 const MAX_LISTED: usize = 200;
 
-/// A problem as documents show it. It has its own texts, so that a server can show a kind that only
-/// a newer one knows.
+/// A problem as it appears in documents. It carries its own texts, so that a server can show a kind
+/// of problem that only a newer server knows.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(crate) struct Problem {
     /// Equal in the reports of all servers that see the same problem.
@@ -74,7 +74,7 @@ impl Problem {
         let is_shared = match kind {
             Kind::NoMetaLeader | Kind::ServerOffline => true,
             Kind::ReplicaDiffers | Kind::StoreFailed => false,
-            // All other servers miss the route to a dead server.
+            // Every other server reports the missing route to a dead server.
             Kind::LinkDown if item.starts_with("route ") => true,
             _ => !account.is_empty(),
         };
@@ -174,7 +174,7 @@ pub fn watch(server: &ServerServices) {
         let Survey { findings, top, assets, is_complete, has_passed_probe } =
             Survey::of(server, with_probe);
         if core.lifetime.is_shutting_down() {
-            // The survey has seen parts that were stopped on purpose.
+            // Discard the survey: it has seen components that the shutdown stopped.
             return;
         }
 

@@ -8,7 +8,7 @@ use jetstream::shard::{Inspection, TopConsumers};
 use jetstream_api::problem::{Finding, Kind};
 use std::sync::atomic::Ordering;
 
-/// What is wrong at one moment.
+/// The findings of one survey.
 #[derive(Default)]
 pub(super) struct Survey {
     pub findings: Vec<Finding>,
@@ -62,7 +62,7 @@ impl Survey {
         survey
     }
 
-    /// Adds whatever fails the readiness probe, also if it has no kind of its own.
+    /// Adds any failure of the readiness probe, even if it has no specific problem kind.
     fn add_probe(&mut self, server: &ServerServices) {
         let (_, health) = healthz(server, &HealthzOptions::default());
         self.has_passed_probe = health.error.is_empty();

@@ -1,7 +1,7 @@
 //! Turns the findings of successive surveys into problems that begin and end.
 //!
-//! Invariant: a finding is a problem once every survey has had it for its kind's grace period. Each
-//! beginning and end is logged or counted in a summary.
+//! Invariant: a finding becomes a problem once every survey has reported it for its kind's grace
+//! period. The start and end of each problem are logged or counted in a summary.
 
 use super::Problem;
 use jetstream_api::problem::{Finding, Kind, Location};
@@ -10,7 +10,8 @@ use nats_base::logging::Level;
 use std::collections::BTreeMap;
 use std::time::Instant;
 
-/// How many beginnings and ends of one kind a survey logs: an outage concerns thousands of streams.
+/// The maximum number of problem starts and ends of one kind that a survey logs. An outage can
+/// affect thousands of streams.
 const MAX_LOGGED: usize = 5;
 
 /// The findings of the latest survey, with their history.
@@ -67,8 +68,9 @@ impl Tracker {
         log.finish()
     }
 
-    /// Returns the problems in an order that may be cut anywhere: one of each kind and account in
-    /// turn, beginning with the server's own. So no account hides the problems of another.
+    /// Returns the problems in an order that can be truncated anywhere: round-robin over kinds and
+    /// accounts, starting with the server's own problems. So no account can hide the problems of
+    /// another.
     pub(super) fn problems(&self) -> Vec<Problem> {
         let mut counts = BTreeMap::<(Kind, &str), usize>::new();
         let mut ranked = Vec::new();

@@ -136,7 +136,7 @@ pub(super) struct ConsumerFigures {
     pub unacknowledged: u64,
     pub redelivered: u64,
     waiting_pulls: u64,
-    /// The stream sequence of the last delivery, and that up to which all are acknowledged.
+    /// The stream sequences of the last delivery and of the acknowledgement floor.
     delivered_sequence: u64,
     ack_floor: u64,
     /// Deliveries per second.
@@ -214,7 +214,7 @@ struct AssetReport<'a, T> {
     info: &'a T,
 }
 
-/// What follows from [`Evidence`] about the replicas.
+/// The state of the replicas, derived from [`Evidence`].
 struct Verdict<'a, T> {
     state: Condition,
     reason: String,
@@ -248,8 +248,8 @@ impl<T> Evidence<'_, T> {
     /// be reached.
     fn verdict(&self, is_offline: &dyn Fn(&str) -> bool) -> Verdict<'_, T> {
         let peers = self.peers();
-        // A server that has lost the asset, or has not joined its group yet, reports itself as the
-        // leader of its report.
+        // A server that has lost the asset, or has not joined its group yet, names itself as the
+        // leader in its report.
         let members = || {
             self.reports.iter().filter(|report| {
                 let has_group = report.group.is_some_and(|group| !group.raft_group.is_empty());
@@ -601,13 +601,14 @@ mod tests {
             ("abc", &[("a", "b"), ("b", "b"), ("c", "b")], "", Condition::Ok, Some("b")),
             ("abc", &[("a", "b"), ("b", "b")], "c", Condition::Degraded, Some("b")),
             ("abc", &[("b", "b")], "ac", Condition::Unavailable, Some("b")),
-            // The leader does not answer; then it is offline, and no other is elected yet.
+            // The leader does not respond. In the next case it is offline, and no new leader is
+            // elected yet.
             ("abc", &[("a", "b"), ("c", "b")], "", Condition::Unknown, None),
             ("abc", &[("a", "b"), ("c", "")], "b", Condition::Unavailable, None),
             ("abc", &[("a", ""), ("b", ""), ("c", "")], "", Condition::Unavailable, None),
             ("a", &[], "", Condition::Unknown, None),
             ("a", &[], "a", Condition::Unavailable, None),
-            // A server that the asset has left still has a report.
+            // A server from which the asset was moved still reports it.
             ("a", &[("b", "b")], "a", Condition::Unavailable, None),
         ];
         for (peers, named, offline, state, leader) in table {

@@ -26,18 +26,18 @@ pub(super) struct Client {
     account: String,
     address: String,
     lang: String,
-    /// The mean of its shares of the messages and of the bytes of all clients. The shares of all
-    /// add up to 1.
+    /// The mean of the connection's shares of all clients' messages and bytes. The shares of all
+    /// connections add up to 1.
     share: f64,
-    /// Per second: messages and bytes from it, messages and bytes to it.
+    /// Per second: messages and bytes received from the client, then messages and bytes sent to it.
     rates: [f64; 4],
     pending_bytes: usize,
     subscriptions: usize,
 }
 
 impl Clients {
-    /// Samples all connections. The rates of one that `previous` lacks are those since it
-    /// connected.
+    /// Samples all connections. For a connection that is not in `previous`, the rates cover the
+    /// time since it connected.
     pub(super) fn sample(server: &ServerCore, previous: Option<&Clients>) -> Clients {
         let at = Instant::now();
         let passed = previous.map_or(Duration::MAX, |it| at.saturating_duration_since(it.at));
@@ -104,7 +104,8 @@ fn share(own: &[f64; 4], total: &[f64; 4]) -> f64 {
 mod tests {
     use super::*;
 
-    /// Each connection got the larger of its two shares, and they added up to more than the whole.
+    /// Regression test: each connection got the larger of its two shares, so the shares added up to
+    /// more than 1.
     #[test]
     fn shares_add_up_to_the_whole() {
         let (many_small, few_large) = ([75.0, 0.0, 0.0, 100.0], [0.0, 700.0, 25.0, 0.0]);

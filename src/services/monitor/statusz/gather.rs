@@ -59,7 +59,8 @@ pub(super) struct ServerReport {
     pub details: Option<Jsz>,
     pub gateways: Option<Gatewayz>,
     pub leafnodes: Option<Leafz>,
-    /// The server has more streams, consumers or leafnodes than it was asked for.
+    /// The server has more streams, consumers or leafnodes than were requested, so the report is
+    /// truncated.
     pub is_cut: bool,
 }
 
@@ -74,7 +75,8 @@ struct Plan {
 }
 
 impl Plan {
-    /// Chooses what fits, streams first, and takes it from the `budget` of all servers.
+    /// Selects the details that fit, streams first, and deducts them from the `budget` that all
+    /// servers share.
     fn new(totals: &Jsz, leafnodes: usize, budget: &mut usize) -> Plan {
         let room = MAX_ITEMS_OF_SERVER.min(*budget);
         let mut items = 0;
@@ -272,8 +274,8 @@ mod tests {
 
     #[test]
     fn a_server_is_asked_only_for_what_fits() {
-        // Streams, consumers, leafnodes and the budget; then what is asked for, its items, and
-        // whether that is a part.
+        // Inputs: the numbers of streams, consumers and leafnodes, and the budget. Expected: the
+        // requested details, their item count, and whether they are truncated.
         for (counts, budget, expected) in [
             ([0, 0, 0], MAX_ITEMS, ([false, false, false], 0, false)),
             ([9, 10_000, 5], MAX_ITEMS, ([true, true, true], 10_015, false)),

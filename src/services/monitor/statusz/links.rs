@@ -29,7 +29,7 @@ pub(super) struct LinkRow {
 pub(super) struct LinkFigures {
     address: String,
     pub rtt_seconds: Option<f64>,
-    /// Since the connection was made. A gateway connection only sends.
+    /// Counted since the connection was established. A gateway connection only sends.
     pub received: Option<u64>,
     pub sent: u64,
 }
@@ -65,8 +65,8 @@ pub(super) fn rows(reports: &BTreeMap<String, ServerReport>) -> Vec<LinkRow> {
         for leaf in leafs.unwrap_or_default() {
             add("leafnode", &leaf.name, &leaf.account, Condition::Ok, Some(leaf));
         }
-        // The documents do not say which remote a connection is for: one is missing for sure if its
-        // account has none.
+        // The documents do not say which remote a connection belongs to. A remote is certainly
+        // disconnected if its account has no connection.
         for remote in &varz.leaf.remotes {
             let account = Some(&*remote.local_account).filter(|name| !name.is_empty());
             let account = account.unwrap_or(GLOBAL_ACCOUNT);

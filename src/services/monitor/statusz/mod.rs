@@ -33,14 +33,14 @@ use snapshot::Snapshot;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The shortest pause between two gatherings.
+/// The minimum pause between gathering two snapshots.
 const MIN_PAUSE: Duration = Duration::from_secs(1);
 /// The pause for each replica, account or leafnode that was gathered: 7.5 s for 10,000 consumers
 /// with three replicas.
 const PAUSE_PER_ITEM: Duration = Duration::from_micros(250);
 /// A snapshot is dropped when no request has come for this long after its pause.
 const KEPT: Duration = Duration::from_secs(15);
-/// How long the request that starts a gathering waits for it, before it is answered from the
+/// How long the request that triggers a new snapshot waits for it, before it is answered from the
 /// previous snapshot.
 const SHORT_WAIT: Duration = Duration::from_millis(150);
 /// How long a request waits when there is no previous snapshot. It holds one of the few render
@@ -57,7 +57,7 @@ pub struct SnapshotCache {
 #[derive(Default)]
 struct Cache {
     snapshot: Option<Arc<Snapshot>>,
-    /// When the next gathering may start.
+    /// The earliest time to gather the next snapshot.
     due: Option<Instant>,
     is_gathering: bool,
 }
@@ -75,7 +75,7 @@ enum Condition {
     Behind,
     /// A consumer has pending messages, and no client asks for them or acknowledges.
     Stalled,
-    /// The server that knows has not reported.
+    /// The server that has the information has not reported.
     Unknown,
     /// A replica is missing or behind, a server fails its health check, or a problem is a warning.
     Degraded,
@@ -86,14 +86,14 @@ enum Condition {
 }
 
 impl Cache {
-    /// Whether the caller must start a gathering.
+    /// Returns whether the caller must start gathering a snapshot.
     fn begin(&mut self, now: Instant) -> bool {
         let begins = !self.is_gathering && self.due.is_none_or(|due| due <= now);
         self.is_gathering |= begins;
         begins
     }
 
-    /// Ends a gathering of that many items.
+    /// Records that a snapshot with that many items has been gathered.
     fn end(&mut self, items: usize, now: Instant) {
         let pause = PAUSE_PER_ITEM.saturating_mul(u32::try_from(items).unwrap_or(u32::MAX));
         self.is_gathering = false;
@@ -141,14 +141,14 @@ fn renew(server: &ServerServices, previous: Option<&Snapshot>) {
     status.gathered.notify_all();
 }
 
-/// Why there is no document yet.
+/// The error text while the first snapshot is not ready.
 pub(crate) const NOT_READY: &str = "The figures are still being gathered";
 
 /// Returns the JSON for a query, or `None` if the first snapshot is not ready in time. See
 /// `docs/monitoring-a-cluster.md` for the parameters. It waits for the thread `system`.
 ///
 /// # Errors
-/// The text of the 400 answer.
+/// Returns the body of the 400 response.
 pub(crate) fn document(
     server: &Arc<ServerServices>,
     query: &Query,
@@ -162,7 +162,7 @@ pub(crate) fn document(
 /// Answers a request over HTTP.
 ///
 /// # Errors
-/// The text of the 400 answer.
+/// Returns the body of the 400 response.
 pub(crate) fn statusz(server: &Arc<ServerServices>, query: &Query) -> Result<Response, String> {
     Ok(match document(server, query)? {
         Some(body) => Response::json(response::Status::Ok, body),

@@ -1,7 +1,7 @@
-//! The problems of the whole cluster: the lists of its servers, joined.
+//! The problems of the whole cluster, merged from the lists of its servers.
 //!
-//! Go servers keep no list, and ours wait a moment before they report an outage. So the page adds
-//! what its rows show, and marks the rows that have problems.
+//! Go servers keep no list, and our servers wait a moment before they report an outage. The page
+//! therefore adds the problems that its own rows show, and marks the rows that have problems.
 //!
 //! Invariants: a problem is listed once, however many servers report it, and the outages that an
 //! offline server causes are part of that server's problem.
@@ -35,7 +35,7 @@ fn list_of(report: &ServerReport) -> Option<&ProblemList> {
 }
 
 impl<'a> ClusterProblems<'a> {
-    /// Joins the servers' lists. Of several reports of a problem, the oldest counts.
+    /// Merges the servers' lists. If several servers report a problem, the oldest report is used.
     pub(super) fn new(gathered: &'a Gathered, own: &'a str, previous: &'a [Problem]) -> Self {
         let mut by_id = BTreeMap::<String, Problem>::new();
         for problem in gathered.servers.values().filter_map(list_of).flat_map(|it| &it.problems) {
@@ -47,7 +47,7 @@ impl<'a> ClusterProblems<'a> {
         ClusterProblems { gathered, own, began, by_id }
     }
 
-    /// Adds a finding in the name of `server`, unless it is listed.
+    /// Adds a finding on behalf of `server`, unless it is already listed.
     pub(super) fn add(&mut self, server: &str, finding: Finding) {
         let mut problem = Problem::new(finding, server, self.gathered.clock);
         if let Some(since) = self.began.get(problem.id.as_str()) {
@@ -121,12 +121,14 @@ impl<'a> ClusterProblems<'a> {
         if explained == 0 {
             self.add(self.own, finding);
         } else if unavailable && 2 * explained >= row.replicas.len() {
-            // With a quorum of its servers online, a server's own report has another cause.
+            // If a quorum of the asset's servers is online, a server's own report has a different
+            // cause and is kept.
             self.by_id.remove(&id_of(finding));
         }
     }
 
-    /// Adds the missing links of servers without a list. The others know theirs more exactly.
+    /// Adds the missing links of servers that keep no problem list. The other servers report their
+    /// own links more precisely.
     pub(super) fn add_links(&mut self, rows: &[LinkRow]) {
         for row in rows.iter().filter(|row| row.state == Condition::Unavailable) {
             if self.gathered.servers.get(&row.server).and_then(list_of).is_none() {
@@ -136,7 +138,8 @@ impl<'a> ClusterProblems<'a> {
         }
     }
 
-    /// Returns the problems: the worst first, and of those the servers' own, which cause others.
+    /// Returns the problems, most severe first. Within a severity, server problems come first,
+    /// because they cause other problems.
     pub(super) fn finish(self) -> Vec<Problem> {
         let mut problems: Vec<Problem> = self.by_id.into_values().collect();
         problems.iter_mut().for_each(summarize_affected);
@@ -145,7 +148,8 @@ impl<'a> ClusterProblems<'a> {
     }
 }
 
-/// Counts what an offline server affects, and keeps the worst names. An outage is critical.
+/// Counts the assets that an offline server affects, and keeps the names of the worst affected. An
+/// unavailable asset makes the problem critical.
 fn summarize_affected(problem: &mut Problem) {
     if problem.affected.is_empty() {
         return;
@@ -163,7 +167,7 @@ fn summarize_affected(problem: &mut Problem) {
     problem.affected.truncate(MAX_AFFECTED);
 }
 
-/// What the report of a server that answers lacks.
+/// Returns a description of what is missing from the report of a responding server.
 fn gap_in(report: &ServerReport) -> Option<&'static str> {
     report.varz.as_ref()?;
     let has_streams = report.totals.as_ref().is_none_or(|totals| totals.streams > 0);
@@ -185,7 +189,7 @@ pub(super) fn mark_rows(
     streams: &mut [StreamRow],
     consumers: &mut [ConsumerRow],
 ) {
-    // The rows have newer figures on these.
+    // For these kinds, the rows have more recent data.
     const OF_ROWS: [Kind; 8] = [
         Kind::NoMetaLeader,
         Kind::ServerOffline,

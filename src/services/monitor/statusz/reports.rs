@@ -44,7 +44,7 @@ pub(super) struct Extension {
     pub traffic: Vec<[f64; 4]>,
 }
 
-/// When a server made a document, by its own clock.
+/// The time when a server created a document, by that server's clock.
 #[derive(Clone, Copy, Default, Deserialize)]
 #[serde(try_from = "String")]
 pub(super) struct Clock(jiff::Timestamp);
@@ -58,8 +58,9 @@ impl TryFrom<String> for Clock {
 }
 
 impl Clock {
-    /// The time since `earlier`; `None` if that is Go's zero time. A document is stamped before it
-    /// is filled, so a time in it may be a little later: that counts as no time.
+    /// Returns the time since `earlier`, or `None` if that is Go's zero time. A document's
+    /// timestamp is taken before its contents, so `earlier` may be slightly later; the result is
+    /// then zero.
     pub(super) fn since(self, earlier: Clock) -> Option<std::time::Duration> {
         let passed = self.0.duration_since(earlier.0).try_into().unwrap_or_default();
         (earlier.0.as_second() > 0).then_some(passed)
@@ -83,7 +84,7 @@ pub(super) struct Varz {
     pub subscriptions: u64,
     pub slow_consumers: u64,
     pub leafnodes: usize,
-    /// Older Go servers do not count the traffic of clients apart.
+    /// Older Go servers do not count client traffic separately.
     pub in_client_msgs: Option<i64>,
     pub in_client_bytes: i64,
     pub out_client_msgs: i64,
@@ -207,7 +208,7 @@ pub(super) struct Stream {
 pub(super) struct Origin {
     name: String,
     lag: u64,
-    /// Nanoseconds since it was heard from; negative if it never was.
+    /// Nanoseconds since the origin was last heard from; negative if it never was.
     active: i64,
 }
 
@@ -254,14 +255,14 @@ pub(super) struct Group {
     pub raft_group: String,
     pub leader: String,
     pub replicas: Vec<Replica>,
-    /// Only of the meta group.
+    /// Set only for the meta group.
     pub quorum_needed: usize,
 }
 
 impl Group {
     /// The leader of the meta group, unless too few members are online for it to commit anything.
     pub(super) fn meta_leader(&self) -> Option<&str> {
-        // With a leader, the list lacks the server that reports.
+        // If there is a leader, the list omits the reporting server.
         let online = 1 + self.replicas.iter().filter(|replica| !replica.offline).count();
         Some(self.leader.as_str()).filter(|name| !name.is_empty() && online >= self.quorum_needed)
     }

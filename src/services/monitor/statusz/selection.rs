@@ -16,13 +16,13 @@ use parser::compat::quote::quoted;
 use serde::Serialize;
 use std::cmp::Ordering;
 
-/// The rows of the list that a request names, and those of the others.
+/// The number of rows shown for the list that a request names, and for the other lists.
 const PAGE_ROWS: usize = 50;
 const FIRST_ROWS: usize = 10;
 
-/// What a request asks for. An empty filter passes everything.
+/// The parameters of a request. An empty filter matches everything.
 pub(super) struct Selection<'a> {
-    /// Words, in lower case, of which each must occur in a name or subject of the row.
+    /// Search words in lower case. Each must occur in a name or subject of the row.
     words: Vec<String>,
     server: &'a str,
     account: &'a str,
@@ -52,7 +52,7 @@ pub(super) struct Document<'a> {
 
 #[derive(Serialize)]
 struct Page<'a, T> {
-    /// The rows that pass the filters, of which `rows` are those from `offset` on.
+    /// The number of rows that match the filters. `rows` contains those from `offset` on.
     total: usize,
     offset: usize,
     limit: usize,
@@ -136,7 +136,7 @@ const LINK_COLUMNS: [Column<LinkRow>; 8] = [
 
 impl<'a> Selection<'a> {
     /// # Errors
-    /// The text of the 400 answer.
+    /// Returns the body of the 400 response.
     pub(super) fn from_query(query: &'a Query) -> Result<Selection<'a>, String> {
         const MAX_WORDS: usize = 8;
         let list = query.get("list");
@@ -251,7 +251,8 @@ fn passes(filter: &str, name: &str) -> bool {
 }
 
 impl SelectedTraffic {
-    /// Adds the histories up from their ends: a server that has started later has a shorter one.
+    /// Sums the histories, aligned at their newest entries, because a server that started later has
+    /// a shorter history.
     fn of<'s>(servers: impl Iterator<Item = &'s ServerRow>) -> SelectedTraffic {
         let histories: Vec<_> = servers.map(|it| &it.traffic).filter(|it| !it.is_empty()).collect();
         let mut rates = vec![[0.0; 4]; histories.iter().map(|it| it.len()).max().unwrap_or(0)];

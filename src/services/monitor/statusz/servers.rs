@@ -56,7 +56,8 @@ pub(super) struct Storage {
     pub bytes: u64,
     max_bytes: i64,
     pub free_disk: Option<u64>,
-    /// The mean time of its syncs in the last interval that had any; at first, since its start.
+    /// The mean sync duration in the last interval that had syncs. Initially, the mean since the
+    /// server started.
     pub sync_seconds: Option<f64>,
     #[serde(skip)]
     syncs: (u64, u64),
@@ -166,7 +167,8 @@ impl ServerFigures {
     }
 }
 
-/// The mean of the durations between two readings of their count and their total nanoseconds.
+/// Returns the mean duration between two readings. Each reading is a count and a total in
+/// nanoseconds.
 fn mean_seconds(before: (u64, u64), after: (u64, u64)) -> Option<f64> {
     let nanoseconds =
         after.1.saturating_sub(before.1).checked_div(after.0.saturating_sub(before.0))?;

@@ -53,7 +53,7 @@ struct Totals {
     streams: usize,
     /// The streams that have figures.
     streams_reporting: usize,
-    /// Counted once for all replicas.
+    /// Each message is counted once, regardless of the number of replicas.
     messages: u64,
     bytes: u64,
     consumers: usize,
@@ -77,7 +77,8 @@ impl Snapshot {
         let links = links::rows(&gathered.servers);
         let clients = Clients::sample(server.core(), previous.map(|it| &it.clients));
 
-        // This server's own view of the meta group, or that of another if it is no member.
+        // Prefer this server's view of the meta group, or use another server's if this one is not a
+        // member.
         let mut reports: Vec<&ServerReport> = gathered.servers.values().collect();
         reports.sort_by_key(|report| !report.is_own);
         let meta = reports.iter().find_map(|report| report.totals.as_ref()?.meta_cluster.as_ref());
@@ -108,7 +109,7 @@ impl Snapshot {
             meta_leader: meta.and_then(|meta| meta.meta_leader()).map(str::to_owned),
             totals: Totals::new(&servers, &streams, &consumers, links.len(), problems.len()),
         };
-        // Sampling a connection takes a small part of the time for a replica.
+        // Sampling a connection costs a small fraction of gathering a replica.
         let items = gathered.items.max(streams.len() + consumers.len()) + clients.count() / 20;
         let at = gathered.started;
         Snapshot { at, items, summary, problems, servers, streams, consumers, links, clients }

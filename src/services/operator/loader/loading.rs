@@ -24,7 +24,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-/// The most accounts whose failed lookups are remembered. Anybody can cause one with a login.
+/// The maximum number of failed account lookups that are remembered. Any client can cause a failed
+/// lookup by trying to log in.
 const MAX_MISSING: usize = 16_384;
 
 /// What to do when a load has finished.
@@ -117,8 +118,8 @@ impl Loading {
         }
     }
 
-    /// Whether a load has failed to get the account, still looks for it, or is about to apply the
-    /// claims that it has found earlier.
+    /// Returns whether a load has failed to get the account, is still looking it up, or is about to
+    /// apply claims that it found earlier.
     fn awaits(&self, name: &str) -> bool {
         let mut fetched = self.loads.values().flat_map(|load| &load.fetched);
         self.missing.contains(name)
@@ -146,8 +147,8 @@ impl AccountLoader {
         self.report_loads();
     }
 
-    /// Loads an account whose claims were just stored, if something has asked for it. Others are
-    /// loaded when they are needed, and only then are faults of their claims reported.
+    /// Loads an account whose claims were just stored, if the account has been requested. Other
+    /// accounts are loaded on demand, and errors in their claims are reported only then.
     pub(super) fn load_if_awaited(&mut self, name: &str) {
         if self.loading.awaits(name)
             && let Ok(token) = self.resolver.fetch(name, unix_now())
@@ -399,7 +400,8 @@ impl AccountLoader {
                 })
             };
             if should_apply {
-                // First, or a login could see the claims before it is held.
+                // Hold logins first. Otherwise a login could see the claims before it is made to
+                // wait.
                 if !self.is_loaded(name) {
                     self.hold_logins(name, number);
                 }
@@ -433,8 +435,8 @@ impl AccountLoader {
         }
     }
 
-    /// Makes the logins of a new account wait until its load is settled, and so JetStream answers
-    /// its requests.
+    /// Makes the logins of a new account wait until its load has completed, so that JetStream is
+    /// ready for its requests.
     fn hold_logins(&mut self, name: &str, load: u64) {
         if self.server.jetstream().is_some() {
             let account = self.server.core().account_registry().get_or_make(name);
@@ -445,7 +447,7 @@ impl AccountLoader {
         }
     }
 
-    /// What JetStream has to know of an account whose claims are in force.
+    /// Returns JetStream's description of an account whose claims have been applied.
     fn jetstream_spec(&self, name: &str) -> Option<AccountSpec> {
         let account = self.server.core().account(name)?;
         if self.server.core().is_system_account(&account) {
@@ -557,7 +559,7 @@ mod tests {
         assert_eq!(command(&[("A", "CB"), ("C", ""), ("B", "C")]), "CBA");
         assert_eq!(command(&[("A", "BC"), ("B", ""), ("C", "D"), ("D", "B")]), "BDCA");
         assert_eq!(command(&[("A", "X"), ("B", "")]), "AB");
-        // Where there is none, each still comes once.
+        // If a cycle prevents such an order, each account still appears once.
         assert_eq!(command(&[("A", "B"), ("B", "CA"), ("C", "A")]), "CBA");
         assert_eq!(command(&[("A", "A")]), "A");
     }

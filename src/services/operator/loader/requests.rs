@@ -39,14 +39,14 @@ pub(super) struct Packing {
     accounts: std::vec::IntoIter<String>,
 }
 
-/// How long a server waits before it confirms the update of another server's client.
+/// How long a server waits before it confirms an update from another server's client.
 ///
-/// Every server confirms an update, and many tools return at the first confirmation. A server without
-/// connections of the account would always be first. The delay lets the requester's own server, on
-/// which the requester is most likely to rely next, apply the update before.
+/// Every server confirms an update, and many tools return at the first confirmation. A server
+/// without connections of the account would always confirm first. The delay lets the requester's
+/// own server apply the update first, because the requester will most likely use that server next.
 const REMOTE_REPLY_DELAY: Duration = Duration::from_millis(100);
 
-/// Where the outcome of an update goes.
+/// The destination for the result of an update.
 pub(super) struct ReplyTo {
     /// The reply subject, or empty.
     subject: Vec<u8>,
@@ -242,8 +242,8 @@ impl AccountLoader {
         }
     }
 
-    /// Applies newly stored claims if their account is loaded or awaited. In the first case it then
-    /// runs `then`. An error has already been logged.
+    /// Applies newly stored claims if their account is loaded or awaited. If the account is loaded,
+    /// also runs `then`. An error is logged before it is returned.
     fn apply_stored(&mut self, account: &str, then: Option<OnLoaded>) -> Result<(), ()> {
         if !self.is_loaded(account) {
             self.load_if_awaited(account);

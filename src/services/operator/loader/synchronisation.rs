@@ -14,14 +14,15 @@ use std::time::{Duration, Instant};
 pub(super) const PACK_SUBJECT: &str = "$SYS.REQ.CLAIMS.PACK";
 
 /// The pauses before the rounds that follow a new link. One round is not enough: the peer's
-/// interest may come late, and the server that replies may have been away too.
+/// interest may arrive late, and the replying server may have been offline too.
 const PAUSES_AFTER_LINK: [Duration; 4] = [
     Duration::from_millis(100),
     Duration::from_millis(500),
     Duration::from_secs(2),
     Duration::from_secs(8),
 ];
-/// No round begins so soon after claims have arrived, or they would all be sent once more.
+/// No round starts within this time after claims have arrived. Otherwise all claims would be sent
+/// again.
 const PAUSE_AFTER_REPLY: Duration = Duration::from_secs(1);
 
 /// Our extension: the subject on which a server of that cluster replies. A request on
@@ -52,7 +53,7 @@ impl Schedule {
         self.next = pause.map(|pause| now + pause);
     }
 
-    /// Begins the rounds that follow a new link. One that is due earlier stays so.
+    /// Schedules the rounds that follow a new link. A round that is due earlier keeps its time.
     pub(super) fn hurry(&mut self, now: Instant) {
         self.pauses = PAUSES_AFTER_LINK.iter();
         let first = self.pauses.next().map(|pause| now + *pause);
@@ -82,7 +83,8 @@ impl AccountLoader {
         }
     }
 
-    /// Asks a near server, and one behind a gateway, for their claims unless those have this hash.
+    /// Requests the claims of a nearby server and of a server behind a gateway. A server whose
+    /// claims have this hash sends none.
     fn request_packs(&mut self, hash: &[u8]) {
         let reply = self.sync_inbox.clone();
         self.request(PACK_SUBJECT.as_bytes(), reply.as_bytes(), hash);

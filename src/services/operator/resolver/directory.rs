@@ -35,7 +35,7 @@ struct StoredJwt {
     hash: [u8; 32],
     /// When the entry is removed, in seconds since the epoch.
     until: i64,
-    /// When the claims end, in seconds since the epoch; 0 for never.
+    /// When the claims expire, in seconds since the epoch; 0 for never.
     expires: i64,
     /// The value of the directory's use counter at the last use, for LRU eviction.
     used: u64,
@@ -145,7 +145,7 @@ impl Directory {
         let mut found = BTreeSet::new();
         let mut changed = Vec::new();
         for file in self.disk.list(&self.path).map_err(describe)? {
-            // Files of other names are not ours.
+            // Ignore files with other names.
             let Some(account) = file.name.strip_suffix(".jwt") else { continue };
             let Some(token) = self.read(account) else { continue };
             let hash: [u8; 32] = Sha256::digest(token.as_bytes()).into();
@@ -305,15 +305,15 @@ impl Directory {
         claims.is_some_and(|claims| jetstream_limits(&claims).is_some())
     }
 
-    /// Removes expired entries and returns their accounts. A full directory keeps the file of an
-    /// account with JetStream: after a restart, only that tells its streams from those of an
-    /// account that cannot be looked up.
+    /// Removes expired entries and returns their accounts. A `full` resolver keeps the file of an
+    /// account with JetStream: after a restart, only that file distinguishes the account's streams
+    /// from those of an account that cannot be looked up.
     pub fn expire(&mut self, now: i64) -> Vec<String> {
         let over = self.entries.iter().filter(|(_, entry)| entry.until <= now);
         let over: Vec<String> = over.map(|(account, _)| account.clone()).collect();
         for account in &over {
             if self.evicts || !self.may_have_streams(account) {
-                // What cannot be removed is tried again at the next start.
+                // If the removal fails, it is retried at the next startup.
                 let _ = self.remove(account, DeleteMode::Hard);
             }
             self.entries.remove(account);
@@ -339,7 +339,7 @@ impl Directory {
         all
     }
 
-    /// The accounts, by key, whose claims have not ended.
+    /// Returns the keys of the accounts whose claims have not expired.
     #[must_use]
     pub fn accounts(&self, now: i64) -> Vec<String> {
         let current = |entry: &StoredJwt| entry.expires == 0 || entry.expires > now;
@@ -347,7 +347,8 @@ impl Directory {
         current.map(|(account, _)| account.clone()).collect()
     }
 
-    /// The line `account|claims` that other servers take over; nothing if the claims are gone.
+    /// Returns the line `account|claims` to send to other servers, or `None` if the claims are
+    /// gone.
     #[must_use]
     pub fn line(&self, account: &str) -> Option<String> {
         self.read(account).map(|token| format!("{account}|{token}"))

@@ -23,7 +23,7 @@ pub(crate) struct Fetches {
 }
 
 impl Fetches {
-    /// Fetches with `fetch`, and gives what comes of it to `deliver`.
+    /// Creates a pool that calls `fetch`, and passes each result to `deliver`.
     pub(crate) fn new(
         fetch: impl Fn(&str) -> Result<String, String> + Send + Sync + 'static,
         deliver: impl Fn(String, Result<String, String>) + Send + Sync + 'static,
@@ -56,8 +56,8 @@ mod tests {
     use parking_lot::Mutex;
     use std::sync::mpsc;
 
-    /// Anybody could make the server ask for accounts that are not there, and 32 of them kept the
-    /// others waiting.
+    /// Regression test: any client could make the server look up nonexistent accounts, and 32 such
+    /// lookups blocked all others.
     #[test]
     fn accounts_that_take_long_hold_up_no_others() {
         let (release, blocked) = mpsc::channel::<()>();
@@ -66,7 +66,7 @@ mod tests {
         let done = Mutex::new(done);
         let fetch = move |account: &str| {
             if account != "there" {
-                // Returns when the test has seen what it wants to.
+                // Block until the test releases the fetch.
                 let _ = blocked.lock().recv();
             }
             Ok(String::new())
@@ -79,7 +79,7 @@ mod tests {
         }
         fetches.fetch("there").unwrap();
         assert_eq!(results.recv().unwrap(), ("there".to_owned(), Ok(String::new())));
-        // Where too many wait, the first of them is given up.
+        // If too many fetches are queued, the oldest fails.
         for n in 100..MAX_THREADS + MAX_WAITING + 1 {
             fetches.fetch(&format!("missing {n}")).unwrap();
         }

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 /// The total timeout of a request.
 pub(super) const TIMEOUT: Duration = Duration::from_millis(1_900);
-/// The longest answer, head included: the longest token and some room.
+/// The maximum size of a response, including its head: the longest token plus a margin.
 const MAX_RESPONSE_BYTES: usize = nats_base::jwt::MAX_TOKEN_BYTES + 64 * 1024;
 
 /// Fetches from one server.
@@ -37,8 +37,8 @@ impl Fetcher {
         Ok(Fetcher { base: base.to_owned(), tls })
     }
 
-    /// Fetches the claims of an account; with an empty name it only looks whether the server is
-    /// there.
+    /// Fetches the claims of an account. With an empty name, only checks that the server is
+    /// reachable.
     ///
     /// # Errors
     /// Returns why the fetch failed.
@@ -97,7 +97,7 @@ mod tests {
                 requests.push(String::from_utf8(request).unwrap());
                 open.push(stream);
             }
-            // Whoever asked has got everything when it closes its side.
+            // The client has received everything once it closes its side.
             for mut stream in open {
                 assert_eq!(stream.read(&mut [0]).unwrap_or(0), 0);
             }
@@ -213,12 +213,12 @@ mod tests {
         let (url, thread) = respond("nonsense");
         assert!(Fetcher::new(&url, None).unwrap().fetch("").unwrap_err().contains("malformed"));
         thread.join().unwrap();
-        // Nobody listens there any more.
+        // The server is no longer listening.
         assert!(Fetcher::new(&url, None).unwrap().fetch("").is_err());
     }
 
-    /// Answers one request over TLS, with a certificate that no authority has issued. The thread
-    /// tells whether there was a request.
+    /// Answers one request over TLS, with a certificate that no CA has issued. The thread returns
+    /// whether a request arrived.
     fn answer_as_a_stranger() -> (String, std::thread::JoinHandle<bool>) {
         use eventloop::rustls::crypto::aws_lc_rs;
         use eventloop::rustls::pki_types::PrivatePkcs8KeyDer;

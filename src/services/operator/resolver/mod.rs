@@ -16,7 +16,7 @@ use std::time::Duration;
 
 /// Where claims come from.
 pub enum Resolver {
-    /// Only what was configured or pushed.
+    /// Only configured or pushed claims.
     Memory(BTreeMap<String, String>),
     /// An HTTP server.
     Url(Arc<Fetcher>),
@@ -26,7 +26,7 @@ pub enum Resolver {
     Cache(Directory),
 }
 
-/// Why there are no claims.
+/// The reason why claims could not be fetched.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FetchError {
     /// The claims are not stored here; other servers may have them.
@@ -104,7 +104,7 @@ impl Resolver {
                 let account = parser::compat::quote::quote(account);
                 return Err(format!("preload account error for {account}: {e}"));
             }
-            // A directory keeps what is newer; that is no failure.
+            // A directory keeps its stored claims if they are newer, which is not an error.
             let _ = self.store(account, token, now);
         }
         Ok(())
@@ -167,7 +167,7 @@ impl Resolver {
         }
     }
 
-    /// How long other servers are waited for.
+    /// Returns how long to wait for other servers.
     #[must_use]
     pub fn timeout(&self) -> Duration {
         match self {

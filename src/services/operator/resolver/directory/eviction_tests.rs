@@ -1,4 +1,4 @@
-//! What a directory of claims keeps, and what has to go.
+//! Tests of eviction and expiry in a directory of claims.
 
 use super::tests::{OPERATOR, open};
 use super::*;
@@ -8,7 +8,7 @@ use std::fs;
 
 const NOW: i64 = 1_700_000_000;
 
-/// An account whose claims are issued again and again.
+/// An account whose claims can be reissued.
 struct Subject {
     id: String,
 }
@@ -110,7 +110,7 @@ fn loading_and_updating_keep_claims_in_a_full_cache() {
     let dir = tempfile::tempdir().unwrap();
     let mut cache = directory(dir.path(), true, |o| o.limit = 2);
     let [one, two, three] = [(); 3].map(|()| Subject::new());
-    // Issuing the same again takes no more room.
+    // Reissuing an account's claims takes no additional slot.
     let before = cache.hash();
     for n in 0..10 {
         cache.save(&one.id, &one.token(NOW + n, 0), NOW).unwrap();
@@ -127,7 +127,7 @@ fn loading_and_updating_keep_claims_in_a_full_cache() {
     cache.save(&one.id, &one.token(NOW + 20, NOW + 21), NOW).unwrap();
     cache.save(&two.id, &two.token(NOW, 0), NOW).unwrap();
     assert_eq!(files(dir.path()), sorted(&[&one, &two]));
-    // What has ended makes room.
+    // Expired claims free a slot.
     assert_eq!(cache.expire(NOW + 21), std::slice::from_ref(&one.id));
     assert_eq!(files(dir.path()), sorted(&[&two]));
     cache.save(&three.id, &three.token(NOW, 0), NOW + 21).unwrap();
@@ -150,8 +150,8 @@ fn a_full_directory_takes_more_when_something_has_ended() {
     assert_eq!(files(dir.path()), sorted(&[&one, &three]));
 }
 
-/// Without the file, `/healthz` of a cluster failed for the account's streams after the next
-/// restart.
+/// Regression test: without the file, `/healthz` in a cluster failed for the account's streams
+/// after the next restart.
 #[test]
 fn a_full_directory_keeps_the_file_of_an_expired_account_with_jetstream() {
     for is_cache in [false, true] {
@@ -246,7 +246,7 @@ fn claims_walk_through_a_row_of_directories() {
                 let line = before[n - 1].line(&account).unwrap();
                 let new = rest[0].merge(&line, NOW).unwrap();
                 assert!(new.is_none_or(|new| new == account));
-                // What is there already brings no news.
+                // Merging claims that are already stored reports no change.
                 assert_eq!(rest[0].merge(&line, NOW), Ok(None));
             }
             assert_eq!(rest[0].hash(), before[n - 1].hash());
@@ -265,7 +265,7 @@ fn a_directory_that_is_read_again_has_what_lies_there() {
         assert_eq!(d.reread(NOW), Ok(vec![a.id.clone()]));
         assert_eq!((d.accounts(NOW).len(), d.hash() == [0; 32]), (n + 1, false));
     }
-    // Others may have written claims under a name that is not theirs, or nothing of the kind.
+    // Other programs may have written claims under the wrong name, or files that contain no claims.
     fs::write(dir.path().join("notes.jwt"), accounts[0].token(NOW, 0)).unwrap();
     fs::write(dir.path().join(format!("{}.jwt", Subject::new().id)), "nothing").unwrap();
     assert_eq!(d.reread(NOW), Ok(vec![]));

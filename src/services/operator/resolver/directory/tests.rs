@@ -1,4 +1,4 @@
-//! A directory of claims over its life.
+//! Tests of the lifecycle of a directory of claims.
 
 use super::*;
 use jetstream_disk::SimDisk;
@@ -55,7 +55,7 @@ fn what_is_saved_is_there_after_a_restart() {
     assert_eq!(again.accounts(NOW), [key]);
 }
 
-/// `nsc`, `rsync` and mounted volumes bring claims while the server runs.
+/// `nsc`, `rsync` and mounted volumes add claims while the server runs.
 #[test]
 fn what_others_put_there_is_found_when_it_is_asked_for() {
     let dir = tempfile::tempdir().unwrap();
@@ -149,7 +149,7 @@ fn deleting_does_what_is_configured() {
         assert!(directory.allows_delete());
         directory.save_if_newer(&key, &token(&a, NOW, 0), NOW).unwrap();
         for _ in 0..2 {
-            // One that is not there counts as deleted.
+            // A missing account counts as deleted.
             let (deleted, errors) = directory.delete(std::slice::from_ref(&key));
             assert_eq!((deleted, errors), (vec![key.clone()], vec![]));
         }
@@ -203,8 +203,8 @@ fn files_that_others_changed_are_found_when_it_is_read_again() {
     assert!(directory.accounts(NOW).is_empty() && directory.hash() == [0; 32]);
 }
 
-/// `$SYS.REQ.CLAIMS.UPDATE` with a path as the subject of the claims wrote a file elsewhere, such
-/// as in the place of the operator's own.
+/// Regression test: `$SYS.REQ.CLAIMS.UPDATE` with a path as the claims' subject wrote a file
+/// outside the directory, for example over the operator's JWT.
 #[test]
 fn names_that_are_no_accounts_never_become_paths() {
     let parent = tempfile::tempdir().unwrap();
@@ -225,7 +225,8 @@ fn names_that_are_no_accounts_never_become_paths() {
     assert_eq!(fs::read_dir(parent.path()).unwrap().count(), 1);
 }
 
-/// Claims of a foreign operator took the place of good ones, and after a restart nobody came in.
+/// Regression test: claims from an untrusted operator replaced valid claims, and after a restart no
+/// user could log in.
 #[test]
 fn only_claims_of_a_trusted_operator_are_kept() {
     let dir = tempfile::tempdir().unwrap();
@@ -238,7 +239,8 @@ fn only_claims_of_a_trusted_operator_are_kept() {
     let line = format!("{key}|{foreign}");
     assert_eq!(directory.merge(&line, NOW).unwrap_err(), NOT_TRUSTED);
     assert_eq!(directory.load(&key, NOW).as_ref(), Some(&good));
-    // Where they are on disk already, they make room for good ones, however new they are.
+    // Untrusted claims that are already on disk are replaced by trusted claims, even if they are
+    // newer.
     fs::write(dir.path().join(format!("{key}.jwt")), &foreign).unwrap();
     let mut directory = open(&options(dir.path()), false).unwrap();
     assert_eq!((directory.load(&key, NOW), directory.accounts(NOW).len()), (None, 0));
@@ -269,8 +271,8 @@ fn what_is_saved_or_deleted_survives_a_power_loss() {
     }
 }
 
-/// `CLAIMS.LIST` and `CLAIMS.PACK` once read and verified every file, which held up logins for
-/// seconds with 6,000 accounts.
+/// Regression test: `CLAIMS.LIST` and `CLAIMS.PACK` read and verified every file, which delayed
+/// logins for seconds with 6,000 accounts.
 #[test]
 fn listing_and_hashing_accounts_reads_no_file() {
     let disk = Arc::new(SimDisk::new(1));
