@@ -1,4 +1,4 @@
-//! Addresses as text: `host:port` parsing, and what a server advertises of itself.
+//! Parses `host:port` addresses, and determines the addresses that a server advertises.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -12,7 +12,7 @@ pub fn join_host_port(host: &str, port: impl fmt::Display) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
-/// Why a `host:port` text is not one; shows the Go server's wording.
+/// The reason why a `host:port` text is invalid, in the Go server's wording.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HostPortError {
     /// Nothing was given.
@@ -21,7 +21,7 @@ pub enum HostPortError {
     /// The text does not split into host and port.
     #[error(transparent)]
     Address(#[from] AddressError),
-    /// The port is not a number, or too large a one.
+    /// The port is not a number, or is too large.
     #[error("strconv.Atoi: parsing {}: {}", quoted(.0), .1)]
     Port(String, &'static str),
 }
@@ -31,7 +31,7 @@ pub enum HostPortError {
 /// receiver may give it a meaning.
 ///
 /// # Errors
-/// When there is no text, or it is not of that form.
+/// The text is empty, or does not have that form.
 pub fn parse_host_port(text: &str, default_port: u16) -> Result<(String, i64), HostPortError> {
     if text.is_empty() {
         return Err(HostPortError::Empty);
@@ -63,8 +63,8 @@ pub fn parse_host_port(text: &str, default_port: u16) -> Result<(String, i64), H
     Ok((host.trim().to_owned(), port))
 }
 
-/// The addresses of this machine others can reach, if `host` stands for all of them
-/// (`0.0.0.0` or `::`); None when it does not.
+/// Returns this machine's externally reachable addresses if `host` is a wildcard address (`0.0.0.0`
+/// or `::`), and otherwise `None`.
 pub(crate) fn non_local_ips(host: &str, interfaces: &[IpAddr]) -> Option<Vec<IpAddr>> {
     let ip: IpAddr = host.parse().ok()?;
     if !ip.to_canonical().is_unspecified() {
@@ -78,8 +78,8 @@ pub(crate) fn non_local_ips(host: &str, interfaces: &[IpAddr]) -> Option<Vec<IpA
 pub struct ConnectUrls {
     /// `host:port` texts, in order.
     pub urls: Vec<String>,
-    /// The host stands for all addresses but none of them can be told to others; to be logged as
-    /// the error `Address "<host>" can not be resolved properly`.
+    /// The host is a wildcard address, but the machine has no address that can be advertised. The
+    /// caller logs the error `Address "<host>" can not be resolved properly`.
     pub is_unresolved: bool,
 }
 

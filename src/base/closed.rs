@@ -62,7 +62,8 @@ closed_states! {
 }
 
 impl ClosedState {
-    /// Whether what is still pending for the peer is dropped: after these, it cannot be delivered.
+    /// Returns whether pending output is dropped, because it cannot be delivered after this kind of
+    /// close.
     pub fn skips_flush(self) -> bool {
         matches!(
             self,

@@ -1,4 +1,4 @@
-//! Compressed answers.
+//! Compression of responses.
 
 use flate2::Compression;
 use flate2::write::GzEncoder;

@@ -1,4 +1,4 @@
-//! Times, durations and rules of omission in monitoring documents.
+//! Formats times and durations for monitoring documents, and decides which fields are omitted.
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -77,7 +77,7 @@ pub fn nanos(duration: Duration) -> i64 {
     i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX)
 }
 
-/// For fields that are left out when they say nothing.
+/// Returns whether a field has its default value, so that it can be omitted.
 pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }

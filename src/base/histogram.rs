@@ -1,14 +1,14 @@
-//! Counts of measurements by size, without a lock: any thread measures, any thread reads.
+//! A lock-free histogram that any thread may update and read.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Classes of a histogram, besides the one for everything larger.
+/// The number of buckets (classes), excluding the overflow bucket.
 pub(crate) const CLASSES: usize = 12;
 
-/// The first class of histograms of times, in nanoseconds.
+/// The upper bound of the first bucket in a histogram of durations, in nanoseconds.
 pub const FIRST_NANOS: u64 = 1_000;
 
-/// Counts values in classes of which each reaches four times as far as the one before.
+/// Counts values in buckets (classes). Each bucket's upper bound is four times the previous one.
 #[derive(Debug)]
 pub struct Histogram {
     first: u64,
@@ -16,10 +16,10 @@ pub struct Histogram {
     sum: AtomicU64,
 }
 
-/// What a histogram held at one time.
+/// The counts of a histogram at one point in time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Snapshot {
-    /// The upper end of each class, and how many values were not above it.
+    /// The upper bound of each bucket, with the cumulative number of values up to that bound.
     pub classes: Vec<(u64, u64)>,
     /// How many values there were.
     pub count: u64,

@@ -1,4 +1,4 @@
-//! The INFO line: what the server tells a connection of itself.
+//! The INFO line, in which the server describes itself to a connection.
 
 use super::format::is_default;
 use parser::compat::json_read::JsonError;
@@ -13,7 +13,7 @@ pub const OWN_VERSION: &str = env!("CARGO_PKG_VERSION");
 pub const PROTO: i32 = 1;
 /// The JetStream API level.
 pub const API_LEVEL: u32 = jetstream_api::level::API_LEVEL;
-/// What `go` says: the field names the runtime.
+/// The value of the field `go`, which names the runtime.
 pub const RUNTIME: &str = concat!("rust-", env!("CARGO_PKG_RUST_VERSION"));
 
 static GIT_COMMIT: OnceLock<&str> = OnceLock::new();
@@ -54,7 +54,7 @@ pub struct Info {
     pub go: &'static str,
     /// Listen host or advertised host.
     pub host: String,
-    /// Listen port or advertised port, which may be none that the network knows.
+    /// The listen port or the advertised port. An advertised port may be outside the valid range.
     pub port: i64,
     /// Whether headers are supported.
     pub headers: bool,
@@ -112,10 +112,10 @@ pub struct Info {
     pub xkey: String,
 }
 
-/// Validates an INFO that a client sent; there is nothing to learn from it.
+/// Validates an INFO that a client sent. Its content is not used.
 ///
 /// # Errors
-/// It is no JSON, or a field has the wrong type.
+/// The INFO is not valid JSON, or a field has the wrong type.
 pub fn validate_client_info(json: &[u8]) -> Result<(), JsonError> {
     parser::link::Info::decode(json).map(|_| ())
 }

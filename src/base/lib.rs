@@ -1,4 +1,5 @@
-//! What needs no running server: configuration, keys and tokens, TLS, the log, the process.
+//! The parts that need no running server: configuration, keys and tokens, TLS, logging, and the
+//! process.
 //!
 //! Start with [`config`], which turns files and flags into the options that all higher crates read.
 

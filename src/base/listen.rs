@@ -26,7 +26,8 @@ enum Reason {
     Port,
     /// The host has no address.
     Lookup(io::Error),
-    /// A system call failed, named as it stands before the error.
+    /// A system call failed. The string is the call's name, which precedes the error in the
+    /// message.
     System(&'static str, io::Error),
 }
 
@@ -80,11 +81,11 @@ pub fn host_port(host: &str, port: u16) -> String {
     }
 }
 
-/// Listens on a host and port, and tells the actual address. `0.0.0.0` and `::` take connections
-/// of both families.
+/// Listens on a host and port, and returns the listener with its actual address. `0.0.0.0` and `::`
+/// accept both IPv4 and IPv6 connections.
 ///
 /// # Errors
-/// When the host has no address, the port is no port, or the system refuses.
+/// The host has no address, the port is out of range, or a system call fails.
 pub fn listen(host: &str, port: Port) -> Result<(TcpListener, SocketAddr), ListenError> {
     let failed = |reason| ListenError { host: host.to_owned(), port, reason };
     let number = port.to_bind().ok_or_else(|| failed(Reason::Port))?;
@@ -93,7 +94,7 @@ pub fn listen(host: &str, port: Port) -> Result<(TcpListener, SocketAddr), Liste
     let any = matches!(bare, "" | "0.0.0.0" | "::");
     let result = if any {
         open(SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), number), true)
-            // A system without IPv6 still has the other family.
+            // Fall back to IPv4 on a system without IPv6.
             .or_else(|_| open(SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), number), false))
     } else {
         lookup(&host_port(bare, number))

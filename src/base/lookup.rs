@@ -15,7 +15,7 @@ const NOT_FOUND_TEXTS: [&str; 3] =
 /// Returns the addresses of a `host:port`. Blocks while it waits for a name server.
 ///
 /// # Errors
-/// The text is no `host:port`, or the host does not resolve.
+/// The text is not `host:port`, or the host does not resolve.
 pub fn lookup(address: &str) -> io::Result<Vec<SocketAddr>> {
     match resolve(address) {
         Err(error) if cfg!(target_env = "musl") && is_not_found(&error) => {
@@ -34,7 +34,8 @@ fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
     address.replace(['[', ']'], "").to_socket_addrs().map(Vec::from_iter)
 }
 
-/// Whether a lookup failed because the name has no address, and not for lack of an answer.
+/// Returns whether a lookup failed because the name has no address, rather than because no answer
+/// arrived.
 pub(crate) fn is_not_found(error: &io::Error) -> bool {
     let text = error.to_string();
     NOT_FOUND_TEXTS.iter().any(|ending| text.ends_with(ending))

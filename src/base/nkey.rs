@@ -117,7 +117,7 @@ pub fn is_public(kind: KeyType, text: &str) -> bool {
     decode_public(kind, text).is_ok()
 }
 
-/// The type of a public key of any kind, `None` if the text is no public key.
+/// Returns the type of a public key, or `None` if the text is not a public key.
 #[must_use]
 pub fn public_key_type(text: &str) -> Option<KeyType> {
     KeyType::from_prefix(*decode(text).ok()?.first()?)

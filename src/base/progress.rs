@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 const STUCK_AFTER: Duration = Duration::from_secs(10);
 const IDLE: u64 = u64::MAX;
 
-/// Since when a thread does its current work. Aligned, so that reactors write no common cache line.
+/// The start time of a thread's current work. Aligned, so that reactors do not write to a shared
+/// cache line.
 #[repr(align(128))]
 pub struct Progress {
     epoch: Instant,

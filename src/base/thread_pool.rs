@@ -1,5 +1,5 @@
-//! Threads for work that waits for the network. They start when nobody is free to take a job, and
-//! end when idle, so most servers never have one.
+//! A thread pool for work that blocks on the network. A thread is started when no thread is free
+//! for a job, and exits when idle, so most servers never have one.
 
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
@@ -15,7 +15,7 @@ const IDLE: Duration = Duration::from_secs(10);
 pub enum Order {
     /// The oldest. The caller bounds how many wait.
     OldestFirst,
-    /// The newest. When more than so many wait, the oldest is given up.
+    /// The newest. If more than this many jobs are queued, the oldest is dropped.
     NewestFirst(usize),
 }
 
@@ -57,7 +57,8 @@ impl<J: Send + 'static> ThreadPool<J> {
         }))
     }
 
-    /// Queues a job, or drops it after a stop. Returns the job that was given up for it, if any.
+    /// Queues a job, or drops it if the pool has stopped. Returns the job that was evicted to make
+    /// room, if any.
     ///
     /// # Errors
     /// No thread is running and the system cannot create one; the job is dropped.
@@ -114,8 +115,8 @@ impl<J> Shared<J> {
         }
     }
 
-    /// The next job. A thread that gets none is counted off under the same lock, so that
-    /// [`ThreadPool::submit`] never relies on one that is leaving.
+    /// Returns the next job. A thread that gets no job is removed from the count under the same
+    /// lock, so that [`ThreadPool::submit`] never relies on an exiting thread.
     fn next(&self) -> Option<J> {
         let mut state = self.state.lock();
         let mut timed_out = false;

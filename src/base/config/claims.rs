@@ -1,10 +1,10 @@
-//! What the configuration reads from JWTs.
+//! Reads the JWT claims that the configuration depends on.
 //!
-//! The options need a few claims of operators, and to know whether a preloaded account JWT is
-//! one. [`ClaimsDecoder`] is where full JWT support plugs in; [`UnverifiedClaims`] reads the
-//! claims without checking signatures, which is enough for checking a configuration: operator
-//! JWTs are trusted because the operator of the machine configured them, and account and user
-//! JWTs are verified again when they are used.
+//! The options need a few operator claims, and need to know whether a preloaded JWT is an account
+//! JWT. Full JWT support plugs in through [`ClaimsDecoder`]. [`UnverifiedClaims`] reads the claims
+//! without checking signatures, which is enough for checking a configuration: operator JWTs are
+//! trusted because the machine's administrator configured them, and account and user JWTs are
+//! verified again when they are used.
 
 use super::options::operator::OperatorClaims;
 use data_encoding::BASE64URL_NOPAD;
@@ -134,7 +134,7 @@ fn decode(token: &str, kind: &str) -> Result<Value, String> {
     let claims = decode_json(payload)?;
     decode_base64(signature)?;
 
-    // The first version of the format had the type beside the claims.
+    // In version 1 of the format, the type is outside the `nats` object.
     let nats = claims.get("nats");
     let claimed = match string(nats, "type") {
         inner if inner.is_empty() => string(Some(&claims), "type"),

@@ -1,4 +1,4 @@
-//! What the configuration may ask of the machine it runs on.
+//! The configuration's access to files and environment variables.
 //!
 //! Everything else in [`crate::config`] computes over values. Tests put their own files and
 //! variables behind [`Environment`]; the server uses [`ProcessEnvironment`].

@@ -1,5 +1,5 @@
-//! What to do about a mistake in a configuration or on the command line: a line below the error,
-//! whose own text is the Go server's.
+//! Hints on how to fix a mistake in a configuration or on the command line. A hint is printed below
+//! the error, whose text is the Go server's.
 
 use super::lang::{Kind, Value};
 use super::text::quote;
@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn all_keys_of_the_top_level_are_known() {
-        // The arms that read them.
+        // Take the keys from the match arms that parse them.
         let source = include_str!("options/top.rs");
         let arms = source.lines().filter(|line| line.starts_with("            \""));
         let mut keys = 0;

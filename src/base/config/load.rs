@@ -1,9 +1,9 @@
-//! From a table of values to options: what all blocks need.
+//! Helpers that all blocks use to convert a table of values to options.
 //!
-//! Each block of the configuration has a function that walks its table and fills its options. It
-//! reports what is wrong and goes on with the next key; a value of a type that makes no sense
-//! ends the block, by returning the error with `?`. Keys are visited in the order in which they
-//! stand in the file, which makes every outcome deterministic.
+//! Each block of the configuration has a function that walks its table and fills its options. The
+//! function reports an error and continues with the next key. A value of the wrong type ends the
+//! block, by returning the error with `?`. Keys are visited in file order, which makes the result
+//! deterministic.
 
 use super::claims::ClaimsDecoder;
 use super::environment::Environment;
@@ -19,7 +19,7 @@ use super::url::{Url, split_host_port};
 use std::collections::HashSet;
 use std::time::Duration;
 
-/// What loading a configuration works with and produces besides options.
+/// The context for loading a configuration, and the diagnostics that loading produces.
 pub(super) struct Loader<'e> {
     pub environment: &'e dyn Environment,
     pub claims: &'e dyn ClaimsDecoder,
@@ -31,7 +31,7 @@ pub(super) fn string(value: &Value) -> Result<String, Diagnostic> {
     value.as_text().map(Into::into).ok_or_else(|| Diagnostic::wrong_type(value, "string"))
 }
 
-/// The text of a string, or of a number, a switch or a time as it is written.
+/// Returns the text of a string, or the source text of a number, boolean or time.
 pub(super) fn any_text(value: &Value) -> Result<String, Diagnostic> {
     value.as_free_text().map(Into::into).ok_or_else(|| Diagnostic::wrong_type(value, "string"))
 }
@@ -74,7 +74,7 @@ pub(super) fn table(value: &Value) -> Result<&Table, Diagnostic> {
     value.as_table().ok_or_else(|| Diagnostic::wrong_type(value, "map[string]interface {}"))
 }
 
-/// A table, for a block that words in its own way what it `expected`.
+/// Returns the table, or an error with the block's own `expected` text.
 pub(super) fn table_or<'v>(value: &'v Value, expected: &str) -> Result<&'v Table, Diagnostic> {
     value.as_table().ok_or_else(|| Diagnostic::got_type(value, expected))
 }
@@ -123,13 +123,13 @@ pub(super) fn storage_size(value: &Value) -> Result<i64, String> {
     Ok(number.wrapping_mul(1 << shift))
 }
 
-/// Why a value is no number of seconds.
+/// The reason why a value is not a number of seconds.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SecondsError {
     /// It is neither a number nor a string.
     #[error("wrong type")]
     WrongType,
-    /// It is a string, but no duration.
+    /// The value is a string, but not a duration.
     #[error("{0}")]
     Malformed(String),
 }
@@ -168,8 +168,8 @@ impl Loader<'_> {
         value
     }
 
-    /// The text of a name, a password or anything else that may be any text. Unlike the Go server,
-    /// this one needs no quotes around one that looks like something else.
+    /// Returns the text of a name, a password or another free-form value. Unlike the Go server,
+    /// this server needs no quotes around text that looks like another type.
     pub(super) fn free_text(&mut self, value: &Value) -> Result<String, Diagnostic> {
         if value.written.is_some() {
             self.report.extensions.push(Diagnostic::at(value, "this value without quotes"));
@@ -291,8 +291,8 @@ impl Loader<'_> {
 
         let mut texts = Vec::new();
         for item in items {
-            // Elements from environment variables are printed by their own type, others by that of
-            // their wrapper.
+            // The error shows the type of an element from an environment variable, and the
+            // wrapper's type for any other element.
             let found = match (item.as_text(), &item.position) {
                 (Some(text), Some(_)) => {
                     texts.push(text.into());
@@ -365,7 +365,7 @@ impl Loader<'_> {
         Ok(())
     }
 
-    /// `timeout` of an authorization block, with a warning if it looks like a slip.
+    /// Reads `timeout` of an authorization block, with a warning if it looks like a mistake.
     pub(super) fn auth_timeout(
         &mut self,
         block: &str,
@@ -391,7 +391,7 @@ impl Loader<'_> {
     }
 }
 
-/// A URL of a list of that kind.
+/// Parses one URL of a list of that kind.
 pub(super) fn url(kind: &str, text: &str) -> Result<Url, String> {
     let text = text.trim();
     Url::parse(text).map_err(|_| format!("error parsing {kind} url [{}]", quote(text)))

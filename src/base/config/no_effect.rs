@@ -1,7 +1,8 @@
-//! Settings of the Go server that this one accepts and does not act on (docs/compatibility.md).
+//! Settings of the Go server that this server accepts but ignores (docs/compatibility.md).
 //!
-//! They are warnings in the log and not in the [`Report`](super::report::Report), because `-t`
-//! fails on those: a file that passes the Go server's check must pass ours.
+//! They are logged as warnings instead of being added to the [`Report`](super::report::Report),
+//! because `-t` fails on the report's warnings: a file that passes the Go server's check must pass
+//! ours.
 
 use super::environment::Environment;
 use super::report::KeyPositions;

@@ -1,9 +1,9 @@
 //! Errors and warnings of a configuration, collected and reported together.
 //!
-//! A value of the wrong type ends the block it is in, as it does in the Go server, where it
-//! surfaces as a recovered runtime error of the language it is written in. The first text of
-//! such an error is the same here; the follow-up errors it sometimes causes there are not
-//! reproduced, since they name no mistake of the operator's.
+//! A value of the wrong type ends its block, as in the Go server, where it surfaces as a recovered
+//! runtime error. This server gives the same text for that error. It does not reproduce the
+//! follow-up errors that the Go server sometimes reports, because they describe no mistake by the
+//! operator.
 
 use super::hints;
 use super::lang::{LanguageError, Position, Table, Value};
@@ -139,7 +139,8 @@ impl Report {
 }
 
 impl fmt::Display for Report {
-    /// Warnings first, each on a line of its own, which an indented one with a hint may follow.
+    /// Prints the warnings first. Each diagnostic has its own line, optionally followed by an
+    /// indented hint.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for diagnostic in self.warnings.iter().chain(&self.errors) {
             writeln!(f, "{diagnostic}")?;
@@ -151,13 +152,13 @@ impl fmt::Display for Report {
     }
 }
 
-/// Where the keys of a configuration stand.
+/// The positions of a configuration's keys.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyPositions(HashMap<String, Position>);
 
 impl KeyPositions {
-    /// The keys of a table, and those of its blocks as `block.key`, and one key of each name at any
-    /// depth as `*.key`.
+    /// Collects the keys of a table, the keys of its blocks as `block.key`, and one key of each
+    /// name at any depth as `*.key`.
     #[must_use]
     pub fn of(table: &Table) -> KeyPositions {
         let mut places = HashMap::new();

@@ -17,7 +17,7 @@ pub fn quote_list<S: AsRef<str>>(texts: impl IntoIterator<Item = S>) -> String {
     format!("[{}]", quoted.join(" "))
 }
 
-/// A single character in single quotes, the form of an integer printed as a quoted value.
+/// Formats a character in single quotes, which is how error texts quote an integer.
 #[must_use]
 pub fn quote_char(c: char) -> String {
     let mut out = String::from("'");
@@ -27,8 +27,8 @@ pub fn quote_char(c: char) -> String {
     out
 }
 
-/// A length of time with a sign, in nanoseconds: what a configured duration can be before it is
-/// checked. Negative values are legal in some places and errors in others.
+/// A signed duration in nanoseconds, as configured and before validation. Negative values are legal
+/// in some places and errors in others.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SignedDuration(i64);
 
@@ -95,8 +95,8 @@ pub fn parse_duration(text: &str) -> Result<SignedDuration, String> {
     duration::parse(text.as_bytes()).map(SignedDuration).map_err(|error| error.to_string())
 }
 
-/// Seconds as a floating point number to a duration; negative ones are cut to zero, too large
-/// ones to the largest duration that the signed form can hold.
+/// Converts floating point seconds to a duration. Negative values become zero, and values that are
+/// too large become the maximum signed duration.
 #[must_use]
 pub fn seconds(value: f64) -> Duration {
     let limit = Duration::from_nanos(i64::MAX.unsigned_abs());
@@ -176,8 +176,8 @@ pub fn join_path(first: &str, second: &str) -> String {
     }
 }
 
-/// The shortest path equivalent to the given one by text alone: no empty or `.` elements, `..`
-/// resolved where possible, `.` for nothing.
+/// Returns the shortest lexically equivalent path: without empty or `.` elements, and with `..`
+/// resolved where possible. An empty result becomes `.`.
 #[must_use]
 pub fn clean_path(path: &str) -> String {
     let rooted = path.starts_with('/');

@@ -373,7 +373,7 @@ fn parse_host(host: &str) -> Result<String, String> {
     unescape(host, Part::Host)
 }
 
-/// The usual reason an address in brackets is refused.
+/// Returns the most likely reason why a bracketed address is invalid.
 fn address_error(name: &str) -> &'static str {
     if name.ends_with('%') {
         "missing IPv6 zone"

@@ -19,18 +19,18 @@ use crate::nkey::{self, KeyType};
 use ::sublist::subject::is_valid_subject;
 use std::collections::HashSet;
 
-/// Round-trip times up to which compression by round-trip time compresses a level less.
+/// The default round-trip time thresholds between the levels of automatic compression.
 const DEFAULT_RTT_THRESHOLDS: [SignedDuration; 3] = [
     SignedDuration::from_nanos(10_000_000),
     SignedDuration::from_nanos(50_000_000),
     SignedDuration::from_nanos(100_000_000),
 ];
 
-/// Something wrong with options that belong together.
+/// An inconsistency between options.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// The keys it may be about, as [`KeyPositions::find`](super::report::KeyPositions::find) takes
-    /// them.
+    /// The keys that may be the cause, in the format of
+    /// [`KeyPositions::find`](super::report::KeyPositions::find).
     pub about: &'static str,
     /// The text for the operator.
     pub text: String,
@@ -45,7 +45,7 @@ impl Finding {
 
 type Check = fn(&mut Options, &dyn ClaimsDecoder) -> Result<(), String>;
 
-/// What is checked, in the Go server's order, and which keys it is about.
+/// The checks in the Go server's order, each with the keys that it concerns.
 const CHECKS: [(&str, Check); 15] = [
     ("lame_duck_grace_period|lame_duck_duration", |o, _| lame_duck(o)),
     ("max_payload|max_pending", |o, _| max_payload(o)),
@@ -64,7 +64,7 @@ const CHECKS: [(&str, Check); 15] = [
     ("websocket|ws", |o, _| websocket(o)),
 ];
 
-/// Checks the options, and brings those that can be written in several ways into one form.
+/// Validates the options, and normalises those that can be written in several ways.
 ///
 /// # Errors
 /// The text of the first failure.
@@ -381,7 +381,8 @@ fn no_auth_user(options: &Options, name: &str) -> Result<(), String> {
     ))
 }
 
-/// The single user or token of a listener's `block` excludes lists of users.
+/// Checks that the single user or token in a listener's `block` is not combined with a list of
+/// users.
 fn single_login(options: &Options, block: &str, user: &str, token: &Secret) -> Result<(), String> {
     let has_users = !options.users.is_empty() || !options.nkeys.is_empty();
     if !has_users || (user.is_empty() && token.is_empty()) {

@@ -3,7 +3,7 @@
 /// The longest line that announces a chunk or is a trailer field.
 const MAX_CHUNK_LINE_BYTES: usize = 1024;
 
-/// Why a body was not read. Nothing behind it can be trusted.
+/// The reason why a body could not be read. Any input after it cannot be trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BodyError {
     /// The body is announced to be longer than the caller allows.
@@ -12,7 +12,7 @@ pub enum BodyError {
     Malformed,
 }
 
-/// What is still to come of a body.
+/// The part of a body that is expected next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Body {
     /// This many bytes.

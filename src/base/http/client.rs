@@ -1,8 +1,8 @@
-//! Asking a server by HTTP or HTTPS from a thread that may wait: one request a connection, with one
-//! deadline. Used for the claims of accounts and the status of certificates.
+//! A blocking HTTP and HTTPS client, with one request per connection and one deadline. It fetches
+//! account claims and certificate status.
 //!
-//! Redirections are followed within that deadline. Name and password in an address are sent to the
-//! host of that address only.
+//! Redirects are followed within that deadline. The user name and password in a URL are sent only
+//! to that URL's host.
 
 use super::body::{Body, BodyError};
 use super::head::{Headers, head_len};
@@ -31,13 +31,13 @@ pub struct Request<'a> {
     pub method: &'a str,
     /// The whole address.
     pub url: &'a str,
-    /// Headers besides those that every request has, each with its line end.
+    /// Additional headers, each with its line ending.
     pub headers: &'a str,
-    /// What is posted.
+    /// The request body.
     pub body: &'a [u8],
     /// The timeout of the whole request, redirections included.
     pub timeout: Duration,
-    /// The longest answer that is taken, head included.
+    /// The maximum size of the response, including its head.
     pub max_response_bytes: usize,
 }
 
@@ -53,7 +53,7 @@ pub struct Response {
     location: Option<String>,
 }
 
-/// Why there is no reply.
+/// The reason why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum HttpError {
     /// The address cannot be parsed or used.
@@ -62,7 +62,7 @@ pub enum HttpError {
     /// The caller does not allow this address.
     #[error("address {0:?} is not secure")]
     NotSecure(String),
-    /// Connecting, TLS, sending or receiving failed, or the time is over.
+    /// Connecting, TLS, sending or receiving failed, or the request timed out.
     #[error("{}", io_text(.0))]
     Io(#[from] io::Error),
     /// The reply is not HTTP, or was cut off.
@@ -74,7 +74,7 @@ pub enum HttpError {
     /// The body cannot be decompressed.
     #[error("gzip: {0}")]
     Gzip(io::Error),
-    /// The redirections do not end.
+    /// There are too many redirects.
     #[error("stopped after {MAX_REDIRECTIONS} redirects")]
     Redirections,
 }
@@ -113,15 +113,15 @@ impl Write for DeadlineStream {
 /// Sends a request and waits for the response. `tls` is for `https` URLs.
 ///
 /// # Errors
-/// When no whole reply comes; a status other than 200 is no error.
+/// No complete response arrives. A status other than 200 is not an error.
 pub fn send(request: &Request<'_>, tls: Option<&Arc<ClientConfig>>) -> Result<Response, HttpError> {
     send_only(request, tls, |_| true)
 }
 
-/// As [`send`], but only at addresses that `is_allowed` accepts, also after a redirection.
+/// Like [`send`], but contacts only URLs that `is_allowed` accepts, including after a redirect.
 ///
 /// # Errors
-/// When no whole reply comes; a status other than 200 is no error.
+/// No complete response arrives. A status other than 200 is not an error.
 pub fn send_only(
     request: &Request<'_>,
     tls: Option<&Arc<ClientConfig>>,
@@ -211,7 +211,7 @@ fn send_to(
     let Some(stream) = connected else { return Err(last_error.into()) };
     let stream = DeadlineStream { stream, deadline };
 
-    // The path as it was written: what is escaped in it stays so.
+    // Use the path as written, to preserve its escapes.
     let target = after_authority(address);
     let mut bytes = format!(
         "{} {target} HTTP/1.1\r\nHost: {}\r\nUser-Agent: nats-server\r\n\
@@ -306,7 +306,7 @@ fn exchange(
         },
     }
 
-    // Nobody reads what comes with a refusal.
+    // No caller reads the body of an error response.
     if head.is_compressed && response.status == 200 && !response.body.is_empty() {
         response.body = decompress(&response.body, max_bytes)?;
     }
@@ -316,7 +316,7 @@ fn exchange(
 /// What the head of a reply says about its body.
 struct ResponseHead {
     len: usize,
-    /// `None` if it ends with the connection.
+    /// `None` if the body ends when the connection closes.
     body: Option<Body>,
     is_compressed: bool,
 }

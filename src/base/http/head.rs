@@ -1,7 +1,8 @@
 //! The head of a request or response: where it ends, and its fields. `httparse` parses it.
 
-/// The length of the head at the front of `bytes`, with its empty line, once it is complete. Lines
-/// may end with LF alone. The first `searched` bytes were looked at before, and are not again.
+/// Returns the length of the head at the front of `bytes`, including its empty line, once it is
+/// complete. Lines may end with LF alone. The first `searched` bytes were already searched, and are
+/// skipped.
 pub fn head_len(bytes: &[u8], searched: usize) -> Option<usize> {
     // The end may straddle what was searched and what is new.
     let from = searched.saturating_sub(2);

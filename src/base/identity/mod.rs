@@ -1,9 +1,9 @@
-//! Who this server is: its keys and the identifiers derived from them.
+//! The server's identity: its keys and the identifiers derived from them.
 //!
-//! A server is known by its Ed25519 public key (`N…`), made anew at every start, which is also
-//! the `server_id` of INFO; a second key pair on Curve25519 (`X…`) seals what is sent to it.
-//! [`nuid`] makes the identifiers of events and inboxes, [`name_hash`] the short names that
-//! RAFT, routes and gateways use for a server or a cluster.
+//! A server is identified by its Ed25519 public key (`N…`), which is generated at every startup and
+//! is also the `server_id` of INFO. A second key pair on Curve25519 (`X…`) is used to encrypt
+//! messages to the server. [`nuid`] generates the identifiers of events and inboxes, and
+//! [`name_hash`] the short names that RAFT, routes and gateways use for a server or a cluster.
 
 pub mod nuid;
 
@@ -64,8 +64,8 @@ impl ServerIdentity {
 /// Bytes of randomness in a challenge.
 pub const NONCE_SEED_BYTES: usize = 11;
 
-/// The challenge a client signs, from randomness the caller provides: 15
-/// characters of URL-safe base64, which as such are the signed bytes.
+/// Returns the challenge that a client signs, from randomness that the caller provides. It has 15
+/// characters of URL-safe base64, and the client signs these characters without decoding them.
 pub fn nonce(seed: [u8; NONCE_SEED_BYTES]) -> String {
     BASE64URL_NOPAD.encode(&seed)
 }

@@ -1,9 +1,9 @@
 //! NUIDs: 22 characters, unique and cheap.
 //!
-//! Twelve random characters, then ten that count: the counter starts anywhere and advances by a
-//! random stride, and before it would overflow a new prefix is drawn. Only the prefix makes an
-//! identifier unique across processes, so it must come from a strong generator; the caller
-//! passes random bytes in.
+//! A NUID has a prefix of twelve random characters and a counter of ten characters. The counter
+//! starts at a random value and advances by a random stride, and a new prefix is drawn before it
+//! would overflow. Only the prefix makes an identifier unique across processes, so it must come
+//! from a strong generator; the caller passes random bytes in.
 
 use jetstream_util::base62;
 
@@ -89,7 +89,7 @@ mod tests {
 
     use super::*;
 
-    /// A source that counts, so that runs can be repeated.
+    /// A deterministic source of consecutive bytes, so that runs are repeatable.
     fn counting(mut next: u8) -> RandomSource {
         Box::new(move |buffer| {
             for byte in buffer {

@@ -15,7 +15,7 @@ use serde::{Serialize, Serializer};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// Limits of JetStream, or of one of its tiers. Storage of 0 is none at all.
+/// Limits of JetStream, or of one of its tiers. A storage limit of 0 allows no storage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct JetStreamLimits {
     /// Bytes in memory.
@@ -65,13 +65,14 @@ impl JetStreamLimits {
     }
 }
 
-/// What the operator allows; -1 is no limit, and what is missing is 0: nothing.
+/// The limits that the operator sets. -1 means unlimited; a missing limit is 0, which allows
+/// nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Limits {
     /// Subscriptions of a connection.
     #[serde(skip_serializing_if = "is_default")]
     pub subs: i64,
-    /// Bytes. Carried along, never enforced.
+    /// A limit in bytes that is preserved but never enforced.
     #[serde(skip_serializing_if = "is_default")]
     pub data: i64,
     /// Bytes of a message.
@@ -86,7 +87,7 @@ pub struct Limits {
     /// Exports may have wildcards.
     #[serde(rename = "wildcards", skip_serializing_if = "std::ops::Not::not")]
     pub wildcard_exports: bool,
-    /// Bearer tokens do not count.
+    /// Bearer tokens are not accepted.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub disallow_bearer: bool,
     /// Connections of clients.
@@ -156,7 +157,7 @@ pub struct Scope {
     pub key: String,
     /// The name of the role, for display.
     pub role: String,
-    /// What users signed with it may do.
+    /// The permissions of users signed with this key.
     pub template: UserPermissions,
     /// A description, for display.
     pub description: String,
@@ -236,7 +237,7 @@ pub struct ExternalAuthorization {
     pub xkey: String,
 }
 
-/// Where message traces go that trace headers ask for.
+/// The destination of message traces that trace headers request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Trace {
     /// The subject.
@@ -270,7 +271,7 @@ pub struct Account {
     /// The keys that may sign for the account.
     #[serde(skip_serializing_if = "BTreeMap::is_empty", serialize_with = "write_signing_keys")]
     pub signing_keys: SigningKeys,
-    /// Users whose tokens count no longer: key or `*`, and seconds since the epoch.
+    /// Revoked users: the user key or `*`, and the revocation time in seconds since the epoch.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub revocations: BTreeMap<String, i64>,
     /// The permissions of users whose JWTs have none.
@@ -343,7 +344,7 @@ impl AccountClaims {
         Ok(AccountClaims { base: Base::read(claims)?, account })
     }
 
-    /// What is wrong with the claims at that time (seconds since the epoch).
+    /// Returns the validation issues of the claims at `now` (seconds since the epoch).
     #[must_use]
     pub fn validate(&self, now: i64) -> Issues {
         let mut issues = Issues::default();
@@ -360,7 +361,7 @@ impl AccountClaims {
     /// Signs the claims.
     ///
     /// # Errors
-    /// The subject is no account, or the key cannot sign.
+    /// The subject is not an account key, or the key cannot sign.
     pub fn encode(&self, key: &KeyPair, now: i64) -> Result<String, String> {
         if !nkey::is_public(KeyType::Account, &self.base.subject) {
             return Err("expected subject to be account public key".to_owned());
@@ -381,7 +382,7 @@ fn mappings(nats: &Object<'_>) -> Result<BTreeMap<String, Vec<WeightedMapping>>,
     let object = nats.object("mappings")?;
     for source in object.members().into_iter().flat_map(serde_json::Map::keys) {
         let mut destinations = Vec::new();
-        // The name is one of the object's own, so the look-up finds exactly it.
+        // The name comes from the object itself, so the lookup finds exactly that member.
         for item in object.array(source)?.unwrap_or_default() {
             let mapping = Object::of(item, "WeightedMapping")?;
             let weight = mapping.integer("weight")?;

@@ -1,4 +1,4 @@
-//! What a server and an authorization service say to each other.
+//! The requests and responses between a server and an authorization service.
 
 use super::check::Issues;
 use super::json::Object;
@@ -137,7 +137,7 @@ pub struct AuthorizationRequest {
 }
 
 impl AuthorizationRequest {
-    /// Only what an authorization service needs to answer is read.
+    /// Reads only the fields that an authorization service needs for its response.
     pub(super) fn read(claims: &Object<'_>) -> Result<AuthorizationRequest, DecodeError> {
         let nats = claims.object("nats")?;
         let server = nats.object("server_id")?;
@@ -198,7 +198,7 @@ pub struct AuthorizationResponse {
     /// The claims that all tokens have.
     #[serde(skip)]
     pub base: Base,
-    /// The user's token, if it is let in.
+    /// The user's token, if the user is admitted.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub jwt: String,
     /// The reason, if the user is refused.
@@ -222,7 +222,7 @@ impl AuthorizationResponse {
         })
     }
 
-    /// What is wrong with the reply at that time (seconds since the epoch).
+    /// Returns the validation issues of the response at `now` (seconds since the epoch).
     #[must_use]
     pub fn validate(&self, now: i64) -> Issues {
         let mut issues = Issues::default();

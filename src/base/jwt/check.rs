@@ -1,4 +1,4 @@
-//! What is found when claims are checked.
+//! The issues that validating claims can find.
 
 use parser::compat::quote::quote;
 
@@ -42,7 +42,7 @@ impl Issues {
         self.0.push(Issue { text: text.into(), level: IssueLevel::Warning });
     }
 
-    /// Whether the claims cannot be used, the time included or not.
+    /// Returns whether the claims are unusable. Time issues count only if `with_time` is set.
     #[must_use]
     pub fn blocking(&self, with_time: bool) -> bool {
         self.0.iter().any(|issue| {

@@ -1,5 +1,4 @@
-//! Exports and imports in account claims, and activations: the permission to import what is not
-//! for everybody.
+//! Exports and imports in account claims, and activations, which permit importing a private export.
 
 use super::check::{self, Issues};
 use super::json::Object;
@@ -13,7 +12,7 @@ use serde::{Serialize, Serializer};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What an export, import or activation is about.
+/// The kind of an export, import or activation: stream or service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ExportKind {
@@ -60,7 +59,7 @@ pub struct Latency {
     pub results: String,
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref)] // Serde asks so.
+#[expect(clippy::trivially_copy_pass_by_ref)] // Serde requires this signature.
 fn sampling<S: Serializer>(percent: &i64, serializer: S) -> Result<S::Ok, S::Error> {
     match percent {
         0 => serializer.serialize_str("headers"),
@@ -71,10 +70,10 @@ fn sampling<S: Serializer>(percent: &i64, serializer: S) -> Result<S::Ok, S::Err
 /// A stream or service that other accounts may import.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Export {
-    /// The claims have `null` in its place, which is an error.
+    /// The claims have `null` instead of this export, which is an error.
     #[serde(skip)]
     pub is_null: bool,
-    /// A name for people.
+    /// A human-readable name.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
     /// The subject.
@@ -86,10 +85,11 @@ pub struct Export {
     /// An activation is needed.
     #[serde(rename = "token_req", skip_serializing_if = "std::ops::Not::not")]
     pub token_required: bool,
-    /// Activations that count no longer: importing account or `*`, and seconds since the epoch.
+    /// Revoked activations: the importing account or `*`, and the revocation time in seconds since
+    /// the epoch.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub revocations: BTreeMap<String, i64>,
-    /// `Singleton`, `Stream` or `Chunked`; empty for the first.
+    /// `Singleton`, `Stream` or `Chunked`; empty means `Singleton`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub response_type: String,
     /// The response threshold of a service, in nanoseconds.
@@ -101,10 +101,10 @@ pub struct Export {
     /// Token of the subject that must be the importing account, counted from 1.
     #[serde(skip_serializing_if = "is_default")]
     pub account_token_position: i64,
-    /// For tools.
+    /// Used only by tools.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub advertise: bool,
-    /// Message traces go on into this account.
+    /// Message traces continue into this account.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub allow_trace: bool,
     /// A description, for display.
@@ -257,13 +257,13 @@ pub(super) fn validate_exports(exports: &[Export], issues: &mut Issues) {
 /// A stream or service that is imported from another account.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Import {
-    /// The claims have `null` in its place, which is an error.
+    /// The claims have `null` instead of this import, which is an error.
     #[serde(skip)]
     pub is_null: bool,
-    /// A name for people.
+    /// A human-readable name.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
-    /// The subject: there, unless it is a service without `local_subject`.
+    /// The subject in the exporting account, except for a service without `local_subject`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub subject: String,
     /// The exporting account.
@@ -275,16 +275,16 @@ pub struct Import {
     /// The old form of `local_subject`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub to: String,
-    /// The subject here.
+    /// The subject in the importing account.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub local_subject: String,
     /// Whether a stream or a service is imported.
     #[serde(rename = "type", skip_serializing_if = "is_default")]
     pub share: ExportKind,
-    /// The service is told who asks.
+    /// Share the requester's connection details with the service.
     #[serde(rename = "share", skip_serializing_if = "std::ops::Not::not")]
     pub share_connection: bool,
-    /// Message traces come here with the stream.
+    /// Message traces follow the stream into the importing account.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub allow_trace: bool,
 }
@@ -486,10 +486,10 @@ fn overlapping_imports(imports: &[Import], issues: &mut Issues) -> BTreeMap<usiz
 /// The permission to import something.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ActivationClaims {
-    /// What all tokens have; its subject is the importing account.
+    /// The claims that all tokens have. The subject is the importing account.
     #[serde(skip)]
     pub base: Base,
-    /// What may be imported.
+    /// The subject that may be imported.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub subject: String,
     /// Whether the subject is a stream or a service.
@@ -529,7 +529,7 @@ impl ActivationClaims {
         }
     }
 
-    /// What is wrong with the claims at that time (seconds since the epoch).
+    /// Returns the validation issues of the claims at `now` (seconds since the epoch).
     #[must_use]
     pub fn validate(&self, now: i64) -> Issues {
         let mut issues = Issues::default();
@@ -541,7 +541,7 @@ impl ActivationClaims {
     /// Signs the claims.
     ///
     /// # Errors
-    /// The subject is no account, or the key cannot sign.
+    /// The subject is not an account key, or the key cannot sign.
     pub fn encode(&self, key: &KeyPair, now: i64) -> Result<String, String> {
         if !nkey::is_public(KeyType::Account, &self.base.subject) {
             return Err("expected subject to be an account".to_owned());

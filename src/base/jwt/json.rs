@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 #[derive(Clone, Copy)]
 pub(super) struct Object<'a> {
     map: Option<&'a Map<String, Value>>,
-    /// What it is called in errors.
+    /// The object's name in error messages.
     name: &'a str,
 }
 
@@ -50,17 +50,17 @@ impl<'a> Object<'a> {
         ))
     }
 
-    /// The members, if it is there.
+    /// Returns the members, if the object is present.
     pub(super) fn members(&self) -> Option<&'a Map<String, Value>> {
         self.map
     }
 
-    /// A member that is there and not `null`.
+    /// Returns a member that is present and not `null`.
     pub(super) fn value(&self, field: &str) -> Option<&'a Value> {
         self.member(field).filter(|value| !value.is_null())
     }
 
-    /// A member that is there, whatever it is.
+    /// Returns a member that is present, even if it is `null`.
     pub(super) fn member(&self, field: &str) -> Option<&'a Value> {
         let map = self.map?;
         map.get(field).or_else(|| {
@@ -100,7 +100,7 @@ impl<'a> Object<'a> {
         Object::of(self.value(field).unwrap_or(&Value::Null), field)
     }
 
-    /// What `read` makes of the member of that name, which is an object, if it is there.
+    /// Applies `read` to the object member of that name, if it is present.
     pub(super) fn optional<T>(
         &self,
         field: &'a str,
@@ -132,7 +132,7 @@ impl<'a> Object<'a> {
         Ok(Some(texts))
     }
 
-    /// The members of a member, whose values are whole numbers.
+    /// Reads a member that is an object with integer values.
     pub(super) fn numbers(
         &self,
         field: &'a str,

@@ -1,12 +1,11 @@
 //! JSON Web Tokens of operators, accounts and users.
 //!
-//! [`decode`] takes a token apart, checks its signature with the key that it names as its issuer,
-//! and reads its claims. Whether that issuer is one to be trusted, and whether the claims make
-//! sense at this time, is not part of decoding: see the `validate` methods, which list
-//! [`Issue`]s. [`encode`] signs claims.
+//! [`decode`] splits a token, verifies its signature with the key that it names as its issuer, and
+//! reads its claims. Decoding does not check whether the issuer is trusted, or whether the claims
+//! are currently valid: see the `validate` methods, which list [`Issue`]s. [`encode`] signs claims.
 //!
-//! Two versions of the format are read, one is written. Claims are values without any state; what
-//! time it is, is an argument.
+//! Two versions of the format are read, and one is written. Claims are stateless values; the
+//! current time is passed as an argument.
 
 pub mod account;
 pub mod authorization;
@@ -51,7 +50,7 @@ pub struct Base {
     /// The public key of the issuer.
     #[serde(rename = "iss", skip_serializing_if = "String::is_empty")]
     pub issuer: String,
-    /// A name for people.
+    /// A human-readable name.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
     /// When the token becomes valid.
@@ -87,7 +86,7 @@ impl Base {
     }
 }
 
-/// The tags of a token, which the first version has beside the particular claims.
+/// Reads the tags of a token. Version 1 has them outside the `nats` object.
 fn tags(claims: &Object<'_>, nats: &Object<'_>, version: i64) -> Result<Vec<String>, DecodeError> {
     let with_tags = if version == 1 { claims } else { nats };
     Ok(with_tags.texts("tags")?.unwrap_or_default())
@@ -153,13 +152,13 @@ pub struct OperatorClaims {
     pub operator_service_urls: Vec<String>,
     /// The system account's public key.
     pub system_account: String,
-    /// The least version a server must have.
+    /// The minimum server version.
     pub assert_server_version: String,
     /// The operator's identity key signs nothing but the operator JWT.
     pub strict_signing_key_usage: bool,
     /// Tags.
     pub tags: Vec<String>,
-    /// The token that they were read from has version 1 of the format.
+    /// The claims were read from a token in version 1 of the format.
     pub is_version_1: bool,
 }
 
@@ -219,7 +218,7 @@ impl OperatorClaims {
     }
 }
 
-/// Signs claims of that kind, of which `own` is the particular part.
+/// Signs claims of that kind. `own` is their kind-specific part.
 fn encode_as<T: Serialize>(
     base: &Base,
     own: &T,
@@ -230,7 +229,7 @@ fn encode_as<T: Serialize>(
     encode(base, &Nats::new(own, kind), key, now)
 }
 
-/// The particular part of claims of that kind, as it stands in a token.
+/// The kind-specific part of the claims, as it appears in a token.
 #[derive(Serialize)]
 struct Nats<'a, T> {
     #[serde(flatten)]
@@ -254,7 +253,7 @@ impl Serialize for OperatorClaims {
     }
 }
 
-/// Claims that no other type is made for.
+/// Claims of a kind that has no dedicated type.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct GenericClaims {
     /// The claims that all tokens have.
@@ -263,7 +262,7 @@ pub struct GenericClaims {
     pub data: serde_json::Map<String, serde_json::Value>,
 }
 
-/// The claims of a token whose signature is that of its issuer.
+/// The claims of a token whose signature was verified against its issuer.
 #[derive(Clone, Debug)]
 pub enum Claims {
     /// The claims of an operator.
@@ -376,7 +375,7 @@ macro_rules! decode_as {
         $(#[$doc])*
         ///
         /// # Errors
-        /// It is another kind of token, or none.
+        /// The token is of another kind, or is invalid.
         pub fn $name(token: &str) -> Result<$claims, DecodeError> {
             match decode(token)? {
                 Claims::$variant(claims) => Ok(*claims),
@@ -399,7 +398,7 @@ decode_as!(
     decode_user, User, UserClaims, "not user claim"
 );
 decode_as!(
-    /// Decodes the permission to import something.
+    /// Decodes an activation token.
     decode_activation, Activation, ActivationClaims, "not activation claim"
 );
 decode_as!(
@@ -417,10 +416,10 @@ decode_as!(
     "not an authorization request claim"
 );
 
-/// Decodes any token to what it says besides the base claims.
+/// Decodes any token as generic claims.
 ///
 /// # Errors
-/// It is no token.
+/// The token is invalid.
 pub fn decode_generic(token: &str) -> Result<GenericClaims, DecodeError> {
     let parts = token::split(token)?;
     let json = json::parse(&parts.payload)?;
@@ -431,7 +430,8 @@ pub fn decode_generic(token: &str) -> Result<GenericClaims, DecodeError> {
     Ok(GenericClaims { base, data: nats.members().cloned().unwrap_or_default() })
 }
 
-/// Whether what was issued to `subject` at `issued_at` has been revoked, for it or for all.
+/// Returns whether a token issued to `subject` at `issued_at` has been revoked, for that subject or
+/// for all subjects.
 #[must_use]
 pub fn is_revoked(
     revocations: &std::collections::BTreeMap<String, i64>,

@@ -1,17 +1,17 @@
-//! Which of many subjects lie within others.
+//! Finds the subjects in a list that are contained in other subjects.
 //!
 //! Claims may have thousands of exports and imports. Each subject is looked up once in a tree of
 //! all of them, token by token, instead of being compared with every other one.
 
 use std::collections::BTreeMap;
 
-/// Nodes looked at for one list. Subjects as people choose them need a few each; whoever nests
-/// wildcards in every combination is told that it is too much.
+/// The maximum number of nodes visited for one list. Typical subjects need a few each; claims that
+/// nest wildcards in every combination are rejected as too complex.
 const MAX_STEPS: usize = 1_000_000;
-/// Pairs that are found. One is enough to refuse the claims.
+/// The maximum number of pairs returned. One pair is enough to reject the claims.
 const MAX_PAIRS: usize = 1000;
 
-/// The subjects lie within each other in more ways than are looked at.
+/// The subjects overlap in too many ways to check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct TooManyPatterns;
 
@@ -48,8 +48,8 @@ impl<'a> Tree<'a> {
         tree
     }
 
-    /// The indexes of the subjects that `subject` lies within, its own among them. Wildcards of its
-    /// own are tokens like others.
+    /// Returns the indexes of the subjects that contain `subject`, including its own index.
+    /// Wildcards in `subject` are treated as ordinary tokens.
     fn around(&mut self, subject: &str) -> Result<Vec<usize>, TooManyPatterns> {
         let mut found = Vec::new();
         let mut active = vec![0];
@@ -129,7 +129,7 @@ mod tests {
         }
     }
 
-    /// Claims with 8,000 exports kept everybody else waiting for seconds.
+    /// Regression test: claims with 8,000 exports blocked all other work for seconds.
     #[test]
     fn the_work_grows_with_the_number_of_subjects_and_not_with_its_square() {
         let subjects: Vec<String> =

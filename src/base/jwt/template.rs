@@ -1,21 +1,22 @@
-//! Permissions of scoped signing keys with placeholders for what is particular to the user.
+//! Permission templates of scoped signing keys, with placeholders for user-specific values.
 
 use super::user::{SubjectLists, UserClaims, UserPermissions};
 use ::sublist::subject::is_valid_subject;
 use parser::compat::quote::quote;
 use std::collections::btree_map::{BTreeMap, Entry};
 
-/// The maximum number of subjects that one list may become.
+/// The maximum number of subjects that one list may expand to.
 const MAX_SUBJECTS: usize = 4096;
-/// The bytes of templates and values that one list may be made of. The account writes both.
+/// The maximum bytes of templates and values used to expand one list. The account controls both.
 const MAX_BYTES: usize = 4 * 1024 * 1024;
-/// Stands for a value that is missing or unfit. No subject has a blank, so the result is invalid.
+/// Replaces a missing or unsuitable value. A subject cannot contain a space, so the result is
+/// invalid.
 const UNFIT: &str = " ";
 
 /// What the placeholders of a template are filled with, besides the user's own claims.
 #[derive(Clone, Copy, Debug)]
 pub struct AccountSpec<'a> {
-    /// The account's name for people.
+    /// The account's human-readable name.
     pub name: &'a str,
     /// The account's tags.
     pub tags: &'a [String],
@@ -52,7 +53,7 @@ fn expand_lists(
         *deny = expand_list(deny, true, user, account)?;
     }
 
-    // A list of which nothing is left would allow everything.
+    // An allow list that has become empty would allow everything.
     if had_allow && lists.allow.as_ref().is_none_or(Vec::is_empty) {
         let deny = lists.deny.get_or_insert_default();
         if !deny.iter().any(|subject| subject == ">") {
@@ -87,7 +88,7 @@ impl Budget {
     }
 }
 
-/// What an operation stands for.
+/// The values that an operation expands to.
 enum Values {
     One(String),
     /// The name of a tag, and its values.
@@ -120,7 +121,7 @@ fn values(
         if !has_prefix || !operation.ends_with(')') {
             continue;
         }
-        // In other letters the prefix is part of the name, which no tag has then.
+        // If the prefix has a different case, it stays part of the name, which then matches no tag.
         let name = operation.strip_prefix(prefix).unwrap_or(operation);
         let name = name.strip_suffix(')').unwrap_or(name);
         let key = format!("{}:", name.to_lowercase());
@@ -195,7 +196,7 @@ fn expand_subject(
         }
         for value in &mut fillings {
             budget.spend(value.len())?;
-            // A user called `*` must not get what belongs to all others.
+            // A user named `*` must not get access to the subjects of all other users.
             if value.split('.').any(|token| matches!(token, "*" | ">")) {
                 UNFIT.clone_into(value);
             }

@@ -1,4 +1,4 @@
-//! Tokens taken apart, checked and made.
+//! Tests of decoding, validating and encoding tokens.
 
 use super::account::{Scope, WeightedMapping};
 use super::import_export::{Export, Import, Latency};
@@ -547,7 +547,7 @@ fn users_connect_at_their_times_only() {
         (&[("23:00:00", "22:30:00")], "UTC", Some(1000)),
         (&[("22:13:20", "22:13:20")], "UTC", None),
         (&[("22:00:00", "22:30:00"), ("22:00:00", "23:00:00")], "UTC", Some(2800)),
-        // An hour later there.
+        // The time in Berlin is one hour later.
         (&[("23:00:00", "23:30:00")], "Europe/Berlin", Some(1000)),
         (&[("22:00:00", "23:00:00")], "Europe/Berlin", None),
         (&[("22:00:00", "23:00:00")], "No/Where", None),

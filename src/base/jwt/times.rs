@@ -1,4 +1,4 @@
-//! When and from where users may be connected.
+//! The restrictions on when and from where users may connect.
 
 use super::user::UserPermissions;
 use jiff::civil::Time;
@@ -75,16 +75,16 @@ pub(super) fn parse_time(text: &str) -> Option<Time> {
     Time::new(hour, minute, second, 0).ok()
 }
 
-/// A time zone of the IANA's names.
+/// Looks up a time zone by its IANA name.
 pub(super) fn zone(name: &str) -> Result<TimeZone, String> {
-    // Paths are no names.
+    // Reject names that are file paths.
     if name.contains("..") || name.starts_with('/') || name.contains('\\') {
         return Err("time: invalid location name".to_owned());
     }
     TimeZone::get(name).map_err(|_| format!("unknown time zone {name}"))
 }
 
-/// It is not the time for a user to be connected.
+/// The current time is outside the user's allowed time ranges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OutsideTimes;
 
@@ -115,13 +115,13 @@ pub fn allows_time(
     longest.map(Some).ok_or(OutsideTimes)
 }
 
-/// How long the range of the day goes on, if it is now.
+/// Returns the time left in the daily range, if `now` is within it.
 fn remaining(start: Time, end: Time, now: &Zoned) -> Option<Duration> {
     let today = |time: Time| now.with().time(time).subsec_nanosecond(0).build().ok();
     let (start, end) = (today(start)?, today(end)?);
     let until = |end: &Zoned| Duration::try_from(now.duration_until(end)).ok();
     if start > end {
-        // It goes on through midnight.
+        // The range spans midnight.
         if *now < end {
             return until(&end);
         }

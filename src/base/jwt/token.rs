@@ -28,7 +28,7 @@ impl DecodeError {
     }
 }
 
-/// Bits that do not fill a byte need not be zero, and line ends do not count.
+/// A lenient decoder: trailing bits need not be zero, and line endings are ignored.
 static BASE64: LazyLock<Encoding> = LazyLock::new(|| {
     let mut specification = BASE64URL_NOPAD.specification();
     specification.check_trailing_bits = false;
@@ -47,7 +47,7 @@ fn decode_base64(text: &str) -> Result<Vec<u8>, DecodeError> {
 pub(super) struct Parts<'a> {
     /// The claims, JSON.
     pub payload: Vec<u8>,
-    /// The version that the header speaks of.
+    /// The format version that the header indicates.
     pub header_version: i64,
     signature: Vec<u8>,
     /// Header and claims as they stand in the token.

@@ -13,8 +13,8 @@ use serde_json::Value;
 /// No limit.
 pub const UNLIMITED: i64 = -1;
 
-/// Allowed and denied subjects. A list that is missing differs from one that is empty only where a
-/// user must have none at all.
+/// Allowed and denied subjects. A missing list differs from an empty list only where a user must
+/// have no permissions at all.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct SubjectLists {
     /// The allowed subjects.
@@ -63,7 +63,7 @@ impl SubjectLists {
     }
 }
 
-/// How far reply subjects may be published to.
+/// The limits on publishing to reply subjects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Responses {
     /// Messages per reply subject.
@@ -121,16 +121,16 @@ pub struct TimeRange {
     pub end: String,
 }
 
-/// What a user may do, or whoever is signed for by a scoped key.
+/// The permissions and limits of a user, or of all users that a scoped key signs.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct UserPermissions {
     /// Subjects.
     #[serde(flatten)]
     pub permissions: Permissions,
-    /// Networks to connect from, in CIDR notation.
+    /// The networks from which the user may connect, in CIDR notation.
     #[serde(rename = "src", skip_serializing_if = "has_none")]
     pub sources: Option<Vec<String>>,
-    /// Times to be connected at.
+    /// The times at which the user may be connected.
     #[serde(skip_serializing_if = "has_none")]
     pub times: Option<Vec<TimeRange>>,
     /// The IANA name of the time zone of `times`; empty for the server's.
@@ -139,7 +139,7 @@ pub struct UserPermissions {
     /// Subscriptions; -1 is no limit, 0 is none.
     #[serde(rename = "subs", skip_serializing_if = "is_default")]
     pub max_subscriptions: i64,
-    /// Bytes. Carried along, never enforced.
+    /// A limit in bytes that is preserved but never enforced.
     #[serde(rename = "data", skip_serializing_if = "is_default")]
     pub max_data: i64,
     /// Bytes of a message; -1 is no limit.
@@ -148,7 +148,7 @@ pub struct UserPermissions {
     /// The token is enough; nothing has to be signed.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub bearer_token: bool,
-    /// Only by way of a trusted proxy.
+    /// The user must connect through a trusted proxy.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub proxy_required: bool,
     /// Kinds of connections; all if empty.
@@ -288,7 +288,7 @@ impl UserClaims {
         self.user == UserPermissions::default()
     }
 
-    /// What is wrong with the claims at that time (seconds since the epoch).
+    /// Returns the validation issues of the claims at `now` (seconds since the epoch).
     #[must_use]
     pub fn validate(&self, now: i64) -> Issues {
         let mut issues = Issues::default();
@@ -305,7 +305,7 @@ impl UserClaims {
     /// Signs the claims.
     ///
     /// # Errors
-    /// The subject is no user, or the key cannot sign.
+    /// The subject is not a user key, or the key cannot sign.
     pub fn encode(&self, key: &KeyPair, now: i64) -> Result<String, String> {
         if !nkey::is_public(KeyType::User, &self.base.subject) {
             return Err("expected subject to be user public key".to_owned());

@@ -1,10 +1,10 @@
-//! What the configuration reads from tokens, with their signatures checked.
+//! Reads the JWT claims that the configuration depends on, and verifies their signatures.
 
 use super::{decode_account, decode_operator, decode_user};
 use crate::config::claims::{ClaimsDecoder, UserClaims};
 use crate::config::options::operator::OperatorClaims;
 
-/// Reads claims of tokens whose signatures are right.
+/// Reads the claims of tokens that have valid signatures.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct VerifiedClaims;
 

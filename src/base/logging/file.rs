@@ -1,11 +1,11 @@
 //! The rotating log file.
 //!
-//! Owned by the logger's sink and called under its lock. Invariant: `size` is the number of
-//! bytes in the open file, those found when it was opened included. A file is rotated after the
-//! write that made it exceed the limit, never before, so no line is ever split.
+//! The logger's sink owns the file and calls it under its lock. Invariant: `size` is the number of
+//! bytes in the open file, including the bytes that it had when it was opened. A file is rotated
+//! after the write that exceeds the limit, never before, so no line is ever split.
 //!
-//! On purpose unlike the Go server: it aborts the process when the new file cannot be opened
-//! after a rotation. Here the lines go to stderr and the file is tried again at every line.
+//! A deliberate difference: the Go server aborts if the new file cannot be opened after a rotation.
+//! This server writes the lines to stderr, and retries the file for every line.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -22,9 +22,9 @@ const LOG_FILE_MODE: u32 = 0o640;
 
 /// An open log file.
 pub(crate) trait LogFile: Send {
-    /// Writes one line with one system call, where the kernel takes it whole.
+    /// Writes one line, with a single system call if the kernel accepts all of it.
     fn write_line(&mut self, line: &[u8]) -> io::Result<()>;
-    /// Closes the file and reports what the kernel says about it.
+    /// Closes the file, and returns any error from the kernel.
     fn close(self: Box<Self>) -> io::Result<()>;
 }
 
@@ -55,7 +55,7 @@ pub(crate) struct RotatingFile {
     /// None after a failed rotation, until the path can be opened again.
     file: Option<Box<dyn LogFile>>,
     size: u64,
-    /// What the operator asked for; 0 means no limit.
+    /// The configured limit; 0 means no limit.
     configured_limit: u64,
     /// The limit in force: doubled while rotation fails.
     limit: u64,
@@ -107,7 +107,7 @@ impl RotatingFile {
             self.size = size;
         }
         match &mut self.file {
-            // A full disk or a broken mount loses the line; there is nobody left to tell.
+            // A full disk or a broken mount loses the line; there is nowhere to report that.
             Some(file) => {
                 if file.write_line(line).is_ok() {
                     let length = u64::try_from(line.len()).unwrap_or(u64::MAX);
@@ -158,8 +158,8 @@ impl RotatingFile {
         }
     }
 
-    /// Resumes the same file and twice the limit, so that a rotation that cannot work does
-    /// not happen at every line. The old descriptor is gone; appending opens the file again.
+    /// Continues with the same file and doubles the limit, so that a failing rotation is not
+    /// retried for every line. The old descriptor is closed, so the file is reopened for appending.
     fn postpone(
         &mut self,
         step: &str,

@@ -1,8 +1,9 @@
-//! How a connection is named in log lines.
+//! The label that identifies a connection in log lines.
 //!
-//! `<remote> - <kind>:<id>` from accept on; the first CONNECT of a client appends what it said of
-//! itself and who it was authenticated as, and that part is never rebuilt. Account and user are
-//! also kept on their own, for the suffix of rate-limited statements.
+//! The label starts as `<remote> - <kind>:<id>` when the connection is accepted. A client's first
+//! CONNECT appends the client's description of itself and its authenticated identity, and that part
+//! never changes. The account and user are also stored separately, for the suffix of rate-limited
+//! statements.
 
 use std::fmt::{self, Display};
 use std::net::{IpAddr, SocketAddr};
@@ -98,8 +99,8 @@ impl ConnectionLabel {
         ConnectionLabel { text: name.into(), ..ConnectionLabel::default() }
     }
 
-    /// Remembers who the connection belongs to; called for every successful CONNECT. A user that
-    /// is not known leaves the former one in place.
+    /// Records the connection's account and user; called for every successful CONNECT. If the user
+    /// is unknown, the previous user is kept.
     pub fn set_account_and_user(&mut self, account: Option<&str>, user: Option<&str>) {
         if let Some(account) = account {
             self.account = Some(account.into());

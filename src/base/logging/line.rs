@@ -1,13 +1,14 @@
 //! The text of one log line.
 //!
-//! `[<pid>] YYYY/MM/DD HH:MM:SS.uuuuuu [LVL] message\n`: the time part is left out without
-//! `logtime`, and the newline is not doubled when the message brings one. A [`LineFormat`]
-//! renders into a buffer the sink reuses; date and time down to the second are kept from one
-//! line to the next, since the conversion to local time is the dearest part of a line.
+//! The format is `[<pid>] YYYY/MM/DD HH:MM:SS.uuuuuu [LVL] message\n`. The time is omitted without
+//! `logtime`, and no newline is added if the message ends with one. A [`LineFormat`] renders into a
+//! buffer that the sink reuses. The date and time up to the second are cached between lines,
+//! because the conversion to local time is the most expensive part of a line.
 //!
 //! With `log_format: json`, which the Go server does not have, each line is an object instead:
-//! `{"time":"<RFC 3339>","level":"info","pid":<pid>,"msg":"<message>"}`, with what the line is
-//! about ([`About`]) in fields of its own.
+//! `{"time":"<RFC
+//! 3339>","level":"info","pid":<pid>,"msg":"<message>"}`, with the line's context ([`About`]) in
+//! separate fields.
 
 use std::borrow::Cow;
 use std::io::Write as _;
@@ -19,8 +20,8 @@ use jiff::tz::TimeZone;
 /// client's default control line.
 pub(super) const MAX_TEXT_BYTES: usize = 8 << 10;
 
-/// A text that may quote a peer, made fit for the log: cut to a bounded length, and with further
-/// lines indented, so that none passes for a line of the server.
+/// Sanitises a text that may quote a peer: truncates it, and indents further lines so that they
+/// cannot pass for the server's own log lines.
 pub fn confined(text: &[u8]) -> Cow<'_, [u8]> {
     let body = text.strip_suffix(b"\n").unwrap_or(text);
     if body.len() <= MAX_TEXT_BYTES && !body.contains(&b'\n') {
@@ -88,12 +89,12 @@ impl Level {
     }
 }
 
-/// What a line is about, as far as that is known; the message says it too.
+/// The context of a log line, as far as it is known. The message contains it too.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct About<'a> {
     /// The connection's id.
     pub cid: Option<u64>,
-    /// The account; empty if it is not known, like the following.
+    /// The account. This field and the following ones are empty if unknown.
     pub account: &'a str,
     /// The user.
     pub user: &'a str,
@@ -104,7 +105,7 @@ pub struct About<'a> {
 }
 
 impl About<'_> {
-    /// Appends the fields, each with a comma behind it.
+    /// Appends the fields, each followed by a comma.
     fn append(&self, out: &mut Vec<u8>) {
         if let Some(cid) = self.cid {
             out.extend_from_slice(format!("\"cid\":{cid},").as_bytes());

@@ -27,9 +27,9 @@ use crate::process::errno::PathError;
 pub struct LogOptions {
     /// Log nothing at all (embedding and tests).
     pub no_log: bool,
-    /// File to log to; goes before both syslogs.
+    /// The file to log to. It takes precedence over both syslogs.
     pub log_file: Option<PathBuf>,
-    /// URL of a remote syslog; goes before the local one.
+    /// The URL of a remote syslog. It takes precedence over the local syslog.
     pub remote_syslog: Option<String>,
     /// Log to the local syslog.
     pub syslog: bool,
@@ -62,7 +62,7 @@ pub enum LogError {
     Syslog(String),
 }
 
-/// Takes the messages of a server that a program embeds.
+/// Receives the log messages of an embedded server.
 pub type LogSink = Box<dyn Fn(Level, &str) + Send + Sync>;
 
 enum Sink {
@@ -83,7 +83,7 @@ struct LogDestination {
     options: LogOptions,
 }
 
-/// A line that waits for the thread `log`, with the destination that was in force for it.
+/// A line queued for the thread `log`, with the destination that was active when it was logged.
 struct QueuedLine {
     output: Arc<Mutex<Output>>,
     level: Level,
@@ -115,7 +115,8 @@ pub struct Logger {
     custom: Option<LogSink>,
 }
 
-/// What a line costs its account besides its text: the time, the level and a label.
+/// The bytes charged to an account for each line in addition to its text: the time, the level and a
+/// label.
 const LINE_OVERHEAD_BYTES: usize = 64;
 
 /// Largest message buffer a thread keeps between lines.
@@ -150,8 +151,8 @@ impl Logger {
         logger
     }
 
-    /// Leaves all further writes to a thread that runs until the process ends. Call this once, and
-    /// [`Logger::flush`] before that end.
+    /// Starts a thread that performs all further writes until the process exits. Call this once,
+    /// and call [`Logger::flush`] before exiting.
     ///
     /// # Errors
     /// The thread cannot be started.
@@ -170,21 +171,21 @@ impl Logger {
         }
     }
 
-    /// Opens the destination the options ask for and replaces the present one by it; also used
-    /// on reload. The order of precedence is file, remote syslog, local syslog, stderr.
+    /// Opens the configured destination and replaces the current one; also used on reload. The
+    /// order of precedence is file, remote syslog, local syslog, stderr.
     ///
     /// # Errors
-    /// When the destination cannot be opened; the present one then stays. The Go server ends the
-    /// process in this case, which is what the caller has to do at start.
+    /// The destination cannot be opened; the current one is then kept. The Go server exits in this
+    /// case, and at startup the caller must do the same.
     pub fn configure(&self, options: &LogOptions) -> Result<(), LogError> {
         self.install_opened(self.open(options)?);
         Ok(())
     }
 
-    /// Opens the destination the options ask for, and leaves the present one in force.
+    /// Opens the configured destination without replacing the current one.
     ///
     /// # Errors
-    /// When it cannot be opened.
+    /// The destination cannot be opened.
     pub fn open(&self, options: &LogOptions) -> Result<OpenedLog, LogError> {
         // A queued line may rotate the file that is about to be opened.
         self.flush();
@@ -198,8 +199,8 @@ impl Logger {
         self.install(sink, &options, true);
     }
 
-    /// Replaces the destination, and with it the switches if they come `with_levels`; a file that
-    /// is already too large is rotated by its first line.
+    /// Replaces the destination, and also the level switches if `with_levels` is set. A file that
+    /// is already too large is rotated when its first line is written.
     fn install(&self, sink: Option<Sink>, options: &LogOptions, with_levels: bool) {
         let over_limit = matches!(&sink, Some(Sink::File { file, .. }) if file.is_over_limit());
         {
@@ -235,7 +236,7 @@ impl Logger {
             return Ok(());
         }
         self.flush();
-        // The switches may have been set apart from the options since, so they are left alone.
+        // The level switches may have been changed independently of the options, so keep them.
         self.install(open_sink(&options)?, &options, false);
         log_notice!(self, "File log re-opened");
         Ok(())
@@ -281,8 +282,8 @@ impl Logger {
         }
     }
 
-    /// Logs a statement unless one with the same key was logged lately; for statements whose
-    /// variable parts are not to tell them apart.
+    /// Logs a statement unless one with the same key was logged recently. Use this for statements
+    /// that should count as equal despite their variable parts.
     pub fn limited_by_key(
         &self,
         level: Level,
@@ -321,7 +322,7 @@ impl Logger {
         has_room
     }
 
-    /// Whether no statement with that key was logged lately; from now on one was.
+    /// Returns `true` if no statement with that key was logged recently, and records the key.
     pub fn allow(&self, key: &str, now: Instant) -> bool {
         self.limiter.tick_if_due(now);
         self.limiter.allow(key, now)
@@ -350,7 +351,7 @@ impl Logger {
         }
     }
 
-    /// Logs a line that is about something, honouring the switches.
+    /// Logs a line with its context, honouring the level switches.
     #[inline]
     pub fn about(&self, level: Level, about: &About<'_>, message: fmt::Arguments<'_>) {
         if self.is_wanted(level, false) {
@@ -390,7 +391,7 @@ impl Logger {
         let time = SystemTime::now();
         let output = {
             let destination = self.destination.lock();
-            // Another destination with other switches may have come while the line was rendered.
+            // The destination and the level switches may have changed while the line was rendered.
             destination.output.clone().filter(|_| self.is_wanted(level, verbose))
         };
         let Some(output) = output else { return };
@@ -483,7 +484,8 @@ fn open_sink(options: &LogOptions) -> Result<Option<Sink>, LogError> {
     Ok(Some(Sink::Stream { format: format(colors), out: Box::new(stderr) }))
 }
 
-/// Colours follow the kind of file, not whether it is a terminal: `/dev/null` counts too.
+/// Returns whether stderr is a character device. Colours depend on the file type, not on whether it
+/// is a terminal, so `/dev/null` counts too.
 fn stderr_is_character_device() -> bool {
     use nix::sys::stat::{SFlag, fstat};
     fstat(std::io::stderr())

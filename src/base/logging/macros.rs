@@ -30,7 +30,7 @@ macro_rules! log_error {
     };
 }
 
-/// Logs what the server cannot survive. The caller ends the process.
+/// Logs a fatal error. The caller ends the process.
 #[macro_export]
 macro_rules! log_fatal {
     ($log:expr, $($message:tt)+) => {

@@ -1,15 +1,17 @@
-//! The lines that wait for the thread `log`, so that a destination which blocks stops nobody else.
+//! The queue of lines for the thread `log`, so that a blocking destination does not block other
+//! threads.
 //!
-//! Invariant: lines are taken in the order in which they came. A full queue holds callers up for
-//! [`MAX_WAIT`], and then drops and counts all lines until the thread takes the next batch.
+//! Invariant: lines are taken in the order in which they were queued. A full queue blocks callers
+//! for up to [`MAX_WAIT`], and then drops and counts all lines until the thread takes the next
+//! batch.
 
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-/// The bytes of lines from which on the queue is full. The batch being written has as many.
+/// The size at which the queue is full. The batch being written can have the same size again.
 const MAX_BYTES: usize = 1 << 20;
-/// How long a caller waits for room. Traces can outrun a destination that works.
+/// How long a caller waits for room. Traces can outpace even a healthy destination.
 const MAX_WAIT: Duration = Duration::from_millis(250);
 /// How long [`LineQueue::flush`] waits.
 const MAX_FLUSH: Duration = Duration::from_secs(2);
@@ -26,7 +28,7 @@ pub(super) struct LineQueue<T> {
 struct State<T> {
     lines: Vec<T>,
     bytes: usize,
-    /// The lines that were dropped behind `lines`.
+    /// The number of lines that were dropped after `lines`.
     dropped: u64,
     /// How many batches the writer has taken, and how many it has finished.
     taken: u64,
@@ -54,8 +56,8 @@ impl<T> LineQueue<T> {
         self.filled.notify_one();
     }
 
-    /// Records that the last batch is written, and waits for the next one. Returns it with the
-    /// number of lines that were dropped behind it.
+    /// Records that the previous batch is written, and waits for the next one. Returns it with the
+    /// number of lines that were dropped after it.
     pub(super) fn next_batch(&self) -> (Vec<T>, u64) {
         let mut state = self.state.lock();
         state.written = state.taken;

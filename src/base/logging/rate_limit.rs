@@ -1,19 +1,18 @@
-//! Suppression of repeated statements, and of an account's flood of different ones.
+//! Suppresses repeated log statements, and floods of different statements from one account.
 //!
-//! The first statement with a given key is logged; the same key again is not, until a tick finds
-//! the entry old enough and forgets it. The key is the rendered text or, where a caller chooses
-//! so, the text with its variable parts left out. Whoever logs calls
-//! [`StatementLimiter::tick_if_due`] first, which ticks at most once per [`TICK`]: nothing has to
-//! run while nothing is logged.
+//! The first statement with a given key is logged. Further statements with that key are suppressed
+//! until a tick removes the expired entry. The key is the rendered text or, if the caller chooses,
+//! the text without its variable parts. Callers first call [`StatementLimiter::tick_if_due`], which
+//! ticks at most once per [`TICK`], so no background work is needed while nothing is logged.
 //!
-//! Unlike the Go server's, the table is bounded: statements can carry text a peer controls, so a
-//! peer could otherwise grow it at will within one second.
+//! Unlike in the Go server, the table is bounded: statements can contain text that a peer controls,
+//! so a peer could otherwise grow the table without limit within one second.
 
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// The least time between two ticks, and the age at which an entry goes.
+/// The minimum time between two ticks, and the age at which an entry expires.
 pub const TICK: Duration = Duration::from_secs(1);
 
 /// Most keys remembered at once; further new statements are held back until the next tick. This
@@ -65,7 +64,7 @@ impl StatementLimiter {
 
 /// The bytes of warnings and errors that one account may cause in a second, in the long run.
 const ACCOUNT_BYTES_PER_SECOND: u32 = 16 * 1024;
-/// An account may spend its budget for so long in advance.
+/// The burst allowance: an account may spend this much time's budget in advance.
 const ACCOUNT_BURST: Duration = Duration::from_secs(64);
 
 /// How much each account has made the server log; shared by all threads.
@@ -86,7 +85,7 @@ impl AccountBudgets {
 
         if restored.len() == restored.capacity() {
             restored.retain(|_, at| *at > now);
-            // Room for as many again keeps this scan rare.
+            // Leave room for as many entries again, so that this scan is rare.
             let kept = restored.len();
             restored.reserve(kept);
         }

@@ -4,11 +4,11 @@
 //! UDP, TCP or a named socket, `<PRI>RFC3339 hostname tag[pid]: msg\n`, facility kernel (0).
 //! Lines carry no level label and no stamp of ours.
 //!
-//! A daemon that went away is reconnected and the line sent again, once. So that a dead or
-//! stalled peer cannot stop a reactor, writes and reconnects time out, and after one that did
-//! nothing is sent for a while; lines in between are lost. A host name is resolved for each
-//! connection, because a daemon can return at another address; that wait has only the resolver's
-//! timeout.
+//! If the daemon goes away, the logger reconnects and resends the line once. Writes and reconnects
+//! time out, so that a dead or stalled peer cannot block a reactor. After a timeout, nothing is
+//! sent for a while, and the lines in that period are lost. A host name is resolved for each
+//! connection, because a daemon can return at another address; only the resolver's own timeout
+//! bounds that wait.
 
 use std::io::{self, Write};
 use std::net::{SocketAddr, TcpStream, UdpSocket};
@@ -205,7 +205,7 @@ impl Syslog {
             return;
         }
 
-        // A daemon that restarted is found again at once; one that stalls is not tried twice.
+        // Reconnect at once if the daemon has restarted, but do not retry a stalled daemon.
         if started.elapsed() < STALLED_AFTER {
             self.socket = connect(&self.peer, RECONNECT_TIMEOUT).ok();
             if self.try_send().is_ok() {
@@ -219,7 +219,8 @@ impl Syslog {
         }
     }
 
-    /// Sends the rendered line; a socket that fails is given up, as part of the line may be out.
+    /// Sends the rendered line. A socket that fails is dropped, because part of the line may have
+    /// been sent.
     fn try_send(&mut self) -> io::Result<()> {
         let Some(socket) = &mut self.socket else { return Err(io::ErrorKind::NotConnected.into()) };
         let sent = socket.send(&self.line);
@@ -268,8 +269,8 @@ fn connect_local(paths: &[&str]) -> Option<Socket> {
 
 fn connect_unix_stream(path: &Path) -> io::Result<Socket> {
     let socket = socket2::Socket::new(socket2::Domain::UNIX, socket2::Type::STREAM, None)?;
-    // Set before connecting, since the kernel makes it bound that wait too: a daemon that no
-    // longer accepts would otherwise be waited for without end.
+    // Set the timeout before connecting, because the kernel applies it to the connect too.
+    // Otherwise a daemon that no longer accepts connections would block the caller forever.
     socket.set_write_timeout(Some(WRITE_TIMEOUT))?;
     socket.connect(&socket2::SockAddr::unix(path)?)?;
     Ok(Socket::Stream(std::os::fd::OwnedFd::from(socket).into()))

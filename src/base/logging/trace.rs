@@ -1,4 +1,4 @@
-//! Texts of trace lines, behind the connection label.
+//! The texts of trace lines, which follow the connection label.
 //!
 //! Everything here is a `Display` value, so that nothing is rendered unless the trace switch is
 //! on. Bytes that are not UTF-8 show as U+FFFD in operations and escaped in payloads.

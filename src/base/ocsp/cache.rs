@@ -1,5 +1,5 @@
-//! What responders said of peers' certificates (`ocsp_cache`), kept in memory and, with
-//! the type `local`, in a file that the Go server reads and writes as well.
+//! The cache of OCSP responses about peers' certificates (`ocsp_cache`). It is kept in memory and,
+//! with the type `local`, in a file that the Go server also reads and writes.
 //!
 //! The file is an object in JSON, indented by one blank. Its keys are the certificates'
 //! fingerprints; `resp` is the response in DER, in the S2 stream format and then in base64:
@@ -36,14 +36,14 @@ use std::sync::Arc;
 
 /// The name of the file.
 const FILE: &str = "cache.json";
-/// What the names of files begin with that are being written.
+/// The name prefix of temporary files.
 const TEMPORARY: &str = "ocsprc-";
 /// The longest response that is taken from a file.
 const MAX_RESPONSE_BYTES: u64 = 1024 * 1024;
-/// Responses that are kept. Each belongs to a certificate of a trusted authority that somebody has
-/// presented; when there are more, those that do not hold any more leave first.
+/// The maximum number of cached responses. Each is for a presented certificate from a trusted CA.
+/// When the cache is full, expired responses are evicted first.
 const MAX_RESPONSES: usize = 1 << 16;
-/// The time that stands for none.
+/// The timestamp that means "no time".
 const NO_TIME: &str = "0001-01-01T00:00:00Z";
 
 /// A response in the cache.
@@ -100,12 +100,12 @@ pub struct Stats {
 
 #[derive(Debug, Default)]
 struct CacheState {
-    /// Responses are kept and given.
+    /// The cache stores and serves responses.
     online: bool,
     entries: BTreeMap<String, CachedResponse>,
     hits: i64,
     misses: i64,
-    /// There is something that the file does not have.
+    /// The cache has changes that are not saved to the file.
     dirty: bool,
     /// The cache is not used any more.
     ended: bool,
@@ -118,7 +118,7 @@ pub struct Cache {
     log: Arc<Logger>,
     state: Mutex<CacheState>,
     ended: Condvar,
-    /// Held while the file is written, so that the end waits for what was begun before.
+    /// Held while the file is written, so that shutdown waits for a save in progress.
     saving: Mutex<()>,
 }
 
@@ -141,10 +141,10 @@ impl Cache {
         if self.options.local { "local" } else { "none" }
     }
 
-    /// Reads the file and goes online; a thread saves what is new from time to time.
+    /// Loads the file, goes online, and starts a thread that saves changes periodically.
     ///
     /// # Errors
-    /// When the system has no thread to give: the cache is online then, and saved at its end.
+    /// The thread cannot be spawned. The cache is still online, and is saved when it stops.
     pub fn start(self: &Arc<Cache>) -> io::Result<()> {
         let mut saving = Ok(());
         if self.options.local {
@@ -159,7 +159,7 @@ impl Cache {
         saving
     }
 
-    /// Goes offline, and saves what is new.
+    /// Goes offline, and saves any changes.
     pub fn stop(&self) {
         if self.options.local {
             log_debug!(self.log, "Stopping OCSP peer cache");
@@ -287,7 +287,8 @@ impl Cache {
         }
     }
 
-    /// Numbers for monitoring; none before it is online, and none for a cache that keeps nothing.
+    /// Returns the statistics for monitoring, or `None` if the cache is not online yet or stores
+    /// nothing.
     #[must_use]
     pub fn stats(&self) -> Option<Stats> {
         let state = self.state.lock();
@@ -370,7 +371,7 @@ impl Cache {
         }
     }
 
-    /// Writes the file: another one first, which then takes its place.
+    /// Writes a temporary file, and renames it over the cache file.
     fn write(&self, entries: &BTreeMap<String, CachedResponse>) -> io::Result<usize> {
         let path = self.path()?;
         let directory = self.directory();
@@ -407,7 +408,7 @@ pub(super) fn write_and_rename(
         std::fs::rename(&temporary, path)
     })();
     if written.is_err() {
-        // It may not even have been made.
+        // The temporary file may not have been created.
         let _ = std::fs::remove_file(&temporary);
     }
     written
@@ -515,7 +516,7 @@ mod tests {
             cache.stop();
             assert_eq!(std::fs::read_to_string(&path).unwrap(), "{}");
         }
-        // An entry without a response, or with one that is none, answers nothing.
+        // An entry with a missing or invalid response gives no result.
         std::fs::write(&path, "{\"a\": {\"resp_status\": \"odd\", \"resp\": \"AAAA\"}, \"b\": {}}")
             .unwrap();
         let cache = cache(dir.path(), false);

@@ -43,7 +43,7 @@ pub struct Certificate {
     pub subject_text: String,
     /// The issuer's name as text.
     pub issuer_text: String,
-    /// When it begins and ends, in seconds since the epoch.
+    /// The start and end of the validity period, in seconds since the epoch.
     pub validity: (i64, i64),
     /// The certificate is of a version that has no extensions.
     pub(crate) is_before_version_3: bool,
@@ -116,16 +116,16 @@ impl Certificate {
         })
     }
 
-    /// SHA-256 of the certificate in base64: what the cache knows it by.
+    /// Returns the SHA-256 of the certificate in base64, which is its key in the cache.
     #[must_use]
     pub fn fingerprint(&self) -> String {
         BASE64.encode(&Sha256::digest(&self.der))
     }
 
-    /// Whether `issuer` has signed it.
+    /// Checks that `issuer` has signed this certificate.
     ///
     /// # Errors
-    /// Why it has not.
+    /// Returns the reason why the signature is not valid.
     pub fn check_signed_by(&self, issuer: &Certificate) -> Result<(), &'static str> {
         signature::check(self.signature_kind, &issuer.key, &self.signed, &self.signature)
     }
@@ -137,7 +137,7 @@ impl Certificate {
     }
 }
 
-/// Whether the value of the extension, a sequence of integers, has the one that counts.
+/// Returns whether the TLS feature extension, a sequence of integers, contains the status request.
 fn lists_status_request(value: &[u8]) -> bool {
     let Ok((rest, sequence)) = Any::from_der(value) else { return false };
     let mut features = sequence.data;

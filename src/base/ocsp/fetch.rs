@@ -1,4 +1,4 @@
-//! Asking responders over HTTP, from threads that may wait.
+//! Blocking HTTP requests to OCSP responders.
 
 use super::responder_limiter::ResponderLimiter;
 use crate::config::url::Url;
@@ -10,21 +10,24 @@ use eventloop::rustls::ClientConfig;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-/// The longest answer, head included. Responses have some hundred bytes, and a certificate or two.
+/// The maximum size of a response, including its head. Typical responses have a few hundred bytes,
+/// plus one or two certificates.
 const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
 
 /// The HTTP client for OCSP responders.
 #[derive(Debug, Default)]
 pub struct Fetcher {
-    /// For responders with `https`, or that lead to such; made when the first one is asked.
+    /// The TLS configuration for responders that use or redirect to `https`. It is created on first
+    /// use.
     tls: OnceLock<Option<Arc<ClientConfig>>>,
-    /// For the responders of clients, which keep each other waiting.
+    /// Limits the requests about clients' certificates, where one slow responder could delay other
+    /// clients.
     limiter: ResponderLimiter,
 }
 
 impl Fetcher {
-    /// The response about a peer's certificate, from the first of the responders that has one.
-    /// `trying` is told of each address before it is asked.
+    /// Fetches the response about a peer's certificate from the first responder that has one.
+    /// `trying` is called with each URL before the request.
     ///
     /// # Errors
     /// No responder gave a response. The text has the last one's error.
@@ -55,8 +58,8 @@ impl Fetcher {
         Err(format!("exhausted OCSP responders: {last}"))
     }
 
-    /// The response about the server's own certificate: posted, and where that fails asked for with
-    /// the request in the address. `replied` is told of each reply.
+    /// Fetches the response about the server's own certificate with POST, falling back to GET with
+    /// the request in the URL. `replied` is called for each reply.
     ///
     /// # Errors
     /// No responder gave a response. The text has the last one's errors.
@@ -129,7 +132,7 @@ pub(crate) fn web_endpoints(responders: &[String]) -> Vec<String> {
     responders.iter().filter(web).cloned().collect()
 }
 
-/// A request in an address: base64, of which the characters that mean something there are escaped.
+/// Encodes a request for a URL: base64, with the URL's reserved characters escaped.
 fn query_escaped(request: &[u8]) -> String {
     let encoded = BASE64.encode(request);
     encoded.replace('+', "%2B").replace('/', "%2F").replace('=', "%3D")

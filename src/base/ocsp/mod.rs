@@ -1,14 +1,15 @@
-//! The status of certificates (OCSP): stapling the server's own, and asking for that of clients'.
+//! Certificate status (OCSP): stapling for the server's own certificate, and checks of clients'
+//! certificates.
 //!
-//! * [`certificate`], [`signature`]: what has to be known of a certificate;
-//! * [`request`], [`response`], [`fetch`]: asking a responder;
-//! * [`responder_limiter`]: how long responders are waited for;
+//! * [`certificate`], [`signature`]: the required parts of a certificate;
+//! * [`request`], [`response`], [`fetch`]: querying a responder;
+//! * [`responder_limiter`]: limits on waiting for responders;
 //! * [`staple`]: the server's own certificate, and the thread that keeps its staple fresh;
-//! * [`peer`]: whether a client's certificates are good;
-//! * [`cache`]: what responders said of them.
+//! * [`peer`]: checks of a client's certificates;
+//! * [`cache`]: cached responses about those certificates.
 //!
-//! A reactor never waits: a handshake that may have to ask a responder is carried out by a thread
-//! pool ([`eventloop::Handshake`]), one step after the other.
+//! A reactor never waits: a handshake that may have to query a responder runs step by step on a
+//! thread pool ([`eventloop::Handshake`]).
 
 pub(crate) mod cache;
 pub mod certificate;
@@ -35,9 +36,10 @@ use peer::{PeerVerifier, REJECTED};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-/// The time for a responder where none is configured, or none at all.
+/// The responder timeout if none is configured, or if it is configured as zero.
 const CA_TIMEOUT: Duration = Duration::from_secs(2);
-/// Each may wait for a responder that does not answer, and the others must go on.
+/// The maximum number of handshake threads. Each may block on an unresponsive responder, while
+/// other handshakes must continue.
 const MAX_THREADS: usize = 64;
 
 /// A step of a TLS handshake that may wait for a responder.
@@ -47,9 +49,11 @@ type HandshakeJob = Box<dyn FnOnce() + Send>;
 pub struct Ocsp {
     log: Arc<Logger>,
     fetcher: Arc<Fetcher>,
-    /// What is known of clients' certificates. Keeps nothing until clients are to be checked.
+    /// The cache of responses about clients' certificates. It stores nothing unless clients are
+    /// checked.
     cache: RwLock<Option<Arc<Cache>>>,
-    /// Where handshakes wait. Each has at most one step here, which bounds the queue.
+    /// The threads on which handshakes may block. Each handshake has at most one step queued, which
+    /// bounds the queue.
     pool: ThreadPool<HandshakeJob>,
     /// Publishes events about refused clients.
     events: OnceLock<Arc<dyn OcspEvents>>,
@@ -85,9 +89,9 @@ impl Ocsp {
         })
     }
 
-    /// Says whom to tell of refused clients.
+    /// Sets the receiver of events about rejected clients.
     pub fn set_events(&self, events: Arc<dyn OcspEvents>) {
-        // There is one at most.
+        // Only the first receiver is kept.
         let _ = self.events.set(events);
     }
 
@@ -97,7 +101,8 @@ impl Ocsp {
         self.cache.read().clone()
     }
 
-    /// Puts the cache in force that the options ask for; the one before is saved first.
+    /// Replaces the cache with the one that the options configure. The previous cache is saved
+    /// first.
     pub fn restart_cache(&self, options: &Options, verifies_clients: bool) {
         let before = self.cache.write().take();
         if let Some(before) = before {
@@ -107,14 +112,15 @@ impl Ocsp {
             return;
         }
         let cache = Cache::new(options.ocsp_cache.clone().unwrap_or_default(), self.log.clone());
-        // In its place before it says that it is online: who reads that asks for it at once.
+        // Install the cache before it logs that it is online, because a reader of that line may
+        // query it immediately.
         *self.cache.write() = Some(cache.clone());
         if let Err(e) = cache.start() {
             log_error!(self.log, "OCSP peer cache is not saved at intervals: {e}");
         }
     }
 
-    /// Ends: handshakes that wait are given up, and the cache is saved.
+    /// Cancels the waiting handshakes, and saves the cache.
     pub fn stop(&self) {
         self.pool.stop();
         if let Some(cache) = self.cache() {
@@ -122,7 +128,7 @@ impl Ocsp {
         }
     }
 
-    /// Whether a client with these verified chains is let in. May wait for responders.
+    /// Checks whether a client with these verified chains is admitted. May block on responders.
     ///
     /// # Errors
     /// The reason, if the client is refused.
@@ -187,11 +193,11 @@ impl Ocsp {
         Err(rejected)
     }
 
-    /// Runs the next step of a handshake on a thread that may wait. `done` gets the handshake and
-    /// what was refused.
+    /// Runs the next step of a handshake on a thread that may block. `done` receives the handshake
+    /// and any refusal.
     ///
     /// # Errors
-    /// When the system has no thread to give: the handshake is lost.
+    /// No thread can be spawned; the handshake is dropped.
     pub fn step_handshake(
         &self,
         mut handshake: Handshake,
@@ -204,7 +210,7 @@ impl Ocsp {
         self.pool.submit(Box::new(step)).map(drop)
     }
 
-    /// Asks responders.
+    /// Returns the HTTP client for responders.
     #[must_use]
     pub fn fetcher(&self) -> &Arc<Fetcher> {
         &self.fetcher

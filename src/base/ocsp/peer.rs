@@ -1,8 +1,8 @@
-//! Whether a client's certificates are good (`ocsp_peer`).
+//! Checks the OCSP status of a client's certificates (`ocsp_peer`).
 //!
-//! A client is let in if one of its chains is good: it is trusted as it is, or none of its links
-//! names a responder, or all that do are good. What the responders say is fetched by
-//! [`PeerVerifier::ask`]; the rest happens here, and the log tells each step.
+//! A client is admitted if one of its chains is good: the chain is directly trusted, or none of its
+//! certificates names a responder, or all certificates that name one have a good status.
+//! [`PeerVerifier::ask`] fetches the responses; this module does the rest, and logs each step.
 
 use super::cache::Cache;
 use super::certificate::Certificate;
@@ -15,25 +15,26 @@ use jiff::{SignedDuration, Timestamp};
 use parser::compat::duration::GoDuration;
 use std::time::Duration;
 
-/// Why a client was refused, as it hears and as the log tells.
+/// The rejection reason that is sent to the client and logged.
 pub(crate) const REJECTED: &str = "client not OCSP valid";
 
-/// Asks responders: their addresses, and the request.
+/// Queries responders, given their URLs and the request.
 pub(crate) type QueryResponders<'a> = dyn Fn(&[String], &[u8]) -> Result<Vec<u8>, String> + 'a;
-/// Hears of a link that is not good: the client's certificate, the link's, and the reason.
+/// Called for a chain link whose status is not good, with the client's certificate, the link's
+/// certificate and the reason.
 pub(crate) type OnRejected<'a> = dyn Fn(&Certificate, &Certificate, &str) + 'a;
 
-/// What it takes to judge a client.
+/// The context for checking a client.
 pub(crate) struct PeerVerifier<'a> {
     /// The rules.
     pub options: &'a OcspPeerOptions,
-    /// What is known already.
+    /// The cached responses.
     pub cache: &'a Cache,
     /// The log.
     pub log: &'a Logger,
     /// Asks responders.
     pub ask: &'a QueryResponders<'a>,
-    /// Is told of each link that is not good.
+    /// Called for each chain link whose status is not good.
     pub invalid: &'a OnRejected<'a>,
     /// The time.
     pub now: Timestamp,
@@ -58,7 +59,7 @@ impl PeerVerifier<'_> {
                 return true;
             }
 
-            // The last one is trusted, and nobody but itself could vouch for it.
+            // The last certificate is trusted, and only it could vouch for itself.
             let eligible: Vec<Link<'_>> = chain
                 .windows(2)
                 .take(if self.options.checks_issuers { chain.len() } else { 1 })
@@ -96,7 +97,7 @@ impl PeerVerifier<'_> {
         false
     }
 
-    /// Whether a link is good enough.
+    /// Checks that the status of a chain link is acceptable.
     fn check(&self, link: &Link<'_>) -> Result<(), String> {
         let log = self.log;
         let subject = &link.certificate.subject_text;
@@ -133,8 +134,8 @@ impl PeerVerifier<'_> {
         Ok(())
     }
 
-    /// What the cache knows, if that still holds; `revoked` is set if it knows of a revocation,
-    /// even of one that does not hold any more.
+    /// Returns the cached response if it is still valid. Sets `revoked` if the cache has a
+    /// revocation, even an expired one.
     fn cached(&self, link: &Link<'_>, revoked: &mut bool) -> Option<Response> {
         let log = self.log;
         let subject = &link.certificate.subject_text;
@@ -169,7 +170,8 @@ impl PeerVerifier<'_> {
         None
     }
 
-    /// What the responders say; `None` where the rules allow for there being nothing.
+    /// Fetches the response from the responders. Returns `None` if there is no response and the
+    /// options allow that.
     fn fetch(&self, link: &Link<'_>, revoked: bool) -> Result<Option<Response>, String> {
         let log = self.log;
         let subject = &link.certificate.subject_text;
@@ -231,7 +233,7 @@ impl<'a> Link<'a> {
     }
 }
 
-/// Whether a response holds at a time.
+/// Returns whether a response is valid at the given time.
 fn is_current(
     response: &Response,
     options: &OcspPeerOptions,

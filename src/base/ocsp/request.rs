@@ -1,5 +1,5 @@
-//! Asking for the status of a certificate (RFC 6960, 4.1): one certificate a request, known by
-//! SHA-1 of its issuer, as responders expect it.
+//! Builds OCSP requests (RFC 6960, 4.1). Each request is for one certificate, identified by SHA-1
+//! hashes of its issuer, as responders expect.
 
 use super::certificate::Certificate;
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};

@@ -1,29 +1,28 @@
-//! How long responders are waited for.
+//! Limits waiting for OCSP responders.
 //!
-//! A handshake waits on a thread for the responder of its client's certificate, and there are only
-//! so many threads. So that one responder that does not answer cannot take them all from the
-//! clients of others, few handshakes wait for one responder at a time; and once it has been silent,
-//! it is left alone for a moment, after which one handshake tries it again.
+//! A handshake blocks a thread while it waits for the responder of its client's certificate, and
+//! the number of threads is limited. To keep one unresponsive responder from taking all threads,
+//! only a few handshakes wait for the same responder at a time. After a responder has failed to
+//! answer, it is not queried for a short time, and then one handshake retries it.
 
 use crate::config::url::Url;
 use parking_lot::{Condvar, Mutex};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// Handshakes that wait for one responder.
+/// The maximum number of handshakes that wait for one responder.
 const MAX_REQUESTING: usize = 16;
-/// Others wait for this long for one of these slots. A responder that goes on answering is waited
-/// for longer.
+/// How long other handshakes wait for a slot. They wait longer if the responder keeps answering.
 const SLOT_WAIT: Duration = Duration::from_millis(250);
-/// A responder goes on answering if its last reply is not older than this.
+/// A responder counts as answering if its last reply is no older than this.
 const STEADY: Duration = Duration::from_secs(1);
-/// How long a responder that was silent is left alone.
+/// How long a responder is not queried after it has failed to answer.
 const BACKOFF: Duration = Duration::from_secs(5);
-/// Responders that are remembered after they were silent. They stand in certificates of trusted
-/// authorities, so there are few.
+/// The maximum number of silent responders that are remembered. Responders come from certificates
+/// of trusted CAs, so there are few.
 const MAX_SILENT: usize = 1024;
 
-/// Why a responder is not asked.
+/// The error for a responder that is in backoff.
 const SILENT: &str = "responder has not answered a moment ago";
 const CROWDED: &str = "too many wait for the responder";
 
@@ -32,7 +31,7 @@ const CROWDED: &str = "too many wait for the responder";
 struct ResponderState {
     asking: usize,
     replied: Option<Instant>,
-    /// It was silent, and is left alone until then.
+    /// The end of the backoff, if the responder has failed to answer.
     silent_until: Option<Instant>,
 }
 
@@ -44,8 +43,8 @@ pub(crate) struct ResponderLimiter {
 }
 
 impl ResponderLimiter {
-    /// Asks a responder unless it is known to be silent, or too many wait for it. `ask` fails where
-    /// there is no reply at all.
+    /// Queries a responder, unless it is in backoff or too many handshakes wait for it. `ask` must
+    /// fail only if there is no reply at all.
     ///
     /// # Errors
     /// There is no reply, or the responder is not asked.
@@ -63,7 +62,7 @@ impl ResponderLimiter {
         response
     }
 
-    /// Takes a slot among those who wait for the responder.
+    /// Takes one of the responder's request slots.
     fn enter(&self, host: &str, timeout: Duration) -> Result<(), String> {
         let begun = Instant::now();
         let mut responders = self.responders.lock();
@@ -100,7 +99,7 @@ impl ResponderLimiter {
             known.replied = Some(now);
             known.silent_until = None;
         } else if known.replied.is_none_or(|at| at < begun) {
-            // Nobody else has got a reply meanwhile either.
+            // No other request has received a reply in the meantime either.
             known.silent_until = Some(now + BACKOFF);
         }
 
@@ -124,8 +123,8 @@ mod tests {
     const URL: &str = "http://silent.example/ocsp";
     const LONG: Duration = Duration::from_secs(60);
 
-    /// 200 connections with one certificate, whose responder did not answer, kept everybody else
-    /// out.
+    /// Regression test: 200 connections with one certificate, whose responder did not answer,
+    /// locked out all other clients.
     #[test]
     fn few_wait_for_a_silent_responder_and_none_for_a_moment_afterwards() {
         let limiter = ResponderLimiter::default();
@@ -134,7 +133,7 @@ mod tests {
         let ends = Mutex::new(ends);
         let silent = || {
             requested.send(()).unwrap();
-            // Returns when the other end is gone.
+            // Block until the sender is dropped.
             let _ = ends.lock().recv();
             Err::<(), _>("i/o timeout".to_owned())
         };
@@ -152,7 +151,7 @@ mod tests {
             }
         });
         assert_eq!(limiter.ask(URL, LONG, || Ok(())).unwrap_err(), SILENT);
-        // When the moment is over, one of them tries again.
+        // After the backoff, one handshake retries.
         let over = |known: &mut ResponderState| known.silent_until = Some(Instant::now());
         limiter.responders.lock().values_mut().for_each(over);
         let others = || limiter.ask(URL, LONG, || Ok(())).unwrap_err();

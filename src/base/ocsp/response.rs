@@ -1,5 +1,5 @@
-//! Reading what a responder says (RFC 6960, 4.2): one status, signed by the certificate's issuer or
-//! by somebody who has a certificate of the issuer.
+//! Parses OCSP responses (RFC 6960, 4.2). A response has one status, signed by the certificate's
+//! issuer or by a delegate with a certificate from that issuer.
 //!
 //! A response must be about the certificate that was asked for.
 
@@ -11,9 +11,9 @@ use x509_parser::prelude::FromDer;
 use x509_parser::time::ASN1Time;
 use x509_parser::x509::AlgorithmIdentifier;
 
-/// The type of response there is.
+/// The identifier of the basic response type, the only type that exists.
 const BASIC: [u8; 9] = [0x2b, 0x06, 0x01, 0x05, 0x05, 0x07, 0x30, 0x01, 0x01];
-/// Hashes that issuers may be known by: SHA-1, and SHA-2 in three sizes.
+/// The hash algorithms that may identify an issuer: SHA-1, and SHA-2 in three sizes.
 const ISSUER_HASHES: [&[u8]; 4] = [
     &[0x2b, 0x0e, 0x03, 0x02, 0x1a],
     &[0x60, 0x86, 0x48, 0x01, 0x65, 0x03, 0x04, 0x02, 0x01],
@@ -48,7 +48,7 @@ impl Status {
         }
     }
 
-    /// The status of that name; what is none is unknown.
+    /// Returns the status with that name. An unrecognised name gives `Unknown`.
     #[must_use]
     pub fn of(name: &str) -> Status {
         match name {
@@ -59,8 +59,8 @@ impl Status {
     }
 }
 
-/// A response whose signature was checked. Whether it holds now is for the caller to say, and
-/// whether a delegate may sign it ([`Response::has_authorized_signer`]).
+/// A response whose signature was verified. The caller must check whether it is currently valid,
+/// and whether a delegate was allowed to sign it ([`Response::has_authorized_signer`]).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Response {
     /// The whole response in DER.
@@ -76,8 +76,8 @@ pub struct Response {
 }
 
 impl Response {
-    /// Whether whoever signed it may: the issuer, or one whom it has made a signer of responses, as
-    /// long as that certificate is valid. `now` is in seconds since the epoch.
+    /// Returns whether the signer is authorized: the issuer itself, or a delegate whose OCSP
+    /// signing certificate from the issuer is still valid. `now` is in seconds since the epoch.
     #[must_use]
     pub fn has_authorized_signer(&self, issuer: &Certificate, now: i64) -> bool {
         self.signer.as_ref().is_none_or(|signer| {
@@ -85,7 +85,7 @@ impl Response {
         })
     }
 
-    /// A response nobody has signed, for tests.
+    /// Creates an unsigned response, for tests.
     #[cfg(test)]
     pub fn unsigned(
         raw: Vec<u8>,
@@ -99,7 +99,8 @@ impl Response {
     /// Reads a response about a certificate.
     ///
     /// # Errors
-    /// Why it says nothing about it, in the Go server's words.
+    /// Returns the reason why the response is unusable for that certificate, in the Go server's
+    /// words.
     pub fn parse(
         raw: &[u8],
         certificate: &Certificate,
@@ -156,7 +157,7 @@ impl Response {
     }
 }
 
-/// An integer without zeros that do not count.
+/// Strips an integer's leading zeros.
 fn trimmed(mut integer: &[u8]) -> &[u8] {
     while let [0, rest @ ..] = integer {
         integer = rest;
@@ -164,7 +165,7 @@ fn trimmed(mut integer: &[u8]) -> &[u8] {
     integer
 }
 
-/// The innermost of the envelopes, if it is a response and no refusal.
+/// Unwraps the basic response, unless the responder has returned an error status.
 fn basic_response(raw: &[u8]) -> Result<&[u8], String> {
     let mut all = Elements(raw);
     let mut outer = Elements(all.sequence()?.content);
@@ -201,7 +202,7 @@ fn refusal(status: &[u8]) -> String {
     .to_owned()
 }
 
-/// What is said of one certificate.
+/// The status of one certificate.
 struct Single<'a> {
     issuer_hash: &'a [u8],
     serial: &'a [u8],
@@ -212,16 +213,16 @@ struct Single<'a> {
 }
 
 impl<'a> Single<'a> {
-    /// From the content of what was signed.
+    /// Parses the content of the signed data.
     fn of(signed: &'a [u8]) -> Result<Single<'a>, String> {
         let mut data = Elements(signed);
-        // The version is left out as long as there is one only.
+        // The version is omitted, because only one version exists.
         data.optional_context(0)?;
         let responder = data.next()?;
         if !matches!(responder.context(), Some(1 | 2)) {
             return Err("invalid responder id tag".to_owned());
         }
-        // When it was made.
+        // Skip the time when the response was produced.
         data.next()?;
 
         let mut responses = Elements(data.sequence()?.content);
@@ -281,7 +282,7 @@ fn broken() -> String {
     "asn1: structure error: malformed OCSP response".to_owned()
 }
 
-/// An element: its bytes, and those inside it.
+/// A DER element: its whole encoding, and its content.
 struct Element<'a> {
     raw: &'a [u8],
     content: &'a [u8],
@@ -294,13 +295,13 @@ impl Element<'_> {
         self.class == Class::Universal && self.tag == tag
     }
 
-    /// The number of its tag, if that is particular to its place.
+    /// Returns the number of the element's tag, if the tag is context-specific.
     fn context(&self) -> Option<u32> {
         (self.class == Class::ContextSpecific).then_some(self.tag)
     }
 }
 
-/// Elements one behind the other.
+/// A sequence of DER elements.
 struct Elements<'a>(&'a [u8]);
 
 impl<'a> Elements<'a> {
@@ -331,7 +332,7 @@ impl<'a> Elements<'a> {
         self.tagged(16)
     }
 
-    /// The next element, if there is one and its tag is that of an optional one.
+    /// Returns the next element if it has this context-specific tag.
     fn optional_context(&mut self, number: u32) -> Result<Option<Element<'a>>, String> {
         if self.is_empty() || self.peek()?.1.context() != Some(number) {
             return Ok(None);

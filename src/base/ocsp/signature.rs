@@ -33,7 +33,7 @@ pub(crate) enum SignatureKind {
     Ecdsa(u16),
     /// Ed25519.
     Ed25519,
-    /// Another one, such as one with SHA-1: nothing is valid under it.
+    /// Any other algorithm, such as one with SHA-1. No such signature is accepted.
     Other,
 }
 
@@ -100,8 +100,8 @@ impl SignatureKind {
 /// Checks a signature.
 ///
 /// # Errors
-/// In the Go server's words: the algorithm is none that counts, or does not go with the key, or the
-/// signature is another one.
+/// In the Go server's words: the algorithm is unsupported or does not match the key, or the
+/// signature is wrong.
 pub(crate) fn check(
     kind: SignatureKind,
     key: &PublicKey,

@@ -1,10 +1,11 @@
-//! The status of the server's own certificate, which it hands out with it (`ocsp`).
+//! OCSP stapling of the server's own certificate (`ocsp`).
 //!
-//! A [`Staple`] is made when TLS is configured, and has a status from then on: from a file below
-//! the store directory, or from a responder. Its thread asks again when half of the time is over.
+//! A [`Staple`] is created when TLS is configured, and has a status from then on: from a file below
+//! the store directory, or from a responder. Its thread refreshes the status when half of its
+//! validity has passed.
 //!
-//! No handshake waits for a responder. When the status does not hold any more, the certificate goes
-//! out without one, and the thread is told to ask again soon.
+//! No handshake waits for a responder. If the status has expired, the certificate is sent without a
+//! status, and the thread is asked to refresh soon.
 
 use super::cache::write_and_rename;
 use super::certificate::Certificate;
@@ -29,32 +30,32 @@ use std::time::{Duration, Instant};
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The time until the next request if a response has no `nextUpdate`.
 const WITHOUT_NEXT_UPDATE: Duration = Duration::from_secs(24 * 3600);
-/// The shortest time between two requests, however soon the status ends.
+/// The minimum time between two requests, however soon the status expires.
 const SHORTEST: Duration = Duration::from_millis(500);
 /// The time between requests once the status has expired.
 const OVERDUE: Duration = Duration::from_secs(120);
 /// The longest time between requests while clients connect and get no status.
 const WANTED: Duration = Duration::from_secs(2);
-/// The directory of statuses below the store directory, and what names of files being written in it
-/// begin with.
+/// The directory for statuses below the store directory, and the name prefix of its temporary
+/// files.
 const DIRECTORY: &str = "ocsp";
 const TEMPORARY: &str = "tmp-cert-status";
 
 /// How a certificate is stapled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Policy {
-    /// Not at all.
+    /// No stapling.
     None,
-    /// Not at all, although the certificate asks for it.
+    /// No stapling, although the certificate requires it.
     Refused,
-    /// With whatever status there is.
+    /// Staple the status, whatever it is.
     Staple,
-    /// With a good status; the server does not run with another one.
+    /// Staple a good status, and stop the server for any other status.
     StapleOrStop,
 }
 
 impl Policy {
-    /// What the options say of a certificate.
+    /// Returns the policy that the options set for a certificate.
     #[must_use]
     pub fn of(options: Option<&OcspOptions>, must_staple: bool) -> Policy {
         match (options.map(|o| o.mode), must_staple) {
@@ -66,7 +67,7 @@ impl Policy {
     }
 }
 
-/// What a staple is made of.
+/// The inputs for creating a staple.
 pub struct StapleConfig<'a> {
     /// The kind of connections: `Client`.
     pub kind: &'static str,
@@ -78,7 +79,7 @@ pub struct StapleConfig<'a> {
     pub ca: Option<&'a [u8]>,
     /// `ocsp`.
     pub options: Option<&'a OcspOptions>,
-    /// Where statuses are stored; empty for nowhere.
+    /// The directory where statuses are stored; empty to store none.
     pub store_dir: &'a str,
     /// Asks responders.
     pub fetcher: &'a Arc<Fetcher>,
@@ -111,7 +112,7 @@ pub struct Staple {
     watch_changed: Condvar,
 }
 
-/// What others want of the thread.
+/// Requests to the refresh thread.
 #[derive(Clone, Copy, Debug, Default)]
 struct Watch {
     ended: bool,
@@ -120,10 +121,12 @@ struct Watch {
 }
 
 impl Staple {
-    /// What the options make of a certificate: nothing, or a staple with a status.
+    /// Creates the staple with its first status, or returns `None` if the options do not staple
+    /// this certificate.
     ///
     /// # Errors
-    /// The text for the operator: there is no status, or one that the server must not run with.
+    /// Returns a message for the operator if there is no status, or the server must not run with
+    /// the status.
     pub fn make(from: &StapleConfig<'_>) -> Result<Option<Arc<Staple>>, String> {
         let at = from.cert_file;
         // As in the Go server, a malformed certificate further up the chain does not fail the start.
@@ -177,7 +180,7 @@ impl Staple {
         Ok(Some(staple))
     }
 
-    /// The certificate, with its status if there is one that holds.
+    /// Returns the certificate, with its status if that is still valid.
     #[must_use]
     pub fn certified(&self) -> Arc<CertifiedKey> {
         if let Some(held) = self.held() {
@@ -188,13 +191,14 @@ impl Staple {
         self.certified.clone()
     }
 
-    /// The status in memory, if it holds.
+    /// Returns the status in memory, if it is still valid.
     fn held(&self) -> Option<Stapled> {
         let held = self.current.lock().clone();
         held.filter(|held| check_time(&held.response, Timestamp::now()).is_ok())
     }
 
-    /// The status in memory or in the file, or else the responder's, which is waited for.
+    /// Returns the status from memory or from the file, or else fetches it from the responder,
+    /// which blocks.
     fn status(&self) -> Result<Stapled, String> {
         if let Some(held) = self.held() {
             return Ok(held);
@@ -213,20 +217,20 @@ impl Staple {
         stapled
     }
 
-    /// The name of the file is that of the certificate, not of its key: another certificate has
-    /// another status.
+    /// Returns the path of the status file. It is named after the certificate rather than its key,
+    /// because each certificate has its own status.
     fn file(&self) -> Option<PathBuf> {
         let name = HEXLOWER.encode(&Sha256::digest(&self.leaf.der));
         self.directory.as_ref().map(|directory| directory.join(name))
     }
 
-    /// The status in the file, if it holds.
+    /// Returns the status in the file, if it is still valid.
     fn stored(&self) -> Option<Response> {
         let raw = std::fs::read(self.file()?).ok()?;
         self.verified(&raw).ok()
     }
 
-    /// Parses a response, and checks that its signer is authorized and that it holds now.
+    /// Parses a response, and checks that its signer is authorized and that it is currently valid.
     fn verified(&self, raw: &[u8]) -> Result<Response, String> {
         let now = Timestamp::now();
         let response = Response::parse(raw, &self.leaf, &self.issuer)
@@ -260,7 +264,7 @@ impl Staple {
         Ok(self.keep(response))
     }
 
-    /// When to ask again.
+    /// Returns the time until the next refresh.
     fn next_run(&self, now: Timestamp) -> Duration {
         let next_update = self.current.lock().as_ref().map(|held| held.response.next_update);
         match next_update.flatten() {
@@ -278,7 +282,7 @@ impl Staple {
     /// `shut_down` if the server must not go on with the status that it gets.
     ///
     /// # Errors
-    /// When the system has no thread to give.
+    /// The thread cannot be spawned.
     pub fn start(
         self: &Arc<Staple>,
         shut_down: impl FnOnce() + Send + 'static,
@@ -294,7 +298,7 @@ impl Staple {
         Ok(())
     }
 
-    /// Ends the thread, without waiting for what it is at.
+    /// Stops the thread without waiting for its current task.
     pub fn stop(&self) {
         self.watch.lock().ended = true;
         self.watch_changed.notify_all();
@@ -359,15 +363,15 @@ impl Staple {
                     if self.stops_server {
                         return !self.watch.lock().ended;
                     }
-                    // Clients are to go on hearing of it.
+                    // Keep refreshing, so that clients continue to receive this status.
                     next = self.next_run(Timestamp::now());
                 }
             }
         }
     }
 
-    /// Waits for as long, or for less if a client gets no status meanwhile. Tells whether the
-    /// thread has to end.
+    /// Waits for `time`, or less if a client gets no status in the meantime. Returns whether the
+    /// thread must stop.
     fn wait_for_stop(&self, time: Duration) -> bool {
         let begun = Instant::now();
         let mut watch = self.watch.lock();
@@ -387,7 +391,7 @@ fn shown(response: &Response) -> String {
     response.next_update.map_or_else(|| "0001-01-01T00:00:00Z".to_owned(), |at| at.to_string())
 }
 
-/// Whether a status holds.
+/// Checks that a status is valid at `now`.
 fn check_time(response: &Response, now: Timestamp) -> Result<(), String> {
     if let Some(next) = response.next_update.filter(|next| *next < now) {
         return Err(format!("invalid ocsp NextUpdate, is past time: {next}"));
@@ -413,8 +417,8 @@ fn prepare_directory(store_dir: &str) -> Result<PathBuf, String> {
     Ok(directory)
 }
 
-/// Who has issued the first certificate: the second one, which must have, or else an authority of
-/// the block, or of the system.
+/// Returns the issuer of the first certificate. If the chain has a second certificate, that must be
+/// the issuer. Otherwise the issuer is looked up among the block's CAs, or the system's.
 fn issuer_of(chain: &[Certificate], ca: Option<&[u8]>) -> Result<Certificate, String> {
     const NONE: &str = "no issuers found";
     let found = match chain {
@@ -497,7 +501,7 @@ mod tests {
         assert_eq!(issuer_of(&[leaf.clone(), top.clone()], None).as_ref(), Ok(&top));
         assert_eq!(issuer_of(own, Some(one.pem().as_bytes())).as_ref(), Ok(&top));
         assert_eq!(issuer_of(own, Some(two.pem().as_bytes())).unwrap_err(), "no issuers found");
-        // A wrong one behind the certificate is no reason to look elsewhere.
+        // If the chain's second certificate is not the issuer, the CAs are not searched.
         let ca = one.pem();
         let wrong = issuer_of(&[leaf.clone(), other], Some(ca.as_bytes()));
         assert_eq!(wrong.unwrap_err(), "no issuers found");

@@ -7,7 +7,7 @@ use aws_lc_rs::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey};
 use data_encoding::BASE64URL_NOPAD;
 use serde::Deserialize;
 
-/// Keys that are tried for one token: bounds what a token without `kid` costs.
+/// The maximum number of keys tried for one token. This bounds the cost of a token without `kid`.
 const MAX_TRIED: usize = 4;
 /// The first byte of an uncompressed point (SEC 1).
 const UNCOMPRESSED: u8 = 4;
@@ -19,7 +19,7 @@ pub struct KeySet(Vec<ProviderKey>);
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct ProviderKey {
     id: Option<String>,
-    /// The only algorithm that it is for, if the provider says so.
+    /// The only algorithm that the key may be used with, if the provider specifies one.
     algorithm: Option<String>,
     public: PublicKey,
 }
@@ -51,7 +51,7 @@ struct Jwk {
 pub enum SignatureError {
     /// The set has no key of that id; a newer set may have it.
     UnknownKey,
-    /// The signature is wrong, or its algorithm is not one of the key.
+    /// The signature is wrong, or its algorithm does not match the key.
     Invalid,
 }
 

@@ -6,9 +6,9 @@
 use super::token::Claims;
 use crate::config::options::auth::{Permissions, SubjectPermission};
 
-/// The maximum number of subjects that one list may become.
+/// The maximum number of subjects that one list may expand to.
 const MAX_SUBJECTS: usize = 1024;
-/// The most bytes that one text may become.
+/// The maximum number of bytes that one text may expand to.
 const MAX_BYTES: usize = 1024 * 1024;
 
 /// A text with its placeholders filled in.
@@ -65,7 +65,8 @@ pub fn expand(template: &str, claims: &Claims) -> Result<Expansion, String> {
     Ok(expansion)
 }
 
-/// At the start of a subject, `$` and `_` would lead to the server's subjects and to inboxes.
+/// Returns whether a value may be inserted into a subject. At the start of a subject, `$` and `_`
+/// would give access to system subjects and inboxes.
 fn is_fit(value: &str, is_first: bool) -> bool {
     let splits = |c: char| matches!(c, '.' | '*' | '>') || c.is_whitespace() || c.is_control();
     !(value.is_empty() || value.contains(splits) || (is_first && value.starts_with(['$', '_'])))

@@ -44,7 +44,7 @@ fn verify_with(header: &Value, claims: &Value) -> Result<Claims, TokenError> {
 fn each_algorithm_verifies_its_own_signatures_only() {
     let random = SystemRandom::new();
     let rsa = RsaKeyPair::generate(aws_lc_rs::rsa::KeySize::Rsa2048).expect("a key");
-    // In PKCS #1, a modulus of 2,048 bits stands behind two headers, with a leading zero.
+    // In PKCS #1, a 2,048-bit modulus follows two headers and a leading zero.
     let rsa_jwk = json!({"kty": "RSA", "kid": "k", "e": "AQAB", "n": base64(&rsa.public_key().as_ref()[8..265])});
     type Signer<'a> = Box<dyn Fn(&[u8]) -> Vec<u8> + 'a>;
     let by_rsa = |padding: &'static dyn signature::RsaEncoding| -> (Value, Signer<'_>) {

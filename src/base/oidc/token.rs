@@ -7,12 +7,12 @@ use serde::de::IgnoredAny;
 use serde_json::{Map, Value};
 use std::time::Duration;
 
-/// Longer tokens are not read: strangers send them, and a reactor reads them.
+/// The maximum token size. Tokens come from unauthenticated clients, and are parsed on a reactor.
 const MAX_TOKEN_BYTES: usize = 32 * 1024;
 /// How far the provider's clock may be ahead of ours.
 const CLOCK_SKEW_SECONDS: f64 = 60.0;
 
-/// A token that nobody vouches for yet.
+/// A token whose signature has not been verified yet.
 pub struct UnverifiedToken<'a> {
     header: Header,
     claims: Map<String, Value>,
@@ -24,7 +24,7 @@ pub struct UnverifiedToken<'a> {
 struct Header {
     alg: String,
     kid: Option<String>,
-    /// Extensions that the reader must know; we know none.
+    /// Extensions that the verifier must understand. This server supports none.
     crit: Option<IgnoredAny>,
 }
 
@@ -46,7 +46,7 @@ pub enum TokenError {
 }
 
 impl<'a> UnverifiedToken<'a> {
-    /// `None` for a text that is no signed token in compact form.
+    /// Parses a signed token in compact form, or returns `None`.
     pub fn parse(text: &'a str) -> Option<UnverifiedToken<'a>> {
         if text.len() > MAX_TOKEN_BYTES {
             return None;
@@ -62,7 +62,7 @@ impl<'a> UnverifiedToken<'a> {
         })
     }
 
-    /// Who the token says has issued it.
+    /// Returns the issuer that the token claims.
     pub fn issuer(&self) -> Option<&str> {
         self.claims.get("iss")?.as_str()
     }
@@ -111,8 +111,9 @@ impl<'a> UnverifiedToken<'a> {
 }
 
 impl Claims {
-    /// The values of a claim as texts: one, those of an array, or the words of `scope` and `scp`. A
-    /// name that no claim has is taken for a path into objects, such as `realm_access.roles`.
+    /// Returns the values of a claim as strings: a single value, the elements of an array, or the
+    /// words of `scope` and `scp`. If no claim has that name, it is treated as a path into objects,
+    /// such as `realm_access.roles`.
     pub fn values(&self, name: &str) -> Vec<String> {
         let nested = || {
             let mut path = name.split('.');

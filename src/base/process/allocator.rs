@@ -1,12 +1,14 @@
-//! The allocator, and what it holds.
+//! The memory allocator and its statistics.
 //!
-//! It is jemalloc: a thread of its own gives memory back to the system some seconds after it was
-//! freed. The C library's keeps most of what a burst took for good (1.7 GB after 9,000 clients that
-//! did not read; jemalloc 41 MB), and costs the same for each message.
+//! The allocator is jemalloc, whose background thread returns memory to the system a few seconds
+//! after it is freed. The C library's allocator permanently keeps most of the memory that a burst
+//! used (1.7 GB after 9,000 clients that did not read, against 41 MB with jemalloc), and has the
+//! same cost per message.
 //!
-//! Static builds use it too, because musl's allocator has one lock for all threads. Other builds
-//! than those and x86-64 Linux keep the system's allocator: jemalloc is built for a largest page
-//! size, which differs among Arm machines. `packaging/build` chooses 64 KiB there.
+//! Static builds use jemalloc too, because musl's allocator has one lock for all threads. Builds
+//! that are neither static nor for x86-64 Linux keep the system's allocator, because jemalloc is
+//! built for a maximum page size, which differs among Arm machines. `packaging/build` chooses 64
+//! KiB for Arm.
 //!
 //! The library installs no allocator: the command and the benches make [`Allocator`] the global
 //! one.
@@ -33,7 +35,7 @@ pub struct Heap {
 }
 
 impl Heap {
-    /// Asks the allocator. `None` where it does not tell.
+    /// Reads the allocator's statistics, or returns `None` if it provides none.
     pub fn read() -> Option<Heap> {
         if !IS_GLOBAL.load(Ordering::Relaxed) {
             return None;
@@ -47,7 +49,7 @@ impl Heap {
     }
 }
 
-/// Lets threads that serve clients interrupt those that give memory back, which are busy after a
+/// Lets client-serving threads preempt the allocator's background threads, which are busy after a
 /// large purge.
 pub fn give_way() {
     static ONCE: std::sync::Once = std::sync::Once::new();
@@ -105,14 +107,14 @@ mod imp {
     }
 
     pub(super) fn restart_threads() {
-        // Without its threads, the allocator gives memory back from those that call it.
+        // Without background threads, the allocator returns memory on the threads that call it.
         if background_thread::read().unwrap_or(false) && background_thread::write(false).is_ok() {
             let _ = background_thread::write(true);
         }
     }
 
     pub(super) fn read() -> Option<Heap> {
-        // The figures are those of the last time that somebody did this.
+        // The statistics are cached until the epoch is advanced.
         epoch::advance().ok()?;
         let wide = |bytes: usize| u64::try_from(bytes).unwrap_or(u64::MAX);
         Some(Heap {
@@ -156,10 +158,10 @@ mod tests {
     #[global_allocator]
     static ALLOCATOR: Allocator = Allocator;
 
-    /// More than the tests beside this one use.
+    /// More memory than concurrent tests use.
     const LARGE: u64 = 256 << 20;
 
-    /// The C library's allocator kept 2.4 GB of connections that had gone.
+    /// Regression test: the C library's allocator kept 2.4 GB after the connections had closed.
     #[test]
     #[ignore = "long"]
     fn what_is_freed_goes_back_to_the_system() {
@@ -169,7 +171,7 @@ mod tests {
         let mut pieces: Vec<Vec<u8>> = (0..LARGE / 4000).map(|_| piece()).collect();
         let full = Heap::read().expect("figures");
         assert!(full.in_use >= LARGE && full.obtained >= full.in_use, "{full:?}");
-        // Here and there something stays, as it does in a server.
+        // Keep a few scattered allocations, as a server does.
         let mut number = 0;
         pieces.retain(|_| {
             number += 1;

@@ -1,7 +1,7 @@
-//! The lines logged at start.
+//! The lines logged at startup.
 //!
-//! Each function turns facts into the ordered lines of one moment of the start; the caller logs
-//! them and does the work between. Nothing here decides anything but wording and order.
+//! Each function turns facts into the lines for one phase of startup. The caller logs them, and
+//! does the work between the phases. This module decides only wording and order.
 
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -27,16 +27,16 @@ pub const KNOWN_FEATURE_FLAGS: [(&str, bool); 5] = [
     ("js_api_reply_v2", false),
     ("js_raft_delete_range", true),
     ("js_snapshot_sources", false),
-    // Of this server alone: backups as servers before 2.15 read them.
+    // Specific to this server: write backups in the format that servers before 2.15 read.
     ("js_tar_backups", false),
 ];
 
-/// What is known of a server before it opens anything.
+/// The facts known about a server before it opens anything.
 #[derive(Clone, Debug, Default)]
 pub struct HeadFacts<'a> {
-    /// Shown in brackets behind `Git:`; empty when built without version control.
+    /// Shown in brackets after `Git:`; empty when built without version control.
     pub git: &'a str,
-    /// Shown behind `Go build:` on debug level, where the Go server has its runtime's version.
+    /// Shown after `Go build:` at debug level, where the Go server shows its runtime's version.
     pub build: &'a str,
     /// Cluster name, where there is one to show.
     pub cluster: Option<&'a str>,
@@ -121,7 +121,7 @@ pub struct Operator<'a> {
     pub expires_at: i64,
 }
 
-/// What the configuration gives reason to say.
+/// The facts about the configuration that are logged at startup.
 #[derive(Clone, Debug, Default)]
 pub struct ConfigurationFacts<'a> {
     /// Some password is in the clear; see [`is_bcrypt`].

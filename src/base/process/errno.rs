@@ -22,7 +22,7 @@ pub struct PathError {
 }
 
 impl PathError {
-    /// For `map_err`: what an error of this operation on this path becomes.
+    /// Returns a function for `map_err` that wraps an error with this operation and path.
     pub(crate) fn of(operation: &'static str, path: &Path) -> impl FnOnce(io::Error) -> PathError {
         move |error| PathError { operation, path: path.into(), error }
     }
@@ -33,15 +33,15 @@ pub fn error_text(error: &io::Error) -> String {
     error.raw_os_error().map_or_else(|| error.to_string(), errno_text)
 }
 
-/// A call on a connection that failed, in the Go server's words: `<call> tcp <local>-><peer>: ` and
-/// what the call came to.
+/// Formats a failed call on a connection in the Go server's words: `<call> tcp <local>-><peer>: `,
+/// followed by the error.
 pub fn connection_error(
     call: &str,
     local: io::Result<SocketAddr>,
     peer: SocketAddr,
     outcome: &dyn Display,
 ) -> String {
-    // A socket that takes both kinds of addresses has a plain one in another form.
+    // A dual-stack socket reports an IPv4 address in its IPv6-mapped form.
     let plain = |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
     let local = local.map_or_else(|_| String::new(), |address| plain(address).to_string());
     format!("{call} tcp {local}->{peer}: {outcome}")

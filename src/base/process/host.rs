@@ -7,7 +7,8 @@ pub fn hostname() -> Option<String> {
     nix::unistd::gethostname().ok()?.into_string().ok()
 }
 
-/// Every address of every interface, loopback and link-local included, by interface index.
+/// Returns all addresses of all interfaces, including loopback and link-local addresses, ordered by
+/// interface index.
 ///
 /// A process that may not ask (a sandbox without netlink) gets an empty list.
 pub fn interface_addresses() -> Vec<IpAddr> {
@@ -25,8 +26,8 @@ pub fn interface_addresses() -> Vec<IpAddr> {
     addresses.into_iter().map(|(_, ip)| ip).collect()
 }
 
-/// Whether an address can be told to clients elsewhere: not unspecified, loopback, link-local,
-/// multicast or broadcast. Private ranges count as reachable.
+/// Returns whether an address can be advertised to remote clients: it is not unspecified, loopback,
+/// link-local, multicast or broadcast. Private ranges count as reachable.
 pub fn is_global_unicast(ip: IpAddr) -> bool {
     match ip.to_canonical() {
         IpAddr::V4(ip) => {

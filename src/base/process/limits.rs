@@ -28,22 +28,22 @@ pub fn raise_open_files() -> io::Result<OpenFiles> {
     Ok(OpenFiles { soft: hard, hard })
 }
 
-/// How many descriptors the process holds, and how many it may; None where the system does not
-/// tell.
+/// Returns the number of open descriptors and their limit, or `None` if the system does not report
+/// them.
 pub fn open_files() -> Option<(u64, u64)> {
     let open = platform::open_descriptors()?;
     let (soft, _) = getrlimit(Resource::RLIMIT_NOFILE).ok()?;
     Some((open, soft))
 }
 
-/// Descriptors that clients leave to the rest of the process: files of streams, which are opened
-/// when they are needed, logs, configuration, answers to monitoring.
+/// The descriptors that clients may not use. They are reserved for stream files, which are opened
+/// on demand, logs, configuration files and monitoring responses.
 const KEPT_FROM_CLIENTS: u64 = 48;
-/// Descriptors that monitoring connections leave to the rest of the process.
+/// The descriptors that monitoring connections may not use.
 const KEPT_FROM_MONITORING: u64 = 32;
 
-/// The first descriptor that clients do not get, and the first that monitoring connections do not
-/// get.
+/// Returns the lowest descriptor number denied to clients, and the lowest denied to monitoring
+/// connections.
 pub fn kept_descriptors() -> (RawFd, RawFd) {
     let limit = getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(soft, _)| soft);
     let first = |kept: u64| RawFd::try_from(limit - kept.min(limit / 2)).unwrap_or(RawFd::MAX);
@@ -83,8 +83,8 @@ pub fn parse_go_memory_limit(value: &str) -> Result<Option<u64>, String> {
     bytes.map(Some).ok_or_else(|| format!("{value:?} is not a size such as 512MiB"))
 }
 
-/// The lowest memory limit of the control groups that the process is in. `groups` is what the
-/// kernel lists in `/proc/self/cgroup`, `mounted` where the groups are.
+/// Returns the lowest memory limit of the process's control groups. `groups` is the content of
+/// `/proc/self/cgroup`, and `mounted` is the mount point of the groups.
 fn memory_limit(groups: &str, mounted: &Path) -> Option<u64> {
     let mut limits = Vec::new();
     for line in groups.lines() {

@@ -1,5 +1,5 @@
-//! The server as a process of its operating system: the files that tell where it is, the signals
-//! it obeys and sends, what it says at start, and what it uses of the machine.
+//! The server as an operating system process: its pid and ports files, the signals that it handles
+//! and sends, its startup banner, and its resource usage.
 //!
 //! * [`banner`]: the lines logged at start;
 //! * [`pid_file`], [`ports_file`]: the files that name the process and its ports;

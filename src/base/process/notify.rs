@@ -7,7 +7,7 @@ use std::os::unix::net::UnixDatagram;
 /// Tells systemd that clients can connect, if the server is one of its services.
 ///
 /// # Errors
-/// When the socket does not take it.
+/// The datagram cannot be sent.
 pub fn ready() -> io::Result<()> {
     match std::env::var("NOTIFY_SOCKET") {
         Ok(socket) => send_ready(&socket),

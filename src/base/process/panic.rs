@@ -18,7 +18,7 @@ const LOG_TIMEOUT: Duration = Duration::from_secs(5);
 pub fn exit_on_panic(log: Arc<Logger>) {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        // Standard error may block.
+        // Exit from a separate thread, because writing to standard error may block.
         let _ = std::thread::Builder::new().spawn(exit_later);
         report(panic);
         let thread = std::thread::current();
@@ -26,8 +26,8 @@ pub fn exit_on_panic(log: Arc<Logger>) {
             format!("Thread {:?} {panic}", thread.name().unwrap_or_default()).replace('\n', " ");
         let log = log.clone();
         let (done, logged) = mpsc::channel();
-        // This thread may hold the log's lock. If the other one fails, standard error has the
-        // report.
+        // Log from another thread, because this thread may hold the log's lock. If that fails,
+        // standard error still has the report.
         let _ = std::thread::Builder::new().spawn(move || {
             log_fatal!(log, "{text}");
             log.flush();

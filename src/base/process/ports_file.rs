@@ -1,5 +1,5 @@
-//! The ports file: where the server can be reached, for those who let it choose
-//! its ports. It is written once all the listeners it names are up and removed on shutdown.
+//! The ports file, which lists the server's addresses for users who let the server choose its
+//! ports. It is written once all of its listeners are up, and removed on shutdown.
 
 use parser::compat::json_write;
 use std::net::{IpAddr, SocketAddr};

@@ -1,4 +1,4 @@
-//! Long work that gives way to threads that serve clients.
+//! Runs long work so that client-serving threads can preempt it.
 //!
 //! Linux lets a running thread finish its time slice, a millisecond or more, before one that has
 //! just woken up gets its processor. Since 6.12 a thread may ask for a longer slice: it keeps its

@@ -1,10 +1,10 @@
 //! `--signal command[=pid]`.
 //!
-//! Decides which processes get which signal; listing processes and sending go through
-//! [`ProcessTable`]. Errors are the texts printed behind `nats-server: `.
+//! Decides which processes get which signal. Listing processes and sending signals go through
+//! [`ProcessTable`]. Errors are the texts printed after `nats-server: `.
 //!
-//! On purpose unlike the Go server, which hands any number to `kill(2)`: a process id that is not
-//! positive would address whole groups, or every process there is, and is refused as invalid.
+//! A deliberate difference: the Go server passes any number to `kill(2)`. This server rejects a
+//! process id that is not positive, because it would address a process group or all processes.
 
 use std::process::{Command, Stdio};
 
@@ -20,8 +20,8 @@ const PROCESS_NAME: &str = "nats-server";
 
 /// The processes of the machine.
 pub trait ProcessTable {
-    /// Lists, one per line, the id of every process whose name holds `name`; empty when there is
-    /// none, None when that cannot be found out.
+    /// Lists the id of every process whose name contains `name`, one per line. Returns an empty
+    /// text if there is none, and `None` if the processes cannot be listed.
     fn find(&self, name: &str) -> Option<String>;
     /// Sends a signal.
     fn kill(&self, pid: i64, signal: Signal) -> Result<(), Errno>;
@@ -36,7 +36,7 @@ impl ProcessTable for SystemProcesses {
     fn find(&self, name: &str) -> Option<String> {
         let mut command = Command::new("pgrep");
         command.arg(name).stdin(Stdio::null()).stderr(Stdio::null());
-        // pgrep fails when it finds nothing; only its absence is an error.
+        // pgrep fails when it finds nothing, so only a failure to run it is an error.
         let output = command.output().ok()?;
         String::from_utf8(output.stdout).ok()
     }

@@ -1,9 +1,9 @@
 //! Delivery of signals to the server.
 //!
-//! One thread waits for the five signals the server obeys and hands them, one at a time, to a
-//! callback; while the callback works (a reload, say) later signals wait, and repeats of the same
-//! signal become one. SIGPIPE needs nothing: the language's runtime ignores it, so a write to a
-//! closed socket is an ordinary error. SIGQUIT keeps its default.
+//! One thread waits for the five signals that the server handles, and passes them to a callback one
+//! at a time. While the callback runs (for example a reload), later signals wait, and repeats of
+//! the same signal are coalesced. SIGPIPE needs no handling: Rust's runtime ignores it, so a write
+//! to a closed socket is an ordinary error. SIGQUIT keeps its default action.
 
 use std::io;
 use std::thread::{self, JoinHandle};
@@ -82,7 +82,7 @@ impl Drop for SignalThread {
         if let Some(thread) = self.thread.take()
             && thread.thread().id() != thread::current().id()
         {
-            // A callback that panicked has nothing left to tell here.
+            // If the callback panicked, there is nothing more to report here.
             let _ = thread.join();
         }
     }
@@ -111,7 +111,7 @@ mod tests {
             (Signal::SIGTERM, ServerSignal::Terminate, "terminated"),
             (Signal::SIGINT, ServerSignal::Interrupt, "interrupt"),
         ];
-        // Twice, since one signal must not be the last.
+        // Raise each signal twice, to check that handling continues after a signal.
         for (raised, expected, name) in table.iter().chain(&table) {
             raise(*raised).expect("raised");
             let received = receiver.recv_timeout(Duration::from_secs(30)).expect("delivered");

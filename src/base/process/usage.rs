@@ -1,4 +1,4 @@
-//! What the process uses of processor and memory, as `/varz` and the server statistics show it.
+//! The process's processor and memory usage, as `/varz` and the server statistics show it.
 //!
 //! The driver calls [`CpuMeter::sample`] about once a second; readers take the last figure. All
 //! of it comes from `/proc/self/stat`, which stays readable for hardened services. Without
@@ -33,7 +33,7 @@ impl ProcessStat {
         Duration::from_millis(self.cpu_ticks.saturating_mul(1000 / TICKS_PER_SECOND))
     }
 
-    /// Reads the figures of this process; None where the system tells nothing.
+    /// Reads the usage of this process, or returns `None` if the system provides none.
     pub fn read() -> Option<Self> {
         match fs::read_to_string("/proc/self/stat") {
             Ok(stat) => Self::parse(&stat, page_bytes()),

@@ -1,7 +1,7 @@
 //! Comparison of versions.
 
-/// Whether `version`, a strict semantic version, is at least the given one. A pre-release counts
-/// as its release; what cannot be parsed is never at least anything.
+/// Returns whether `version`, a strict semantic version, is at least the given version. A
+/// pre-release counts as its release, and an unparsable version gives `false`.
 pub(crate) fn version_at_least(version: &str, major: u64, minor: u64, patch: u64) -> bool {
     components(version).is_some_and(|components| components >= (major, minor, patch))
 }

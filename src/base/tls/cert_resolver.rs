@@ -1,4 +1,4 @@
-//! Which of several certificates a peer gets (`certs`).
+//! Selects one of several certificates for a peer (`certs`).
 
 use super::trust::check_host;
 use crate::ocsp::certificate::Certificate;
@@ -44,7 +44,8 @@ fn suits(certificate: &CertifiedKey, hello: &ClientHello<'_>) -> bool {
 }
 
 impl ResolvesServerCert for Certificates {
-    /// The first that has the name the client asked for and a key it can check, else the first.
+    /// Returns the first certificate that has the name the client requested and a key that the
+    /// client can verify, or else the first certificate.
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let suiting = match &*self.all {
             [only] => Some(only),

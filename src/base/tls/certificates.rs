@@ -13,7 +13,7 @@ use x509_parser::public_key::PublicKey;
 
 /// The certificates of a PEM file, in order; blocks of other types are skipped.
 pub fn chain(pem: &[u8]) -> Vec<CertificateDer<'static>> {
-    // A block that is not well formed counts as text between blocks.
+    // A malformed block is treated as text between blocks.
     CertificateDer::pem_slice_iter(pem).filter_map(Result::ok).collect()
 }
 
@@ -47,7 +47,7 @@ pub(crate) fn load(chain_pem: &[u8], key_pem: &[u8]) -> Result<CertifiedKey, Str
     if key.algorithm() != expected {
         return Err("tls: private key type does not match public key type".to_owned());
     }
-    // A key that cannot tell its public half is taken at its word, as in the handshake.
+    // A key that cannot provide its public part is assumed to match, as in the handshake.
     if key.public_key().is_some_and(|own| own.as_ref() != parsed.public_key().raw) {
         return Err("tls: private key does not match public key".to_owned());
     }
@@ -57,8 +57,8 @@ pub(crate) fn load(chain_pem: &[u8], key_pem: &[u8]) -> Result<CertifiedKey, Str
 /// RSA keys of fewer bits are refused.
 const MIN_RSA_BITS: usize = 2048;
 
-/// Says so if a certificate's key is an RSA key that is too short: nothing is signed with such a
-/// key, and no signature of one counts.
+/// Returns an error text if the certificate's key is an RSA key that is too short. Such a key is
+/// never used for signing, and its signatures are not accepted.
 #[must_use]
 pub(crate) fn short_rsa_key(certificate: &X509Certificate<'_>) -> Option<String> {
     let Ok(PublicKey::RSA(key)) = certificate.public_key().parsed() else { return None };
@@ -94,7 +94,8 @@ mod tests {
         }
     }
 
-    /// Old devices have them, and were told that the authority is unknown.
+    /// Regression test: old devices have such keys, and got the misleading error that the authority
+    /// is unknown.
     #[test]
     fn an_rsa_key_that_is_too_short_is_called_that() {
         let (chain, key) = (include_bytes!("short_rsa.pem"), made(&PKCS_ED25519).1);

@@ -10,8 +10,8 @@ use eventloop::rustls::pki_types::ServerName;
 use eventloop::rustls::{ClientConfig, DEFAULT_VERSIONS};
 use std::sync::Arc;
 
-/// What a block asks for on the side that connects; without one, servers that the system's
-/// authorities vouch for are believed.
+/// Builds the client configuration for a `tls {}` block. Without a block, the system's CAs are
+/// trusted.
 ///
 /// # Errors
 /// Certificates cannot be used.
@@ -26,16 +26,16 @@ pub fn config(options: Option<&TlsOptions>) -> Result<Arc<ClientConfig>, String>
     let verifier = Arc::new(ServerVerifier::new(options)?);
     let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
 
-    // The other side may want to know who connects.
+    // The server may request a client certificate.
     Ok(Arc::new(match options {
         Some(options) => builder.with_client_cert_resolver(Arc::new(load(options)?)),
         None => builder.with_no_client_auth(),
     }))
 }
 
-/// A session with the server at `address`, a `host:port`. It is to be called `name` where the
-/// address has none; its certificate may then be for either. A `verifier` takes the place of the
-/// usual one.
+/// Creates a session with the server at `address`, a `host:port`. If the address has no host name,
+/// `name` is used as the server name, and the certificate may be for either. A `verifier` replaces
+/// the default verifier.
 ///
 /// # Errors
 /// The address or the name is invalid.

@@ -71,8 +71,8 @@ pub struct DistinguishedName {
 }
 
 impl DistinguishedName {
-    /// The subject of a certificate. `None` if an attribute has no known name or is no text: such a
-    /// certificate is not matched this way.
+    /// Converts the subject of a certificate. Returns `None` if an attribute has no known name or
+    /// is not text; such a certificate cannot be matched by distinguished name.
     #[must_use]
     pub fn from_subject(subject: &X509Name<'_>) -> Option<DistinguishedName> {
         let mut parts = Vec::new();
@@ -91,7 +91,7 @@ impl DistinguishedName {
         Some(DistinguishedName { parts })
     }
 
-    /// A name in the notation of RFC 4514. `None` if it is none.
+    /// Parses a name in the notation of RFC 4514. Returns `None` if it is invalid.
     #[must_use]
     pub fn parse(name: &str) -> Option<DistinguishedName> {
         let symbols = symbols(name)?;
@@ -201,7 +201,8 @@ pub(super) fn decode(tag: u32, bytes: &[u8]) -> Option<String> {
         Tag::PrintableString => latin1(|byte| is_printable(*byte) || b"*&".contains(byte)),
         Tag::Ia5String => latin1(u8::is_ascii),
         Tag::NumericString => latin1(|byte| matches!(byte, b'0'..=b'9' | b' ')),
-        // The sets of this ancient kind are not told apart; the Go server reads Latin 1.
+        // The character sets of this obsolete string type are not distinguished; the Go server
+        // reads it as Latin 1.
         Tag::T61String => latin1(|_| true),
         Tag::BmpString => {
             // A terminating zero is not part of the text.
@@ -257,8 +258,8 @@ fn push_values(out: &mut String, name: &str, values: &[String]) {
     }
 }
 
-/// [`regrouped`] with the domain components behind it, in the certificate's order; `None` if the
-/// subject has none.
+/// Returns [`regrouped`] followed by the domain components, in the certificate's order, or `None`
+/// if the subject has none.
 #[must_use]
 pub fn regrouped_with_domain_components(subject: &X509Name<'_>) -> Option<String> {
     let components = values(subject, DOMAIN_COMPONENT);
@@ -269,8 +270,8 @@ pub fn regrouped_with_domain_components(subject: &X509Name<'_>) -> Option<String
     Some(format!("{},{}", regrouped(subject), components.join(",")))
 }
 
-/// A subject as monitoring and logs show it: [`regrouped`], and behind it all other attributes, the
-/// last one of the certificate first, as object identifier and encoded value.
+/// Formats a subject for monitoring and logs: [`regrouped`], followed by all other attributes in
+/// reverse order, each as its object identifier and encoded value.
 #[must_use]
 pub fn shown(subject: &X509Name<'_>) -> String {
     let mut out = regrouped(subject);
@@ -291,7 +292,8 @@ pub fn shown(subject: &X509Name<'_>) -> String {
     out
 }
 
-/// A value in DER, as hexadecimal digits. Text is encoded anew, in the plainest kind that holds it.
+/// Appends a value in DER as hexadecimal digits. Text is re-encoded in the simplest string type
+/// that can hold it.
 fn push_encoded(out: &mut String, value: &Any<'_>) {
     let text = text(value);
     let (tag, content) = match &text {

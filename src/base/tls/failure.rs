@@ -1,5 +1,5 @@
-//! What a failed handshake is called in the log: the texts of the Go server, which operators search
-//! for and alert on.
+//! The log texts for failed handshakes. They are the Go server's, because operators search for them
+//! and alert on them.
 
 use super::verifier;
 use crate::process::errno::{connection_error, error_text};
@@ -14,7 +14,7 @@ use std::net::SocketAddr;
 pub struct Failure {
     /// What follows `TLS handshake error: `.
     pub text: String,
-    /// The peer did not speak TLS at all, or said nothing: probes do that, and it is no error.
+    /// The peer did not speak TLS at all, or sent nothing. Probes do that, so it is not an error.
     pub probe: bool,
 }
 
@@ -53,8 +53,8 @@ impl Failure {
         Failure::error(connection_error(call, local, peer, &outcome))
     }
 
-    /// The session failed; `greeted` if the peer's hello had been understood. Must be called on the
-    /// thread of the handshake, before another one goes on there.
+    /// Describes a failed session; `greeted` is set if the peer's hello was understood. Must be
+    /// called on the handshake's thread, before another handshake runs there.
     #[must_use]
     pub fn session(error: &Error, greeted: bool) -> Failure {
         let refusal = verifier::take_refusal();
@@ -69,7 +69,7 @@ impl Failure {
     }
 }
 
-/// Whether the first bytes are no record of TLS.
+/// Returns whether the first bytes are not a TLS record.
 fn is_not_tls(error: &Error) -> bool {
     matches!(
         error,

@@ -1,4 +1,4 @@
-//! Key exchange on the curve P-521, which the TLS library does not bring along.
+//! Key exchange on the curve P-521, which the TLS library does not provide.
 
 use aws_lc_rs::agreement::{self, ECDH_P521, EphemeralPrivateKey, PublicKey, UnparsedPublicKey};
 use aws_lc_rs::rand::SystemRandom;
@@ -7,7 +7,7 @@ use eventloop::rustls::crypto::{
 };
 use eventloop::rustls::{Error, NamedGroup, PeerMisbehaved};
 
-/// What a point that is not compressed begins with; TLS knows no other form.
+/// The first byte of an uncompressed point, the only form that TLS supports.
 const UNCOMPRESSED: u8 = 4;
 
 /// The key exchange group secp521r1.

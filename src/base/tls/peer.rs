@@ -1,5 +1,5 @@
-//! What is known of the other side of a TLS connection: its certificates, the names in the first of
-//! them, and whether its key is pinned.
+//! Information about the peer of a TLS connection: its certificates, the names in its own
+//! certificate, and whether its key is pinned.
 
 use super::dn::{self, DistinguishedName};
 use data_encoding::HEXLOWER;
@@ -23,7 +23,7 @@ pub struct PeerCertificate {
     pub cert_sha256: String,
 }
 
-/// The names in the peer's certificate that a user may be found by.
+/// The names in the peer's certificate that can be mapped to a user.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Peer {
     /// The certificate's e-mail addresses.
@@ -43,21 +43,21 @@ pub struct Peer {
 /// A way to find the user of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Candidate<'a> {
-    /// The user is called like this e-mail address.
+    /// The user name equals this e-mail address.
     Email(&'a str),
-    /// The user is called like this DNS name.
+    /// The user name equals this DNS name.
     Dns(&'a str),
-    /// The user is called like this URI.
+    /// The user name equals this URI.
     Uri(&'a str),
-    /// The user's name, read as a distinguished name, is this one: with the parts in the same
-    /// places, else in any order.
+    /// The user name, parsed as a distinguished name, equals this name: with the parts in the same
+    /// order, or else in any order.
     Name(&'a DistinguishedName),
-    /// The user is called like this text of the subject.
+    /// The user name equals this text form of the subject.
     Subject(&'a str),
 }
 
 impl Peer {
-    /// Whether the certificate names nobody: nothing is tried then.
+    /// Returns whether the certificate has no names, so that no user is looked up.
     #[must_use]
     pub fn is_nameless(&self) -> bool {
         self.emails.is_empty()
@@ -109,7 +109,7 @@ impl Peer {
     }
 }
 
-/// What a TLS connection agreed on, and who is at its other end.
+/// The negotiated parameters of a TLS connection, and its peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsState {
     /// `1.2` or `1.3`.
@@ -145,7 +145,7 @@ impl TlsState {
         TlsState { version, cipher_suite, first, certificates, presented, peer }
     }
 
-    /// Whether the peer's key is one of these; any is while there are none.
+    /// Checks that the peer's key is pinned. Any key is accepted if `pinned` is empty.
     ///
     /// # Errors
     /// The line for the debug log.

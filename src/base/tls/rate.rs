@@ -22,7 +22,8 @@ pub struct RateLimit {
 }
 
 impl RateLimit {
-    /// At most `limit` handshakes a window; `None` where that is no limit.
+    /// Creates a limit of `limit` handshakes per window, or returns `None` if that value means no
+    /// limit.
     #[must_use]
     pub fn new(limit: i64) -> Option<RateLimit> {
         let limit = u64::try_from(limit).ok().filter(|limit| *limit > 0)?;

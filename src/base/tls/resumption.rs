@@ -1,9 +1,10 @@
 //! Resuming the sessions of clients that presented a certificate.
 //!
-//! A ticket holds the client's certificates, and whoever shows one presents nothing else. The
-//! server therefore verifies them again, as of now: a certificate that has expired since the ticket
-//! was made does not let its owner in. Without a usable ticket the handshake goes on as a full one,
-//! so that a client with a new certificate notices nothing.
+//! A ticket contains the client's certificates, and a client that presents a ticket presents no
+//! certificate. The server therefore verifies the certificates again at the current time, so a
+//! certificate that has expired since the ticket was issued is not accepted. Without a usable
+//! ticket the handshake continues as a full handshake, so a client with a new certificate notices
+//! nothing.
 
 use super::verifier::take_refusal;
 use eventloop::rustls::pki_types::{CertificateDer, UnixTime};
@@ -15,15 +16,15 @@ use x509_parser::prelude::FromDer;
 
 /// What a certificate begins with: the tag of a sequence.
 const SEQUENCE: u8 = 0x30;
-/// Between two certificates stands the length of the second one.
+/// The size of the length prefix that precedes the next certificate.
 const LENGTH_BYTES: usize = 3;
 
-/// Makes tickets, and takes back those whose certificates are still good.
+/// Issues tickets, and accepts only tickets whose certificates are still valid.
 #[derive(Debug)]
 pub(crate) struct VerifiedTickets {
     /// Encrypts the tickets.
     pub inner: Arc<dyn ProducesTickets>,
-    /// Verified the certificates when they were presented.
+    /// The verifier that checked the certificates when they were first presented.
     pub verifier: Arc<dyn ClientCertVerifier>,
 }
 
@@ -34,7 +35,7 @@ impl VerifiedTickets {
         let Some((own, others)) = certificates.split_first() else { return false };
         let verified = self.verifier.verify_client_cert(own, others, now);
         if verified.is_err() {
-            // The handshake has not failed: nobody is to be told.
+            // The handshake has not failed, so discard the recorded refusal.
             take_refusal();
         }
         verified.is_ok()
@@ -59,10 +60,11 @@ impl ProducesTickets for VerifiedTickets {
     }
 }
 
-/// The certificates in a session as the TLS library writes it down, the client's own first.
+/// Extracts the certificates from a session as the TLS library serialises it, the client's own
+/// first.
 ///
-/// How the library does that is its own business. What comes before them is a host name, which has
-/// only printable characters, and a random secret: neither can pass for a certificate.
+/// The format is internal to the library. The certificates are preceded by a host name, which has
+/// only printable characters, and a random secret; neither can be mistaken for a certificate.
 fn client_certificates(session: &[u8]) -> Vec<CertificateDer<'_>> {
     let certificate = |at: usize| {
         let from = session.get(at..)?;

@@ -1,6 +1,5 @@
-//! Key exchange on the curve P-384 together with ML-KEM-1024, which the TLS library has only apart:
-//! all shares and secrets are those of the curve followed by those of ML-KEM
-//! (draft-ietf-tls-ecdhe-mlkem).
+//! Hybrid key exchange with P-384 and ML-KEM-1024, which the TLS library provides only separately.
+//! Each share and secret is the curve's value followed by ML-KEM's (draft-ietf-tls-ecdhe-mlkem).
 
 use eventloop::rustls::crypto::aws_lc_rs::kx_group::{MLKEM1024, SECP384R1};
 use eventloop::rustls::crypto::{

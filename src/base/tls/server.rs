@@ -1,11 +1,11 @@
-//! From a `tls {}` block to what a listener's handshakes need.
+//! Builds a listener's TLS configuration from a `tls {}` block.
 //!
-//! A [`ServerTls`] does not change; a reload builds another one and swaps it, so that handshakes
-//! under way and connections end with what they began with.
+//! A [`ServerTls`] is immutable. A reload builds a new one and swaps it in, so handshakes in
+//! progress and open connections keep the configuration that they started with.
 //!
-//! Where this differs from the Go server: suites with CBC, RC4, 3DES or without forward secrecy are
-//! not offered, because the TLS library has none of them on purpose. Naming them in a configuration
-//! is accepted with a warning, as clients have others in common with the server.
+//! A difference from the Go server: suites with CBC, RC4, 3DES or without forward secrecy are not
+//! offered, because the TLS library deliberately omits them. A configuration that names them is
+//! accepted with a warning, because clients have other suites in common with the server.
 
 use super::cert_resolver::Certificates;
 use super::certificates;
@@ -32,9 +32,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer;
 
-// Suites are ring's: it encrypts with the wide instructions of processors that have them without
-// AVX-512, where aws-lc takes half as long again for a message of 1 KiB. Everything else is
-// aws-lc's.
+// The cipher suites come from ring, which uses wide instructions on processors without AVX-512. On
+// those, aws-lc takes 50% longer for a message of 1 KiB. Everything else comes from aws-lc.
 
 /// The suites of TLS 1.3; a configuration cannot restrict them.
 const SUITES_13: [SupportedCipherSuite; 3] = [
@@ -60,21 +59,22 @@ pub struct ServerTls {
     unverified: Arc<ServerConfig>,
     /// Whether clients must present a certificate.
     pub verify: bool,
-    /// Keys of which a client must have one; empty for any.
+    /// The pinned keys. A client must have one of them, unless the set is empty.
     pub pinned: BTreeSet<String>,
     /// The handshake comes before the first INFO.
     pub handshake_first: bool,
-    /// How long a client may take to begin that handshake before it gets INFO; zero for ever.
+    /// How long to wait for the client to begin that handshake before sending INFO; zero waits
+    /// forever.
     pub fallback: Duration,
-    /// When the first certificate ends.
+    /// When the first certificate expires.
     pub not_after: Option<SystemTime>,
-    /// What an operator should know of the configuration.
+    /// Warnings about the configuration.
     pub warnings: Vec<String>,
-    /// The certificate's status, if it is handed out with it.
+    /// The certificate's OCSP staple, if stapling is used.
     pub staple: Option<Arc<Staple>>,
     /// Why there is no staple although one is required.
     pub staple_error: Option<String>,
-    /// The status of clients' certificates is asked for.
+    /// Whether the OCSP status of clients' certificates is checked.
     pub verifies_status: bool,
 }
 
@@ -159,8 +159,9 @@ impl ServerTls {
             // Sessions are resumed with tickets alone, so that nothing is kept per client.
             config.session_storage = Arc::new(NoServerSessionStorage {});
             if verify && verified.is_some() {
-                // Whoever resumes a session presents no certificate that could be asked about. The
-                // library's own ticketer neither makes nor takes tickets.
+                // A resuming client presents no certificate whose status could be checked, so
+                // disable resumption. The library's default ticketer neither issues nor accepts
+                // tickets.
                 config.send_tls13_tickets = 0;
             } else {
                 config.ticketer = tickets;
@@ -191,7 +192,7 @@ impl ServerTls {
     /// A session for a connection that was accepted.
     ///
     /// # Errors
-    /// The library's, as text.
+    /// Returns the TLS library's error as text.
     pub fn session(&self) -> Result<Session, String> {
         session(&self.config, self.verifies_status)
     }
@@ -214,7 +215,7 @@ fn session(config: &Arc<ServerConfig>, may_wait: bool) -> Result<Session, String
     Ok(Session { session: session.map_err(|e| format!("tls: {e}"))?, may_wait })
 }
 
-/// The rules for clients' certificates whose status is asked for, if it is.
+/// Returns the `ocsp_peer` options, if the status of clients' certificates is checked.
 fn verified_status(options: &TlsOptions) -> Option<&OcspPeerOptions> {
     options.ocsp_peer.as_ref().filter(|peer| peer.verify)
 }
@@ -263,7 +264,8 @@ fn suites(options: &TlsOptions, warnings: &mut Vec<String>) -> Vec<SupportedCiph
         let with_id = |suite: &&SupportedCipherSuite| u16::from(suite.suite()) == id;
         SUITES_12.iter().chain(&SUITES_13).any(|suite| with_id(&suite))
     };
-    // The default names suites as well that are not offered; it is nobody's wish.
+    // The default list also names suites that are not offered, but the operator has not chosen
+    // those, so do not warn.
     if options.cipher_suites != crate::config::options::tls::CipherSuite::defaults() {
         for suite in options.cipher_suites.iter().filter(|suite| !known(suite.id)) {
             let name = suite.name;

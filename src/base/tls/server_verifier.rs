@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 /// The clocks of two servers may differ by so many seconds.
 const CLOCK_SKEW: i64 = 30;
-/// Seconds for which a status holds that does not say so.
+/// The validity in seconds of a status that has no `nextUpdate`.
 const DEFAULT_VALIDITY: i64 = 3600;
 
 /// Verifies the certificate chain and the OCSP status of a server that this one connects to.
@@ -29,7 +29,7 @@ pub struct ServerVerifier {
     trust: Option<TrustStore>,
     /// The OCSP checks of a link. An HTTP request has none.
     link: Option<LinkChecks>,
-    /// The address that was dialed, for which a certificate may be instead of the name.
+    /// The IP address that was dialed. The certificate may be for this address instead of the name.
     address: Option<IpAddr>,
 }
 

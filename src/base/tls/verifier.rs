@@ -1,9 +1,9 @@
-//! Checking clients' certificates, and remembering which ones were refused: the log names them,
-//! while the error of the session does not.
+//! Verifies clients' certificates, and records which ones were refused, because the log names them
+//! and the session's error does not.
 //!
-//! A handshake's step and the report of its failure happen on one thread without another handshake
-//! in between, so what was refused last on a thread belongs to the failure that is reported next. A
-//! step that was made on another thread brings its [`Refusal`] along.
+//! A handshake step and the report of its failure run on one thread, with no other handshake in
+//! between. So the thread's last recorded refusal belongs to the failure that is reported next. A
+//! step that ran on another thread returns its [`Refusal`].
 
 use super::trust::{self, Purpose, Rejection, TrustStore};
 use super::{handshake_signature, peer};
@@ -23,10 +23,10 @@ const MAX_SHOWN_CERTIFICATES: usize = 5;
 /// An error for which the TLS library sends the alert "bad certificate".
 const BAD_CERTIFICATE: CertificateError = CertificateError::NotValidForName;
 
-/// What the log says of a handshake that failed, beyond the error of the session.
+/// The details of a failed handshake for the log, beyond the session's error.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Refusal {
-    /// What the failure is called instead of what the session calls it.
+    /// A text that replaces the session's error.
     pub instead: Option<String>,
 }
 
@@ -36,17 +36,17 @@ thread_local! {
     };
 }
 
-/// What was refused last on this thread; tells it once.
+/// Takes and clears the last refusal recorded on this thread.
 pub(crate) fn take_refusal() -> Refusal {
     REFUSAL.with(|refusal| std::mem::take(&mut *refusal.borrow_mut()))
 }
 
-/// Makes this what was refused last on this thread.
+/// Records the last refusal on this thread.
 pub fn set_refusal(refusal: Refusal) {
     REFUSAL.with(|last| *last.borrow_mut() = refusal);
 }
 
-/// The failure that follows on this thread is called like this.
+/// Sets the text of the next failure reported on this thread.
 pub(crate) fn refuse_as(text: &str) {
     set_refusal(Refusal { instead: Some(text.to_owned()) });
 }
@@ -74,7 +74,7 @@ pub(super) fn reject<'a>(
 pub(crate) struct ClientVerifier {
     /// The authorities of the block.
     pub trust: TrustStore,
-    /// The names of the authorities that clients are told.
+    /// The CA names that are sent to clients.
     pub hints: Vec<DistinguishedName>,
     /// A client without a certificate is refused.
     pub is_mandatory: bool,

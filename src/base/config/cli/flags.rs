@@ -32,7 +32,7 @@ pub(super) struct Flags {
     pub tls_ca: String,
 }
 
-/// What a flag takes and does.
+/// The type of a flag's value, and the flag's effect.
 enum Setter {
     Text(fn(&mut Flags, String)),
     Number(fn(&mut Flags, i64)),
@@ -113,12 +113,12 @@ pub(super) struct Parsed {
     assignments: Vec<Assignment>,
     /// The names of the flags that were given, in lexical order.
     pub names: BTreeSet<String>,
-    /// What follows the flags.
+    /// The arguments after the flags.
     pub rest: Vec<String>,
 }
 
 impl Parsed {
-    /// Parses the arguments after the program's name, up to the first that is no flag.
+    /// Parses the arguments after the program's name, up to the first argument that is not a flag.
     ///
     /// # Errors
     /// The text of the error; the usage is printed after it.
@@ -180,7 +180,7 @@ impl Parsed {
         Ok(parsed)
     }
 
-    /// Sets everything that was given, leaving the rest as it is.
+    /// Applies the flags that were given, and leaves the other settings unchanged.
     pub(super) fn apply(&self, flags: &mut Flags) {
         for assign in &self.assignments {
             assign(flags);
@@ -196,8 +196,7 @@ fn parse_switch(text: &str) -> Option<bool> {
     }
 }
 
-/// A whole number, in another base if it has that base's prefix. Underscores may separate digits
-/// then.
+/// Parses an integer, with an optional base prefix. With a prefix, underscores may separate digits.
 fn parse_number(text: &str) -> Result<i64, &'static str> {
     let (negative, digits) = match text.strip_prefix(['-', '+']) {
         Some(digits) => (text.starts_with('-'), digits),

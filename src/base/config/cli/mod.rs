@@ -1,8 +1,8 @@
-//! The command line of `nats-server`: from arguments to what the process does.
+//! The command line of `nats-server`.
 //!
-//! [`evaluate`] reads flags and configuration file and returns an [`Action`]; it prints nothing
-//! and ends nothing. Flags are applied twice, before and after the file, since they name the file
-//! and also win over it.
+//! [`evaluate`] reads the flags and the configuration file, and returns an [`Action`]; it neither
+//! prints nor exits. Flags are applied twice, before and after the file, because they both name the
+//! file and override it.
 
 mod flags;
 mod help;
@@ -22,7 +22,7 @@ use flags::{Flags, Parsed};
 pub use help::{USAGE, tls_help, version};
 pub use redact::redact_arguments;
 
-/// The name that begins messages.
+/// The program name with which messages start.
 pub const PROGRAM: &str = "nats-server";
 
 /// The port that `--console` opens.
@@ -31,9 +31,9 @@ const CONSOLE_PORT: u16 = 8280;
 /// What the process is to do.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
-    /// Print and end.
+    /// Print a text and exit.
     Exit(Exit),
-    /// Signal another server. Success ends without output, failure with
+    /// Signal another server. On success the process exits without output, on failure with
     /// [`Exit::failure`].
     Signal(SignalRequest),
     /// Start the server.
@@ -50,7 +50,7 @@ pub enum Action {
     Recover(Box<Startup>),
 }
 
-/// Texts to print, and the status to end with.
+/// The texts to print, and the exit status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Exit {
     /// For standard output.
@@ -116,7 +116,7 @@ pub fn load_again(
 ) -> Result<Options, String> {
     match try_evaluate(arguments, environment, claims)? {
         Action::Run(startup) => Ok(startup.options),
-        // The same arguments have started the server.
+        // These cases do not occur, because the same arguments started the server.
         Action::Exit(_)
         | Action::Signal(_)
         | Action::Check(_)
@@ -133,7 +133,7 @@ fn try_evaluate(
 ) -> Result<Action, String> {
     let parsed = match Parsed::parse(arguments) {
         Ok(parsed) => parsed,
-        // The error comes last, where it is seen.
+        // Print the error last, where it is most visible.
         Err(error) => {
             let stderr = format!("{USAGE}{error}\n");
             return Ok(Action::Exit(Exit { stderr, code: 1, ..Exit::default() }));
@@ -265,7 +265,7 @@ fn signal(text: &str) -> Result<SignalRequest, String> {
     }
 }
 
-/// Applies the flags that stand for several options, in lexical order.
+/// Applies the flags that set several options at once, in lexical order.
 fn apply_groups(
     flags: &mut Flags,
     parsed: &Parsed,
@@ -319,8 +319,8 @@ fn routes(list: &str) -> Result<Vec<Url>, String> {
     list.split(',').enumerate().map(parse).collect()
 }
 
-/// TLS for clients from flags alone. What the file says about mapping users, pinned certificates
-/// and the handshake stays in force.
+/// Builds the client TLS options from the flags. The file's settings for user mapping, pinned
+/// certificates and the handshake stay in effect.
 fn tls_of_flags(flags: &Flags, environment: &dyn Environment) -> Result<TlsOptions, String> {
     if flags.tls_cert.is_empty() {
         return Err("TLS Server certificate must be present and valid".to_owned());
@@ -378,7 +378,7 @@ pub fn override_cluster(options: &mut Options) -> Result<(), String> {
     } else if port.is_empty() {
         return Err("unexpected EOF".to_owned());
     } else {
-        // The URL parser let nothing but digits through.
+        // The URL parser accepts only digits in a port.
         Port::new(port.parse().map_err(|_| {
             let port = quote(port);
             format!("strconv.ParseInt: parsing {port}: value out of range")
@@ -393,7 +393,7 @@ pub fn override_cluster(options: &mut Options) -> Result<(), String> {
             cluster.username = user.name;
             cluster.password = password;
         }
-        // Credentials of the file belong to the address of the file.
+        // The file's credentials apply only to the file's address.
         None => {
             cluster.is_login_discarded |= !cluster.username.is_empty();
             cluster.username.clear();
@@ -448,7 +448,7 @@ mod tests {
         for line in [["-h"], ["--help"], ["help"]] {
             assert_eq!(run(&line), Action::Exit(Exit::printing(USAGE)));
         }
-        // The error was the first line, above a page of help, and the exit status was 0.
+        // Regression check: the error was printed above a page of help, and the exit status was 0.
         let Action::Exit(exit) = run(&["--prot", "4333"]) else { panic!() };
         let said = exit.stderr.strip_prefix(USAGE).unwrap();
         assert_eq!(said, "flag provided but not defined: -prot\n  Did you mean --port?\n");

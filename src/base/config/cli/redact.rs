@@ -1,4 +1,4 @@
-//! Taking secrets out of the command line before it is shown anywhere.
+//! Removes secrets from the command line before it is displayed.
 
 /// What stands in for a secret.
 const REDACTED: &str = "[REDACTED]";

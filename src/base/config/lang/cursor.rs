@@ -32,9 +32,9 @@ impl<'t> Cursor<'t> {
         Location { line: self.line, column: self.column }
     }
 
-    /// The location that messages give for the token from `start` to here, whose content has
-    /// `length` bytes. It has the token's last line and its first column, plus the bytes that
-    /// decoding saved, so that a message equals the Go server's.
+    /// Returns the location that error messages report for the token from `start` to the cursor,
+    /// whose content has `length` bytes. To match the Go server, this is the token's last line, and
+    /// its first column plus the number of bytes removed by decoding.
     pub(super) fn locate(&self, start: Cursor<'t>, length: usize) -> Location {
         let saved = self.since(start).len().saturating_sub(length);
         Location { line: self.line, column: start.column + saved }

@@ -1,10 +1,10 @@
-//! What can be wrong with a configuration text. Operators search for these messages, so they equal
-//! the Go server's; the hints are additions.
+//! Syntax errors in a configuration. Operators search for these messages, so they equal the Go
+//! server's; the hints are additions.
 
 use super::cursor::Location;
 use std::fmt;
 
-/// Why a text is not a configuration.
+/// The reason why a text cannot be parsed as a configuration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
 pub struct LanguageError {
@@ -22,7 +22,7 @@ impl LanguageError {
         LanguageError { text, line: None, hint: None }
     }
 
-    /// This error as the file sees it that includes `path` on `line`.
+    /// Wraps this error for the file that includes `path` on `line`.
     pub(super) fn in_include(self, path: &str, line: usize) -> LanguageError {
         let text = format!("error parsing include file '{path}', {self}");
         LanguageError { text, line: Some(line), hint: self.hint }
@@ -41,7 +41,7 @@ impl LanguageError {
     }
 }
 
-/// Why a rule of the grammar has no result.
+/// The reason why a grammar rule failed.
 pub(super) enum Stop {
     /// The text breaks the rule, on the line of the cursor.
     Syntax(Mistake),

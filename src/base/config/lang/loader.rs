@@ -10,22 +10,22 @@ use super::value::{Kind, Table, Value};
 use crate::config::environment::{Environment, read};
 use crate::config::text;
 
-/// Levels of arrays and maps, through all includes and variables. Values are parsed, printed and
-/// dropped recursively.
+/// The maximum nesting of arrays and maps, across includes and variables. Values are parsed,
+/// printed and dropped recursively.
 pub(super) const MAX_DEPTH: usize = 500;
-/// Levels of includes; a file that includes itself ends here.
+/// The maximum nesting of includes. It stops a file that includes itself.
 const MAX_INCLUDE_DEPTH: usize = 64;
-/// Files read in all, as includes may double at each level.
+/// The maximum total number of files read, because includes may double at each level.
 const MAX_INCLUDED_FILES: usize = 10_000;
 /// Bytes a configuration may have with its variables and includes expanded.
 pub(super) const MAX_EXPANDED_BYTES: u64 = 256 * 1024 * 1024;
-/// Variables looked up in the environment in all, as those may refer to each other.
+/// The maximum total number of environment lookups, because variables may refer to each other.
 const MAX_ENVIRONMENT_LOOKUPS: usize = 100_000;
 
 /// Reads and parses a configuration file. Returns its table and the digest of its content.
 ///
 /// # Errors
-/// [`LanguageError`] with the text operators know; a file that cannot be read is one.
+/// [`LanguageError`] with the Go server's text, also for a file that cannot be read.
 pub fn parse_file(
     environment: &dyn Environment,
     path: &str,
@@ -40,12 +40,12 @@ pub fn parse_file(
 /// directory.
 ///
 /// # Errors
-/// [`LanguageError`] with the text operators know.
+/// [`LanguageError`] with the Go server's text.
 pub fn parse_text(environment: &dyn Environment, text: &[u8]) -> Result<Table, LanguageError> {
     parse(&mut Loader::new(environment), text, "")
 }
 
-/// Fetches and parses what a text refers to, and keeps all texts together within the bounds.
+/// Loads and parses the includes and variables of a text, and enforces the limits across all texts.
 pub(super) struct Loader<'e> {
     environment: &'e dyn Environment,
     /// The arrays and maps that are open, in all texts.
@@ -55,7 +55,7 @@ pub(super) struct Loader<'e> {
     environment_lookups: usize,
     /// The environment variables that are being parsed, outermost first.
     resolving: Vec<String>,
-    /// Whether an error has occurred that taking a variable as plain text would only hide.
+    /// Whether an error has occurred that must not be hidden by treating a variable as plain text.
     has_failed: bool,
 }
 
@@ -132,8 +132,8 @@ impl<'e> Loader<'e> {
         read(self.environment, file).map_err(|error| format!("{prefix}{error}"))
     }
 
-    /// Parses an environment variable as the value of an entry. If it is none, as with many
-    /// passwords, its text is the value.
+    /// Parses an environment variable as a value. If its text is not a valid value, as with many
+    /// passwords, the text is used as a string.
     fn look_up(&mut self, name: &str) -> Result<Option<Value>, String> {
         if self.resolving.iter().any(|outer| outer == name) {
             return Err(format!("variable reference cycle for '{name}'"));
@@ -155,7 +155,7 @@ impl<'e> Loader<'e> {
         self.resolving.pop();
 
         let text = content.trim_ascii();
-        // Files are included by configurations, not by variables.
+        // Only configuration files may include files; variables may not.
         let is_include = text.split(u8::is_ascii_whitespace).next() == Some(b"include");
         let value = match parsed {
             Err(error) if self.has_failed || is_include => return Err(error.to_string()),
@@ -171,8 +171,8 @@ impl<'e> Loader<'e> {
     }
 }
 
-/// Whether nothing of an environment variable's text is left out of the value read from it, but for
-/// quotes, escapes and comments. A password `a,b` would be cut to `a`.
+/// Returns whether the parsed value accounts for the variable's whole text, except for quotes,
+/// escapes and comments. Without this check, a password `a,b` would be cut to `a`.
 fn covers(value: &Value, text: &[u8]) -> bool {
     let written = match (&value.kind, &value.written) {
         (_, Some(written)) | (Kind::String(written), None) => written,

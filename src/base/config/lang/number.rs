@@ -20,7 +20,7 @@ struct Form {
 /// What may follow every form.
 const DELIMITERS: &str = " \t\r\n,;}\0";
 
-/// Takes a number, if one is next. One that is out of range is a string.
+/// Reads a number, if one is next. An out-of-range number is returned as a string.
 pub(super) fn read(cursor: &mut Cursor<'_>, in_array: bool) -> Option<Kind> {
     let forms = [
         Form { pattern: digits, delimiters: if in_array { "]" } else { "" }, value: integer_value },
@@ -68,7 +68,7 @@ pub(super) fn refuse_incomplete(cursor: &mut Cursor<'_>) -> Result<(), Mistake> 
     Err(mistake)
 }
 
-/// Takes all digits, and says whether there was one.
+/// Consumes all digits, and returns whether there were any.
 pub(super) fn digits(cursor: &mut Cursor<'_>) -> bool {
     !cursor.take_while(is_digit).is_empty()
 }
@@ -144,8 +144,8 @@ const ZEROS: [u32; 67] = [
     0x1fbf0,
 ];
 
-/// A digit of any script. All of them decide where a word ends, but only ASCII digits have a
-/// value.
+/// Returns whether `c` is a digit in any script. All digits affect where a word ends, but only
+/// ASCII digits have a value.
 pub(super) fn is_digit(c: char) -> bool {
     let code = u32::from(c);
     c.is_ascii_digit()

@@ -1,7 +1,8 @@
-//! The rules of docs/grammar.md that nest, as a recursive descent: document, entry, map, array.
+//! A recursive descent parser for the nesting rules of docs/grammar.md: document, entry, map and
+//! array.
 //!
-//! Each rule returns its value. Variables and includes are resolved where they stand, so the error
-//! that is reported is the first in the text.
+//! Each rule returns its value. Variables and includes are resolved where they occur, so the
+//! reported error is the first in the text.
 
 use super::brackets::Brackets;
 use super::cursor::{Cursor, END, Location};
@@ -167,7 +168,7 @@ impl Parser<'_, '_> {
     fn map(&mut self) -> Result<Kind, Stop> {
         self.enclosing.push(mem::take(&mut self.table));
         let outcome = self.map_entries();
-        // Also on failure, because a truncated document keeps its complete entries.
+        // Do this on failure too, because a truncated document keeps its complete entries.
         let parent = self.enclosing.pop().expect("each map removes only the table that it added");
         let table = mem::replace(&mut self.table, parent);
         outcome.map(|()| Kind::Table(Arc::new(table)))
@@ -192,7 +193,8 @@ impl Parser<'_, '_> {
 
         match self.cursor.peek() {
             ',' => Err(Mistake::NoValueInMap.into()),
-            // The key keeps waiting, and so gets the map that ends here, as in the Go server.
+            // The key stays pending, so its value becomes the map that ends here, as in the Go
+            // server.
             '}' => Ok(()),
             _ => self.value(false).and_then(|value| self.assign(value)),
         }
@@ -250,7 +252,7 @@ impl Parser<'_, '_> {
         check_size(self.table.bytes())
     }
 
-    /// Makes `value` one that stands at `at`, wherever it was defined.
+    /// Sets the position of `value` to `at`, regardless of where it was defined.
     fn located(&self, value: Value, at: Location) -> Result<Value, Stop> {
         // A variable adds levels that have no brackets here.
         if value.extent().depth + self.brackets.depth() >= MAX_DEPTH {
@@ -266,9 +268,9 @@ impl Parser<'_, '_> {
         check_size(self.table.bytes())
     }
 
-    /// The verdict on a text that ends between a key and its value.
+    /// Returns the result for a text that ends between a key and its value.
     fn end_after_key(&self, at: Location) -> Stop {
-        // One closing brace too many reads as a key, and is forgiven.
+        // One extra closing brace is read as a key, and is tolerated.
         if self.waiting_keys.last().is_some_and(|key| key.name == "}") {
             return Stop::Truncated(at);
         }

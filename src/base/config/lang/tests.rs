@@ -5,8 +5,8 @@ use super::{Kind, LanguageError, Table, Value, parse_text};
 use crate::config::environment::Environment;
 use std::io;
 
-/// Every file has one entry, `from`, with the file's path. The file `loop` and the variables `D`,
-/// `DD` and so on nest without end, eight maps at a time.
+/// A test environment. Every file has one entry, `from`, with the file's path. The file `loop` and
+/// the variables `D`, `DD` and so on nest endlessly, eight maps at a time.
 struct Files;
 
 impl Environment for Files {

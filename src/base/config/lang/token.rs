@@ -195,7 +195,8 @@ fn block<'t>(cursor: &mut Cursor<'t>) -> Result<(Scalar<'t>, Location), Mistake>
 
         let line_start = *cursor;
         if cursor.eat(")") && matches!(cursor.peek(), '\n' | END) {
-            // As the last byte of a text, the parenthesis belongs to the string for the Go server.
+            // If the parenthesis is the last byte of the text, the Go server includes it in the
+            // string.
             let end = if cursor.is_at_end() { *cursor } else { line_start };
             let text = end.since(start);
             return Ok((Scalar::String(text.to_vec()), end.locate(start, text.len())));
@@ -203,7 +204,7 @@ fn block<'t>(cursor: &mut Cursor<'t>) -> Result<(Scalar<'t>, Location), Mistake>
     }
 }
 
-/// Reads a word that is no number: a boolean, a variable or a string.
+/// Reads a word that is not a number: a boolean, a variable or a string.
 fn word<'t>(cursor: &mut Cursor<'t>) -> Result<(Scalar<'t>, Location), Mistake> {
     let start = *cursor;
     // The character after leading digits has no special meaning.

@@ -27,10 +27,10 @@ impl fmt::Display for Position {
 /// A value and where it comes from.
 #[derive(Clone, Debug)]
 pub struct Value {
-    /// What it is.
+    /// The type and content of the value.
     pub kind: Kind,
-    /// How a number, a switch or a time without quotes is written: where any text is allowed, that
-    /// text is meant. Also the text of an environment variable that is no value of the language.
+    /// The source text of an unquoted number, boolean or time, which is used where a key accepts
+    /// any text. Also the text of an environment variable that does not parse as a value.
     pub written: Option<Arc<[u8]>>,
     /// In a table the position of the key; in an array that of the value. Absent inside values
     /// from environment variables.
@@ -63,7 +63,7 @@ pub enum Kind {
 pub struct Datetime(DateTime);
 
 impl Datetime {
-    /// Parses `YYYY-MM-DDTHH:MM:SSZ`; `None` if that is no time.
+    /// Parses `YYYY-MM-DDTHH:MM:SSZ`. Returns `None` if it is not a valid time.
     #[must_use]
     pub fn parse(text: &str) -> Option<Datetime> {
         let year = text.get(0..4)?.parse().ok()?;
@@ -85,7 +85,7 @@ impl fmt::Display for Datetime {
 pub(super) struct Extent {
     /// Levels of nesting, 0 for a scalar.
     pub depth: usize,
-    /// About the bytes of its textual form.
+    /// The approximate size of its textual form in bytes.
     pub bytes: u64,
 }
 

@@ -62,7 +62,7 @@ pub struct SubjectPermission {
     pub deny: Vec<String>,
 }
 
-/// How far reply subjects may be published to.
+/// The limits on publishing to reply subjects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ResponsePermission {
     /// Messages per reply subject; negative for no limit.

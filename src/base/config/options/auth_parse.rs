@@ -23,7 +23,7 @@ pub(super) struct Authorization {
     pub password: Secret,
     pub token: Secret,
     pub timeout: Duration,
-    /// `None` without a `users` key, even an empty one.
+    /// `None` if there is no `users` key. An empty `users` list gives `Some`.
     pub users: Option<UserList>,
     pub default_permissions: Option<Arc<Permissions>>,
     pub callout: Option<AuthCallout>,
@@ -98,7 +98,7 @@ impl Loader<'_> {
         Ok(auth)
     }
 
-    /// An `authorization {}` block with nothing but one user or token. Errors end it.
+    /// Reads an `authorization {}` block that has only one user or token. An error ends the block.
     pub(super) fn simple_authorization(&mut self, block: &Value) -> SimpleAuthorization {
         let mut auth = SimpleAuthorization::default();
         let result = self.simple_authorization_into(&mut auth, block);
@@ -117,7 +117,7 @@ impl Loader<'_> {
                 "pass" | "password" => auth.password = self.free_text(value)?.into(),
                 "token" => auth.token = self.free_text(value)?.into(),
                 "timeout" => {
-                    // Anything but a number stands for one second.
+                    // A value that is not a number means one second.
                     #[expect(clippy::cast_precision_loss)]
                     let timeout = match value.kind {
                         Kind::Integer(number) => number as f64,
@@ -279,7 +279,7 @@ impl Loader<'_> {
         Ok(callout)
     }
 
-    /// `permissions {}`; `None` if it is not even a table or broke off.
+    /// Reads `permissions {}`. Returns `None` if it is not a table, or if an error ended the block.
     pub(super) fn permissions(&mut self, block: &Value) -> Option<Permissions> {
         let permissions = self.permissions_of(block);
         self.ok(permissions)

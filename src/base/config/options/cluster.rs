@@ -66,7 +66,7 @@ pub struct ClusterOptions {
     pub write_timeout: WriteTimeout,
 }
 
-/// What interest crosses a route.
+/// The subjects whose interest may cross a route.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RoutePermissions {
     /// Subjects this server asks its peers for.
@@ -94,7 +94,7 @@ impl Loader<'_> {
         Ok(interval)
     }
 
-    /// Sets the `name` of a `block`, unless a cluster cannot be called so.
+    /// Sets the `name` of a `block`, unless it is not a valid cluster name.
     pub(super) fn cluster_name(
         &mut self,
         block: &str,
@@ -112,7 +112,8 @@ impl Loader<'_> {
         Ok(())
     }
 
-    /// The `authorization` of a `block` that takes one user only; `None` after reporting more.
+    /// Reads the `authorization` of a `block` that accepts only one user. Reports an error and
+    /// returns `None` if it has more.
     pub(super) fn link_authorization(
         &mut self,
         block: &str,
@@ -139,7 +140,8 @@ impl Loader<'_> {
     ) -> Result<(), Diagnostic> {
         let fields = table_or(block, "Expected map to define cluster")?;
 
-        // Permissions of the block win over those of its authorization, wherever they stand.
+        // The block's permissions override those in its authorization, in whichever order they
+        // appear.
         let mut authorization_permissions = None;
         for (key, value) in fields.iter() {
             let cluster = &mut options.cluster;

@@ -7,8 +7,9 @@ use crate::config::text::SignedDuration;
 pub struct CompressionOptions {
     /// The mode.
     pub mode: CompressionMode,
-    /// With [`CompressionMode::S2Auto`]: round-trip times up to which a connection is not
-    /// compressed, compressed fast, better; above the last one best. Zero skips a level.
+    /// With [`CompressionMode::S2Auto`]: the round-trip times up to which a connection uses no,
+    /// fast and better compression. Above the last threshold it uses the best compression. Zero
+    /// skips a level.
     pub rtt_thresholds: Vec<SignedDuration>,
 }
 

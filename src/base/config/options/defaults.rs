@@ -1,4 +1,4 @@
-//! Defaults of everything nobody configured.
+//! The default values of the options.
 
 use super::Options;
 use super::account::DEFAULT_SYSTEM_ACCOUNT;
@@ -33,7 +33,7 @@ pub const ROUTE_MAX_PING_INTERVAL: Duration = Duration::from_secs(30);
 pub const GATEWAY_MAX_PING_INTERVAL: Duration = Duration::from_secs(15);
 /// Timeout of a TLS handshake.
 pub(crate) const TLS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Authentication without TLS; with TLS it is a second more than the handshake may take.
+/// The authentication timeout without TLS. With TLS, it is the handshake timeout plus one second.
 pub(crate) const AUTH_TIMEOUT: Duration = Duration::from_secs(2);
 /// Waiting for a TLS handshake with `handshake_first: auto`.
 pub(crate) const HANDSHAKE_FIRST_FALLBACK: Duration = Duration::from_millis(50);
@@ -57,7 +57,8 @@ pub(crate) const CONNECT_ERROR_REPORTS: i64 = 3600;
 pub(crate) const RECONNECT_ERROR_REPORTS: i64 = 1;
 /// Timeout of an account lookup.
 pub(crate) const ACCOUNT_FETCH_TIMEOUT: Duration = Duration::from_millis(1900);
-/// Syncing of stores with `sync_interval: always`, and if not configured.
+/// The sync interval of stores if none is configured, and the value shown with
+/// `sync_interval: always`.
 pub(crate) const SYNC_INTERVAL: Duration = Duration::from_secs(120);
 /// Queued JetStream API requests.
 pub(crate) const JETSTREAM_REQUEST_QUEUE_LIMIT: i64 = 10_000;
@@ -78,22 +79,22 @@ fn default_mode(compression: &mut CompressionOptions, mode: CompressionMode) {
     }
 }
 
-/// With TLS the handshake is part of the time an authentication may take.
+/// Returns the default authentication timeout, which includes the handshake if TLS is used.
 fn default_auth_timeout(tls: bool, tls_timeout: Duration) -> Duration {
     if tls { tls_timeout.saturating_add(Duration::from_secs(1)) } else { AUTH_TIMEOUT }
 }
 
 impl Options {
-    /// The interval of a link's pings and how many may be unanswered: its block's, else the
-    /// server's.
+    /// Returns a link's ping interval and maximum of unanswered pings: from its own block if set,
+    /// and otherwise from the server.
     #[must_use]
     pub fn link_pings(&self, interval: Duration, max: i64) -> (Duration, i64) {
         let interval = if interval.is_zero() { self.ping_interval } else { interval };
         (interval, if max > 0 { max } else { self.ping_max })
     }
 
-    /// Fills everything that is not configured with its default. Ports stay as they are, except
-    /// that clients are listened to on 4222.
+    /// Sets the default of every option that is not configured. Ports are left unchanged, except
+    /// that the client port defaults to 4222.
     pub fn apply_defaults(&mut self) {
         default_to(&mut self.host, HOST);
         let host = self.host.clone();

@@ -74,7 +74,8 @@ pub struct JetStreamOptions {
     pub shards: Option<usize>,
 }
 
-/// The default of `max_catchup_rate`. Two servers that refill a third take half of a gigabit link.
+/// The default of `max_catchup_rate`. At this rate, two servers that rebuild a third use half of a
+/// gigabit link.
 pub const DEFAULT_CATCHUP_RATE: usize = 32 << 20;
 
 /// The maximum number of shards of JetStream. Each has two threads or more, and every list of
@@ -157,7 +158,7 @@ pub struct JetStreamLimits {
     pub max_request_batch: i64,
     /// `max_ack_pending`.
     pub max_ack_pending: i64,
-    /// `default_max_consumers`: of a stream for which nobody else sets a limit.
+    /// `default_max_consumers`: the limit for a stream that has no other consumer limit.
     pub default_max_consumers: i64,
     /// `max_ha_assets`.
     pub max_ha_assets: i64,
@@ -243,7 +244,7 @@ impl Loader<'_> {
                     jetstream.sync_interval = if is_always {
                         SyncInterval::Always { shown: defaults::SYNC_INTERVAL }
                     } else if jetstream.sync_interval.is_always() {
-                        // The key's other spelling does not take `always` back.
+                        // The key's other spelling does not override `always`.
                         SyncInterval::Always { shown: self.duration(key, value)? }
                     } else {
                         SyncInterval::Every(self.duration(key, value)?)

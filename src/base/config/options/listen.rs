@@ -37,7 +37,7 @@ impl Port {
         self.0
     }
 
-    /// The port to bind: 0 for a random one, `None` if the number is no port.
+    /// Returns the port to bind: 0 for a random port, `None` if the number is not a valid port.
     #[must_use]
     pub fn to_bind(self) -> Option<u16> {
         if self.is_random() { Some(0) } else { u16::try_from(self.0).ok() }

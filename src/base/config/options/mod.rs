@@ -1,10 +1,10 @@
 //! The options of a server: one typed tree per configuration, with its defaults.
 //!
-//! Options come to be in layers: an empty tree, the command line's flags, the file, the flags
-//! again, then [`Options::apply_defaults`] fills what nobody set and
-//! [`validate`](crate::config::validate) checks what belongs together. Until the defaults are
+//! Options are built in layers: an empty tree, the command line's flags, the file, and the flags
+//! again. Then [`Options::apply_defaults`] fills in the unset options, and
+//! [`validate`](crate::config::validate) checks them against each other. Until the defaults are
 //! applied, zero, empty and `None` mean "not configured". Afterwards the tree is complete, lives in
-//! an `Arc<Options>` and does not change; a reload builds a new one and compares.
+//! an `Arc<Options>` and does not change; a reload builds a new tree and compares the two.
 
 pub mod account;
 pub mod auth;
@@ -84,7 +84,7 @@ pub struct Options {
     pub trace: bool,
     /// `trace_verbose`: trace the system account too.
     pub trace_verbose: bool,
-    /// `trace_headers`: of messages trace only the headers.
+    /// `trace_headers`: trace only the headers of messages.
     pub trace_headers: bool,
     /// `max_traced_msg_len` in bytes, 0 for no limit.
     pub max_traced_msg_len: i64,
@@ -267,7 +267,7 @@ pub enum LogFormat {
 }
 
 impl Options {
-    /// Returns the `tls {}` blocks of all ports and remotes, each with whom it is for.
+    /// Returns the `tls {}` blocks of all ports and remotes, each with the name of its owner.
     pub fn tls_blocks(&self) -> impl Iterator<Item = (&'static str, &TlsOptions)> {
         let ports = [
             ("clients", &self.tls),
@@ -297,8 +297,8 @@ impl Options {
         self.cluster.port.is_set() || self.gateway.port.is_set()
     }
 
-    /// Whether the server dials a leafnode connection for the system account that lets RAFT's
-    /// traffic in.
+    /// Returns whether the server has a leafnode remote for the system account that allows RAFT
+    /// traffic.
     pub fn shares_system_account_with_hub(&self) -> bool {
         let system = if self.system_account.is_empty() { "$SYS" } else { &self.system_account };
         let denies_raft =
@@ -309,9 +309,9 @@ impl Options {
         })
     }
 
-    /// Whether the server is told to join the JetStream domain of its hub, if that is its own. A
-    /// cluster does so unless `extension_hint` forbids it, a single server only if that asks for
-    /// it.
+    /// Returns whether the server is configured to join its hub's JetStream domain if both have the
+    /// same domain. A cluster joins unless `extension_hint` forbids it; a single server joins only
+    /// if `extension_hint` requests it.
     pub fn may_extend_domain(&self) -> bool {
         let hint = self.jetstream.extension_hint.to_lowercase();
         let is_wanted =

@@ -65,7 +65,7 @@ impl Loader<'_> {
             Kind::Bool(false) => options.mode = OcspMode::Never,
             Kind::Table(fields) => {
                 for (key, value) in fields.iter() {
-                    // A wrong type is reported where the whole option is.
+                    // A wrong type is reported at the position of the whole option.
                     let text = |value| string(value).map_err(|e| e.wrong_type_of_block(block));
                     match key {
                         "mode" => match text(value)?.to_lowercase().as_str() {
@@ -80,7 +80,7 @@ impl Loader<'_> {
                             }
                         },
                         "url" => options.override_urls = vec![text(value)?],
-                        // The Go server knows this key but can take no value for it.
+                        // The Go server knows this key, but accepts no value for it.
                         "urls" => {
                             let found = value.type_name();
                             let text = format!(
@@ -141,7 +141,7 @@ impl OcspCacheOptions {
                 }
                 "save_interval" => {
                     let interval = seconds(value).map_err(|error| {
-                        // The text of a malformed duration names the block of the peers.
+                        // The error text for a malformed duration names the peer block.
                         let (block, error) = match &error {
                             SecondsError::WrongType => ("OCSP peer cache", "unexpected type"),
                             SecondsError::Malformed(text) => ("tls peer", text.as_str()),

@@ -19,7 +19,7 @@ use std::time::Duration;
 const DEFAULT_REFRESH: Duration = Duration::from_secs(600);
 const MIN_REFRESH: Duration = Duration::from_secs(1);
 
-/// An OpenID Connect provider whose tokens let clients in.
+/// An OpenID Connect provider whose tokens authenticate clients.
 #[derive(Clone, Debug, PartialEq)]
 pub struct OidcOptions {
     /// `issuer`, exactly as tokens name it.
@@ -39,7 +39,7 @@ pub struct OidcOptions {
 pub struct KeySource {
     /// Where the key set is read from.
     pub location: KeyLocation,
-    /// `tls`: whom to trust there, if not the system's authorities.
+    /// `tls`: the CAs to trust for the fetch, instead of the system's.
     pub tls: Option<TlsOptions>,
     /// `refresh`.
     pub refresh: Duration,
@@ -48,7 +48,7 @@ pub struct KeySource {
 /// Where a key set is read from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeyLocation {
-    /// Where the discovery document of this issuer says.
+    /// The URL given in this issuer's discovery document.
     Discovery(String),
     /// `jwks_url`.
     Url(String),
@@ -56,7 +56,7 @@ pub enum KeyLocation {
     File(String, KeySet),
 }
 
-/// What users with certain claims become.
+/// A rule that assigns an account and permissions to users with certain claims.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct OidcRule {
     /// `match`: each claim must have one of its values.
@@ -69,8 +69,8 @@ pub struct OidcRule {
     pub rate_limit: RateLimit,
 }
 
-/// Whether keys may be fetched from there: whoever can change them on the way can log in as
-/// anybody.
+/// Returns whether keys may be fetched from this URL. An attacker who can modify them in transit
+/// can log in as any user.
 pub fn is_secure_url(text: &str) -> bool {
     Url::parse(text).is_ok_and(|url| {
         let host = url.hostname();

@@ -57,11 +57,11 @@ pub struct DirectoryResolver {
     pub directory: String,
     /// `limit`: most JWTs kept.
     pub limit: i64,
-    /// `ttl` of a cached JWT, `None` for ever. Only with a cache.
+    /// `ttl` of a cached JWT; `None` for no expiry. Only for a `cache` resolver.
     pub ttl: Option<Duration>,
-    /// `interval` between synchronisations. Only with a full one.
+    /// `interval` between synchronisations. Only for a `full` resolver.
     pub interval: Duration,
-    /// `allow_delete` and `hard_delete`. Only with a full one.
+    /// `allow_delete` and `hard_delete`. Only for a `full` resolver.
     pub delete: DeleteMode,
     /// `timeout` of a look-up.
     pub fetch_timeout: Duration,
@@ -79,7 +79,7 @@ pub enum DeleteMode {
     Hard,
 }
 
-/// How an operator JWT that stands in the configuration itself begins.
+/// The prefix that identifies an inline operator JWT in the configuration.
 const JWT_PREFIX: &str = "eyJ";
 
 impl Loader<'_> {
@@ -93,7 +93,7 @@ impl Loader<'_> {
         }
 
         let [operator] = options.operators.as_slice() else { return };
-        // What is configured explicitly wins, whether it stands before or after.
+        // Explicit settings take precedence, whether they appear before or after the operator.
         if options.account_resolver.is_none()
             && let Ok(server) = Url::parse(operator.claims.account_server_url.trim())
         {
@@ -279,7 +279,7 @@ impl Loader<'_> {
                 self.error(value, "preload map value should be a string JWT");
                 continue;
             };
-            // Whether it is expired and the like is found out when it is used.
+            // Expiry and other validity checks happen when the JWT is used.
             if self.claims.account(&jwt).is_err() {
                 self.error(value, "invalid account JWT");
                 continue;
@@ -307,8 +307,8 @@ fn url_with_slash(mut url: String) -> String {
     url
 }
 
-/// `MEM` or `URL(…)`, found anywhere in the text in any case. A URL that contains the former is
-/// taken for a memory resolver, as in the Go server.
+/// Recognises `MEM` or `URL(…)` anywhere in the text, case-insensitively. As in the Go server, a
+/// URL that contains `MEM` selects the memory resolver.
 fn resolver_from_text(text: &str) -> Result<Option<AccountResolver>, String> {
     let lower = text.to_ascii_lowercase();
     if lower.contains("mem") {

@@ -17,12 +17,12 @@ use crate::config::report::{ConfigError, Diagnostic, KeyPositions, Report};
 use crate::config::text::{SignedDuration, quote};
 
 impl Options {
-    /// Reads a configuration file into these options, on top of what is set already. Returns the
+    /// Reads a configuration file into these options, on top of the values already set. Returns the
     /// warnings.
     ///
     /// # Errors
-    /// [`ConfigError`] if the file cannot be read or parsed, or has errors. What was right is set
-    /// nevertheless.
+    /// [`ConfigError`] if the file cannot be read or parsed, or has errors. The valid settings are
+    /// applied nevertheless.
     pub fn load_file(
         &mut self,
         environment: &dyn Environment,
@@ -35,7 +35,7 @@ impl Options {
         self.load_table(environment, claims, path, &table)
     }
 
-    /// Reads a configuration that is no file, with JWTs decoded but not verified.
+    /// Reads a configuration from text, with JWTs decoded but not verified.
     ///
     /// # Errors
     /// [`ConfigError`] if the text cannot be parsed or has errors.
@@ -47,7 +47,7 @@ impl Options {
         self.load_text_with(environment, &UnverifiedClaims, text)
     }
 
-    /// Reads a configuration that is no file.
+    /// Reads a configuration from text.
     ///
     /// # Errors
     /// [`ConfigError`] if the text cannot be parsed or has errors.
@@ -84,8 +84,8 @@ impl Options {
             }
         }
 
-        // Accounts are connected to each other if nothing is wrong anywhere, and refer to options
-        // of the top level: they come last.
+        // Read accounts last: they refer to top-level options, and are linked to each other only if
+        // there are no other errors.
         let is_accounts = |key: &str| key.eq_ignore_ascii_case("accounts");
         for (key, value) in table.iter().filter(|(key, _)| !is_accounts(key)) {
             let result = loader.top_level(self, key, value);
@@ -277,7 +277,7 @@ impl Loader<'_> {
                 };
                 options.default_js_domain.clear();
                 for (account, domain) in domains.iter() {
-                    // A wrong type is reported where the whole option is.
+                    // A wrong type is reported at the position of the whole option.
                     let domain =
                         self.free_text(domain).map_err(|e| e.wrong_type_of_block(value))?;
                     options.default_js_domain.insert(account.to_owned(), domain);

@@ -30,8 +30,8 @@ pub struct WebsocketOptions {
     pub pass_cookie: String,
     /// `token_cookie`.
     pub token_cookie: String,
-    /// `authorization_header`, which the Go server does not have: a bearer token in the upgrade
-    /// logs in.
+    /// `authorization_header`, which the Go server does not have: accept a bearer token in the
+    /// upgrade request as a login.
     pub authorization_header: bool,
     /// `console`, which the Go server does not have: the port also serves the console.
     pub console: bool,

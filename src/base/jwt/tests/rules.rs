@@ -48,13 +48,13 @@ fn every_list_of_a_template_is_filled() {
     assert_eq!(sorted(filled.publish.allow), all(both, &["floor.1", "floor.2", "floor.3"]));
     assert_eq!(sorted(filled.publish.deny), all(both, &["free", "paid"]));
     assert_eq!(filled.subscribe.allow.unwrap_or_default(), Vec::<String>::new());
-    // A list of which nothing is left must not allow everything.
+    // An allow list that has become empty must not allow everything.
     assert_eq!(filled.subscribe.deny, texts(&["AKEY.shop.user.UKEY.ada", ">"]));
     let mut publish = publish;
     publish.deny.get_or_insert_default().push("{{tag(absent)}}".to_owned());
     let error = fill(publish, subscribe).unwrap_err();
     assert!(error.contains("generated invalid subject"), "{error}");
-    // A place may be a part of a token.
+    // A placeholder may be part of a token.
     let inline = lists(&["$JS.API.STREAM.INFO.KV_{{tag(bucket)}}"], &[]);
     let filled = fill(inline, SubjectLists::default()).unwrap();
     assert_eq!(filled.permissions.publish.allow, texts(&["$JS.API.STREAM.INFO.KV_a"]));
@@ -85,7 +85,7 @@ fn operations_that_are_none_make_the_template_invalid_wherever_they_stand() {
     }
 }
 
-/// Such a user got `d.*.>`: what belongs to all others.
+/// Regression test: such a user got `d.*.>`, which covers the subjects of all other users.
 #[test]
 fn a_user_whose_name_is_a_wildcard_gets_nothing_by_it() {
     for name in ["*", ">", "a.*", "*.b", "a.>"] {
@@ -131,7 +131,8 @@ fn allowed_for(name: &str, entry: &str) -> Result<Vec<String>, String> {
     Ok(filled.permissions.publish.allow.unwrap_or_default())
 }
 
-/// A name that consisted of placeholders grew with each one that the template had.
+/// Regression test: a name that consisted of placeholders grew with each placeholder in the
+/// template.
 #[test]
 fn a_template_is_filled_in_one_pass() {
     for (name, entry, expected) in [

@@ -1,17 +1,17 @@
-//! Whether an import would lead back to the account that has it. Accounts are known by
-//! a number here, so that configured and running ones can be searched alike.
+//! Detects import cycles. Accounts are identified by number here, so that the same search works for
+//! configured and running accounts.
 
 use std::collections::{HashSet, VecDeque};
 
-/// Imports followed one behind the other before the search gives up.
+/// The maximum length of a chain of imports that the search follows.
 const MAX_DEPTH: usize = 1024;
 
 /// An account with its number.
 pub type Numbered<A> = (usize, A);
 
-/// Follows a subject from the account that exports it through what each account imports. `imports`
-/// gives the exporters of an account's imports that have to do with the subject, and the subject
-/// that goes on to them.
+/// Follows a subject from its exporting account through each account's imports. `imports` returns
+/// the exporters of an account's imports that overlap the subject, each with the subject to follow
+/// there.
 ///
 /// # Errors
 /// The text for the operator.
@@ -21,7 +21,7 @@ pub fn check<A>(
     subject: &[u8],
     imports: impl Fn(&A, &[u8]) -> Vec<(Numbered<A>, Vec<u8>)>,
 ) -> Result<(), String> {
-    // Many ways may lead to one account: each subject is followed from there once.
+    // Many paths may lead to one account, so follow each subject from there only once.
     let mut seen = HashSet::new();
     let mut ahead = VecDeque::from([(exporter.1, subject.to_vec(), 1)]);
     while let Some((account, subject, depth)) = ahead.pop_front() {

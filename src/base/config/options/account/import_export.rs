@@ -1,7 +1,7 @@
-//! Reading what accounts share: `exports` and `imports`.
+//! Parses `exports` and `imports`.
 //!
-//! Whether an entry is about a stream or a service may stand anywhere in it, so an entry is read
-//! whole before it is judged.
+//! The key that makes an entry a stream or a service may appear anywhere in it, so an entry is read
+//! completely before it is validated.
 
 use super::{
     AccountOptions, ResponseType, ServiceExport, ServiceImport, ServiceLatency, StreamExport,
@@ -12,13 +12,13 @@ use crate::config::load::{Loader, array, boolean, integer, string, table_or};
 use crate::config::report::Diagnostic;
 use crate::config::text::{self, quote};
 
-/// What an entry of either list is about.
+/// Whether an export or import is a stream or a service.
 enum Shared {
     Stream(String),
     Service(String),
 }
 
-/// A directive for services, and where it stands.
+/// A setting that applies only to services, with its position.
 struct Directive<'v, T> {
     value: T,
     at: &'v Value,

@@ -1,8 +1,7 @@
-//! Connecting imports with exports.
+//! Matches imports with exports.
 //!
-//! The accounts of a running server do this again with their own data structures. The
-//! configuration does it to refuse what could not work: imports of nothing, imports that are not
-//! authorized, cycles.
+//! The accounts of a running server repeat this with their own data structures. The configuration
+//! does it to reject imports without a matching export, unauthorized imports, and cycles.
 
 use super::cycle::{self, Numbered};
 use super::subject_index::SubjectIndex;
@@ -24,9 +23,9 @@ const INVALID_SUBJECT: &str = "sublist: invalid subject";
 struct LinkedImport {
     /// The exporting account.
     account: usize,
-    /// For a service the subject here; for a stream the subject there.
+    /// The importer's subject for a service; the exporter's subject for a stream.
     from: String,
-    /// For a service the subject there; for a stream the subject here.
+    /// The exporter's subject for a service; the importer's subject for a stream.
     to: String,
 }
 
@@ -92,7 +91,7 @@ impl Exports {
 
 struct Linker<'o> {
     accounts: &'o [AccountOptions],
-    /// Of several accounts of one name the last is meant.
+    /// If several accounts have the same name, the last one is used.
     by_name: HashMap<&'o str, usize>,
     exports: Vec<Exports>,
     streams: Vec<LinkedImports>,
@@ -165,7 +164,7 @@ fn import_error(kind: &str, account: &str, subject: &str, reason: ImportError) -
     }
 }
 
-/// The token an account name is expected at must be a wildcard.
+/// Checks that the token at the account token position is a wildcard.
 fn check_token_position(subject: &str, position: u64) -> Result<(), &'static str> {
     if position == 0 {
         return Ok(());
@@ -177,14 +176,14 @@ fn check_token_position(subject: &str, position: u64) -> Result<(), &'static str
     }
 }
 
-/// Whether a message can go from one subject to the other and back, as imports need. The wildcards
-/// of `to` stand for those of `from` in order where it does not number them itself.
+/// Checks that a message can be mapped from one subject to the other and back, as imports require.
+/// Unnumbered wildcards in `to` correspond to the wildcards in `from`, in order.
 fn check_reversible(from: &str, to: &str) -> Result<(), TransformError> {
     let numbered = transform_tokenize(to.as_bytes());
     SubjectTransform::new_strict(from.as_bytes(), &numbered).map(|_| ())
 }
 
-/// The subject with wildcards in the place of references to wildcards.
+/// Returns the subject with its wildcard references replaced by wildcards.
 fn with_wildcards(subject: &str) -> String {
     let (subject, _) = transform_untokenize(subject.as_bytes());
     String::from_utf8_lossy(&subject).into_owned()
@@ -216,7 +215,7 @@ fn check_service_export(
         })
     };
 
-    // Measurements must not be requests of the service that is measured.
+    // Latency results must not be published to the measured service itself.
     let error = if !is_valid_publish_subject(results.as_bytes()) || exported(results) {
         "invalid publish subject"
     } else if export.response_type != super::ResponseType::Singleton {
@@ -243,8 +242,8 @@ impl Linker<'_> {
         self.accounts.get(account).map_or("", |account| account.name.as_str())
     }
 
-    /// Whether the export that has the subject admits the importer. `terms` gives the accounts and
-    /// the token position of the export at an index of `exports`.
+    /// Returns whether the export that covers the subject allows the importer. `terms` returns the
+    /// accounts and the token position of the export at an index of `exports`.
     fn may_import<'e>(
         &self,
         importer: usize,
@@ -330,7 +329,7 @@ impl Linker<'_> {
         Ok(())
     }
 
-    /// The imports of streams that bring the subject to an account.
+    /// Returns the stream imports that deliver the subject to an account.
     fn streams_behind(&self, account: usize, to: &[u8]) -> Vec<(Numbered<usize>, Vec<u8>)> {
         let exports = self.exports.get(account);
         if exports.is_none_or(|exports| exports.streams.covering(to).is_none()) {
@@ -392,7 +391,7 @@ impl Linker<'_> {
         Ok(())
     }
 
-    /// The imports of services that take the subject on from an account.
+    /// Returns the service imports that forward the subject from an account.
     fn services_behind(&self, account: usize, from: &[u8]) -> Vec<(Numbered<usize>, Vec<u8>)> {
         let linked = self.services.get(account).into_iter().flat_map(|l| l.colliding(from));
         linked.filter_map(|linked| linked.behind(from, &linked.to, &linked.from)).collect()

@@ -112,7 +112,7 @@ fn map_weight(value: &Value) -> Result<u8, Diagnostic> {
             text::parse_integer("Atoi", digits).map_err(|_| invalid(quote(digits)))?
         }
         _ => {
-            // The newline is part of the known text.
+            // The Go server's text includes the newline.
             let text = format!("Unknown entry type for weight of {value}\n");
             return Err(Diagnostic::at(value, text));
         }

@@ -98,7 +98,8 @@ pub struct JetStreamAccountLimits {
 pub struct Mapping {
     /// The subject mapped, possibly with wildcards.
     pub source: String,
-    /// Where it goes. What the weights leave of 100 stays with the source.
+    /// The destinations. If their weights add up to less than 100, the remaining messages keep the
+    /// source subject.
     pub destinations: Vec<MapDestination>,
 }
 
@@ -217,11 +218,11 @@ pub struct ServiceLatency {
 pub struct StreamImport {
     /// The exporting account.
     pub account: String,
-    /// The subject exported there.
+    /// The subject in the exporting account.
     pub subject: String,
-    /// `prefix` put in front of the subject here; empty for none.
+    /// `prefix`: prepended to the subject in the importing account; empty for none.
     pub prefix: String,
-    /// `to`: the subject here; empty for the same as there.
+    /// `to`: the subject in the importing account; empty to keep the exporter's subject.
     pub to: String,
     /// `allow_trace`.
     pub allow_trace: bool,
@@ -232,9 +233,9 @@ pub struct StreamImport {
 pub struct ServiceImport {
     /// The exporting account.
     pub account: String,
-    /// The subject there.
+    /// The subject in the exporting account.
     pub subject: String,
-    /// The subject requests are sent to here.
+    /// The subject to which requests are sent in the importing account.
     pub to: String,
     /// `share`: tell the service about the requesting connection.
     pub share: bool,

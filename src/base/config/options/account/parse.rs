@@ -29,8 +29,8 @@ impl Loader<'_> {
             _ => Ok(()),
         };
         self.ok(result);
-        // Imports refer to exports of any account, so they are checked when all are known, and
-        // only if everything else is right.
+        // Imports may refer to any account's exports, so they are checked once all accounts are
+        // known, and only if there are no other errors.
         if self.report.errors.is_empty() {
             let errors = super::link::check(options, first);
             self.report.errors.extend(errors.into_iter().map(|text| Diagnostic::at(block, text)));
@@ -339,7 +339,7 @@ fn trace_sampling(key: &str, value: &Value) -> Result<u8, Diagnostic> {
 
     match u8::try_from(number) {
         Ok(sampling @ 1..=100) => Ok(sampling),
-        // The misspelling is part of the known text.
+        // The Go server's text has this misspelling.
         _ => Err(Diagnostic::at(
             value,
             format!("Ttrace destination sampling value {number} is invalid, needs to be [1..100]"),

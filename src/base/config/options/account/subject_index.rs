@@ -1,6 +1,5 @@
-//! Finds among the subjects of many exports or imports those that have to do with another one,
-//! without a comparison with each of them. Accounts may have thousands, and so may those that
-//! import from them.
+//! Finds the exports or imports whose subjects overlap a given subject, without comparing it with
+//! each of them. An account may have thousands of exports, and its importers thousands of imports.
 
 use ::sublist::gsl::GenericSublist;
 use ::sublist::subject::is_subset_match;
@@ -8,7 +7,7 @@ use ahash::RandomState;
 use jetstream_util::work_counter;
 use std::collections::HashMap;
 
-/// The subjects of a list, for finding their indexes in it.
+/// An index from the subjects of a list to their positions.
 #[derive(Clone, Debug, Default)]
 pub struct SubjectIndex {
     subjects: Vec<Box<[u8]>>,
@@ -33,7 +32,7 @@ impl SubjectIndex {
         self.last.get(subject).copied()
     }
 
-    /// The first index whose subject matches all that `subject` matches.
+    /// Returns the first index whose subject matches every subject that `subject` matches.
     #[must_use]
     pub fn covering(&self, subject: &[u8]) -> Option<usize> {
         let mut first = None;

@@ -1,4 +1,4 @@
-//! Reading `leafnodes {}` but for its remotes.
+//! Parses `leafnodes {}`, except for its remotes.
 
 use super::{LeafNodeOptions, LeafUser};
 use crate::config::lang::Value;

@@ -217,7 +217,8 @@ impl Loader<'_> {
 }
 
 impl RemoteLeafOptions {
-    /// What tells this remote from others, across reloads. Contains secrets: for comparing only.
+    /// Returns a key that identifies this remote across reloads. It contains secrets, so use it
+    /// only for comparison.
     #[must_use]
     pub fn identity(&self) -> String {
         let optional = match (self.credentials.as_str(), self.nkey.expose()) {
@@ -359,7 +360,7 @@ mod tests {
     use super::*;
     use std::io;
 
-    /// Without a home directory where there is none.
+    /// Test variables with an optional home directory.
     struct Variables(Option<&'static str>);
 
     impl Environment for Variables {
@@ -420,7 +421,7 @@ mod tests {
             ..RemoteLeafOptions::default()
         };
         assert_eq!(remote.safe_name(), r#"urls=[], account="A", credentials="a.creds""#);
-        // Names in quotes cannot be mistaken for one another.
+        // Quoting keeps different names distinguishable.
         let named = |account: &str, credentials: &str| RemoteLeafOptions {
             local_account: account.to_owned(),
             credentials: credentials.to_owned(),

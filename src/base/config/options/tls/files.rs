@@ -1,5 +1,5 @@
-//! The files a `tls {}` block names: read once, when the configuration is, and checked: what cannot
-//! be used is an error of the configuration.
+//! Reads and checks the files that a `tls {}` block names, once, while the configuration is loaded.
+//! An unusable file is a configuration error.
 
 use super::{CertificatePair, TlsOptions};
 use crate::config::environment::{self, Environment};

@@ -32,7 +32,7 @@ pub struct TlsOptions {
     pub insecure: bool,
     /// `handshake_first`: the TLS handshake comes before the first INFO.
     pub handshake_first: bool,
-    /// How long to wait for a handshake before INFO is sent after all; zero never falls back.
+    /// How long to wait for a handshake before falling back to sending INFO; zero never falls back.
     pub handshake_first_fallback: Duration,
     /// `timeout` of the handshake, zero if not configured.
     pub timeout: Duration,
@@ -214,7 +214,7 @@ pub struct OcspPeerOptions {
     pub allow_when_ca_unreachable: bool,
     /// `cache_ttl_when_next_update_unset`.
     pub ttl_when_next_update_unset: Duration,
-    /// Whether intermediate authorities need a good status too. No key of the configuration.
+    /// Whether intermediate CAs need a good status too. This is not a configuration key.
     pub checks_issuers: bool,
 }
 

@@ -132,7 +132,7 @@ impl TlsOptions {
                         Kind::Bool(verify) => {
                             OcspPeerOptions { verify: *verify, ..OcspPeerOptions::default() }
                         }
-                        // The error of the inner block is reported inside of one of the outer.
+                        // The inner block's error is nested in an error of the outer block.
                         Kind::Table(fields) => ocsp_peer(fields)
                             .map_err(|error| Diagnostic::at(value, error.to_string()))?,
                         _ => {
