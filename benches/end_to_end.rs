@@ -6,16 +6,16 @@
 //! server's CPU time per message from `/proc`. Arguments select scenarios by a part of their name;
 //! `--test` runs each of them briefly.
 //!
-//! What accounts, permissions and imports cost a connection that uses none of them is the
+//! The overhead of accounts, permissions and imports for a connection that uses none of them is the
 //! difference between `fan_out` and `imports/fan_out`:
 //!
 //! ```text
 //! cargo bench --bench end_to_end -- subs=1/size=16
 //! ```
 //!
-//! For other generators, `--write=<directory>` writes the
-//! configurations `plain.conf`, `imports.conf` and `tls.conf` there, the last one with its files:
-//! clients without credentials are let in by all of them.
+//! For other load generators, `--write=<directory>` writes the configurations `plain.conf`,
+//! `imports.conf` and `tls.conf` there, the last with its certificate files. All of them admit
+//! clients without credentials.
 
 mod support;
 
@@ -34,7 +34,7 @@ use support::Fallible;
 /// How a server is configured.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Setup {
-    /// Not at all.
+    /// The default configuration.
     Plain,
     /// Accounts with exports and users with permissions; the account of the clients imports a
     /// thousand streams and a thousand services, of which they use none.
@@ -42,7 +42,7 @@ enum Setup {
     Tls,
 }
 
-/// Streams, and services, that the account of the clients imports.
+/// The number of streams, and of services, that the clients' account imports.
 const IMPORTS: usize = 1000;
 
 /// An authority and the certificate of a server that it issued.
@@ -93,7 +93,7 @@ impl Setup {
             Setup::Imports => {
                 let mut imports = String::new();
                 for n in 0..IMPORTS {
-                    // A string takes every write.
+                    // Writing to a `String` cannot fail.
                     let _ = write!(
                         imports,
                         "    {{service: {{account: SHARES, subject: service.{n}}}, to: ask.{n}}}\n    \
@@ -127,7 +127,7 @@ fn write_configurations(dir: &Path) -> Fallible<()> {
 
 struct Server {
     process: support::Server,
-    /// How clients encrypt, if they do.
+    /// The clients' TLS configuration, if TLS is used.
     tls: Option<Arc<ClientConfig>>,
     /// The files of its configuration.
     _dir: tempfile::TempDir,
@@ -138,7 +138,7 @@ struct Server {
 struct Target {
     address: SocketAddr,
     tls: Option<Arc<ClientConfig>>,
-    /// Of the configuration; without one, clients come without credentials.
+    /// A user from the configuration; with `None`, clients connect without credentials.
     user: Option<&'static str>,
 }
 
@@ -200,7 +200,7 @@ impl Client {
         Ok(self.stream.flush()?)
     }
 
-    /// PING, and everything up to its PONG is thrown away.
+    /// Sends PING, and discards all input up to the PONG.
     fn sync(&mut self) -> Fallible<()> {
         self.send("PING\r\n")?;
         let mut seen = Vec::new();
@@ -261,12 +261,12 @@ fn flow(server: &Server, subs: usize, size: usize, messages: usize) -> Fallible<
     way.flow(subs, size, messages)
 }
 
-/// From whom to whom messages go.
+/// The publisher and subscribers of a scenario.
 struct Way {
     from: Target,
     subject: &'static str,
     to: Target,
-    /// The subject under which the subscribers get them.
+    /// The subject on which the subscribers receive the messages.
     seen_as: &'static str,
 }
 
@@ -294,13 +294,13 @@ impl Way {
     }
 }
 
-/// A user with permissions publishes what others read.
+/// The publisher is a user with permissions.
 fn user_publishes(server: &Server, size: usize, messages: usize) -> Fallible<usize> {
     let (subject, from) = ("bench.subject", server.target_of("limited"));
     Way { from, subject, to: server.target(), seen_as: subject }.flow(1, size, messages)
 }
 
-/// A user reads who may not read other subjects than this one.
+/// The subscriber is a user who may subscribe only to this subject.
 fn user_reads(server: &Server, size: usize, messages: usize) -> Fallible<usize> {
     let (subject, to) = ("bench.subject", server.target_of("limited"));
     Way { from: server.target(), subject, to, seen_as: subject }.flow(1, size, messages)
@@ -363,7 +363,7 @@ const SCENARIOS: &[Scenario] = &[
 
 fn main() -> Fallible<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    // Cargo says `--bench` when it is to measure.
+    // Cargo passes `--bench` when it runs benchmarks.
     let given = |flag: &str| arguments.iter().any(|a| a == flag);
     let brief = given("--test") || !given("--bench");
     if let Some(dir) = arguments.iter().find_map(|a| a.strip_prefix("--write=")) {

@@ -3,7 +3,7 @@
 //! `fan_out/subs=N/size=S` is the cost of one published message with N subscribers; the bytes are
 //! handed over to the egress queues every thousand messages, as after a read batch, and dropped.
 
-#![allow(missing_docs)] // The functions that criterion's macros make have none.
+#![allow(missing_docs)] // The functions that criterion's macros generate have no docs.
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use eventloop::{

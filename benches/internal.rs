@@ -1,7 +1,7 @@
-//! What a message costs on its way to a part of this server: matched, staged, handed over in
-//! batches, received and looked at, on one thread.
+//! The cost of delivering a message to an internal client: matching, staging, handing over in
+//! batches, receiving and inspecting it, on one thread.
 
-#![allow(missing_docs)] // The functions that criterion's macros make have none.
+#![allow(missing_docs)] // The functions that criterion's macros generate have no docs.
 
 use criterion::{BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use eventloop::Stager;

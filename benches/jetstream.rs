@@ -1,12 +1,11 @@
-//! JetStream where there is much of something: consumers on one stream, filters of one consumer,
-//! keys, clients of a work queue, consumers that lag behind or are idle, streams; and where there
-//! is one message at a time.
+//! JetStream at scale: many consumers on one stream, filters of one consumer, keys, clients of a
+//! work queue, lagging or idle consumers, and streams. Also one message at a time.
 //!
 //! Starts the release binary (or `NATS_SERVER_BIN`, to measure another server of the same protocol)
-//! with an empty store, drives it over loopback sockets and prints what it took: processor time a
-//! message, resident memory, the time until it is ready again. Arguments select scenarios by a part
-//! of their name; `--test` runs each of them briefly. `BENCH_STORAGE` is `memory` (or `file`) for
-//! the streams that are consumed from, `BENCH_SYNC` the `sync_interval` of the server.
+//! with an empty store, drives it over loopback sockets, and prints the processor time per message,
+//! the resident memory, and the time to restart. Arguments select scenarios by a part of their
+//! name; `--test` runs each of them briefly. `BENCH_STORAGE` is `memory` (or `file`) for the
+//! streams that are consumed from, and `BENCH_SYNC` is the server's `sync_interval`.
 
 mod support;
 
@@ -36,8 +35,8 @@ fn report(label: &str, what: &str, server: &Server, cpu: f64, began: Instant, co
     println!("{label}: {micros:.2} us of CPU a {what}, {rate:.0} a second");
 }
 
-/// Publishes on a thousand subjects in turn and waits for the deliveries of push consumers. What
-/// they get of streams that keep only what is needed is acknowledged.
+/// Publishes on a thousand subjects in turn, and waits for the deliveries of push consumers.
+/// Deliveries are acknowledged if the stream's retention depends on acknowledgements.
 fn deliveries(
     label: &str,
     retention: &str,
@@ -50,7 +49,7 @@ fn deliveries(
     let mut client = Client::open(server.address, "SUB inbox 1\r\n")?;
     let retained = format!(r#","retention":"{retention}""#);
     client.requests(1, std::iter::once(stream("S", &storage(), &retained)))?;
-    // Consumers deliver to those who listen to their subject itself.
+    // A consumer delivers only to a subscription on its exact deliver subject.
     let subject = |body: &str| {
         let found = body.split("\"deliver_subject\":\"").nth(1);
         found.and_then(|rest| rest.split('"').next()).unwrap_or_default().to_owned()
@@ -84,13 +83,13 @@ fn deliveries(
     }
     client.stream.write_all(batch.as_bytes())?;
     reading.join().map_err(|_| "the reader failed")??;
-    // The acknowledgements have been dealt with when this is answered.
+    // When this request is answered, the acknowledgements have been processed.
     client.requests(1, std::iter::once(("$JS.API.STREAM.INFO.S".to_owned(), String::new())))?;
     report(label, "delivery", &server, cpu, began, expected);
     Ok(())
 }
 
-/// One acknowledged publish after the other, to a stream in files.
+/// Sequential acknowledged publishes to a file stream.
 fn lone_publishes(messages: usize) -> Fallible<()> {
     let dir = tempfile::tempdir()?;
     let server = Server::start(dir.path())?;
@@ -110,7 +109,7 @@ fn lone_publishes(messages: usize) -> Fallible<()> {
     Ok(())
 }
 
-/// A bucket as the clients make them: puts, then gets, in scattered order.
+/// A key-value bucket as client libraries create it: puts, then gets, in scattered order.
 fn bucket(keys: usize, operations: usize) -> Fallible<()> {
     let dir = tempfile::tempdir()?;
     let server = Server::start(dir.path())?;
@@ -152,7 +151,7 @@ fn work_queue(clients: usize, messages: usize) -> Fallible<()> {
         let number = taken % clients;
         let message = workers[number].message()?;
         let ack = format!("PUB {} 4\r\n+ACK\r\n", message.reply);
-        // The last ones ask for nothing more.
+        // The last requests are not followed by another pull.
         let more = if taken + clients < messages { next(number) } else { String::new() };
         workers[number].stream.write_all((ack + &more).as_bytes())?;
     }
@@ -160,8 +159,7 @@ fn work_queue(clients: usize, messages: usize) -> Fallible<()> {
     Ok(())
 }
 
-/// Clients that lag behind, each in another place of a stream in files, take its messages two
-/// hundred at a time.
+/// Lagging clients, each at a different position in a file stream, fetch 200 messages at a time.
 fn lagging(consumers: usize, stored: usize, messages: usize) -> Fallible<()> {
     const BATCH: usize = 200;
     let dir = tempfile::tempdir()?;

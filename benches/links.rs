@@ -1,5 +1,5 @@
-//! Two servers and what `compare.py` does not measure between them: compressed messages, fan-out
-//! behind a route, interest that reaches a new peer, and the memory of many leafnodes.
+//! Measures the traffic between two servers that `compare.py` does not cover: compressed messages,
+//! fan-out behind a route, interest propagation to a new peer, and the memory of many leafnodes.
 //!
 //! Prints the rate, and the CPU time of both servers together per message. `NATS_SERVER_BIN`
 //! measures another server of the same protocol; arguments select scenarios by a part of their
@@ -19,7 +19,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 use support::{Fallible, Server};
 
-/// Two servers that are connected in that way. Behind a `+` stands the mode of compression.
+/// Starts two servers with that kind of link. A compression mode may follow a `+`.
 fn pair(way: &str) -> Fallible<[Server; 2]> {
     let (first, second) = (reserved_address(), reserved_address());
     let (way, mode) = way.split_once('+').unwrap_or((way, "off"));
@@ -58,7 +58,7 @@ impl Client {
         Ok(client)
     }
 
-    /// PING, and everything up to its PONG.
+    /// Sends PING, and returns all input up to the PONG.
     fn sync(&mut self) -> Fallible<Vec<u8>> {
         self.0.write_all(b"PING\r\n")?;
         let (mut seen, mut chunk) = (Vec::new(), [0; 4096]);
@@ -85,7 +85,7 @@ impl Client {
     }
 }
 
-/// Waits until a request finds somebody who takes it, and returns how long that took.
+/// Waits until a request has a responder, and returns how long that took.
 fn reach(from: &Server, subject: &str) -> Fallible<Duration> {
     let (mut client, begun) = (Client::open(from)?, Instant::now());
     client.0.write_all(b"SUB probe 1\r\n")?;
@@ -105,7 +105,7 @@ fn cpu(servers: &[Server; 2]) -> f64 {
     servers[0].cpu() + servers[1].cpu()
 }
 
-/// One publisher here, one subscriber there.
+/// One publisher on one server, and one subscriber on the other.
 fn messages(way: &str, size: usize, count: usize) -> Fallible<String> {
     let servers = pair(way)?;
     let mut subscriber = Client::open(&servers[1])?;
@@ -138,8 +138,8 @@ fn messages(way: &str, size: usize, count: usize) -> Fallible<String> {
     ))
 }
 
-/// One publisher here, and many subscriptions there, of which all get each message or, in a queue
-/// group, one.
+/// One publisher on one server, and many subscriptions on the other. Each message goes to all of
+/// them or, in a queue group, to one.
 fn fan_out(subscriptions: usize, queue: &str, count: usize) -> Fallible<String> {
     let servers = pair("route")?;
     let mut subscriber = Client::open(&servers[1])?;
@@ -168,7 +168,7 @@ fn fan_out(subscriptions: usize, queue: &str, count: usize) -> Fallible<String> 
 
 /// The longest time that clients of a server wait for a SUB and an UNSUB while `work` runs.
 fn longest_wait(server: &Server, work: impl FnOnce() -> Fallible<()> + Send) -> Fallible<Duration> {
-    // Enough of them to have one on each reactor.
+    // Use enough clients to have one on each reactor.
     let count = 2 * thread::available_parallelism()?.get();
     let mut clients: Vec<Client> =
         (0..count).map(|_| Client::open(server)).collect::<Fallible<_>>()?;
@@ -188,7 +188,7 @@ fn longest_wait(server: &Server, work: impl FnOnce() -> Fallible<()> + Send) -> 
     })
 }
 
-/// How long a new server takes to hear of all subscriptions.
+/// Measures how long a new server takes to learn all subscriptions.
 fn interest(count: usize) -> Fallible<String> {
     let at = reserved_address();
     let first = Server::without_jetstream(&format!(

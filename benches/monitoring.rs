@@ -1,15 +1,15 @@
-//! What monitoring costs.
+//! The cost of monitoring.
 //!
-//! * `document`: a document of the monitoring port, over one kept connection, with so many clients;
+//! * `document`: fetching a monitoring document over one persistent connection, with various
+//!   numbers of clients;
 //! * `crowd`: `/connz` with 50,000 clients, most of which have no socket of their own, and messages
-//!   from one client to another while it is asked for all the time;
-//! * `subscriptions`: the documents that list subscriptions, with a million of them;
-//! * `delivered`: messages from one client to another beside 1,000 connections, with nobody looking
-//!   (`quiet`), and with all endpoints asked each second and statistics listened to (`polled`).
-//!   Polled may take 3 % longer:
-//!   `cargo bench --bench monitoring -- delivered`
+//!   between two clients while `/connz` is requested continuously;
+//! * `subscriptions`: the documents that list subscriptions, with a million subscriptions;
+//! * `delivered`: messages between two clients beside 1,000 connections, without monitoring
+//!   (`quiet`), and with all endpoints polled each second and a subscriber to statistics
+//!   (`polled`). Polled may take 3 % longer: `cargo bench --bench monitoring -- delivered`
 
-#![allow(missing_docs)] // The functions that criterion's macros make have none.
+#![allow(missing_docs)] // The functions that criterion's macros generate have no docs.
 
 use criterion::measurement::WallTime;
 use criterion::{
@@ -30,7 +30,7 @@ use std::time::{Duration, Instant};
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 
-/// A client that has said this.
+/// Connects a client and sends `text`.
 fn connect(address: SocketAddr, text: &str) -> TcpStream {
     let mut stream = TcpStream::connect(address).expect("a connection");
     let text = format!("CONNECT {{\"verbose\":false}}\r\n{text}PING\r\n");
@@ -56,8 +56,8 @@ impl Drop for Running {
 }
 
 impl Running {
-    /// Adds clients that are listed like others but have no socket of their own: no process may
-    /// open as many everywhere.
+    /// Adds clients that are listed like others but have no socket of their own, because not every
+    /// system lets a process open that many sockets.
     fn crowd(&self, clients: usize) {
         let like = self.server.core().clients().first().expect("a client").clone();
         for _ in 0..clients {
@@ -107,7 +107,7 @@ fn get(stream: &mut BufReader<TcpStream>, path: &str) -> usize {
         skip(stream, length);
         return length;
     }
-    // In chunks: the length of each in hexadecimal digits, and a line end behind it.
+    // Chunked encoding: each chunk has a hexadecimal length, and ends with a line ending.
     let mut total = 0;
     loop {
         line.clear();
@@ -123,13 +123,14 @@ fn get(stream: &mut BufReader<TcpStream>, path: &str) -> usize {
 
 /// Clients beside the two that are measured.
 const BYSTANDERS: usize = 1_000;
-/// Messages of one measurement: more than a second's worth, so that each has its share of looks.
+/// The messages in one measurement: more than a second's worth, so that every measurement includes
+/// polls.
 const MESSAGES: usize = 1_500_000;
 /// Clients that are listed in `crowd`.
 const CROWD: usize = 50_000;
 /// Messages that are sent at once.
 const BURST: usize = 500;
-/// Everything that can be asked.
+/// All monitoring endpoints.
 const ENDPOINTS: [&str; 17] = [
     "/",
     "/varz",
@@ -150,7 +151,7 @@ const ENDPOINTS: [&str; 17] = [
     "/metrics",
 ];
 
-/// Asks for everything each second until it is told to stop.
+/// Polls all endpoints each second until `stop` is set.
 fn poll(address: SocketAddr, stop: &AtomicBool) {
     let mut stream = BufReader::new(TcpStream::connect(address).expect("a connection"));
     while !stop.load(Ordering::Relaxed) {
@@ -165,7 +166,7 @@ fn poll(address: SocketAddr, stop: &AtomicBool) {
 /// Sends messages to itself over another connection; returns how long it took.
 fn deliver(publisher: &mut TcpStream, subscriber: &mut TcpStream) -> Duration {
     let burst = b"PUB measured 16\r\n0123456789abcdef\r\n".repeat(BURST);
-    // What the subscriber gets for each.
+    // The size of each delivered message.
     let message = b"MSG measured 7 16\r\n0123456789abcdef\r\n".len();
     let began = Instant::now();
     std::thread::scope(|scope| {
@@ -184,7 +185,7 @@ fn deliver(publisher: &mut TcpStream, subscriber: &mut TcpStream) -> Duration {
     began.elapsed()
 }
 
-/// Messages beside somebody who does this again and again until told to stop.
+/// Measures messages while another thread repeats an action until it is stopped.
 fn beside(
     group: &mut BenchmarkGroup<'_, WallTime>,
     name: &str,

@@ -61,9 +61,9 @@ fn connect(address: SocketAddr, id: usize) -> Fallible<TcpStream> {
     if response == [0x20, 2, 0, 0] { Ok(stream) } else { Err("not connected".into()) }
 }
 
-/// Connects the devices with these numbers, each with a persistent session and a subscription to a
-/// topic of its own. `known` says that the server has their sessions. Returns the connections of
-/// those below `kept`; the others leave.
+/// Connects the devices with these numbers, each with a persistent session and a subscription to
+/// its own topic. `known` says that the server already has their sessions. Returns the connections
+/// of the devices below `kept`; the others disconnect.
 fn connect_devices(
     address: SocketAddr,
     numbers: Range<usize>,
@@ -144,8 +144,8 @@ fn idle(server: &Server, fleet: Fleet, rest: Duration) -> Fallible<f64> {
     Ok((server.resident() as f64 - before) / streams.len() as f64)
 }
 
-/// Sessions with a subscription of QoS 1 each: how long they take to begin, and to be back after a
-/// restart.
+/// Measures how long sessions with one QoS 1 subscription each take to be created, and to be
+/// resumed after a restart.
 fn sessions(count: usize) -> Fallible<()> {
     let dir = tempfile::tempdir()?;
     let (server, fleet) = (start(dir.path())?, Fleet::new(count, 1)?);

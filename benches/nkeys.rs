@@ -1,6 +1,7 @@
-//! What challenges and reply subjects cost: making them, and verifying that a client signed one.
+//! The cost of generating nonces and reply subjects, and of verifying a client's signature of a
+//! nonce.
 
-#![allow(missing_docs)] // The functions that criterion's macros make have none.
+#![allow(missing_docs)] // The functions that criterion's macros generate have no docs.
 
 use criterion::{Criterion, criterion_group, criterion_main};
 use nats_base::process::allocator::Allocator;

@@ -1,7 +1,7 @@
-//! What a permission check costs: of a subject that was checked before, and of a new one; and of a
-//! message on its way to a subscription that reaches into what is denied.
+//! The cost of a permission check for a previously checked subject and for a new one, and the cost
+//! of delivering to a subscription that overlaps denied subjects.
 
-#![allow(missing_docs)] // The functions that criterion's macros make have none.
+#![allow(missing_docs)] // The functions that criterion's macros generate have no docs.
 
 use criterion::{BenchmarkId, Criterion, criterion_group, criterion_main};
 use nats_base::config::options::auth::{Permissions as Configured, SubjectPermission};

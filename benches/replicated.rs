@@ -26,7 +26,7 @@ struct Cluster {
     places: Vec<Place>,
 }
 
-/// What a server keeps over a restart.
+/// The settings that a server keeps across a restart.
 struct Place {
     dir: TempDir,
     clients: SocketAddr,
@@ -139,7 +139,7 @@ fn message(stream: &str) -> (String, String) {
     (format!("{stream}.x"), "x".repeat(PAYLOAD_BYTES))
 }
 
-/// The median time of a publish that is alone, sent to the leader.
+/// Returns the median latency of a single publish to the leader.
 fn lone_publish(cluster: &Cluster, count: usize) -> Fallible<Duration> {
     let mut client = cluster.client(cluster.leader()?)?;
     let mut times = Vec::with_capacity(count);
@@ -196,7 +196,8 @@ fn leader_goes(signal: &str, rounds: usize) -> Fallible<String> {
         let (began, mut longest) = (Instant::now(), Duration::ZERO);
         let mut acknowledged = began;
         cluster.servers[leader].signal(signal)?;
-        // The old leader may still acknowledge some: go on for a while after each wait.
+        // The old leader may still acknowledge some publishes, so continue for a while after each
+        // wait.
         while acknowledged < began + longest + Duration::from_millis(500) {
             if client.requests(1, [message("S")].into_iter()).is_ok() {
                 longest = longest.max(acknowledged.elapsed());

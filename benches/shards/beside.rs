@@ -1,13 +1,13 @@
-//! What costly work on one stream of 5 M messages, or on 10,000 consumers and 2,000 streams, does
-//! to the publishers of others.
+//! Measures how expensive work on one stream of 5 M messages, or on 10,000 consumers and 2,000
+//! streams, affects the publishers of other streams.
 //!
-//! Two probes publish one message a millisecond to memory streams of another account: one on the
-//! shard of the large stream, one on the next shard. A probe that waits misses publishes, and these
-//! count with the time that they would have waited. Each line also has the longest step of any
-//! shard, and the most processor time of one. Other times are by the wall clock, so they include
-//! waiting for a processor: `spinning`, a thread that only computes, shows what the scheduler alone
-//! does. A witness that only sleeps, and shares nothing with the server, shows how long the machine
-//! itself stalled.
+//! Two probes publish one message per millisecond to memory streams of another account: one on the
+//! shard of the large stream, one on the next shard. A blocked probe misses publishes, which count
+//! with the time that they would have waited. Each output line also has the longest step of any
+//! shard, and the highest processor time of a step. Other times are wall-clock times, so they
+//! include waiting for a processor: `spinning`, a thread that only computes, shows the effect of
+//! the scheduler alone. A witness thread that only sleeps, and shares nothing with the server,
+//! shows how long the machine itself stalled.
 //!
 //! The arguments `file`, `memory`, `reads`, `ids`, `pending`, `backlog`, `crowd` and `replicated`
 //! select groups of scenarios; without any, all run.
@@ -46,7 +46,7 @@ struct Figures {
     took: Duration,
     longest_step: LongestStep,
     longest_stall: Duration,
-    /// Of each probe.
+    /// The latencies of each probe.
     latencies: [Vec<Duration>; 2],
 }
 
@@ -107,7 +107,7 @@ impl Bench<'_> {
     }
 }
 
-/// The longest that a short sleep ends late.
+/// Returns the longest time by which a short sleep overran.
 fn longest_stall(is_over: &AtomicBool) -> Duration {
     let mut longest = Duration::ZERO;
     while !is_over.load(Ordering::Relaxed) {
@@ -390,8 +390,8 @@ fn in_memory(
 ) -> Fallible<()> {
     bulk.request("CREATE", &config("memory"))?;
     bench.measure("memory/fill", || bulk.fill(messages))?;
-    // One purge is over after some 140 probes. With five, two stalls of the machine decided the
-    // 99th percentile.
+    // One purge lasts about 140 probes. With only five purges, two stalls of the machine determined
+    // the 99th percentile.
     let (mut purges, mut afterwards) = (Figures::default(), Figures::default());
     for _ in 0..20 {
         bench.observe(&mut purges, || bulk.request("PURGE", ""))?;
@@ -408,8 +408,8 @@ fn in_memory(
     bench.measure("memory/delete", || bulk.request("DELETE", ""))
 }
 
-/// Starts the large stream anew, so that nothing of its blocks is in the server's memory or in the
-/// page cache.
+/// Restarts the large stream, so that none of its blocks are in the server's memory or in the page
+/// cache.
 fn make_cold(server: &Server, store: &Path) -> Fallible<()> {
     stop_account(server)?;
     start_account(server)?;

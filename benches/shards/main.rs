@@ -62,8 +62,8 @@ impl Publisher {
         if is_taken { Ok(()) } else { Err(format!("nobody takes {subject}").into()) }
     }
 
-    /// Waits for replies, and counts them. A status is none: a consumer's new leader may end a
-    /// finished pull request.
+    /// Waits for replies, and counts them. Status messages are not counted, because a consumer's
+    /// new leader may end a finished pull request.
     fn receive(&mut self) -> Fallible<usize> {
         if self.context.wait(Some(Instant::now() + Duration::from_secs(60))) != Wake::Messages {
             return Err("no answer".into());

@@ -79,7 +79,8 @@ impl Confined {
         let shards = server.services().jetstream().ok_or("JetStream does not run")?.shard_count();
         let account = server.core().global_account();
         let publisher = |stream: usize| {
-            // Few streams could all hash to one shard; these take the shards in turn.
+            // A few streams could all hash to one shard, so choose names that use the shards in
+            // turn.
             let is_fit =
                 |name: &String| shard_of_stream(&account.name, name, shards) == stream % shards;
             let name = (0..).map(|n| format!("B{stream}-{n}")).find(is_fit).ok_or("no name")?;

@@ -158,7 +158,7 @@ impl Client {
         }
     }
 
-    /// Sends requests, so many at a time, and wants no errors.
+    /// Sends requests with a bounded number in flight, and fails on any error.
     pub fn requests(
         &mut self,
         window: usize,

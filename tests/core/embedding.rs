@@ -15,7 +15,7 @@ use support::realm::{Realm, Tenant};
 use support::tls_wire::{Secure, Setup, info_of, plain_line};
 use support::{DEADLINE, Wire, connect_line, reserved_address, wait_until};
 
-/// This would not compile if the library had one too.
+/// This would not compile if the library also declared a global allocator.
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 
@@ -146,7 +146,7 @@ fn tls_is_optional_in_the_process() {
         plain_line(&mut stream);
         Secure::upgrade(stream, &Setup::new(&authority)).unwrap().try_greet("").unwrap();
         if first {
-            // A client that takes longer than the fallback meets an INFO in the clear.
+            // A client that takes longer than the fallback gets a plaintext INFO.
             let upgrade = || Secure::upgrade(open(), &Setup::new(&authority)).ok();
             assert_eq!(info_of(&wait_until("TLS first", upgrade).line())["tls_required"], true);
         }
@@ -197,8 +197,8 @@ fn a_custom_authenticator_decides_before_and_after_a_reload() {
     assert!(builder(&Realm::new().memory(&[])).authenticator(|_| None).start().is_err());
 }
 
-/// Starts a JetStream cluster of two, a leafnode in operator mode and a server that fails, and
-/// stops them in use.
+/// Starts a JetStream cluster of two, a leafnode in operator mode and a server that fails to start,
+/// and stops them while they are in use.
 fn run_servers_of_every_kind(start: impl Fn(&str) -> Builder, ports: &[std::net::SocketAddr; 5]) {
     let store = tempfile::tempdir().unwrap();
     let [first, second, leafnodes, mqtt, http] = ports;
@@ -251,7 +251,7 @@ fn run_servers_of_every_kind(start: impl Fn(&str) -> Builder, ports: &[std::net:
     drop((hub, peer, leaf));
 }
 
-/// It counts for the whole process, so it runs in one of its own.
+/// This test counts resources of the whole process, so it runs in its own process.
 #[cfg(target_os = "linux")]
 #[test]
 #[ignore = "long"]
@@ -266,7 +266,7 @@ fn a_thousand_starts_and_stops_leave_nothing_behind() {
     }
     allocator::declare_global();
     let ports = [(); 5].map(|()| reserved_address());
-    // Each server's log holds a reference, so that a server which is not freed shows.
+    // Each server's log holds a reference, which reveals a server that is not freed.
     let alive = Arc::new(());
     let start = |text: &str| {
         let alive = alive.clone();
@@ -276,7 +276,7 @@ fn a_thousand_starts_and_stops_leave_nothing_behind() {
         let entries = |of| std::fs::read_dir(of).unwrap().flatten().map(|entry| entry.path());
         let names =
             entries("/proc/self/task").flat_map(|it| std::fs::read_to_string(it.join("comm")));
-        // A set, because a new thread of the allocator has this one's name for a moment.
+        // Use a set, because a new allocator thread briefly has this thread's name.
         let threads: BTreeSet<String> =
             names.filter(|name| !name.starts_with("jemalloc")).collect();
         let descriptors: Vec<_> = entries("/proc/self/fd").flat_map(std::fs::read_link).collect();

@@ -1,4 +1,4 @@
-//! Parts of the server as subscribers and publishers, with a server of this process and sockets.
+//! Internal subscribers and publishers, tested with an in-process server and socket clients.
 
 use jetstream_api::admission::Cause;
 use nats_base::config::Options;
@@ -66,7 +66,7 @@ impl Running {
         self.0.core().account(name).expect("the account")
     }
 
-    /// Starts a service that answers with what it was asked, behind what it knows of who asks.
+    /// Starts a service that replies with the requester's details, followed by the request.
     fn echo(&self, account: &Arc<Account>, subject: &str) {
         let inbox = Inbox::new();
         let client = Client::new(self.0.core(), Kind::System, account, &inbox);
@@ -155,7 +155,7 @@ fn a_full_inbox_holds_its_publishers_and_loses_nothing() {
     let (started, total) = (mail.clone(), Arc::new(parking_lot::Mutex::new((0, 0))));
     let counted = total.clone();
     let run = move |mut context: internal::Context| {
-        // Takes nothing before it is told to.
+        // The service takes no messages until it is told to.
         while started.take().is_empty() {
             std::thread::park();
         }
@@ -191,7 +191,7 @@ fn a_full_inbox_holds_its_publishers_and_loses_nothing() {
         wire.sync();
     });
     wait_until("the inbox is full", || (inbox.pending_bytes() > INBOX_HOLD_BYTES).then_some(()));
-    // Another connection is not held: it has nothing to do with it.
+    // An unrelated connection is not stalled.
     server.connect("\"name\":\"bystander\"").sync();
     assert!(mail.send(()).is_ok());
     slow.unpark();

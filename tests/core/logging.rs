@@ -117,7 +117,7 @@ fn switches_follow_the_options() {
     assert!(!logger.debug_enabled() && !logger.trace_enabled());
 }
 
-/// Set for a process in which a test of stderr is to log instead of looking on.
+/// Set in the child process of a stderr test, which logs while the parent checks the output.
 const CHILD: &str = "NATS_LOG_TEST_CHILD";
 
 /// Runs the calling test again in a process of its own, where it logs to stderr with the given
@@ -490,7 +490,7 @@ fn a_message_that_logs_while_it_is_rendered_does_not_block() {
     assert_eq!(out.take(), "[WRN] inner\n[INF] outer\n");
 }
 
-/// A NAK of one megabyte once made a line of four.
+/// Regression test: a NAK of one megabyte produced a log line of four megabytes.
 #[test]
 fn a_quoted_text_neither_fills_the_log_nor_forges_a_line() {
     let (logger, out) = captured();
@@ -500,7 +500,8 @@ fn a_quoted_text_neither_fills_the_log_nor_forges_a_line() {
     assert_eq!(out.take(), "[WRN] bad name: a\n\t[INF] Server Exiting..\n");
 }
 
-/// A full pipe stopped every thread that logged, and with a shard all its streams.
+/// Regression test: a full pipe blocked every thread that logged. For a shard, that stopped all its
+/// streams.
 #[test]
 fn a_destination_that_blocks_costs_lines_and_stops_nobody() {
     const LINES: usize = 1_000;

@@ -57,7 +57,7 @@ fn import_of_a_deliver_subject_is_no_interest_until_somebody_listens() {
     create(&mut depot, "parcels", "");
     request(&mut depot, "parcels", "before");
     consumer(&mut depot, "parcels", "courier", r#","deliver_subject":"outbox""#);
-    // Publishing once more gives the consumer a reason to look.
+    // Another publish makes the consumer check for interest again.
     request(&mut depot, "parcels", "after");
     assert_eq!(progress(&mut depot), json!([0, 2]));
 
@@ -141,7 +141,7 @@ fn removed_import_no_longer_fills_a_stream() {
     server.reload(&config(json!({"shop": {}, "depot": {"jetstream": true}}))).expect("reloads");
     shop.send("PUB sold.nails 0\r\n\r\n");
     shop.expect_nothing();
-    // What was published before this is stored before this.
+    // Messages published before this request are stored before it.
     request(&mut depot, "sold.glue", "");
     assert_eq!(messages(&mut depot, "SALES"), 2);
 }
@@ -277,7 +277,7 @@ fn flow_control_of_sources_in_two_accounts_is_answered_to_each() {
     let accounts = tenants(json!({"north": site, "south": site, "office": office}));
     let server = start(store.path(), "", &accounts);
 
-    // More than may be on its way before the first reply.
+    // Publish more than flow control allows in flight before the first reply.
     let photo = "p".repeat(400_000);
     for site in sites {
         let mut camera = user(&server, site);

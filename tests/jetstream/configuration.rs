@@ -1,4 +1,4 @@
-//! Where JetStream is switched on, with which limits, and what a reload keeps.
+//! Enabling JetStream, its limits, and what a reload preserves.
 
 use crate::{api, client, create, request, start};
 use support::Server;
@@ -72,7 +72,7 @@ fn limits_of_accounts_are_shown_to_them() {
     assert_eq!(api(&mut c, "INFO", "")["error"]["err_code"], 10039);
 }
 
-/// What is to be encrypted is not stored in the clear.
+/// Data that must be encrypted is never stored in plaintext.
 #[test]
 fn a_key_in_a_trusted_platform_module_is_refused() {
     let store = tempfile::tempdir().expect("a directory");
@@ -174,7 +174,8 @@ fn accounts_stored_beside_the_jetstream_directory_are_moved_into_it() {
 #[test]
 fn sync_interval_is_the_server_s() {
     for (option, interval, always) in [
-        // It was shown as two minutes, although nothing is acknowledged before it is synced.
+        // Regression check: the interval was shown as two minutes, although nothing is acknowledged
+        // before it is synced.
         ("", None, Some(true)),
         ("sync_interval: 10s", Some(10_000_000_000_u64), None),
         ("sync_interval: always", Some(120_000_000_000), Some(true)),

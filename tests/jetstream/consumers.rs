@@ -163,7 +163,7 @@ fn a_delivery_through_a_service_import_forges_no_subject_and_no_acknowledgement(
         let line = deliver(stream, subject);
         assert!(line.contains("MSG in.A 2 ") && !line.contains("$JS.ACK"), "{stream}: {line}");
     }
-    // This subscriber cannot take the first delivery for a publish on `in.B`.
+    // This subscriber must not mistake the first delivery for a publish on `in.B`.
     let line = exact.message().0;
     assert!(line.contains("MSG in.B 2 $JS.ACK.FORGED.c."), "{line}");
 

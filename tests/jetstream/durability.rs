@@ -1,4 +1,4 @@
-//! What survives.
+//! The data that survives crashes and restarts.
 
 use crate::{api, client, consumer, create, request, start};
 
@@ -15,7 +15,8 @@ fn acknowledged_messages_survive_a_kill_under_load() {
         let info = api(&mut wire, "STREAM.INFO.S", "");
         let found = info["state"]["messages"].as_u64().expect("a number");
         assert!(found >= stored, "{found} of {stored} messages");
-        // Two hundred are waited for, as many more are on their way when it dies.
+        // Wait for 200 acknowledgements; another 200 publishes are in flight when the server is
+        // killed.
         let publish = "PUB S inbox 4\r\ndata\r\n".repeat(400);
         wire.send(&publish);
         let mut last = found;

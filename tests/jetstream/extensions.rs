@@ -58,7 +58,7 @@ fn a_dead_letter_waits_over_a_kill_for_its_stream() {
     consumer(&mut wire, "S", "c", rest);
     request(&mut wire, "S", "poison");
     let (_, ack) = fetch(&mut wire, "S.c").remove(0);
-    // The confirmation says that the state with this delivery is on the disk.
+    // The confirmation means that the state with this delivery is on disk.
     request(&mut wire, &ack, "-NAK");
     assert_eq!(api(&mut wire, "CONSUMER.INFO.S.c", "")["dead_letters"]["waiting"], 1);
     server.signal("KILL");

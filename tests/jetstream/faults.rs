@@ -1,4 +1,4 @@
-//! Disks that take no more.
+//! Full disks and other storage faults.
 
 use crate::{api, client, config, create, request, start};
 use std::net::TcpStream;
@@ -17,7 +17,7 @@ fn a_stream_that_cannot_be_written_stops_alone_and_health_tells() {
         assert!(request(&mut wire, "F", &"x".repeat(10_000)).contains("\"seq\""));
         stored += 1;
     }
-    // More than fits: what is acknowledged is stored, the rest is not acknowledged.
+    // Publish more than fits: acknowledged messages are stored, and the rest are not acknowledged.
     for _ in 0..60 {
         wire.send(format!("PUB F inbox 10000\r\n{}\r\n", "x".repeat(10_000)));
     }
@@ -51,8 +51,8 @@ fn a_stream_that_cannot_be_written_stops_alone_and_health_tells() {
     assert!(found >= Some(stored), "{found:?} of {stored}");
 }
 
-/// Connections that never logged in took all descriptors: a stream that needed a new file then took
-/// nothing more until the server was started again.
+/// Regression test: unauthenticated connections used up all descriptors. A stream that needed a new
+/// file then accepted no messages until the server was restarted.
 #[test]
 fn connections_leave_descriptors_to_streams() {
     let store = tempfile::tempdir().expect("a directory");
@@ -73,7 +73,7 @@ fn connections_leave_descriptors_to_streams() {
     client(&server, "");
 }
 
-/// Both wrote to the same files: messages that were acknowledged were gone.
+/// Regression test: both servers wrote to the same files, and acknowledged messages were lost.
 #[test]
 fn a_second_server_on_a_store_directory_is_refused() {
     let store = tempfile::tempdir().expect("a directory");

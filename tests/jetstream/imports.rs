@@ -128,7 +128,7 @@ fn requests_through_imports_are_served_and_end_with_the_interest_of_who_asked() 
     create(&mut depot, "jobs", "");
 
     for name in ["shop", "kiosk"] {
-        // An empty message is no end of the reply.
+        // An empty message does not end the response.
         let bodies = ["", "glue", "", "", "rope"];
         for body in bodies {
             request(&mut depot, "jobs", body);
@@ -142,7 +142,7 @@ fn requests_through_imports_are_served_and_end_with_the_interest_of_who_asked() 
             assert_eq!((subject.as_str(), body.as_str()), ("jobs", expected), "{name}");
         }
 
-        // What waits for acknowledgements would keep the consumer.
+        // Messages that wait for acknowledgement would keep the consumer alive.
         api(&mut depot, "STREAM.PURGE.jobs", "");
         wire.send(pull.repeat(4));
         wire.expect_nothing();
@@ -226,7 +226,7 @@ fn advisories_of_an_account_are_collected_in_another_one() {
         let store = tempfile::tempdir().expect("a directory");
         let server = start(store.path(), "", &accounts);
         let (mut own, mut all) = (user(&server, "shop"), user(&server, "office"));
-        // The replies in this account are none of its business.
+        // Use a separate connection, so that the listener does not get the other client's replies.
         let mut listener = server.client(r#""headers":true,"user":"shop","pass":"pwd""#);
         listener.send("SUB $JS.EVENT.ADVISORY.> 7\r\n");
         listener.expect_nothing();
@@ -248,7 +248,8 @@ fn advisories_of_an_account_are_collected_in_another_one() {
     }
 }
 
-/// Both servers answered: the one that said that JetStream was not enabled was often the first.
+/// Regression test: both servers answered, and the "JetStream not enabled" error often arrived
+/// first.
 #[test]
 fn account_that_imports_the_api_has_one_answer() {
     let store = tempfile::tempdir().expect("a directory");
@@ -272,11 +273,11 @@ fn account_that_imports_the_api_has_one_answer() {
     };
     assert!(ask("INFO").contains(r#""streams":1"#));
     assert!(ask("STREAM.NAMES").contains(r#"["S"]"#));
-    // What it does not import has no responder.
+    // An API subject that the account does not import has no responder.
     assert_eq!(server.reload(&config("$JS.API.INFO")), Ok(()));
     assert!(ask("INFO").contains(r#""streams":1"#));
     assert!(ask("STREAM.NAMES").starts_with("NATS/1.0 503"));
-    // One that does not ask elsewhere is told why it has no streams.
+    // An account that does not import `$JS.API.INFO` is told that JetStream is not enabled for it.
     assert_eq!(server.reload(&config("$JS.API.STREAM.INFO.S")), Ok(()));
     assert!(ask("STREAM.NAMES").contains("JetStream not enabled for account"));
 }

@@ -1,10 +1,11 @@
-//! What one tenant or one failing directory cannot do to the rest of the store.
+//! One tenant or one failing directory cannot harm the rest of the store.
 
 use crate::{api, client, consumer, create, request, start};
 use std::fs;
 use support::wait_until;
 
-/// A consumer on a memory stream with a NUL in its name failed every later checkpoint.
+/// Regression test: a consumer on a memory stream with a NUL in its name made every later
+/// checkpoint fail.
 #[test]
 fn names_that_no_file_can_have_do_not_reach_the_disk() {
     let store = tempfile::tempdir().expect("a directory");
@@ -21,7 +22,7 @@ fn names_that_no_file_can_have_do_not_reach_the_disk() {
     let body = r#"{"stream_name":"V","config":{"durable_name":"c\u0000"}}"#;
     assert!(api(&mut wire, "CONSUMER.CREATE.V.c\0", body)["error"].is_object());
 
-    // An erasure takes a checkpoint.
+    // An erasure triggers a checkpoint.
     request(&mut wire, "V", "first");
     let erased = api(&mut wire, "STREAM.MSG.DELETE.V", r#"{"seq":1}"#);
     assert_eq!(erased["success"], true, "{erased}");
@@ -37,7 +38,7 @@ fn a_failing_stream_shows_no_path_stops_no_other_and_fails_liveness() {
     create(&mut wire, "B", "");
     request(&mut wire, "A", "first");
 
-    // A link to itself makes every call fail, also for root.
+    // A symbolic link to itself makes every call fail, even for root.
     let msgs = store.path().join("jetstream/$G/streams/A/msgs");
     fs::remove_dir_all(&msgs).expect("there");
     std::os::unix::fs::symlink("msgs", &msgs).expect("made");
@@ -54,7 +55,7 @@ fn a_failing_stream_shows_no_path_stops_no_other_and_fails_liveness() {
     assert_eq!(server.monitor("/healthz?js-enabled-only=true")["status"], "unavailable");
 }
 
-/// Publishes went to the unlinked file, and were acknowledged.
+/// Regression test: publishes were written to the unlinked file, and acknowledged.
 #[test]
 #[ignore = "long"]
 fn a_stream_whose_files_are_deleted_refuses_publishes_and_fails_liveness() {
@@ -104,7 +105,7 @@ fn what_is_behind_a_link_is_served_and_fails_readiness_while_the_target_is_missi
     }
 }
 
-/// A single Go server takes every other entry for an account, and is then never healthy.
+/// A single Go server treats any other entry as an account, and then never becomes healthy.
 #[test]
 fn the_store_directory_has_only_accounts_and_the_scratch_directory() {
     let store = tempfile::tempdir().expect("a directory");

@@ -1,4 +1,4 @@
-//! What a kill in the midst of publishing and consuming leaves.
+//! The state that remains after a kill during publishing and consuming.
 //!
 //! `KILL_ROUNDS` in the environment asks for more rounds than the usual few.
 
@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use support::{Server, Wire};
 
 const ROUNDS: usize = 4;
-/// Messages on their way in a round.
+/// The number of messages in flight in a round.
 const PUBLISHED: usize = 300;
 
-/// What the server has promised so far.
+/// The guarantees that the server has given so far.
 #[derive(Default)]
 struct Promises {
     /// Acknowledged publishes: their sequences and payloads.
@@ -27,8 +27,8 @@ fn sequence_of(reply: &str) -> u64 {
 }
 
 impl Promises {
-    /// Takes the next thing the worker gets: a message, which it acknowledges, or a confirmation.
-    /// True for the latter.
+    /// Handles the worker's next input: a message, which it acknowledges, or a confirmation.
+    /// Returns `true` for a confirmation.
     fn work(&mut self, wire: &mut Wire) -> bool {
         let (line, body) = wire.message();
         let fields: Vec<&str> = line.split(' ').collect();
@@ -103,11 +103,11 @@ fn kill_under_load(jetstream: &str) {
         let got = request(&mut wire, "$JS.API.DIRECT.GET.S", &format!(r#"{{"seq":{sequence}}}"#));
         assert!(got.ends_with(body.as_str()), "{sequence}: {got} instead of {body}");
     }
-    // The consumer goes on where it was: everything that is stored is delivered sooner or later.
+    // The consumer resumes where it was: every stored message is eventually delivered.
     let last = api(&mut wire, "STREAM.INFO.S", "")["state"]["last_seq"].as_u64().expect("a number");
     let mut worker = worker(&server);
-    // Acknowledgements that were not confirmed may count all the same: those messages do not come
-    // again, and the floor tells.
+    // Unconfirmed acknowledgements may still have taken effect. Those messages are not redelivered,
+    // which the ack floor shows.
     while api(&mut wire, "CONSUMER.INFO.S.c", "")["ack_floor"]["stream_seq"].as_u64() != Some(last)
     {
         pull(&mut worker, 1);

@@ -22,7 +22,7 @@ mod streams;
 mod traces;
 mod transfers;
 
-/// A server with JetStream in that directory, and what else its configuration says.
+/// Starts a server with JetStream in that directory, and with additional configuration.
 fn start(store: &Path, jetstream: &str, rest: &str) -> Server {
     Server::start(&config(store, jetstream, rest))
 }
@@ -44,14 +44,14 @@ fn client(server: &Server, options: &str) -> Wire {
     wire
 }
 
-/// Publishes with a reply subject; the reply's header block and payload.
+/// Sends a request, and returns the reply's header block and payload.
 fn request(wire: &mut Wire, subject: &str, body: &str) -> String {
     wire.send(format!("PUB {subject} inbox {}\r\n{body}\r\n", body.len()));
     let (_, response) = wire.message();
     String::from_utf8_lossy(&response).into_owned()
 }
 
-/// A request to the API; its reply.
+/// Sends an API request, and returns its response.
 fn api(wire: &mut Wire, call: &str, body: &str) -> serde_json::Value {
     let response = request(wire, &format!("$JS.API.{call}"), body);
     serde_json::from_str(&response).unwrap_or_else(|e| panic!("{e}: {response}"))

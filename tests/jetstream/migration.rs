@@ -1,4 +1,4 @@
-//! `--migrate`: the check before a change of servers.
+//! `--migrate`: the check before switching between server implementations.
 
 use crate::extensions::fetch;
 use crate::{client, config, consumer, create, request, start};
@@ -115,7 +115,7 @@ fn streams_that_would_not_be_served_are_problems() {
     write("A/streams/SECRET/meta.key", "key");
     write("A/streams/.DELETED/meta.inf", "");
     write(".journal/1", "entries");
-    // Unlike a mode, a loop stops root too.
+    // Unlike file permissions, a symbolic link loop also stops root.
     std::os::unix::fs::symlink("B", store.path().join("jetstream/B")).expect("linked");
     let (code, lines) = checked(&config(store.path(), "", ""));
     assert_eq!(code, Some(1), "{lines:#?}");

@@ -41,7 +41,7 @@ fn health_tells_of_what_is_missing_and_of_what_was_not_recovered() {
     std::fs::create_dir_all(store.path().join("jetstream/$G/streams/LOST")).expect("a directory");
     let broken = server.monitor("/healthz");
     assert_eq!(broken["error"], "JetStream stream '$G > LOST' could not be recovered");
-    // An account that was renamed, and what it stored was not.
+    // Simulate an account that was renamed while its directory was not.
     std::fs::create_dir_all(store.path().join("jetstream/OLD/streams/S")).expect("a directory");
     let unknown = "JetStream account 'OLD' could not be resolved";
     assert_eq!(server.monitor("/healthz")["error"], unknown);
@@ -64,7 +64,7 @@ fn entries_of_the_file_system_and_parents_of_accounts_are_no_unknown_accounts() 
     assert_eq!(server.monitor("/healthz")["status"], "ok");
 }
 
-/// The page showed who receives most since the start, and no consumer at all.
+/// Regression test: the page showed the top receivers since startup, and no consumers at all.
 #[test]
 fn the_status_page_is_told_which_consumer_is_behind_and_who_publishes() {
     let store = tempfile::tempdir().expect("a directory");

@@ -214,14 +214,14 @@ fn a_stream_takes_nothing_through_an_import_that_is_gone() {
     assert_eq!(server.reload(&accounts("", "")), Ok(()));
     a.send("PUB news.2 1\r\nx\r\n");
     a.expect_nothing();
-    // A message of its own comes after it.
+    // The account's own message gets sequence 2, so the other account's message was not stored.
     assert_eq!(request(&mut b, "news.3", "x"), r#"{"stream":"news","seq":2}"#);
 }
 
 #[test]
 fn jetstream_comes_back_with_the_settings_it_had() {
-    // The number of operations was compared with the default after JetStream had been disabled, so
-    // that the same configuration was refused.
+    // Regression test: after JetStream had been disabled, `max_concurrent_io` was compared with its
+    // default, so the unchanged configuration was refused.
     let store = tempfile::tempdir().expect("a directory");
     let operations = |n: u32| config(store.path(), &format!("max_concurrent_io: {n}"), "");
     let without = "http: \"127.0.0.1:-1\"\n";

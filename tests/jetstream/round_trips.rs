@@ -95,7 +95,8 @@ fn value(shape: &Shape) -> BoxedStrategy<Value> {
     }
 }
 
-/// A few fields only, or validation would hardly accept any. Whatever can have a name has one.
+/// Generates only a few fields, or validation would accept hardly any object. An object that can
+/// have a name always gets one.
 fn object(shape: &Object) -> BoxedStrategy<Value> {
     let field = |(name, shape): &(&'static str, Shape)| (Just(*name), value(shape));
     let any_field = proptest::strategy::Union::new(shape.fields.iter().map(field));

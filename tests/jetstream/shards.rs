@@ -101,7 +101,8 @@ fn an_answer_of_the_api_is_no_request_to_another_shard() {
     assert_eq!(kept.count(), STREAMS);
 }
 
-/// Shards count their acknowledgements to a wildcard inbox once a hand-over, not once a message.
+/// Shards count their acknowledgements to a wildcard inbox once per hand-over, not once per
+/// message.
 #[test]
 fn acknowledgements_of_all_shards_count_towards_an_auto_unsubscribe() {
     let store = tempfile::tempdir().unwrap();
@@ -124,7 +125,7 @@ fn acknowledgements_of_all_shards_count_towards_an_auto_unsubscribe() {
     assert_eq!(subjects, ["_INBOX.a.S00", "_INBOX.a.S00", "inbox"]);
 }
 
-/// Each refused message used to write a line to the log, under the lock of its shard.
+/// Regression test: each refused message wrote a log line, under the lock of its shard.
 #[test]
 fn an_account_limit_holds_for_publishes_on_all_shards_and_does_not_flood_the_log() {
     let store = tempfile::tempdir().unwrap();

@@ -20,7 +20,7 @@ fn publishes_are_acknowledged_and_messages_can_be_got() {
         let info = api(&mut wire, &format!("STREAM.INFO.{storage}"), "");
         assert_eq!(info["state"]["messages"], 1);
     }
-    // Nobody answers for what is not there.
+    // A stream that does not exist has no responder.
     let none = request(&mut wire, "$JS.API.DIRECT.GET.nope", "{\"seq\":1}");
     assert!(none.starts_with("NATS/1.0 503"), "{none}");
     let none = request(&mut wire, "$JS.API.CONSUMER.MSG.NEXT.file.nope", "1");

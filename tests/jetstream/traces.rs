@@ -1,4 +1,4 @@
-//! Messages that ask to be traced, and come to streams.
+//! Traced messages that reach streams.
 
 use crate::{api, client, consumer, create, start};
 use serde_json::{Value, json};
@@ -12,7 +12,7 @@ fn tracer(server: &Server) -> Wire {
     wire
 }
 
-/// Publishes with these header lines besides those that ask for a trace; gives the trace.
+/// Publishes a traced message with these additional header lines, and returns the trace.
 fn trace(wire: &mut Wire, subject: &str, only: bool, headers: &str, body: &str) -> Value {
     let only = if only { "Nats-Trace-Only: true\r\n" } else { "" };
     let header = format!("NATS/1.0\r\nNats-Trace-Dest: trace.to\r\n{only}{headers}\r\n");
@@ -23,7 +23,7 @@ fn trace(wire: &mut Wire, subject: &str, only: bool, headers: &str, body: &str) 
     serde_json::from_slice(&payload).expect("a trace")
 }
 
-/// The one event of a stream, without its time, which must be the last of two.
+/// Returns the stream's event without its timestamp. It must be the second of two events.
 fn stored(trace: &Value) -> Value {
     let events = trace["events"].as_array().expect("events");
     assert_eq!(events.len(), 2, "{trace}");

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::Path;
 use support::{Server, Wire, wait_until};
 
-/// Takes a snapshot of a stream, acknowledging every chunk; the archive.
+/// Takes a snapshot of a stream, acknowledging every chunk, and returns the archive.
 fn snapshot(server: &Server, stream: &str, rest: &str) -> Vec<u8> {
     let mut wire = client(server, "");
     let mut backup = server.client("\"headers\":true");
@@ -159,7 +159,8 @@ impl Sites {
         }
     }
 
-    /// Waits until the hub has the number before `end`, and expects all lower numbers, each once.
+    /// Waits until the hub has the number before `end`, and asserts that it has each lower number
+    /// exactly once.
     fn expect_copied(&self, end: u64) {
         let mut wire = client(&self.hub, "");
         let encoded = |number: u64| data_encoding::BASE64.encode(number.to_string().as_bytes());

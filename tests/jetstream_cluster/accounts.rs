@@ -130,7 +130,8 @@ fn the_limits_of_all_accounts_may_exceed_what_one_server_has() {
     cluster.client(0).create_stream(json!({ "name": "S", "max_bytes": 500 << 20 }));
 }
 
-/// The next message went to nobody, and a consumer without acknowledgements missed it.
+/// Regression test: the next message was sent to the departed client, so a consumer without
+/// acknowledgements lost it.
 #[test]
 #[ignore = "long"]
 fn a_pull_through_an_import_ends_when_its_client_leaves_another_server() {

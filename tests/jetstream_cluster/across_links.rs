@@ -33,7 +33,7 @@ fn api_in(client: &mut Client, domain: &str, call: &str, body: Value) -> Value {
     request_until(client, &format!("$JS.{domain}.API.{call}"), body, succeeded)
 }
 
-/// Pulls one message through any subject, and checks that no link has left its marks on it.
+/// Pulls one message through any subject, and checks that no link has altered it.
 #[track_caller]
 fn assert_pulls(client: &mut Client, next: &str, inbox: &str, subject: &str) {
     client.subscribe(inbox);
@@ -54,8 +54,8 @@ fn pull_consumer(name: &str) -> Value {
     json!({ "durable_name": name, "ack_policy": "explicit", "ack_wait": 1_000_000_000 })
 }
 
-/// Behind a gateway, the messages of a consumer that was new once had the deliver subject as their
-/// subject.
+/// Regression test: behind a gateway, the messages of a new consumer had the deliver subject as
+/// their subject.
 #[test]
 #[ignore = "long"]
 fn streams_are_read_from_every_server_of_a_super_cluster() {
@@ -105,7 +105,7 @@ fn streams_are_read_from_every_server_of_a_super_cluster() {
     far.api_ok("STREAM.SNAPSHOT.with@at", json!({ "deliver_subject": "backup" }));
     assert!(!far.next_message().payload.is_empty());
 
-    // Mirrors and sources are no connections of the account.
+    // Mirrors and sources do not count as connections of the account.
     drop((near, far));
     let mut system = cluster.system(0);
     for name in ["S0", "S1", "S2", "S3"] {
@@ -141,7 +141,7 @@ fn a_push_consumer_follows_its_subscribers_from_cluster_to_cluster() {
         });
         owner.create_consumer("S", config);
         let info = format!("CONSUMER.INFO.S.{name}");
-        // A subscriber outside the group is no interest.
+        // A subscriber outside the group does not count as interest.
         let mut outsider = cluster.client(cluster.consumer_leader("S", name));
         outsider.subscribe(if group.is_empty() { "unrelated" } else { name });
         for n in 0..4 {
@@ -374,7 +374,7 @@ fn the_system_account_administers_another_domain_only_by_naming_it() {
     }
 }
 
-/// The hub once did not know an account that has another name on the leafnode.
+/// Regression test: the hub did not recognise an account that has a different name on the leafnode.
 #[test]
 #[ignore = "long"]
 fn leafnodes_that_extend_a_domain_use_its_accounts_and_administer_its_servers() {
@@ -462,7 +462,8 @@ fn a_replicated_mirror_in_a_leaf_cluster_starts_at_a_huge_sequence() {
     assert_eq!(client.wait_for_messages("M", 1)["state"]["first_seq"], 1_000_000_000);
 }
 
-/// Between two leaders the leafnode knew of no interest in acknowledgements, and dropped them.
+/// Regression test: during a leader change, the leafnode knew of no interest in acknowledgements,
+/// and dropped them.
 #[test]
 #[ignore = "long"]
 fn acknowledgements_from_a_leafnode_survive_step_downs() {
@@ -488,7 +489,8 @@ fn acknowledgements_from_a_leafnode_survive_step_downs() {
     }
 }
 
-/// For two seconds, the route of its reply counted as interest.
+/// Regression test: for two seconds, the gateway's route for the worker's reply counted as
+/// interest.
 #[test]
 #[ignore = "long"]
 fn a_worker_that_has_left_another_cluster_gets_no_message() {

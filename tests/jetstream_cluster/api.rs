@@ -1,4 +1,4 @@
-//! The API in a cluster: who answers, and with what.
+//! The API in a cluster: which server answers, and its responses.
 
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
@@ -8,7 +8,7 @@ fn stream(name: &str, replicas: usize) -> Value {
     json!({ "name": name, "num_replicas": replicas })
 }
 
-/// The restore was confirmed before its stream had a leader.
+/// Regression test: the restore was confirmed before its stream had a leader.
 #[test]
 #[ignore = "long"]
 fn a_restored_stream_and_its_consumer_serve_the_next_request() {
@@ -161,7 +161,7 @@ fn streams_and_consumers_are_managed_through_any_server() {
     }
 }
 
-/// The reply waits for the interest for 100 ms at most, so only a quicker one promises it.
+/// The response waits at most 100 ms for the interest, so only a quicker response guarantees it.
 #[test]
 #[ignore = "long"]
 fn a_new_stream_and_a_new_consumer_answer_the_first_request() {
@@ -421,7 +421,7 @@ fn a_stream_or_consumer_that_a_server_cannot_create_leaves_nothing_behind() {
     let cluster = Cluster::start(3);
     let mut client = cluster.client(0);
     client.create_stream(stream("S", 1));
-    // A file is in the way of each directory.
+    // A file blocks the creation of each directory.
     for node in &cluster.nodes {
         let streams = node.store.path().join("jetstream/A/streams");
         std::fs::create_dir_all(&streams).expect("a directory");

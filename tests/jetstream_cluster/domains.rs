@@ -1,4 +1,4 @@
-//! One JetStream over gateways and leafnodes, and several side by side.
+//! One JetStream domain that spans gateways and leafnodes, and several domains side by side.
 
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -9,7 +9,7 @@ fn in_cluster(name: &str, replicas: usize, cluster: &str) -> Value {
     json!({ "name": name, "num_replicas": replicas, "placement": { "cluster": cluster } })
 }
 
-/// Streams with their own quorum go on when the meta group has lost a region.
+/// Streams with their own quorum keep working when the meta group has lost a region.
 #[test]
 #[ignore = "long"]
 fn clusters_behind_gateways_share_one_meta_group() {
@@ -131,7 +131,8 @@ fn the_later_of_two_servers_with_one_name_gives_its_jetstream_up() {
     });
     assert_eq!(cluster.client(2).publish("S", "m"), 1);
     assert_eq!(cluster.settled_peers("S", 2), [0, 1]);
-    // It may have begun a replica before it heard of its namesake, but it serves none.
+    // The server may have created a replica before it learnt of the name conflict, but it serves
+    // none.
     cluster[twin].wait_for_monitor("/jsz", |jsz| jsz["disabled"] == true);
 }
 

@@ -1,5 +1,5 @@
-//! Nothing acknowledged is lost or doubled when real processes are killed, restarted and damaged
-//! under load.
+//! No acknowledged message is lost or duplicated when real processes are killed, restarted and
+//! corrupted under load.
 
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -9,7 +9,8 @@ use std::time::Duration;
 use support::harness::{Client, Cluster, eventually};
 
 const STREAM: &str = "S";
-/// Between two publishes of a producer. It bounds what has to be read back after a slow restart.
+/// The pause between two publishes of a producer. It bounds the data to read back after a slow
+/// restart.
 const PACE: Duration = Duration::from_millis(10);
 
 fn with_stream() -> Cluster {
@@ -173,7 +174,7 @@ fn a_replica_with_a_damaged_block_is_repaired() {
     assert_all_replicas_have(&cluster, &acknowledged);
 }
 
-/// The operations of the log besides plain messages; a mixed cluster must agree on them too.
+/// Covers the log operations other than plain messages; a mixed cluster must agree on them too.
 #[test]
 #[ignore = "long"]
 fn batches_purges_sources_and_work_queues_survive_a_restart_of_all() {

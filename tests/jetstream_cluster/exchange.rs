@@ -1,7 +1,7 @@
 //! Servers are replaced one by one under load (docs/replacing.md).
 //!
-//! The exchange replaces this server by itself. With `NATS_PEER_BIN` it begins on a cluster of that
-//! program, and goes back to it.
+//! By default each server is replaced by this same program. With `NATS_PEER_BIN`, the test starts
+//! with a cluster of that program, and returns to it at the end.
 
 use support::harness::{Cluster, Layout, Workload, peer_programs};
 

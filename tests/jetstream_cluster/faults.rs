@@ -78,7 +78,7 @@ fn damage(dir: &Path, kinds: &[&str], change: Damage) -> usize {
         .sum()
 }
 
-/// Message blocks, indexes, RAFT logs and snapshots of one server at a time.
+/// Corrupts the message blocks, indexes, RAFT logs and snapshots of one server at a time.
 #[test]
 #[ignore = "long"]
 fn flipped_bits_and_truncated_files_of_a_minority_are_repaired() {
@@ -95,9 +95,9 @@ fn flipped_bits_and_truncated_files_of_a_minority_are_repaired() {
     workload.check(&cluster);
 }
 
-/// Damages one kind of files on server 0, while the others lead. This server repairs them, and then
-/// leads everything. A Go server does not: once it has run beside the others, or failed to start,
-/// this server replaces it with an empty directory.
+/// Corrupts one kind of files on server 0, while the other servers lead. Our server repairs the
+/// files, and then leads everything. A Go server does not repair them: once it has run beside the
+/// others, or failed to start, our server replaces it with an empty directory.
 fn damage_the_first_server(kind: &str, change: Damage) {
     let mut cluster = Cluster::start(3);
     let workload = Workload::with_all_retentions(&cluster, 3);
@@ -220,7 +220,8 @@ fn clock_steps_lose_nothing() {
         let leader = cluster.stream_leader(stream);
         set_clock(clocks[leader].path(), offset);
         workload.wait_for_progress();
-        // Its successor has another time, and it replays its log with the new one.
+        // The new leader has a different time, and the restarted server replays its log with the
+        // new time.
         cluster.restart(leader);
         workload.wait_until_current(&cluster);
         set_clock(clocks[cluster.consumer_leader("JOBS", "worker")].path(), -offset);
@@ -232,8 +233,8 @@ fn clock_steps_lose_nothing() {
     workload.check(&cluster);
 }
 
-/// Removes a server from the meta group through the server `at`; an earlier attempt may have done
-/// it.
+/// Removes a server from the meta group through the server `at`. An earlier attempt may already
+/// have removed it.
 fn remove_server(cluster: &Cluster, at: usize, removed: usize) {
     let (mut system, body) = (cluster.system(at), json!({ "peer": cluster.nodes[removed].name }));
     eventually("the removal", || {

@@ -1,4 +1,4 @@
-//! Faults that close no connection, or only one: work goes on without an operator.
+//! Faults that close no connection, or only one. The cluster keeps working without an operator.
 
 use serde_json::json;
 use support::harness::Cluster;
@@ -14,7 +14,7 @@ fn a_server_without_a_route_to_the_leader_reaches_its_successor() {
     cluster.client(1).wait_for("STREAM.INFO.S", json!({ "cluster": { "leader": "S1" } }));
 }
 
-/// The dead connections got their share of gets and queue messages for 90 s.
+/// Regression test: the dead connections got their share of gets and queue messages for 90 s.
 #[test]
 #[ignore = "long"]
 fn the_routes_of_a_vanished_server_end_while_its_namesake_runs_elsewhere() {
@@ -31,7 +31,8 @@ fn the_routes_of_a_vanished_server_end_while_its_namesake_runs_elsewhere() {
     cluster.wait_for_monitor(0, "/routez", json!({ "num_routes": routes }));
 }
 
-/// The route stays open, so only its suspicion tells the leader that clients cannot reach it.
+/// The route stays open, so the leader learns that clients cannot reach it only because the route
+/// becomes suspect.
 #[test]
 #[ignore = "long"]
 fn leaders_leave_a_suspect_route() {
@@ -47,7 +48,7 @@ fn leaders_leave_a_suspect_route() {
     cluster.wait_for_monitor(0, "/varz", json!({ "stale_connections": 0 }));
 }
 
-/// The reactor gathers a large payload without showing it to the route.
+/// The reactor collects a large payload without passing any input to the route.
 #[test]
 #[ignore = "long"]
 fn a_route_that_needs_seconds_for_one_message_is_not_silent() {

@@ -6,7 +6,8 @@ use support::harness::{Client, Cluster};
 
 const NEXT: &str = "$JS.API.CONSUMER.MSG.NEXT.S.c";
 
-/// A pull during the election found no responder, and deliveries and acknowledgements were lost.
+/// Regression test: a pull during the election found no responder, and deliveries and
+/// acknowledgements were lost.
 #[test]
 #[ignore = "long"]
 fn a_worker_gets_nothing_but_its_messages_through_step_downs_and_a_shutdown() {
@@ -36,7 +37,7 @@ fn a_worker_gets_nothing_but_its_messages_through_step_downs_and_a_shutdown() {
     worker.wait_for("CONSUMER.INFO.S.c", json!({ "num_waiting": 2, "num_ack_pending": 0 }));
 }
 
-/// Publishes between the two leaders found no responder.
+/// Regression test: publishes during the leader change found no responder.
 #[test]
 #[ignore = "long"]
 fn publishers_on_all_servers_notice_neither_step_downs_nor_a_shutdown() {
@@ -87,7 +88,8 @@ fn only_a_pull_for_a_consumer_that_does_not_exist_finds_no_responder() {
     assert_eq!(client.request(NEXT, r#"{"batch":1,"expires":50000000}"#).status(), Some(408));
 }
 
-/// The pull of each former connection stayed, because the client's inbox had interest again.
+/// Regression test: the pull request of each former connection stayed, because the client's inbox
+/// had interest again.
 #[test]
 #[ignore = "long"]
 fn a_worker_that_reconnects_with_the_same_inbox_has_one_waiting_pull() {
@@ -115,8 +117,8 @@ fn a_worker_that_reconnects_with_the_same_inbox_has_one_waiting_pull() {
     admin.wait_for("CONSUMER.INFO.S.c", json!({ "num_waiting": 0, "num_pending": 1 }));
 }
 
-/// A server sends `409 Server Shutdown` right before it closes its routes. A peer whose next write
-/// failed did not read on.
+/// A server sends `409 Server Shutdown` right before it closes its routes. Regression test: a peer
+/// whose next write failed stopped reading.
 #[test]
 fn the_last_message_of_a_route_arrives_although_writes_to_it_fail() {
     let routes = support::reserved_address();
@@ -143,7 +145,7 @@ fn the_last_message_of_a_route_arrives_although_writes_to_it_fail() {
     assert_eq!(client.message().1, b"bye");
 }
 
-/// The watch of a bucket stood still until its client had missed two heartbeats.
+/// Regression test: a bucket watcher stalled until its client had missed two heartbeats.
 #[test]
 #[ignore = "long"]
 fn a_watcher_goes_on_without_a_gap_when_its_server_stops() {
@@ -170,8 +172,8 @@ fn a_watcher_goes_on_without_a_gap_when_its_server_stops() {
     }
 }
 
-/// Deliveries that were committed and not sent came only after `ack_wait`. `NATS_CONSUMERS=1500`
-/// runs it at scale.
+/// Regression test: deliveries that were committed but not sent arrived only after `ack_wait`.
+/// `NATS_CONSUMERS=1500` runs this test at scale.
 #[test]
 #[ignore = "long"]
 fn every_consumer_delivers_once_while_a_server_restarts() {
@@ -218,7 +220,8 @@ fn every_consumer_delivers_once_while_a_server_restarts() {
     cluster.wait_for_exit(1);
     cluster.launch(1);
     cluster.wait_for_monitor(1, "/healthz", json!({ "status": "ok" }));
-    // Only now: a 409 can come for a pull that was served, whose repetition then still waits.
+    // Publish only now: a 409 can arrive for a pull that was already served, and the repeated pull
+    // is then still waiting.
     cluster.client(0).publish("S", "");
     pull_from_all(2);
 }

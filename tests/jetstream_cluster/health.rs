@@ -12,7 +12,7 @@ pub fn wait_until_healthy(cluster: &Cluster, n: usize) {
     });
 }
 
-/// Waits until the error of a server's health has all these parts; returns it.
+/// Waits until a server's health error contains all these parts, and returns the error.
 #[track_caller]
 fn wait_for_error(cluster: &Cluster, n: usize, parts: &[&str]) -> String {
     eventually("an error of healthz", || {

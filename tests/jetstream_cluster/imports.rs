@@ -60,7 +60,8 @@ fn wait_for_path(from: &mut Client, mut to: Client, subject: &str) {
     });
 }
 
-/// When the exporter deleted its own bucket, the importer's bucket of that name was deleted too.
+/// Regression test: when the exporter deleted its own bucket, the importer's bucket of that name
+/// was deleted too.
 #[test]
 #[ignore = "long"]
 fn a_broad_stream_import_carries_no_commands_to_the_importers_jetstream() {
@@ -121,7 +122,8 @@ fn stream_imports_that_name_commands_reach_consumers_and_direct_gets_but_not_the
     owner.wait_for("CONSUMER.INFO.S.c", json!({ "ack_floor": { "stream_seq": 3 } }));
 }
 
-/// Only the inbox prefix `_INBOX` was known to lead back, so the publish was never acknowledged.
+/// Regression test: only replies with the prefix `_INBOX` were routed back, so the publish was
+/// never acknowledged.
 #[test]
 #[ignore = "long"]
 fn a_stream_acknowledges_an_imported_message_on_any_inbox_and_only_to_its_publisher() {
@@ -145,7 +147,8 @@ fn a_stream_acknowledges_an_imported_message_on_any_inbox_and_only_to_its_publis
         let mut publisher = cluster.client_as(n, "a");
         publisher.subscribe("app.inbox.>");
         wait_for_path(&mut publisher, cluster.client_as(0, "v"), &format!("path.{n}"));
-        // Over a gateway, the interest in the replies takes another connection than that message.
+        // Over a gateway, the interest in the replies travels on a different connection than that
+        // message.
         let back = format!("back.{n}");
         wait_for_path(&mut cluster.client_as(0, "a"), cluster.client_as(n, "a"), &back);
         // The second reply subject commits a fast batch of one message.

@@ -19,7 +19,7 @@ const ACCOUNTS: &str = r#"accounts {
 system_account: SYS
 no_auth_user: a"#;
 
-/// Would publish in `V` if it became part of a route's line.
+/// A text that would publish in `V` if it were copied into a route's control line.
 const INJECTION: &str = "x\t0\r\n\r\nRMSG\tV\tinjected\t0\r\n\r\nRMSG\tA\tx";
 
 /// Clusters of these sizes, whose server 0 accepts leafnodes on the returned port, and MQTT.
@@ -46,13 +46,14 @@ fn leafnode(port: &Port, mut connect: Value) -> Wire {
     leaf
 }
 
-/// A message with any bytes as its header, after `head`: verb, subject and reply.
+/// Builds a message with arbitrary bytes as its header. `head` is the verb, subject and reply.
 fn with_header(head: &str, header: &str) -> String {
     format!("{head} {0} {0}\r\n{header}\r\n", header.len())
 }
 
-/// Waits until server 1 has handled all that `user`'s account has sent from server 0, and returns
-/// the subjects that `watcher` got meanwhile. It must be on server 1, and subscribed to `end`.
+/// Waits until server 1 has handled everything that `user`'s account has sent from server 0, and
+/// returns the subjects that `watcher` got meanwhile. `watcher` must be on server 1, and subscribed
+/// to `end`.
 fn subjects_until_end(cluster: &Cluster, user: &str, watcher: &mut Client) -> Vec<String> {
     cluster.client_as(0, user).send("end", "", &[], b"");
     std::iter::repeat_with(|| watcher.next_message().subject).take_while(|it| it != "end").collect()
@@ -109,7 +110,7 @@ fn no_header_lets_a_tenant_purge_another_account() {
     }
     for n in 0..5 {
         cluster.system(n).send(PURGE, "", &[], b"");
-        // This goes through the meta group behind the attacks.
+        // This request goes through the meta group after the attacks.
         cluster.client(n).create_stream(json!({ "name": format!("after{n}") }));
     }
     assert_eq!(victim.api_ok("STREAM.NAMES", Value::Null)["total"], 1);
@@ -401,7 +402,8 @@ fn with_patient_routes() -> Cluster {
     cluster
 }
 
-/// Waits until the routes of the first server are congested, and checks that they stay at that.
+/// Waits until the routes of the first server are congested, and checks that their queue does not
+/// grow further.
 fn assert_short_queue(cluster: &Cluster) {
     let queued = || {
         let routez = cluster[0].monitor("/routez");

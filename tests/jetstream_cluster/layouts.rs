@@ -55,7 +55,7 @@ fn leaf_clusters_join_one_meta_group_and_one_is_replaced() {
 fn a_leaf_cluster_with_its_own_meta_group_joins_the_hub_when_the_system_account_connects() {
     let (hub, port) = hub("");
     hub.client(0).create_stream(json!({ "name": "HUB", "num_replicas": 2 }));
-    // The system account's remote leads nowhere at first.
+    // The system account's remote is unreachable at first.
     let mut leaves =
         leaves(2, "extension_hint: no_extend", remotes(&Port::reserve(), &BOTH_ACCOUNTS, ""));
     leaves.start_all();
@@ -83,7 +83,8 @@ fn wait_for_cluster_id(servers: &Cluster, members: usize) {
     }
 }
 
-/// The hub founded a new meta group, and its leafnodes never had a meta leader again.
+/// Regression test: the hub founded a new meta group, and its leafnodes never had a meta leader
+/// again.
 #[test]
 #[ignore = "long"]
 fn a_hub_on_empty_disks_gets_the_meta_group_back_from_its_leafnodes() {

@@ -292,8 +292,8 @@ fn copies_in_both_directions_resume_after_the_connection_was_down() {
     }
 }
 
-/// Workers waited for missed heartbeats: their own connections stay up, and neither "no responders"
-/// nor `409 Server Shutdown` makes them pull again.
+/// Regression test: workers waited until they missed heartbeats, because their own connections stay
+/// up, and neither "no responders" nor `409 Server Shutdown` makes them pull again.
 #[test]
 fn a_pull_behind_a_leafnode_outlasts_a_cut_link_and_a_restart_of_the_hub() {
     run_cases(&[("cut", false), ("restart", true)], 2, |&restarts| {
@@ -376,8 +376,8 @@ fn sources_resume_when_the_server_between_two_domains_is_back() {
     });
 }
 
-/// The first to join fetched the old log again from the others, or kept it. Also, a reload ignored
-/// the first remote of a server with a leafnode port.
+/// Regression test: the first server to join kept the old log, or fetched it again from the others.
+/// Also, a reload ignored the first remote of a server with a leafnode port.
 #[test]
 #[ignore = "long"]
 fn leafnodes_with_a_meta_group_of_their_own_join_a_hub_one_by_one() {
@@ -414,7 +414,8 @@ fn leafnodes_with_a_meta_group_of_their_own_join_a_hub_one_by_one() {
     });
 }
 
-/// A reload that connected the system account made the leafnodes set all their replicas aside.
+/// Regression test: a reload that connected the system account made the leafnodes set all their
+/// replicas aside.
 #[test]
 #[ignore = "long"]
 fn leafnodes_with_a_replicated_stream_do_not_extend_their_hub() {

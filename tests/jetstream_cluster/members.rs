@@ -51,7 +51,8 @@ fn stream_on(name: &str, server: &str) -> Value {
     json!({ "name": name, "placement": { "tags": [server] } })
 }
 
-/// Without a quorum the log says who is missing, and the old names bring it back.
+/// Without a quorum, the log names the missing servers. Restarting servers under the old names
+/// restores the quorum.
 #[test]
 #[ignore = "long"]
 fn the_log_says_which_servers_are_missing() {
@@ -106,8 +107,8 @@ fn two_emptied_servers_that_start_first_are_refilled_by_the_third() {
     assert_eq!(cluster.client(0).fetch("S", "c").text(), "two");
 }
 
-/// The only copy of a stream was lost with a disk or with a removed server, and the log said
-/// nothing.
+/// Regression test: the only copy of a stream was lost with a disk or a removed server, and nothing
+/// was logged.
 #[test]
 #[ignore = "long"]
 fn the_log_tells_of_servers_that_come_and_go_and_of_streams_that_start_empty() {
@@ -279,7 +280,7 @@ fn single_servers_that_become_a_cluster_keep_their_streams() {
     assert_eq!(client.fetch("S", "c").text(), "three");
 }
 
-/// What was deleted while a server was down goes, and nothing goes for a lost meta state.
+/// Assets deleted while a server was down are removed, but a lost meta state removes nothing.
 #[test]
 #[ignore = "long"]
 fn a_server_that_returns_drops_deleted_assets_and_keeps_the_others() {
@@ -342,7 +343,8 @@ fn a_server_without_a_meta_quorum_serves_its_own_streams() {
     });
 }
 
-/// Lame duck mode hands over at once, a kill after that harms nothing, and leaders spread again.
+/// Lame duck mode transfers leadership at once, a later kill does no harm, and leaders are
+/// rebalanced afterwards.
 #[test]
 #[ignore = "long"]
 fn a_rolling_restart_hands_leaders_over_and_they_spread_again() {

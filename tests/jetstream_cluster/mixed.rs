@@ -1,13 +1,13 @@
 //! Every operation on streams and consumers, with every combination of leaders in a mixed cluster.
 //!
-//! Six servers take turns in running this server and the programs of `NATS_PEER_BIN`. The first
-//! three have the tag `old`, the others `new`. Each case has a stream of its own on the first
-//! three, a consumer, and a publisher that goes on during the operation. `NATS_CASES` keeps the
-//! cases whose names contain one of its texts (`move,_01`).
+//! The six servers alternate between running our server and the programs of `NATS_PEER_BIN`. The
+//! first three have the tag `old`, the others `new`. Each case has its own stream on the first
+//! three, a consumer, and a publisher that keeps running during the operation. `NATS_CASES` selects
+//! the cases whose names contain one of its texts (`move,_01`).
 //!
-//! Go servers of 2.14 and 2.15 cannot finish each other's changes of peers. With both in the
-//! cluster, this server becomes the meta leader when such changes have waited for [`STALL`], and
-//! must then finish them without a loss. All other operations must succeed under any meta leader.
+//! Go servers of 2.14 and 2.15 cannot finish each other's peer changes. With both in the cluster,
+//! our server becomes the meta leader when such changes have waited for [`STALL`], and must then
+//! finish them without a loss. All other operations must succeed under any meta leader.
 
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -17,9 +17,9 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 use support::harness::{Client, Cluster, Layout, eventually, is_wanted, payloads, peer_programs};
 
-/// Between two messages of the publisher.
+/// The pause between two messages of the publisher.
 const PACE: Duration = Duration::from_millis(500);
-/// After this time a change of peers is taken to wait for another meta leader.
+/// After this time, a peer change is assumed to be waiting for another meta leader.
 const STALL: Duration = Duration::from_secs(15);
 /// How many cases run at a time.
 const BATCH: usize = 18;
@@ -95,8 +95,8 @@ impl<'a> Case<'a> {
 
     /// Waits until the stream is on peers that `is` accepts, and its consumer on the same.
     fn settle(&self, is: impl Fn(&[usize]) -> bool) -> Vec<usize> {
-        // A follower of version 2.14 calls itself the only replica as soon as the configuration has
-        // one.
+        // A follower of version 2.14 reports itself as the only replica as soon as the
+        // configuration has one replica.
         let hosts = || {
             let has_files = |n: &usize| {
                 let streams = self.cluster.nodes[*n].store.path().join("jetstream/A/streams");
@@ -134,7 +134,7 @@ impl<'a> Case<'a> {
     }
 }
 
-/// A consumer that keeps the order also when a delivery comes after its client has given up.
+/// A consumer that keeps the order even if a delivery arrives after its client has timed out.
 fn durable(name: &str) -> Value {
     json!({ "durable_name": name, "ack_policy": "explicit", "max_ack_pending": 1, "ack_wait": 3_000_000_000_u64 })
 }
@@ -314,8 +314,8 @@ fn move_to_new(case: &mut Case<'_>) -> Result<(), String> {
         if case.replicas() == 1 { format!("s{}", 3 + case.leaders[1]) } else { "new".to_owned() };
     let mut config = case.config.clone();
     config["placement"] = json!({ "tags": [tag] });
-    // A meta leader of version 2.14 accepts a repeated request, and a single replica then stops on
-    // its way.
+    // A meta leader of version 2.14 accepts a repeated request, and the move of a single replica
+    // then stalls.
     let (client, name) = (&mut case.client, &case.name);
     let response = eventually("the move begins", || {
         let info = client.try_api(&format!("STREAM.INFO.{name}"), &Value::Null)?;

@@ -28,7 +28,7 @@ fn busy_cluster() -> Cluster {
     cluster
 }
 
-/// Waits until a server's document is as `is` wants it; returns it.
+/// Waits until `is` accepts a server's document, and returns the document.
 #[track_caller]
 fn document(cluster: &Cluster, n: usize, path: &str, is: impl Fn(&Value) -> bool) -> Value {
     eventually(path, || {

@@ -10,7 +10,7 @@ fn start(size: usize, options: &str) -> Cluster {
     Cluster::start_with(Layout { extra, ..Layout::of(size) })
 }
 
-/// Connects again while the server has no reply from JetStream.
+/// Connects, and retries while the server gets no reply from JetStream.
 pub fn connect(cluster: &Cluster, n: usize, hello: &Hello) -> Device {
     eventually("a session", || {
         let mut device = Device::open(&cluster[n]);
@@ -82,8 +82,8 @@ fn a_session_moves_between_servers_and_survives_the_loss_of_one() {
     assert!(!connect(&cluster, 1, &Hello::clean("device")).present);
 }
 
-/// Deliveries that were being committed or on a route when a connection ended waited for the ack
-/// wait, and filled the window meanwhile.
+/// Regression test: deliveries that were being committed or were on a route when a connection
+/// closed waited for the ack wait, and filled the window meanwhile.
 #[test]
 #[ignore = "long"]
 fn a_device_that_reconnects_after_each_message_waits_for_none() {

@@ -10,7 +10,7 @@ use support::harness::{
 };
 use support::realm::{Realm, Tenant, now};
 
-/// A directory whose periodic synchronisation no test lives to see.
+/// A directory resolver whose periodic synchronisation never runs during a test.
 const FULL: &str = "type: full, interval: \"1h\"";
 
 fn limits(bytes: i64, streams: i64, consumers: i64) -> JetStreamLimits {
@@ -331,7 +331,8 @@ fn an_expired_account_leaves_servers_healthy_after_a_restart_and_can_be_renewed(
     }
 }
 
-/// A revoked user was let in for a minute; by a cache or a whole cluster, until the next push.
+/// Regression test: a revoked user was admitted for a minute, or until the next push if the server
+/// had a cache or the whole cluster had missed the revocation.
 #[test]
 fn servers_that_were_away_fetch_the_revocation_that_they_missed() {
     for (sizes, resolver, restarts) in [
@@ -354,7 +355,7 @@ fn servers_that_were_away_fetch_the_revocation_that_they_missed() {
         }
         cluster.wait_for_monitor(0, "/routez", json!({ "num_routes": 0 }));
 
-        // Claims of the same second count as the same.
+        // Claims issued in the same second count as equally new.
         tenant.claims.account.revocations.insert(user.id(), now());
         let token = tenant.claims.encode(&realm.operator, now() + 1).expect("claims");
         let response = cluster.system(0).request("$SYS.REQ.CLAIMS.UPDATE", &token).json();
@@ -372,7 +373,8 @@ fn servers_that_were_away_fetch_the_revocation_that_they_missed() {
     }
 }
 
-/// A cluster looked for the claims again after 30 s, and a single server only at a login.
+/// Regression test: a cluster looked the claims up again after 30 s, and a single server only at a
+/// login.
 #[test]
 #[ignore = "long"]
 fn a_push_starts_the_streams_of_an_account_whose_claims_were_lost() {

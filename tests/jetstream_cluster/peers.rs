@@ -42,7 +42,7 @@ fn assert_messages(client: &mut Client, count: u64) {
     assert_eq!((&state["messages"], &state["last_seq"]), (&json!(count), &json!(count)), "{state}");
 }
 
-/// A stream is raised from one replica while clients publish.
+/// A stream is scaled up from one replica while clients publish.
 #[test]
 #[ignore = "long"]
 fn a_stream_scales_up_and_down_under_load_and_its_consumers_follow() {
@@ -99,7 +99,7 @@ fn scaled_streams_and_consumers_survive_a_restart_of_all_servers() {
         assert_messages(&mut client, 5);
         take(&mut client, "c", next);
     }
-    // The servers that it has left keep nothing of it.
+    // The servers that the stream has left keep none of its data.
     let keeper = cluster.stream_leader("S");
     for node in (0..3).filter(|n| *n != keeper).map(|n| &cluster.nodes[n]) {
         let dir = node.store.path().join("jetstream/A/streams/S");
@@ -165,7 +165,7 @@ fn a_stream_moves_with_its_consumers_and_a_move_can_be_cancelled() {
     assert_messages(&mut client, 5);
     take(&mut client, "c", 3);
 
-    // Two of the three servers that it is to move to do not answer, so the move stands still.
+    // Two of the three destination servers do not answer, so the move stalls.
     cluster.move_meta_leader_to(3);
     let mut client = cluster.client(3);
     cluster.pause(1);

@@ -5,7 +5,7 @@ use serde_json::json;
 use support::harness::{Cluster, Layout, eventually};
 use support::realm::{Realm, Tenant};
 
-/// Whether requests were passed on was decided once, at the start.
+/// Regression test: whether requests were forwarded was decided only once, at startup.
 #[test]
 fn clients_reach_the_api_however_often_jetstream_is_switched_off_and_on() {
     let mut tenant = Tenant::new("T");
@@ -27,7 +27,7 @@ fn clients_reach_the_api_however_often_jetstream_is_switched_off_and_on() {
     }
 }
 
-/// JetStream went on under the name that the cluster had at its start.
+/// Regression test: JetStream kept using the cluster name from startup.
 #[test]
 #[ignore = "long"]
 fn streams_are_shown_and_placed_in_a_cluster_that_a_reload_has_renamed() {

@@ -9,8 +9,8 @@ fn status(cluster: &Cluster, n: usize, query: &str, expected: Value) -> Value {
     cluster.wait_for_monitor(n, &format!("/statusz?{query}"), expected)
 }
 
-/// A follower showed a consumer that was far behind as keeping up, left the streams of other
-/// servers out, and was green while a stream was unavailable.
+/// Regression test: a follower showed a consumer that was far behind as keeping up, omitted the
+/// streams of other servers, and was green while a stream was unavailable.
 #[test]
 #[ignore = "long"]
 fn every_server_shows_the_leaders_figures_or_none() {

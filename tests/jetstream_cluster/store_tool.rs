@@ -79,7 +79,7 @@ impl Store {
     }
 }
 
-/// When everything at and below `path` was modified, and the contents of the files.
+/// Returns the modification times of everything at and below `path`, and the contents of the files.
 fn tree(path: &Path) -> BTreeMap<PathBuf, (SystemTime, Vec<u8>)> {
     let modified = path.metadata().and_then(|it| it.modified()).expect("a time");
     if path.is_file() {
@@ -101,8 +101,8 @@ fn start_single(jetstream: &str) -> Cluster {
     server
 }
 
-/// Creates `S` with the messages 1 to 6 but 4, and its consumer `c`, which has acknowledged one of
-/// two.
+/// Creates `S` with the messages 1 to 6 except 4, and its consumer `c`, which has acknowledged one
+/// of two deliveries.
 fn fill(client: &mut Client, replicas: usize) {
     client.create_stream(json!({"name": "S", "subjects": ["s.*"], "num_replicas": replicas}));
     let config = json!({"durable_name": "c", "ack_policy": "explicit", "ack_wait": 1_u64 << 42});
@@ -225,7 +225,7 @@ fn what_could_do_harm_or_mislead_is_refused() {
 fn damage_is_named_by_sequence_and_the_rest_is_saved() {
     let mut server = start_single("");
     let mut client = server.client(0);
-    // A stream this small has blocks of 32,000 bytes, so of three messages.
+    // A stream this small has blocks of 32,000 bytes, which hold three messages each.
     client.create_stream(json!({"name": "S", "max_bytes": 127_000}));
     for _ in 0..12 {
         client.publish("S", &"x".repeat(10_000));
@@ -313,7 +313,7 @@ fn unnoticed_flips(store: &Store) -> Vec<String> {
     unnoticed
 }
 
-/// `verify` passed flipped bits in snapshots, logs and `index.db`.
+/// Regression test: `verify` accepted flipped bits in snapshots, logs and `index.db`.
 #[test]
 #[ignore = "long"]
 fn a_flipped_bit_in_any_file_is_reported_unless_the_file_is_named_as_unchecked() {
@@ -396,7 +396,8 @@ fn recover_names_a_consumer_that_is_ahead_of_its_stream_and_a_kill_leaves_none()
     let (code, said) = recover();
     assert_eq!(code, Some(0), "{said}");
 
-    // As after a power loss. That is damage if a timer has let a snapshot replace the log.
+    // Simulate a power loss. This counts as corruption if a timer has already replaced the log with
+    // a snapshot.
     fs::write(Store::of(&cluster, host).dir.join("A/streams/S/msgs/1.blk"), "").expect("emptied");
     let (code, said) = recover();
     let is_named =
@@ -409,7 +410,7 @@ fn recover_names_a_consumer_that_is_ahead_of_its_stream_and_a_kill_leaves_none()
 fn each_member_of_a_dead_cluster_has_the_messages_and_consumers() {
     let mut cluster =
         Cluster::start_with(Layout { jetstream: "key: secret".to_owned(), ..Layout::of(2) });
-    // Of two members, both have all that is acknowledged.
+    // In a group of two, both members have all acknowledged data.
     let mut client = cluster.client(0);
     fill(&mut client, 2);
     let metadata = json!({"dead_letter_subject": "dead"});

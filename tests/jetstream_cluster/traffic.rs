@@ -40,8 +40,8 @@ fn assert_works(client: &mut Client, sequence: u64) {
     client.ack(&message);
 }
 
-/// Asserts that the leader's statistics, and those of `A` there, count a large message once for
-/// each follower. Both totals once left out what went to routes.
+/// Asserts that the leader's statistics, and those of `A` on the leader, count a large message once
+/// for each follower. Both totals used to omit the traffic to routes.
 #[track_caller]
 fn assert_counts_replication(cluster: &Cluster) {
     let leader = cluster.stream_leader("S");
@@ -136,7 +136,7 @@ fn claims_move_the_replication_of_their_account_also_over_a_restart() {
     assert_works(&mut connect(&cluster), 3);
 }
 
-/// As `nats object put` does, which keeps 4,000 chunks in flight.
+/// Publishes like `nats object put`, which keeps 4,000 chunks in flight.
 #[test]
 #[ignore = "long"]
 fn a_publisher_of_large_messages_is_slowed_and_not_refused() {
@@ -151,8 +151,8 @@ fn a_publisher_of_large_messages_is_slowed_and_not_refused() {
     cluster.wait_for_interest(leader, "A", "S");
     cluster.wait_for_interest(server, "A", "acks");
     for n in 0..CHUNKS {
-        // Each then waits for the commit of the one before, so the stream is slower than the
-        // client.
+        // Each message then waits for the commit of the previous one, so the stream is slower than
+        // the client.
         let last = n.to_string();
         client.send("S", "acks", &[("Nats-Expected-Last-Subject-Sequence", &last)], &chunk);
     }

@@ -24,7 +24,7 @@ fn the_journal_of_version_0_1_restores_what_a_power_loss_took() {
     goes_on(unpack("0.1/power-loss", Layout::of(1)));
 }
 
-/// The control of the test above: only the journal has the last writes.
+/// The control for the test above: only the journal has the last writes.
 #[test]
 fn the_recorded_power_loss_costs_messages_without_the_journal() {
     let mut cluster = unpack("0.1/power-loss", Layout::of(1));

@@ -1,4 +1,4 @@
-//! Peers that are none, or not what they should be.
+//! Peers that are not servers, or that misbehave.
 
 use crate::servers::{Member, cluster, config};
 use support::Wire;

@@ -1,5 +1,5 @@
-//! What accounts share, measure and trace when the two sides are on different servers. Each test
-//! plays the same on every kind of connection.
+//! Imports, latency tracking and tracing between accounts on different servers. Each test runs on
+//! every kind of link.
 
 use crate::script::{listening, wait_for_taker, wait_until_reached};
 use serde_json::Value;
@@ -92,8 +92,8 @@ fn login(user: &str) -> String {
     format!("\"user\":\"{user}\",\"pass\":\"p\"")
 }
 
-/// Waits until `from` knows the subscriptions of the system account of `to`. They travel on another
-/// connection than those of other accounts, or than those of the other direction.
+/// Waits until `from` knows the subscriptions of the system account of `to`. They travel on a
+/// different connection than the subscriptions of other accounts, or of the other direction.
 pub fn wait_for_system_interest(from: &Server, to: &Server) {
     let mut subscriber = client(to, "sys");
     subscriber.send("SUB ready 1\r\n");
@@ -128,7 +128,7 @@ fn a_service_answers_accounts_on_other_servers_and_is_measured() {
         assert_eq!(result["status"], 200, "{way:?}: {result}");
         assert_eq!(result["requestor"]["acc"], "B", "{way:?}: {result}");
         if matches!(way, Way::Route | Way::Gateway) {
-            // The server of the responder has told who that is.
+            // The responder's server has reported the responder's identity.
             assert_eq!(result["responder"]["name"], "n-a", "{way:?}: {result}");
             assert_eq!(result["responder"]["server"], "two", "{way:?}: {result}");
         }
@@ -281,7 +281,7 @@ fn traces_of_a_request_come_back_to_the_account_that_asks() {
         let mut asks = client(&here, "b");
         asks.send("SUB trace.to 9\r\nSUB inbox 1\r\n");
         asks.sync();
-        // The way back for traces, which the other server has to hear of first.
+        // The other server must first learn of the interest in the traces.
         let header = "NATS/1.0\r\nNats-Trace-Dest: trace.to\r\nNats-Trace-Only: 1\r\n\r\n";
         let request = format!("HPUB ask inbox {0} {0}\r\n{header}\r\n", header.len());
         let mut last_seen = BTreeSet::new();

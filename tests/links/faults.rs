@@ -1,14 +1,14 @@
-//! Connections between servers that go wrong: cut in the middle of a message, silent, flooded, or
-//! to somebody else than expected. Whoever is not part of it does not notice.
+//! Faulty connections between servers: cut in the middle of a message, silent, flooded, or to an
+//! unexpected peer. Other connections are not affected.
 
 use crate::script::{Actor, listening, play};
 use crate::servers::{Member, cluster, config};
 use support::harness::Proxy;
 use support::{Server, Wire, wait_until};
 
-/// Two servers with a route over a line.
+/// Starts two servers whose route goes through a proxy.
 fn over_a_line(options: &str) -> (Member, Member, Proxy) {
-    // Without an address of its own in what it tells, the other one would be connected to directly.
+    // Unless the server advertises another address, its peer would bypass the proxy.
     let first = Member::start(&config(&[], options, ""));
     let line = Proxy::to(first.routes);
     let second = Member::start(&config(&[line.address], options, ""));
@@ -31,7 +31,7 @@ fn a_line_cut_in_the_middle_of_a_message_loses_that_one_and_comes_back() {
         publisher.send(format!("PUB foo 100000\r\n{body}\r\n"));
         publisher.sync();
         first.wait_for_peers(0);
-        // Until it notices the cut, this one still shows the interest of the former connection.
+        // Until it notices the cut, this server still shows the interest of the former connection.
         second.wait_for_peers(0);
         line.cut_after(None);
         second.wait_for_interest("foo", 1);
@@ -137,7 +137,7 @@ fn who_announces_itself_as_this_server_is_not_let_in() {
     members[1].wait_for_peers(1);
 }
 
-/// Nobody answers the first INFO, or the CONNECT, for ever.
+/// The peer never answers the first INFO, or the CONNECT.
 #[test]
 fn every_phase_of_a_handshake_has_an_end() {
     let server = Server::start(

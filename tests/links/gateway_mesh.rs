@@ -23,7 +23,7 @@ fn all_servers_of_a_cluster_connect_and_their_addresses_stay_current() {
         see A /gatewayz?gw_name=B outbound_gateways.*#1 inbound_gateways.*#1");
 }
 
-/// Only the advertised address goes out.
+/// Only the advertised address is announced.
 #[test]
 fn gateways_are_dialed_where_they_say_that_they_are() {
     run(r#"start C gateway=C {no_header_support: true}
@@ -241,7 +241,7 @@ fn an_account_gets_messages_once_it_exists_and_has_interest() {
         g."#);
 }
 
-/// Servers before 2.9 do not tell their interest until they have refused many subjects.
+/// Servers before 2.9 do not announce their interest until they have refused many subjects.
 #[test]
 fn an_old_cluster_gets_everything_that_it_has_not_refused() {
     run(r#"listen P
@@ -310,8 +310,8 @@ fn a_queue_group_that_a_leafnode_is_denied_is_served_elsewhere() {
     );
 }
 
-/// The one attempt that a discovered cluster gets must not use up the dial that its successor has
-/// caused.
+/// A discovered cluster gets only one connection attempt. That attempt must not consume the dial
+/// that the cluster's successor has triggered.
 #[test]
 fn a_cluster_that_returns_while_its_old_address_is_dialed_is_dialed_at_the_new_one() {
     run(r#"listen P

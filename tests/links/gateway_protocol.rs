@@ -1,4 +1,4 @@
-//! What gateways say, seen from the other cluster. The test plays that cluster.
+//! The gateway protocol as the other cluster sees it. The test plays that cluster.
 
 use crate::script::{Actor, listening, play};
 use std::net::TcpListener;
@@ -154,7 +154,7 @@ fn the_wrong_server_at_the_other_end_is_told_so() {
         let _server = start(&format!("{{ name: B, url: \"nats://{at}\" }}"), "");
         let mut g = Actor::accepted(&listener, info);
         assert_eq!(g.any_line(), format!("-ERR '{error}'"));
-        // It goes on trying.
+        // The server keeps retrying.
         let mut again = Actor::accepted(
             &listener,
             "\"gateway\":\"B\",\"server_id\":\"G\",\"gateway_iom\":true",

@@ -4,7 +4,7 @@ use crate::servers::{Member, config};
 use std::net::SocketAddr;
 use support::{Server, Wire, wait_until};
 
-/// A server of a cluster with a gateway, and where that listens.
+/// A server with a gateway, and the gateway's listen address.
 struct Gate {
     member: Member,
     gateway: SocketAddr,
@@ -41,7 +41,7 @@ fn wait_for_gateways(server: &Server, outbound: &[&str]) {
     });
 }
 
-/// Waits until a request from there finds somebody who answers.
+/// Waits until a request from that server has a responder.
 fn wait_for_interest(from: &Server, subject: &str) {
     let mut wire = from.client("\"headers\":true,\"no_responders\":true");
     wire.send("SUB probe.* 1\r\n");
@@ -54,7 +54,7 @@ fn wait_for_interest(from: &Server, subject: &str) {
     });
 }
 
-/// The next message that is no probe.
+/// Returns the next message that is not a probe.
 fn next(wire: &mut Wire) -> (String, Vec<u8>) {
     loop {
         let message = wire.message();
@@ -160,7 +160,8 @@ fn unknown_clusters_are_refused_where_that_is_configured() {
     wait_for_gateways(&a, &[]);
 }
 
-/// They were cut with the clients, so the replies to those clients' next requests were lost.
+/// Regression test: the gateways were closed together with the clients, so the replies to those
+/// clients' next requests were lost.
 #[test]
 fn a_server_that_stops_closes_its_inbound_gateways_first() {
     let b = gate("B", &[], &[], "");

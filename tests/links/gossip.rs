@@ -1,5 +1,4 @@
-//! What servers tell each other of third ones: addresses, names for certificates, and changes of
-//! them.
+//! Gossip about third servers: addresses, certificate names, and changes to them.
 
 use crate::script::{Actor, listening};
 use crate::servers::{Member, config};
@@ -9,7 +8,7 @@ use std::net::SocketAddr;
 use support::certificates::Authority;
 use support::{Server, Wire, wait_until};
 
-/// The next INFO that `wanted` holds for.
+/// Returns the next INFO that `wanted` accepts.
 fn info(wire: &mut Wire, wanted: impl Fn(&Value) -> bool) -> Value {
     loop {
         let line = wire.line();
@@ -36,7 +35,8 @@ fn routes_are_told_of_a_new_server_and_where_it_is() {
     let mut first = join(member.routes, "R1", 1111);
     member.wait_for_peers(1);
     let mut second = join(member.routes, "R2", 2222);
-    // The address is the one that it was seen at; the port is the one that it says.
+    // The address is the one from which the server connected; the port is the one that it
+    // announced.
     let told = info(&mut first, |info| info["server_id"] == "R2");
     assert_eq!(told["ip"], "nats-route://127.0.0.1:2222/", "{told}");
     assert_eq!(told["port"], 2222);
@@ -96,8 +96,7 @@ fn whoever_wants_no_checks_of_certificates_is_warned() {
     }
 }
 
-/// Servers of older versions have one route for everything; here one without pools plays such a
-/// server.
+/// Older versions use one route for all accounts. A server without pools plays such a version here.
 #[test]
 #[ignore = "long"]
 fn a_server_without_pools_is_one_of_the_cluster() {

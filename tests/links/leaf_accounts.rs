@@ -294,8 +294,8 @@ fn the_payload_limit_of_the_account_holds_for_its_leafnodes() {
     );
 }
 
-/// The subject behind the `@` of a JetStream delivery was never compared with the leafnode's
-/// permissions.
+/// Regression test: the subject after the `@` of a JetStream delivery was never checked against the
+/// leafnode's permissions.
 #[test]
 fn a_restricted_leafnode_cannot_publish_by_forging_a_delivery() {
     run(r#"start H hub jetstream account=X{jetstream: enabled, more: [ \
@@ -322,8 +322,8 @@ fn a_restricted_leafnode_cannot_publish_by_forging_a_delivery() {
         q< MSG cmd.read 1 %ack 1|x"#);
 }
 
-/// A subscriber of the deliver subject drew the message to a server that knew nothing of the
-/// leafnode's permissions.
+/// Regression test: a subscriber of the deliver subject drew the message to a server that did not
+/// know the leafnode's permissions.
 #[test]
 fn a_forged_delivery_is_kept_from_wildcard_subscribers_of_other_servers() {
     run(r#"start H cluster=C hub account=X{more: [ \
@@ -356,8 +356,8 @@ fn a_forged_delivery_is_kept_from_wildcard_subscribers_of_other_servers() {
         r< RMSG X cmd.read 1|y"#);
 }
 
-/// The JetStream API and the system account took the subject shown by a delivery for the request,
-/// so any leafnode could ask about other accounts.
+/// Regression test: the JetStream API and the system account treated the subject shown by a
+/// delivery as the request's subject, so any leafnode could query other accounts.
 #[test]
 fn services_of_the_server_do_not_take_deliveries_for_requests() {
     run(r#"start H hub jetstream account=X{jetstream: enabled} accounts=Y,SYS
@@ -396,7 +396,8 @@ fn a_forbidden_acknowledgement_or_response_is_dropped_and_the_link_stays() {
         a< MSG %ack 1 1|y"#);
 }
 
-/// The leafnode knew of no interest in the reply subject, and its export list forbade the response.
+/// Regression test: the leafnode knew of no interest in the reply subject, and its export list
+/// forbade the response.
 #[test]
 #[ignore = "long"]
 fn allow_responses_lets_a_service_on_a_leafnode_respond() {

@@ -1,4 +1,4 @@
-//! TLS and rights of leafnodes.
+//! TLS and permissions of leafnodes.
 
 use crate::leafnodes::{check_both_ways, hub, spoke, wait_for_leafs};
 use crate::script::{Actor, listening, play};
@@ -30,14 +30,15 @@ fn tls_comes_first_where_both_sides_say_so() {
         let spoke = spoke(at, &remote(at.port(), dials), "");
         check_both_ways([&hub, &spoke], ["", ""]);
     }
-    // Whoever waits for an INFO gets none.
+    // A peer that waits for an INFO gets none.
     let (_hub, at) = hub(&tls("true"), "");
     let waits =
         spoke(at, &format!("{}, first_info_timeout: \"100ms\"", remote(at.port(), "false")), "");
     waits.wait_for_log("Leafnode connection closed: Read Error");
 }
 
-/// The fallback sent INFO into the handshake, and began another one.
+/// Regression test: the fallback sent INFO in the middle of the handshake, and started a second
+/// handshake.
 #[test]
 fn a_tls_handshake_may_outlast_the_fallback() {
     let authority = Authority::new();

@@ -404,8 +404,7 @@ fn a_connection_that_never_logs_in_leaves_nothing_behind() {
         sockets H 0");
 }
 
-/// The port is fixed, so the address is one of the loopback network that a reserved port makes
-/// unique.
+/// The port is fixed, so the test uses a loopback address that is made unique by a reserved port.
 #[test]
 fn a_remote_without_a_port_is_dialed_at_the_default_one() {
     let [high, low] = support::reserved_address().port().to_be_bytes();

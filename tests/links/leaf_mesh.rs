@@ -246,8 +246,8 @@ fn only_the_connection_that_brings_a_servers_loop_detection_subject_back_is_clos
     );
 }
 
-/// Only a real loop counts. The subjects of all three servers go round it in both directions, so it
-/// is a race which of its connections close: any of them, also the oldest, and at least one.
+/// Only a real loop counts. The subjects of all three servers travel round it in both directions,
+/// so a race decides which of its connections close: at least one, and possibly the oldest.
 #[test]
 fn a_loop_is_refused_and_a_reconnect_is_none() {
     run(r#"start A hub

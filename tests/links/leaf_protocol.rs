@@ -1,4 +1,4 @@
-//! What leafnode connections say, seen from either end. The test plays the other server.
+//! The leafnode protocol, seen from either end. The test plays the other server.
 
 use crate::script::{Actor, listening, play};
 use std::net::TcpListener;
@@ -97,7 +97,7 @@ fn the_hub_holds_a_leafnode_to_the_rights_of_its_user() {
         ("LS+ secret", "Permissions Violation for Subscription to \"secret\""),
     ] {
         let mut l = Actor::leaf(at, LOGIN);
-        // What it is told of first depends on what there is.
+        // The first interest announced depends on which subscriptions exist.
         l = {
             l.say(said.replace('|', "\r\n") + "\r\n");
             l

@@ -104,7 +104,7 @@ fn the_next_server_takes_over_when_a_hub_goes() {
     let first = at(&members[0]);
     let edge = spoke(first, "", "server_name: edge");
     wait_for_leafs(&members[0], 1);
-    // The second one was told of; nobody has configured it.
+    // The second hub was discovered, not configured.
     let mut members = members;
     drop(members.remove(0));
     wait_for_leafs(&members[0], 1);

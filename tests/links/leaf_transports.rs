@@ -1,4 +1,4 @@
-//! Ways for a leafnode to its hub other than a plain socket: WebSocket and HTTP proxies.
+//! Leafnode transports other than a plain socket: WebSocket and HTTP proxies.
 
 use crate::leafnodes::{check_both_ways, spoke, wait_for_leafs};
 use parking_lot::Mutex;
@@ -68,7 +68,7 @@ fn a_hub_may_ask_for_tls_on_its_websocket_port() {
     let tls = format!("url: \"wss://localhost:{port}\", tls {{ {} }}", authority.ca_config());
     let spoke_with_tls = spoke(at, &tls, "");
     check_both_ways([&hub, &spoke_with_tls], ["", ""]);
-    // Whom nobody vouches for is not believed.
+    // A hub with an untrusted certificate is refused.
     let stranger = spoke(at, &format!("url: \"wss://localhost:{port}\""), "");
     stranger.wait_for_log("TLS leafnode handshake error");
     wait_for_leafs(&hub, 1);
@@ -83,7 +83,7 @@ fn what_is_no_websocket_server_is_noticed() {
     spoke.wait_for_log("Error soliciting websocket connection: invalid websocket connection");
 }
 
-/// A proxy that opens tunnels for whoever knows the password, and keeps what it was asked.
+/// A proxy that opens tunnels for clients with the right password, and records their requests.
 struct Proxy {
     at: SocketAddr,
     requested: Arc<Mutex<Vec<String>>>,

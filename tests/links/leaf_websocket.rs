@@ -91,7 +91,8 @@ fn the_header_of_a_frame_may_be_split_over_two_s2_blocks() {
     topology.run(&format!("a< MSG foo 1 150|{body}"));
 }
 
-/// The hub never hears of the wish, so it would close a connection whose frames are not masked.
+/// The hub never receives the request to omit masking, so it would close a connection whose frames
+/// are not masked.
 #[test]
 fn a_remote_masks_its_frames_unless_the_hub_agrees_to_go_without() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");

@@ -1,4 +1,4 @@
-//! Leafnodes: accounts that reach to other places.
+//! Leafnodes, which extend accounts to other servers.
 
 use crate::servers::Member;
 use std::net::SocketAddr;
@@ -7,7 +7,7 @@ use support::{Server, Wire, wait_until};
 
 const HEADERS: &str = "\"headers\":true,\"no_responders\":true";
 
-/// A server that takes leafnodes, and where.
+/// Starts a server that accepts leafnodes, and returns it with its leafnode address.
 pub fn hub(leafnodes: &str, others: &str) -> (Server, SocketAddr) {
     let server = Server::start(&format!(
         "http: \"127.0.0.1:-1\"\n{others}\nleafnodes {{ listen: \"127.0.0.1:-1\"\n{leafnodes} }}"
@@ -17,7 +17,8 @@ pub fn hub(leafnodes: &str, others: &str) -> (Server, SocketAddr) {
     (server, address)
 }
 
-/// A leafnode of the server at that address; `remote` is added to its place in the configuration.
+/// Starts a leafnode of the server at that address. `remote` is added to the remote's configuration
+/// block.
 pub fn spoke(hub: SocketAddr, remote: &str, others: &str) -> Server {
     let url = if remote.contains("url") { String::new() } else { format!("url: \"nats://{hub}\"") };
     Server::start(&format!(
@@ -30,7 +31,7 @@ pub fn wait_for_leafs(server: &Server, count: usize) {
     server.wait_for_monitor("/leafz", |leafz| leafz["leafnodes"] == count);
 }
 
-/// Waits until the other side has told of that many subscriptions with this subject.
+/// Waits until the other side has announced that many subscriptions on this subject.
 pub fn wait_for_interest(server: &Server, subject: &str, count: usize) {
     wait_until(&format!("{count} subscriptions to {subject}"), || {
         let document = server.monitor("/leafz?subs=1");
@@ -121,7 +122,7 @@ fn the_user_of_a_leafnode_decides_about_its_account_and_what_may_cross() {
     here.sync();
     assert_eq!(there.message().0, "MSG down.a 2 1");
     assert_eq!(hub.monitor("/leafz")["leafs"][0]["account"], "A");
-    // Other accounts have nothing to do with it.
+    // Other accounts are not affected.
     let mut stranger = hub.client("\"user\":\"b\",\"pass\":\"b\"");
     stranger.send("PUB down.a 1\r\nz\r\n");
     stranger.sync();
@@ -155,8 +156,8 @@ fn what_a_leafnode_denies_does_not_cross() {
     assert_eq!(here.message().0, "MSG out.yes 1 1");
 }
 
-/// Leaf, hub and another leaf: what one asks for reaches the other through the hub, queue groups
-/// once.
+/// With a hub and two leafnodes, one leafnode's interest reaches the other through the hub, and
+/// queue groups get each message once.
 #[test]
 fn leafnodes_of_one_hub_hear_each_other() {
     let (hub, address) = hub("", "");
@@ -271,7 +272,7 @@ fn leafnodes_of_a_cluster_reach_all_of_it() {
         wire.send(format!("SUB a 1\r\nSUB from.{n} 2\r\n"));
         wire.sync();
     }
-    // Everybody is told of everybody else.
+    // Every server learns of all other servers' interest.
     for n in 0..all.len() {
         let subject = format!("from.{n}");
         for (at, leaf) in leafs.iter().enumerate().filter(|(at, _)| *at != n) {

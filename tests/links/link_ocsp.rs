@@ -90,7 +90,7 @@ fn certificates_of_different_intermediate_authorities_are_stapled_and_accepted()
     for name in ["east", "west"] {
         let authority = root.below(|params| {
             params.distinguished_name.push(DnType::CommonName, name);
-            // Nobody answers for the root.
+            // The root's responder does not answer.
             with_responder(params, &format!("http://{}", support::reserved_address()));
         });
         let responder = Responder::start(Signer { key: authority.key(), certificate: None });

@@ -16,7 +16,7 @@ struct Signed {
     tokens: Vec<String>,
 }
 
-/// A token with other members in its `nats` part, signed anew.
+/// Returns a token with changed fields in its `nats` object, signed again.
 fn with(token: &str, signer: &KeyPair, changes: &Value) -> String {
     fn merge(into: &mut Value, changes: &Value) {
         match changes.as_object() {
@@ -525,7 +525,7 @@ fn allow_lists_of_a_token_and_deny_lists_of_a_remote_hold_for_wildcards() {
     );
 }
 
-/// A leafnode kept the default permissions that its account had when it connected.
+/// Regression test: a leafnode kept the default permissions that its account had when it connected.
 #[test]
 fn a_leafnode_reconnects_when_its_default_permissions_change() {
     let mut signed = Signed::new();

@@ -1,5 +1,5 @@
-//! Reloading the options of routes, gateways and leafnodes. What a change does not concern
-//! stays connected.
+//! Reloading the options of routes, gateways and leafnodes. Links that a change does not affect
+//! stay connected.
 
 use crate::topology::{for_each, run};
 

@@ -3,7 +3,8 @@
 use crate::topology::{Topology, for_each, run};
 use support::wait_until;
 
-/// `X` has a measured service. `Y` tells it who asks, `Z` does not.
+/// `X` has a service with latency tracking. `Y` shares its requesters' details with it, and `Z`
+/// does not.
 const MEASURED: &str = r#"let accounts accounts=SYS \
     account=X{exports: [{ service: svc, response_threshold: "3s", latency: { sampling: 100, subject: results } }]} \
     account=Y{imports: [{ service: { account: X, subject: svc }, share: true }]} \
@@ -120,8 +121,8 @@ fn subscribers_of_leafnodes_are_counted_if_these_share_the_system_account() {
 
 #[test]
 fn the_connections_of_a_server_that_leaves_do_not_count_any_more() {
-    // A subscriber may get the event before the system thread of B does. The first ping ends behind
-    // the event on the route, the second one behind it in the inbox of that thread.
+    // A subscriber may get the event before the system thread of B does. The first ping follows the
+    // event on the route, and the second follows it in that thread's inbox.
     run(r#"let accounts accounts=SYS account=X{limits: { max_connections: 2 }}
         start A cluster=C %accounts
         client a A/x

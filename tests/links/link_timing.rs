@@ -5,7 +5,7 @@ use std::io::Read;
 use std::net::TcpListener;
 use support::{Server, Wire};
 
-/// The block of each kind of link, the port's name, and what a peer says to be let in.
+/// For each kind of link: its block, the port's name, and the text with which a peer logs in.
 const KINDS: [(&str, &str, &str); 3] = [
     ("cluster=C", "route", "CONNECT {\"cluster\":\"C\"}\r\nINFO {\"server_id\":\"R\"}\r\n"),
     ("gateway=C", "gateway", "CONNECT {\"gateway\":\"Y\"}\r\nINFO {\"gateway\":\"Y\"}\r\n"),
@@ -52,7 +52,7 @@ fn a_peer_that_never_speaks_is_left_and_dialed_again() {
     );
 }
 
-/// A slow line is given the time that is configured, and only its delay raises the level of
+/// A slow connection gets the configured timeouts, and only its latency raises the level of
 /// `s2_auto`.
 #[test]
 fn a_slow_line_gets_its_time_and_more_compression() {

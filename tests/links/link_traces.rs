@@ -115,7 +115,8 @@ fn a_trace_goes_into_another_account_where_that_is_allowed() {
     );
 }
 
-/// The leafnode published its trace in the importer's account, on any subject that the exporter named.
+/// Regression test: the leafnode published its trace in the importer's account, on any subject that
+/// the exporter named.
 #[test]
 fn a_trace_ends_before_the_leafnode_of_an_account_that_imports_the_stream() {
     run(&format!(

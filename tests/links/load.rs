@@ -1,4 +1,4 @@
-//! Links while much happens at once, and the memory that they take.
+//! Links under heavy load, and their memory usage.
 
 use crate::script::Actor;
 use crate::topology::{Topology, run};
@@ -32,7 +32,8 @@ fn connections_that_arrive_during_the_shutdown_are_closed_on_every_port() {
     assert_eq!(connections.len(), 20);
     topology.run("signal A TERM");
     connections.extend(connect(20));
-    // Once its port is free, a connection may have got that port for itself.
+    // Once the server's port is free, a connection may have been given that port as its own local
+    // port.
     for mut connection in
         connections.into_iter().filter(|c| c.local_addr().ok() != c.peer_addr().ok())
     {

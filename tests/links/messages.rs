@@ -75,7 +75,7 @@ fn routes_are_encrypted_and_both_sides_show_a_certificate() {
     };
     let members = cluster(2, &tls(&authority.ca_config()), "");
     check_messages(&members);
-    // Whose certificate another authority has issued stays outside.
+    // A server whose certificate is from another CA is refused.
     let stranger = Authority::new();
     let own = stranger.write("route", &stranger.client("x"));
     let tls = format!(
@@ -136,7 +136,7 @@ fn requests_are_answered_and_nobody_there_is_said_at_once() {
     assert_eq!((line.as_str(), &body[..]), ("MSG service 1 inbox.1 2", &b"hi"[..]));
     responses.send("PUB inbox.1 2\r\nho\r\n");
     assert_eq!(asks.message(), ("MSG inbox.1 7 2".to_owned(), b"ho".to_vec()));
-    // Interest ends with the connection, and then nobody is waited for.
+    // The interest ends with the connection, and requests then get "no responders" at once.
     drop(responses);
     members[0].wait_for_interest("service", 0);
     asks.send("PUB service inbox.2 2\r\nhi\r\n");

@@ -34,7 +34,7 @@ impl Message {
     }
 }
 
-/// Appends a `PUB`. `to` is the subject, with the reply subject behind it if there is one.
+/// Appends a `PUB`. `to` is the subject, optionally followed by the reply subject.
 pub fn write_publish(out: &mut Vec<u8>, to: impl std::fmt::Display, payload: &[u8]) {
     write!(out, "PUB {to} {}\r\n", payload.len()).expect("a vector takes every write");
     out.extend_from_slice(payload);
@@ -57,7 +57,7 @@ impl Connection {
         Ok(connection)
     }
 
-    /// Connects and subscribes with the id 1. `subject` may have a queue group behind it.
+    /// Connects and subscribes with the id 1. `subject` may be followed by a queue group.
     pub fn subscribed(address: &str, subject: &str) -> Fallible<Connection> {
         let mut connection = Connection::open(address)?;
         connection.transport.send(format!("SUB {subject} 1\r\n"))?;
@@ -136,7 +136,7 @@ impl Connection {
         })
     }
 
-    /// The next line that is no `PING`.
+    /// Returns the next line that is not a `PING`.
     fn line(&mut self) -> Fallible<String> {
         loop {
             let Some(end) = self.transport.received().iter().position(|b| *b == b'\n') else {

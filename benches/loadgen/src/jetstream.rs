@@ -109,7 +109,7 @@ impl Streams<'_> {
 
     /// Creates a stream, and returns its subjects.
     fn create(&self, name: &str) -> Fallible<Vec<String>> {
-        // The error says that there is none.
+        // An error only means that the stream does not exist.
         call(self.address, &format!("STREAM.DELETE.{name}"), "")?;
         let mut config = json!({
             "name": name, "subjects": [format!("{name}.*")], "storage": self.storage,
@@ -210,7 +210,7 @@ pub fn objects(arguments: &Arguments) -> Fallible<Load> {
 struct ObjectWriter {
     connection: Connection,
     reply: String,
-    /// The subject of the object's description. That of its chunks has the version appended.
+    /// The subject of the object's metadata. The subject of its chunks has the version appended.
     subject: String,
     content: Vec<u8>,
 }
@@ -292,7 +292,7 @@ pub fn fetch(arguments: &Arguments) -> Fallible<Load> {
     Ok(load)
 }
 
-/// When the jobs of an open loop are due. It begins when it is first asked.
+/// The due times of the jobs in an open loop. The schedule starts on first use.
 struct Schedule {
     began: OnceLock<Instant>,
     per_second: usize,

@@ -44,7 +44,8 @@ impl Arguments {
         Some(self.take(key, default)?).filter(|n| *n > 0).ok_or(format!("{key} is 0").into())
     }
 
-    /// An error if an option is left, so that a misspelt one does not measure something else.
+    /// Fails if an option is unused, so that a misspelt option does not silently change the
+    /// measurement.
     pub fn check_all_used(&self) -> Fallible<()> {
         let options = self.options.borrow();
         options.keys().next().map_or(Ok(()), |key| Err(format!("unknown option {key}").into()))

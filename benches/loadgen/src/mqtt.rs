@@ -13,7 +13,7 @@ const PINGREQ: u8 = 0xc0;
 const PINGRESP: u8 = 0xd0;
 /// The flag of a redelivered `PUBLISH`.
 const DUP: u8 = 0x08;
-/// With its length in front.
+/// The topic, with its length prefix.
 const TOPIC: &[u8] = b"\0\x04load";
 
 fn packet(first: u8, parts: &[&[u8]]) -> Vec<u8> {

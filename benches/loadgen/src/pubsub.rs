@@ -15,8 +15,8 @@ fn delivery_bytes(size: usize) -> usize {
     format!("MSG {SUBJECT} 1 {size}\r\n").len() + size + 2
 }
 
-/// Waits until the server at `from` knows the subscriptions that `to` has now. Interest travels in
-/// order, so a new subscription stands for all of them.
+/// Waits until the server at `from` knows the current subscriptions of `to`. Interest propagates in
+/// order, so the arrival of a new subscription implies all earlier ones.
 fn wait_for_interest(from: &str, to: &str) -> Fallible<()> {
     let (subject, began) = (new_inbox(), Instant::now());
     let (mut publisher, mut probe) =

@@ -6,11 +6,11 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-/// A server that owes a reply and is silent for so long ends the run.
+/// The run fails if a server takes longer than this to reply.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 /// The size of the writes of publishers.
 pub const CHUNK_BYTES: usize = 64 << 10;
-/// Real clients draw a new one for each frame; the server's work is the same.
+/// Real clients choose a new mask for each frame; the server's work is the same.
 const MASK: [u8; 4] = [0x6c, 0x9a, 0x35, 0xd1];
 
 pub struct Transport {
@@ -42,7 +42,7 @@ impl Transport {
         self.send_repeated(bytes.as_ref(), 1)
     }
 
-    /// Sends `one` so many times, in large writes that are encoded once.
+    /// Sends `one` `count` times, in large writes that are encoded once.
     pub fn flood(&mut self, one: &[u8], count: usize) -> Fallible<()> {
         let in_chunk = CHUNK_BYTES.div_ceil(one.len());
         self.send_repeated(&one.repeat(in_chunk), count / in_chunk)?;

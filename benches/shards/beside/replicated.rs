@@ -1,7 +1,7 @@
-//! The longest step on three servers in this process, beside a replicated consumer with a million
-//! pending messages, and beside thousands of replicated consumers, and while all of them lose and
-//! regain their replicas. The servers share the processors, so a step includes more waiting for
-//! one.
+//! Measures the longest step on three servers in this process: with a replicated consumer that has
+//! a million pending messages, with thousands of replicated consumers, and while all of them lose
+//! and regain their replicas. The servers share the processors, so a step includes more time
+//! waiting for a processor.
 
 use super::{BURST, Fallible, INTERVAL, LARGE, Publisher, longest_stall, start};
 use nats_server::server::Server;

@@ -6,9 +6,8 @@
 //! because the conversion to local time is the most expensive part of a line.
 //!
 //! With `log_format: json`, which the Go server does not have, each line is an object instead:
-//! `{"time":"<RFC
-//! 3339>","level":"info","pid":<pid>,"msg":"<message>"}`, with the line's context ([`About`]) in
-//! separate fields.
+//! `{"time":"<RFC 3339>","level":"info","pid":<pid>,"msg":"<message>"}`, with the line's context
+//! ([`About`]) in separate fields.
 
 use std::borrow::Cow;
 use std::io::Write as _;

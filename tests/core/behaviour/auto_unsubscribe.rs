@@ -22,7 +22,7 @@ fn at_most_max_messages_are_delivered() {
     expect(&mut client, 3);
     server.wait_for_log("Auto-unsubscribe limit of 3 reached for sid '1'");
     server.wait_for_log("<-> [DELSUB 1]");
-    // It ends behind its last message.
+    // The subscription ends after its last message.
     let lines = server.log_lines();
     let last = lines.iter().rposition(|l| l.contains("->> [MSG foo 1 2]")).expect("a message");
     let end = lines.iter().position(|l| l.contains("[DELSUB 1]")).expect("its end");
@@ -142,7 +142,7 @@ fn queue_members_leave_their_group_at_the_limit() {
 
 #[test]
 fn subscriptions_that_end_under_fire_disturb_nobody() {
-    /// Ends the fire however the test ends.
+    /// Stops the publisher however the test ends.
     struct Fire<'a>(&'a AtomicBool);
     impl Drop for Fire<'_> {
         fn drop(&mut self) {
@@ -152,7 +152,7 @@ fn subscriptions_that_end_under_fire_disturb_nobody() {
     let server = Server::start("");
     let mut publisher = server.client("");
     let mut sub = server.client("");
-    // Limits come before the messages: a message may well be delivered between SUB and UNSUB.
+    // Set the limits before publishing, because a message could be delivered between SUB and UNSUB.
     for n in 0..200 {
         sub.send(format!("SUB foo {n}\r\nUNSUB {n} 2\r\n"));
     }
@@ -169,7 +169,7 @@ fn subscriptions_that_end_under_fire_disturb_nobody() {
         for n in 0..200 {
             sub.send(format!("SUB foo x{n}\r\nUNSUB x{n}\r\n"));
         }
-        // All of them end: every limited one after two messages.
+        // All subscriptions end: each limited one after two messages.
         let mut counts = vec![0; 200];
         while counts.iter().any(|c| *c < 2) {
             let (line, payload) = sub.message();
@@ -182,7 +182,8 @@ fn subscriptions_that_end_under_fire_disturb_nobody() {
         }
         drop(fire);
     });
-    // What the others got before they ended may still be there, and nothing comes after it.
+    // Messages that the other subscriptions got before they ended may still be buffered, but
+    // nothing follows them.
     sub.send("PING\r\n");
     while sub.line() != "PONG" {}
     publish(&mut publisher, 10);

@@ -1,11 +1,11 @@
-//! Peers that send what they should not, or not what they should: they harm nobody but themselves.
+//! Peers that send invalid input, or omit required input, harm only themselves.
 
 use std::net::Shutdown;
 use support::{Server, Wire};
 
 const MIB: u64 = 1024 * 1024;
 
-/// The server still does its work.
+/// Asserts that the server still works.
 fn serves(server: &Server) {
     let mut client = server.client("");
     client.send("SUB check 1\r\nPUB check 2\r\nok\r\n");
@@ -46,7 +46,7 @@ fn a_huge_payload_is_refused_before_it_is_read() {
     let mut client = server.connect();
     client.send("CONNECT {\"verbose\":false}\r\nPUB foo 67108864\r\n");
     let block = vec![b'x'; 1024 * 1024];
-    // The connection is closed under the sender.
+    // The server closes the connection while the client is still sending.
     let refused = (0..64).any(|_| !client.try_send(&block));
     assert!(refused, "64 MiB were taken");
     assert!(server.resident_bytes() < before + 16 * MIB);
@@ -97,7 +97,7 @@ fn endless_lines_cost_no_memory() {
     let before = server.resident_bytes();
     let block = vec![b'x'; 1024 * 1024];
     for start in ["PING", "+OK "] {
-        // Nothing limits these, and nothing of them is kept.
+        // These lines have no length limit, and the server stores nothing of them.
         let mut client = server.client("");
         client.send(start);
         for _ in 0..64 {
@@ -131,7 +131,7 @@ fn peers_that_send_byte_by_byte_and_stop_anywhere_are_waited_for() {
         peers.push(peer);
     }
     serves(&server);
-    // Each can go on where it stopped.
+    // Each peer can continue where it stopped.
     for (end, peer) in peers.iter_mut().enumerate() {
         peer.send(&script[end..]);
         peer.send("PUB foo 2\r\nok\r\n");

@@ -1,4 +1,4 @@
-//! Commands and their notation.
+//! The client protocol's commands and their syntax.
 
 use support::Server;
 
@@ -121,7 +121,7 @@ fn connect_cut_before_its_line_end_waits_for_it() {
     let mut client = server.connect();
     let mut other = server.client("");
     client.send("CONNECT {\"verbose\":true,\"tls_required\":false,\"pedantic\":true}");
-    // The bytes have been read before the rest is sent: the other connection answers after them.
+    // The other connection's round trip ensures that these bytes are read before the rest is sent.
     other.expect_nothing();
     client.send("\r\n");
     client.expect("+OK\r\n");
@@ -326,7 +326,7 @@ fn every_command_works_before_connect() {
     client.send("PUB foo.* 2\r\nok\r\n");
     client.expect_error("Invalid Publish Subject");
     client.expect("+OK\r\n");
-    // Headers are not.
+    // Headers are off by default.
     client.send("HPUB foo 12 12\r\nNATS/1.0\r\n\r\n\r\n");
     client.expect_close();
     server.wait_for_log("message headers not supported");
@@ -385,12 +385,12 @@ fn pedantic_clients_are_told_of_invalid_publish_subjects() {
     for subject in ["foo.*", "foo.>", ">", "*", "foo.", ".foo", "foo..*", "foo..bar"] {
         client.send(format!("PUB {subject} 2\r\nok\r\n"));
         client.expect_error("Invalid Publish Subject");
-        // It is processed nevertheless: a wildcard is a token like any other.
+        // The message is still processed, with the wildcard as a literal token.
         if subject == "foo.*" || subject == "foo.>" {
             client.expect(format!("MSG {subject} 1 2\r\nok\r\n"));
         }
     }
-    // The reply is never judged.
+    // The reply subject is never validated.
     client.send("PUB bar foo..* 2\r\nok\r\n");
     client.expect_nothing();
 }

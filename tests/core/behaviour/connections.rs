@@ -1,4 +1,4 @@
-//! Many connections, and no descriptors left for more.
+//! Many connections, and running out of file descriptors.
 
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
@@ -10,17 +10,18 @@ fn connections_without_descriptors_wait_and_are_served_later() {
     let mut sub = server.client("");
     sub.send("SUB foo 1\r\n");
     sub.expect_nothing();
-    // More than there can be: the kernel takes them, the server cannot.
+    // Open more connections than the descriptor limit allows: the kernel queues them, but the
+    // server cannot accept them.
     let mut waiting: Vec<TcpStream> =
         (0..80).map(|_| TcpStream::connect(server.address()).unwrap()).collect();
     let line = server.wait_for_log("Temporary Client Accept Error(");
     let text =
         format!("(accept tcp {}: accept4: too many open files), sleeping 10ms", server.address());
     assert!(line.contains(&text), "{line}");
-    // Who is connected is served as ever.
+    // Existing connections are still served.
     sub.send("PUB foo 2\r\nok\r\n");
     sub.expect("MSG foo 1 2\r\nok\r\n");
-    // The first ones go, and the others get their turn.
+    // Close the first connections, so that the others are accepted.
     waiting.drain(..60);
     for stream in waiting {
         let mut wire = Wire::over(stream);
@@ -37,12 +38,13 @@ fn failing_to_accept_pauses_longer_and_longer_up_to_a_second() {
     let began = Instant::now();
     let mut held: Vec<TcpStream> = (0..60).map(|_| connect()).collect();
     server.wait_for_log("sleeping 1000ms");
-    // Who connects during a pause does not end it. They come apart, so that each wakes the server.
+    // New connections do not end a pause. They arrive separately, so that each one wakes the
+    // server.
     for _ in 0..20 {
         held.push(connect());
         std::thread::sleep(Duration::from_millis(1));
     }
-    // The pause does not hold up the end.
+    // The pause does not delay shutdown.
     server.signal("TERM");
     server.wait_for_exit();
     let pauses: Vec<String> = server
@@ -51,7 +53,8 @@ fn failing_to_accept_pauses_longer_and_longer_up_to_a_second() {
         .filter_map(|l| l.split_once("), sleeping ").map(|(_, pause)| pause.to_owned()))
         .collect();
     let doubling = ["10ms", "20ms", "40ms", "80ms", "160ms", "320ms", "640ms", "1000ms"];
-    // A file that the server closes, as at its start, admits one more client. That starts anew.
+    // When the server closes a file, as it does at startup, it can accept one more client. That
+    // resets the backoff.
     let series: Vec<&[String]> = pauses.chunk_by(|_, next| next != "10ms").collect();
     for pauses in &series {
         assert!(pauses.iter().zip(doubling).all(|(pause, due)| pause == due), "{series:?}");

@@ -1,4 +1,4 @@
-//! Order of what is delivered, and counters.
+//! The order of deliveries, and the message counters.
 
 use support::{Server, Wire};
 
@@ -66,19 +66,20 @@ fn pong_comes_behind_the_deliveries_of_earlier_publications() {
     for _ in 0..100 {
         publisher.send("PUB foo 2\r\nok\r\n");
         publisher.expect_nothing();
-        // The publisher had its PONG: this PING is behind the message.
+        // The publisher has received its PONG, so this PING comes after the message.
         sub.send("PING\r\n");
         sub.expect("MSG foo 1 2\r\nok\r\nPONG\r\n");
     }
 }
 
-/// PONG was written before the deliveries of the same read when another PING stood in front of
-/// them.
+/// Regression test: a PONG was written before the deliveries of the same read if another PING
+/// preceded them.
 #[test]
 fn pong_says_that_everything_before_it_can_be_read() {
     let server = Server::start("");
     const MESSAGE: &[u8] = b"MSG foo 1 2\r\nok\r\n";
-    // As many destinations as are written to directly; more of them wait for their own thread.
+    // The most destinations that are written to directly; further destinations wait for their own
+    // thread.
     let mut subs: Vec<Wire> = (0..30).map(|_| server.client("")).collect();
     for sub in &mut subs {
         sub.send("SUB foo 1\r\n");
@@ -99,8 +100,9 @@ fn pong_says_that_everything_before_it_can_be_read() {
                 !there
             })
             .collect();
-        // While the owner of a connection writes to it, it takes messages behind that: the PONG or
-        // the message of before, or the server's own PING, which then is what can be read.
+        // While a connection's reactor is writing to it, new messages queue after that write. The
+        // test can then read the earlier data instead: the previous PONG or message, or the
+        // server's own PING.
         let is_late = |at: usize| {
             let mut first = [0; 1];
             support::uninterrupted(|| subs[at].stream.peek(&mut first)).expect("a byte");
@@ -134,8 +136,8 @@ fn messages_and_bytes_are_counted() {
     publisher.send("PUB _GR_.x 4\r\nxxxx\r\n");
     publisher.sync();
     sub.sync();
-    // Received: without line ends, with headers, what is refused too. Delivered: what was sent,
-    // which is without headers here.
+    // Received bytes exclude line endings, and include headers and refused messages. Delivered
+    // bytes are what was sent, which here excludes headers.
     let v = server.wait_for_monitor("/varz", |v| v["in_msgs"] == 4 && v["out_msgs"] == 4);
     assert_eq!(v["in_bytes"], 5 + 14 + 3 + 4);
     assert_eq!(v["out_bytes"], 2 * (5 + 2));

@@ -1,4 +1,4 @@
-//! Headers, and the message that says that nobody responds.
+//! Headers, and the "no responders" status.
 
 use support::Server;
 
@@ -24,7 +24,7 @@ fn headers_are_removed_for_receivers_that_do_not_know_them() {
     sub.expect_nothing();
     let mut client = server.client("\"headers\":true");
     client.send(format!("HPUB foo reply 018 0020\r\n{BLOCK}ok\r\n"));
-    // The size is written anew, without the publisher's zeros.
+    // The size is rewritten, without the publisher's leading zeros.
     sub.expect("MSG foo 1 reply 2\r\nok\r\nMSG foo 2 reply 2\r\nok\r\n");
     client.send(format!("HPUB foo 18 18\r\n{BLOCK}\r\n"));
     sub.expect("MSG foo 1 0\r\n\r\nMSG foo 2 0\r\n\r\n");
@@ -114,7 +114,7 @@ fn nothing_is_said_when_somebody_got_the_request_or_nobody_would_hear() {
     client.send("PUB bar 2\r\nok\r\nPUB bar other 2\r\nok\r\n");
     client.send("SUB qrep q 8\r\nPUB bar qrep 2\r\nok\r\n");
     client.expect_nothing();
-    // Not asked for.
+    // The client has not enabled `no_responders`.
     let mut client = server.client("\"headers\":true");
     client.send("SUB rep 7\r\nPUB bar rep 2\r\nok\r\n");
     client.expect_nothing();

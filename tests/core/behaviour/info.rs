@@ -150,7 +150,7 @@ fn advertised_address_replaces_host_and_port() {
     let server = Server::start("client_advertise: \"me:1\"");
     let info = server.connect().info;
     assert_eq!((info["host"].as_str(), info["port"].as_u64()), (Some("me"), Some(1)));
-    // Without a port, or with one that means any, it is the port that is listened on.
+    // Without a port, or with a random port, the listen port is advertised.
     for advertise in ["me", "me:0", "me:-1"] {
         let server = Server::start(&format!("client_advertise: \"{advertise}\""));
         let info = server.connect().info;

@@ -55,12 +55,12 @@ fn no_new_clients_are_taken_while_the_present_ones_are_served() {
     });
     client.send("SUB foo 1\r\nPUB foo 2\r\nok\r\n");
     client.expect("MSG foo 1 2\r\nok\r\n");
-    // Terminating it is ignored meanwhile; a second lame duck changes nothing.
+    // SIGTERM is ignored in lame duck mode, and a second lame duck signal changes nothing.
     server.signal("TERM");
     server.wait_for_log("Trapped \"terminated\" signal");
     server.signal("USR2");
     client.expect_nothing();
-    // An interrupt ends it at once.
+    // SIGINT stops the server at once.
     let mut server = server;
     let start = Instant::now();
     server.signal("INT");

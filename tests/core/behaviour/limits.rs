@@ -12,7 +12,7 @@ fn connections_above_the_limit_are_refused() {
     third.expect_close();
     server.wait_for_log("maximum connections exceeded");
     server.wait_for_log("Client connection closed: Maximum Connections Exceeded");
-    // A place that becomes free is given again.
+    // A freed slot is reused.
     drop(second);
     wait_until("the place is free", || {
         let mut next = server.connect();
@@ -57,13 +57,13 @@ fn subscriptions_above_the_limit_are_refused_and_the_connection_stays() {
     }
     client.send("SUB bar 10\r\n");
     client.expect_error("maximum subscriptions exceeded");
-    // Even an id in use, at the limit.
+    // At the limit, even a SUB with an id that is in use is refused.
     client.send("SUB foo.1 1\r\n");
     client.expect_error("maximum subscriptions exceeded");
     server.wait_for_log("maximum subscriptions exceeded");
     client.send("UNSUB 1\r\nSUB bar 10\r\n");
     client.expect("+OK\r\n+OK\r\n");
-    // Others have a limit of their own.
+    // Each connection has its own limit.
     let mut other = server.connect();
     other.send("SUB foo 1\r\n");
     other.expect("+OK\r\n");
@@ -116,7 +116,7 @@ fn payloads_above_the_limit_are_refused_at_their_control_line() {
     client.send("PUB foo 170500321\r\n");
     client.expect_error("Maximum Payload Violation");
     client.expect_close();
-    // A size that is no size is another error.
+    // An invalid size gives a different error.
     let mut client = server.client("");
     client.send("PUB foo 70000000000000000000007\r\n");
     client.expect_close();

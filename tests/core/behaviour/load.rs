@@ -1,4 +1,4 @@
-//! Much at once: nothing is lost, and memory stays within its bounds.
+//! Under heavy load, nothing is lost and memory stays bounded.
 
 use support::{Server, Wire};
 
@@ -28,7 +28,7 @@ fn many_publishers_and_subscribers_lose_nothing() {
         }
         for mut sub in subs {
             scope.spawn(move || {
-                // Of each publisher, all in order.
+                // Each publisher's messages all arrive, in order.
                 let mut next = vec![0; publishers];
                 for _ in 0..publishers * each {
                     let (line, payload) = sub.message();
@@ -136,7 +136,7 @@ fn many_subscriptions_come_and_go() {
     assert_eq!(server.monitor("/subsz")["num_subscriptions"], 0);
 }
 
-/// Writes of a wide fan-out are made bit by bit, so that others get their turn in between.
+/// The writes of a wide fan-out are done in steps, so that other work can run in between.
 #[test]
 #[ignore = "long"]
 fn a_message_to_very_many_comes_to_each_once_and_in_order() {

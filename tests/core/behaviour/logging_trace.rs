@@ -2,7 +2,7 @@
 
 use support::{Server, wait_until};
 
-/// Lines behind the label, in order, of the connection's trace.
+/// Returns the connection's trace lines in order, without their label.
 fn traced(server: &Server, direction: &str) -> Vec<String> {
     server
         .log_lines()
@@ -109,15 +109,15 @@ fn a_publication_is_traced_by_its_line_before_its_payload_is_judged() {
     let lines = server.log_lines();
     let of = |text: &str| lines.iter().position(|l| l.contains(text));
     assert!(of("<<- [PUB foo 2]").expect("the line") < of("[-ERR Unknown").expect("the error"));
-    // Nor does it wait for a payload that never comes.
+    // The trace also does not wait for a payload that never arrives.
     let mut client = server.client("");
     client.send("HPUB bar 12 100\r\nNATS");
     server.wait_for_log("<<- [HPUB bar 12 100]");
     drop(client);
 }
 
-/// The lines of a mapped publication stood in the order MAPPING, PUB; those of a pedantic client's
-/// bad subject with the error behind the payload.
+/// Regression test: a mapped publish was traced in the order MAPPING, PUB, and the error for a
+/// pedantic client's invalid subject came after the payload.
 #[test]
 fn what_becomes_of_a_publication_is_traced_in_order() {
     let server = Server::start("trace: true\nmappings: { a: b }");
@@ -150,7 +150,7 @@ fn subscriptions_that_end_with_their_connection_are_traced() {
     let mut client = server.client("");
     client.send("SUB foo 1\r\nSUB bar 2\r\n");
     client.expect_nothing();
-    // A second CONNECT drops them, and so does the end of the connection.
+    // A second CONNECT removes the subscriptions, and so does closing the connection.
     client.send("CONNECT {}\r\nSUB foo 3\r\n");
     client.expect_nothing();
     server.wait_for_log("<-> [DELSUB 1]");
@@ -251,7 +251,7 @@ fn errors_are_counted_once_and_close_reasons_are_kept() {
     assert_eq!(c["reason"], "Maximum Message Payload Exceeded");
     assert_eq!(c["name"], "greedy");
     assert_eq!(c["subscriptions_list"][0], "foo");
-    // Many more: the ring keeps them, and the open ones are none.
+    // Close many more connections: the ring keeps them, and no connection remains open.
     for _ in 0..20 {
         server.client("");
     }
@@ -259,8 +259,8 @@ fn errors_are_counted_once_and_close_reasons_are_kept() {
     server.wait_for_monitor("/connz", |v| v["num_connections"] == 0);
 }
 
-/// What the client is told stands before what the log says of it, but for a payload that is too
-/// large; the same lines in another order would tell another story to whoever reads them.
+/// The trace of the error sent to the client precedes the error's log line, except for an oversized
+/// payload. A different order would mislead readers of the log.
 #[test]
 fn errors_are_traced_before_they_are_logged() {
     let server = Server::start(

@@ -5,7 +5,7 @@ use std::io::Read;
 use support::{Server, Wire};
 
 const HEADERS: &str = r#""headers":true,"no_responders":true"#;
-/// A `traceparent` whose caller records.
+/// A `traceparent` header with the sampled flag set.
 const RECORDED: &str = "traceparent: 00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01\r\n";
 
 fn client(server: &Server, options: &str) -> Wire {
@@ -25,13 +25,14 @@ fn tracer(server: &Server, options: &str) -> Wire {
     wire
 }
 
-/// HPUB with these header lines and the body `hello`. `to` is a subject, or one and a reply.
+/// Builds an HPUB with these header lines and the body `hello`. `to` is a subject, optionally
+/// followed by a reply subject.
 fn hpub(to: &str, headers: &str) -> String {
     let header = format!("NATS/1.0\r\n{headers}\r\n");
     format!("HPUB {to} {} {}\r\n{header}hello\r\n", header.len(), header.len() + 5)
 }
 
-/// The same, asking for a trace.
+/// Builds an HPUB that requests a trace.
 fn traced(to: &str, only: bool) -> String {
     hpub(to, asking(only))
 }
@@ -263,8 +264,8 @@ fn an_invalid_destination_is_logged() {
     }
 }
 
-/// A destination with white space once went into the line of the message that has the trace: its
-/// publisher could write protocol lines into the connections of others.
+/// Regression test: a destination with white space was copied into the control line of the trace
+/// message, so a publisher could inject protocol lines into other connections.
 #[test]
 fn a_destination_does_not_reach_into_the_protocol() {
     let server = Server::start("");
@@ -299,7 +300,7 @@ fn too_large_a_message_is_traced_as_far_as_its_headers_came() {
         );
         assert_eq!(events(&trace, "eg"), [] as [Value; 0]);
     }
-    // What looks like a header in the payload is none.
+    // Text in the payload that looks like a header is not treated as one.
     let mut publisher = client(&server, "");
     publisher.send(format!("HPUB foo 10 2048\r\nNATS/1.0\r\nAA\r\n{}", asking(false)));
     publisher.expect_error("Maximum Payload Violation");
@@ -405,7 +406,7 @@ fn a_trace_context_is_traced_to_where_the_account_says() {
         }
         sees.expect_nothing();
     }
-    // Another account says nothing, until it does.
+    // Another account has no trace destination until one is configured.
     let mut wire = client(&server, &user("b"));
     wire.send("SUB foo 1\r\nSUB trace.b 2\r\n");
     wire.send(hpub("foo", RECORDED));
@@ -571,7 +572,7 @@ fn a_request_is_traced_into_other_accounts_where_the_export_allows_it() {
         for only in [true, false] {
             asks.send(traced("bat inbox", only));
             if only && !allow {
-                // Services that let no traces in are not asked.
+                // Services that do not allow tracing do not receive the request.
                 let (line, payload) = asks.message();
                 assert!(line.starts_with("HMSG inbox 1 "), "{line}");
                 assert!(payload.starts_with(b"NATS/1.0 503"));

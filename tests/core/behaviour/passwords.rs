@@ -1,4 +1,4 @@
-//! One token or one user for all.
+//! Authentication with a single token or user.
 
 use support::Server;
 
@@ -51,7 +51,7 @@ fn anything_but_connect_is_refused_on_its_first_byte() {
         client.expect_error("Authorization Violation");
         client.expect_close();
     }
-    // What may become CONNECT is parsed as such.
+    // Input that could be the start of CONNECT is parsed as CONNECT.
     let mut client = server.connect();
     client.send("cXX");
     client.expect_error("Unknown Protocol Operation");
@@ -85,7 +85,7 @@ fn who_has_authenticated_is_not_timed_out() {
     let mut client = server.connect();
     client.send("CONNECT {\"auth_token\":\"s3cret\",\"verbose\":false}\r\nPING\r\n");
     client.expect("PONG\r\n");
-    // A connection that came later runs into the limit: by then the first one would have, too.
+    // Wait until a later connection times out: by then the first one would have timed out too.
     let mut late = server.connect();
     late.expect_error("Authentication Timeout");
     client.expect_nothing();

@@ -1,4 +1,4 @@
-//! PING, PONG and what happens without.
+//! PING, PONG and stale connections.
 
 use std::time::{Duration, Instant};
 use support::{Server, Wire, wait_until};
@@ -74,7 +74,7 @@ fn the_first_ping_comes_soon_after_connect_whatever_the_interval() {
     let server = Server::start("");
     let accepted = Instant::now();
     let mut client = connected(&server);
-    // Activity does not put it off: the round-trip time is to be measured.
+    // Activity does not delay the first PING, because it measures the round-trip time.
     client.expect_nothing();
     client.expect("PING\r\n");
     assert!(accepted.elapsed() >= Duration::from_secs(2));
@@ -91,7 +91,7 @@ fn pings_are_put_off_while_the_client_is_active() {
         for command in ["PING\r\n", "PUB bar 0\r\n\r\nPING\r\n", "SUB foo 1\r\nPING\r\n"] {
             client.send(command);
             for line in client.until_pong() {
-                // Only if the machine stood still for an interval.
+                // This happens only if the machine stalled for a whole interval.
                 assert_eq!(line, "PING");
                 client.send("PONG\r\n");
             }
@@ -118,7 +118,7 @@ fn an_active_client_need_not_answer() {
 fn pongs_are_no_activity() {
     let server = Server::start("ping_interval: \"100ms\"\nping_max: 1000\ndebug: true");
     let mut client = connected(&server);
-    // PONG after PONG, and still every interval has its PING.
+    // Despite continuous PONGs, the server sends a PING in every interval.
     let mut pings = 0;
     client.stream.set_read_timeout(Some(Duration::from_millis(5))).unwrap();
     wait_until("five pings", || {
@@ -152,8 +152,8 @@ fn round_trip_time_is_measured_by_pong() {
     assert_eq!(v["num_connections"], 1);
 }
 
-/// Services are measured with the round-trip time of their clients. One that never said CONNECT has
-/// none, and is asked when a request goes to it.
+/// Service latency includes the round-trip time of clients. A client that never sent CONNECT has no
+/// measurement, so it is pinged when a request goes to it.
 #[test]
 fn a_request_asks_for_a_round_trip_time_that_is_not_known() {
     let server = Server::start(
@@ -163,13 +163,14 @@ fn a_request_asks_for_a_round_trip_time_that_is_not_known() {
     service.send("SUB svc 1\r\n");
     service.expect("+OK\r\n");
     let mut client = server.client("\"user\":\"a\",\"pass\":\"b\"");
-    // A client that has not even asked for a PONG may not expect a PING yet.
+    // A client that has not sent a PING itself may not be ready for a PING yet.
     client.send("PUB svc a.reply.that.is.long 0\r\n\r\n");
     client.expect_nothing();
     service.expect("MSG svc 1 a.reply.that.is.long 0\r\n\r\n");
     service.send("PING\r\n");
     service.expect("PONG\r\n");
-    // The PING comes before the request, and not for a reply as short as those of a person.
+    // The PING precedes the request. It is not sent if the reply subject is short, like one that a
+    // person would type.
     client.send("PUB svc of.fifteen.byte 0\r\n\r\nPUB svc of.sixteen.bytes 0\r\n\r\n");
     service
         .expect("MSG svc 1 of.fifteen.byte 0\r\n\r\nPING\r\nMSG svc 1 of.sixteen.bytes 0\r\n\r\n");

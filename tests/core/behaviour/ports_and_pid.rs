@@ -24,7 +24,7 @@ fn any_address_serves_both_families() {
     let Ok(stream) =
         std::net::TcpStream::connect(SocketAddr::from((Ipv6Addr::LOCALHOST, server.port())))
     else {
-        // A machine without IPv6 has nothing more to show.
+        // On a machine without IPv6, there is nothing more to test.
         assert!(std::net::TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).is_err());
         return;
     };

@@ -22,7 +22,7 @@ fn one_member_of_a_group_gets_each_message_and_all_get_some() {
     client.send("PUB foo 2\r\nok\r\n".repeat(1000));
     let counts = tally(&mut client);
     assert_eq!(counts.values().sum::<usize>(), 1000);
-    // Evenly at random: 1000 throws of a coin stay within these bounds but once in 10^22.
+    // The choice is uniformly random: 1000 coin flips leave these bounds only once in 10^22 runs.
     assert!(counts.values().all(|n| (350..=650).contains(n)), "{counts:?}");
     assert_eq!(counts.len(), 2);
 }
@@ -80,7 +80,7 @@ fn a_member_without_echo_is_passed_over_for_its_own_messages() {
     silent.expect_nothing();
     assert_eq!(tally(&mut other)["2"], 100);
     drop(other);
-    // Alone in its group it gets nothing.
+    // As the only member of its group, it receives nothing.
     silent.send("PUB foo 2\r\nok\r\n".repeat(10));
     silent.expect_nothing();
 }

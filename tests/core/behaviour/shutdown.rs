@@ -1,4 +1,4 @@
-//! Signals that end the server, and what connections see of it.
+//! Signals that stop the server, and their effect on connections.
 
 use std::net::TcpStream;
 use support::{Server, Wire};

@@ -6,7 +6,7 @@ use support::{Server, Wire, wait_until};
 
 const PAYLOAD: usize = 60_000;
 
-/// One message whose number can be told.
+/// Returns a publish whose payload identifies its number.
 fn publication(n: usize) -> Vec<u8> {
     let mut bytes = format!("PUB foo {PAYLOAD}\r\n{n:08}").into_bytes();
     bytes.resize(bytes.len() + PAYLOAD - 8, b'.');
@@ -14,7 +14,7 @@ fn publication(n: usize) -> Vec<u8> {
     bytes
 }
 
-/// A subscriber to `foo` that keeps its kernel from taking much.
+/// Returns a subscriber to `foo` with a small kernel receive buffer.
 fn subscriber(server: &Server) -> Wire {
     let socket = socket2::Socket::new(
         socket2::Domain::IPV4,
@@ -74,7 +74,7 @@ fn too_many_pending_bytes_close_the_connection() {
     let text = "Slow Consumer Detected: MaxPending of 500000 Exceeded";
     let sent = publish_until_logged(&server, &mut publisher, text);
     server.wait_for_log("Client connection closed: Slow Consumer (Pending Bytes)");
-    // What was pending is gone, and no error line was sent.
+    // The pending output was dropped, and no error line was sent.
     assert!(messages_to_the_end(&mut slow) < sent);
     let v = server.monitor("/varz");
     assert_eq!(v["slow_consumers"], 1);
@@ -113,7 +113,8 @@ fn a_client_that_never_said_connect_is_a_slow_consumer_as_well() {
     server.wait_for_monitor("/varz", |v| v["connections"] == 1);
 }
 
-/// One deadline used to cover the whole backlog, which takes this reader at least twice as long.
+/// Regression test: one deadline covered the whole backlog, which takes this reader at least twice
+/// as long.
 #[test]
 #[ignore = "long"]
 fn a_steady_reader_of_a_large_backlog_is_no_slow_consumer() {
@@ -157,7 +158,7 @@ fn under_retry_a_reader_that_makes_progress_is_kept() {
 #[test]
 fn a_write_that_fails_is_told_of() {
     let server = Server::start("debug: true");
-    // Whether the end of a peer is noticed by reading or by writing is up to chance.
+    // It is random whether a read or a write first detects that the peer has closed.
     wait_until("a write to fail", || {
         let mut gone = subscriber(&server);
         let mut publisher = server.client("");
@@ -205,7 +206,7 @@ fn a_reader_that_is_slow_for_a_while_loses_nothing() {
             }
             publisher.expect_nothing();
         });
-        // All is on its way before the first byte is read.
+        // Everything is sent before the first byte is read.
         writer.join().unwrap();
     });
     for n in 0..total {
@@ -244,9 +245,10 @@ fn more_than_one_write_deadline_covers_is_delivered_whole() {
     assert_eq!(server.monitor("/varz")["slow_consumers"], 0);
 }
 
-/// A subscriber that read nothing for a moment got no more consideration until its queue was empty:
-/// a publisher of 1 KiB messages filled it within a second and had it closed, where the process
-/// that read was merely not scheduled. Near the limit a publisher is held back in any case.
+/// Regression test: after a subscriber briefly read nothing, publishers were no longer stalled for
+/// it until its queue was empty. A publisher of 1 KiB messages then filled the queue within a
+/// second and got the subscriber closed, although the reading process had merely not been
+/// scheduled. Near the limit, a publisher is now always stalled.
 #[test]
 #[ignore = "long"]
 fn a_reader_that_goes_on_when_the_publisher_is_stalled_loses_nothing() {
@@ -261,7 +263,7 @@ fn a_reader_that_goes_on_when_the_publisher_is_stalled_loses_nothing() {
             }
         });
         server.wait_for_monitor("/varz", |v| v["stalled_clients"].as_i64() > Some(0));
-        // The connection that was too slow carries the count (it was never counted there once).
+        // The stall is counted on the slow connection (this count used to be missing).
         server.wait_for_monitor("/connz", |c| {
             let connections = c["connections"].as_array().expect("a list");
             connections.iter().any(|c| c["stalls"].as_i64() > Some(0))
@@ -269,7 +271,7 @@ fn a_reader_that_goes_on_when_the_publisher_is_stalled_loses_nothing() {
         let mut n = 0;
         while n < total {
             let line = slow.line();
-            // The server asks for a sign of life meanwhile.
+            // The server may send a PING in the meantime.
             if line != "PING" {
                 assert_eq!(line, format!("MSG foo 1 {PAYLOAD}"));
                 assert_eq!(&slow.bytes(PAYLOAD + 2)[..8], format!("{n:08}").as_bytes());
@@ -300,7 +302,7 @@ fn without_stalling_messages_for_a_nearly_full_client_are_dropped() {
         let (_, payload) = healthy.message();
         assert_eq!(&payload[..8], format!("{n:08}").as_bytes());
     }
-    // It got what it had room for, in order, and is still there.
+    // The subscriber got the messages that fit, in order, and is still connected.
     slow.send("PING\r\n");
     let mut got = Vec::new();
     loop {
@@ -354,7 +356,7 @@ fn a_queue_member_that_is_nearly_full_is_passed_over_without_stalling() {
         slow.bytes(PAYLOAD + 2);
         other += 1;
     }
-    // None was lost: who had no room was passed over.
+    // No message was lost: a member without room was skipped.
     assert_eq!(theirs + other, total);
     assert!(theirs > total / 2, "{theirs}");
 }

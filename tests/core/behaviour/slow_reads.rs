@@ -1,17 +1,17 @@
-//! What a connection costs that sends a lot is told in the log.
+//! The server logs when processing one read from a connection takes long.
 
 use std::io::Write;
 use std::net::Shutdown;
 use std::time::Duration;
 use support::Server;
 
-/// A turn ends after some milliseconds here, so taking in what was read takes seconds only where
-/// the machine stands still: it is overloaded, swaps, or was suspended.
+/// A turn ends after a few milliseconds in this server, so processing a read takes seconds only if
+/// the machine stalls: it is overloaded, swaps, or was suspended.
 #[test]
 fn reads_that_take_seconds_are_told_of() {
     let server = Server::start("");
     let mut wire = server.client(r#""echo":false"#);
-    // Each message costs more to look at than to send.
+    // Each message costs the server more to process than it costs the client to send.
     let subscriptions: String = (0..200).map(|sid| format!("SUB busy {sid}\r\n")).collect();
     wire.send(subscriptions);
     wire.expect_nothing();

@@ -1,9 +1,9 @@
-//! First contact: what a start refuses and says, and what `-t` finds out before.
+//! Startup errors and messages, and what `-t` detects in advance.
 
 use std::os::unix::net::UnixDatagram;
 use support::{DEADLINE, Server};
 
-/// What `-t` says of a configuration: its status, and its lines after the name of the file.
+/// Runs `-t` on a configuration. Returns its status, and its output lines without the file name.
 fn checked(config: &str) -> (Option<i32>, Vec<String>) {
     let mut server = Server::launch(Some(config), &["-t"]);
     let file = format!("{}:", server.path("server.conf").display());
@@ -12,7 +12,7 @@ fn checked(config: &str) -> (Option<i32>, Vec<String>) {
     (code, output.lines().map(line).collect())
 }
 
-/// `-t` called all of these valid, and the start refused each.
+/// Regression test: `-t` accepted all of these, and startup refused each.
 #[test]
 fn a_check_finds_everything_that_a_start_refuses_with_its_place() {
     let config = "port: 70000\n\
@@ -100,7 +100,8 @@ fn an_unknown_flag_is_named_last_and_fails() {
     assert_eq!(last, ["  Did you mean --port?", "flag provided but not defined: -prot"]);
 }
 
-/// Without `store_dir`, streams of a service went to a directory that each stop empties.
+/// Regression test: without `store_dir`, a service stored its streams in a directory that is
+/// cleared on every stop.
 #[test]
 fn a_service_of_systemd_is_ready_when_it_says_so_and_stores_in_its_directory() {
     let directory = tempfile::tempdir().expect("a directory");

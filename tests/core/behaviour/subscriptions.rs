@@ -193,7 +193,7 @@ fn reserved_subjects_are_refused_and_dropped() {
         server.wait_for_log(&format!("Publish Violation - Reply \"{reply}\""));
     }
     all.expect_nothing();
-    // These only look like it.
+    // These subjects only look reserved.
     for subject in ["_R_.x", "$JS.ACK.x", "_GR_", "_GR", "$NRG"] {
         client.send(format!("PUB {subject} 2\r\nok\r\n"));
         client.expect("+OK\r\n");

@@ -81,7 +81,7 @@ fn response_permissions_turn_off_everything_else() {
     assert_eq!(responses("allow_responses { max: 10 }").responses, Some(ten));
     let brief = ResponsePermission { expires: Some(Duration::from_secs(5)), ..default };
     assert_eq!(responses("allow_responses { ttl: '5s' }").responses, Some(brief));
-    // An allow list stays, wherever it stands.
+    // An allow list is kept, whether it comes before or after `allow_responses`.
     for text in ["allow_responses: true, publish: x", "publish: x, allow_responses: true"] {
         assert_eq!(responses(text).publish.unwrap().allow, Some(vec!["x".to_owned()]));
     }
@@ -272,7 +272,7 @@ fn long_authorization_timeouts_get_a_warning() {
         (Duration::from_secs(10), Duration::from_secs(60))
     );
     assert_eq!(leafnode("0.091"), Duration::from_millis(91));
-    // Long ones are taken all the same.
+    // Long timeouts are accepted nevertheless.
     let mut options = nats_base::config::Options::default();
     let text = "authorization { timeout: '10m5s' }\nleafnodes { authorization { timeout: 1m } }";
     options.load_text(&crate::config::helpers::Machine::new(), text).unwrap();
@@ -622,7 +622,7 @@ fn imports_must_be_exported_authorized_and_free_of_cycles() {
     ] {
         assert_eq!(accounts(a, b), [error], "{a} {b}");
     }
-    // Nothing is connected while anything else is wrong.
+    // Imports are not linked while there are other errors.
     assert_eq!(
         problems("accounts { A { imports [ {stream {account: X, subject: s}} ] } }\nfoo: 1"),
         [":2:1: unknown field \"foo\""]

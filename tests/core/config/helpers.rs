@@ -82,7 +82,7 @@ pub fn printed(text: &str) -> Vec<String> {
     }
 }
 
-/// The errors and warnings of a text, without the indented lines that say what to do.
+/// Returns the errors and warnings of a text, without the indented hints.
 pub fn problems(text: &str) -> Vec<String> {
     printed(text).into_iter().filter(|line| !line.starts_with("  ")).collect()
 }

@@ -81,8 +81,9 @@ fn size_suffixes_multiply() {
     assert_eq!(parse("a = 8eb"), format!("{{a={}}}", i64::MIN));
 }
 
-/// Passwords and tokens from generators look like anything. Those that begin like a number stopped
-/// the start with `Expected a top-level value to end with a new line`, `1kbb` was no value at all.
+/// Generated passwords and tokens can have any form. Regression test: those that begin like a
+/// number failed startup with `Expected a top-level value to end with a new line`, and `1kbb` was
+/// not a value at all.
 #[test]
 fn what_begins_like_a_number_and_is_none_is_a_string() {
     for word in [
@@ -109,14 +110,14 @@ fn what_begins_like_a_number_and_is_none_is_a_string() {
         let machine = Machine::new().variable("A", word);
         assert_eq!(parse_on(&machine, "a = $A"), Ok(format!("{{a={word:?}}}")));
     }
-    // A list as YAML has them is a mistake, and so is half a number.
+    // A YAML-style list is an error, and so is an incomplete number.
     assert!(error("a:\n - b").contains("Expected value but found new line"));
     assert!(error("a = - b").contains("Expected a digit but got ' '."));
     assert!(error("a = 1.").contains("Floats must have a digit"));
 }
 
-/// The text of a variable was parsed as if it stood in the file: `a,b` gave `a`, and `a b` an
-/// error.
+/// Regression test: a variable's text was parsed as if it were in the file, so `a,b` gave `a`, and
+/// `a b` gave an error.
 #[test]
 fn environment_variables_that_are_no_value_are_strings() {
     for text in
@@ -310,7 +311,7 @@ fn unfinished_texts_end_instead_of_looping() {
     for text in ["größe={日本", "include \"ü/"] {
         assert!(error(text).contains("Unexpected EOF"), "{text}");
     }
-    // A quote that is opened by the last character ends the text quietly, as it always has.
+    // A quote opened by the last character ends the text without an error, as it always has.
     assert_eq!(parse("a = 1\nb = [ \""), "{a=1}");
 }
 

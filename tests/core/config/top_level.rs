@@ -38,7 +38,7 @@ fn defaults_are_those_of_an_unconfigured_server() {
     assert_eq!(o.mqtt, Options::default().mqtt);
 }
 
-/// A token of digits, or one that begins like a number, stopped the start.
+/// Regression test: a token made of digits, or one that begins like a number, failed startup.
 #[test]
 fn names_and_secrets_are_the_text_that_is_written() {
     for text in ["12345", "007", "4k", "1.50", "-3", "yes", "4e2secret", "2023-09-17T11:26:38Z"] {
@@ -53,7 +53,7 @@ fn names_and_secrets_are_the_text_that_is_written() {
             .variable("PASS", text);
         assert_eq!(machine.load("a.conf").unwrap().password.expose(), text);
     }
-    // Where a number belongs, it stays one.
+    // Where a key expects a number, the value is still parsed as a number.
     assert_eq!(load("max_payload: 4k").max_payload, 4000);
 }
 

@@ -86,7 +86,7 @@ fn compression_modes_are_normalized() {
             .map(|c| c.rtt_thresholds.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "))
     };
     assert_eq!(mode("auto").unwrap().rtt_thresholds.len(), 3);
-    // Equal once they are complete, however they were written.
+    // Equivalent settings are equal after validation, however they were written.
     let auto = |list: &str| mode(&format!("{{ mode: s2_auto, rtt_thresholds: {list} }}"));
     assert_eq!(mode("auto"), auto("['10ms', '50ms', '100ms']"));
     assert_eq!(auto("['5ms', '10ms']"), auto("['5ms', '10ms']"));
@@ -262,7 +262,7 @@ fn operators_bring_their_system_account_and_resolver() {
     assert_eq!(options.system_account, "ASYS");
     let url = "http://localhost:8000/jwt/v1/accounts/".to_owned();
     assert_eq!(options.account_resolver, Some(AccountResolver::Url(url)));
-    // What is configured goes before what operators say.
+    // Explicit configuration takes precedence over the operators' claims.
     let (one, other) = (operator("OA", "ASYS"), operator("OB", "ASYS2"));
     let options = Machine::new()
         .file("a.conf", format!("system_account = SYSACC\noperator: ['{one}', '{other}']\n"))

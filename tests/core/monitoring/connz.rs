@@ -147,7 +147,7 @@ fn closed_connections_keep_their_subscriptions() {
     assert_eq!((&sub["account"], &sub["account_tag"]), (&json!("$G"), &json!("$G")));
     let list = m.json("/connz?state=closed&subs=1")["connections"][0].clone();
     assert_eq!(list["subscriptions_list"], json!(["hello.foo"]));
-    // Asking for them leaves no trace in what is kept.
+    // The request with subscriptions does not modify the stored entry.
     let plain = m.json("/connz?state=closed")["connections"][0].clone();
     assert_eq!(plain["subscriptions"], 1);
     for absent in ["subscriptions_list", "subscriptions_list_detail"] {
@@ -308,8 +308,8 @@ fn connections_with_the_most_pending_come_first() {
     slow.sync();
     let mut publisher = m.client(r#""name":"publisher""#);
     let payload = "x".repeat(512 * 1024);
-    // Socket buffers take some of it and may go on taking for a while; the rest is pending until
-    // somebody reads it.
+    // Socket buffers absorb some of the data, possibly for a while; the rest stays pending until
+    // the client reads it.
     wait_until("the slow connection has the most pending", || {
         publisher.send(format!("PUB big {}\r\n{payload}\r\n", payload.len()));
         publisher.sync();
@@ -457,7 +457,7 @@ fn users_are_shown_with_auth_only_and_tokens_never() {
     assert_eq!(m.json("/connz?user=other")["num_connections"], 0);
     assert_eq!(m.json("/connz?mqtt_client=other")["num_connections"], 0);
     drop(wire);
-    // What failed to authenticate is remembered under the name it gave.
+    // A connection that failed to authenticate is recorded under the user name that it gave.
     let mut bad = m.connect();
     bad.send("CONNECT {\"user\":\"mallory\",\"pass\":\"x\",\"name\":\"m\"}\r\n");
     while bad.try_line().is_some() {}

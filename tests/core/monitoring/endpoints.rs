@@ -330,7 +330,7 @@ fn imports_of_one_subject_from_two_accounts_are_both_shown() {
     assert_eq!(of, ["CLOUD", "CLOUD2"]);
 }
 
-/// It answered 200 with zero streams.
+/// Regression test: `/jsz` answered 200 with zero streams.
 #[test]
 fn jsz_is_unavailable_while_a_shard_is_silent() {
     let store = tempfile::tempdir().expect("a directory");

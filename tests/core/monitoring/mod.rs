@@ -1,4 +1,4 @@
-//! The monitoring port, asked over HTTP.
+//! Tests of the monitoring port over HTTP.
 
 mod connz;
 mod endpoints;
@@ -25,7 +25,7 @@ pub struct Monitored {
     dir: tempfile::TempDir,
 }
 
-/// A server that listens on free ports, with its options as `configure` leaves them.
+/// Starts a server on free ports, with options modified by `configure`.
 pub fn try_start(configure: impl FnOnce(&mut Options)) -> Result<Monitored, StartError> {
     let mut options = Options {
         host: "127.0.0.1".into(),
@@ -44,7 +44,7 @@ pub fn try_start(configure: impl FnOnce(&mut Options)) -> Result<Monitored, Star
     monitored.server.start().map(|()| monitored)
 }
 
-/// The same, of a server that must start.
+/// Like `try_start`, but panics if the server does not start.
 pub fn start_with(configure: impl FnOnce(&mut Options)) -> Monitored {
     try_start(configure).expect("the server starts")
 }
@@ -86,12 +86,12 @@ impl Monitored {
         let mut wire = self.client(&format!("\"name\":\"{name}\""));
         wire.send("SUB foo 1\r\nPUB foo 5\r\nhello\r\n");
         assert_eq!(wire.message().1, b"hello");
-        // The counters are those of finished read batches.
+        // The counters are updated when a read batch ends.
         wire.sync();
         wire
     }
 
-    /// Asks services, one after the other.
+    /// Returns a function that sends service requests, one at a time.
     pub fn requester(&self) -> impl FnMut(&str, &str) -> Value + use<> {
         let mut wire = self.client("\"headers\":true,\"no_responders\":true");
         wire.send("SUB inbox 1\r\n");
@@ -106,7 +106,7 @@ impl Monitored {
         request(self.http(), "GET", path)
     }
 
-    /// The document at a path, which must be one.
+    /// Returns the JSON document at a path, and panics if there is none.
     pub fn json(&self, path: &str) -> Value {
         let response = self.get(path);
         assert_eq!(response.status, 200, "{path}: {}", response.body);
@@ -141,7 +141,7 @@ impl Drop for Monitored {
     }
 }
 
-/// An HTTP reply, its body put together.
+/// An HTTP response with its reassembled body.
 pub struct Answer {
     /// The status code.
     pub status: u16,
@@ -189,7 +189,7 @@ pub fn request(address: SocketAddr, method: &str, path: &str) -> Answer {
     request_with(address, method, path, "")
 }
 
-/// The same with more headers, each with its line end.
+/// Like `request`, with additional headers, each with its line ending.
 pub fn request_with(address: SocketAddr, method: &str, path: &str, headers: &str) -> Answer {
     let head = format!("{method} {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n{headers}\r\n");
     Answer::parse(&raw_request(address, head.as_bytes()))
@@ -217,7 +217,7 @@ pub fn numbers(list: &Value, field: &str) -> Vec<i64> {
     list.iter().map(|v| v[field].as_i64().expect("a number")).collect()
 }
 
-/// The keys of an object in the order in which they stand in the text, at the first level.
+/// Returns the top-level keys of a JSON object in text order.
 pub fn keys(text: &str) -> Vec<&str> {
     text.lines()
         .filter_map(|l| l.strip_prefix("  \"")?.split_once("\": "))

@@ -1,4 +1,4 @@
-//! HTTP on the monitoring port, and when the port is there.
+//! HTTP on the monitoring port, and the port's lifecycle.
 
 use crate::monitoring::{raw_request, request, start, start_with, try_start};
 use nats_base::config::options::listen::Port;
@@ -85,7 +85,7 @@ fn a_start_that_fails_later_closes_the_port_again() {
     let taken = m.server.core().address().expect("it listens").port();
     let mut port = 0;
     let failed = try_start(|o| {
-        // A free port, by letting go of one.
+        // Find a free port by binding and releasing it.
         let free = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
         port = free.local_addr().expect("its address").port();
         o.http_port = Port::from(port);
@@ -102,7 +102,7 @@ fn shutdown_closes_the_port_and_its_connections() {
     let mut idle = connect(&m);
     m.server.shutdown();
     let mut rest = Vec::new();
-    // A reset is an end, too.
+    // A reset also counts as closed.
     if idle.read_to_end(&mut rest).is_ok() {
         assert_eq!(rest, b"");
     }
@@ -294,14 +294,15 @@ fn many_peers_are_served_at_once_while_clients_come_and_go() {
     assert_eq!(m.json("/connz?state=all")["total"], 50);
 }
 
-/// Connections that were kept open and not used shut the port for everybody, probes included.
+/// Regression test: idle keep-alive connections blocked the port for all other peers, including
+/// probes.
 #[test]
 fn idle_connections_make_room_for_new_ones() {
     const MAX: usize = 1024;
     nats_base::process::limits::raise_open_files().expect("descriptors");
     let m = start();
     let mut idle: Vec<TcpStream> = (0..MAX).map(|_| connect(&m)).collect();
-    // The oldest one is used, so that another one has been idle for longer.
+    // Use the oldest connection, so that another one is the longest idle.
     let mut byte = [0];
     idle[0].write_all(b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n").expect("sent");
     idle[0].read_exact(&mut byte).expect("an answer");

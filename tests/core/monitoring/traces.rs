@@ -1,4 +1,5 @@
-//! Why a traced message did not go out, where it takes a look inside to bring that about.
+//! Tests the reasons why a traced message was not delivered, in cases that need access to the
+//! server's internals.
 
 use crate::monitoring::{Monitored, start};
 use nats_core::subscription::Subscription;

@@ -90,7 +90,7 @@ fn fields_have_the_names_and_order_of_the_go_server() {
     let m = start();
     let body = m.get("/varz").body;
     assert_eq!(keys(&body), FIELDS);
-    // Parts that are not configured are there and empty.
+    // Unconfigured sections are present and empty.
     for part in ["cluster", "gateway", "leaf", "mqtt", "websocket", "jetstream"] {
         assert!(body.contains(&format!("  \"{part}\": {{}},\n")), "{part} in {body}");
     }
@@ -114,7 +114,7 @@ fn defaults_are_those_of_the_go_server() {
         ("ping_interval", json!(120_000_000_000_u64)),
         ("ping_max", json!(2)),
         ("http_host", json!("127.0.0.1")),
-        // As configured, not the one that was found.
+        // The configured value, not the port that was bound.
         ("http_port", json!(-1)),
         ("http_base_path", json!("")),
         ("https_port", json!(0)),
@@ -290,7 +290,7 @@ fn other_servers_of_the_configuration_are_shown_without_credentials() {
     options.apply_defaults();
     validate(&mut options, &UnverifiedClaims).expect("a valid configuration");
     let server = Server::new(options.into(), Arc::new(Logger::new())).expect("a server");
-    // What one document shows does not depend on what was done with another.
+    // Building one document must not affect the next.
     for _ in 0..2 {
         let v = serde_json::to_value(varz(server.services())).expect("plain data");
         assert_eq!(
@@ -300,7 +300,7 @@ fn other_servers_of_the_configuration_are_shown_without_credentials() {
                 "urls": ["127.0.0.1:1234"], "tls_timeout": 2.0, "pool_size": 3,
             })
         );
-        // The own name among the others is shown like them.
+        // The server's own name in the list is shown like the others.
         assert_eq!(
             v["gateway"],
             json!({
@@ -392,7 +392,7 @@ fn stale_connections_are_counted_by_kind() {
         o.ping_interval = Duration::from_millis(20);
         o.ping_max = 1;
     });
-    // Answers nothing.
+    // This client never answers PINGs.
     let wire = m.client("");
     m.wait_for_closed(1);
     let v = m.json("/varz");
@@ -445,6 +445,7 @@ fn documents_that_are_not_asked_for_over_http_are_not_counted() {
     m.get("/ipqueuesz");
     m.get("/");
     let counted = m.json("/varz")["http_req_stats"].clone();
-    // Connections and routes are counted when the parameters are good, the others in any case.
+    // `/connz` and `/routez` are counted only if their parameters are valid; other endpoints
+    // always.
     assert_eq!(counted, json!({"/": 1, "/connz": 2, "/subsz": 1, "/varz": 1}));
 }

@@ -1,4 +1,4 @@
-//! Accounts, what they share, and their limits.
+//! Reloading accounts, their imports and exports, and their limits.
 
 use crate::reload::{closed, refused};
 use support::{Server, Wire};
@@ -169,7 +169,8 @@ fn an_imported_stream_follows_its_prefix_and_what_the_user_may_subscribe_to() {
             .filter_map(|l| l.strip_prefix("MSG ")?.split(' ').next().map(str::to_owned))
             .collect::<Vec<_>>()
     };
-    // How many subscriptions of account A would get a message: those of the imports.
+    // The number of account A's subscriptions that would get a message, which are those of the
+    // imports.
     let imported = || {
         subjects.map(|s| server.monitor(&format!("/subsz?subs=1&acc=A&test={s}"))["total"].as_u64())
     };
@@ -213,7 +214,7 @@ fn services_are_imported_and_no_longer() {
     assert_eq!(server.reload(&config(export, import)), Ok(()));
     ask(&mut b);
     assert!(service.message().0.starts_with("MSG req.one 1 "));
-    // Importing what is not exported is an error of the file, and nothing changes.
+    // An import without a matching export is a configuration error, and nothing changes.
     assert!(server.reload(&config("", import)).is_err());
     ask(&mut b);
     assert!(service.message().0.starts_with("MSG req.one 1 "));

@@ -34,7 +34,7 @@ fn the_log_moves_to_another_file_with_other_levels() {
     assert!(all.contains("[DBG]") && all.contains("[TRC]"));
     let line = all.lines().next().unwrap();
     assert!(line.starts_with(&format!("[{}] [", server.pid())), "no time: {line}");
-    // The old file belongs to nobody any more.
+    // The server no longer uses the old file.
     fs::rename(&one, server.path("old.log")).unwrap();
     server.rewrite_config("log_file: \"three.log\"");
     server.signal("HUP");

@@ -18,7 +18,7 @@ fn refused(wire: &mut Wire) {
     closed(wire);
 }
 
-/// Lines of the log that say what was reloaded, from the last reload.
+/// Returns the log lines that report the changes of the last reload.
 fn told(server: &Server) -> Vec<String> {
     let mut lines: Vec<String> = server.log_lines();
     let is_end = |l: &String| l.contains("Reloaded server configuration");

@@ -1,4 +1,4 @@
-//! Who may be connected, and what they may do.
+//! Reloading users and their permissions.
 
 use crate::reload::{closed, refused, told};
 use data_encoding::BASE64URL_NOPAD;
@@ -127,8 +127,8 @@ fn hashed_passwords_are_not_hashed_again_unless_the_hash_is_another() {
     refused(&mut client);
 }
 
-/// Each reload sent the logins that waited for their passwords to be hashed to the end of the
-/// queue: with one a second nobody got in any more.
+/// Regression test: each reload moved the logins that waited for password hashing to the end of the
+/// queue, so with one reload per second no user could log in.
 #[test]
 #[ignore = "long"]
 fn reloads_do_not_keep_users_with_hashed_passwords_out() {
@@ -156,7 +156,7 @@ fn reloads_do_not_keep_users_with_hashed_passwords_out() {
     responses.join().expect("all are let in");
 }
 
-/// The right to answer was lost with the old permissions.
+/// Regression test: the permission to reply was lost with the old permissions.
 #[test]
 fn requests_received_before_a_reload_can_be_answered_after_it() {
     let config = |publish: &str| {
@@ -175,7 +175,7 @@ fn requests_received_before_a_reload_can_be_answered_after_it() {
     assert_eq!(server.reload(&config("two")), Ok(()));
     service.send("PUB inbox 1\r\n!\r\n");
     asks.expect("MSG inbox 1 1\r\n!\r\n");
-    // There was one request.
+    // The one request allows only one reply.
     service.send("PUB inbox 1\r\n!\r\n");
     service.expect_error("Permissions Violation for Publish to \"inbox\"");
 }
@@ -285,7 +285,7 @@ fn subscriptions_that_are_denied_now_are_removed_one_by_one() {
     client.send("PUB in 1\r\ni\r\nPUB out 1\r\no\r\n");
     client.expect_error("Permissions Violation for Publish to \"in\"");
     client.expect_nothing();
-    // What is allowed again has to be subscribed to again.
+    // A subscription that is allowed again is not restored: the client must subscribe again.
     assert_eq!(server.reload(&config("subscribe: [\"foo\", \"bar\"]")), Ok(()));
     client.send("SUB foo 4\r\n");
     client.expect_nothing();
@@ -356,7 +356,7 @@ fn proxies_that_are_trusted_no_longer_lose_their_connections() {
     );
     refused(&mut one);
     two.expect_nothing();
-    // The Go server crashes when the block goes.
+    // The Go server crashes when the block is removed.
     assert_eq!(server.reload(MONITOR), Ok(()));
     refused(&mut two);
     direct.expect_nothing();

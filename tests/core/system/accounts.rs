@@ -1,4 +1,4 @@
-//! What is answered about accounts, and what accounts may ask.
+//! System services about accounts, and the requests that accounts may make.
 
 use crate::system::{ACCOUNTS, PendingRequest, user};
 use serde_json::json;
@@ -15,7 +15,8 @@ fn accounts_are_described_to_the_system_account() {
     let info = requester.ask(&of("INFO"), "")["data"].clone();
     assert_eq!(info["account_name"], "A");
     assert_eq!((&info["client_connections"], &info["complete"]), (&json!(1), &json!(true)));
-    // One of the client, four of what every account has of the system account.
+    // One subscription of the client, and four for the system account's services that every account
+    // imports.
     assert_eq!(info["subscriptions"], 5);
     assert_eq!(info["imports"].as_array().map(Vec::len), Some(4));
     let subsz = requester.ask(&of("SUBSZ"), "")["data"].clone();

@@ -1,4 +1,4 @@
-//! What is published.
+//! The events that the system account publishes.
 
 use crate::system::{ACCOUNTS, event, id, user};
 use serde_json::json;
@@ -63,7 +63,8 @@ fn clients_that_are_refused_are_told_of() {
     assert_eq!(error["client"]["user"], "a");
     assert_eq!(error["client"]["acc"], "$G");
     assert_eq!(error["client"]["name"], "w");
-    // A connection is in the global account until it is let in; others ended there too.
+    // A connection is in the global account until it logs in, so other connections have ended there
+    // too.
     loop {
         let (_, gone) = event(&mut global);
         if gone["client"]["name"] == "w" {
@@ -109,7 +110,7 @@ fn the_number_of_an_accounts_connections_is_told_on_two_subjects() {
         }
     }
     drop((one, two));
-    // The count is the one at the time it is told, so the same may be told twice.
+    // The count is read when the event is published, so the same count may appear twice.
     let count = |wire: &mut Wire| event(wire).1["conns"].as_u64().unwrap();
     let counts = [count(&mut events), count(&mut events)];
     assert!(counts[0] <= 1 && counts[1] == 0, "{counts:?}");
@@ -119,7 +120,7 @@ fn the_number_of_an_accounts_connections_is_told_on_two_subjects() {
 fn the_traffic_of_an_account_is_told_with_its_connections() {
     let server = Server::start(ACCOUNTS);
     let mut client = server.client(&user("a"));
-    // What nobody hears counts as received only.
+    // A message without subscribers counts only as received.
     client.send("SUB foo 1\r\nPUB foo 11\r\nHELLO WORLD\r\nPUB bar 11\r\nHELLO WORLD\r\n");
     assert_eq!(client.message().1, b"HELLO WORLD");
     client.expect_nothing();
@@ -143,7 +144,7 @@ fn statistics_are_sent_soon_after_the_start_and_when_asked_for() {
     assert_eq!(subject, format!("$SYS.SERVER.{}.STATSZ", first["server"]["id"].as_str().unwrap()));
     assert_eq!(first["statsz"]["connections"], 1);
     assert!(first["statsz"]["mem"].as_u64().is_some_and(|mem| mem > 0));
-    // Without a reply subject the reply goes to everybody, however short ago the last one was.
+    // Without a reply subject the response is broadcast, however recent the last broadcast was.
     let before = first["server"]["seq"].as_u64().unwrap();
     events.send("PUB $SYS.REQ.SERVER.PING 0\r\n\r\n");
     let (_, requested) = event(&mut events);

@@ -1,4 +1,4 @@
-//! What the system account is told of JetStream.
+//! JetStream information in the system account's services.
 
 use crate::system::{PendingRequest, id, user};
 use serde_json::{Value, json};
@@ -192,7 +192,7 @@ fn statistics_and_queues_tell_of_jetstream() {
     assert_eq!(told["limits"]["max_ha_assets"], 10);
     assert_eq!(told["stats"]["accounts"], 1);
     assert_eq!(told["stats"]["api"], json!({"level": 5, "total": 3, "errors": 1}));
-    // The system account, and the one with a stream: no client of it is connected.
+    // The system account, and the account with a stream, although it has no connected client.
     assert_eq!(response["statsz"]["active_accounts"], 2);
     let queues = requester.ask(&format!("{PING}.IPQUEUESZ"), r#"{"all":true}"#)["data"].clone();
     for queue in ["SendQ", "JetStream API queue", "JetStream API info queue"] {

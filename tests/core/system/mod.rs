@@ -1,4 +1,4 @@
-//! The system account: what the server tells there and answers.
+//! The system account's events and services.
 
 mod accounts;
 mod events;
@@ -21,7 +21,7 @@ fn user(name: &str) -> String {
     format!("\"user\":\"{name}\",\"pass\":\"x\",\"headers\":true,\"no_responders\":true")
 }
 
-/// A connection that asks.
+/// A connection that sends requests.
 struct PendingRequest {
     wire: Wire,
 }
@@ -38,7 +38,7 @@ impl Answer {
         serde_json::from_slice(&self.body).unwrap_or_else(|e| panic!("{e}: {text}"))
     }
 
-    /// Checks that these keys stand in the text in that order.
+    /// Checks that these keys appear in the text in this order.
     fn has_in_order(&self, keys: &[&str]) {
         let text = String::from_utf8_lossy(&self.body);
         let mut at = 0;
@@ -92,7 +92,7 @@ impl PendingRequest {
         self.respond(subject, body).json()
     }
 
-    /// Checks that a request is not answered: another that comes behind it is.
+    /// Checks that a request gets no reply, by checking that a later request gets the next reply.
     fn is_ignored(&mut self, subject: &str, body: &str) {
         self.wire.send("SUB _INBOX.none 78\r\n");
         self.wire.send(format!("PUB {subject} _INBOX.none {}\r\n{body}\r\n", body.len()));
@@ -106,7 +106,7 @@ fn id(server: &Server) -> String {
     server.connect().info["server_id"].as_str().expect("an id").to_owned()
 }
 
-/// The next message on a connection with JSON in it: its subject, and that.
+/// Returns the subject and JSON body of the next message on a connection.
 fn event(wire: &mut Wire) -> (String, Value) {
     let (line, payload) = wire.message();
     let subject = line.split(' ').nth(1).unwrap().to_owned();

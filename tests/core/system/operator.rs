@@ -132,7 +132,7 @@ fn claims_pushed_again_and_again_leave_no_subscriptions_behind() {
     a.claims.account.exports.push(service("req.*"));
     b.claims.account.imports.push(import(&a, &service("req.1")));
     let server = start(&realm, &[&a, &b]);
-    // Whoever comes is the reason to load an account.
+    // An account is loaded when one of its users connects.
     a.user().accepted(&server);
     b.user().accepted(&server);
     let mut admin = realm.admin(&server);
@@ -199,7 +199,7 @@ fn accounts_are_described_with_their_claims() {
     assert_eq!((imports.len(), &info["subscriptions"]), (5, &json!(5)));
     let found = imports.iter().find(|import| import["subject"] == "req.1").expect("its own");
     assert_eq!((&found["type"], &found["account"]), (&json!("service"), &json!(a.id())));
-    // Who asks over HTTP sees the same.
+    // The HTTP endpoint shows the same.
     let http = server.monitor(&format!("/accountz?acc={}", b.id()));
     assert_eq!(http["account_detail"]["jwt"], token_b);
     let system = server.monitor(&format!("/accountz?acc={}", realm.system.id()));
@@ -403,7 +403,7 @@ fn operators_and_trusted_keys_stay_through_reloads() {
         let server = Server::start(&format!("{head}resolver: MEMORY\n{preload}"));
         let refused = server.reload(&rest).expect_err("it is refused");
         assert!(refused.contains(&format!("not supported for {name}")), "{refused}");
-        // They count as before.
+        // The operators and keys are still trusted.
         a.user().accepted(&server);
         server.rewrite_config(&format!("{head}resolver: MEMORY\n{preload}"));
         assert_eq!(server.reload_file(), Ok(()));
@@ -484,7 +484,8 @@ fn a_stream_is_traced_into_an_account_as_long_as_its_claims_allow_it() {
         let trace = wait_until("the import follows its claims", || {
             let trace = trace(&mut publisher, "info");
             if events(&trace, "se").is_empty() {
-                // It came while one import was gone and the other not there yet.
+                // The message arrived after the old import was removed and before the new one was
+                // added.
                 return None;
             }
             assert!(subscriber.message().0.starts_with("HMSG b.info "));
@@ -516,9 +517,9 @@ fn a_user_that_is_a_key_is_shown_by_it() {
     assert_eq!(wire.until_pong(), Vec::<String>::new());
     let shown = server.monitor("/connz?auth=true")["connections"][0].clone();
     assert_eq!((&shown["authorized_user"], &shown["account"]), (&json!(id), &json!("A")));
-    // For a key without a token, its account stands as the issuer.
+    // For an nkey user without a JWT, the account is shown as the issuer.
     assert_eq!(shown["issuer_key"], "A");
-    // Somebody else who names a key beside a password is no such user.
+    // A password user who also sends a key is not shown as an nkey user.
     let server = Server::start("http: \"127.0.0.1:-1\"\nauthorization { user: u, password: p }");
     let mut wire = server.connect();
     wire.send(connect_line(r#""user":"u","pass":"p","nkey":"x""#));

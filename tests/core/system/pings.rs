@@ -1,4 +1,4 @@
-//! What is asked of all servers at once: who answers, and with what.
+//! Ping requests to all servers: which servers answer, and their responses.
 
 use crate::system::{ACCOUNTS, PendingRequest, id};
 use serde_json::Value;
@@ -6,7 +6,8 @@ use support::Server;
 
 const PING: &str = "$SYS.REQ.SERVER.PING";
 
-/// A server of that name, with tags and in the cluster `TEST_CLUSTER`, and who asks it.
+/// Starts a server with that name and tags in the cluster `TEST_CLUSTER`. Returns it with a
+/// connection for requests.
 fn start(name: &str, tags: &str) -> (Server, PendingRequest) {
     let server = Server::start(&format!(
         "{ACCOUNTS}\nserver_name: {name}\nserver_tags: [{tags}]\ncluster {{ name: TEST_CLUSTER }}"
@@ -137,7 +138,7 @@ fn an_exact_name_is_not_the_beginning_of_another() {
         assert_eq!(of_one.ask(&subject, &exact("srv1"))["server"]["name"], "srv1");
         assert_eq!(of_ten.ask(&subject, &exact("srv10"))["server"]["name"], "srv10");
     }
-    // Without that, a part is enough.
+    // Without an exact match, a part of the name is enough.
     assert_eq!(of_ten.ask(&subject, r#"{"server_name":"srv1"}"#)["server"]["name"], "srv10");
 }
 
@@ -145,7 +146,7 @@ fn an_exact_name_is_not_the_beginning_of_another() {
 fn statistics_do_not_wait_for_a_request_that_takes_long() {
     let (server, mut requester) = start("S1", "");
     let id = id(&server);
-    // All come over one connection, so what is answered first arrives first.
+    // All responses arrive on one connection, so they arrive in the order in which they were sent.
     requester.send(&format!("{PING}.PROFILEZ"), "", r#"{"name":"cpu","duration":2000000000}"#);
     for subject in
         [PING.to_owned(), format!("{PING}.STATSZ"), format!("$SYS.REQ.SERVER.{id}.STATSZ")]
@@ -169,7 +170,7 @@ fn what_another_server_measured_of_nothing_is_nothing() {
         }",
     );
     let mut pending = PendingRequest::new(&server, "sys");
-    // The service sees the subjects of the replies that are awaited.
+    // The service sees the reply subjects of the pending requests.
     let mut service = server.client(&crate::system::user("a"));
     service.send("SUB svc 1\r\nSUB silent 2\r\nSUB results 3\r\n");
     service.expect_nothing();
@@ -194,11 +195,11 @@ fn what_another_server_measured_of_nothing_is_nothing() {
     }
     for body in bodies {
         pending.wire.send(format!("PUB {subject} {}\r\n{body}\r\n", body.len()));
-        // Requests are served in order, so it has been looked at then.
+        // Requests are served in order, so the earlier message has been processed by now.
         assert_eq!(pending.ask(&format!("{PING}.IDZ"), "")["id"], id(&server), "{body}");
     }
     service.expect_nothing();
-    // The replies still find their way, and what was measured here is told once.
+    // The replies are still delivered, and the local measurement is published once.
     for reply in &awaited[1..] {
         service.send(format!("PUB {reply} 2\r\nok\r\n"));
         assert_eq!(requester.message().1, b"ok");
@@ -237,7 +238,7 @@ fn an_account_counts_its_subscribers_by_wildcards() {
         client.sync();
         clients.push(client);
     }
-    // What another account has is not counted.
+    // Another account's subscriptions are not counted.
     let mut other = server.client(&crate::system::user("g"));
     other.send("SUB foo.bar.22 1\r\n");
     other.sync();

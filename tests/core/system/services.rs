@@ -1,4 +1,4 @@
-//! What is answered about the server.
+//! System services about the server.
 
 use crate::system::{ACCOUNTS, PendingRequest, id, user};
 use serde_json::{Value, json};
@@ -270,7 +270,7 @@ fn a_profile_of_the_processor_is_made_while_other_requests_are_answered() {
         let mut profiler = PendingRequest::new(&server, "sys");
         profiler.send(&subject, "", body);
         assert_eq!(requester.ask(&format!("{PING}.IDZ"), "")["id"], id);
-        // There is one at a time; which of two comes first nobody says.
+        // Only one profile runs at a time, and either request may be the first.
         let other = requester.ask(&format!("{PING}.PROFILEZ"), body)["data"].clone();
         let mut both = [profiler.next_response().json()["data"].clone(), other];
         both.sort_by_key(|data| data["profile"].is_null());

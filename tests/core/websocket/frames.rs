@@ -44,7 +44,7 @@ fn frame_boundaries_mean_nothing_to_the_protocol() {
     client.send_frame(FINAL | BINARY, b"\nPING\r\n");
     assert_eq!(client.expect_message("MSG a 1 5"), b"hello");
     client.until_pong();
-    // The same compressed, in one frame and in several.
+    // The same input compressed, in one frame and in several.
     let batch = "PUB b 3\r\nabc\r\n".repeat(10);
     let message = deflated(batch.as_bytes());
     client.send_frame(FINAL | COMPRESSED | BINARY, &message);
@@ -213,7 +213,7 @@ fn a_reader_that_stops_gets_all_frames_whole() {
         slow.send("SUB much 1\r\n");
         slow.sync();
         let mut publisher = server.client("");
-        // More than sockets hold, so that frames are written in part.
+        // Send more than the socket buffers hold, so that frames are written partially.
         for n in 0..200 {
             publisher.send(format!("PUB much 100003\r\n{n:03}"));
             publisher.send(&body);

@@ -1,4 +1,4 @@
-//! As whom clients over WebSocket are let in.
+//! Authentication of WebSocket clients.
 
 use crate::websocket::wire::{Client, open, port_of};
 use crate::websocket::{PLAIN, start};
@@ -19,7 +19,7 @@ fn accepts(server: &Server, headers: &str, members: &str) -> bool {
     line == "PONG"
 }
 
-/// The member of CONNECT that proves who has the key.
+/// Returns the CONNECT field with the signature that proves possession of the key.
 fn signature(client: &Client, key: &KeyPair) -> String {
     let nonce = client.info["nonce"].as_str().expect("a challenge");
     let signature = BASE64URL_NOPAD.encode(&key.sign(nonce.as_bytes()).expect("signs"));
@@ -28,7 +28,8 @@ fn signature(client: &Client, key: &KeyPair) -> String {
 
 #[test]
 fn the_block_has_credentials_of_its_own() {
-    // Block, rest of the configuration, members, whether they are accepted here and by the others.
+    // Each case: the block, the rest of the configuration, the CONNECT fields, and whether the
+    // WebSocket port and the client port accept them.
     let user = "\"user\":\"w\",\"pass\":\"p\"";
     let table = [
         ("authorization { user: w, password: p }", "", user, true, true),
@@ -123,7 +124,7 @@ fn a_token_may_come_in_a_cookie() {
     assert!(accepts(&server, &cookie(&bearer(Some("WEBSOCKET")).jwt), ""));
     assert!(!accepts(&server, &cookie(&bearer(Some("STANDARD")).jwt), ""));
     assert!(!accepts(&server, "", ""));
-    // Who does not bear the token but has its key signs the challenge.
+    // A user whose JWT is not a bearer token must sign the nonce.
     let user = tenant.user();
     assert!(!accepts(&server, &cookie(&user.jwt), ""));
     let mut client = Client::connect(&server, &cookie(&user.jwt));

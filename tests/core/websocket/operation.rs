@@ -81,7 +81,7 @@ fn pings_have_an_interval_of_their_own() {
             pings += 1;
         }
     }
-    // Who does not answer is given up.
+    // A client that does not answer is disconnected.
     let (lines, goodbye) = client.end();
     assert_eq!(lines.last().map(String::as_str), Some("-ERR 'Stale Connection'"), "{lines:?}");
     assert_eq!(goodbye, Some((1001, "Stale Connection".to_owned())));
@@ -171,7 +171,7 @@ fn a_slow_consumer_is_closed_and_others_go_on() {
     Client::greeted(&server, "", "").sync();
 }
 
-/// Compressors and their windows take hundreds of KiB each: nobody keeps one who says nothing.
+/// Compressors and their windows take hundreds of KiB each, so an idle client must not keep one.
 #[test]
 #[ignore = "long"]
 fn idle_clients_with_compression_take_no_more_memory() {

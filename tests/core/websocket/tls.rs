@@ -31,7 +31,7 @@ fn clients_are_served_over_tls() {
     assert_eq!(server.monitor("/connz")["connections"][0]["tls_version"], "1.3");
     client.close(1000, "bye");
     assert_eq!(client.end(), (Vec::new(), Some((1000, "bye".to_owned()))));
-    // The other port does without.
+    // The client port does not use TLS.
     server.client("").sync();
 }
 
@@ -59,7 +59,7 @@ fn certificates_name_users_where_the_block_says_so() {
     let server = Server::start(&format!("{}{users}", block(&tls(true))));
     let mut client = Client::secure(&server, &setup);
     client.greet("");
-    // The certificate is the only proof of who it is, also where none is asked for.
+    // Only a certificate can authenticate this user, even on a port that requests none.
     let mut plain = server.connect();
     plain.send(crate::websocket::connect_line("\"user\":\"O=Sawmill,CN=jim\""));
     plain.expect_error("Authorization Violation");
@@ -100,7 +100,7 @@ fn an_authorization_service_is_told_of_the_certificate() {
     let claims: serde_json::Value = serde_json::from_slice(&claims).expect("JSON");
     let tls = &claims["nats"]["client_tls"];
     assert!(tls.get("certs").is_none(), "{tls}");
-    // The client's own, and that of the authority.
+    // The chain has the client's certificate and the CA's.
     let chain = tls["verified_chains"][0].as_array().expect("a chain");
     assert_eq!(chain.len(), 2);
 }

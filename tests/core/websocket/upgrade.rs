@@ -68,7 +68,7 @@ fn who_says_nothing_is_closed_after_the_handshake_timeout() {
     slow.write_all(b"GET / HTTP/1.1\r\n").expect("sends");
     assert_eq!(response(&mut silent), "");
     assert_eq!(response(&mut slow), "");
-    // It bounds the upgrade, not the connection.
+    // The timeout applies only to the upgrade, not to the connection.
     let mut client = Client::greeted(&server, "", "");
     assert_eq!(response(open(port_of(&server))), "");
     client.sync();
@@ -97,7 +97,7 @@ fn the_log_names_the_client_behind_a_proxy() {
         let mut client = Client::greeted(&server, &format!("X-Forwarded-For: {value}\r\n"), "");
         let line = server.wait_for_log(label);
         assert!(line.contains(" - wid:"), "{line}");
-        // Anybody can say so: it counts for the log alone.
+        // Any client can send this header, so it is used only in the log.
         assert_eq!(client.info["client_ip"], "127.0.0.1");
         let connz = server.monitor("/connz?state=open");
         assert_eq!(connz["connections"][0]["ip"], "127.0.0.1", "{connz}");
@@ -117,7 +117,7 @@ fn proxy_protocol_is_read_in_front_of_the_upgrade() {
     assert_eq!(client.info["client_ip"], "203.0.113.50");
     let connection = &server.monitor("/connz")["connections"][0];
     assert_eq!((&connection["ip"], &connection["port"]), (&"203.0.113.50".into(), &54321.into()));
-    // Who comes without a proxy is served too.
+    // A client that connects without a proxy is served too.
     assert_eq!(Client::connect(&server, "").info["client_ip"], "127.0.0.1");
     assert_eq!(refused(&server, "PROXY TCP4 nonsense\r\n"), "");
     server.wait_for_log("Error reading PROXY protocol header from 127.0.0.1:");

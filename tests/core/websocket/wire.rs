@@ -1,4 +1,4 @@
-//! A client of the test that speaks WebSocket.
+//! A WebSocket client for the tests.
 
 use eventloop::rustls::StreamOwned;
 use parser::websocket::{BINARY, CLOSE, Decoder, Event, FINAL, write_frame};
@@ -47,7 +47,7 @@ pub fn response(mut stream: impl Read) -> String {
 pub struct Client {
     stream: Box<dyn Stream>,
     decoder: Decoder,
-    /// Payload of messages that was not asked for yet.
+    /// Received payload that the test has not consumed yet.
     payload: Vec<u8>,
     /// The lengths of the frames with messages that came so far.
     pub frames: Vec<usize>,
@@ -94,20 +94,20 @@ impl Client {
         Client::over(open(port_of(server)), headers)
     }
 
-    /// The same over TLS.
+    /// Connects over TLS.
     pub fn secure(server: &Server, setup: &Setup) -> Client {
         let stream = StreamOwned::new(setup.session(), open(port_of(server)));
         Client::over(stream, "")
     }
 
-    /// After CONNECT and its PONG.
+    /// Connects, sends CONNECT and waits for the PONG.
     pub fn greeted(server: &Server, headers: &str, options: &str) -> Client {
         let mut client = Client::connect(server, headers);
         client.greet(options);
         client
     }
 
-    /// CONNECT and its PONG.
+    /// Sends CONNECT and waits for the PONG.
     pub fn greet(&mut self, options: &str) {
         self.send(support::connect_line(options));
         self.until_pong();
@@ -131,7 +131,7 @@ impl Client {
         self.stream.flush().expect("sends");
     }
 
-    /// Says goodbye.
+    /// Sends a close frame.
     pub fn close(&mut self, code: u16, reason: &str) {
         self.send_frame(FINAL | CLOSE, &parser::websocket::close_payload(code, reason));
     }
@@ -168,7 +168,7 @@ impl Client {
                         inflated.read_to_end(&mut self.payload).expect("compressed data");
                     }
                 }
-                // The server sends none but as a reply, which is no ping.
+                // The server sends WebSocket control frames only in reply, and never a ping.
                 Some(Event::Ping(_)) => panic!("a ping from the server"),
                 Some(Event::Close(payload)) => {
                     let (code, reason) = payload.split_at(payload.len().min(2));
@@ -216,7 +216,7 @@ impl Client {
         }
     }
 
-    /// What has been sent is processed.
+    /// Waits until everything sent has been processed, and returns the lines received.
     pub fn sync(&mut self) -> Vec<String> {
         self.send("PING\r\n");
         self.until_pong()

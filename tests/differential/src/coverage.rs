@@ -1,11 +1,12 @@
-//! Counts what the programs did on the left side. Two servers that refuse everything agree too.
+//! Counts what the programs did on the left side, because two servers that refuse everything would
+//! also agree.
 
 use crate::programs::Step;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// What the steps of all programs came to.
+/// The outcomes of the steps of all programs.
 #[derive(Default)]
 pub struct Coverage {
     calls: BTreeMap<String, Call>,

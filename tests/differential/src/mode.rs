@@ -1,4 +1,4 @@
-//! What is compared with what.
+//! The comparison modes.
 
 use crate::programs::{Action, Step};
 use std::path::PathBuf;
@@ -46,7 +46,7 @@ impl Mode {
         matches!(self, Mode::GoCluster | Mode::Replicas)
     }
 
-    /// Returns the fields that show the very thing that this mode varies.
+    /// Returns the fields that show the property that this mode varies.
     pub fn varied_fields(self) -> &'static [&'static str] {
         match self {
             Mode::Go | Mode::GoCluster => &[],
@@ -56,7 +56,7 @@ impl Mode {
         }
     }
 
-    /// Takes out of a step what the two sides cannot be expected to treat alike.
+    /// Removes the parts of a step that the two sides cannot be expected to treat alike.
     pub fn restrict(self, mut step: Step) -> Option<Step> {
         let (calls, fields): (&[&str], &[&str]) = match self {
             Mode::Go => (&[], &[]),

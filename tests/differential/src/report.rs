@@ -12,7 +12,7 @@ use std::{fmt, fs, io};
 /// The seeds that showed each signature or sentence.
 type Groups = BTreeMap<String, BTreeSet<u64>>;
 
-/// The sum of all programs.
+/// The totals of all programs.
 #[derive(Default)]
 pub struct Report {
     programs: usize,
@@ -75,19 +75,19 @@ impl Report {
         add(&mut self.unrepeated, &difference.signature, seed);
     }
 
-    /// Notes a difference that counts, and returns whether it is the first with its signature.
+    /// Records a confirmed difference, and returns whether it is the first with its signature.
     pub fn confirm(&mut self, seed: u64, difference: &Difference) -> bool {
         let is_first = !self.is_confirmed(difference);
         add(&mut self.confirmed, &difference.signature, seed);
         is_first
     }
 
-    /// Returns whether a difference with the same signature already counts.
+    /// Returns whether a difference with the same signature is already confirmed.
     pub fn is_confirmed(&self, difference: &Difference) -> bool {
         self.confirmed.contains_key(&difference.signature)
     }
 
-    /// Returns whether programs have run, and no difference counts.
+    /// Returns whether programs have run, and no difference is confirmed.
     pub fn has_passed(&self) -> bool {
         self.programs > 0 && self.confirmed.is_empty()
     }

@@ -48,8 +48,8 @@ impl Job<'_> {
         Ok(())
     }
 
-    /// Runs a program ever more slowly while it shows something new. Returns the differences that
-    /// the last two runs had alike, and those of signatures that already count.
+    /// Reruns a program at slower paces while it shows a new difference. Returns the differences
+    /// that the last two runs had in common, and those whose signatures are already confirmed.
     fn repeated_differences(
         &mut self,
         seed: u64,

@@ -1,4 +1,4 @@
-//! Devices among the accounts: permissions, imports, mappings, tokens, authorization services.
+//! MQTT clients and accounts: permissions, imports, mappings, tokens and authorization services.
 
 use super::start;
 use nats_base::jwt::account::JetStreamLimits;
@@ -57,7 +57,7 @@ fn subjects_of_the_server_itself_are_closed_to_devices() {
     }
     // The server would have no subject for the consumer's deliveries.
     assert_eq!(connect(&server, "without", "without").subscribe(&[("foo", 1)]), [0x80]);
-    // Nobody ends the session of another by saying that it was taken over.
+    // A client cannot end another client's session by forging a takeover notice.
     let mut victim = connect(&server, "victim", "some");
     victim.subscribe(&[("foo/+", 1)]);
     let mut observer = server.client(r#""user":"all","pass":"p""#);
@@ -87,7 +87,7 @@ fn retained_messages_go_when_their_users_may_not_publish_any_more() {
     for topic in ["a", "b", "c"] {
         writer.publish(topic, 1, true, topic);
     }
-    // A will is retained with the same right.
+    // Retaining a will needs the same permission.
     for topic in ["will", "no"] {
         let hello =
             Hello::clean(&format!("{topic}-dies")).user("writer", "p").will(topic, topic, 1, true);
@@ -195,7 +195,7 @@ fn mappings_and_imports_meet() {
         assert_eq!(device.message().brief(), (*topic, "qos0", 0));
         assert_eq!(device.receive().brief(), (*topic, "qos1", *qos));
     }
-    // A stream comes once to each, under the name of the importing account.
+    // Each subscriber gets an imported message once, under the importing account's subject.
     let mut other = connect(&server, "other", "a");
     other.publish("s/1", 0, false, "stream");
     for (device, ..) in listeners.iter_mut().skip(4) {
@@ -234,7 +234,7 @@ fn a_token_may_stand_for_the_password() {
     assert_eq!(code(Some(&["MQTT", "CarrierDove"]), true), 0);
     assert_eq!(code(Some(&["STANDARD"]), true), 5);
     assert_eq!(code(Some(&["CarrierDove"]), true), 5);
-    // There is no challenge that it could sign.
+    // MQTT has no nonce that the client could sign.
     assert_eq!(code(None, false), 5);
 }
 
@@ -289,7 +289,7 @@ fn an_opaque_password_goes_with_the_default_sentinel() {
     let sentinel = tenant.user_with(|claims| claims.user.bearer_token = true);
     let config = format!("{}default_sentinel: {}", realm.memory(&[&tenant]), sentinel.jwt);
     let server = start("", &config);
-    // Two points make no token.
+    // A password with two dots is not mistaken for a JWT.
     for password in ["opaque", "opaque.to.us"] {
         Device::connect(&server, &Hello::clean("a").user("ignored", password));
     }

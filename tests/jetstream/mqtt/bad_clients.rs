@@ -1,10 +1,10 @@
-//! Devices that do what they should not, and others that do not notice.
+//! Misbehaving MQTT clients do not affect other clients.
 
 use super::start;
 use support::mqtt_wire::{Device, Hello, packet, port_of, text};
 use support::{Server, wait_until};
 
-/// A device that is there all the time gets its message.
+/// Checks that a permanently connected device still gets its message.
 fn check(server: &Server, witness: &mut Device) {
     let mut publisher = Device::connect(server, &Hello::clean("check"));
     publisher.publish("witness", 1, false, "well");
@@ -18,7 +18,7 @@ fn witness(server: &Server) -> Device {
     witness
 }
 
-/// Topics and filters as deep as they can be, in all that a topic can be in.
+/// Uses topics and filters of maximum depth, in every place that takes a topic.
 #[test]
 #[ignore = "long"]
 fn the_deepest_topics_are_like_others() {
@@ -35,7 +35,7 @@ fn the_deepest_topics_are_like_others() {
         }
         let id = 77_u16;
         device.send(device.publish_packet(&topic, 2, id, &[], b"y"));
-        // It is stored and acknowledged, or refused; the server lives.
+        // The message is either stored and acknowledged, or refused; the server survives.
         while let Some((first, body)) = device.packet() {
             if first == 0x40 && body == id.to_be_bytes() {
                 break;
@@ -80,7 +80,7 @@ fn a_storm_of_takeovers_ends_with_one_winner() {
     check(&server, &mut witness);
 }
 
-/// Packets that are begun and never end, ids of 64 KiB, and connections that say nothing.
+/// Covers incomplete packets, client ids of 64 KiB, and silent connections.
 #[test]
 #[ignore = "long"]
 fn half_a_packet_takes_little_and_long_ids_are_served() {
@@ -91,7 +91,7 @@ fn half_a_packet_takes_little_and_long_ids_are_served() {
     let mut silent = Vec::new();
     for n in 0..500_usize {
         let mut device = Device::at(at);
-        // As long as a packet may be before CONNECT is accepted.
+        // Announce the maximum packet length that is allowed before CONNECT is accepted.
         device.send([&[0x10, 0xf0, 0xff, 0x3f][..], &text("MQTT")[..n % 7]].concat());
         silent.push(device);
     }
@@ -127,7 +127,7 @@ fn who_does_not_read_takes_no_memory() {
         for _ in 0..400 {
             publisher.publish("much/of/it", qos, false, &body);
         }
-        // Nor does one that asks again and again without listening.
+        // A client that keeps sending requests without reading takes no memory either.
         deaf.send([0xc0, 0].repeat(2000));
         check(&server, &mut witness);
     }

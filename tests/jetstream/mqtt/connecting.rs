@@ -154,7 +154,7 @@ fn payloads_beyond_the_limit_are_refused() {
     device.send(device.publish_packet("t", 0, 0, &[], &[b'x'; 976]));
     device.expect_end();
     server.wait_for_log("maximum payload exceeded: 1001 vs 1000");
-    // A CONNECT is judged as soon as its length is known.
+    // A CONNECT is checked as soon as its length is known.
     let mut large = Device::open(&server);
     large.send([0x10, 0xff, 0x7f]);
     large.expect_end();
@@ -177,7 +177,7 @@ fn a_newer_client_of_the_same_id_wins() {
     assert!(second.present);
     first.expect_end();
     server.wait_for_log("Replacing old client");
-    // It comes back at once, and has to wait.
+    // The replaced client reconnects at once, and has to wait.
     let mut again = Device::open(&server);
     again.send(Hello::new("same").packet());
     again.expect_end();
@@ -204,7 +204,7 @@ fn the_answer_to_connect_comes_first() {
         nats.send(&flood);
         device.leave();
     }
-    // The server has no pings in this protocol.
+    // In MQTT, the server sends no pings.
     let mut idle = Device::connect(&server, &Hello::clean("idle"));
     std::thread::sleep(std::time::Duration::from_millis(200));
     idle.expect_nothing();

@@ -1,7 +1,7 @@
-//! Devices on two servers of which one is a leafnode of the other.
+//! MQTT clients on two servers, one of which is a leafnode of the other.
 //!
-//! Sessions and what is retained are in one domain: that of `js_domain`, else that of the server
-//! itself.
+//! Sessions and retained messages are stored in one domain: the one that `js_domain` names, or else
+//! the server's own.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -11,7 +11,7 @@ use support::wait_until;
 
 const HUB: &str = "jetstream { domain: hub, store_dir: store }";
 
-/// A server that takes leafnodes, and where.
+/// Starts a server that accepts leafnodes, and returns it with its leafnode address.
 fn hub(mqtt: &str, others: &str) -> (Server, SocketAddr) {
     let server = Server::start(&format!(
         "server_name: hub\nhttp: \"127.0.0.1:-1\"\nmqtt {{ listen: \"127.0.0.1:-1\"\n{mqtt} }}\n\
@@ -22,7 +22,7 @@ fn hub(mqtt: &str, others: &str) -> (Server, SocketAddr) {
     (server, address)
 }
 
-/// A leafnode of it, connected. `login` stands in its URL.
+/// Starts a leafnode that is connected to the hub, with `login` in its URL.
 fn edge(hub: &(Server, SocketAddr), login: &str, mqtt: &str, others: &str) -> Server {
     let config = edge_config(hub.1, login, mqtt, others);
     let server = Server::start(&config);
@@ -45,16 +45,16 @@ fn wait_for_hub(edge: &Server) {
     });
 }
 
-/// What a new client finds retained, as topic and payload.
+/// Returns the retained messages that a new client gets, as topic and payload.
 fn retained(server: &Server) -> Vec<(String, String)> {
-    // One id on both servers would look like two devices that throw each other out.
+    // The same id on both servers would look like two devices that take over each other's session.
     static READERS: AtomicUsize = AtomicUsize::new(0);
     let id = format!("reader-{}", READERS.fetch_add(1, Ordering::Relaxed));
     let messages = Device::connect(server, &Hello::clean(&id)).retained("#");
     messages.into_iter().map(|message| (message.topic, message.payload)).collect()
 }
 
-/// The last state counts, whichever server it was changed on.
+/// The latest state wins, whichever server it was changed on.
 #[test]
 fn what_is_retained_is_the_same_on_both_servers() {
     let hub = hub("", HUB);
@@ -78,7 +78,7 @@ fn what_is_retained_is_the_same_on_both_servers() {
     is(&[("state", "last")]);
 }
 
-/// Two devices with one id must not throw each other out for ever.
+/// Two devices with the same id must not disconnect each other forever.
 #[test]
 fn of_two_clients_with_one_id_the_newer_one_wins_wherever_it_is() {
     let hub = hub("", HUB);
@@ -90,7 +90,7 @@ fn of_two_clients_with_one_id_the_newer_one_wins_wherever_it_is() {
     first.expect_end();
     let text = "Closing because a remote connection has started with the same client ID";
     hub.0.wait_for_log(text);
-    // The loser tries again at once. It is held for a moment, and sent away.
+    // The loser reconnects at once. It is delayed for a moment, and then refused.
     let mut again = Device::open(&hub.0);
     again.send(Hello::new("twice").packet());
     again.expect_end();
@@ -101,7 +101,7 @@ fn of_two_clients_with_one_id_the_newer_one_wins_wherever_it_is() {
     assert_eq!(lines.iter().filter(|line| line.contains(text)).count(), 1);
 }
 
-/// What it retains comes once, and its devices can log in after a restart.
+/// The leafnode's retained messages arrive once, and its devices can log in after a restart.
 #[test]
 fn a_leafnode_with_its_own_streams_has_its_own_sessions() {
     let hub = hub("", HUB);
@@ -113,7 +113,7 @@ fn a_leafnode_with_its_own_streams_has_its_own_sessions() {
     device.send(device.publish_packet("kept", 1, 0, &[], b"at the edge"));
     assert_eq!(device.receive().payload, "at the edge");
     device.leave();
-    // The same id is somebody else at the hub, where nothing is retained.
+    // At the hub, the same id is a different client, and nothing is retained there.
     let mut other = Device::connect(&hub.0, &Hello::new("device"));
     assert!(!other.present);
     assert_eq!(other.retained("#"), []);
@@ -138,7 +138,7 @@ fn devices_of_both_servers_reach_each_other_through_one_jetstream() {
     for (domain, mqtt, others) in [
         ("hub", "js_domain: hub", ""),
         ("hub", "", "default_js_domain: { \"$G\": hub }"),
-        // With streams of its own, which are not asked.
+        // A leafnode with its own streams, which are not used.
         ("hub", "js_domain: hub", "jetstream { domain: other, store_dir: store }"),
         // A hub whose JetStream has no domain.
         ("", "", "default_js_domain: { \"$G\": \"\" }"),
@@ -161,7 +161,7 @@ fn devices_of_both_servers_reach_each_other_through_one_jetstream() {
     }
 }
 
-/// `foo/#` means `foo`, too, for applications on the other server as well.
+/// `foo/#` also matches `foo`, including for NATS clients on the other server.
 #[test]
 fn a_filter_reaches_the_level_above_on_other_servers_too() {
     let hub = hub("", HUB);
@@ -211,7 +211,8 @@ fn mappings_may_lead_to_the_streams_of_the_hub() {
     assert_eq!(reader.retained("foo")[0].payload, "of the hub");
 }
 
-/// Topics grow when they become subjects; what is too long for a link does not harm the link.
+/// Topics grow when they are converted to subjects. A subject that is too long for a link must not
+/// harm the link.
 #[test]
 fn a_topic_too_long_for_the_link_does_not_break_it() {
     let hub = hub("", HUB);
@@ -249,8 +250,9 @@ fn a_publish_gets_one_acknowledgement_when_both_servers_have_streams() {
     device.expect_nothing();
 }
 
-/// The streams of both sides listen on the same subjects. The other side's reply to a session
-/// record closed subscribers, and one client id on both sides looked like a takeover.
+/// The streams of both sides listen on the same subjects. Regression test: the other side's reply
+/// to a session record closed subscribers, and the same client id on both sides looked like a
+/// takeover.
 #[test]
 #[ignore = "long"]
 fn sessions_stay_on_their_side_without_domains() {
@@ -308,7 +310,8 @@ fn spaces_cross_a_link_escaped() {
     assert_eq!(device.message().brief(), ("r 2", "y", 0));
 }
 
-/// The keep-alive timer ran while the server itself did not read the connection.
+/// Regression test: the keep-alive timer ran while the server itself was not reading the
+/// connection.
 #[test]
 fn a_device_that_waits_for_jetstream_is_not_idle() {
     let hub = hub("", HUB);
@@ -337,9 +340,9 @@ fn a_server_that_learns_of_a_takeover_late_drops_the_will() {
     assert_eq!(retained(&edge), [("state".to_owned(), "online".to_owned())]);
 }
 
-/// The streams of both sides stored a QoS 2 message until its PUBREL, and only one removed it. The
-/// other side then released it in place of the next message with that client id and packet id.
-/// Subscribers with one id got each other's PUBRELs.
+/// Regression test: the streams of both sides stored a QoS 2 message until its PUBREL, and only one
+/// side removed it. The other side then released it in place of the next message with that client
+/// id and packet id. Subscribers with the same id also got each other's PUBRELs.
 #[test]
 #[ignore = "long"]
 fn the_state_of_qos_2_stays_in_the_domain_of_its_session() {
@@ -387,7 +390,7 @@ fn qos_2_crosses_to_the_domain_that_stores_the_sessions() {
     }
 }
 
-/// They had one deliver subject and the same ack subjects.
+/// Regression test: the groups had the same deliver subject and the same ack subjects.
 #[test]
 fn equally_named_groups_of_two_domains_have_different_consumers() {
     let hub = hub("", HUB);

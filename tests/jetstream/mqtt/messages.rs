@@ -76,7 +76,7 @@ fn a_message_with_qos_2_is_delivered_once_and_only_when_it_is_released() {
     let first = publisher.publish_packet("t", 4, 9, &[], b"first");
     publisher.send(&first);
     publisher.expect(0x50);
-    // It comes again, as the client did not see the reply.
+    // The client resends the packet, as if it had not seen the reply.
     publisher.send(publisher.publish_packet("t", 12, 9, &[], b"first"));
     publisher.expect(0x50);
     subscriber.expect_nothing();
@@ -111,7 +111,7 @@ fn unacknowledged_messages_come_again() {
     let two = subscriber.message();
     let id = two.id.to_be_bytes();
     subscriber.send(packet(0x50, &id));
-    // PUBREL comes until it is answered.
+    // PUBREL is resent until it is answered.
     assert_eq!(subscriber.expect(0x62), id);
     assert_eq!(subscriber.expect(0x62), id);
     subscriber.send(packet(0x70, &id));

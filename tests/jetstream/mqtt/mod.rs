@@ -1,6 +1,7 @@
-//! Clients of MQTT, seen from the sockets.
+//! Tests of MQTT clients, through sockets.
 //!
-//! What users of the Go server met, and the test that shows what happens here:
+//! Problems that users of the Go server have reported, and the tests that show this server's
+//! behaviour:
 //!
 //! | Report | Test |
 //! |---|---|

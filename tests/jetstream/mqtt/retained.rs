@@ -106,7 +106,7 @@ fn retained_messages_beyond_the_window_keep_their_qos_and_precede_live_ones() {
         device.subscribe(&[("t/+", 1)]);
         let mut got: Vec<Message> = vec![device.message(), device.message()];
         if subscribes_again {
-            // The acknowledgements come behind this packet, so it must not wait for them.
+            // The acknowledgements arrive after this packet, so handling it must not wait for them.
             device.send(packet(0x82, &[&[0, 9][..], &text("other"), &[0]].concat()));
             device.expect(0x90);
         }
@@ -127,8 +127,8 @@ fn a_leading_wildcard_matches_no_retained_topic_that_begins_with_a_dollar() {
     assert_eq!(["#", "+/t", "$own/#"].map(|filter| device.retained(filter).len()), [0, 0, 1]);
 }
 
-/// No consumer delivers retained messages, so they ended with the connection, and the next one gave
-/// their packet ids to other messages.
+/// Regression test: no consumer delivers retained messages, so unacknowledged ones were lost with
+/// the connection, and the next connection reused their packet ids for other messages.
 #[test]
 #[ignore = "long"]
 fn a_resumed_session_gets_the_retained_messages_that_it_has_not_acknowledged() {

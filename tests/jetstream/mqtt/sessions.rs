@@ -81,8 +81,8 @@ fn sessions_survive_restarts_and_kills() {
     device.expect_nothing();
 }
 
-/// Some of so many messages prefer the same packet id. A resumed session gave it to whichever came
-/// first, and the client discarded that one as a duplicate.
+/// With this many messages, some prefer the same packet id. Regression test: a resumed session gave
+/// that id to whichever message came first, and the client discarded that message as a duplicate.
 #[test]
 #[ignore = "long"]
 fn messages_with_qos_2_keep_their_packet_ids_over_a_reconnect_and_a_kill() {
@@ -107,7 +107,7 @@ fn messages_with_qos_2_keep_their_packet_ids_over_a_reconnect_and_a_kill() {
     let topics: Vec<String> = (0..20).map(|n| format!("t/{n}")).collect();
     let filters: Vec<(&str, u8)> = topics.iter().map(|topic| (&**topic, 2)).collect();
     assert_eq!(device.subscribe(&filters), [2; 20]);
-    // Straight into the stream: a device would wait for three syncs each time.
+    // Publish directly to the stream, because a device would wait for three syncs each time.
     let mut nats = server.client("\"headers\":true");
     for n in 0..COUNT {
         let subject = format!("$MQTT.msgs.t.{}", n * n % 1_009 % topics.len());
@@ -150,7 +150,8 @@ fn a_subscriber_with_qos_2_outlasts_a_purge_of_its_packet_ids() {
     }
 }
 
-/// The next session's message with that packet id passed for a repetition, and was dropped.
+/// Regression test: the next session's message with that packet id was mistaken for a duplicate,
+/// and dropped.
 #[test]
 fn a_session_ends_with_what_its_earlier_connections_have_staged() {
     let server = start("", "");
@@ -167,7 +168,8 @@ fn a_session_ends_with_what_its_earlier_connections_have_staged() {
     assert_eq!(reader.message().payload, "new");
 }
 
-/// The message was confirmed and dropped, and the leftover was delivered in its place.
+/// Regression test: the message was confirmed and dropped, and the leftover was delivered in its
+/// place.
 #[test]
 fn a_staged_message_of_an_earlier_connection_displaces_no_message() {
     const FIRST_ATTEMPT: u8 = 4;
@@ -280,13 +282,13 @@ fn invalid_filters_are_refused_one_by_one() {
     let codes =
         device.subscribe(&[("a\tb", 0), ("a\nb", 0), ("a\rb", 0), ("a\u{c}b", 0), ("A", 0)]);
     assert_eq!(codes, [0x80, 0x80, 0x80, 0x80, 0]);
-    // Letters are what they are.
+    // Topics are case-sensitive.
     device.publish("a", 0, false, "small");
     device.send(device.publish_packet("A", 0, 0, &[], b"large"));
     assert_eq!(device.message().brief(), ("A", "large", 0));
 }
 
-/// Each needs its record, two requests for a consumer and a place in the queue of JetStream.
+/// Each device needs a session record, two consumer requests and a slot in JetStream's queue.
 #[test]
 #[ignore = "long"]
 fn a_thousand_devices_connect_at_once() {
@@ -302,7 +304,7 @@ fn a_thousand_devices_connect_at_once() {
         assert_eq!(device.expect(0x20), [0, 0]);
         assert_eq!(device.expect(0x90), [0, 1, 1]);
     }
-    // They come back together, too.
+    // They also reconnect at the same time.
     drop(devices);
     let mut devices: Vec<Device> = (0..1000).map(|_| Device::at(at)).collect();
     for (n, device) in devices.iter_mut().enumerate() {

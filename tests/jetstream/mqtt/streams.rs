@@ -1,4 +1,4 @@
-//! The streams that MQTT keeps its records in, and other streams beside them.
+//! The streams in which MQTT stores its records, and other streams beside them.
 
 use super::{config, start};
 use serde_json::{Value, json};
@@ -62,7 +62,7 @@ fn a_store_of_the_go_server_goes_on_here() {
     assert_eq!(device.subscribe(&[("r/#", 1)]), [1]);
     assert_eq!(device.receive().brief(), ("r/1", "kept", 1));
     device.expect_nothing();
-    // What this server makes itself is described by the same bytes.
+    // The streams that this server creates itself have byte-identical metadata.
     let fresh = tempfile::tempdir().expect("a directory");
     let server = Server::start(&own(fresh.path()));
     let mut device = Device::connect(&server, &Hello::new("dev"));
@@ -71,7 +71,7 @@ fn a_store_of_the_go_server_goes_on_here() {
     let description = |root: &Path, of: &str| {
         let text = fs::read_to_string(streams(root).join(of).join("meta.inf")).expect("a file");
         let (_, rest) = text.split_once("\",").expect("the time of creation first");
-        // The Go server writes some characters by number.
+        // The Go server writes some characters as Unicode escapes.
         rest.replace("\\u003e", ">")
     };
     for name in ["$MQTT_msgs", "$MQTT_rmsgs", "$MQTT_sess", "$MQTT_qos2in", "$MQTT_out"] {
@@ -194,7 +194,8 @@ fn retained_messages_may_come_from_elsewhere_and_go() {
     assert!(kept().is_empty());
 }
 
-/// A failed write passed for a repeated QoS 2 message, and that of a retained one was only logged.
+/// Regression test: a failed write was mistaken for a duplicate QoS 2 message, and the failed write
+/// of a retained message was only logged.
 #[test]
 #[ignore = "long"]
 fn no_publish_is_acknowledged_if_one_of_its_writes_fails() {
@@ -287,7 +288,7 @@ fn confirm_next(nats: &mut Wire, leaf: &mut Wire) -> String {
     words[1].to_owned()
 }
 
-/// A publish between two leaders of a stream once closed the connection.
+/// Regression test: a publish while the stream had no leader closed the connection.
 #[test]
 fn publishes_wait_in_order_until_their_stream_listens_again() {
     for (stream, flags) in [("msgs", 2), ("rmsgs", 3)] {
@@ -310,7 +311,7 @@ fn publishes_wait_in_order_until_their_stream_listens_again() {
     }
 }
 
-/// A write that was lost with a leader once closed the subscriber's connection.
+/// Regression test: a write that was lost in a leader change closed the subscriber's connection.
 #[test]
 fn a_lost_write_of_packet_ids_is_repeated() {
     let server = start("", LEAFNODES);
@@ -339,7 +340,8 @@ fn a_publish_that_no_stream_takes_ends_the_connection() {
     device.expect_end();
 }
 
-/// The timeout once began anew with each confirmation, so a busy client never sent the packet again.
+/// Regression test: the timeout restarted with each confirmation, so a busy client never resent the
+/// packet.
 #[test]
 #[ignore = "long"]
 fn a_lost_publish_ends_the_connection_although_later_ones_are_confirmed() {
@@ -377,7 +379,8 @@ fn fill(server: &Server, prefix: &str) -> usize {
     count
 }
 
-/// Its CONNECT, its packet ids and its PUBRELs needed the space that only it could free.
+/// Regression test: the subscriber's CONNECT, packet ids and PUBRELs needed the space that only it
+/// could free.
 #[test]
 fn a_subscriber_drains_its_backlog_at_a_storage_limit() {
     for limited in small_limits() {
@@ -445,8 +448,8 @@ fn new_consumers_follow_the_options() {
     }
 }
 
-/// What servers before 2.10 have stored: a stream for each session, and one subject for what is
-/// retained.
+/// Servers before 2.10 stored a stream for each session, and used one subject for all retained
+/// messages.
 #[test]
 #[ignore = "long"]
 fn records_of_older_servers_are_taken_over() {
@@ -479,7 +482,7 @@ fn records_of_older_servers_are_taken_over() {
     assert_eq!((device.message(), device.message()).0.brief(), ("foo", "x", 0));
 }
 
-/// The imported message arrived with QoS 0, and its stored copy arrived too.
+/// Regression test: the imported message arrived with QoS 0, and its stored copy arrived too.
 #[test]
 #[ignore = "long"]
 fn a_message_of_another_account_arrives_once_whether_or_not_it_is_copied() {
@@ -522,7 +525,7 @@ fn a_message_of_another_account_arrives_once_whether_or_not_it_is_copied() {
     }
 }
 
-/// What one account retains can be copied to another one, which retains it then.
+/// One account's retained messages can be copied to another account, which then retains them.
 #[test]
 #[ignore = "long"]
 fn retained_messages_can_be_copied_from_another_account() {

@@ -12,7 +12,7 @@ use support::tls_wire::Setup;
 const JETSTREAM: &str =
     "server_name: mqtt-test\njetstream { store_dir: store, max_file_store: 1GB }\n";
 
-/// What is written goes into frames, and what is read comes out of them.
+/// A stream adapter that wraps writes in WebSocket frames, and unwraps reads.
 struct Framed {
     stream: Box<dyn Stream>,
     decoder: Decoder,
@@ -91,7 +91,7 @@ impl Write for Framed {
     }
 }
 
-/// Sends messages of all kinds to and fro.
+/// Sends and receives messages of all kinds.
 fn exercise(mut device: Device, v5: bool) {
     let hello = if v5 { Hello::v5("device", &[]) } else { Hello::new("device") };
     assert_eq!(device.hello(&Hello { clean: true, ..hello }), 0);

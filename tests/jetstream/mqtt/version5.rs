@@ -1,4 +1,4 @@
-//! What MQTT 5 adds.
+//! Features that MQTT 5 adds.
 
 use super::start;
 use support::mqtt_wire::{Device, Hello, packet, text};
@@ -143,9 +143,9 @@ fn a_group_shares_the_messages_of_a_filter() {
     assert_eq!(got, (0..60).collect::<Vec<_>>());
 }
 
-/// A group was granted QoS 2, although a message that one member has received may go to another
-/// one. And what a member with a clean session left unanswered reached the others only after
-/// `ack_wait`.
+/// Regression test: a group was granted QoS 2, although a message that one member has received may
+/// go to another member. Also, messages that a member with a clean session left unacknowledged
+/// reached the other members only after `ack_wait`.
 #[test]
 fn a_group_gets_qos_1_at_most_and_a_refused_message_goes_to_nobody_else() {
     let server = start("", "");
@@ -166,8 +166,8 @@ fn a_group_gets_qos_1_at_most_and_a_refused_message_goes_to_nobody_else() {
     other.expect_nothing();
 }
 
-/// A member with a full window kept its share of the messages until `ack_wait`, and with them the
-/// group's whole `max_ack_pending`.
+/// Regression test: a member with a full window kept its share of the messages until `ack_wait`,
+/// which used up the group's whole `max_ack_pending`.
 #[test]
 fn a_busy_member_leaves_the_messages_to_the_others() {
     let server = start("ack_wait: \"1h\"\nmax_ack_pending: 4", "");
@@ -186,7 +186,8 @@ fn a_busy_member_leaves_the_messages_to_the_others() {
     busy.expect_nothing();
 }
 
-/// The PUBACK behind an UNSUBSCRIBE was ignored, and what was queued waited for `ack_wait`.
+/// Regression test: a PUBACK after an UNSUBSCRIBE was ignored, and queued messages waited for
+/// `ack_wait`.
 #[test]
 fn a_member_that_unsubscribes_finishes_its_message_and_returns_the_rest() {
     let server = start("ack_wait: \"1h\"\nmax_ack_pending: 2", "");
@@ -489,7 +490,7 @@ fn allow_responses_permits_one_response_to_each_request_with_any_qos() {
             expect_refusal(&mut responder);
         }
 
-        // Another account cannot open a subject of this one.
+        // A request from another account does not permit a response on a subject of this account.
         request(&mut importer, 2);
         responder.receive();
         expect_refusal(&mut responder);

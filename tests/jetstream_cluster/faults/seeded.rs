@@ -55,7 +55,7 @@ struct Round {
     random: Random,
 }
 
-/// Prints a step with the time, which finds it in the servers' logs.
+/// Prints a step with a timestamp, to locate it in the servers' logs.
 fn record(text: &str) {
     eprintln!("{:.3} {text}", jiff::Timestamp::now());
 }
@@ -79,7 +79,7 @@ impl Round {
         while Instant::now() < until || counts.values().sum::<usize>() < MIN_FAULTS {
             self.workload.update_config(&self.cluster);
             self.wait_up_to(4_000);
-            // Each kind has its turn before any is repeated.
+            // Every kind of fault is used before any is repeated.
             if left.is_empty() {
                 left.extend(FAULTS.into_iter().filter(|(name, _)| is_wanted(name)));
                 assert!(!left.is_empty(), "NATS_CASES names no fault");
@@ -163,7 +163,8 @@ impl Round {
         self.cluster.heal();
     }
 
-    /// The consumers of each origin step down while the new leader of a copy asks for its own.
+    /// The consumers of each origin step down while the new leader of a mirror or source requests
+    /// its consumer.
     fn step_down(&mut self) {
         let mut client = self.cluster.client(0);
         let step_down = |client: &mut Client, kind: &str, asset: &str| {
@@ -187,7 +188,8 @@ impl Round {
         step_down(&mut self.cluster.system(0), "META", "");
     }
 
-    /// Every second time, it is a stream from which acknowledgements remove messages.
+    /// Chooses a stream. Every second time, it is a stream in which acknowledgements remove
+    /// messages.
     fn choose_stream(&mut self) -> &'static str {
         match self.below(2) {
             0 => self.choose(["EVENTS", "JOBS"]),
@@ -242,7 +244,7 @@ impl Round {
             (self.cluster.system(0), json!({ "server": self.cluster.nodes[from].name }));
         eventually(&format!("a move of {stream}"), || {
             let response = system.try_api(&format!("ACCOUNT.STREAM.MOVE.A.{stream}"), &request)?;
-            // "Not a member": an attempt without a reply has done it.
+            // "Not a member" means that an earlier attempt succeeded without a reply.
             let has_begun = matches!(error_code(&response), 0 | 10040);
             if has_begun { Ok(()) } else { Err(response.to_string()) }
         });

@@ -65,7 +65,8 @@ const RECEIVERS: [Receiver; 3] = [Receiver::Api, Receiver::Command, Receiver::St
 const CAUSES: [Cause; 5] =
     [Cause::Publish, Cause::Answer, Cause::Delivery, Cause::Copy, Cause::Event];
 
-/// The ways in which a user can have a message of that cause sent to a subject of the user's choice.
+/// Returns the ways in which a user can make the server send a message with that cause to a subject
+/// of the user's choice.
 fn ways(cause: Cause) -> &'static [&'static str] {
     match cause {
         Cause::Publish => &["publish"],
@@ -73,8 +74,8 @@ fn ways(cause: Cause) -> &'static [&'static str] {
         Cause::Delivery => &["push"],
         Cause::Copy => &["republish", "letter"],
         Cause::Event => &["trace"],
-        // A user chooses at most the prefix of a request, which has a test of its own. The paths
-        // cover relayed messages.
+        // A user chooses at most the prefix of a request, which has its own test. The paths cover
+        // relayed messages.
         Cause::Request | Cause::Peer | Cause::Relayed => &[],
     }
 }
@@ -247,7 +248,7 @@ fn run(
             attacker.attack(way, &subject_of(receiver, way), &format!("{way}{receiver:?}"));
         }
     }
-    // This publish takes the same path, behind the attacks.
+    // This publish takes the same path, after the attacks.
     store(victim, "after");
 
     let mut findings = stored(victim);
@@ -307,8 +308,9 @@ fn nothing_changes_that_a_user_could_not_change_with_its_own_permissions() {
     on_every_path(accounts, run);
 }
 
-/// A source asked its origin to reset a consumer. Behind this prefix, that empty request was a valid
-/// acknowledgement, because the second form of an ack subject allows further tokens.
+/// Regression test: a source asked its origin to reset a consumer. With this prefix, that empty
+/// request was a valid acknowledgement, because the second form of an ack subject allows further
+/// tokens.
 #[test]
 fn the_requests_of_a_source_acknowledge_nothing() {
     let extra = "feature_flags { js_ack_fc_v2: true }".to_owned();
@@ -330,7 +332,8 @@ fn the_requests_of_a_source_acknowledge_nothing() {
     assert_eq!(victim.api_ok("CONSUMER.INFO.JOBS.c", Value::Null)["num_ack_pending"], 1);
 }
 
-/// The consumer of an exported stream published its dead letters into another stream of the exporter.
+/// Regression test: the consumer of an exported stream published its dead letters into another
+/// stream of the exporter.
 #[test]
 fn an_importer_configures_dead_letters_only_on_subjects_that_it_imports() {
     let accounts = r#"system_account: SYS, accounts {
@@ -424,7 +427,8 @@ fn a_mapping_leads_no_response_past_the_permissions_of_the_requester() {
     assert_eq!(info["state"]["subjects"], json!({ "keys.a": 1 }));
 }
 
-/// The stream stored the delivery under the exporter's subject, which the requester is denied.
+/// Regression test: the stream stored the delivery under the exporter's subject, which is denied to
+/// the requester.
 #[test]
 fn a_stream_stores_no_delivery_to_an_imported_pull_request() {
     let accounts = r#"system_account: SYS, accounts {

@@ -76,12 +76,12 @@ pub fn tar(files: &Value) -> Vec<u8> {
     compress(&plain)
 }
 
-/// A tar of empty blocks, whose index claims so many `messages` and `bytes` for each.
-/// One real message follows, because opening a stream reads back to its last message.
+/// Builds a tar of empty blocks, whose index claims the given `messages` and `bytes` for each
+/// block. One real message follows, because opening a stream reads back to its last message.
 pub fn indexed_tar(stream: &str, claims: &Value) -> Vec<u8> {
     let [count, messages, bytes] = ["blocks", "messages", "bytes"].map(|key| number(&claims[key]));
     let count = count.clamp(1, 6);
-    // No server believes in a longer block.
+    // No server accepts a longer block.
     let messages = messages.min((1 << 24) - 1);
     let blocks = (0..count).map(|before| IndexedBlock {
         index: before as u32 + 1,

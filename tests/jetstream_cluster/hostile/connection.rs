@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use support::harness::{Message, TIMEOUT};
 
-/// How long the tenant waits for something that may never come. No verdict depends on it.
+/// How long the tenant waits for a reply that may never come. No test result depends on it.
 const SILENCE: Duration = Duration::from_millis(1_500);
 
 /// A socket on which errors and silence look like the end of the input.
@@ -122,7 +122,7 @@ impl Connection {
         self.find(|message| message.subject == "PONG");
     }
 
-    /// The next message that `is` accepts. Gives up in a flood of others.
+    /// Returns the next message that `is` accepts. Gives up if too many other messages arrive.
     pub fn find(&mut self, is: impl Fn(&Message) -> bool) -> Option<Message> {
         std::iter::from_fn(|| self.read()).take(200).find(is)
     }

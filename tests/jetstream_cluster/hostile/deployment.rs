@@ -54,7 +54,7 @@ pub struct Addresses {
     /// Of the three servers of the cluster.
     pub mqtt: Vec<SocketAddr>,
     pub leafnodes: SocketAddr,
-    /// The prefixes of replies that gateways lead back to each server of the hub.
+    /// The reply prefixes with which gateways route replies back to each server of the hub.
     pub gateway_replies: Vec<String>,
 }
 
@@ -180,7 +180,8 @@ impl Deployment {
         json!([info["error"], info["state"], info["created"], info["config"]["subjects"]])
     }
 
-    /// Nothing has leaked, no link has closed, memory is bounded, and the victim has its stream.
+    /// Asserts that nothing has leaked, no link has closed, memory is bounded, and the victim's
+    /// stream is intact.
     pub fn assert_isolated(&mut self) {
         self.assert_nothing_noticed();
         assert_eq!(self.victim_stream(), self.kept, "the victim's stream has changed");
@@ -214,7 +215,7 @@ impl Deployment {
         }
     }
 
-    /// Every server is healthy, which includes the tenant's assets, and serves the victim.
+    /// Asserts that every server is healthy, including the tenant's assets, and serves the victim.
     pub fn assert_healthy(&mut self) {
         self.write_through_checkpoints();
         for n in 0..SERVERS {
@@ -237,8 +238,8 @@ impl Deployment {
         self.assert_isolated();
     }
 
-    /// The victim erases a message in each domain, and writes again. An erasure waits for a
-    /// checkpoint of the journal, which meets every path that the tenant has made it record.
+    /// The victim erases a message in each domain, and writes again. An erasure waits for a journal
+    /// checkpoint, which visits every path that the tenant has made the journal record.
     fn write_through_checkpoints(&mut self) {
         for (n, stream) in [(1, "LIVE"), (EDGE, "LIVE_EDGE")] {
             let mut victim = Client::connect(self.server(n).address(), "v");
@@ -265,7 +266,7 @@ impl Deployment {
         self.watch();
     }
 
-    /// Whatever the tenant has created can be deleted.
+    /// Checks that every stream that the tenant has created can be deleted.
     pub fn delete_tenant_streams(&mut self) {
         for (n, user) in [(0, "a"), (EDGE, "a"), (0, "small"), (EDGE, "small")] {
             let mut client = Client::connect(self.server(n).address(), user);

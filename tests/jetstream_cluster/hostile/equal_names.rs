@@ -13,7 +13,7 @@ use support::harness::{Client, Cluster, Layout, Port, eventually};
 /// A get is lost if its receiver on another server has just unsubscribed.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// What else the name means in `V`.
+/// The other stream that has the same name in `V`.
 #[derive(Clone, Copy, Debug)]
 enum Namesake {
     OwnStream,

@@ -105,8 +105,8 @@ fn a_hostile_tenant_with_costly_subscriptions_delays_only_itself() {
     }
 }
 
-/// The owners of pull requests looked up their receivers twice a second, whatever that cost, and the
-/// reactor served nobody else.
+/// Regression test: the owners of pull requests looked up their receivers twice a second regardless
+/// of the cost, and the reactor served no other connection.
 #[test]
 fn a_pull_request_whose_subject_is_costly_to_match_has_no_owner() {
     let server = Server::start(

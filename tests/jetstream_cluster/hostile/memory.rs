@@ -41,7 +41,8 @@ fn allocated(server: &Server) -> u64 {
     server.monitor("/debug/vars")["memstats"]["HeapAlloc"].as_u64().expect("a figure")
 }
 
-/// Checks that a use has stopped at `bound`, and that the meter accounts for the allocator's growth.
+/// Checks that the memory for one purpose has stopped at `bound`, and that the meter accounts for
+/// the allocator's growth.
 fn assert_bounded(server: &Server, purpose: &str, bound: u64, allocated_before: u64) {
     server.wait_for_log(r#"(working_memory, account "A""#);
     let meter = metered(server, "A", purpose);
@@ -60,7 +61,7 @@ fn assert_bounded(server: &Server, purpose: &str, bound: u64, allocated_before: 
     });
 }
 
-/// Ten consumers of an account with 8 MB took 365 MB.
+/// Regression test: ten consumers of an account with 8 MB of storage used 365 MB of memory.
 #[test]
 #[ignore = "long"]
 fn held_messages_stop_at_the_limit_also_after_a_restart() {
@@ -103,14 +104,14 @@ fn held_messages_stop_at_the_limit_also_after_a_restart() {
     pull_all(&mut tenant);
     assert_bounded(&server[0], "pending", READERS_SHARE, before);
 
-    // The last consumer goes on when the others have freed their memory.
+    // The last consumer continues when the others have freed their memory.
     for n in 1..10 {
         tenant.api_ok(&format!("CONSUMER.DELETE.S.c{n}"), Value::Null);
     }
     tenant.api_until("CONSUMER.INFO.S.c0", |info| info["num_held"].as_u64() >= Some(MESSAGES - 2));
 }
 
-/// The id of a pin was not counted, and pull requests took 580 MB.
+/// Regression test: the pin id was not counted, and pull requests used 580 MB.
 #[test]
 #[ignore = "long"]
 fn waiting_pulls_stop_at_the_limit() {
@@ -165,7 +166,7 @@ fn waiting_pulls_stop_at_the_limit() {
     });
 }
 
-/// Twenty silent connections held 248 MB in requests that no consumer had.
+/// Regression test: twenty silent connections held 248 MB in requests that no consumer had.
 #[test]
 #[ignore = "long"]
 fn owned_pulls_stop_at_the_limit() {
@@ -235,8 +236,9 @@ fn message_ids_stop_at_the_limit() {
     assert_eq!(error_code(&tenant.request("S", "no id").json()), 0);
 }
 
-/// Servers passed 700 MB, and did so again after a restart. The account has the default limit, which
-/// is far higher: the consumers must wait for the stream, and no delivery is refused.
+/// Regression test: servers exceeded 700 MB, and did so again after a restart. The account has the
+/// default limit, which is far higher: the consumers must wait for the stream, and no delivery is
+/// refused.
 #[test]
 #[ignore = "long"]
 fn consumers_that_deliver_into_a_replicated_stream_wait_for_it_also_after_a_restart() {
@@ -279,7 +281,7 @@ fn consumers_that_deliver_into_a_replicated_stream_wait_for_it_also_after_a_rest
     check(&cluster);
 }
 
-/// Each stream could queue 128 MiB for a quorum that does not come.
+/// Regression test: each stream could queue 128 MiB while waiting for an unreachable quorum.
 #[test]
 fn queued_proposals_stop_at_the_limit() {
     const SMALL_LIMIT: u64 = 2 * MIB;

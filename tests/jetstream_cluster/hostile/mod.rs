@@ -36,7 +36,7 @@ use surfaces::Surface;
 use tenant::{Target, Tenant};
 use values::Mutation;
 
-/// Cases that once got through.
+/// Cases that have found defects before.
 const REGRESSIONS: &[&str] = &[
     "request-header/Nats-Trace-Dest=purge;",
     "request-header/Nats-Request-Info=identity;",

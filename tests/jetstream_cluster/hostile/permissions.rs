@@ -1,5 +1,6 @@
-//! One login works on the client port and on the leafnode port. Tables say what it may do, and it
-//! tries each row in every role. The leafnode is a socket that ignores the permissions it is told.
+//! One login works on both the client port and the leafnode port. Tables list its permissions, and
+//! the test tries each row in both roles. The leafnode is a raw socket that ignores the permissions
+//! that it is sent.
 
 use serde_json::{Value, json};
 use support::{Server, Wire};
@@ -22,7 +23,7 @@ const ACCOUNTS: &str = r#"accounts { A {
 const ACK: &str = "$JS.ACK.S.c.1.1.1.1.0";
 const DELETE: &str = "$JS.hub.API.STREAM.DELETE.S";
 
-/// Who may publish a message.
+/// The kinds of connection that may publish a message.
 #[derive(Clone, Copy)]
 enum May {
     All,
@@ -220,7 +221,8 @@ fn the_texts_of_a_leafnode_take_the_log_budget_of_its_account() {
     assert!(is_spent);
 }
 
-/// The list was searched for each subject of a request, which held a reactor for seconds.
+/// Regression test: the list was searched for each subject of a request, which blocked a reactor
+/// for seconds.
 #[test]
 #[ignore = "long"]
 fn the_deny_list_of_a_user_does_not_hold_a_reactor() {
@@ -245,8 +247,8 @@ fn the_deny_list_of_a_user_does_not_hold_a_reactor() {
     }
 }
 
-/// The list was searched for each queue group, so that each of these messages held a reactor for
-/// seconds. Together they would outlast every deadline.
+/// Regression test: the list was searched for each queue group, so each of these messages blocked a
+/// reactor for seconds. Together they would exceed every deadline.
 #[test]
 #[ignore = "long"]
 fn the_deny_list_of_a_leafnode_does_not_hold_a_reactor() {

@@ -29,7 +29,7 @@ impl Target {
         Target("edge", 1, "file"),
     ];
 
-    /// Adds what a stream's configuration does not say itself.
+    /// Adds the target's settings that the stream's configuration does not set itself.
     fn place(self, config: &Value) -> Value {
         merged(json!({ "num_replicas": self.1, "storage": self.2 }), config)
     }
@@ -214,7 +214,7 @@ impl Tenant {
         self.target = target;
     }
 
-    /// Takes a stream and a consumer of these names through their lives.
+    /// Runs a stream and a consumer with these names through their whole lifecycle.
     pub fn name_assets(&mut self, names: &Value) {
         self.in_both_domains("a", |tenant| {
             let named = json!({ "name": names["stream"], "storage": names["storage"] });
@@ -243,7 +243,7 @@ impl Tenant {
 
     fn restore_in_small_account(&mut self, archive: &[u8]) {
         let request = json!({ "config": self.plain_stream(), "state": {} });
-        // The stream stays unread: a read would make a server correct what it has believed.
+        // Do not read the stream: a read would make the server correct the forged values.
         self.in_both_domains("small", |tenant| _ = tenant.upload(&request, archive));
     }
 
@@ -256,7 +256,7 @@ impl Tenant {
         let start = |_| client.request(&format!("$JS.API.STREAM.RESTORE.{name}"), &request).json();
         let started: Vec<Value> = (0..12).map(start).collect();
 
-        // All at once, because a server ends an upload that rests for some seconds.
+        // Send all at once, because a server ends an upload that is idle for a few seconds.
         let mut uploader = Connection::login(self.addresses.clients[EDGE], "small");
         let reply = uploader.inbox();
         for upload in &started {
@@ -412,7 +412,7 @@ impl Tenant {
         self.api(&format!("STREAM.MSG.GET.H{}", self.case), &json!({ "seq": 1 }));
     }
 
-    /// What a client says of itself is part of advisories and assignments.
+    /// A client's description of itself becomes part of advisories and assignments.
     pub fn connect_client(&mut self, connect: &Value) {
         self.client = Connection::client(self.addresses.clients[self.entry], connect);
         self.api("CONSUMER.CREATE.S", &json!({ "stream_name": "S", "config": {} }));
@@ -610,7 +610,8 @@ fn joined(input: &Value, keys: &[&str]) -> String {
     keys.iter().map(|key| text(&input[key])).collect::<Vec<_>>().join(".")
 }
 
-/// A name for the subject of a request; another if the request would not reach JetStream with it.
+/// Returns the name for a request's subject, or a substitute if the name would keep the request
+/// from reaching JetStream.
 fn token(name: &Value) -> String {
     let name = text(name);
     let fits = (1..=4_000).contains(&name.len()) && !name.contains([' ', '\t', '\r', '\n', '.']);
@@ -623,7 +624,7 @@ fn header_block(headers: &Value) -> String {
     format!("NATS/1.0\r\n{}\r\n", lines.concat())
 }
 
-/// An MQTT string, cut to the longest that there is.
+/// Encodes an MQTT string, truncated to the maximum length.
 fn mqtt_text(value: &Value) -> Vec<u8> {
     let mut all = bytes(&text(value));
     all.truncate(usize::from(u16::MAX));
@@ -664,7 +665,7 @@ fn subscribe(device: &mut Device, input: &Value) {
     exchange(device, packet(0x82, &body.concat()), 0x90);
 }
 
-/// Sends a packet; the body of the next one that begins with `reply`.
+/// Sends a packet, and returns the body of the next packet that begins with `reply`.
 fn exchange(device: &mut Device, request: Vec<u8>, reply: u8) -> Option<Vec<u8>> {
     device.send(request);
     let mut packets = std::iter::from_fn(|| device.packet()).take(200);

@@ -57,8 +57,8 @@ pub static TEXTS: LazyLock<Values> = LazyLock::new(|| {
     short.chain(long.map(|(name, text)| (name, json!(text)))).collect()
 });
 
-/// Names with one doubtful character each. With several, the check of one hides a missing check of
-/// another.
+/// Names with one problematic character each. With several, the check for one character would hide
+/// a missing check for another.
 pub static NAMES: LazyLock<Values> = LazyLock::new(|| {
     let characters = [
         ("nul", "\0"),
@@ -121,7 +121,7 @@ static DATES: LazyLock<Values> = LazyLock::new(|| {
 static FLAGS: LazyLock<Values> =
     LazyLock::new(|| vec![("true", json!(true)), ("false", json!(false))]);
 
-/// For headers, whose text may be read as anything.
+/// Values for headers, whose text may be parsed as any type.
 pub static HEADER_VALUES: LazyLock<Values> = LazyLock::new(|| {
     let identity = r#"{"acc":"A","user":"boss","host":"elsewhere"}"#;
     let own = [
@@ -217,7 +217,7 @@ pub fn of_example(pointer: &str, example: &Value) -> Vec<Mutation> {
     }
 }
 
-/// A string without its quotes, nothing for `null`, and anything else as JSON.
+/// Returns a string without its quotes, an empty text for `null`, and any other value as JSON.
 pub fn text(value: &Value) -> String {
     match value {
         Value::Null => String::new(),

@@ -119,7 +119,7 @@ fn put_object(s: &mut Session<'_>, id: &str, chunks: &[String]) {
     assert!(s.ask("$O.%.M.name", &[("Nats-Rollup", "sub")], id).json()["error"].is_null());
 }
 
-/// Repeats a direct get until a replica replies that has the revision.
+/// Repeats a direct get until a replica that has the revision replies.
 #[track_caller]
 fn get(s: &mut Session<'_>, subject: &str, revision: &str) -> Message {
     let subject = s.client.api_subject(&s.expand(&format!("DIRECT.GET.%.{subject}")));

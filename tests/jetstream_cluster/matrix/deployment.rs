@@ -163,7 +163,8 @@ impl Deployment {
         }
     }
 
-    /// Takes the leadership of a new asset (`S`, or `S.c`) with that info away from server 0.
+    /// Moves the leadership of a new asset (`S`, or `S.c`), whose info is given, away from server
+    /// 0.
     pub fn lead_elsewhere(&self, asset: &str, info: &Value) {
         if info["cluster"]["leader"] == "S0" && info["cluster"]["replicas"].is_array() {
             self.cluster.settled_peers(asset, 3);

@@ -19,7 +19,7 @@ use support::harness::run_cases;
 
 type Case = (&'static str, fn(&mut Session<'_>));
 
-/// So many rounds together run every case in every topology.
+/// The number of rounds that together run every case in every topology.
 const ROUNDS: usize = 3;
 /// Cases mostly wait for links and timers.
 const PARALLEL: usize = 4;

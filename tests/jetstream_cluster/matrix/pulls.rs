@@ -1,4 +1,4 @@
-//! Every kind of pull request meets every fault, on every path to a consumer.
+//! Tests every kind of pull request with every fault, on every path to a consumer.
 //!
 //! Each worker asks for five jobs and has two when the fault happens. The worker must get the other
 //! three, and its consumer must deliver no further job. Only a request that has no owner, or that
@@ -15,9 +15,10 @@ const WANTED: u64 = 5;
 const BEFORE_FAULT: u64 = 2;
 /// No request expires or misses a heartbeat during a test.
 const HOUR: u64 = 3_600_000_000_000;
-/// An owner looks for a new receiver twice a second. Nothing shows that it has rightly sent nothing.
+/// An owner looks for a new receiver twice a second. No event shows that it has correctly sent
+/// nothing, so the test waits this long.
 const TIME_FOR_A_REPETITION: Duration = Duration::from_millis(1_200);
-/// A leader shares new requests with its followers every 50 ms, and nothing shows that either.
+/// A leader shares new requests with its followers every 50 ms. No event shows that either.
 const TIME_FOR_SHARING: Duration = Duration::from_millis(300);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -141,8 +142,8 @@ impl Worker {
     }
 }
 
-/// Whether Go servers leave the worker to a timer. "Interrupted pull requests" in
-/// `docs/cluster-reference.md` has these exceptions.
+/// Returns whether, with Go servers, the worker recovers only through a timer. "Interrupted pull
+/// requests" in `docs/cluster-reference.md` lists these exceptions.
 fn depends_on_a_timer(deployment: &Deployment, fault: Fault, worker: &Worker) -> bool {
     let is_go = |n: usize| deployment.cluster.nodes[n].program.is_some();
     let has_go = (0..deployment.cluster.nodes.len()).any(is_go);

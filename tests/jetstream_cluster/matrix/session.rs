@@ -1,4 +1,4 @@
-//! What a case works with: a client on the near side, and a name of its own.
+//! The context of a case: a client on the near side, and a unique name.
 
 use super::deployment::{Deployment, Side};
 use serde_json::{Value, json};

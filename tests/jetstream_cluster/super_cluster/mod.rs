@@ -1,4 +1,4 @@
-//! One JetStream in several clusters that gateways join.
+//! One JetStream domain in several clusters that are joined by gateways.
 
 mod leaders;
 mod moves;
@@ -60,7 +60,8 @@ pub fn try_create(client: &mut Client, config: Value) -> Value {
     client.api(&format!("STREAM.CREATE.{}", config["name"].as_str().expect("a name")), config)
 }
 
-/// Waits until an asset (`S`, or `S.c`) has settled on that many servers of a cluster, and says so.
+/// Waits until an asset (`S`, or `S.c`) has settled on that many servers of a cluster, and its info
+/// shows that.
 #[track_caller]
 pub fn wait_until_in(cluster: &Cluster, asset: &str, replicas: usize, name: &str) -> Vec<usize> {
     let peers = cluster.settled_on(asset, |peers| {

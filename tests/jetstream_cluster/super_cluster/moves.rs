@@ -26,7 +26,8 @@ fn three_replicas_and_back(cluster: &Cluster) {
     there_and_back(cluster, "THREE", 3);
 }
 
-/// The request for a catch-up once overtook the interest in its inbox, and the move never ended.
+/// Regression test: the catch-up request overtook the interest in its inbox, and the move never
+/// finished.
 fn there_and_back(cluster: &Cluster, name: &str, replicas: usize) {
     const OLD: u64 = 1_000;
     let (mut client, info) = (cluster.client(7), format!("STREAM.INFO.{name}"));
@@ -103,7 +104,7 @@ fn by_the_system_account(cluster: &Cluster) {
         cluster.system(1).api_ok_once("ACCOUNT.STREAM.MOVE.A.S", json!({ "tags": ["region:C2"] }));
     assert_contains(&moving["cluster"], json!({ "name": "C0", "desired": { "name": "C2" } }));
     wait_until_in(cluster, "S", 3, "C2");
-    // It is scaled where it is now, not where its client is.
+    // The stream is scaled in its current cluster, not in its client's cluster.
     for replicas in [1, 3] {
         client.api_ok("STREAM.UPDATE.S", json!({ "name": "S", "num_replicas": replicas }));
         wait_until_in(cluster, "S", replicas, "C2");

@@ -65,7 +65,7 @@ fn consumers_outlive_their_disks_and_are_listed_as_missing_without_their_cluster
     }
     client.api_ok("STREAM.DELETE.memory", Value::Null);
 
-    // No server of that cluster says that it shuts down.
+    // No server of that cluster announces a shutdown.
     (6..9).for_each(|n| cluster.kill(n));
     for n in 0..6 {
         eventually("three servers that are offline", || {

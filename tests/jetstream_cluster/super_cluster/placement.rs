@@ -35,7 +35,7 @@ fn streams_go_where_tags_say_and_overflow_into_other_clusters() {
     assert_eq!(client.create_stream(large("A", 2))["cluster"]["name"], "C1");
     let pinned = merged(large("B", 3), json!({ "placement": { "cluster": "C1" } }));
     assert_error(&try_create(&mut client, pinned), 10005, "insufficient storage");
-    // Two requests at once must not both count on the same room.
+    // Two concurrent requests must not both reserve the same space.
     let names = std::thread::scope(|scope| {
         let requests = [(cluster.client(3), large("B", 3)), (cluster.client(5), large("C", 3))];
         let threads =

@@ -23,7 +23,8 @@ fn streams_are_used_from_other_clusters() {
         ],
     );
 
-    // A server replies only if the account has connections there. Mirrors and sources are none.
+    // A server replies only if the account has connections there. Mirrors and sources do not count
+    // as connections.
     let mut system = cluster.system(0);
     for n in 0..9 {
         cluster.wait_for_monitor(

@@ -1,5 +1,5 @@
-//! Credentials of each kind, right and wrong ones. What they are made of, and the configurations of
-//! the servers, lies in the directory that `NATS_CHECK_MATERIAL` names.
+//! Valid and invalid credentials of each kind. The key material and the servers' configurations are
+//! in the directory that `NATS_CHECK_MATERIAL` names.
 
 use crate::scenarios::{Outcome, connect_with, refused, round_trip};
 use crate::server::{Failure, STEP, Server};
@@ -68,7 +68,7 @@ fn trusting(ca: &str, certificate: Option<&str>) -> Result<ConnectOptions, Failu
 
 async fn handshake_fails(server: &Server, options: ConnectOptions) -> Outcome {
     match options.connection_timeout(STEP).connect(server.url()).await {
-        // In TLS 1.3 the client has ended its handshake before it hears why it is refused.
+        // In TLS 1.3, the client completes its handshake before it learns why it is refused.
         Err(e) if matches!(e.kind(), ConnectErrorKind::Tls | ConnectErrorKind::Io) => Ok(()),
         other => Err(format!("expected a refusal: {:?}", other.map(|_| ())).into()),
     }

@@ -118,7 +118,7 @@ async fn put(js: &Context, subject: &str, payload: &str) -> Result<u64, Failure>
     Ok(ack.sequence)
 }
 
-/// Whether this is refused with that code of the API, which stands in the error or in its cause.
+/// Checks that the result is this API error code, in the error itself or in its cause.
 fn refused<T>(result: Result<T, impl std::error::Error + 'static>, code: u64) -> Outcome {
     let Err(error) = result else { return Err(format!("not refused with {code}").into()) };
     let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(&error);
@@ -221,7 +221,7 @@ async fn stream_list_is_paged(server: &Server) -> Outcome {
     }
     let mut listed: Vec<String> = js.stream_names().try_collect().await?;
     listed.retain(|name| name.starts_with("PAGED"));
-    // This library hands out a page from its end.
+    // This library returns the items of a page in reverse order.
     listed.sort();
     same!(listed, names);
     let infos: Vec<_> = js.streams().try_collect().await?;
@@ -423,7 +423,7 @@ async fn pull_fetch_batch_and_messages(server: &Server) -> Outcome {
     for m in &got {
         m.double_ack().await?;
     }
-    // What is there, without waiting for more.
+    // Fetch the available messages, without waiting for more.
     let mut some = consumer.fetch().max_messages(100).messages().await?;
     let mut count = 0;
     while let Some(m) = timeout(STEP, some.next()).await? {
@@ -672,7 +672,7 @@ struct Store(PathBuf);
 
 impl Drop for Store {
     fn drop(&mut self) {
-        // Whether it can be removed says nothing about the server.
+        // A failed removal says nothing about the server.
         let _ = std::fs::remove_dir_all(&self.0);
     }
 }
@@ -706,8 +706,8 @@ async fn consumers_across_restart(_: &Server) -> Outcome {
     for n in numbers(100..110) {
         put(&other, "kept", &n).await?;
     }
-    // This library would wait for two of its heartbeats, 15 seconds each, until it makes its
-    // ordered consumer anew: another one sees the same.
+    // This library would wait for two of its 15-second heartbeats before it recreates its ordered
+    // consumer. A new consumer sees the same messages.
     let stream = other.get_stream("KEPT").await?;
     let ordered = stream.create_consumer(pull::OrderedConfig::default()).await?;
     let mut messages = ordered.messages().await?;
@@ -878,7 +878,7 @@ async fn object_lifecycle(server: &Server) -> Outcome {
     let mut names: Vec<String> = store.list().await?.map_ok(|info| info.name).try_collect().await?;
     names.sort();
     same!(names, ["bucket", "here", "o"]);
-    // Other bytes in place of the only chunk.
+    // Replace the only chunk with other bytes.
     let broken = store.put("broken", &mut &pattern(1000)[..]).await?;
     let stream = js.get_stream("OBJ_OBJECTS").await?;
     let subject = format!("$O.OBJECTS.C.{}", broken.nuid);

@@ -21,7 +21,7 @@ struct Tally {
 
 impl Tally {
     async fn run(&mut self, name: &str, scenario: impl Future<Output = Result<(), Failure>>) {
-        // Some of them, for whoever looks into one.
+        // Run only the selected scenarios, for debugging.
         if std::env::var("CLIENT_CHECKS_ONLY").is_ok_and(|only| !name.contains(&only)) {
             return;
         }
@@ -57,7 +57,7 @@ async fn main() -> ExitCode {
             println!("not ok rust start: {error}");
         }
     }
-    // Whether it can be removed says nothing about the server.
+    // A failed removal says nothing about the server.
     let _ = std::fs::remove_dir_all(&store);
     println!("rust: {} passed, {} failed", tally.passed, tally.failed);
     if tally.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }

@@ -1,4 +1,4 @@
-//! What a client does, and what it must see.
+//! Client scenarios and their expected results.
 
 use crate::Tally;
 use crate::credentials::*;
@@ -78,9 +78,9 @@ pub async fn connect_with(server: &Server, options: ConnectOptions) -> Result<Cl
     Ok(options.connect(server.url()).await?)
 }
 
-/// Returns when the server has processed all that this client sent, and this client has received
-/// all that was sent to it before. A message to oneself: `flush` of this library ends when the
-/// socket has the bytes.
+/// Returns when the server has processed everything that this client sent, and the client has
+/// received everything sent to it before. It sends a message to itself, because this library's
+/// `flush` returns as soon as the bytes are in the socket.
 async fn settle(client: &Client) -> Outcome {
     let inbox = client.new_inbox();
     let mut sub = client.subscribe(inbox.clone()).await?;
@@ -97,7 +97,7 @@ fn text(message: &Message) -> String {
     String::from_utf8_lossy(&message.payload).into_owned()
 }
 
-/// What is there already.
+/// Returns the messages that have already arrived.
 fn received(sub: &mut Subscriber) -> Vec<String> {
     let mut all = Vec::new();
     // Unconstrained, because the runtime makes a task that reads many at once pause.
@@ -107,7 +107,7 @@ fn received(sub: &mut Subscriber) -> Vec<String> {
     all
 }
 
-/// What comes until the subscription ends.
+/// Collects messages until the subscription ends.
 async fn until_end(sub: &mut Subscriber) -> Result<Vec<String>, Failure> {
     let mut all = Vec::new();
     while let Some(message) = timeout(STEP, sub.next()).await? {
@@ -134,7 +134,7 @@ async fn has_no_responders(client: &Client, subject: &str) -> Outcome {
     }
 }
 
-/// Options that tell of events, and the events.
+/// Returns options that report events, and the receiver of those events.
 fn watched() -> (ConnectOptions, UnboundedReceiver<Event>) {
     let (tell, events) = unbounded_channel();
     let options = ConnectOptions::new()
@@ -229,7 +229,7 @@ async fn queue_group(server: &Server) -> Outcome {
     Ok(())
 }
 
-/// Answers every request with what `answer` makes of it.
+/// Answers every request with the result of `answer`.
 async fn serve(client: &Client, subject: &str, answer: fn(Bytes) -> Bytes) -> Outcome {
     let mut requests = client.subscribe(subject.to_owned()).await?;
     settle(client).await?;
@@ -317,7 +317,7 @@ async fn drain_connection(server: &Server) -> Outcome {
     settle(&publisher).await?;
     publish(&worker, "drain.done", &numbers(0..500)).await?;
     worker.drain().await?;
-    // Neither what was on its way to the connection nor what it had to send is lost.
+    // Neither the connection's incoming messages in flight nor its pending output is lost.
     let got = until_end(&mut work).await?;
     check!(got == numbers(0..500), "{} messages received", got.len());
     wait_for(&mut events, &Event::Closed).await?;
@@ -435,8 +435,8 @@ async fn flush_orders(server: &Server) -> Outcome {
     settle(&subscriber).await?;
     for round in 0..20 {
         publish(&publisher, "flushed", &numbers(0..100)).await?;
-        // What was processed for the publisher is on its way to the subscriber before anything
-        // that the subscriber asks for afterwards.
+        // Messages processed for the publisher reach the subscriber before the response to any
+        // later request by the subscriber.
         settle(&publisher).await?;
         settle(&subscriber).await?;
         let got = received(&mut sub);

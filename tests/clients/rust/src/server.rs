@@ -9,7 +9,7 @@ use tokio::net::TcpStream;
 use tokio::task::block_in_place;
 use tokio::time::{sleep, timeout};
 
-/// How long one thing that must happen may take.
+/// The timeout for each expected event.
 pub const STEP: Duration = Duration::from_secs(15);
 
 /// Anything that makes a scenario fail.
@@ -55,7 +55,7 @@ impl Server {
         self.process = None;
     }
 
-    /// Ends the server as an operator does.
+    /// Stops the server gracefully, as an operator would.
     pub async fn stop(&mut self) -> Result<(), Failure> {
         let mut process = self.process.take().ok_or("no process")?;
         process.signal("TERM")?;
@@ -68,7 +68,7 @@ impl Server {
         timeout(STEP, end).await?
     }
 
-    /// Asks the server to leave gracefully.
+    /// Puts the server into lame duck mode.
     pub fn lame_duck(&self) -> Result<(), Failure> {
         Ok(self.process.as_ref().ok_or("no process")?.signal("USR2")?)
     }

@@ -1,4 +1,4 @@
-//! What led to a comparison, and the questions that deliberate differences ask of it.
+//! The history of a comparison, and the predicates that the rules for deliberate differences use.
 
 use super::Mismatch;
 use crate::mode::Mode;
@@ -104,8 +104,8 @@ impl Context<'_> {
         })
     }
 
-    /// Returns whether the left side's delivery counts as pending just what the step delivered
-    /// after it and what it left.
+    /// Returns whether the pending count in the left side's delivery equals the messages that the
+    /// step delivered after it, plus those that remain pending.
     pub(super) fn has_exact_pending_count(&self, at: &Mismatch) -> bool {
         let delivery = self.holder_of(at, "/pending");
         let state = &self.left["state"][consumer_of(delivery)];
@@ -188,7 +188,7 @@ impl Context<'_> {
         })
     }
 
-    /// Returns a number of a stream's state: before the step, on the left and on the right.
+    /// Returns a numeric field of a stream's state: before the step, on the left and on the right.
     pub(super) fn stream_numbers(&self, stream: &str, field: &str) -> [Option<u64>; 3] {
         let sides = [self.history.last(), Some(self.left), Some(self.right)];
         sides.map(|side| side?["state"][stream]["state"][field].as_u64())
@@ -309,8 +309,8 @@ impl Context<'_> {
         })
     }
 
-    /// Returns whether a step with this call has lost a consumer, and `A` still had messages from
-    /// then when this step began.
+    /// Returns whether a step with this call lost a consumer, and `A` still had messages from that
+    /// time when this step began.
     pub(super) fn has_backlog_of_lost(&self, consumer: &str, call: &str) -> bool {
         let [first, ..] = self.stream_numbers("A", "first_seq");
         self.observed_steps().skip(1).zip(self.history).any(|((step, after), before)| {

@@ -29,19 +29,19 @@ pub const UNEXPLAINED: &str = "a difference that no rule explains";
 /// The result of one comparison.
 #[derive(Default)]
 pub struct Verdict {
-    /// What no deliberate difference explains.
+    /// The part of the difference that no deliberate difference explains.
     pub difference: Option<Difference>,
     /// The other places that differ, each with its explanation.
     pub explained: Vec<(String, &'static Deliberate)>,
     /// Whether waiting would change nothing.
     pub is_final: bool,
-    /// Set if the sides hold different things, so that later steps would only show consequences.
+    /// Set if the sides have different states, so that later steps would only show consequences.
     pub divergence: Option<Divergence>,
     /// How the program can continue after a deliberate difference.
     pub repair: Option<Repair>,
 }
 
-/// How the sides came to hold different things.
+/// The cause and location of a divergence between the sides.
 pub struct Divergence {
     /// The sentence of the deliberate difference, or [`UNEXPLAINED`].
     pub cause: &'static str,

@@ -35,7 +35,8 @@ impl Normaliser {
         self.starts.push(now.into());
     }
 
-    /// Returns the time at which the step so far before the current one began, or else the first.
+    /// Returns the start time of the step `back` steps before the current one, or else of the first
+    /// step.
     pub fn start_of_earlier_step(&self, back: usize) -> &str {
         &self.starts[self.starts.len().saturating_sub(back + 1)]
     }
@@ -54,7 +55,8 @@ impl Normaliser {
         shown
     }
 
-    /// Returns the subject and body of an advisory, unless their number depends on chance.
+    /// Returns the subject and body of an advisory, unless the number of such advisories is
+    /// nondeterministic.
     pub fn event(&self, message: &Message) -> Option<(String, Value)> {
         let subject = message.subject.strip_prefix("$JS.EVENT.")?;
         if subject.contains("LEADER_ELECTED") {
@@ -114,7 +116,7 @@ impl Normaliser {
         }
     }
 
-    /// Returns whether the mode varies a field, or even its presence depends on the moment.
+    /// Returns whether the mode varies a field, or the field's presence depends on timing.
     fn is_left_out(&self, parent: &str, field: &str) -> bool {
         match (parent, field) {
             ("client", "rtt") | ("Nats-Request-Info", "rtt") | ("api", "inflight") => true,

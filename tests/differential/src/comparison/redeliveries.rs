@@ -7,8 +7,9 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 
 impl Context<'_> {
-    /// Returns the stream sequences that were due for redelivery on the left side at such an earlier
-    /// step, and were not delivered or given up before this one. Some may be acknowledged.
+    /// Returns the stream sequences that were due for redelivery on the left side at a matching
+    /// earlier step, and were neither delivered nor abandoned before this step. Some may have been
+    /// acknowledged.
     pub(super) fn still_due_since(
         &self,
         consumer: &str,

@@ -12,7 +12,8 @@ use std::collections::BTreeSet;
 /// The stale reads after one step.
 pub struct StaleReads {
     call: String,
-    /// The stale places of each side, with the immediate value left and the settled value right.
+    /// The stale places of each side. In each mismatch, the left value is the immediate one and the
+    /// right value the settled one.
     sides: [Vec<Mismatch>; 2],
 }
 

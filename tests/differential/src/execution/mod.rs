@@ -1,8 +1,9 @@
 //! Runs a program on both sides in lockstep.
 //!
-//! Much of what a step causes happens after its reply. So both sides are polled until they show the
-//! same, and only what still differs when patience ends is a difference. Polling hides a reply that
-//! precedes its effect, so with `--immediate` a client also reads directly after each reply.
+//! Many effects of a step happen after its reply. Both sides are therefore polled until they show
+//! the same state, and only what still differs at the timeout is a difference. Polling hides a
+//! reply that precedes its effect, so with `--immediate` a client also reads directly after each
+//! reply.
 
 mod backup;
 mod inspection;
@@ -37,11 +38,11 @@ pub struct Pace {
 }
 
 impl Pace {
-    /// For the search. What differs at this pace is only a suspicion.
+    /// The pace for the search. A difference at this pace is only a suspicion.
     pub const QUICK: Pace = Pace::from_millis(2, 400);
-    /// For a second look.
+    /// The pace for rechecking a suspected difference.
     pub const CAREFUL: Pace = Pace::from_millis(20, 1500);
-    /// For the verdict, also on a loaded machine.
+    /// The pace for the final verdict, slow enough for a loaded machine.
     pub const SLOW: Pace = Pace::from_millis(100, 5000);
 
     const fn from_millis(rest: u64, patience: u64) -> Pace {
@@ -49,7 +50,7 @@ impl Pace {
     }
 }
 
-/// The result of one program. It ends early once the sides hold different things.
+/// The result of one program. The program ends early once the sides' states have diverged.
 #[derive(Default)]
 pub struct Run {
     /// What the left side showed after each step.
@@ -239,7 +240,7 @@ impl Lockstep {
         sleep(self.pace.rest + Duration::from_millis(step.wait_ms));
         let start = Instant::now();
         loop {
-            // The last look begins after patience has ended, however long a look takes.
+            // The last poll starts after the timeout has expired, however long a poll takes.
             let waited = start.elapsed();
             let left = observe(&mut sessions[0])?;
             let right = observe(&mut sessions[1])?;

@@ -15,10 +15,10 @@ pub struct Request {
     pub answer: Answer,
 }
 
-/// What a request gets.
+/// The kind of response that a request gets.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Answer {
-    /// A reply, which may take an election.
+    /// A reply is certain, but may wait for an election.
     Certain,
     /// A prompt reply, or none.
     Likely,

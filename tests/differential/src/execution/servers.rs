@@ -44,7 +44,7 @@ impl Servers {
         }
     }
 
-    /// Returns what these servers were started as.
+    /// Returns the side that these servers were started for.
     pub fn side(&self) -> &Side {
         &self.side
     }

@@ -31,7 +31,7 @@ pub struct Session<'a> {
     normaliser: Normaliser,
     /// The number of the current step, from 1.
     number: usize,
-    /// The reply subject of the current step, and what it will get.
+    /// The reply subject of the current step, and the kind of response expected.
     awaited: Option<(String, Answer)>,
     /// The messages of the current step so far.
     received: Value,
@@ -271,7 +271,7 @@ impl Clients {
     }
 }
 
-/// Returns the list at a place of an observation, which it begins if the place is empty.
+/// Returns the list at a place in an observation, creating it if the place is empty.
 fn as_list(place: &mut Value) -> &mut Vec<Value> {
     if place.is_null() {
         *place = json!([]);

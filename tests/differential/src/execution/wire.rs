@@ -6,12 +6,13 @@ use std::mem;
 use std::net::{SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
-/// A server that takes longer for a PONG or for the rest of a message hangs.
+/// A server that takes longer than this for a PONG, or for the rest of a message, is considered
+/// hung.
 const HANG: Duration = Duration::from_secs(30);
 /// How long [`Wire::request`] waits. It exceeds the waits that servers have for an election.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// A message as it arrived. An `-ERR` is one too, with that as its `sid`.
+/// A received message. An `-ERR` is also represented as a message, with `-ERR` as its `sid`.
 #[derive(Default)]
 pub struct Message {
     pub sid: String,

@@ -41,7 +41,7 @@ pub struct Step {
     pub wait_ms: u64,
 }
 
-/// Who takes a step.
+/// The user who performs a step.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub enum User {
     /// May do anything in the program's account.

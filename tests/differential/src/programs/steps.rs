@@ -1,4 +1,4 @@
-//! Strategies for single operations. Names and subjects are few, so that operations meet.
+//! Strategies for single operations. There are few names and subjects, so that operations interact.
 //!
 //! Stream `A` takes `a.>`, `B` takes `b.>`, and `M` mirrors or sources them. Consumers `C` and `D`
 //! are pulled from, and `P` pushes. Only lists of settings shrink: each attempt costs a run.
@@ -160,7 +160,7 @@ pub fn just(action: Action) -> Operation {
     single(Just(action))
 }
 
-/// Has another user than the owner take an operation.
+/// Makes a user other than the owner perform an operation.
 pub fn by(by: User, operation: Operation) -> Operation {
     each_step(operation, move |step| Step { by, ..step })
 }

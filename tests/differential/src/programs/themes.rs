@@ -212,7 +212,8 @@ fn tenants() -> Vec<(u32, Operation)> {
     ]
 }
 
-/// Each operation outwaits its timer and stops it, so that none fires during a later step.
+/// Each operation waits for its timer to fire and then stops it, so that no timer fires during a
+/// later step.
 fn timers() -> Vec<(u32, Operation)> {
     let short_age = r#""max_age": [100000000], "duplicate_window": [100000000], "subject_delete_marker_ttl": [0]"#;
     let expire = vec![

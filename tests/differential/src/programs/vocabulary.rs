@@ -393,7 +393,8 @@ mod tests {
     #[test]
     fn every_field_that_the_server_reads_is_sent() {
         let shapes = include_str!("../../../../jetstream/api/src/shapes.rs");
-        // What follows are files, and the state in a restore, which is sent as it was received.
+        // The remaining shapes describe files, and the state in a restore, which is sent as it was
+        // received.
         let (requests, _) = shapes.split_once("static LOST").expect("the end of the requests");
         let requests: String = requests.split_whitespace().collect();
         let sent = [source(), include_str!("themes.rs")].concat();

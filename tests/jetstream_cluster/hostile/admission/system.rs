@@ -1,4 +1,4 @@
-//! A system user who may only ping names the subjects of the cluster as reply subjects.
+//! A system user who may only ping uses the cluster's internal subjects as reply subjects.
 
 use serde_json::json;
 use support::harness::{Cluster, Layout};

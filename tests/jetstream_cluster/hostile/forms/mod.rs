@@ -15,7 +15,8 @@ use ways::{Attempt, Way};
 /// The payload of the message that restricted users must never get.
 const SECRET: &str = "confidential";
 
-/// Each way with a server to enter at. Deliveries change their form on a route, so they take both.
+/// Returns each way with an entry server. Deliveries change their form on a route, so they use both
+/// entry servers.
 fn ways() -> impl Iterator<Item = (Way, usize)> {
     let local = [Way::LeafnodeDelivery, Way::Pull].map(|way| (way, 0));
     Way::ALL.map(|way| (way, 1)).into_iter().chain(local)

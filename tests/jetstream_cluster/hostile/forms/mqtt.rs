@@ -1,4 +1,4 @@
-//! A tenant forges what the server says to itself for MQTT: replies, records, staged messages and
+//! A tenant forges the server's internal MQTT messages: replies, records, staged messages and
 //! deliveries.
 
 use super::SECRET;
@@ -13,15 +13,15 @@ use support::mqtt_wire::{Device, Hello};
 /// The header of a staged message, which a device publishes on `private.forged` at its PUBREL.
 const STAGED: &str = "NATS/1.0\r\nNmqtt-Pub:24\r\nNmqtt-Subject:private.forged\r\n\r\n";
 
-/// A device of `V` that awaits a reply of the stream of retained messages, in whose place `stream`
-/// listens. Returns the reply subject too.
+/// Returns a device of `V` that waits for a reply from the stream of retained messages, and the
+/// reply subject. `stream` listens in place of that stream.
 fn waiting_device(servers: &Servers, stream: &mut Client) -> (Device, String) {
     let mut device = servers.device(0, &Hello::clean("").user("v", "p"));
     device.send(device.publish_packet("t", 3, 1, &[], b"x"));
     (device, stream.next_message().reply)
 }
 
-/// The subject for the same request, had it loaded a staged message.
+/// Returns the reply subject that the same request would have if it loaded a staged message.
 fn as_release(reply: &str) -> String {
     let (connection, request) = reply.rsplit_once(".t").expect("the kind of a retained message");
     format!("{connection}.g{request}")

@@ -44,7 +44,7 @@ fn a_subject_that_a_tenant_names_as_its_reply_keeps_its_receivers() {
 
     for (account, subject) in [("A", "alarm"), ("V", "shared.A"), ("V", "in.A")] {
         let mut receiver = servers.watch(account, &[subject]);
-        // The reply to a true prefix comes back by the interest that server 2 knows.
+        // A reply with a genuine prefix is routed back by the interest that server 2 knows.
         let mut far = servers.cluster.client(2);
         eventually("interest behind the gateway", || {
             far.send(subject, "", &[], b"probe");
@@ -53,7 +53,7 @@ fn a_subject_that_a_tenant_names_as_its_reply_keeps_its_receivers() {
         far.send(subject, "", &[], b"last");
         while receiver.next_message().text() != "last" {}
 
-        // Server 2 is behind the gateway, and adds a true prefix after a new subscription.
+        // Server 2 is behind the gateway, and adds a genuine prefix after a new subscription.
         for entry in 0..3 {
             let is_leaf = ENTRIES.contains(&entry);
             let attempt = format!("{subject}-via-{entry}");

@@ -77,7 +77,7 @@ impl Servers {
         Servers { cluster, findings: Vec::new() }
     }
 
-    /// Where server `n` listens for `what`, in the words of its log.
+    /// Returns the address on which server `n` listens for `what`, as its log names that listener.
     pub fn listener(&self, n: usize, what: &str) -> SocketAddr {
         let line = self.cluster[n].wait_for_log(&format!("Listening for {what}"));
         line.rsplit([' ', '/']).next().and_then(|it| it.parse().ok()).expect("an address")

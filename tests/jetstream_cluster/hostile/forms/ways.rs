@@ -50,8 +50,8 @@ impl Way {
         Way::DeadLetter,
     ];
 
-    /// Tries it as the account `A`; the server may refuse. A delivery is the first one of the
-    /// consumer `c` of the stream `W`.
+    /// Makes the attempt as the account `A`; the server may refuse. A delivery is the first one of
+    /// the consumer `c` of the stream `W`.
     pub fn send(self, servers: &Servers, attempt: Attempt<'_>) {
         let Attempt { entry, to, shown, body } = attempt;
         match self {

@@ -225,7 +225,8 @@ pub(super) const TABLE: &[Deliberate] = &[
                 event["subject"].as_str().is_some_and(|it| it.starts_with("$JS.API.STREAM.UPDATE."))
             };
             let is_last = at.right.is_none() && at.left.as_ref().is_some_and(is_update);
-            // Sorted before the step-down's own, it shifts the list. The rest must be equal.
+            // The extra advisory sorts before the step-down's own, and shifts the list. The rest
+            // must be equal.
             let [ours, theirs] =
                 [cx.left, cx.right].map(|side| side["events"]["ADVISORY.API"].as_array());
             let is_first = ours.zip(theirs).is_some_and(|(ours, theirs)| {

@@ -1,5 +1,5 @@
-//! The differences that are meant. Each quotes the manual, and is counted in the report.
-//! In the modes with the Go server, ours is the left side.
+//! The deliberate differences. Each quotes the manual, and is counted in the report. In the modes
+//! with the Go server, our server is the left side.
 
 mod cluster;
 
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 /// A documented difference, and how to recognise it.
 pub struct Deliberate {
-    /// Words of docs/differences.md or docs/compatibility.md.
+    /// A quotation from docs/differences.md or docs/compatibility.md.
     pub sentence: &'static str,
     pub effect: Effect,
     modes: &'static [Mode],
@@ -24,12 +24,12 @@ pub struct Deliberate {
 pub enum Effect {
     /// Only this value differs. Everything else is still compared.
     Shows,
-    /// Only this value of the state differs, and it may until the sides agree on it again.
+    /// Only this value of the state differs, and it may keep differing until the sides agree again.
     Lasts,
     /// Only this reply about a consumer differs. The clients base later updates on the reply, so
     /// they request the consumer's info, which is compared in full.
     Misinforms,
-    /// The sides now hold different things. The program ends, unless only one consumer differs and
+    /// The sides now have different states. The program ends, unless only one consumer differs and
     /// can be recreated.
     Diverges,
 }
@@ -1232,8 +1232,8 @@ fn rules() -> impl Iterator<Item = &'static Deliberate> {
     TABLE.iter().chain(cluster::TABLE).chain(FALLBACKS)
 }
 
-/// Returns the deliberate difference that a mismatch is a case of. `before` has the places that
-/// were explained after the previous step.
+/// Returns the deliberate difference that explains a mismatch. `before` has the places that were
+/// explained after the previous step.
 pub(super) fn explain(
     context: &Context,
     at: &Mismatch,
