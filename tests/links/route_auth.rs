@@ -1,4 +1,4 @@
-//! Who may connect to a cluster, by passwords and certificates, and what may cross a route.
+//! Authentication of routes by passwords and certificates, and route permissions.
 
 use crate::servers::{Member, config};
 use rcgen::{DnType, ExtendedKeyUsagePurpose, SanType};
@@ -74,7 +74,7 @@ fn gateways_check_passwords_and_certificates() {
         let gatewayz = server.monitor("/gatewayz");
         gatewayz["outbound_gateways"].as_object().map_or(0, |outbound| outbound.len())
     };
-    // Who has no user in the URL comes with its own.
+    // A gateway without a user in its URL logs in with its own configured credentials.
     let wrong = start("B", &remote, &user("wrong"));
     first.wait_for_log("Gateway connection closed: Authentication Failure");
     assert_eq!(outbound(&first), 0);
@@ -116,7 +116,7 @@ fn permissions_say_which_interest_crosses_a_route() {
     }
     let shown = first.monitor("/routez");
     assert_eq!(shown["export"]["deny"][0], "out.no");
-    // A wildcard that reaches into what is denied does not get it.
+    // A wildcard that overlaps denied subjects does not receive them.
     let mut publisher = first.client("");
     publisher.send("PUB out.no 1\r\nx\r\nPUB out.yes 1\r\ny\r\n");
     publisher.sync();

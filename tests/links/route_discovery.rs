@@ -27,7 +27,7 @@ fn routes(member: &Member) -> Vec<Value> {
     member.monitor("/routez")["routes"].as_array().expect("a list").clone()
 }
 
-/// Waits until the number of connections stays what it should be.
+/// Waits until the number of connections is stable at the expected value.
 fn settled(members: &[Member], counts: &[usize]) {
     wait_until(&format!("{counts:?} connections"), || {
         let now: Vec<usize> = members.iter().map(|member| routes(member).len()).collect();
@@ -70,7 +70,8 @@ fn pools_of_different_sizes_settle_at_the_larger_one() {
         ))
     };
     let members: Vec<Member> = (0..3).map(start).collect();
-    // Of every pair: the larger pool, one for `A`, and one for the system account.
+    // Each pair of servers has the larger of their pools, one route for `A`, and one for the system
+    // account.
     settled(&members, &[3 + 4 + 4, 3 + 4 + 4, 4 + 4 + 4]);
 }
 
@@ -182,7 +183,8 @@ fn an_address_to_advertise_is_what_others_are_told() {
         let info = second.connect().info;
         info["connect_urls"].as_array()?.contains(&"c.example:99".into()).then_some(())
     });
-    // Whoever does not want that tells nothing and hears nothing.
+    // A server with `no_advertise` neither announces its addresses nor shows those of other
+    // servers.
     let quiet = Member::start(&config(&[first.routes], "no_advertise: true", ""));
     quiet.wait_for_peers(2);
     let info = support::Wire::open(quiet.routes).info;

@@ -1,4 +1,4 @@
-//! Servers that come, go and tell of each other.
+//! Servers that join and leave a cluster, and the announcements about them.
 
 use crate::servers::{Member, cluster, config};
 use support::{Wire, wait_until};
@@ -27,7 +27,7 @@ fn clients_are_told_of_the_servers_that_are_there() {
     wait_for_urls(&mut client, &[ports[0], ports[1], third.port()]);
     drop(third);
     wait_for_urls(&mut client, &ports);
-    // One that is about to go is not told of any more, although it is still there.
+    // A server in lame duck mode is no longer announced, although it is still running.
     let _stays = members[1].client("");
     members[1].signal("USR2");
     wait_for_urls(&mut client, &ports[..1]);
@@ -46,7 +46,7 @@ fn the_others_stay_connected_without_the_one_they_all_know() {
     subscriber.send("SUB a 1\r\n");
     subscriber.sync();
     members[0].wait_for_interest("a", 1);
-    // It comes back where it was, and everything is as before.
+    // The server returns at the same address, and the cluster is as before.
     let again =
         config(&[], "", "").replace("listen: \"127.0.0.1:-1\"", &format!("listen: \"{address}\""));
     let back = Member::start(&again);
@@ -67,7 +67,7 @@ fn routes_and_how_they_are_made_can_be_changed_by_a_reload() {
     first.wait_for_peers(1);
     second.wait_for_monitor("/routez", |routez| routez["num_routes"] != 0);
     assert_eq!(second.monitor("/routez")["routes"][0]["compression"], "off");
-    // The other side takes what is wanted.
+    // The other side accepts the requested compression.
     second.reload(&config(&[first.routes], "compression: s2_better", "")).expect("a reload");
     first.wait_for_monitor("/routez", |routez| {
         let routes = routez["routes"].as_array().expect("a list");

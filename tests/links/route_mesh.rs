@@ -594,8 +594,8 @@ fn requests_of_concurrent_clients_keep_their_headers_and_bodies_over_compressed_
     });
 }
 
-/// `A` reaches `B` by gossip through `Q` while its own route through `P` hangs, which then is a
-/// duplicate.
+/// `A` reaches `B` by gossip through `Q` while its configured route through `P` hangs. That route
+/// then becomes a duplicate.
 #[test]
 #[ignore = "long"]
 fn a_gossiped_route_that_has_become_a_configured_one_comes_back_slot_by_slot() {

@@ -1,4 +1,4 @@
-//! What routes say, seen from the other server. The test plays that server.
+//! The route protocol as the other server sees it. The test plays that server.
 
 use crate::script::{Actor, listening, play};
 use support::{Server, Wire};
@@ -212,7 +212,8 @@ fn leaf_clusters_keep_their_names_on_routes() {
     );
 }
 
-/// Account, subject and group of one are not mixed up with origin, account and subject of another.
+/// One subscription's account, subject and group are not confused with another's origin, account
+/// and subject.
 #[test]
 fn subscriptions_with_the_same_words_stay_apart() {
     let accounts = "accounts { foo { users: [{ user: a, password: p }] }\n\
@@ -302,7 +303,7 @@ fn who_connects_to_the_port_of_routes_by_mistake_is_told() {
         assert_eq!(wire.try_line(), Some(format!("-ERR '{error}'")), "{connect}");
         assert_eq!(wire.try_line(), None);
     }
-    // Nothing counts before CONNECT.
+    // No command is accepted before CONNECT.
     for early in ["INFO {\"server_id\":\"X\"}\r\n", "PING\r\n", "RS+ $G foo\r\n"] {
         let mut wire = Wire::open(at);
         wire.send(early);

@@ -1,10 +1,11 @@
-//! Conversations with a server as tables: who says what, and who hears what.
+//! Scripted conversations with a server: what each actor sends and must receive.
 //!
-//! Each line begins with the letter of an actor. `a> SUB foo 1` sends, and waits until it is dealt
-//! with; a payload stands behind `|`, and `~` is a line end in it. `a< MSG foo 1 2|ok` is what has
-//! to come next; several such lines of one actor may come in any order. `a=` says that there is
-//! nothing more, `a!` that the connection is closed. Actors are clients, or servers that the test
-//! plays: these do not see INFO lines, and nothing of the system account.
+//! Each line begins with the letter of an actor. `a> SUB foo 1` sends a command, and waits until it
+//! is processed; a payload follows `|`, and `~` is a line ending in it. `a< MSG foo 1 2|ok` is the
+//! line that must come next; several such lines of one actor may come in any order. `a=` asserts
+//! that nothing more arrives, and `a!` that the connection is closed. Actors are clients, or
+//! servers that the test plays. Played servers do not see INFO lines, or any traffic of the system
+//! account.
 
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpListener};
@@ -14,7 +15,7 @@ use support::{Server, Wire, wait_until};
 /// How long an expected line may take.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Somebody who talks with the server.
+/// A client or played server that talks with the server under test.
 pub struct Actor {
     wire: Wire,
     /// Lines that have come and were not expected yet.
@@ -24,7 +25,7 @@ pub struct Actor {
     is_server: bool,
 }
 
-/// Whether tests are about such lines: the system account and what servers tell of themselves are
+/// Returns whether scripts ignore this line. The system account and the servers' INFO are tested
 /// elsewhere.
 fn is_noise(line: &str) -> bool {
     let about_servers = ["$SYS", "$LDS.", "$GR.", "_GR_.>", "$JS.API", "gateway_cmd"];
@@ -50,7 +51,7 @@ impl Actor {
         Actor { wire, last_seen: Vec::new(), noise: Vec::new(), is_server: true }
     }
 
-    /// A server of the cluster `C` that connects to the port for routes. `info` are more members of
+    /// Connects to the route port as a server of the cluster `C`. `info` has additional fields for
     /// its INFO.
     pub fn route(at: SocketAddr, info: &str) -> Actor {
         let mut wire = Wire::open(at);
@@ -136,7 +137,7 @@ impl Actor {
         Some(if size > 200 { format!("{line}|…") } else { format!("{line}|{payload}") })
     }
 
-    /// The same, but for noise.
+    /// Returns the next line and its payload, skipping noise.
     fn next(&mut self) -> Option<String> {
         loop {
             let line = self.line_with_payload()?;
@@ -147,7 +148,8 @@ impl Actor {
         }
     }
 
-    /// Everything sent so far has been dealt with; `false` if the connection has ended.
+    /// Waits until everything sent so far has been processed. Returns `false` if the connection has
+    /// closed.
     pub fn sync(&mut self) -> bool {
         self.wire.try_send("PING\r\n");
         while let Some(line) = self.next() {
@@ -238,7 +240,7 @@ pub fn wait_until_reached(from: &Server, options: &str, subject: &str, to: &mut 
     to.sync();
 }
 
-/// Waits until a client's request finds somebody who takes it.
+/// Waits until a client's request has a responder.
 pub fn wait_for_taker(from: &Server, options: &str, subject: &str) {
     let comma = if options.is_empty() { "" } else { "," };
     let mut wire = from.client(&format!("\"headers\":true,\"no_responders\":true{comma}{options}"));

@@ -29,7 +29,7 @@ pub fn config(routes: &[SocketAddr], cluster: &str, others: &str) -> String {
 }
 
 impl Member {
-    /// Starts one with a whole configuration.
+    /// Starts a member with a complete configuration.
     pub fn start(config: &str) -> Member {
         let server = Server::start(config);
         let line = server.wait_for_log("Listening for route connections on ");
@@ -47,7 +47,7 @@ impl Member {
         self.wait_for_monitor("/varz", |varz| varz["remotes"] == count);
     }
 
-    /// Waits until peers have told of that many subscriptions with this subject.
+    /// Waits until peers have announced that many subscriptions on this subject.
     pub fn wait_for_interest(&self, subject: &str, count: usize) {
         wait_until(&format!("{count} subscriptions to {subject}"), || {
             let document = self.monitor("/routez?subs=1");
@@ -58,7 +58,7 @@ impl Member {
     }
 }
 
-/// Servers that all know the first one, once each is connected to all others.
+/// Starts servers that each have a route to the first, and returns when they form a full mesh.
 pub fn cluster(size: usize, cluster: &str, others: &str) -> Vec<Member> {
     let mut members = vec![Member::start(&config(&[], cluster, others))];
     while members.len() < size {

@@ -92,7 +92,7 @@ fn a_leafnode_replaces_a_dead_connection_when_another_hub_server_answers() {
         sub other A replies
         log L connection is suspect",
     );
-    // The connection has longer to recover than a command of the script waits.
+    // The connection gets more time to recover than a script command waits.
     std::thread::sleep(std::time::Duration::from_secs(25));
     topology.run(
         "leafs B=1

@@ -59,7 +59,8 @@ fn a_leafnode_reaches_other_clusters_and_groups_get_one_message() {
             wire.expect_nothing();
         }
     }
-    // One member gets it, wherever the others are: those of the own cluster first.
+    // One member gets each message, wherever the others are. Members in the publisher's cluster are
+    // preferred.
     for wire in &mut subscribers[2..] {
         wire.send("SUB job q 3\r\n");
         wire.sync();

@@ -1,5 +1,5 @@
-//! The system account over several servers: who answers, what is told, and limits that are counted
-//! together.
+//! The system account across several servers: responses, events, and limits that are counted
+//! cluster-wide.
 
 use crate::cross_server_accounts::{ACCOUNTS, Way, client, pair, wait_for_system_interest};
 use crate::script::listening;
@@ -84,8 +84,7 @@ fn servers_count_each_other() {
     }
 }
 
-/// Limits of accounts come with claims; a server that is played by the test tells of its
-/// connections.
+/// Account limits come from claims. A server that the test plays reports its connections.
 fn limited() -> (support::realm::Realm, support::realm::Tenant) {
     let realm = support::realm::Realm::new();
     let mut tenant = support::realm::Tenant::new("T");
@@ -149,8 +148,8 @@ fn claims_that_one_server_gets_are_known_to_all() {
     let mut admin = realm.admin(&first);
     admin.push(&realm, &tenant);
     let route = format!("\"nats://{}\"", listening(&first, "route"));
-    // One keeps all claims, and gets those that were there before; the other asks for what it
-    // needs.
+    // One server stores all claims, and fetches those that existed before it joined. The other
+    // requests claims on demand.
     let second = Server::start(&config("full", &route));
     let third = Server::start(&config("cache", &route));
     for server in [&second, &third] {

@@ -1,4 +1,4 @@
-//! The repository stands on its own: a reader can open every document that it names.
+//! The repository is self-contained: every document that it names exists in it.
 
 use crate::files_below;
 use std::fs;

@@ -87,7 +87,7 @@ fn only_the_account_changes_its_subscriptions() {
         let is_door = path.ends_with("account/interest.rs");
         assert!(is_door || !code.contains(".sublist."), "{} uses the field", path.display());
         for after in code.split(".sublist()").skip(1) {
-            // A sublist that is bound to a name could be changed unseen.
+            // A sublist that is bound to a variable could be changed without this test noticing.
             let method = after.strip_prefix('.').map(identifier);
             let changes = ["insert", "remove", "update_remote_queue_sub"];
             let reads = method.is_some_and(|name| !changes.iter().any(|it| name.starts_with(it)));

@@ -35,8 +35,8 @@ fn the_image_takes_flags_alone_a_command_or_nothing() {
 #[test]
 fn the_image_stops_in_time_and_starts_with_its_configuration() {
     let image = read("packaging/docker/Dockerfile");
-    // `docker stop` waits ten seconds: that is no time for lame duck mode, which another signal
-    // begins.
+    // `docker stop` waits ten seconds, which is too short for lame duck mode. Another signal starts
+    // that mode.
     assert!(!image.contains("STOPSIGNAL"), "SIGTERM ends the server at once");
     for line in
         ["ENTRYPOINT [\"docker-entrypoint.sh\"]", "/etc/nats/nats-server.conf /nats-server.conf"]

@@ -169,7 +169,7 @@ fn rows_say_what_they_must() {
     }
 }
 
-/// Those of the tests named that do not exist or are not run, with the line that names them.
+/// Returns the named tests that do not exist or are not run, each with the line that names it.
 fn missing<'a>(named: impl Iterator<Item = (usize, &'a str)>) -> String {
     let mut files: HashMap<PathBuf, HashSet<String>> = HashMap::new();
     let mut missing = String::new();

@@ -120,7 +120,7 @@ struct Log {
 
 struct Printed {
     lines: Vec<String>,
-    /// The pipes that are open, each with the beginning of a line.
+    /// The open pipes, each with its incomplete last line.
     pipes: Vec<(Arc<File>, Vec<u8>)>,
 }
 
@@ -170,7 +170,7 @@ impl Log {
         printed
     }
 
-    /// Waits until `find` finds something in what is printed, or no more can come.
+    /// Waits until `find` matches the output, or the output ends.
     fn wait_for<T>(&self, find: impl Fn(&Printed) -> Option<T>) -> Result<T, String> {
         let until = Instant::now() + DEADLINE;
         let mut printed = self.read();

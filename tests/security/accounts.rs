@@ -60,7 +60,7 @@ fn connections_of_an_account_are_limited() {
     third.expect_error("maximum account active connections exceeded");
     third.expect_close();
     accepted(&server, B);
-    // A place that becomes free can be taken.
+    // A freed slot can be reused.
     drop(first);
     wait_until("a place becomes free", || {
         let mut wire = login(&server, A);
@@ -97,7 +97,7 @@ fn subscriptions_of_a_connection_are_limited() {
         a.send("SUB x 1\r\nSUB y 2\r\nSUB z 3\r\n");
         assert_eq!(a.sync(), ["-ERR 'maximum subscriptions exceeded'"]);
     }
-    // Where none is allowed the connection is of no use.
+    // If no subscriptions are allowed, the connection is refused.
     let mut b = server.connect();
     b.send(format!("CONNECT {{\"verbose\":false,{B}}}\r\n"));
     b.expect_error("maximum subscriptions exceeded");
@@ -250,7 +250,7 @@ fn connections_of_a_limited_account_end_quietly_with_the_server() {
     let wires = [(); 3].map(|()| server.client(r#""user":"user","pass":"user""#));
     server.signal("USR2");
     for mut wire in wires {
-        // Not a word about limits.
+        // No error about limits is sent.
         wire.expect_close();
     }
     assert_eq!(server.wait_for_exit().0, Some(0));

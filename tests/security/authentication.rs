@@ -5,7 +5,7 @@ use data_encoding::{BASE64, BASE64URL_NOPAD};
 use nkeys::KeyPair;
 use support::{Server, Wire};
 
-/// Of `sesame`.
+/// Returns the hash of the password `sesame`.
 fn hash() -> String {
     bcrypt::hash("sesame", 4).expect("hashed")
 }
@@ -97,8 +97,8 @@ fn a_client_that_leaves_while_its_password_is_checked_harms_nobody() {
     accepted(&server, r#""user":"a","pass":"sesame""#);
 }
 
-/// Each wrong login was hashed although its client had gone: 300 of them kept everybody out for 50
-/// s.
+/// Regression test: each wrong password was hashed although its client had disconnected, so 300 of
+/// them blocked all logins for 50 s.
 #[test]
 #[ignore = "long"]
 fn passwords_of_clients_that_have_gone_are_not_hashed() {
@@ -115,7 +115,7 @@ fn passwords_of_clients_that_have_gone_are_not_hashed() {
     assert!(refused < GONE / 2, "{refused} passwords were hashed first");
 }
 
-/// Who hangs up after its last command may still expect that it is carried out.
+/// A client that disconnects after its last command may still expect that command to be executed.
 #[test]
 fn commands_behind_a_hashed_login_count_although_the_client_has_gone() {
     let server = Server::start(&format!(
@@ -140,8 +140,8 @@ fn logins_that_are_hashed_do_not_hold_up_other_connections() {
     let mut other = accepted(&server, r#""user":"b","pass":"b""#);
     let mut slow: Vec<Wire> =
         (0..4).map(|_| login(&server, r#""user":"slow","pass":"sesame""#)).collect();
-    // All of these are answered although no password can have been checked yet: the last of the
-    // slow logins is still to be answered afterwards.
+    // All of these are answered before the passwords can have been checked: the last slow login is
+    // still unanswered afterwards.
     for _ in 0..50 {
         other.expect_nothing();
     }
@@ -170,7 +170,7 @@ fn nkey_users_sign_the_nonce_of_their_connection() {
         let members = format!(r#""nkey":"{}","sig":"{sig}""#, key.public_key());
         wire.send(connect_line(&members));
         assert_eq!(wire.until_pong(), Vec::<String>::new());
-        // The same signature is worth nothing on another connection.
+        // The same signature is not valid on another connection.
         refused(&server, &members);
     }
     let mut wire = server.connect();
@@ -234,7 +234,7 @@ fn the_no_auth_user_may_leave_connect_out() {
     let mut wire = server.connect();
     wire.send("PING\r\nSUB foo 1\r\nPUB foo 2\r\nok\r\n");
     wire.expect("PONG\r\n+OK\r\n+OK\r\nMSG foo 1 2\r\nok\r\n");
-    // A CONNECT may still follow, and is the second one.
+    // A CONNECT may still follow, and counts as the second one.
     wire.send(connect_line(""));
     wire.expect("PONG\r\n");
     wire.send("PUB foo 2\r\nno\r\n");
@@ -326,7 +326,7 @@ fn a_later_connect_authenticates_anew() {
     wire.expect_nothing();
     wire.send(connect_line(r#""user":"b","pass":"p""#));
     assert_eq!(wire.until_pong(), Vec::<String>::new());
-    // The subscription is gone, and so is the first account.
+    // The subscription is gone, and the connection has left the first account.
     in_b.send("SUB bar 1\r\nPUB foo 1\r\nx\r\n");
     in_b.expect_nothing();
     // The connection counts in the second account, and in the first no longer.

@@ -29,7 +29,7 @@ struct Service {
 struct CalloutRequest {
     reply: String,
     request: AuthorizationRequest,
-    /// The same as it came.
+    /// The request's JWT, as received.
     token: String,
     /// The key that the server wants answers sealed for.
     server_xkey: Option<String>,
@@ -93,7 +93,7 @@ impl Service {
         self.send(requested, &body);
     }
 
-    /// Lets a user in.
+    /// Admits a user.
     fn grant(&mut self, requested: &CalloutRequest, edit: impl FnOnce(&mut UserClaims)) {
         let mut claims = UserClaims::new(&requested.request.user_nkey);
         edit(&mut claims);
@@ -142,7 +142,8 @@ fn the_service_is_told_of_the_certificate_and_whom_it_goes_back_to() {
         issuer.public_key()
     ));
     let mut service = Service::new(&server, issuer, AUTH);
-    // An authority of the client's own making was reported as verified, because its name matched.
+    // Regression check: a CA that the client had made itself was reported as verified, because its
+    // name matched.
     let mut pair = authority.client("example.com");
     pair.chain.push_str(&Authority::named("staff").pem());
     let setup = Setup::new(&authority).with_certificate(&pair);
@@ -312,12 +313,12 @@ fn a_wrong_password_is_the_services_business_unless_it_is_its_own_users() {
     let requested = service.next();
     service.grant(&requested, |claims| claims.base.audience = "OTHER".to_owned());
     user.until_pong();
-    // And so is a right one.
+    // A correct password is sent to the service too.
     let mut user = login(&server, r#""user":"app","pass":"pw""#);
     let requested = service.next();
     service.refuse(&requested, "no");
     refused_by(&mut user);
-    // It is shown with the account that the server would have let it into.
+    // The connection is shown with the account that the server itself would have assigned.
     let closed = server.wait_for_monitor("/connz?state=closed&auth=true", |document| {
         document["connections"].as_array().is_some_and(|all| all.len() == 2)
     });
@@ -381,7 +382,7 @@ fn a_user_in_the_account_of_the_service_sees_no_other_login() {
 fn a_service_that_does_not_answer_in_time_lets_nobody_in() {
     let issuer = KeyPair::new_account();
     let server = server(&issuer, "");
-    // Nobody listens at all, or nobody answers.
+    // Either no service is subscribed, or the service does not answer.
     refused_by(&mut login(&server, ""));
     server.wait_for_log("Authorization callout response not received in time on account \"AUTH\"");
     let mut service = Service::new(&server, issuer, AUTH);
@@ -391,7 +392,7 @@ fn a_service_that_does_not_answer_in_time_lets_nobody_in() {
     let mut user = login(&server, r#""user":"joe""#);
     let requested = service.next();
     refused_by(&mut user);
-    // A reply that comes too late is nobody's.
+    // A late reply is ignored.
     service.grant(&requested, |claims| claims.base.audience = "APP".to_owned());
     service.wire.expect_nothing();
     let (_, body) = events.message();
@@ -414,7 +415,7 @@ fn requests_and_answers_are_sealed_where_a_key_is_configured() {
     assert_eq!(user.until_pong(), Vec::<String>::new());
     let shown = server.monitor("/connz?auth=true&acc=APP")["connections"][0].clone();
     assert_eq!(shown["issuer_key"], "APP");
-    // What is sealed for somebody else is not opened; what is not sealed is taken.
+    // A response sealed for another key is not opened; an unsealed response is accepted.
     let mut user = login(&server, "");
     let requested = service.next();
     service.send(&requested, &[b'x'; 100]);
@@ -606,7 +607,7 @@ mod with_operators {
         assert_eq!(requested.request.client_info.name_tag, "sentinel");
         assert_eq!(requested.request.connect_opts.jwt, world.sentinel.jwt);
         assert_eq!(requested.request.base.subject, world.service.issuer.public_key());
-        // The account into which the user is put is fetched for it.
+        // The user's target account is fetched on demand.
         grant(&mut world, &requested);
         assert_eq!(user.until_pong(), Vec::<String>::new());
         assert_eq!(user.info["remote_account"], world.app.public_key());

@@ -1,4 +1,4 @@
-//! What the claims of accounts mean for their users, over their life.
+//! The effects of account claims on users, over the claims' lifecycle.
 
 use nats_base::jwt::account::WeightedMapping;
 use nats_base::jwt::import_export::{Export, Import};
@@ -15,7 +15,7 @@ fn export(subject: &str, share: ExportKind) -> Export {
     Export { subject: subject.to_owned(), share, ..Export::default() }
 }
 
-/// The permission for `importer`, signed by `key`.
+/// Returns an activation for `importer`, signed by `key`.
 fn activation(
     importer: &Tenant,
     subject: &str,
@@ -30,7 +30,7 @@ fn activation(
     claims.encode(key, now()).expect("claims")
 }
 
-/// Publishes, and returns what the other one got.
+/// Publishes on `from`, and returns the messages that `to` received.
 fn passes(from: &mut Wire, to: &mut Wire, publish: &str) -> Vec<String> {
     from.send(format!("PUB {publish} 2\r\nhi\r\n"));
     from.sync();
@@ -44,7 +44,8 @@ fn an_activation_counts_only_for_what_it_was_issued_for() {
     a.claims.account.exports = ["events.>", "foo"]
         .map(|s| Export { token_required: true, ..export(s, ExportKind::Stream) })
         .to_vec();
-    // Issued for somebody else, for another subject, and for one that nobody exports.
+    // Activations issued for another account, for another subject, and for a subject that is not
+    // exported.
     for (misuse, subject) in [(true, "events.>"), (false, "foo"), (false, "nothing")] {
         let mut b = Tenant::new("B");
         let whom = if misuse { &other } else { &b };
@@ -130,7 +131,7 @@ fn a_signing_key_without_scope_signs_as_the_account_does() {
     let mut wire = late.accepted(&server);
     a.claims.account.signing_keys.clear();
     admin.push(&realm, &a);
-    // Without a word.
+    // The connection is closed without an error message.
     wire.expect_close();
     stays.expect_nothing();
 }
@@ -146,7 +147,7 @@ fn an_export_with_the_importers_name_in_it_is_for_that_account() {
     };
     a.claims.account.exports = exports(2);
     for tenant in [&mut b, &mut c] {
-        // Both want what is B's.
+        // Both accounts import the subject that belongs to B.
         tenant.claims.account.imports = Vec::new();
     }
     let (ask, news) = (format!("ask.{}", b.id()), format!("news.{}", b.id()));
@@ -167,7 +168,8 @@ fn an_export_with_the_importers_name_in_it_is_for_that_account() {
     assert!(passes(&mut wrong, &mut exporter, &ask).is_empty());
     assert!(!passes(&mut exporter, &mut right, &news).is_empty());
     wrong.expect_nothing();
-    // Without the position it is for everybody, and with it again it is not.
+    // Without the token position the export is public; with the position restored it is private
+    // again.
     let mut admin = realm.admin(&server);
     a.claims.account.exports = exports(0);
     admin.push(&realm, &a);
@@ -323,7 +325,7 @@ fn the_log_names_who_may_not_subscribe_at_all() {
     assert!(line.contains(&a.id()), "{line}");
 }
 
-/// What is not in force does not stand among the imports.
+/// An inactive import is not listed.
 #[test]
 fn service_imports_that_are_not_allowed_are_not_shown() {
     let realm = Realm::new();
@@ -422,7 +424,7 @@ fn a_reload_brings_the_preloaded_claims_of_a_memory_resolver() {
     a.claims.account.revocations.insert(user.id(), now());
     server.rewrite_config(&realm.memory(&[&a]));
     server.signal("HUP");
-    // All of it is in force when the log says so.
+    // All changes are in effect when this line is logged.
     server.wait_for_log("Reloaded server configuration");
     stays.send("PUB foo 0\r\n\r\n");
     stays.expect_nothing();
@@ -483,7 +485,8 @@ fn the_system_account_is_asked_about_ones_own_account_only() {
     let mut asks = |subject: &str| {
         wire.send(format!("PUB {subject} inbox 0\r\n\r\n"));
         let (_, body) = wire.message();
-        // Digits of a reply prove nothing: some time or size in it may have the same.
+        // Searching the reply for digits proves nothing, because a time or size in it may contain
+        // the same digits.
         !body.starts_with(b"NATS/1.0 503") && !body.is_empty()
     };
     assert!(asks("own") && asks("$SYS.REQ.ACCOUNT.PING.CONNZ"));

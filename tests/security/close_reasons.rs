@@ -1,9 +1,9 @@
-//! Why connections are closed that may not be here, or not like this.
+//! The close reasons of connections that are unauthorized or violate a restriction.
 
 use crate::connect_line;
 use support::{Server, Wire};
 
-/// The text of the error, as far as there is one, and the reason that monitoring shows.
+/// Checks the error text, if there is one, and the reason that monitoring shows.
 #[test]
 fn each_cause_has_its_error_and_its_reason() {
     let key = nkeys::KeyPair::new_user().public_key();

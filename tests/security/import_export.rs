@@ -64,7 +64,7 @@ fn streams_are_imported_under_the_configured_subject() {
     a.expect_nothing();
     b.expect_nothing();
     c.expect_nothing();
-    // The way leads in one direction only.
+    // The import works in one direction only.
     a.send("SUB > 1\r\n");
     a.expect_nothing();
     b.send("PUB orders.new 0\r\n\r\n");
@@ -122,7 +122,7 @@ fn imported_subscriptions_end_with_unsub_limit_and_connection() {
     b.send("SUB news 3\r\n");
     b.expect_nothing();
     drop(b);
-    // Nobody is left: a request tells so.
+    // No subscriber is left, as a request's "no responders" shows.
     a.send("SUB inbox 9\r\n");
     wait_until("the subscription ends", || {
         a.send("PUB news inbox 0\r\n\r\n");
@@ -234,7 +234,7 @@ fn answers_that_take_too_long_are_dropped() {
     a.expect_nothing();
     b.send("SUB inbox 1\r\n");
     b.expect_nothing();
-    // The server's time passes while commands go to and fro, a few more every time.
+    // Let the server's time pass by exchanging commands, a few more on each attempt.
     let mut round_trips = 0;
     wait_until("an answer comes too late", || {
         b.send("PUB req inbox 0\r\n\r\n");
@@ -256,7 +256,7 @@ fn services_are_told_about_the_requestor_if_it_is_shared() {
     let (mut a, mut b) = (user(&server, "a"), requestor(&server, "b"));
     a.send("SUB req 1\r\n");
     a.expect_nothing();
-    // What the client says of itself is replaced.
+    // The client's own request info header is replaced.
     let header = "NATS/1.0\r\nNats-Request-Info: forged\r\nX: y\r\n\r\n";
     b.send(format!("HPUB req inbox {0} {1}\r\n{header}hi\r\n", header.len(), header.len() + 2));
     b.expect_nothing();
@@ -295,8 +295,9 @@ fn imports_may_be_chained_and_answers_find_the_way_back() {
     c.expect("MSG inbox 1 2\r\nok\r\n");
 }
 
-/// Every delivery to a service was one within that of the service before, without an end: a chain
-/// of some hundreds of accounts used up the stack of the publisher's thread.
+/// Regression test: each delivery to a service was nested in the delivery to the previous service,
+/// without a limit, so a chain of a few hundred accounts overflowed the stack of the publisher's
+/// thread.
 #[test]
 fn a_chain_of_services_is_followed_to_a_depth() {
     const FOLLOWED: usize = 64;
@@ -432,7 +433,7 @@ fn imports_that_are_not_allowed_stop_the_start() {
             "{service: {account: A, subject: \"s.C\"}}",
             "Error adding service import \"s.C\": service import not authorized",
         ),
-        // What is exported twice is one export, which keeps whom it is for.
+        // A subject that is exported twice is one export, which keeps its account restrictions.
         (
             "{stream: \"s.*\", accounts: [C]}, {stream: \"s.*\"}",
             "{stream: {account: A, subject: \"s.*\"}}",
@@ -563,7 +564,7 @@ fn cycles_are_refused_and_chains_are_not() {
             &[("A", &["a.*"], &[("B", "a.*", "b.*")]), ("B", &["a.*"], &[("A", "a.x", "c.x")])],
             false,
         ),
-        // The first of the imports of A leads nowhere, the second one round.
+        // The first import of A is a dead end, and the second forms a cycle.
         (
             "service",
             &[
@@ -631,7 +632,8 @@ fn layers(depth: usize, name: impl Fn(char, usize) -> String) -> String {
     config
 }
 
-/// Several ways to one account were taken for a way back, depending on the names of the accounts.
+/// Regression test: several paths to one account were mistaken for a cycle, depending on the
+/// accounts' names.
 #[test]
 fn several_ways_to_an_account_are_no_cycle_whatever_its_name() {
     let names: [fn(char, usize) -> String; 2] =
@@ -647,8 +649,8 @@ fn several_ways_to_an_account_are_no_cycle_whatever_its_name() {
     }
 }
 
-/// Every layer of accounts doubled the deliveries of one message, and its reactor served nobody
-/// else until the last one was made.
+/// Regression test: every layer of accounts doubled the deliveries of one message, and its reactor
+/// served no other connection until the last delivery was made.
 #[test]
 fn a_message_that_imports_multiply_is_not_delivered_without_end() {
     let server = Server::start(&layers(13, |side, layer| format!("{side}{layer:02}")));

@@ -1,5 +1,5 @@
-//! A large state times a large request: a tenant builds many long subscriptions, and asks for what
-//! visits all of them. What comes back is bounded, and another account is served.
+//! Large requests on a large state: a tenant creates many long subscriptions, and sends requests
+//! that visit all of them. The responses are bounded, and another account is still served.
 
 use serde_json::{Value, json};
 use support::mqtt_wire::{Device, Hello};
@@ -112,7 +112,7 @@ fn connections_are_paged_by_bytes_and_a_pile_of_requests_delays_no_other_account
         assert_eq!(reply["data"][field], expected, "{field}");
     }
 
-    // In their order, these would take minutes.
+    // Served in order, these requests would take minutes.
     let body = body.to_string();
     tenant.send(format!("PUB {CONNZ} nobody {}\r\n{body}\r\n", body.len()).repeat(5_000));
     tenant.expect_nothing();

@@ -1,4 +1,4 @@
-//! How long services take, as they are told.
+//! Latency tracking of services.
 
 use crate::accepted;
 use nats_base::jwt::ExportKind;
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use support::realm::{Realm, Tenant};
 use support::{Server, Wire, wait_until};
 
-/// An account with a measured service, one that imports it, and somebody who hears the results.
+/// An account with a tracked service, an account that imports it, and a subscriber to the results.
 struct Services {
     server: Server,
     results: Wire,
@@ -82,7 +82,7 @@ fn hpub(subject: &str, lines: &str) -> String {
     format!("HPUB {subject} {0} {0}\r\n{header}\r\n", header.len())
 }
 
-/// Checks that the keys stand in the text in this order.
+/// Checks that the keys appear in the text in this order.
 fn in_order(text: &str, keys: &[&str]) {
     let mut rest = text;
     for key in keys {
@@ -92,7 +92,7 @@ fn in_order(text: &str, keys: &[&str]) {
     }
 }
 
-/// What is always told of the requestor, and nothing else.
+/// Asserts that the result has only the requestor fields that are reported without sharing.
 fn is_not_shared(requestor: &Value) {
     let keys: Vec<&String> = requestor.as_object().expect("an object").keys().collect();
     assert_eq!(keys, ["acc", "rtt"]);
@@ -113,8 +113,8 @@ fn is_shared(who: &Value, account: &str, user: &str) {
 fn an_answer_is_measured_between_both_connections() {
     let mut services = Services::start("latency: results", "");
     let (mut responder, mut requestor) = (services.responder(), services.requestor());
-    // The server's time passes while commands go to and fro: the service takes longer than its
-    // connection in the end.
+    // Let the server's time pass by exchanging commands, so that the service time eventually
+    // exceeds its connection's round-trip time.
     let mut round_trips = 0;
     wait_until("a service that takes time", || {
         requestor.send("PUB req inbox 2\r\nhi\r\n");
@@ -160,7 +160,7 @@ fn an_answer_is_measured_between_both_connections() {
         assert!(service >= 0 && number(&result["system"]) > 0);
         (service > 0).then(|| assert_eq!(total, rtts + service + number(&result["system"])))
     });
-    // The one answer was all, and so was the result.
+    // There was only one response, so there is only one result.
     services.results.expect_nothing();
 }
 
@@ -207,19 +207,19 @@ fn requests_that_are_not_answered_have_a_result_that_says_why() {
                 is_not_shared(&result["requestor"]);
             }
         };
-        // Without a place for the reply, and whether or not anybody hears it.
+        // A request without a reply subject, whether or not it has a subscriber.
         requestor.send("PUB req 2\r\n1h\r\n");
         let (text, result) = services.next();
         is_failure(&result, 400, "Bad Request");
         who(&result);
         in_order(&text, &["status", "description", "requestor", "start"]);
-        // Nobody is there.
+        // There is no responder.
         requestor.send("PUB req inbox 2\r\n1h\r\n");
         assert!(requestor.message().0.starts_with("HMSG inbox 1 "));
         let (_, result) = services.next();
         is_failure(&result, 503, "Service Unavailable");
         who(&result);
-        // Somebody is, and does not answer in time.
+        // There is a responder, but it does not answer in time.
         let mut responder = services.responder();
         requestor.send("PUB req inbox 2\r\n1h\r\n");
         let late = request(&mut responder);
@@ -259,7 +259,7 @@ fn a_requestor_that_waits_no_longer_is_a_result() {
         respond(&mut responder, &late);
         services.results.expect_nothing();
     }
-    // As long as somebody else of the account listens, the reply is waited for.
+    // The reply is awaited as long as another connection of the account subscribes to it.
     let (mut first, mut second) = (client(&services.server, "b"), client(&services.server, "b"));
     second.send("SUB r.> 8\r\n");
     second.expect_nothing();
@@ -534,7 +534,7 @@ fn claims_begin_and_end_measurements() {
     let requestor_keys: Vec<&String> =
         result["requestor"].as_object().expect("an object").keys().collect();
     assert_eq!(requestor_keys, ["acc", "rtt"]);
-    // Not at all any more. The requestor shares now, which changes nothing.
+    // Tracking is switched off. The requestor now shares its details, which changes nothing.
     b.claims.account.imports[0].share_connection = true;
     admin.push(&realm, &b);
     ask("X-B3-Sampled: 1\r\n");

@@ -1,4 +1,4 @@
-//! What one account can make the server keep or compute (docs/limits.md).
+//! The limits on the memory and work that one account can cause (docs/limits.md).
 
 use serde_json::{Value, json};
 use support::mqtt_wire::{Device, Hello};
@@ -177,7 +177,7 @@ fn the_open_batches_of_an_account_are_limited() {
     let mut tenant = Tenant::start_with("max_working_memory: 16MB", "");
     tenant.stream("S", json!({"allow_atomic": true}));
     let payload = "x".repeat(1_000_000);
-    // The second batch gets as far as the first: an abandoned one counts no longer.
+    // The second batch gets as far as the first, because an abandoned batch no longer counts.
     for id in ["a", "b"] {
         for n in 1..=17 {
             let fields = format!("Nats-Batch-Id: {id}\r\nNats-Batch-Sequence: {n}\r\n");

@@ -1,4 +1,4 @@
-//! Who may connect and what they may do, seen from the server's sockets.
+//! Authentication and authorization, tested through the server's sockets.
 
 mod accounts;
 mod authentication;

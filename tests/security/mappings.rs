@@ -168,7 +168,7 @@ fn each_function_makes_its_part_of_the_subject() {
 fn a_destination_that_cannot_be_made_stops_the_start() {
     for (destination, text) in [
         ("{{nothing(1)}}", "unknown function"),
-        // Known elsewhere, and not in mappings.
+        // This function exists for other transforms, but not for mappings.
         ("{{left(1,2)}}", "unknown function"),
         ("$2", "wildcard index out of range"),
         ("{{wildcard()}}", "not enough arguments passed to the function"),

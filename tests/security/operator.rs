@@ -27,7 +27,7 @@ fn users_with_a_token_of_their_account_are_let_in() {
     assert!(!reaches(&mut one, &mut other, "foo"));
     assert_eq!(one.info["remote_account"], a.id());
     assert_eq!(server.connect().info["auth_required"], true);
-    // Its name is behind the key of the account in the log.
+    // The log names the user by its key.
     server.wait_for_log(&format!("Authenticated JWT: Client \"{}\"", user.id()));
 }
 
@@ -191,7 +191,7 @@ fn an_account_has_no_more_connections_than_it_may() {
     let mut third = a.user().login(&server);
     third.expect_error("maximum account active connections exceeded");
     third.expect_close();
-    // It never became the user that its token speaks of.
+    // The connection never became the user that its token names.
     let closed = |query: &str| {
         let path = format!("/connz?state=closed{query}");
         let is_there = |document: &serde_json::Value| document["connections"].get(0).is_some();
@@ -202,7 +202,7 @@ fn an_account_has_no_more_connections_than_it_may() {
     assert_eq!((&shown["account"], &shown["name_tag"]), (&a.id().into(), &"A".into()));
     assert!(shown.get("authorized_user").is_none() && shown.get("issuer_key").is_none());
     assert!(closed("").get("name_tag").is_none());
-    // The newest has to go when the limit is lowered.
+    // The newest connection is closed when the limit is lowered.
     a.claims.account.limits.connections = 1;
     realm.admin(&server).push(&realm, &a);
     two.expect_error("maximum account active connections exceeded");
@@ -317,7 +317,7 @@ fn a_signing_key_decides_what_its_users_may_do() {
     assert_eq!(wire.sync(), ["-ERR 'Permissions Violation for Publish to \"to.bob.z\"'"]);
     scoped(|claims| claims.user.max_subscriptions = -1).refused(&server);
     server.wait_for_log("scoped users require no permissions or limits set");
-    // The connection has to come again when its scope has changed.
+    // The connection must reconnect when its scope has changed.
     let mut changed = Tenant { key: KeyPair::new_account(), claims: a.claims.clone() };
     template.max_subscriptions = 1;
     changed.claims.account.signing_keys.insert(signer.public_key(), Some(scope(&template)));
@@ -328,7 +328,7 @@ fn a_signing_key_decides_what_its_users_may_do() {
     let mut wire = scoped(|_| {}).accepted(&server);
     wire.send("SUB one 1\r\nSUB two 2\r\n");
     assert_eq!(wire.sync(), ["-ERR 'maximum subscriptions exceeded'"]);
-    // And when the key signs no more.
+    // It is also closed when the signing key is removed.
     changed.claims.account.signing_keys.clear();
     admin.ask(&subject, &changed.claims.encode(&realm.operator, now()).expect("claims"));
     wire.expect_close();
@@ -358,7 +358,7 @@ fn default_permissions_are_for_users_without_any_and_follow_the_account() {
     plain.expect_error("Permissions Violation for Subscription to \"gone\" (sid \"9\")");
     plain.send("PUB x 0\r\n\r\n");
     plain.expect_nothing();
-    // Who has permissions of its own keeps them.
+    // A user with its own permissions keeps them.
     special.send("PUB x 0\r\n\r\nPUB y 0\r\n\r\nSUB gone 1\r\n");
     assert_eq!(special.sync(), ["-ERR 'Permissions Violation for Publish to \"y\"'"]);
 }
@@ -411,7 +411,7 @@ fn imports_follow_the_claims_of_both_accounts() {
         },
     ];
     let server = realm.server(&[&a, &b]);
-    // The importing account comes first: what it imports from is fetched with it.
+    // The importing account logs in first, and its exporter is fetched with it.
     let (mut importer, mut exporter) = (b.user().accepted(&server), a.user().accepted(&server));
     importer.send("SUB from.a.> 1\r\n");
     importer.expect_nothing();
@@ -439,7 +439,7 @@ fn imports_follow_the_claims_of_both_accounts() {
     importer.send("PUB local.y inbox 0\r\n\r\n");
     assert!(importer.sync()[0].starts_with("HMSG inbox 2 "), "no responders");
     a.claims.account.exports = exports;
-    // Claims of the same second count as new where their id differs.
+    // Claims issued in the same second count as new if their id differs.
     a.claims.base.name = "A2".to_owned();
     admin.push(&realm, &a);
     wait_until("the shadow is back", || {
@@ -525,7 +525,7 @@ fn a_strict_operator_wants_signing_keys() {
     claims.issuer_account = b.id();
     let jwt = claims.encode(&user_signer, now()).expect("claims");
     Credentials { key, jwt }.accepted(&server);
-    // A directory takes nothing that the operator's own key signed.
+    // A directory resolver accepts no claims signed by the operator's identity key.
     let mut system = Tenant::new("SYS");
     system.claims.account.signing_keys.insert(user_signer.public_key(), None);
     realm.system = system;
@@ -645,14 +645,15 @@ fn a_directory_takes_keeps_and_gives_claims() {
     let mut ids = vec![realm.system.id(), a.id(), b.id()];
     ids.sort_unstable();
     assert_eq!(list["data"], serde_json::json!(ids));
-    // Everything, and an end; then nothing but the end for who has it all.
+    // The response has all claims and an end marker. A requester that already has them all gets
+    // only the end marker.
     let line = admin.ask("$SYS.REQ.CLAIMS.PACK", "x");
     assert!(String::from_utf8_lossy(&line).contains('|'));
     for _ in 0..2 {
         assert!(!admin.wire.message().1.is_empty());
     }
     assert_eq!(admin.wire.message().1, b"");
-    // Whoever sends claims means them, however old they are.
+    // Explicitly pushed claims are stored, however old they are.
     b.claims.base.name = "old".to_owned();
     let old = b.claims.encode(&realm.operator, now() - 100).expect("claims");
     let of_b = format!("$SYS.REQ.ACCOUNT.{}.CLAIMS.UPDATE", b.id());
@@ -664,7 +665,7 @@ fn a_directory_takes_keeps_and_gives_claims() {
         "jwt update resulted in error - subject does not match jwt content"
     );
     assert_eq!(admin.ask_json(&of_b, "x")["error"]["account"], "n/a");
-    // Deleting needs the operator's word.
+    // A deletion must be signed by the operator.
     let mut delete = |key: &KeyPair, accounts: &[String]| {
         let me = key.public_key();
         let claims = nats_base::jwt::Base { subject: me, ..Default::default() };
@@ -719,7 +720,7 @@ fn claims_missing_in_a_directory_are_asked_for() {
     let a = Tenant::new("A");
     let config = format!("{}{}", full(&realm, "interval: \"1s\""), realm.preload(&[&realm.system]));
     let server = Server::start(&config);
-    // Stands for another server that has them.
+    // This client plays another server that has the claims.
     let mut other = realm.system.user().accepted(&server);
     other.send("SUB $SYS.REQ.ACCOUNT.*.CLAIMS.LOOKUP 1\r\nSUB $SYS.REQ.CLAIMS.PACK 2\r\n");
     other.sync();
@@ -737,7 +738,7 @@ fn claims_missing_in_a_directory_are_asked_for() {
     other.send(format!("PUB {reply} {}\r\n{token}\r\n", token.len()));
     assert_eq!(user.until_pong(), Vec::<String>::new());
     assert!(server.path(format!("jwt/{}.jwt", a.id())).exists());
-    // What synchronisation brings is kept, too.
+    // Claims received through synchronisation are stored too.
     let b = Tenant::new("B");
     let inbox = loop {
         let (line, _) = other.message();

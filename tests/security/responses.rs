@@ -1,5 +1,5 @@
-//! The replies that services owe to other accounts, and when they are not waited for any longer;
-//! what crosses accounts in the statistics of both.
+//! The pending responses of services to other accounts and when they expire, and cross-account
+//! traffic in the statistics of both accounts.
 
 use crate::accepted;
 use serde_json::{Value, json};
@@ -26,7 +26,7 @@ fn user(server: &Server, name: &str) -> Wire {
     wire
 }
 
-/// The replies that account A owes, by their subjects.
+/// Returns the pending responses of account A, by subject.
 fn owed(server: &Server) -> serde_json::Map<String, Value> {
     let document = server.monitor("/accountz?acc=A");
     let responses = document["account_detail"]["responses"].clone();
@@ -70,7 +70,7 @@ fn requests_that_are_not_answered_are_shown_until_they_are() {
         });
         assert_eq!(owed_now[reply], expected);
     }
-    // Each reply is one less.
+    // Each reply removes one pending response.
     for reply in &replies[..5] {
         a.send(format!("PUB {reply} 0\r\n\r\n"));
     }
@@ -118,7 +118,7 @@ fn nothing_is_owed_where_nobody_can_answer_or_asks_for_it() {
     b.send("PUB foo 0\r\n\r\n".repeat(10));
     b.expect_nothing();
     assert!(owed(&server).is_empty(), "no reply subject");
-    // Of requestors that give up before there is a reply.
+    // These requestors unsubscribe before there is a reply.
     for n in 0..10 {
         b.send(format!("SUB r.{n} {n}\r\nUNSUB {n} 1\r\nPUB foo r.{n} 0\r\n\r\n"));
     }
@@ -163,7 +163,7 @@ fn answers_are_forgotten_with_the_last_subscription_that_could_hear_them() {
     assert_eq!(left(&server), ["elsewhere", "in.2.x"]);
     drop(other);
     wait_until("the connection ends", || (left(&server) == ["elsewhere"]).then_some(()));
-    // A reply subject with wildcards is one like any other here.
+    // Wildcards in a reply subject have no special meaning here.
     one.send("SUB w.* 3\r\nPUB foo w.* 0\r\n\r\nUNSUB 3\r\n");
     one.expect_nothing();
     one.send("SUB > 4\r\nUNSUB 4\r\n");
@@ -236,7 +236,7 @@ fn what_crosses_accounts_counts_where_it_is_delivered() {
     b.expect("MSG inbox 1 2\r\nok\r\n");
     assert_eq!(traffic(&server, "B"), (1, 4, 1, 2));
     assert_eq!(traffic(&server, "A"), (1, 2, 1, size));
-    // What is imported of a stream counts with those who publish it.
+    // Messages of an imported stream count for the publishing account.
     a.send("PUB news 3\r\nabc\r\n");
     a.expect_nothing();
     b.expect("MSG news 2 3\r\nabc\r\n");

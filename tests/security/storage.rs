@@ -1,4 +1,4 @@
-//! What the claims of accounts let JetStream hold for them.
+//! The JetStream limits in account claims.
 
 use nats_base::jwt::ExportKind;
 use nats_base::jwt::account::JetStreamLimits;
@@ -118,7 +118,7 @@ fn tiers_limit_streams_consumers_and_bytes_and_may_change() {
     assert_eq!(user.held("R1"), 1650);
     fails(&user.request("single-3", b"1"), BYTES);
     assert_eq!(user.held("R1"), 1650);
-    // Without tiers, what is held counts on.
+    // When the tiers are removed, existing usage still counts.
     a.claims.account.limits.tiers.clear();
     a.claims.account.limits.jetstream = JetStreamLimits { disk_storage: 1700, ..UNLIMITED };
     admin.push(&realm, &a);
@@ -262,7 +262,7 @@ fn streams_of_accounts_that_nobody_has_asked_for_are_there_after_a_restart() {
     assert_eq!(user.api("STREAM.INFO.foo", &json!({}))["state"]["messages"], 1);
 }
 
-/// JetStream with that much room for everybody.
+/// Returns a configuration whose JetStream has this much capacity for all accounts together.
 fn small(realm: &Realm, tenants: &[&Tenant], store: &std::path::Path, room: &str) -> String {
     format!(
         "jetstream {{ max_mem_store: {room}, max_file_store: {room}, store_dir: {store:?} }}\n{}",
@@ -300,7 +300,8 @@ fn limits_that_the_server_has_no_room_for_leave_those_before() {
         a.claims.account.limits.jetstream = jetstream;
         admin.push(&realm, &a);
     };
-    // What it has already does not count beside the same again.
+    // The account's existing reservation is not counted twice when the same limits are pushed
+    // again.
     for _ in 0..2 {
         set(good);
         assert_eq!(shown(&mut user), (4096, 8192, 3, 4));
@@ -314,7 +315,8 @@ fn limits_that_the_server_has_no_room_for_leave_those_before() {
     assert_eq!(shown(&mut user), (4096, 8192, 3, 4));
     set(JetStreamLimits::default());
     fails(&user.api("INFO", &json!({})), disabled);
-    // Without anything from before there is no API, as on a server that has none.
+    // Without earlier limits to fall back on, the account has no API, as on a server without
+    // JetStream.
     set(exceeding);
     user.0.send("PUB $JS.API.INFO answers.1 0\r\n\r\n");
     assert!(user.0.message().1.starts_with(b"NATS/1.0 503"));
@@ -337,8 +339,8 @@ fn limits_that_the_server_has_no_room_for_leave_those_before() {
     }
 }
 
-/// Streams got messages of the streams that their accounts imported when they were made, and none
-/// of those imported later.
+/// Regression test: streams got the messages of imports that existed when they were created, but
+/// not of imports added later.
 #[test]
 fn streams_take_messages_of_imports_that_come_later() {
     let realm = Realm::new();
@@ -374,7 +376,7 @@ fn streams_take_messages_of_imports_that_come_later() {
         publisher.expect_nothing();
         wait_until("the message is stored", || (messages(&mut user) == expected).then_some(()));
     }
-    // By configuration the same.
+    // The same applies to imports in the configuration.
     let configured = |export: &str| {
         format!(
             "jetstream {{ store_dir: {:?} }}\naccounts {{ E {{ exports: [{{stream: bar}} {export}], \
@@ -399,7 +401,7 @@ fn streams_take_messages_of_imports_that_come_later() {
     wait_until("the message is stored", || (messages(&mut user) == 1).then_some(()));
 }
 
-/// A server whose accounts come with requests, and go.
+/// Starts a server whose accounts are pushed and deleted by requests.
 fn with_directory(realm: &Realm, store: &std::path::Path, room: &str) -> Server {
     Server::start(&format!(
         "http: \"127.0.0.1:-1\"\n\
@@ -420,7 +422,8 @@ fn delete(realm: &Realm, admin: &mut support::realm::Admin, tenant: &Tenant) {
     assert_eq!(response["data"]["message"], "deleted 1 accounts", "{response}");
 }
 
-/// A deleted account went on being asked for its streams, and each one left a subscription behind.
+/// Regression test: a deleted account still received requests for its streams, and each such
+/// account left a subscription behind.
 #[test]
 fn deleted_accounts_leave_nothing_behind_and_make_room() {
     const MIB: i64 = 1 << 20;
@@ -430,7 +433,7 @@ fn deleted_accounts_leave_nothing_behind_and_make_room() {
     let mut admin = realm.admin(&server);
     let subscriptions =
         |server: &Server| server.monitor("/subsz")["num_subscriptions"].as_i64().expect("a number");
-    // The first request to the system account leaves one for replies.
+    // The first request to the system account leaves one subscription for replies.
     let before = subscriptions(&server) + 1;
     for _ in 0..4 {
         let mut a = Tenant::new("A");

@@ -89,7 +89,7 @@ impl Topology {
             if CERTIFICATE_VARIABLES.iter().any(|name| line.contains(name)) {
                 self.issue_certificates();
             }
-            // Longer names come before those that they begin with.
+            // Replace longer names before the names that are their prefixes.
             for (name, value) in self.variables.iter().rev() {
                 line = line.replace(&format!("%{name}"), value);
             }

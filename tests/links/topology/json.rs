@@ -33,7 +33,7 @@ pub fn select<'a>(document: &'a Value, path: &str) -> Vec<&'a Value> {
     found
 }
 
-/// A value as text; nothing is empty.
+/// Returns a value as text; a missing value gives an empty text.
 pub fn text(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),

@@ -70,7 +70,7 @@ pub fn for_each(rows: &[&str], script: &str) {
     }
 }
 
-/// Polls until `look` finds nothing wrong; fails with what it found last.
+/// Polls until `look` succeeds. On timeout, fails with its last error.
 fn eventually<T>(mut look: impl FnMut() -> Result<T, String>) -> T {
     let (until, mut pause) = (Instant::now() + DEADLINE, Duration::from_millis(1));
     loop {

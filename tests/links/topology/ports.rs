@@ -40,14 +40,14 @@ impl Ports {
         }
     }
 
-    /// All ports of the server of that name are this address of the test's.
+    /// Maps all ports of the named server to this address, on which the test listens.
     pub fn stand_in(&mut self, name: &str, address: SocketAddr) {
         self.addresses.insert(name.to_owned(), address);
     }
 }
 
-/// Whether nobody listens there. Listening on trial would not do: a child process that another test
-/// starts at that moment inherits the socket until it executes the server.
+/// Returns whether nothing listens on the address. A trial bind would not work: a child process
+/// that another test starts at that moment inherits the socket until it executes the server.
 fn is_free(address: SocketAddr) -> bool {
     TcpStream::connect(address).is_err()
 }

@@ -93,7 +93,8 @@ impl Client {
     }
 }
 
-/// A PUB, or an HPUB if there is a header. `subjects` may have a reply subject behind the subject.
+/// Builds a PUB, or an HPUB if there is a header. `subjects` is the subject, optionally followed by
+/// a reply subject.
 fn publication(subjects: &str, header: &str, body: &str) -> String {
     match header.len() {
         0 => format!("PUB {subjects} {}\r\n{body}\r\n", body.len()),
@@ -101,7 +102,7 @@ fn publication(subjects: &str, header: &str, body: &str) -> String {
     }
 }
 
-/// Polls until `is_done`, for as long as `limiter` allows; the next call has more of it.
+/// Polls until `is_done`, for at most `limiter`, and increases that limit for the next call.
 fn for_a_while(limiter: &mut Duration, mut is_done: impl FnMut() -> bool) {
     let until = Instant::now() + *limiter;
     *limiter = (*limiter * 3 / 2).min(Duration::from_secs(3));
@@ -223,9 +224,9 @@ impl Clients {
         self.complete.insert(body);
     }
 
-    /// Gateways connect one direction at a time, so requests are repeated until there is a way
-    /// back. Those after that are not: the subscription to the reply must not arrive after its
-    /// request.
+    /// Gateways connect one direction at a time, so requests are retried until the return path
+    /// exists. Later requests are not retried, because the subscription to the reply must not
+    /// arrive after its request.
     fn ask(&mut self, from: &str, subject: &str, expected: &str) {
         self.publish(from, subject, expected);
         let first = split(expected).0.split(['|', '+']);
@@ -286,7 +287,7 @@ impl Clients {
         let mut responses = Vec::new();
         for_a_while(limiter, || {
             responses.extend(client.take(|message| message.subject == inbox).iter().map(document));
-            // Checks that count are about the replies of all servers.
+            // Checks that count apply to the replies of all servers.
             let several = checks.starts_with(['*', '[']);
             let found =
                 if several { Some(responses.clone().into()) } else { responses.first().cloned() };
@@ -326,8 +327,8 @@ impl Clients {
     }
 }
 
-/// The body of a message as JSON, with the subject as `_subject` and the header as `_header`. What
-/// is no object stands in `_body`.
+/// Returns the body of a message as JSON, with the subject as `_subject` and the header as
+/// `_header`. A body that is not an object is stored in `_body`.
 fn document(message: &Message) -> Value {
     let parsed = serde_json::from_str(&message.body).ok().filter(Value::is_object);
     let mut document = parsed.unwrap_or_else(|| serde_json::json!({ "_body": message.body }));
@@ -366,9 +367,9 @@ fn compare(got: &[(String, Message)], count: usize, expected: &str) -> Result<()
     if left.values().all(|left| *left == 0) { Ok(()) } else { wrong }
 }
 
-/// A trace event in few words: the server, `<` where the message came from, and in alphabetical
-/// order `>` where it went (`!` with an error), `map:`, `stream:` and `service:`. Behind `#` stands
-/// how many links it has crossed.
+/// Summarises a trace event: the server, `<` for where the message came from, and in alphabetical
+/// order `>` for where it went (`!` with an error), `map:`, `stream:` and `service:`. `#` is
+/// followed by the number of links that it has crossed.
 fn summary(trace: &Value) -> String {
     let mut words = Vec::new();
     for event in json::select(trace, "events.*") {

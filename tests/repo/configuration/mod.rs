@@ -1,4 +1,4 @@
-//! docs/configuration.md against the parser and the rules of a reload.
+//! Checks docs/configuration.md against the parser and the reload rules.
 //!
 //! Each `##` section of the page is a [`Block`], and each row of its tables a [`Row`]. A default is
 //! compared if it is written as a value, in backticks. The others are prose, mostly because the
@@ -78,7 +78,7 @@ fn load(text: &str) -> Result<Options, Vec<String>> {
             .collect());
     }
     options.apply_defaults();
-    // They tell which keys were written, not what those mean.
+    // These fields record which keys were written, not what the keys mean.
     options.without_effect.clear();
     options.authorization_defined = false;
     Ok(options)
@@ -144,7 +144,7 @@ fn writing_a_default_changes_nothing() {
 fn a_reload_accepts_the_changes_that_the_page_says() {
     check_rows(|row, samples| {
         if row.reload.is_empty() {
-            // A block's section has the answer. `no_tls` only confirms that there is no `tls`.
+            // A block's own section covers its keys. `no_tls` only confirms that there is no `tls`.
             let is_excused = ["block", "refused"].contains(&&*row.kind) || row.key() == "no_tls";
             return require(is_excused, "it does not say");
         }
@@ -175,7 +175,7 @@ fn literals(source: &str) -> Vec<(&str, &str)> {
     candidates.filter(|(word, _)| is_word(word)).collect()
 }
 
-/// A block knows a word if the parser treats it differently from nonsense.
+/// A block knows a word if the parser treats it differently from a made-up word.
 #[test]
 fn every_block_knows_exactly_the_keys_of_its_section() {
     let (rows, samples) = (rows(), Samples::new());

@@ -1,4 +1,4 @@
-//! Answers of the service that let nobody in, each with its reason.
+//! Callout responses that admit no user, each with its reason.
 
 use super::{AUTH, CalloutRequest, Service, now, refused_by};
 use crate::{accepted, login};
@@ -9,14 +9,14 @@ use nkeys::{KeyPair, XKey};
 use support::realm::{Realm, Tenant};
 use support::{Server, Wire};
 
-/// A user as the service of a configured server makes it: of the account APP.
+/// Returns the user claims that the service of a configured server issues, for the account APP.
 fn user_of(requested: &CalloutRequest) -> UserClaims {
     let mut claims = UserClaims::new(&requested.request.user_nkey);
     claims.base.audience = "APP".to_owned();
     claims
 }
 
-/// The reason is in the log, in the event and nowhere else.
+/// Asserts that the reason appears in the log and in the event, and nowhere else.
 fn expect_refusal(server: &Server, events: &mut Wire, user: &mut Wire, reason: &str) {
     refused_by(user);
     let event: serde_json::Value = serde_json::from_slice(&events.message().1).expect("JSON");
@@ -116,7 +116,7 @@ fn each_answer_that_is_not_good_enough_has_its_reason() {
     user.expect_error("maximum account active connections exceeded");
 }
 
-/// Otherwise nobody could log in, and nothing would say why.
+/// Otherwise no user could log in, and nothing would say why.
 #[test]
 fn a_service_that_nobody_can_be_is_told_of_at_the_start() {
     let server = Server::start(&format!(

@@ -1,4 +1,4 @@
-//! What the service of one account can do to the others.
+//! One account's callout service cannot harm other accounts.
 
 use super::{Service, now};
 use crate::login;
@@ -8,7 +8,7 @@ use nkeys::KeyPair;
 use support::realm::{Credentials, Realm, Tenant};
 use support::{Server, Wire};
 
-/// An account with a service of its own, and the user of that.
+/// Returns an account with its own callout service, and the service's user.
 fn tenant(name: &str) -> (Tenant, Credentials) {
     let mut tenant = Tenant::new(name);
     let user = tenant.user();
@@ -34,7 +34,8 @@ fn begin_login(server: &Server, tenant: &Tenant) -> Wire {
     login(server, &format!(r#""jwt":"{jwt}""#))
 }
 
-/// Responses were served in the order of their arrival, so that the logins of others timed out.
+/// Regression test: responses were served in arrival order, so the logins of other accounts timed
+/// out.
 #[test]
 fn a_response_overtakes_the_costly_ones_of_another_account() {
     const LOGINS: usize = 60;

@@ -1,4 +1,4 @@
-//! What becomes of users about whom the service decides, with claims and without.
+//! Users that a callout service authenticates, in operator mode and without it.
 
 use super::{AUTH, CalloutRequest, Service, now, refused_by};
 use crate::{accepted, login};
@@ -18,7 +18,7 @@ struct World {
     app: Tenant,
     server: Server,
     service: Service,
-    /// What users send who have no token of their own.
+    /// The JWT sent by users that have no token of their own.
     sentinel: String,
 }
 
@@ -41,7 +41,7 @@ fn world(edit: impl FnOnce(&mut Tenant, &mut Tenant)) -> World {
 }
 
 impl World {
-    /// Somebody comes with this secret.
+    /// Starts a login with this secret.
     fn login(&self, secret: &str) -> Wire {
         let sentinel = &self.sentinel;
         let members =
@@ -51,7 +51,7 @@ impl World {
         wire
     }
 
-    /// The service puts who asked into TEST.
+    /// The service places the requesting user in TEST.
     fn grant(&mut self, requested: &CalloutRequest) {
         let claims = UserClaims::new(&requested.request.user_nkey);
         let jwt = claims.encode(&self.app.key, now()).expect("claims");
@@ -59,7 +59,7 @@ impl World {
         self.service.respond(requested, &response);
     }
 
-    /// A user of TEST by the service's grace, and its key.
+    /// Returns a user that the service has admitted to TEST, and its key.
     fn user(&mut self) -> (Wire, String) {
         let mut wire = self.login("secret");
         let requested = self.service.next();
@@ -88,7 +88,7 @@ fn claims_name_the_key_that_requests_are_sealed_with() {
     });
     world.service.xkey = Some(key);
     world.user();
-    // A reply in the clear is good enough.
+    // An unencrypted response is accepted.
     let mut wire = world.login("secret");
     let requested = world.service.next();
     assert_eq!(requested.server_xkey.as_deref(), Some(requested.request.server_id.xkey.as_str()));
@@ -173,8 +173,8 @@ fn a_user_of_the_service_who_cannot_sign_is_refused_without_harm() {
     user.accepted(&server);
 }
 
-/// The service used to be asked about anybody who named the account, and could let in whom the
-/// server had refused.
+/// Regression test: the service was asked about any client that named the account, and could admit
+/// clients that the server had refused.
 #[test]
 fn whom_the_server_refuses_the_service_is_not_asked_about() {
     let (revoked, bearer) = (KeyPair::new_user(), |claims: &mut UserClaims| {
@@ -398,8 +398,8 @@ fn the_service_sees_the_signature_of_a_user_with_a_key() {
     assert_eq!(info["permissions"]["publish"]["deny"], denied, "{info}");
 }
 
-/// Whoever had a valid password or token could name a user of the service beside it, and the
-/// service was not asked.
+/// Regression test: a client with a valid password or token could also name one of the service's
+/// own users, and so bypass the service.
 #[test]
 fn naming_a_user_of_the_service_keeps_nobody_from_it() {
     let issuer = KeyPair::new_account();
@@ -422,7 +422,8 @@ fn naming_a_user_of_the_service_keeps_nobody_from_it() {
     }
 }
 
-/// They were closed, since the configuration knows no users of their names.
+/// Regression test: these users were disconnected, because the configuration has no users with
+/// their names.
 #[test]
 fn a_reload_leaves_the_users_of_the_service_alone() {
     let issuer = KeyPair::new_account();
@@ -456,14 +457,14 @@ fn a_reload_leaves_the_users_of_the_service_alone() {
         assert_eq!(wire.sync(), ["-ERR 'Permissions Violation for Publish to \"no\"'"]);
     }
     service.wire.expect_nothing();
-    // Unless their account is gone.
+    // They are disconnected only if their account is removed.
     assert_eq!(server.reload(&config("OTHER {}")), Ok(()));
     for wire in &mut users {
         wire.expect_close();
     }
 }
 
-/// Whoever may answer is looked up when the reply comes, not when the login begins.
+/// The keys that may sign are looked up when the response arrives, not when the login begins.
 #[test]
 fn a_key_that_is_replaced_answers_for_no_login_under_way() {
     let (old, new) = (KeyPair::new_account(), KeyPair::new_account());
@@ -488,7 +489,7 @@ fn a_key_that_is_replaced_answers_for_no_login_under_way() {
     assert_eq!(second.until_pong(), Vec::<String>::new());
 }
 
-/// So nothing is left of an issuer that is replaced in the configuration.
+/// So a replaced issuer in the configuration can never remain partly in effect.
 #[test]
 fn a_reload_does_not_replace_the_service() {
     let (old, new) = (KeyPair::new_account(), KeyPair::new_account());

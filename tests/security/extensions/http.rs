@@ -152,7 +152,7 @@ fn a_request_gets_its_reply_or_the_reason_why_not() {
     );
     assert!(!head.contains("\nSet-Cookie") && head.contains("application/octet-stream"), "{head}");
     assert_eq!(ask(&server, "admin", "POST /req/nobody").0, 503);
-    // She may not subscribe to `_INBOX`, and her request is not sent then.
+    // This user may not subscribe to `_INBOX`, so her request is not sent.
     assert_eq!(ask(&server, "ann", "POST /req/ann.service").0, 403);
     assert_eq!(ask(&server, "ann", "POST /req/other?inbox_prefix=own").0, 403);
     assert_eq!(ask(&server, "ann", "POST /req/ann.nobody?inbox_prefix=own").0, 503);

@@ -63,19 +63,19 @@ fn others_go_on_while_one_waits_and_a_reload_ends_the_wait() {
     let config = |ann| format!("{MONITOR}{}", users("rate_limit { bytes: 200KB }", ann));
     let server = Server::start(&config("rate_limit { bytes: 4 }"));
     let (mut reader, mut ann) = (subscriber(&server, "a"), user(&server, "ann"));
-    // Seven hours of her budget, in a message that is larger than a read and written in an unusual
-    // way.
+    // Seven hours of this user's budget, in a message that is larger than a read and has unusual
+    // formatting.
     ann.send(format!("pub \t a  100000\r\n{}0000\r\n", "x".repeat(99_996)));
     ann.send(numbered("a", 1..3));
     await_delay(&server);
-    // A new connection gains her nothing.
+    // A new connection does not reset the user's budget.
     let mut again = user(&server, "ann");
     again.send(numbered("b", 0..1));
     let mut other = subscriber(&server, "b");
     other.send(numbered("b", 1..1000));
     expect_numbers(&mut other, 1..1000);
     reader.expect_nothing();
-    // What she has sent counts although she leaves.
+    // The data that the user has sent counts even after she disconnects.
     drop(again);
     server.reload(&config("")).expect("a reload");
     expect_numbers(&mut reader, 0..3);

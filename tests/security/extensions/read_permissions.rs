@@ -1,4 +1,4 @@
-//! `read_permissions`. Which request reads what is tested beside the code.
+//! `read_permissions`. Unit tests cover which subjects each request reads.
 
 use crate::extensions::{admin_request, assert_invalid, jetstream, mqtt, mqtt_publish, user};
 use support::{Server, Wire};
@@ -89,7 +89,7 @@ fn the_consumer_of_another_user_delivers_only_what_may_be_read() {
         &consumer(r#""durable_name":"all""#),
     );
     send(&mut ann, "CONSUMER.MSG.NEXT.S.all", "2");
-    // This answer comes after whatever the pull request has got.
+    // This response follows any messages delivered for the pull request.
     allowed(&mut ann, "CONSUMER.INFO.S.all", "");
     admin.send("PUB $JS.API.CONSUMER.MSG.NEXT.S.all _INBOX.admin 1\r\n1\r\n");
     assert_eq!(admin.message().1, b"secret");
@@ -100,7 +100,8 @@ fn the_consumer_of_another_user_delivers_only_what_may_be_read() {
 fn the_server_cannot_be_made_to_send_a_request_for_the_user() {
     let store = tempfile::tempdir().expect("a directory");
     let (_server, mut admin, mut ann) = start(&store, true);
-    // She stores a request where she may read, and asks for it with the API as the reply subject.
+    // The user stores a request where she may read, and fetches it with the API as the reply
+    // subject.
     let copy =
         r#"{"name":"M","sources":[{"name":"S","subject_transforms":[{"src":">","dest":"x.>"}]}]}"#;
     ann.send(format!("PUB s.ann _INBOX.ann {}\r\n{copy}\r\n", copy.len()));
@@ -196,7 +197,7 @@ fn the_copies_that_mqtt_keeps_need_the_right_to_their_topic() {
     );
 }
 
-/// Creates a bucket with the revisions 1 and 3, and a message between them that is none of its
+/// Creates a bucket with the revisions 1 and 3, and a message between them that is not one of its
 /// keys.
 fn add_bucket(admin: &mut Wire) {
     let stream = r#"{"name":"KV_b","subjects":["$KV.b.>","other"],"allow_direct":true}"#;

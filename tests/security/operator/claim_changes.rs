@@ -1,4 +1,4 @@
-//! What becomes of connections while their claims, and those of others, go on.
+//! The effects of changing and expiring claims on connections.
 
 use super::{Credentials, Realm, Tenant, now};
 use jiff::tz::TimeZone;
@@ -22,7 +22,7 @@ fn import(of: &Tenant, export: &Export) -> Import {
     Import { account: of.id(), subject, share, ..Import::default() }
 }
 
-/// From `start` to `end` seconds from now, on the clocks of that place.
+/// Returns the time range from `start` to `end` seconds from now, in that time zone.
 fn range(place: &str, start: i64, end: i64) -> TimeRange {
     let zone = match place {
         "" => TimeZone::system(),
@@ -95,7 +95,7 @@ fn users_are_let_in_from_where_and_when_their_tokens_say() {
         (&[(HOUR, 2 * HOUR), (2 * HOUR, 3 * HOUR)], false),
         (&[(HOUR, 4 * HOUR), (2 * HOUR, 4 * HOUR)], false),
         (&[(HOUR, 4 * HOUR), (2 * HOUR, 3 * HOUR)], false),
-        // They go on over midnight.
+        // These ranges span midnight.
         (&[(-1, 25 * HOUR)], true),
         (&[(-1, -HOUR)], true),
     ] {
@@ -163,7 +163,7 @@ fn a_user_whose_token_has_ended_comes_back_with_another() {
     let mut wire = user.accepted(&server);
     wire.expect_error("User Authentication Expired");
     wire.expect_close();
-    // A token counts to the end of its last second.
+    // A token is valid until the end of its last second.
     wait_until("it counts no more", || (!is_accepted(&user, &server)).then_some(()));
     let mut claims = UserClaims::new(&user.id());
     claims.base.expires = now() + 30;
@@ -474,7 +474,7 @@ fn accounts_that_share_with_each_other_can_change_all_at_once() {
                     "PUB $SYS.REQ.ACCOUNT.{id}.CLAIMS.UPDATE answers.1 {size}\r\n{token}\r\n"
                 ));
             }
-            // Each of them gets the replies to all.
+            // Each admin connection gets the replies to all updates.
             for admin in &mut admins {
                 for _ in 0..COUNT {
                     let (_, body) = admin.wire.message();
@@ -482,7 +482,7 @@ fn accounts_that_share_with_each_other_can_change_all_at_once() {
                 }
             }
         }
-        // Everybody has got what the last one shares.
+        // All other accounts receive the last account's export.
         let (last, others) = wires.split_last_mut().expect("some");
         let id = ids.last().expect("some");
         if share == ExportKind::Stream {
@@ -530,7 +530,7 @@ fn imports_are_there_for_everybody_who_comes_at_once_after_a_start() {
     let publisher = main.user();
     let mut tenants: Vec<&Tenant> = all.iter().collect();
     tenants.push(&main);
-    // All of these claims are verified before the first of them is let in.
+    // All of these claims are verified before the first user is admitted.
     let config = format!("authorization {{ timeout: 30 }}\n{}", realm.memory(&tenants));
     for _ in 0..2 {
         let server = Server::start(&config);
@@ -556,7 +556,8 @@ fn imports_are_there_for_everybody_who_comes_at_once_after_a_start() {
     }
 }
 
-/// The response overtook the reactors, which update the subscriptions of their own connections.
+/// Regression test: the response overtook the reactors, which update the subscriptions of their own
+/// connections.
 #[test]
 #[ignore = "long"]
 fn a_changed_import_is_in_force_when_its_update_is_confirmed() {

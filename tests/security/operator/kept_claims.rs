@@ -1,4 +1,4 @@
-//! What a directory keeps of the claims that are sent to a server.
+//! Which pushed claims a directory resolver stores.
 
 use super::{Realm, Tenant, full, now};
 use nats_base::jwt::Base;
@@ -10,8 +10,8 @@ fn start(realm: &Realm) -> Server {
     Server::start(&format!("{config}{}", realm.preload(&[&realm.system])))
 }
 
-/// The name of the file was the subject of the claims, so that anybody in the system account could
-/// replace the operator's own file, for one.
+/// Regression test: the file name was the claims' subject, so any user of the system account could
+/// overwrite other files, such as the operator's JWT.
 #[test]
 fn claims_about_a_path_write_no_file() {
     let realm = Realm::new();

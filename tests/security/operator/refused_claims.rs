@@ -1,4 +1,4 @@
-//! Claims that an account server brings and this one does not take, each with its reason.
+//! Pushed claims that this server refuses, each with its reason.
 
 use data_encoding::BASE64URL_NOPAD;
 use nats_base::jwt::{ActivationClaims, ExportKind};
@@ -9,7 +9,7 @@ use support::realm::{Admin, Realm, Tenant, now};
 
 const HEADER: &str = r#"{"typ":"JWT","alg":"ed25519-nkey"}"#;
 
-/// A server that takes claims, and one who brings them.
+/// A server that accepts pushed claims, and a client that pushes them.
 struct World {
     realm: Realm,
     tenant: Tenant,
@@ -58,7 +58,7 @@ impl World {
         text.expect("text").to_owned()
     }
 
-    /// The reply to good claims with another member in the particular part.
+    /// Returns the response to valid claims with one field of the `nats` object replaced.
     fn respond_with(&mut self, member: &str, value: Value) -> String {
         let mut claims = self.claims();
         claims["nats"][member] = value;

@@ -1,4 +1,4 @@
-//! Claims that come from a server or a directory, or do not come.
+//! Fetching claims from an account server or a directory, including failures.
 
 use super::{Realm, Tenant, full, now};
 use eventloop::rustls::crypto::aws_lc_rs;
@@ -15,17 +15,18 @@ use std::sync::Arc;
 use support::certificates::Authority;
 use support::{Server, wait_until};
 
-/// What a server of claims has, and what it was asked for.
+/// The claims that an account server has, and the requests that it has received.
 #[derive(Default)]
 struct Known {
-    /// Claims by account; those of no account are the reply to who asks whether anybody is here.
+    /// The claims by account. The entry without an account is the response to the reachability
+    /// check.
     responses: BTreeMap<String, String>,
     requested: Vec<String>,
-    /// Who is kept waiting.
+    /// The connections that are left without a response.
     waiting: Vec<TcpStream>,
 }
 
-/// A server of claims. It does not answer at all for accounts whose claims are `?`.
+/// An account server. It never answers for accounts whose claims are `?`.
 #[derive(Clone)]
 struct Source {
     url: String,
@@ -53,7 +54,7 @@ impl Source {
         source
     }
 
-    /// The same over TLS, for who has a certificate of the authority.
+    /// Starts an account server with TLS, which requires a client certificate from the authority.
     fn start_encrypted(realm: &Realm, tenants: &[&Tenant], authority: &Authority) -> Source {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let port = listener.local_addr().expect("an address").port();
@@ -198,7 +199,7 @@ fn claims_are_fetched_when_a_user_comes_and_not_by_a_reload() {
     a.user().accepted(&server);
     wire.expect_nothing();
     assert_eq!(source.total(), before);
-    // Nobody is there to ask at the next start.
+    // At the next startup, the account server is unreachable.
     let gone = TcpListener::bind("127.0.0.1:0").expect("a port");
     let url = format!("http://{}/A/", gone.local_addr().expect("an address"));
     drop(gone);
@@ -214,7 +215,7 @@ fn a_source_that_hangs_for_one_account_keeps_nobody_else_waiting() {
     let source = Source::start(&realm, &[]);
     let server =
         Server::start(&format!("{}authorization {{ timeout: 30 }}\n", source.config(&realm)));
-    // The server gives up after a while, which a slow machine may not be fast enough for.
+    // The server times out after a while, which a slow machine may reach first.
     wait_until("others come in meanwhile", || {
         let (hung, also_hung, fast, faster) =
             (Tenant::new("H"), Tenant::new("I"), Tenant::new("F"), Tenant::new("G"));
@@ -251,7 +252,7 @@ fn a_source_that_does_not_answer_keeps_nobody_waiting_for_ever() {
     let mut other = a.user().accepted(&server);
     let mut waits = b.user().login(&server);
     wait_until("it is asked", || (source.requested(&b.id()) > 0).then_some(()));
-    // Connections that are there notice nothing of it.
+    // Existing connections are not affected.
     other.expect_nothing();
     waits.expect_error("Authorization Violation");
     waits.expect_close();
@@ -449,7 +450,7 @@ fn accounts_are_deleted_from_directories_of_both_kinds() {
             (text.to_owned(), list.contains(&a.id()))
         };
         assert_eq!(delete(&realm.operator, &[]), ("deleted 0 accounts".to_owned(), true));
-        // Who is not there any more counts as deleted.
+        // An account that is already gone counts as deleted.
         for _ in 0..2 {
             assert_eq!(delete(&signer, &[a.id()]), ("deleted 1 accounts".to_owned(), false));
         }

@@ -1,4 +1,4 @@
-//! What an operator's configuration must be, at the start and at a reload.
+//! Requirements on the configuration in operator mode, at startup and on reload.
 
 use super::{Realm, Tenant, now};
 use nats_base::jwt::account::Scope;
@@ -6,7 +6,7 @@ use nats_base::jwt::{UserClaims, UserPermissions};
 use nkeys::KeyPair;
 use support::Server;
 
-/// The start with this configuration fails, and says so.
+/// Asserts that startup with this configuration fails with this text.
 fn fails(config: &str, text: &str) {
     let config = format!("port: -1\n{config}\n");
     let (code, output) = Server::launch(Some(&config), &[]).wait_for_exit();
@@ -45,7 +45,8 @@ fn operators_go_with_nothing_that_is_configured_directly() {
     ] {
         fails(&format!("{good}{more}"), text);
     }
-    // Without a resolver the one that the operator names is asked, and this one names none.
+    // Without a configured resolver, the operator's account server is used, and this operator names
+    // none.
     fails(&realm.head(), "could not fetch <\"/accounts/\">");
 }
 
@@ -155,7 +156,7 @@ fn a_sentinel_must_need_no_signature() {
     let bearer = a.user_with(|claims| claims.user.bearer_token = true);
     let wire = crate::accepted(&Server::start(&with(&bearer.jwt)), r#""protocol":1"#);
     assert_eq!(wire.info["remote_account"], a.id());
-    // The scope of its signing key says so, too.
+    // The scope of its signing key can also make it a bearer token.
     let mut claims = UserClaims::default();
     claims.base.subject = KeyPair::new_user().public_key();
     claims.issuer_account = a.id();

@@ -1,4 +1,4 @@
-//! What is looked at when a user comes with a token, and in which order.
+//! The checks of a user's token at login, and their order.
 
 use nats_base::jwt::account::Scope;
 use nats_base::jwt::user::TimeRange;
@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use support::Server;
 use support::realm::{Credentials, Realm, Tenant, now};
 
-/// A token has each fault of this table from one line on; it is refused for the first one.
+/// Each token has all faults of this table from one row on, and is refused for the first of them.
 #[test]
 fn a_token_with_several_faults_is_refused_for_the_first() {
     let (realm, mut a, stranger) = (Realm::new(), Tenant::new("A"), KeyPair::new_account());
@@ -92,7 +92,7 @@ fn users_of_a_scoped_key_bring_nothing_of_their_own() {
     server.wait_for_log("has JetStream denied on pub: [$JS.API.>] sub: []");
 }
 
-/// Nobody would look for them before a user complains.
+/// Otherwise the operator would not notice them until a user complains.
 #[test]
 fn preloaded_claims_that_cannot_be_used_are_told_of_at_the_start_and_by_reloads() {
     let (realm, mut late, mut later) = (Realm::new(), Tenant::new("late"), Tenant::new("later"));
@@ -106,7 +106,7 @@ fn preloaded_claims_that_cannot_be_used_are_told_of_at_the_start_and_by_reloads(
     server.wait_for_log(&format!("Account [{}] has validation issues:", later.id()));
 }
 
-/// The template of a scoped key may demand what a token may.
+/// The template of a scoped key may impose the same restrictions as a token.
 #[test]
 fn a_scoped_key_may_want_its_users_to_come_through_a_trusted_proxy() {
     let (realm, mut a) = (Realm::new(), Tenant::new("A"));

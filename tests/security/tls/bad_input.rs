@@ -1,4 +1,4 @@
-//! Peers that break the protocol, at every point of it; others must not notice.
+//! Peers that violate the TLS protocol at every stage. Other clients must not be affected.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -44,7 +44,7 @@ fn greeted(server: &Server) -> TcpStream {
     stream
 }
 
-/// The bytes a client begins with.
+/// Returns the bytes of a ClientHello.
 fn hello(authority: &Authority) -> Vec<u8> {
     let mut session = Setup::new(authority).session();
     let mut bytes = Vec::new();
@@ -68,7 +68,7 @@ fn what_is_no_tls_is_a_probe_and_not_an_error() {
     let lines = wait_for_lines(&server, 3, |l| l.contains(text) && l.contains("[DBG]"));
     assert!(!lines.iter().any(|l| l.contains("[ERR]")), "{lines:?}");
     witness.sync();
-    // They have been idle no longer than they lived.
+    // Their idle time does not exceed their lifetime.
     let closed = server.monitor("/connz?state=closed");
     for connection in closed["connections"].as_array().unwrap() {
         let text = |key: &str| connection[key].as_str().unwrap().to_owned();
@@ -83,12 +83,12 @@ fn a_broken_handshake_is_an_error() {
     let server = start(&authority, "");
     let mut witness = Secure::client(server.address(), &Setup::new(&authority));
     let good = hello(&authority);
-    // A record of the right kind whose content is none.
+    // A record of the right type with invalid content.
     let mut nonsense = good.clone();
     for byte in &mut nonsense[5..] {
         *byte = 0xaa;
     }
-    // A hello, and then bytes that are no record.
+    // A ClientHello, followed by bytes that are not a record.
     let mut follows = good.clone();
     follows.extend_from_slice(b"GET / HTTP/1.1\r\n\r\n");
     // A record longer than records may be.
@@ -104,14 +104,14 @@ fn a_broken_handshake_is_an_error() {
     witness.sync();
 }
 
-/// Versions, suites and extensions that nobody has heard of, one byte after the other.
+/// Changes one byte at a time, which produces unknown versions, suites and extensions.
 #[test]
 fn a_hello_with_any_field_changed_disturbs_nobody() {
     let authority = Authority::new();
     let server = start(&authority, "");
     let mut witness = Secure::client(server.address(), &Setup::new(&authority));
     let good = hello(&authority);
-    // Behind the record's head.
+    // Start after the record's header.
     for at in (5..good.len()).step_by(good.len() / 50 + 1) {
         let mut changed = good.clone();
         changed[at] ^= 0xff;
@@ -136,14 +136,15 @@ fn a_peer_that_leaves_in_the_handshake_is_reported() {
     wait_for_failures(&server, 2);
 }
 
-/// The line named neither end of the connection, where the Go server names both.
+/// Regression test: the log line named neither end of the connection, whereas the Go server names
+/// both.
 #[test]
 fn a_peer_that_breaks_off_in_the_handshake_is_reported_with_both_ends() {
     let authority = Authority::new();
     let server = start(&authority, "");
     let stream = open(server.address());
     let (local, peer) = (stream.peer_addr().unwrap(), stream.local_addr().unwrap());
-    // What came and was not read makes the system reset the connection instead of ending it.
+    // Unread input makes the kernel reset the connection instead of closing it normally.
     support::uninterrupted(|| stream.peek(&mut [0])).unwrap();
     drop(stream);
     server.wait_for_log(&format!(
@@ -151,12 +152,13 @@ fn a_peer_that_breaks_off_in_the_handshake_is_reported_with_both_ends() {
     ));
 }
 
-/// A probe that resets its connection was logged as a failed handshake that had not begun.
+/// Regression test: a probe that reset its connection was logged as a failed handshake, although
+/// none had begun.
 #[test]
 fn who_is_gone_before_info_has_not_failed_a_handshake() {
     let authority = Authority::new();
     let server = start(&authority, "");
-    // The connection is over before the server gets to see it.
+    // The connection is closed before the server accepts it.
     server.signal("STOP");
     let probe = socket2::Socket::from(open(server.address()));
     let peer = probe.local_addr().unwrap().as_socket().unwrap();
@@ -199,7 +201,8 @@ fn a_handshake_that_stalls_ends_with_its_timeout() {
     let server = start(&authority, "timeout: 1");
     let mut witness = Secure::client(server.address(), &Setup::new(&authority));
     let good = hello(&authority);
-    // Nothing at all, half a hello, and a whole one without what should follow.
+    // Send nothing, half a ClientHello, and a whole ClientHello without the messages that should
+    // follow.
     for part in [0, good.len() / 2, good.len()] {
         let mut stream = greeted(&server);
         stream.write_all(&good[..part]).unwrap();
@@ -269,7 +272,7 @@ fn a_record_that_was_changed_ends_the_connection_and_nothing_of_it_is_executed()
     bad.stream.sock.write_all(&bytes).unwrap();
     wait_for_reason(&server, "Read Error");
     witness.sync();
-    // What precedes a broken record counts.
+    // Commands before a broken record are executed.
     let mut bad = Secure::client(server.address(), &Setup::new(&authority));
     bad.stream.conn.writer().write_all(b"PUB foo 2\r\nok\r\n").unwrap();
     let mut bytes = Vec::new();
@@ -295,7 +298,7 @@ fn a_stream_cut_in_a_record_is_an_end() {
     polite.stream.conn.send_close_notify();
     polite.stream.flush().unwrap();
     let mut rest = Vec::new();
-    // The server says goodbye too.
+    // The server closes its side of the TLS session cleanly too.
     polite.stream.read_to_end(&mut rest).unwrap();
 }
 

@@ -73,7 +73,7 @@ fn a_certificate_of_a_stranger_is_refused_and_named_in_the_log() {
     assert!(line.contains("[ERR]"), "{line}");
 }
 
-/// Clients tell their users what the alert says.
+/// Client libraries show the alert to their users.
 #[test]
 fn clients_are_told_what_is_wrong_with_their_certificate() {
     let authority = Authority::named("one name");
@@ -97,7 +97,7 @@ fn clients_are_told_what_is_wrong_with_their_certificate() {
     server.wait_for_log("x509: certificate specifies an incompatible key usage (CN=localhost");
 }
 
-/// `openssl req -x509` makes certificates of authorities, which clients then present.
+/// `openssl req -x509` creates CA certificates, which clients then present.
 #[test]
 fn a_certificate_that_is_itself_trusted_is_accepted() {
     let (authority, own) = (Authority::new(), Authority::new());
@@ -200,14 +200,15 @@ fn resumed_sessions_keep_the_clients_identity() {
     assert_eq!(kinds[1], Some(HandshakeKind::Resumed));
 }
 
-/// Whoever had a ticket needed no good certificate any more, and got a new ticket each time.
+/// Regression test: a client with a ticket no longer needed a valid certificate, and got a new
+/// ticket each time.
 #[test]
 #[ignore = "long"]
 fn sessions_are_not_resumed_when_the_certificate_has_expired() {
     let authority = Authority::new();
     let server = start(&authority, "verify: true", "");
     for version in [&TLS12, &TLS13] {
-        // A machine that is busy may take longer than the certificate is good.
+        // On a busy machine, the certificate may expire before the client connects.
         let config = wait_until("a client is let in", || {
             let end = SystemTime::now() + Duration::from_secs(2);
             let brief = authority.issue(|params| params.not_after = end.into());
@@ -231,7 +232,7 @@ fn sessions_are_not_resumed_when_the_certificate_has_expired() {
     server.wait_for_log("x509: certificate has expired or is not yet valid");
 }
 
-/// 30 authorities of one name, made by the client, kept a reactor busy for 80 ms.
+/// Regression test: 30 CAs with one name, made by the client, kept a reactor busy for 80 ms.
 #[test]
 fn a_client_with_too_many_authorities_of_one_name_is_refused_at_once() {
     let authority = Authority::named("X");
@@ -246,7 +247,7 @@ fn a_client_with_too_many_authorities_of_one_name_is_refused_at_once() {
     assert!(line.contains(" (CN=jim,O=Sawmill SHA-256: "), "{line}");
 }
 
-/// Instead of an authority, the file may list the clients that may come.
+/// Instead of a CA, the file may list the certificates of the allowed clients.
 #[test]
 fn an_ordinary_certificate_in_the_file_of_authorities_is_accepted() {
     let (authority, unknown) = (Authority::new(), Authority::new());
@@ -290,7 +291,7 @@ fn a_certificate_names_the_user() {
     assert_eq!(outcome(&authority.client("joe"), ""), Err(refused.clone()));
     server.wait_for_log("User in cert [\"CN=joe,O=Sawmill\"], not found");
     assert!(Secure::try_client(server.address(), &Setup::new(&authority), "").is_err());
-    // Of several names the first that a user has counts, and the subject is the last of them.
+    // Of several names, the first that matches a user is used. The subject is tried last.
     let unknown = || rcgen::SanType::DnsName("x.example".try_into().unwrap());
     let second = authority.issue(|params| {
         let known = rcgen::SanType::DnsName("d.example".try_into().unwrap());
@@ -310,7 +311,7 @@ fn a_certificate_names_the_user() {
     jim.sync();
     let elsewhere = with_name(rcgen::SanType::Rfc822Name("w@example".try_into().unwrap()));
     assert_eq!(outcome(&elsewhere, ""), Err(refused.clone()));
-    // A password that the user has is still asked for; a name that is sent is not looked at.
+    // The user's password is still required, and a user name in CONNECT is ignored.
     assert_eq!(outcome(&dns, ""), Err(refused));
     assert_eq!(outcome(&dns, "\"user\":\"other\",\"pass\":\"secret\""), Ok(()));
 }

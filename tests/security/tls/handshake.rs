@@ -73,7 +73,7 @@ fn only_configured_curves_are_agreed_on() {
     Secure::client(server.address(), &setup).sync();
     setup.groups = Some(vec![kx_group::X25519]);
     assert!(Secure::try_connect(server.address(), &setup).is_err());
-    // Curves of all names are there, also the one that few ask for.
+    // Every named curve is supported, including the rarely used one.
     let server = start(&authority, "curve_preferences: [CurveP521]");
     for version in [&TLS12, &TLS13] {
         let mut setup = Setup::new(&authority);
@@ -82,7 +82,8 @@ fn only_configured_curves_are_agreed_on() {
         setup.groups = Some(vec![kx_group::X25519, &Secp521r1]);
         Secure::client(server.address(), &setup).sync();
     }
-    // The hybrids that the Go server prefers are there by default, and can be named.
+    // The hybrid groups that the Go server prefers are enabled by default, and can be configured by
+    // name.
     let server = start(&authority, "");
     let hybrids: [&'static dyn SupportedKxGroup; 3] =
         [kx_group::X25519MLKEM768, &Secp384r1MlKem1024, kx_group::SECP256R1MLKEM768];
@@ -112,7 +113,7 @@ fn a_client_gets_the_certificate_of_the_name_it_asks_for() {
         setup.name = name;
         Secure::client(server.address(), &setup).sync();
     }
-    // Any other name gets the first one, which is not this client's.
+    // Any other name gets the first certificate, which is not valid for this client's name.
     let mut setup = Setup::new(&authority);
     setup.name = "c.example";
     assert!(Secure::try_connect(server.address(), &setup).is_err());
@@ -135,7 +136,7 @@ fn no_more_handshakes_begin_in_a_second_than_allowed() {
     let mut refused = Vec::new();
     let mut plain: Vec<_> = (0..40).map(|_| server.connect()).collect();
     for wire in &mut plain {
-        // A connection that may go on gets nothing more until it begins its handshake.
+        // An admitted connection receives nothing more until it begins its handshake.
         wire.stream.set_nonblocking(true).unwrap();
     }
     server.wait_for_log("connections due to TLS rate limiting");

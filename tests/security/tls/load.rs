@@ -142,7 +142,7 @@ fn a_reader_that_stops_is_a_slow_consumer_over_tls_too() {
         let varz = server.monitor("/varz");
         (varz["slow_consumers"] == 1).then_some(())
     });
-    // It reads nothing all the while, which does not keep its connection.
+    // The client reads nothing the whole time, and is disconnected nevertheless.
     server.wait_for_monitor("/connz", |v| v["num_connections"] == 1);
     publisher.sync();
     drop(slow);
@@ -176,7 +176,7 @@ fn certificates_are_replaced_under_live_clients() {
     let mut live = Secure::client(address, &old);
     live.send("SUB foo 1\r\n");
     live.sync();
-    // A handshake that has begun ends with what it began with.
+    // A handshake in progress completes with the certificate that it started with.
     let mut begun = support::tls_wire::open(address);
     support::tls_wire::plain_line(&mut begun);
     let replacement = tls_options(&after.server("localhost"));
@@ -193,7 +193,7 @@ fn certificates_are_replaced_under_live_clients() {
         live.expect("MSG foo 1 2\r\nhi\r\n");
     }
     live.sync();
-    // Without TLS new clients are plain ones, and the others stay encrypted.
+    // With TLS switched off, new clients are plaintext, and existing clients stay encrypted.
     server.connections().replace_tls(None);
     let plain = support::Wire::open(address);
     assert!(plain.info.get("tls_required").is_none());

@@ -324,7 +324,8 @@ fn an_https_resolver_is_verified_like_a_link() {
     }
 }
 
-/// The addresses of all gateways were verified against the first gateway's host name.
+/// Regression test: the addresses of all gateways were verified against the first gateway's host
+/// name.
 #[test]
 fn a_gateway_is_verified_against_its_own_host_name() {
     let ours = Authority::new();
@@ -341,7 +342,7 @@ fn a_gateway_is_verified_against_its_own_host_name() {
     assert!(is_accepted_as_server(&listener, &presenting(&[&peer().signed_by(&root)]), &TLS13));
 }
 
-/// A leafnode always showed the first of its `certs`.
+/// Regression test: a leafnode always presented the first of its `certs`.
 #[test]
 fn the_dialing_side_shows_the_certificate_of_the_requested_authority() {
     let ours = Authority::new();

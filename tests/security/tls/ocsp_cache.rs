@@ -1,4 +1,4 @@
-//! What is kept of the status of clients' certificates (`ocsp_cache`).
+//! The cache of the status of clients' certificates (`ocsp_cache`).
 
 use crate::tls::ocsp_peer::Realm;
 use serde_json::{Value, json};
@@ -120,7 +120,7 @@ fn what_does_not_hold_any_more_is_asked_for_again() {
         realm.responder.holds(-60, Some(2));
         assert!(realm.outcome(&server, &client).is_err());
         assert_eq!(numbers(&server)["cached_revoked_responses"], 1);
-        // The next one cannot be had.
+        // The next response cannot be fetched.
         realm.responder.responses(Manner::Http(500));
         let numbers = wait_until("the response to expire", || {
             assert!(realm.outcome(&server, &client).is_err());

@@ -1,4 +1,4 @@
-//! Clients whose certificates' status is asked for (`ocsp_peer`).
+//! OCSP checks of clients' certificates (`ocsp_peer`).
 
 use eventloop::rustls::version::{TLS12, TLS13};
 use rcgen::{DnType, ExtendedKeyUsagePurpose};
@@ -21,7 +21,7 @@ impl Realm {
         Realm { authority, responder }
     }
 
-    /// The configuration of a server that checks its clients so.
+    /// Returns the configuration of a server that checks its clients with these settings.
     pub fn config(&self, peer: &str, rest: &str) -> String {
         let (files, ca) = (self.authority.server_config(), self.authority.ca_config());
         format!(
@@ -45,7 +45,7 @@ impl Realm {
         Setup::new(&self.authority).with_certificate(pair)
     }
 
-    /// Connects; what the client hears if it is refused.
+    /// Connects, and returns the client's error if it is refused.
     pub fn outcome(&self, server: &Server, pair: &Pair) -> Result<(), String> {
         let client = Secure::try_client(server.address(), &self.setup(pair), "");
         client.map(|_| ()).map_err(|e| e.to_string())
@@ -160,7 +160,7 @@ fn an_unreachable_responder_lets_in_whoever_was_never_revoked() {
         "Failed to obtain OCSP CA response for [CN=new,O=Tugboats] but AllowWhenCAUnreachable set; \
          no cached revocation so allowing",
     );
-    // What is known of it does not hold any more, but it was revoked.
+    // The cached response has expired, but it was a revocation.
     let refusal = "AllowWhenCAUnreachable set; cached revocation exists so rejecting";
     support::wait_until("the revocation to be out of date", || {
         assert!(is_refused(realm.outcome(&server, &revoked)));
@@ -259,7 +259,7 @@ fn a_response_without_an_end_holds_as_long_as_configured() {
         for _ in 0..2 {
             assert_eq!(realm.outcome(&server, &client).is_ok(), admitted, "{ttl}");
         }
-        // What holds is kept, what does not is asked for again.
+        // A valid response is cached, and an expired one is fetched again.
         assert_eq!(realm.responder.requested().len() - before, if admitted { 1 } else { 2 });
     }
 }
@@ -273,7 +273,7 @@ fn a_responder_that_is_silent_keeps_nobody_else_waiting() {
     let plain = realm.authority.client("plain");
     realm.responder.responses(Manner::Silent);
     std::thread::scope(|scope| {
-        // More than there are reactors, and than a few threads.
+        // Use more connections than there are reactors, and than a small thread pool would have.
         let held: Vec<_> =
             (0..16).map(|_| scope.spawn(|| realm.outcome(&server, &waiting))).collect();
         support::wait_until("all ask", || (realm.responder.requested().len() == 16).then_some(()));
@@ -287,7 +287,8 @@ fn a_responder_that_is_silent_keeps_nobody_else_waiting() {
     });
 }
 
-/// 200 connections with one certificate took all the threads on which handshakes wait.
+/// Regression test: 200 connections with one certificate took all the threads on which handshakes
+/// wait.
 #[test]
 #[ignore = "long"]
 fn a_silent_responder_keeps_out_nobody_elses_clients() {
@@ -344,7 +345,7 @@ fn sessions_are_not_resumed_past_the_check() {
     realm.responder.knows(&pair.serial(), Known::Revoked);
     let mut again = Secure::connect_with(server.address(), &config);
     assert!(again.try_greet("").is_err());
-    // Who is in stays in.
+    // Connected clients stay connected.
     first.sync();
 }
 

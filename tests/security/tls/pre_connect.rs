@@ -50,11 +50,11 @@ fn handshake_first_falls_back_to_info_after_the_delay() {
     let authority = Authority::new();
     let server = start(&authority, "handshake_first: 100ms", "");
     server.wait_for_log("TLS required for client connections");
-    // A client that waits for INFO gets it and then encrypts.
+    // A client that waits for INFO gets it, and then starts TLS.
     let mut client = Secure::client(server.address(), &Setup::new(&authority));
     assert_eq!(client.info["tls_required"], true);
     client.sync();
-    // One that begins at once gets it encrypted.
+    // A client that starts TLS at once gets INFO encrypted.
     let mut client = Secure::upgrade(open(server.address()), &Setup::new(&authority)).unwrap();
     assert_eq!(info_of(&client.line())["tls_required"], true);
     client.try_greet("").unwrap();
@@ -73,7 +73,7 @@ fn the_fallback_serves_plain_clients_where_they_are_allowed() {
     let mut late = Secure::client(server.address(), &Setup::new(&authority));
     late.sync();
     let mut first = Secure::upgrade(open(server.address()), &Setup::new(&authority)).unwrap();
-    // Whoever begins with the handshake is told that it is required.
+    // A client that starts with the handshake is told that TLS is required.
     assert_eq!(info_of(&first.line())["tls_required"], true);
     first.try_greet("").unwrap();
 }
@@ -86,7 +86,7 @@ fn a_notice_says_whether_tls_is_required() {
     for (tls, others, word) in [
         ("", "", "required"),
         ("", allowed, "available"),
-        // Nobody but who begins with the handshake gets in.
+        // Only clients that start with the handshake are admitted.
         ("handshake_first: true", allowed, "required"),
         ("handshake_first: 25ms", allowed, "available"),
     ] {
@@ -123,7 +123,8 @@ fn a_silent_client_is_served_in_the_clear_after_the_timeout_where_allowed() {
         "allow_non_tls: true\nauthorization { timeout: 0.1, token: x }",
     );
     let mut silent = server.connect();
-    // The authentication timer starts when the choice is made; it shows that it was.
+    // The authentication timer starts when the server has chosen between TLS and plaintext, so its
+    // expiry shows that the choice was made.
     silent.expect_error("Authentication Timeout");
 }
 
@@ -188,7 +189,7 @@ fn a_handshake_first_client_behind_a_proxy_sees_its_own_address() {
     let info = info_of(&client.line());
     assert_eq!(info["client_ip"], "203.0.113.7");
     client.try_greet("").unwrap();
-    // Who comes without a header may begin with the handshake as well.
+    // A client without a PROXY header may also start with the handshake.
     let mut direct = Secure::upgrade(open(server.address()), &Setup::new(&authority)).unwrap();
     assert_eq!(info_of(&direct.line())["tls_required"], true);
     direct.try_greet("").unwrap();
@@ -205,7 +206,7 @@ fn commands_before_the_handshake_are_not_executed() {
     server
         .wait_for_log("TLS handshake error: tls: first record does not look like a TLS handshake");
     server.wait_for_log("Client connection closed: TLS Handshake Failure");
-    // An alert may come, but nothing of the protocol.
+    // An alert may arrive, but no NATS protocol data.
     let mut rest = Vec::new();
     let _ = plain.stream.read_to_end(&mut rest);
     assert!(!rest.windows(4).any(|w| w == b"PONG" || w == b"-ERR"), "{rest:?}");
@@ -226,7 +227,7 @@ fn a_connection_too_many_is_refused_in_the_clear() {
 fn authentication_has_its_time_after_the_handshake() {
     let authority = Authority::new();
     let server = start(&authority, "timeout: 20", "authorization { token: t, timeout: 1 }");
-    // Slower than an authentication may be: it is a handshake still.
+    // Take longer than the authentication timeout, which does not apply during the handshake.
     let mut plain = open(server.address());
     assert_eq!(info_of(&plain_line(&mut plain))["auth_required"], true);
     let mut fast = Secure::connect(server.address(), &Setup::new(&authority));

@@ -59,7 +59,7 @@ fn files_that_changed_on_disk_are_read_again_without_a_reload() {
     let (cert, _) = one.write("server", &renewed);
     server.wait_for_log("Reloaded: certificates have changed");
     Secure::client(server.address(), &Setup::new(&two)).sync();
-    // What cannot be used changes nothing.
+    // An unusable file changes nothing.
     std::fs::write(cert, "nonsense").expect("written");
     server.wait_for_log("Certificates have changed but cannot be used, the old ones stay: ");
     assert!(server.reload(&config).is_err());

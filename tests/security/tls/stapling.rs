@@ -1,4 +1,4 @@
-//! The status of the server's certificate, handed out with it (`ocsp`).
+//! OCSP stapling of the server's certificate (`ocsp`).
 
 use crate::tls::ocsp_peer::Realm;
 use eventloop::rustls::client::WebPkiServerVerifier;
@@ -20,7 +20,7 @@ use support::responder::{Known, Manner, Responder, Signer};
 use support::tls_wire::{Secure, Setup};
 use support::{Server, wait_until};
 
-/// Verifies a server as always, and keeps the status that came with its certificate.
+/// Verifies a server normally, and records the status that was stapled to its certificate.
 #[derive(Debug)]
 struct Keeping {
     inner: Arc<WebPkiServerVerifier>,
@@ -89,7 +89,7 @@ impl Stapled {
         format!("debug: true\ntls {{ cert_file: {cert:?}, key_file: {key:?}, {ca} }}\n{rest}")
     }
 
-    /// The status that a client gets: none, or what it is.
+    /// Returns the stapled status that a client gets, if any.
     fn status(&self, server: &Server) -> Option<Status> {
         let status = status(server, &self.realm.authority, &self.pair, None);
         status.expect("the client is let in")
@@ -200,7 +200,7 @@ fn a_revoked_certificate_keeps_the_server_from_starting_where_that_is_asked_for(
                     Known::Revoked => Status::Revoked,
                     _ => Status::Unknown,
                 };
-                // The client may judge for itself.
+                // The decision is left to the client.
                 let stapled_at_all = must_staple && options != "ocsp: false";
                 assert_eq!(stapled.status(&server), stapled_at_all.then_some(want));
                 continue;
@@ -234,7 +234,7 @@ fn a_certificate_that_is_revoked_later_stops_the_server_where_that_is_asked_for(
         if stops {
             assert_eq!(server.wait_for_exit().0, Some(0));
         } else {
-            // Clients go on hearing of it.
+            // Clients continue to receive the status.
             let requested = stapled.realm.responder.requested().len();
             wait_until("it asks again", || {
                 (stapled.realm.responder.requested().len() > requested).then_some(())
@@ -258,9 +258,9 @@ fn a_status_is_renewed_before_it_ends() {
     let line = server.wait_for_log(&format!("Bad OCSP status update for certificate '{cert}': "));
     assert!(line.contains("exhausted ocsp servers: "), "{line}");
     assert!(line.contains("non-ok http status on POST request (reqlen="), "{line}");
-    // Two minutes lie between attempts when it does not hold any more.
+    // Once the status has expired, attempts are two minutes apart.
     server.wait_for_log("trying again in 2m0s");
-    // Clients get in without one, and make the server ask again soon.
+    // Clients are admitted without a status, and make the server retry soon.
     assert_eq!(stapled.status(&server), None);
     stapled.realm.responder.holds(-60, Some(3600));
     stapled.realm.responder.responses(Manner::Proper);
@@ -282,7 +282,7 @@ fn the_status_is_stored_and_found_again() {
     assert_eq!(std::fs::read_dir(store.path().join("ocsp")).unwrap().count(), 1);
     stapled.realm.responder.responses(Manner::Http(503));
     assert_eq!(stapled.status(&Server::start(&config)), Some(Status::Good));
-    // What is in the file is looked at as closely as what a responder says.
+    // The stored status is verified as strictly as a responder's.
     std::fs::write(&file, "nonsense").unwrap();
     let output = stapled.failure(&format!("store_dir: {:?}", store.path()));
     let cert = stapled.cert.display();
@@ -296,7 +296,7 @@ fn the_status_is_stored_and_found_again() {
 fn without_a_status_at_the_start_there_is_no_server() {
     let stapled = Stapled::with(true, false);
     assert!(stapled.failure("").contains("': no available ocsp servers"));
-    // Another responder than the one in the certificate, which names none.
+    // Configure a responder, because the certificate names none.
     let url = stapled.realm.responder.url();
     let server =
         Server::start(&stapled.config(&format!("ocsp {{ mode: always, url: \"{url}/\" }}")));
@@ -352,7 +352,7 @@ fn the_issuer_may_stand_behind_the_certificate() {
     let server = Server::start(&tls(""));
     server.wait_for_log("OCSP Stapling enabled for Client connections");
     Secure::client(server.address(), &Setup::new(&realm.authority)).sync();
-    // Alone, it needs an authority that has issued it.
+    // Without its issuer in the chain, the certificate needs the issuer among the CAs.
     let (cert, key) = realm.authority.write("alone", &leaf);
     let failure = |ca: &str| {
         let tls = format!("tls {{ cert_file: {cert:?}, key_file: {key:?}, {ca} }}");
@@ -395,13 +395,14 @@ fn a_certificate_that_is_rotated_brings_its_own_status() {
     assert_eq!(stapled.status(&server), Some(Status::Good));
     rotate(&mut stapled, false, true);
     assert_eq!(stapled.status(&server), None);
-    // One without a responder is used all the same, since there is no way back.
+    // A certificate without a responder is used nevertheless, because the rotation cannot be
+    // undone.
     rotate(&mut stapled, true, false);
     server.wait_for_log("Can't restart OCSP features: bad OCSP status update for certificate at '");
     assert_eq!(stapled.status(&server), None);
 }
 
-/// It used to stop every login once the status did not hold any more.
+/// Regression test: a silent responder blocked every login once the status had expired.
 #[test]
 #[ignore = "long"]
 fn a_silent_responder_keeps_nobody_waiting() {
@@ -409,7 +410,7 @@ fn a_silent_responder_keeps_nobody_waiting() {
     stapled.realm.responder.holds(-60, Some(2));
     let server = Server::start(&stapled.config(""));
     stapled.realm.responder.responses(Manner::Silent);
-    // The thread that renews asks, and the status ends while it waits.
+    // The refresh thread sends a request, and the status expires while the thread waits.
     wait_until("it asks", || (stapled.realm.responder.requested().len() == 2).then_some(()));
     wait_until("the status ends", || stapled.status(&server).is_none().then_some(()));
     stapled.realm.responder.holds(-60, Some(3600));

@@ -1,4 +1,4 @@
-//! Starts that fail, and what is said at those that do not.
+//! TLS errors and warnings at startup.
 
 use support::Server;
 use support::certificates::Authority;

@@ -42,7 +42,7 @@ pub struct Authority {
     pub dir: tempfile::TempDir,
 }
 
-/// Makes a certificate one whose status a responder knows.
+/// Adds the URL of an OCSP responder to a certificate.
 pub fn with_responder(params: &mut CertificateParams, url: &str) {
     let address = [&[0x86, u8::try_from(url.len()).unwrap()], url.as_bytes()].concat();
     let method = [6, 8, 0x2b, 6, 1, 5, 5, 7, 0x30, 1];
@@ -53,7 +53,7 @@ pub fn with_responder(params: &mut CertificateParams, url: &str) {
     params.custom_extensions.push(CustomExtension::from_oid_content(&oid, content));
 }
 
-/// Makes a certificate one that is to be used with its status.
+/// Marks a certificate as must-staple.
 pub fn with_must_staple(params: &mut CertificateParams) {
     let oid = [1, 3, 6, 1, 5, 5, 7, 1, 24];
     let extension = CustomExtension::from_oid_content(&oid, vec![0x30, 3, 2, 1, 5]);
@@ -67,7 +67,7 @@ impl Default for Authority {
 }
 
 impl Authority {
-    /// An authority whose own certificate this one has issued.
+    /// Returns an intermediate authority whose certificate this authority has issued.
     pub fn below(&self, edit: impl FnOnce(&mut CertificateParams)) -> Authority {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -92,7 +92,7 @@ impl Authority {
     }
 
     pub fn new() -> Authority {
-        // Authorities of one name would be taken for each other.
+        // Authorities with the same name would be confused with each other.
         static MADE: AtomicU32 = AtomicU32::new(0);
         Authority::named(&format!("test authority {}", MADE.fetch_add(1, Ordering::Relaxed)))
     }
@@ -154,7 +154,7 @@ impl Authority {
         format!("cert_file: {cert:?}, key_file: {key:?}")
     }
 
-    /// The member that names the authority's file.
+    /// Returns the `ca_file` setting for this authority.
     pub fn ca_config(&self) -> String {
         format!("ca_file: {:?}", self.dir.path().join("ca.pem"))
     }

@@ -1,4 +1,4 @@
-//! The real server binary on an ephemeral port, and a client that speaks bytes.
+//! Runs the real server binary on an ephemeral port, and provides a byte-level client.
 //!
 //! Everything waits for a condition with a deadline; nothing sleeps for a fixed time.
 
@@ -19,8 +19,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// The server under test; another one, to see whether it passes the same tests, if
-/// `NATS_SERVER_BIN` names its binary.
+/// Returns the binary of the server under test. `NATS_SERVER_BIN` can name another server, to see
+/// whether it passes the same tests.
 pub fn binary() -> std::ffi::OsString {
     std::env::var_os("NATS_SERVER_BIN").unwrap_or_else(|| {
         // Cargo puts tests into `deps`, and the binaries that they need beside that directory.
@@ -36,7 +36,7 @@ pub fn is_fault(line: &str) -> bool {
     const LINKS: [&str; 4] = ["rid:", "gid:", "lid:", "lid_ws:"];
     const PARSE_ERRORS: [&str; 7] = [
         "parser ERROR",
-        // Without the colon, it is the reason for closing after any `-ERR` of the peer.
+        // Without the colon, this text is the close reason after any `-ERR` from the peer.
         "Parse Error:",
         "parse error:",
         "Bad or Missing",
@@ -67,7 +67,7 @@ impl Server {
         Server::start_with(config, &[])
     }
 
-    /// The same with more command-line arguments.
+    /// Like `start`, with additional command-line arguments.
     pub fn start_with(config: &str, args: &[&str]) -> Server {
         let config = format!("listen: \"127.0.0.1:-1\"\n{config}\n");
         Server::launch(Some(&config), args).listening()
@@ -83,18 +83,18 @@ impl Server {
         self
     }
 
-    /// Starts it with at most that many open files.
+    /// Starts a server that may open at most that many files.
     pub fn start_with_open_files(limit: usize, config: &str) -> Server {
         Server::start_after(&format!("ulimit -n {limit}"), config)
     }
 
-    /// Starts it where no file may grow beyond that many bytes.
+    /// Starts a server whose files may not grow beyond that many bytes.
     pub fn start_with_file_size(bytes: usize, config: &str) -> Server {
-        // Shells count blocks of 512 bytes; the signal that comes with the error is not wanted.
+        // Shells count blocks of 512 bytes. Ignore the signal that accompanies the write error.
         Server::start_after(&format!("trap '' XFSZ; ulimit -f {}", bytes / 512), config)
     }
 
-    /// Starts it from a shell that has run something first.
+    /// Starts a server from a shell that first runs the command `first`.
     fn start_after(first: &str, config: &str) -> Server {
         let mut command = Command::new("sh");
         let script = format!("{first}; exec \"$0\" \"$@\"");
@@ -103,8 +103,8 @@ impl Server {
         Server::spawn(command, Some(&config), &[]).listening()
     }
 
-    /// Starts it with variables of the environment, and a last line of the configuration that makes
-    /// it listen.
+    /// Starts a server with environment variables, and prepends a listen address to its
+    /// configuration.
     pub fn start_with_variables(variables: &[(&str, &str)], config: &str) -> Server {
         let mut command = Command::new(binary());
         command.envs(variables.iter().copied());
@@ -129,7 +129,8 @@ impl Server {
         Server::spawn(command, Some(config), &[]).listening()
     }
 
-    /// Starts the binary as it is told to; for starts that are expected to fail.
+    /// Starts the binary with exactly this configuration and these arguments, for starts that are
+    /// expected to fail.
     pub fn launch(config: Option<&str>, args: &[&str]) -> Server {
         Server::spawn(Command::new(binary()), config, args)
     }
@@ -210,13 +211,13 @@ impl Server {
         self.process.status_bytes("VmHWM").expect("resident memory")
     }
 
-    /// What the monitoring port, which must be configured, answers.
+    /// Returns the JSON response of the monitoring port, which must be configured.
     pub fn monitor(&self, path: &str) -> serde_json::Value {
         let body = self.monitor_text(path);
         serde_json::from_str(&body).unwrap_or_else(|e| panic!("{e}: {body}"))
     }
 
-    /// The same for a document that is not JSON.
+    /// Like `monitor`, for a document that is not JSON.
     pub fn monitor_text(&self, path: &str) -> String {
         let line = self.wait_for_log("Starting http monitor on ");
         let address = line.rsplit(' ').next().expect("an address");
@@ -229,7 +230,7 @@ impl Server {
         body.to_owned()
     }
 
-    /// Waits until monitoring says what `is` wants.
+    /// Waits until `is` accepts a monitoring document.
     pub fn wait_for_monitor(
         &self,
         path: &str,
@@ -329,7 +330,7 @@ pub fn uninterrupted<T>(mut read: impl FnMut() -> std::io::Result<T>) -> std::io
     }
 }
 
-/// Polls `f` until it gives something.
+/// Polls `f` until it returns `Some`.
 pub fn wait_until<T>(what: &str, mut f: impl FnMut() -> Option<T>) -> T {
     let until = Instant::now() + DEADLINE;
     loop {
@@ -349,7 +350,7 @@ pub struct Wire {
     pub info: serde_json::Value,
 }
 
-/// Takes the server's PINGs out of what it sends, whose time no test can know.
+/// Removes the server's PINGs from its output, because no test can predict their timing.
 #[derive(Default)]
 struct PingFilter {
     /// The beginning of a line.
@@ -462,7 +463,7 @@ impl Wire {
                 }
                 true
             }
-            // A peer that closes with bytes of ours unread resets the connection.
+            // A peer that closes while our bytes are unread resets the connection.
             Err(e) if e.kind() == ErrorKind::ConnectionReset => false,
             Err(e) => panic!("read failed after {:?}: {e}", String::from_utf8_lossy(&self.buffer)),
         }
@@ -511,7 +512,7 @@ impl Wire {
                 return None;
             }
         }
-        // Unoptimised, collecting byte by byte would make a test a slow consumer.
+        // In an unoptimised build, collecting byte by byte would make a test a slow consumer.
         Some(self.buffer.drain(..n).as_slice().to_vec())
     }
 
@@ -536,7 +537,8 @@ impl Wire {
         assert_eq!(self.line(), format!("-ERR '{text}'"));
     }
 
-    /// PING, and everything up to its PONG: what has been sent is processed.
+    /// Sends PING, and returns all lines up to the PONG. Everything sent earlier has then been
+    /// processed.
     pub fn sync(&mut self) -> Vec<String> {
         self.send("PING\r\n");
         self.until_pong()

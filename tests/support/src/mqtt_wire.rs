@@ -1,4 +1,4 @@
-//! A device of the test that speaks MQTT 3.1.1 or 5, byte by byte.
+//! A byte-level MQTT 3.1.1 and 5 client for the tests.
 
 use crate::{DEADLINE, Server};
 use std::io::{ErrorKind, Read, Write};
@@ -18,13 +18,13 @@ pub fn open(address: SocketAddr) -> TcpStream {
     stream
 }
 
-/// A text with its length.
+/// Encodes a string with its length prefix.
 pub fn text(bytes: impl AsRef<[u8]>) -> Vec<u8> {
     let bytes = bytes.as_ref();
     [&u16::try_from(bytes.len()).expect("short").to_be_bytes(), bytes].concat()
 }
 
-/// A number of one to four bytes.
+/// Encodes a variable-length integer of one to four bytes.
 pub fn variable(mut value: usize) -> Vec<u8> {
     let mut out = Vec::new();
     loop {
@@ -113,7 +113,7 @@ impl Hello {
     }
 }
 
-/// A PUBLISH that came.
+/// A received PUBLISH.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Message {
     pub topic: String,
@@ -122,7 +122,7 @@ pub struct Message {
     pub retain: bool,
     pub dup: bool,
     pub id: u16,
-    /// Of MQTT 5, as they are.
+    /// The raw MQTT 5 properties.
     pub properties: Vec<u8>,
 }
 
@@ -142,9 +142,9 @@ pub struct Device {
     buffer: Vec<u8>,
     v5: bool,
     next_id: u16,
-    /// What CONNACK said.
+    /// The Session Present flag of the CONNACK.
     pub present: bool,
-    /// Its properties.
+    /// The properties of the CONNACK.
     pub properties: Vec<u8>,
 }
 
@@ -164,7 +164,7 @@ impl Device {
         Device { stream, buffer, v5: false, next_id: 0, present: false, properties }
     }
 
-    /// Sends CONNECT; the reason or return code of CONNACK.
+    /// Sends CONNECT, and returns the reason or return code of the CONNACK.
     pub fn hello(&mut self, hello: &Hello) -> u8 {
         self.v5 = hello.v5.is_some();
         self.send(hello.packet());
@@ -231,7 +231,7 @@ impl Device {
         assert_eq!(self.packet(), None);
     }
 
-    /// What the server has sent so far, seen by its reply to a PINGREQ.
+    /// Returns the packets that the server has sent so far, using a PINGREQ as the barrier.
     pub fn drain(&mut self) -> Vec<(u8, Vec<u8>)> {
         self.send([0xc0, 0]);
         let mut all = Vec::new();
@@ -243,7 +243,7 @@ impl Device {
         }
     }
 
-    /// Nothing has come.
+    /// Asserts that no packet has arrived.
     pub fn expect_nothing(&mut self) {
         assert_eq!(self.drain(), []);
     }
@@ -253,7 +253,8 @@ impl Device {
         self.next_id.to_be_bytes()
     }
 
-    /// Subscribes; the codes of SUBACK. Messages that come before are lost.
+    /// Subscribes, and returns the codes of the SUBACK. Messages that arrive before the SUBACK are
+    /// dropped.
     pub fn subscribe(&mut self, filters: &[(&str, u8)]) -> Vec<u8> {
         let id = self.id();
         let mut body = id.to_vec();
@@ -270,10 +271,10 @@ impl Device {
         body[if self.v5 { 3 } else { 2 }..].to_vec()
     }
 
-    /// Subscribes to something new with QoS 0, and takes what is retained there.
+    /// Subscribes to a new filter with QoS 0, and returns its retained messages.
     pub fn retained(&mut self, filter: &str) -> Vec<Message> {
         self.subscribe(&[(filter, 0)]);
-        // The next SUBSCRIBE is answered when all of it was sent.
+        // The next SUBSCRIBE is answered after all retained messages have been sent.
         let id = self.id();
         let properties: &[u8] = if self.v5 { &[0] } else { &[] };
         self.send(packet(0x82, &[&id, properties, &text("nothing/here"), &[0]].concat()));
@@ -362,14 +363,14 @@ impl Device {
         }
     }
 
-    /// Takes its leave, and waits for the end.
+    /// Sends DISCONNECT, and waits for the connection to close.
     pub fn leave(mut self) {
         self.send([0xe0, 0]);
         while self.packet().is_some() {}
     }
 }
 
-/// The connection ended, in order or not.
+/// Returns whether the connection has closed, cleanly or not.
 fn is_end(error: &std::io::Error) -> bool {
     matches!(error.kind(), ErrorKind::ConnectionReset | ErrorKind::UnexpectedEof)
 }

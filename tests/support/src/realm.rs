@@ -17,7 +17,7 @@ pub fn now() -> i64 {
 
 /// An operator with a system account.
 pub struct Realm {
-    /// When the operator's claims were issued: they stay the same.
+    /// The issue time of the operator's claims. It is fixed, so that the claims stay the same.
     pub born: i64,
     pub operator: KeyPair,
     pub system: Tenant,
@@ -114,7 +114,7 @@ impl Realm {
         tenant.claims.encode(&self.operator, now()).expect("claims")
     }
 
-    /// Operator and system account.
+    /// Returns the configuration lines for the operator and the system account.
     pub fn head(&self) -> String {
         let jwt = self.claims.encode(&self.operator, self.born).expect("claims");
         format!("debug: true\noperator: {jwt}\nsystem_account: {}\n", self.system.id())
@@ -163,7 +163,7 @@ impl Realm {
         Server::start(&self.memory(tenants))
     }
 
-    /// A user of the system account that takes replies.
+    /// Connects a user of the system account that can receive replies.
     pub fn admin(&self, server: &Server) -> Admin {
         let mut wire = self.system.user().accepted(server);
         wire.send("SUB answers.> 1\r\n");
@@ -187,7 +187,7 @@ impl Admin {
         serde_json::from_slice(&response).expect("JSON")
     }
 
-    /// Sends claims of an account to the server, which takes them.
+    /// Pushes an account's claims, and asserts that the server accepts them.
     pub fn push(&mut self, realm: &Realm, tenant: &Tenant) {
         let subject = format!("$SYS.REQ.ACCOUNT.{}.CLAIMS.UPDATE", tenant.id());
         let response = self.ask_json(&subject, &realm.token(tenant));
@@ -197,7 +197,7 @@ impl Admin {
     }
 }
 
-/// What comes of a message from one user to another.
+/// Returns whether a message from one user reaches the other.
 pub fn reaches(from: &mut Wire, to: &mut Wire, subject: &str) -> bool {
     to.send(format!("SUB {subject} 77\r\n"));
     to.expect_nothing();

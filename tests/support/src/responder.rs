@@ -17,26 +17,26 @@ pub enum Known {
     Unknown,
 }
 
-/// How it answers.
+/// The responder's behaviour.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Manner {
-    /// As it should.
+    /// Answers correctly.
     Proper,
-    /// Only requests of one method.
+    /// Answers only requests with this HTTP method.
     Only(&'static str),
-    /// With a status of HTTP that is no success.
+    /// Answers with this HTTP error status.
     Http(u16),
-    /// With a refusal of the protocol's own.
+    /// Answers with this OCSP error status.
     Refusal(u8),
-    /// With bytes that mean nothing.
+    /// Answers with invalid bytes.
     Garbage,
-    /// About another certificate than the one asked about.
+    /// Answers about a different certificate than the requested one.
     AboutAnother,
-    /// Not before the manner changes.
+    /// Does not answer until the behaviour changes.
     Silent,
 }
 
-/// Who signs.
+/// The signer of the responses.
 pub struct Signer {
     pub key: KeyPair,
     /// The certificate that comes with the response, in DER.
@@ -46,9 +46,9 @@ pub struct Signer {
 struct State {
     known: BTreeMap<Vec<u8>, Known>,
     manner: Manner,
-    /// Seconds from now to the beginning of what is said.
+    /// The response's `thisUpdate`, in seconds from now.
     this_update: i64,
-    /// Seconds from now to its end, if one is told.
+    /// The response's `nextUpdate` in seconds from now, if it has one.
     next_update: Option<i64>,
     signer: Signer,
     requested: Vec<&'static str>,
@@ -98,7 +98,7 @@ impl Responder {
         self.shared.changed.notify_all();
     }
 
-    /// Says what it knows of the certificate with that serial number.
+    /// Sets the status of the certificate with that serial number.
     pub fn knows(&self, serial: &[u8], known: Known) {
         self.change(|state| _ = state.known.insert(serial.to_vec(), known));
     }
@@ -107,7 +107,7 @@ impl Responder {
         self.change(|state| state.manner = manner);
     }
 
-    /// What it says holds for that time, in seconds from now.
+    /// Sets the validity period of the responses, in seconds from now.
     pub fn holds(&self, this_update: i64, next_update: Option<i64>) {
         self.change(|state| {
             state.this_update = this_update;
@@ -210,7 +210,8 @@ fn time(seconds_from_now: i64) -> Vec<u8> {
 
 impl State {
     fn response(&self, request: &[u8]) -> Vec<u8> {
-        // Request, its signed part, the list, its first entry: what is inside is the id.
+        // Unwrap the request, its signed part, the list and its first entry, to get the certificate
+        // id.
         let mut id = request;
         for _ in 0..4 {
             id = open(id).0;

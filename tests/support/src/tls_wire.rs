@@ -84,7 +84,7 @@ pub fn open(address: SocketAddr) -> TcpStream {
     stream
 }
 
-/// Reads a line byte by byte, so that nothing behind it is taken.
+/// Reads a line byte by byte, so that no later byte is consumed.
 pub fn plain_line(stream: &mut TcpStream) -> String {
     let mut line = Vec::new();
     while !line.ends_with(b"\n") {
@@ -101,7 +101,7 @@ pub fn info_of(line: &str) -> serde_json::Value {
 }
 
 impl Secure {
-    /// Encrypts a connection that has been told to.
+    /// Performs the TLS handshake on an open connection.
     pub fn upgrade(stream: TcpStream, setup: &Setup) -> io::Result<Secure> {
         Secure::begin(stream, setup.session())
     }
@@ -140,7 +140,7 @@ impl Secure {
         Secure::try_connect(address, setup).expect("the handshake ends well")
     }
 
-    /// After CONNECT and its PONG; fails where the server ends the connection.
+    /// Connects, sends CONNECT and waits for the PONG. Fails if the server closes the connection.
     pub fn try_client(address: SocketAddr, setup: &Setup, options: &str) -> io::Result<Secure> {
         let mut secure = Secure::try_connect(address, setup)?;
         secure.try_greet(options)?;
@@ -193,7 +193,7 @@ impl Secure {
 
     pub fn expect(&mut self, bytes: impl AsRef<[u8]>) {
         let want = bytes.as_ref();
-        // The server's PINGs stand between messages, and come when they like.
+        // The server's PINGs can arrive between messages at any time.
         while self.buffer.len() < 6 && want.len() >= 6 {
             self.fill().expect("more bytes");
         }
@@ -207,7 +207,7 @@ impl Secure {
         assert!(got == want, "{} bytes differ", want.len());
     }
 
-    /// PING and PONG: what has been sent is processed.
+    /// Sends PING and waits for the PONG. Everything sent earlier has then been processed.
     pub fn sync(&mut self) {
         self.send("PING\r\n");
         let mut line = self.line();

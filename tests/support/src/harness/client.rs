@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 
 /// How long one attempt waits for its reply.
 const ATTEMPT: Duration = Duration::from_secs(2);
-/// The same for API calls, many of which must not be repeated just because the machine is busy.
+/// How long one attempt of an API call waits. It is longer, because many calls must not be repeated
+/// just because the machine is busy.
 const API_ATTEMPT: Duration = Duration::from_secs(5);
 /// `JetStream system temporarily unavailable`.
 const UNAVAILABLE: u64 = 10008;
@@ -30,7 +31,7 @@ impl Message {
         String::from_utf8_lossy(&self.payload).into_owned()
     }
 
-    /// The payload as JSON; `null` if it is none.
+    /// Returns the payload as JSON, or `null` if it is not JSON.
     pub fn json(&self) -> Value {
         serde_json::from_slice(&self.payload).unwrap_or_default()
     }
@@ -60,7 +61,7 @@ pub struct Client {
     api_prefix: String,
     requests: u64,
     subscriptions: u64,
-    /// Messages for subscriptions that came while something else was awaited.
+    /// Subscription messages that arrived while the client waited for something else.
     delivered: VecDeque<Message>,
     pongs: u64,
 }
@@ -111,7 +112,7 @@ impl Client {
         format!("{}.{call}", self.api_prefix)
     }
 
-    /// A server that was killed shows as a request without a reply.
+    /// Ignores write errors: a killed server shows up as a request without a reply.
     fn write(&mut self, bytes: &[u8]) {
         let _ = self.stream.write_all(bytes);
     }
@@ -135,7 +136,7 @@ impl Client {
         self.flush();
     }
 
-    /// The same without waiting for the server.
+    /// Subscribes without waiting for the server.
     pub fn send_subscription(&mut self, subject: &str) {
         self.subscriptions += 1;
         self.write(format!("SUB {subject} {}\r\n", self.subscriptions).as_bytes());
@@ -206,8 +207,8 @@ impl Client {
         reply.unwrap_or_else(|| panic!("no reply to {subject}"))
     }
 
-    /// A request that is repeated only while it finds no responder, as interest may be on its way.
-    /// Silence is a failure.
+    /// Sends a request, and repeats it only on "no responders", because the interest may still be
+    /// propagating. A timeout is a failure.
     #[track_caller]
     pub fn ask(&mut self, subject: &str, headers: &[(&str, &str)], payload: &[u8]) -> Message {
         eventually(subject, || {
@@ -243,7 +244,7 @@ impl Client {
         eventually(call, || self.try_api(call, &body))
     }
 
-    /// The same for a call that must succeed.
+    /// Like `api`, for a call that must succeed.
     #[track_caller]
     pub fn api_ok(&mut self, call: &str, body: Value) -> Value {
         let response = self.api(call, body);
@@ -251,7 +252,8 @@ impl Client {
         response
     }
 
-    /// The same for a call that must not take effect twice: a slow reply does not repeat it.
+    /// Like `api_ok`, for a call that must not take effect twice: a slow reply does not cause a
+    /// retry.
     #[track_caller]
     pub fn api_ok_once(&mut self, call: &str, body: Value) -> Value {
         let (subject, body) = (self.api_subject(call), body.to_string());
@@ -333,7 +335,8 @@ impl Client {
     /// Pulls one message from a consumer, asking again until one comes.
     #[track_caller]
     pub fn fetch(&mut self, stream: &str, consumer: &str) -> Message {
-        // If a delivery is only late, a second pull takes a message that the test expects later.
+        // If a delivery is merely late, a second pull would take a message that the test expects
+        // later.
         eventually(&format!("a message of {consumer}"), || {
             self.fetch_within(stream, consumer, API_ATTEMPT)
         })
@@ -378,7 +381,7 @@ impl Client {
         });
     }
 
-    /// Late replies to earlier requests are dropped.
+    /// Queues a subscription's message, and drops late replies to earlier requests.
     fn keep(&mut self, message: Message) {
         if !message.subject.starts_with(&self.inbox) {
             self.delivered.push_back(message);

@@ -1,4 +1,4 @@
-//! The servers of a test: their configurations, and what can be done to them.
+//! The servers of a test: their configurations, and the operations on them.
 
 use super::{Client, Port, Proxy, contains, eventually};
 use crate::Server;
@@ -31,7 +31,8 @@ pub fn peer_program_of(n: usize) -> Option<PathBuf> {
     peer_programs().into_iter().cycle().nth(place)
 }
 
-/// Whether `NATS_CASES` is unset, or has a text (`move,_01`) that the name of this case contains.
+/// Returns whether `NATS_CASES` is unset, or lists a text (`move,_01`) that the name of this case
+/// contains.
 pub fn is_wanted(case: &str) -> bool {
     std::env::var("NATS_CASES").unwrap_or_default().split(',').any(|part| case.contains(part))
 }
@@ -122,9 +123,9 @@ impl Node {
 pub struct Cluster {
     pub layout: Layout,
     pub nodes: Vec<Node>,
-    /// By the server that dials and the one it dials.
+    /// The proxies, by dialing server and dialed server.
     proxies: BTreeMap<(usize, usize), Proxy>,
-    /// What proxied servers advertise, so that gossip finds no way around the proxies.
+    /// The address that proxied servers advertise, so that gossip cannot bypass the proxies.
     nowhere: Port,
 }
 
@@ -143,12 +144,12 @@ impl Cluster {
         Cluster::start_with(Layout::of(size))
     }
 
-    /// The same with routes that [`Cluster::partition`] can cut.
+    /// Like `start`, with routes that [`Cluster::partition`] can cut.
     pub fn start_proxied(size: usize) -> Cluster {
         Cluster::start_with(Layout { proxied: true, ..Layout::of(size) })
     }
 
-    /// The same for any layout.
+    /// Like `start`, for any layout.
     pub fn start_with(layout: Layout) -> Cluster {
         let mut cluster = Cluster::plan(layout);
         cluster.start_all();
@@ -429,7 +430,8 @@ impl Cluster {
         if jsz["error"].is_null() { Ok(jsz["meta_cluster"].clone()) } else { Err(jsz.to_string()) }
     }
 
-    /// A request that is sent earlier gets no reply, and its client waits for seconds.
+    /// Waits until server `n` knows a meta leader. An earlier request would get no reply, and its
+    /// client would wait for seconds.
     #[track_caller]
     fn wait_for_meta_leader(&self, n: usize) {
         eventually("a meta leader", || {
@@ -445,8 +447,8 @@ impl Cluster {
         others.map(|other| &self.nodes[other]).filter(|node| node.is_clustered)
     }
 
-    /// JetStream needs only the route of the system account, so it can be ready before other
-    /// accounts are connected.
+    /// Waits for all routes of server `n`. JetStream needs only the system account's route, so it
+    /// can be ready before other accounts are connected.
     fn wait_for_routes(&self, n: usize) {
         for peer in self.peers_of(n).filter(|peer| peer.cluster == self.nodes[n].cluster) {
             eventually("all routes", || {
@@ -466,8 +468,8 @@ impl Cluster {
         }
     }
 
-    /// A meta leader needs only a quorum, and places nothing on a server that it has not heard from
-    /// yet.
+    /// Waits until the members are known. A meta leader needs only a quorum, and places nothing on
+    /// a server that it has not heard from yet.
     fn wait_for_members(&self, n: usize) {
         for peer in self.peers_of(n).filter(|peer| peer.has_jetstream) {
             eventually("all members of the meta group", || {
@@ -561,7 +563,7 @@ impl Cluster {
         self.settled_on(asset, |peers| peers.len() == count)
     }
 
-    /// The same for peers that `is` accepts.
+    /// Like `settled_peers`, for any peers that `is` accepts.
     #[track_caller]
     pub fn settled_on(&self, asset: &str, is: impl Fn(&[usize]) -> bool) -> Vec<usize> {
         let kind = if asset.contains('.') { "CONSUMER" } else { "STREAM" };
@@ -600,7 +602,7 @@ impl Cluster {
         self.leader_in(&format!("STREAM.INFO.{stream}"))
     }
 
-    /// The same for a consumer.
+    /// Like `stream_leader`, for a consumer.
     #[track_caller]
     pub fn consumer_leader(&self, stream: &str, consumer: &str) -> usize {
         self.leader_in(&format!("CONSUMER.INFO.{stream}.{consumer}"))

@@ -2,8 +2,8 @@
 
 use serde_json::Value;
 
-/// Whether `found` has all that `expected` has. Objects may have more members, arrays must have the
-/// same length, and `null` stands for a member that is absent.
+/// Returns whether `found` contains everything in `expected`. Objects may have more members, arrays
+/// must have the same length, and `null` stands for an absent member.
 pub fn contains(found: &Value, expected: &Value) -> bool {
     match (found, expected) {
         (Value::Object(_), Value::Object(members)) => {

@@ -38,7 +38,7 @@ pub use workload::{Workload, payloads};
 
 use std::time::{Duration, Instant};
 
-/// How long a cluster may take for anything: several elections on a machine that is busy.
+/// The timeout for any cluster operation. It allows for several elections on a busy machine.
 pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Polls `check` until it succeeds. Its last error is the message of the failure.
@@ -50,7 +50,8 @@ pub fn eventually<T>(what: &str, mut check: impl FnMut() -> Result<T, String>) -
             Ok(value) => return value,
             Err(last) => assert!(began.elapsed() < TIMEOUT, "timed out: {what}: {last}"),
         }
-        // Many clients that poll during an election would take the processor from it.
+        // Back off, because many clients that poll during an election would starve it of processor
+        // time.
         let pause = began.elapsed() / 8;
         std::thread::sleep(pause.clamp(Duration::from_millis(25), Duration::from_millis(400)));
     }

@@ -37,7 +37,7 @@ enum Mode {
 #[derive(Default)]
 struct State {
     mode: Mode,
-    /// The direction from the side that has connected, and the direction towards that side.
+    /// Whether each direction is stalled: from the connecting side, and towards that side.
     is_stalled: [bool; 2],
     /// Both ends of each connection, oldest first.
     sockets: Vec<[TcpStream; 2]>,
@@ -178,7 +178,8 @@ impl Drop for Proxy {
     }
 }
 
-/// Reads on while earlier bytes wait for their time, so that the delay does not limit the rate.
+/// Keeps reading while earlier bytes wait out their delay, so that the delay does not limit the
+/// rate.
 fn forward(from: TcpStream, mut to: TcpStream, direction: usize, delay: Duration, shared: &Shared) {
     let (sender, in_flight) = mpsc::sync_channel(if delay.is_zero() { 0 } else { 256 });
     std::thread::scope(|scope| {

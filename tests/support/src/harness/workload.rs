@@ -1,4 +1,5 @@
-//! Clients that keep working while servers come and go, and a check of everything they were told.
+//! Clients that keep working while servers stop and start, and a check of everything that was
+//! confirmed to them.
 //!
 //! Two producers publish with message ids, one consumer acknowledges, and two clients increment a
 //! key with compare-and-set. After a request without a reply a client connects to the next server.
@@ -25,8 +26,8 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 const ATTEMPT: Duration = Duration::from_secs(2);
-/// Between two operations of a client, with one queue. It bounds the load, and what has to be read
-/// back.
+/// The pause between two operations of a client, with one queue. It bounds the load, and the data
+/// to read back.
 const PACE: Duration = Duration::from_millis(20);
 const COUNTER: &str = "KV_COUNTER";
 const KEY: &str = "$KV.COUNTER.n";
@@ -107,12 +108,12 @@ impl Workload {
         Workload::start_with(cluster, &QUEUES[..1], cluster.nodes.len())
     }
 
-    /// The same with an interest stream and a work queue, and with that many replicas.
+    /// Like `start`, with an interest stream and a work queue, and with that many replicas.
     pub fn with_all_retentions(cluster: &Cluster, replicas: usize) -> Workload {
         Workload::start_with(cluster, &QUEUES, replicas)
     }
 
-    /// The same with three replicas and the clients of [`features`].
+    /// Like `with_all_retentions`, with three replicas and the clients of [`features`].
     pub fn with_all_features(cluster: &Cluster) -> Workload {
         let mut steps = Workload::create(cluster, &QUEUES, 3);
         steps.extend(features::create(cluster));
@@ -155,7 +156,8 @@ impl Workload {
         let servers: Vec<SocketAddr> =
             cluster.nodes.iter().map(|n| n.client_port.address).collect();
         let shared = Arc::new(Shared::default());
-        // Three times the clients and groups must not be more than a debug build keeps up with.
+        // Slow down as queues are added: a debug build must keep up with three times the clients
+        // and groups.
         let pace = PACE * queues.len().pow(2) as u32;
         let clients = steps.into_iter().enumerate().map(|(first, step)| {
             let (servers, shared) = (servers.clone(), shared.clone());
@@ -214,8 +216,8 @@ impl Workload {
         });
     }
 
-    /// Waits for progress, and then until all replicas are current, as an operator does before the
-    /// next server.
+    /// Waits for progress, and then until all replicas are current, as an operator does before
+    /// restarting the next server.
     #[track_caller]
     pub fn wait_until_current(&self, cluster: &Cluster) {
         self.wait_for_progress();
@@ -245,12 +247,13 @@ impl Workload {
         assert!(self.shared.history().violations.is_empty(), "see the violations below");
     }
 
-    /// Lets the consumers of that name take all that they have left.
+    /// Lets the consumers of that name take all their remaining messages.
     fn drain(&self, name: &str, client: &mut Client) {
         for consumer in self.consumers().filter(|consumer| consumer.1 == name) {
             let call = format!("CONSUMER.INFO.{}.{name}", consumer.0);
             let mut is_done = false;
-            // Only a consumer that stands still fails: the backlog can be of any length.
+            // Only a consumer that makes no progress fails, because the backlog can have any
+            // length.
             while !is_done {
                 is_done = eventually("the consumer takes the rest", || {
                     if consume(consumer, client, &self.shared).is_some() {
@@ -283,8 +286,8 @@ impl Workload {
         }
     }
 
-    /// Every consumer has got each message for it that was acknowledged or is stored, under one
-    /// sequence.
+    /// Checks that every consumer has received each of its messages that was acknowledged or is
+    /// stored, under a single sequence.
     fn check_delivered(&self, commands: &BTreeMap<u64, String>) {
         let mut history = self.shared.history();
         for Queue { stream, consumers, .. } in self.queues {

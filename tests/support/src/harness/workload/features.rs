@@ -29,7 +29,7 @@ const UNREPLICATED: [&str; 3] = ["idle0", "idle1", "idle2"];
 pub struct Copy {
     pub stream: &'static str,
     pub origin: &'static str,
-    /// Whose messages it takes. The consumers of a work queue must not overlap.
+    /// The producers whose messages it copies. The consumers of a work queue must not overlap.
     producers: &'static [&'static str],
 }
 
@@ -100,13 +100,14 @@ fn create_copy(client: &mut Client, copy: &Copy) {
         config["mirror"] = origin;
     } else {
         config["sources"] = json!([origin]);
-        // Message ids would hide what is copied twice.
+        // Use a short duplicate window, because message ids would hide messages that are copied
+        // twice.
         config["duplicate_window"] = (SECOND / 10).into();
     }
     create_with(client, &config);
 }
 
-/// Rests that long after each operation.
+/// Pauses for `rest` after each operation.
 fn every(rest: Duration, mut step: Step) -> Step {
     let mut due = Instant::now();
     Box::new(move |client, shared| {
@@ -198,7 +199,7 @@ fn watch(client: &mut Client, shared: &Shared) -> Option<()> {
 
 /// Acknowledges the key `slow` only on redelivery, so that it always has held messages.
 fn ordered_worker() -> Step {
-    // For each key, the number behind the last one whose acknowledgement was sent.
+    // For each key, the number after the last one whose acknowledgement was sent.
     let mut next: BTreeMap<String, u64> = BTreeMap::new();
     Box::new(move |client, shared| {
         let message = client.try_fetch("KEYED", "worker").ok()?;
