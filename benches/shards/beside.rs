@@ -184,7 +184,7 @@ impl Publisher {
         Ok(serde_json::from_slice(&response)?)
     }
 
-    /// Sends a request, and waits for so many replies.
+    /// Sends a request, and waits for the given number of replies.
     fn ask_for(&mut self, subject: &str, body: &str, mut responses: usize) -> Fallible<()> {
         self.send(subject, body.as_bytes())?;
         while responses > 0 {

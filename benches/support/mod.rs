@@ -184,7 +184,7 @@ impl Client {
         Ok(())
     }
 
-    /// Takes so many messages and acknowledges each.
+    /// Receives the given number of messages, and acknowledges each.
     pub fn acknowledge(&mut self, messages: usize) -> Fallible<()> {
         let mut acks = String::new();
         for _ in 0..messages {

@@ -1,4 +1,4 @@
-//! Why connections end: the closed states with their numbers and texts.
+//! The reasons why connections close: the closed states with their numbers and texts.
 
 macro_rules! closed_states {
     ($($number:literal $name:ident $text:literal,)*) => {

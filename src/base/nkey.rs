@@ -54,7 +54,7 @@ impl KeyType {
 /// The prefix byte that marks a seed; the type of the key follows in the next five bits.
 const SEED_PREFIX: u8 = 18 << 3;
 
-/// Why a key's text was refused. The texts are the ones operators know.
+/// The reason why a key's text was refused. The texts are the ones that operators know.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
     /// Not base32, or too short to hold a prefix and a checksum.

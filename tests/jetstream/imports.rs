@@ -239,7 +239,7 @@ fn advisories_of_an_account_are_collected_in_another_one() {
             got.sort();
             assert_eq!(got[0].0, format!("{prefix}.API"));
             assert_eq!(got[1].0, format!("{prefix}.STREAM.CREATED.sales"));
-            // What came through a service has a header.
+            // A message that came through a service import has a header.
             let body = got[0].1.rsplit("\r\n\r\n").next().expect("a payload");
             let audit: serde_json::Value = serde_json::from_str(body).expect("JSON");
             assert_eq!(audit["client"]["user"], "shop", "{audit}");

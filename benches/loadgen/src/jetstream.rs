@@ -123,7 +123,7 @@ impl Streams<'_> {
         Ok((0..KEYS).map(|key| format!("{name}.{key}")).collect())
     }
 
-    /// Creates [`STREAM`] with so many messages, and returns its subjects.
+    /// Creates [`STREAM`] with `count` messages, and returns its subjects.
     fn fill(&self, count: usize) -> Fallible<Vec<String>> {
         let (subjects, (mut publisher, inbox)) = (self.create(STREAM)?, self.requester()?);
         publisher.requests(&inbox, (count, 1024), &subjects, &payload(self.size))?;

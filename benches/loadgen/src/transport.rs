@@ -62,7 +62,7 @@ impl Transport {
         &self.buffer[self.start..self.end]
     }
 
-    /// Takes so many bytes, and waits for those that have not arrived.
+    /// Consumes `bytes` bytes, and waits for those that have not arrived.
     pub fn consume(&mut self, bytes: usize) -> Fallible<&[u8]> {
         while self.received().len() < bytes {
             self.fill()?;

@@ -124,7 +124,7 @@ pub struct Report {
     pub warnings: Vec<Diagnostic>,
     /// Always fatal.
     pub errors: Vec<Diagnostic>,
-    /// What a Go server would refuse, for `--migrate`.
+    /// The settings that a Go server would refuse, for `--migrate`.
     pub extensions: Vec<Diagnostic>,
     /// The positions of the keys, for problems that are found after loading.
     pub places: KeyPositions,
@@ -193,7 +193,7 @@ impl KeyPositions {
     }
 }
 
-/// Why a configuration file cannot be used.
+/// The reason why a configuration file cannot be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
     /// The file cannot be read, or is not in the configuration language.

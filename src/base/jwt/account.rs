@@ -266,7 +266,7 @@ pub struct Account {
     /// The streams and services that the account exports.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub exports: Vec<Export>,
-    /// What the operator allows.
+    /// The limits that the operator sets.
     pub limits: Limits,
     /// The keys that may sign for the account.
     #[serde(skip_serializing_if = "BTreeMap::is_empty", serialize_with = "write_signing_keys")]

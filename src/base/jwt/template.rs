@@ -77,7 +77,7 @@ fn split_placeholder(text: &str) -> Option<(&str, &str, &str)> {
     }
 }
 
-/// What is left of [`MAX_BYTES`].
+/// The remaining part of [`MAX_BYTES`].
 struct Budget(usize);
 
 impl Budget {

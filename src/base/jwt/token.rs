@@ -17,7 +17,7 @@ pub const MAX_TOKEN_BYTES: usize = 1024 * 1024;
 /// The header of the tokens that are written.
 const HEADER: &str = r#"{"typ":"JWT","alg":"ed25519-nkey"}"#;
 
-/// Why a token was refused.
+/// The reason why a token was refused.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct DecodeError(String);
@@ -50,7 +50,7 @@ pub(super) struct Parts<'a> {
     /// The format version that the header indicates.
     pub header_version: i64,
     signature: Vec<u8>,
-    /// Header and claims as they stand in the token.
+    /// The header and claims as they appear in the token.
     signed: &'a str,
     /// The claims alone.
     claims: &'a str,
@@ -104,7 +104,7 @@ impl Parts<'_> {
     }
 }
 
-/// Claims as they stand in a token.
+/// Claims as they appear in a token.
 #[derive(Serialize)]
 pub(super) struct Token<'a, T> {
     #[serde(flatten)]

@@ -136,7 +136,7 @@ pub struct UserPermissions {
     /// The IANA name of the time zone of `times`; empty for the server's.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub times_location: String,
-    /// Subscriptions; -1 is no limit, 0 is none.
+    /// The maximum number of subscriptions; -1 is unlimited, and 0 allows none.
     #[serde(rename = "subs", skip_serializing_if = "is_default")]
     pub max_subscriptions: i64,
     /// A limit in bytes that is preserved but never enforced.

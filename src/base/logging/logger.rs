@@ -51,7 +51,7 @@ pub struct LogOptions {
     pub log_max_num: i64,
 }
 
-/// Why a log destination could not be opened; the text is what the Go server prints.
+/// The reason why a log destination could not be opened; the text is what the Go server prints.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
     /// The log file.

@@ -26,7 +26,7 @@ const MAX_SILENT: usize = 1024;
 const SILENT: &str = "responder has not answered a moment ago";
 const CROWDED: &str = "too many wait for the responder";
 
-/// What is known of a responder.
+/// The state of one responder.
 #[derive(Debug, Default)]
 struct ResponderState {
     asking: usize,

@@ -26,7 +26,7 @@ const INTEGER: u32 = 2;
 const OCTETS: u32 = 4;
 const ENUMERATED: u32 = 10;
 
-/// What a responder knows of a certificate.
+/// The status that a responder reports for a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Status {
     /// The certificate has not been revoked.

@@ -46,7 +46,7 @@ struct Jwk {
     y: String,
 }
 
-/// Why a signature was not accepted.
+/// The reason why a signature was not accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SignatureError {
     /// The set has no key of that id; a newer set may have it.

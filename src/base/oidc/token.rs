@@ -36,7 +36,7 @@ pub struct Claims {
     pub valid_for: Duration,
 }
 
-/// Why a token is not accepted.
+/// The reason why a token is not accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TokenError {
     /// A newer key set may have its key.

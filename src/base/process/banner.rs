@@ -199,7 +199,7 @@ fn moment(seconds: i64, zone: &TimeZone) -> String {
     at.strftime("%Y-%m-%d %H:%M:%S %z %Z").to_string()
 }
 
-/// What JetStream was started with.
+/// The settings that JetStream was started with.
 #[derive(Clone, Debug, Default)]
 pub struct JetStreamFacts<'a> {
     /// Leave out the ASCII art.

@@ -14,9 +14,9 @@ use std::path::{Path, PathBuf};
 pub struct PathError {
     /// The operation, such as `open`.
     pub operation: &'static str,
-    /// What it was tried on.
+    /// The path on which the operation failed.
     pub path: PathBuf,
-    /// Why it failed.
+    /// The underlying error.
     #[source]
     pub error: io::Error,
 }

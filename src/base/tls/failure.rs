@@ -12,7 +12,7 @@ use std::net::SocketAddr;
 /// A handshake that failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// What follows `TLS handshake error: `.
+    /// The text that follows `TLS handshake error: `.
     pub text: String,
     /// The peer did not speak TLS at all, or sent nothing. Probes do that, so it is not an error.
     pub probe: bool,
@@ -35,7 +35,7 @@ impl Failure {
         Failure { text: "i/o timeout".to_owned(), probe: true }
     }
 
-    /// The peer's certificate is none of the pinned ones.
+    /// The peer's certificate is not pinned.
     #[must_use]
     pub fn not_pinned() -> Failure {
         Failure::error("certificate not pinned")

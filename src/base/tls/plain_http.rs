@@ -3,7 +3,7 @@
 /// Bytes that tell a plain request from a TLS record.
 pub const HTTP_VERB_BYTES: usize = 5;
 
-/// What a plain request begins with.
+/// The prefixes of plain HTTP requests.
 const HTTP_VERBS: [&[u8; HTTP_VERB_BYTES]; 5] = [b"GET /", b"HEAD ", b"POST ", b"PUT /", b"OPTIO"];
 
 /// The response to a plain HTTP request on an HTTPS port.

@@ -72,7 +72,7 @@ pub struct ServerTls {
     pub warnings: Vec<String>,
     /// The certificate's OCSP staple, if stapling is used.
     pub staple: Option<Arc<Staple>>,
-    /// Why there is no staple although one is required.
+    /// The reason why there is no staple although one is required.
     pub staple_error: Option<String>,
     /// Whether the OCSP status of clients' certificates is checked.
     pub verifies_status: bool,

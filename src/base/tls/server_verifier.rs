@@ -17,7 +17,7 @@ use eventloop::rustls::{
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// The clocks of two servers may differ by so many seconds.
+/// The allowed clock difference between two servers, in seconds.
 const CLOCK_SKEW: i64 = 30;
 /// The validity in seconds of a status that has no `nextUpdate`.
 const DEFAULT_VALIDITY: i64 = 3600;

@@ -39,7 +39,8 @@ pub enum Purpose<'a> {
     Any,
 }
 
-/// Why a certificate is refused. The texts are those that operators know from the Go server's log.
+/// The reason why a certificate is refused. The texts are those that operators know from the Go
+/// server's log.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the texts describe the variants")]
 pub enum Rejection {

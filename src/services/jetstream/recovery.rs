@@ -79,7 +79,7 @@ pub fn recover_store(options: &Options, report: &mut Vec<String>) -> Result<(), 
     Ok(())
 }
 
-/// What [`verify_streams`] has found.
+/// The result of [`verify_streams`].
 struct Verified {
     findings: Findings,
     /// The consumers with held messages that a Go server would skip.

@@ -34,7 +34,7 @@ pub struct HealthzOptions {
     pub details: bool,
 }
 
-/// What an error is about.
+/// The component that an error concerns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
 pub enum ErrorType {
@@ -56,7 +56,7 @@ pub enum ErrorType {
 /// An error that the health check has found.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct HealthError {
-    /// What the error is about.
+    /// The component that the error concerns.
     #[serde(rename = "type")]
     pub kind: ErrorType,
     /// The affected account, if any.
@@ -68,7 +68,7 @@ pub struct HealthError {
     /// The affected consumer, if any.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub consumer: String,
-    /// What is wrong.
+    /// The error message.
     pub error: String,
 }
 

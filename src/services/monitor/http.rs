@@ -33,7 +33,7 @@ pub(crate) const MAX_SKIPPED_BODY_BYTES: u64 = 256 << 10;
 /// byte for later requests.
 pub(crate) const HEAD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What the engine asks of its driver.
+/// An event that the driver must handle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Event {
     /// A request to answer.
@@ -270,7 +270,7 @@ fn parse_head(head: &[u8]) -> Result<(Request, Body), Vec<u8>> {
     Ok((Request { method, raw_path, path, raw_query, query, accept, is_http11, keep_alive }, body))
 }
 
-/// Whether a byte may stand in a Host header.
+/// Returns whether a byte is allowed in a Host header.
 fn is_of_host(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"!$%&'()*+,-.:;=[]_~".contains(&byte)
 }

@@ -85,7 +85,7 @@ pub struct Monitor {
     pub history: history::History,
     /// The figures of the status page.
     pub status: statusz::SnapshotCache,
-    /// What is wrong on this server.
+    /// This server's current problems.
     pub problems: problems::Problems,
     /// When the server's certificates expire.
     pub(crate) certificates: problems::certificates::Certificates,

@@ -49,7 +49,7 @@ const TIMER_HEAD: u8 = 1;
 const TIMER_RESUME: u8 = 2;
 const TIMER_LINGER: u8 = 3;
 
-/// Why monitoring could not be started; the text is what the Go server prints.
+/// The reason why monitoring could not be started; the text is what the Go server prints.
 #[derive(Debug, thiserror::Error)]
 pub enum MonitorError {
     /// Both ports are configured.

@@ -55,7 +55,7 @@ pub(super) struct SystemThread<'a> {
     ids: Nuid,
     /// When statistics are due.
     pub schedule: Schedule,
-    /// What is known of other servers.
+    /// The state of the other servers.
     pub others: RemoteServers,
     /// The requests of other threads that wait for replies.
     pub requests: OutgoingRequests,

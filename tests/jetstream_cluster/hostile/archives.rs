@@ -41,7 +41,7 @@ pub fn backup(backup: &Value) -> Vec<u8> {
     compress(&plain)
 }
 
-/// The same as a tar archive of the stream's files, as servers before 2.15 make it.
+/// Builds the backup as a tar archive of the stream's files, as servers before 2.15 do.
 pub fn tar(files: &Value) -> Vec<u8> {
     let (message, mut block) = (&files["message"], Vec::new());
     let record = NewRecord {

@@ -51,7 +51,7 @@ const MAX_RESIDENT_BYTES: u64 = 600 << 20;
 pub struct Addresses {
     /// By server.
     pub clients: Vec<SocketAddr>,
-    /// Of the three servers of the cluster.
+    /// The MQTT addresses of the three servers of the cluster.
     pub mqtt: Vec<SocketAddr>,
     pub leafnodes: SocketAddr,
     /// The reply prefixes with which gateways route replies back to each server of the hub.

@@ -65,7 +65,7 @@ const REGRESSIONS: &[&str] = &[
 const SAMPLE: usize = 30;
 /// How many cases leave their streams and consumers in place until health is checked.
 const BATCH: usize = 25;
-/// The servers restart after so many batches, and after the last one.
+/// The servers restart after this many batches, and after the last one.
 const BATCHES_PER_RESTART: usize = 10;
 
 #[derive(Clone)]

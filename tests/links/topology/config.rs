@@ -46,7 +46,7 @@ fn certificate(authority: &Authority, names: &[&str]) -> Pair {
     })
 }
 
-/// The names of servers, which begin with a capital, and the words behind them.
+/// Splits off the server names, which begin with a capital letter, from the words that follow them.
 pub fn names(text: &str) -> (Vec<&str>, &str) {
     let (mut names, mut rest) = (Vec::new(), text);
     while rest.starts_with(|first: char| first.is_ascii_uppercase()) {

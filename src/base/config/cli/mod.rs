@@ -28,7 +28,7 @@ pub const PROGRAM: &str = "nats-server";
 /// The port that `--console` opens.
 const CONSOLE_PORT: u16 = 8280;
 
-/// What the process is to do.
+/// The action that the command line requests.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
     /// Print a text and exit.

@@ -1,6 +1,6 @@
 //! Removes secrets from the command line before it is displayed.
 
-/// What stands in for a secret.
+/// The replacement text for a secret.
 const REDACTED: &str = "[REDACTED]";
 
 /// Replaces passwords, tokens and the credentials in URLs by `[REDACTED]`.

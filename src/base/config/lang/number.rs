@@ -17,7 +17,7 @@ struct Form {
     value: fn(&str) -> Option<Kind>,
 }
 
-/// What may follow every form.
+/// The characters that may follow any form of number.
 const DELIMITERS: &str = " \t\r\n,;}\0";
 
 /// Reads a number, if one is next. An out-of-range number is returned as a string.

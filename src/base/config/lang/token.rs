@@ -35,7 +35,7 @@ pub(super) struct Key {
     pub at: Location,
 }
 
-/// What an entry begins with.
+/// The first token of an entry.
 pub(super) enum EntryHead {
     Key(Key),
     /// The keyword `include`, with its path.

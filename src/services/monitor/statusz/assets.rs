@@ -43,7 +43,7 @@ pub(super) struct AssetRow<F> {
     /// The name of the stream or of the consumer.
     pub name: String,
     pub state: Condition,
-    /// Why the state is not `ok`.
+    /// The reason why the state is not `ok`.
     pub reason: String,
     /// The server that `figures` come from.
     pub leader: Option<String>,

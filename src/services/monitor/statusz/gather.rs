@@ -34,7 +34,7 @@ const MAX_ITEMS: usize = 100_000;
 const TIMEOUT: Duration = Duration::from_secs(2);
 const TIMEOUT_PER_ITEM: Duration = Duration::from_millis(1);
 
-/// What one gathering has found.
+/// The data gathered for one snapshot.
 pub(super) struct Gathered {
     pub started: Instant,
     /// When the gathering started, by this server's wall clock.

@@ -13,7 +13,7 @@ pub(super) struct ServerRow {
     /// This is the server that serves the page.
     pub own: bool,
     pub state: Condition,
-    /// Why the state is not `ok`.
+    /// The reason why the state is not `ok`.
     pub reason: String,
     pub figures: Option<ServerFigures>,
     /// `None` without JetStream.

@@ -35,7 +35,7 @@ pub(super) fn pack_subject_of(cluster: &str) -> String {
 #[derive(Default)]
 pub(super) struct Schedule {
     next: Option<Instant>,
-    /// What is left of [`PAUSES_AFTER_LINK`].
+    /// The remaining pauses of [`PAUSES_AFTER_LINK`].
     pauses: std::slice::Iter<'static, Duration>,
     not_before: Option<Instant>,
     /// Counts the rounds, so that other clusters are asked in turn.

@@ -62,7 +62,7 @@ pub struct Run {
     pub recreations: BTreeSet<&'static str>,
     /// The stale reads of each step that was followed by immediate reads.
     pub stale_reads: Vec<StaleReads>,
-    /// Why the program ended before all its steps were compared.
+    /// The reason why the program ended before all its steps were compared.
     pub divergence: Option<Divergence>,
 }
 

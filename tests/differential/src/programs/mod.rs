@@ -80,7 +80,8 @@ pub enum Action {
     Ack { back: usize, body: String },
     /// Subscribes to a subject, which a queue group may follow.
     Subscribe(String),
-    /// Ends the subscriptions whose subjects begin with this, at once or after so many messages.
+    /// Ends the subscriptions whose subjects begin with this prefix, at once or after the given
+    /// number of messages.
     Unsubscribe(String, Option<u64>),
     /// Takes a snapshot of a stream, deletes the stream, and restores it.
     Backup { on: String, body: Fields },

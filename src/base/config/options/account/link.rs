@@ -144,7 +144,7 @@ pub(super) fn check(options: &Options, first: usize) -> Vec<String> {
     errors
 }
 
-/// Why an import is refused.
+/// The reason why an import is refused.
 enum ImportError {
     /// The exporting account is not defined.
     UnknownAccount,

@@ -9,7 +9,7 @@ use crate::config::report::Diagnostic;
 use crate::config::text::{self, quote};
 use std::fmt::Display;
 
-/// What a TLS block configures.
+/// The kind of connection that a TLS block configures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::config) enum TlsUse {
     /// A listener for clients or leafnodes, or connections to servers.
