@@ -196,7 +196,7 @@ fn leaf_clusters_keep_their_names_on_routes() {
          a< HMSG bar 1 reply 17 19|NATS/1.0~K:V~~ok",
         )],
     );
-    // One that names them only when they come.
+    // An older server, which names the origin cluster only in `LS+` and not in `LS-`.
     check(
         "",
         "\"lnoc\":true",

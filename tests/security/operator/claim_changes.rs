@@ -378,7 +378,7 @@ fn what_the_system_account_exports_can_be_widened_but_not_narrowed() {
         share: ExportKind::Service,
         ..Import::default()
     };
-    // What is told about every account.
+    // The system account exports all services about every account.
     let mut realm = Realm::new();
     let mut a = Tenant::new("A");
     realm.system.claims.account.exports = vec![service("$SYS.REQ.ACCOUNT.*.>")];
@@ -393,7 +393,7 @@ fn what_the_system_account_exports_can_be_widened_but_not_narrowed() {
         assert!(responses(&mut wire, subject), "{subject}");
     }
     assert!(responses(&mut wire, &format!("three.{}", realm.system.id())));
-    // Of one kind.
+    // The system account exports one service about every account.
     let mut realm = Realm::new();
     let mut a = Tenant::new("A");
     realm.system.claims.account.exports = vec![service("$SYS.REQ.ACCOUNT.*.INFO")];
