@@ -8,7 +8,6 @@ use support::{Server, Wire, wait_until};
 
 /// Starts two servers whose route goes through a proxy.
 fn over_a_line(options: &str) -> (Member, Member, Proxy) {
-    // Without an address of its own in what it tells, the other one would be connected to directly.
     let first = Member::start(&config(&[], options, ""));
     let line = Proxy::to(first.routes);
     let second = Member::start(&config(&[line.address], options, ""));

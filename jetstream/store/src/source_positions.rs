@@ -332,8 +332,9 @@ pub fn source_fields(value: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// The position of the first space outside a function. The Go server cuts the destinations off at
-/// their first space, so a function that is not closed ends there.
+/// Returns the position of the first space outside a `{{...}}` function. The Go server truncates
+/// the destinations at their first space, even inside a function, so in an unclosed function that
+/// space is the end.
 fn end_of_destinations(text: &[u8]) -> Option<usize> {
     let mut start = 0;
     for token in text.split(|byte| matches!(byte, b'.' | b'\x0c')) {

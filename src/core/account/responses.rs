@@ -25,9 +25,10 @@ pub const REPLY_PREFIX: &[u8] = b"_R_.";
 /// The longest chain of service imports or responses. Each hop is a nested delivery, so tenants
 /// must not control the recursion depth.
 pub(crate) const MAX_HOPS: usize = 64;
-/// The maximum number of responses that one account may have pending; otherwise unanswered requests
-/// would pile up until they expire. A request is not delivered if its account already awaits more
-/// responses than the table has free entries, so that some room always remains for other accounts.
+/// The maximum number of responses that one exporting account may owe; otherwise unanswered
+/// requests would pile up until they expire. A request is not delivered if the requesting account
+/// already awaits more responses than the table has free entries, so that some room always remains
+/// for other accounts.
 const MAX_RESPONSES: usize = 1 << 20;
 /// The maximum total [bytes](Response::bytes) of the responses that one account awaits. With
 /// typical inboxes, [`MAX_RESPONSES`] is reached first.

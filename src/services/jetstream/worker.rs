@@ -176,7 +176,7 @@ struct Worker {
     handle: Arc<Handle>,
     /// The number of the shard.
     shard: usize,
-    /// The backlog of traffic between servers, and the backlog of all other messages.
+    /// The backlog of traffic between servers. All other messages are in `backlog`.
     priority: Backlog,
     backlog: Backlog,
     /// Queries that arrived with the backlog's current round, and are answered after that round.
@@ -190,7 +190,7 @@ struct Worker {
     changed: Vec<(u64, bool)>,
     /// Threads that have not ended.
     threads: usize,
-    /// The number of worker threads that were started, not counting the timer thread.
+    /// The current number of worker threads, not counting the timer thread.
     turn_takers: usize,
     /// Threads that are running a job.
     in_jobs: usize,

@@ -195,8 +195,8 @@ impl<'a> StreamApi<'a> {
         let reader = readers.next();
         group.preferred = reader.or(group.preferred);
 
-        // Otherwise the Go peers would elect a leader among themselves while a large archive is
-        // unpacked.
+        // Without `scale_up`, the Go peers would elect a leader among themselves while a large
+        // archive is unpacked.
         group.scale_up = group.peers.len() > 1;
         cx.propose(Op::AssignStream(assignment));
         Ok(())

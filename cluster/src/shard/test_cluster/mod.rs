@@ -1235,7 +1235,7 @@ impl TestCluster {
         panic!("waited in vain for {what}\n{}", last.join("\n"));
     }
 
-    /// Subscribes as a client of `server`. Returns the number of the subscription.
+    /// Subscribes as a client of `server`. Returns the client number for [`TestCluster::take`].
     pub fn subscribe(&mut self, server: usize, subject: &str) -> usize {
         self.clients += 1;
         self.router.subscribed += 1;

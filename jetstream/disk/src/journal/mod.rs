@@ -55,8 +55,8 @@ pub const MAX_JOB_BYTES: u64 = 128 << 10;
 /// the journal. The refills' own files stay unsynced until a checkpoint, which writes them in one
 /// burst.
 pub const MAX_JOURNALED_REFILL_BYTES: u64 = 2 << 20;
-/// One refill may use the remainder of [`MAX_JOURNALED_REFILL_BYTES`] divided by this value. The
-/// space therefore goes to small refills, of which a restart has thousands.
+/// One refill may use at most the unused part of [`MAX_JOURNALED_REFILL_BYTES`], divided by this
+/// value. The space therefore goes to small refills, of which a restart has thousands.
 const REFILL_SHARES: u64 = 64;
 /// The segment length and the number of live paths at which a checkpoint becomes urgent.
 const CHECKPOINT_BYTES: u64 = 32 << 20;

@@ -268,7 +268,8 @@ impl ConsumerEntry {
     /// The committed state, for a snapshot.
     pub fn encode_state(&mut self, now: Timestamp) -> Option<Bytes> {
         let ready = self.consumer.replace_encoded(None).and_then(|encoded| encoded.get().cloned());
-        // An empty state would be mistaken for one that starts at the first message.
+        // Return `None` if no state is committed yet. An empty state would be mistaken for one that
+        // starts at the first message.
         ready.or_else(|| Some(codec::encode(self.consumer.committed_state()?, now).into()))
     }
 

@@ -87,7 +87,7 @@ impl Durable {
 pub(crate) struct KeptMessages {
     /// Startup removes no message up to this sequence.
     pub(crate) through: StreamSequence,
-    /// The durables that were lost in a restart, by ascending [`Durable::through`].
+    /// The durable consumers that were lost in a restart, sorted by [`Durable::through`].
     absent: Vec<Durable>,
     /// The [`Record::sources`] whose direct consumers were lost in a restart. The stream keeps all
     /// messages for them, including new messages.

@@ -2,9 +2,9 @@
 //!
 //! The leader usually proposes a removal as soon as it applies an acknowledgement. It cannot do so
 //! if the message is not applied here yet or a consumer is not running here yet, and an earlier
-//! leader may have stepped down before it proposed the removal. Such sequences are recorded as one
-//! range, which a *review* scans in parts. The review needs no payloads, so it reads the summaries
-//! of blocks.
+//! leader may have crashed or stepped down before it proposed the removal. Such sequences are
+//! recorded as one range, which a *review* scans in parts. The review needs no payloads, so it
+//! reads the summaries of blocks.
 
 use crate::Stream;
 use jetstream_api::config::RetentionPolicy;

@@ -59,10 +59,10 @@ const MAX_KEPT_BYTES: usize = 160 << 20;
 /// The maximum number of catch-ups that one shard requests at a time.
 const MAX_REQUESTED: usize = 32;
 
-/// The header of a catch-up's last entry in which our leader sends its positions in its sources, as
-/// JSON. The messages from which the positions were derived may have been removed. The positions
-/// may be ahead of that entry, but cover only committed messages, which the replica applies before
-/// it leads.
+/// The header of a catch-up's last entry in which a leader that runs this implementation sends its
+/// positions in its sources, as JSON. The messages from which the positions were derived may have
+/// been removed. The positions may be ahead of that entry, but cover only committed messages, which
+/// the replica applies before it leads.
 pub(crate) const SOURCE_POSITIONS: &str = "Nats-Source-Positions";
 /// The header of a catch-up's last entry with the sender's epochs, as JSON.
 pub(crate) const EPOCHS: &str = "Nats-Epochs";

@@ -14,8 +14,8 @@ const GENERATED_NAME_LEN: usize = 8;
 /// How many consumers of mirrors and sources a stream may have, if its account's limit is lower.
 const MAX_INTERNAL: usize = 1_000;
 
-/// A consumer up to this [`weight`] is not weighed, because the limit on the number of consumers
-/// bounds it sufficiently.
+/// A consumer up to this [`weight`] does not count towards the total weight, because the limit on
+/// the number of consumers bounds it sufficiently.
 const FREE_WEIGHT: usize = 4 << 10;
 /// The total weight that the heavier consumers of a stream may have is this value for each consumer
 /// that the account allows, and at least [`MIN_TOTAL_WEIGHT`].
