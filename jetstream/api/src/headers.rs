@@ -62,6 +62,9 @@ pub const STREAM_EPOCHS: &str = "Nats-Stream-Epochs";
 /// In a heartbeat or flow control: the reader has not been told the stream's newest epoch. The Go
 /// server ignores it.
 pub const NEW_EPOCH: &str = "Nats-New-Epoch";
+/// In a snapshot request: the position up to which the client has saved the stream's messages. The
+/// Go server ignores it.
+pub const BACKUP_AFTER: &str = "Nats-Backup-After";
 /// The API level the sender relies on.
 pub const REQUIRED_API_LEVEL: &str = "Nats-Required-Api-Level";
 /// Who sent a message that came through an import.
@@ -97,8 +100,14 @@ pub const ORIGIN_STEPS_DOWN: &str = "NATS/1.0 100 Leadership Change\r\n\r\n";
 
 /// The only fields of a client's request that enter the system account. Servers there act on other
 /// fields, such as a trace destination, with the rights of that account.
-pub const RELAYED_TO_SYSTEM: [&str; 5] =
-    [REQUIRED_API_LEVEL, STREAM_IDENTITY, RESPONSE_TYPE, GET_FOLLOWING, "Accept-Encoding"];
+pub const RELAYED_TO_SYSTEM: [&str; 6] = [
+    REQUIRED_API_LEVEL,
+    STREAM_IDENTITY,
+    RESPONSE_TYPE,
+    GET_FOLLOWING,
+    BACKUP_AFTER,
+    "Accept-Encoding",
+];
 
 /// The value of the first field called `name`, without leading spaces; `None` without the field.
 pub fn value<'a>(header: &'a [u8], name: &str) -> Option<&'a [u8]> {

@@ -10,6 +10,8 @@ use std::fmt;
 
 /// The first bytes of a backup, once it is decompressed.
 pub const MAGIC: &[u8; 8] = b"NATSARC1";
+/// The first bytes of a [partial](super::partial) backup. They differ so that no server restores it.
+pub(super) const PARTIAL_MAGIC: &[u8; 8] = b"NATSINC1";
 /// The longest name.
 const MAX_NAME_LEN: u64 = 1 << 20;
 

@@ -1,6 +1,6 @@
 //! The JSON of a backup's first entries: the stream's state, and its consumers.
 
-use super::BackupError;
+use super::{BackupError, Omitted};
 use jetstream_api::config::ConsumerConfig;
 use jetstream_api::gojson;
 use jetstream_api::types::{SequencePair, StreamSequence, StreamState};
@@ -31,6 +31,10 @@ pub struct BackupState {
     pub sources: Option<ExportedPositions>,
     /// The epochs of the stream and of its sources, if it has recorded any.
     pub epochs: Option<EpochRecord>,
+    /// What the client sends in its next request to get a partial backup.
+    pub position: Option<String>,
+    /// Set in a partial backup.
+    pub omitted: Option<Omitted>,
 }
 
 #[derive(Serialize)]
@@ -42,6 +46,10 @@ struct WrittenState<'a> {
     sources: &'a ExportedPositions,
     #[serde(skip_serializing_if = "Option::is_none")]
     epochs: Option<&'a EpochRecord>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    position: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    omitted: Option<Omitted>,
 }
 
 impl BackupState {
@@ -51,8 +59,11 @@ impl BackupState {
         created: Timestamp,
         sources: &ExportedPositions,
         epochs: Option<&EpochRecord>,
+        position: Option<&str>,
+        omitted: Option<Omitted>,
     ) -> Vec<u8> {
-        gojson::to_vec(&WrittenState { state, created, sources, epochs }).unwrap_or_default()
+        gojson::to_vec(&WrittenState { state, created, sources, epochs, position, omitted })
+            .unwrap_or_default()
     }
 
     pub(super) fn read(json: &[u8]) -> Result<BackupState, BackupError> {

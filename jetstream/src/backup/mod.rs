@@ -11,6 +11,8 @@
 
 mod entry;
 mod manifest;
+mod partial;
+mod ranges;
 mod reader;
 mod tar;
 mod writer;
@@ -20,7 +22,10 @@ mod tests;
 
 pub use entry::{BackupError, EntryHeader, MAGIC};
 pub use manifest::{BackupState, ConsumerBackup, read_consumer_state};
+pub(crate) use partial::History;
+pub use partial::Omitted;
+pub use ranges::SequenceRanges;
 pub(crate) use reader::EntryReader;
 pub use reader::{BackupItem, BackupMessage, BackupReader};
 pub use tar::{Removals, TarItem, TarReader};
-pub use writer::BackupWriter;
+pub use writer::{BackupWriter, EntryWriter};

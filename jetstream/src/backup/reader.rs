@@ -1,5 +1,6 @@
 //! Decodes a backup that arrives in chunks of any size.
 
+use super::entry::PARTIAL_MAGIC;
 use super::{BackupError, BackupState, ConsumerBackup, EntryHeader, MAGIC};
 use bytes::{Buf, Bytes, BytesMut};
 use jetstream_api::types::StreamSequence;
@@ -64,6 +65,19 @@ impl BackupReader {
         }
     }
 
+    /// A reader for a client that saves backups: it also accepts a partial backup, and keeps the
+    /// JSON for [`BackupReader::take_json`].
+    pub fn for_saving(max_message_bytes: u64) -> BackupReader {
+        let mut reader = BackupReader::new(max_message_bytes);
+        reader.entries.is_saving = true;
+        reader
+    }
+
+    /// The JSON of the last state or consumer, with the fields that this version does not know.
+    pub fn take_json(&mut self) -> Bytes {
+        std::mem::take(&mut self.entries.json)
+    }
+
     /// Checks that the backup is complete at the end of the input.
     pub fn check_end(&self) -> Result<(), BackupError> {
         self.entries.check_end()
@@ -110,12 +124,24 @@ pub(crate) struct EntryReader {
     after: u64,
     /// The entry whose content is still to come.
     entry: Option<EntryHeader>,
+    /// See [`BackupReader::for_saving`].
+    is_saving: bool,
+    is_partial: bool,
+    json: Bytes,
 }
 
 impl EntryReader {
     pub(crate) fn new(max_message_bytes: u64) -> EntryReader {
-        let input = BytesMut::new();
-        EntryReader { input, max_message_bytes, expected: Expected::Magic, after: 0, entry: None }
+        EntryReader {
+            input: BytesMut::new(),
+            max_message_bytes,
+            expected: Expected::Magic,
+            after: 0,
+            entry: None,
+            is_saving: false,
+            is_partial: false,
+            json: Bytes::new(),
+        }
     }
 
     /// Checks that the backup is complete at the end of the input.
@@ -152,7 +178,8 @@ impl EntryReader {
             if self.input.len() < MAGIC.len() {
                 return Ok(None);
             }
-            if !self.input.starts_with(MAGIC) {
+            self.is_partial = self.is_saving && self.input.starts_with(PARTIAL_MAGIC);
+            if !self.is_partial && !self.input.starts_with(MAGIC) {
                 return Err(BackupError::invalid());
             }
             self.input.advance(MAGIC.len());
@@ -223,10 +250,17 @@ impl EntryReader {
     }
 
     fn item(&mut self, entry: EntryHeader, content: Bytes) -> Result<BackupItem, BackupError> {
+        if self.is_saving && self.expected != Expected::Messages {
+            self.json = content.clone();
+        }
         match self.expected {
             Expected::State => {
                 let state = BackupState::read(&content)?;
-                self.after = state.first_seq.saturating_sub(1);
+                if state.omitted.is_some() != self.is_partial {
+                    return Err(BackupError::invalid());
+                }
+                let omitted = state.omitted.as_ref().map_or(0, |omitted| omitted.through);
+                self.after = state.first_seq.saturating_sub(1).max(omitted);
                 self.expect_messages_after(state.consumer_count);
                 Ok(BackupItem::State(state))
             }

@@ -1,6 +1,7 @@
 //! Encodes a point-in-time backup of a stream on demand, as it is read.
 
-use super::{BackupState, ConsumerBackup, EntryHeader, MAGIC};
+use super::entry::PARTIAL_MAGIC;
+use super::{BackupState, ConsumerBackup, EntryHeader, MAGIC, Omitted, SequenceRanges};
 use jetstream_api::types::{StreamSequence, StreamState};
 use jetstream_store::epochs::EpochRecord;
 use jetstream_store::file::compression::StreamEncoder;
@@ -30,8 +31,10 @@ pub struct BackupWriter {
     written: u64,
     created: Timestamp,
     now: Timestamp,
-    encoder: StreamEncoder,
-    ready: Vec<u8>,
+    /// See [`BackupWriter::incremental`].
+    position: Option<String>,
+    after: Option<u64>,
+    entries: EntryWriter,
     taken: usize,
 }
 
@@ -56,51 +59,44 @@ impl BackupWriter {
             epochs,
             created,
             now,
-            encoder: StreamEncoder::default(),
-            ready: Vec::new(),
+            position: None,
+            after: None,
+            entries: EntryWriter::default(),
             taken: 0,
         }
     }
 
-    fn put(&mut self, header: &EntryHeader, parts: [&[u8]; 2]) {
-        let mut bytes = Vec::with_capacity(64);
-        header.encode(&mut bytes);
-        self.encoder.write(&bytes, &mut self.ready);
-        for part in parts {
-            self.encoder.write(part, &mut self.ready);
-        }
-    }
-
-    fn put_file(&mut self, name: &str, content: &[u8]) {
-        let header = EntryHeader {
-            name: name.as_bytes().to_vec(),
-            timestamp: self.now.nanos(),
-            payload_len: content.len() as u64,
-            ..EntryHeader::default()
-        };
-        self.put(&header, [content, b""]);
+    /// Tells the client the stream's `position`. The backup is partial if the store was frozen
+    /// `after` a sequence.
+    pub(crate) fn incremental(self, position: Option<String>, after: Option<u64>) -> BackupWriter {
+        BackupWriter { position, after, ..self }
     }
 
     /// Writes the next entry.
     fn step(&mut self) -> io::Result<()> {
         match std::mem::replace(&mut self.next, Next::Nothing) {
             Next::State(state) => {
-                self.encoder.write(MAGIC, &mut self.ready);
-                self.put_file(
-                    "state.json",
-                    &BackupState::write(
-                        &state,
-                        self.created,
-                        &self.sources,
-                        self.epochs.as_deref(),
-                    ),
+                let omitted = self.after.map(|through| {
+                    let mut live = SequenceRanges::default();
+                    self.messages.list_omitted(&mut |range| live.push(range));
+                    Omitted { through, live }
+                });
+                let magic = if omitted.is_some() { PARTIAL_MAGIC } else { MAGIC };
+                let (epochs, position) = (self.epochs.as_deref(), self.position.as_deref());
+                let json = BackupState::write(
+                    &state,
+                    self.created,
+                    &self.sources,
+                    epochs,
+                    position,
+                    omitted,
                 );
+                self.entries.begin_with(magic, &json, self.now);
                 self.next = Next::Consumer;
             }
             Next::Consumer => match self.consumers.next() {
                 Some(consumer) => {
-                    let name = format!("consumers/{}", consumer.name);
-                    self.put_file(&name, &consumer.write(self.last));
+                    self.entries.consumer(&consumer.name, &consumer.write(self.last), self.now);
                     self.next = Next::Consumer;
                 }
                 None => self.next = Next::Message,
@@ -108,20 +104,11 @@ impl BackupWriter {
             Next::Message => match self.messages.next_message() {
                 Ok(Some(message)) => {
                     self.written = message.sequence().get();
-                    let header = EntryHeader {
-                        name: message.subject().to_vec(),
-                        timestamp: message.timestamp().nanos(),
-                        sequence: self.written,
-                        header_len: message.header().len() as u64,
-                        payload_len: message.payload().len() as u64,
-                    };
-                    self.put(&header, [message.header(), message.payload()]);
+                    let parts = [message.subject(), message.header(), message.payload()];
+                    self.entries.message(self.written, message.timestamp(), parts);
                     self.next = Next::Message;
                 }
-                Ok(None) => {
-                    self.put(&EntryHeader::default(), [b"", b""]);
-                    self.encoder.finish(&mut self.ready);
-                }
+                Ok(None) => self.entries.finish(),
                 Err(error) => {
                     let after = self.written;
                     let text = format!("couldn't load next message after seq {after}: {error}");
@@ -136,15 +123,79 @@ impl BackupWriter {
 
 impl Read for BackupWriter {
     fn read(&mut self, buf: &mut [u8]) -> io::Result<usize> {
-        if self.taken == self.ready.len() {
-            self.ready.clear();
+        if self.taken == self.entries.output.len() {
+            self.entries.output.clear();
             self.taken = 0;
-            while self.ready.is_empty() && !matches!(self.next, Next::Nothing) {
+            while self.entries.output.is_empty() && !matches!(self.next, Next::Nothing) {
                 self.step()?;
             }
         }
-        let count = self.ready.get(self.taken..).unwrap_or_default().read(buf)?;
+        let count = self.entries.output.get(self.taken..).unwrap_or_default().read(buf)?;
         self.taken += count;
         Ok(count)
+    }
+}
+
+/// Encodes and compresses the entries of a backup. The caller provides them in the order of
+/// [`BackupItem`](super::BackupItem).
+#[derive(Default)]
+pub struct EntryWriter {
+    encoder: StreamEncoder,
+    /// The compressed bytes so far, which the caller may take at any time.
+    pub output: Vec<u8>,
+}
+
+impl EntryWriter {
+    /// Begins a complete backup with the JSON of the stream's state.
+    pub fn begin(&mut self, state: &[u8], now: Timestamp) {
+        self.begin_with(MAGIC, state, now);
+    }
+
+    /// Adds the JSON of a consumer.
+    pub fn consumer(&mut self, name: &str, json: &[u8], now: Timestamp) {
+        self.put_file(&format!("consumers/{name}"), json, now);
+    }
+
+    /// Adds a message, given as its subject, header block and payload.
+    pub fn message(&mut self, sequence: u64, stored: Timestamp, parts: [&[u8]; 3]) {
+        let [subject, header, payload] = parts;
+        let entry = EntryHeader {
+            name: subject.to_vec(),
+            timestamp: stored.nanos(),
+            sequence,
+            header_len: header.len() as u64,
+            payload_len: payload.len() as u64,
+        };
+        self.put(&entry, [header, payload]);
+    }
+
+    /// Ends the backup.
+    pub fn finish(&mut self) {
+        self.put(&EntryHeader::default(), [b"", b""]);
+        self.encoder.finish(&mut self.output);
+    }
+
+    fn begin_with(&mut self, magic: &[u8], state: &[u8], now: Timestamp) {
+        self.encoder.write(magic, &mut self.output);
+        self.put_file("state.json", state, now);
+    }
+
+    fn put(&mut self, header: &EntryHeader, parts: [&[u8]; 2]) {
+        let mut bytes = Vec::with_capacity(64);
+        header.encode(&mut bytes);
+        self.encoder.write(&bytes, &mut self.output);
+        for part in parts {
+            self.encoder.write(part, &mut self.output);
+        }
+    }
+
+    fn put_file(&mut self, name: &str, content: &[u8], now: Timestamp) {
+        let header = EntryHeader {
+            name: name.as_bytes().to_vec(),
+            timestamp: now.nanos(),
+            payload_len: content.len() as u64,
+            ..EntryHeader::default()
+        };
+        self.put(&header, [content, b""]);
     }
 }

@@ -38,6 +38,12 @@ impl EpochId {
     }
 }
 
+impl std::fmt::LowerHex for EpochId {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Epoch {
     id: EpochId,

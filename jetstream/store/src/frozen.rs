@@ -5,6 +5,7 @@ use crate::error::StoreResult;
 use crate::message::StoredMessage;
 use crate::source_positions::ExportedPositions;
 use jetstream_api::types::StreamState;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 /// A point-in-time view of a store's messages, read in order while the store keeps changing.
@@ -14,6 +15,10 @@ pub trait FrozenMessages: Send {
     /// # Errors
     /// A message cannot be read; the caller should stop.
     fn next_message(&mut self) -> StoreResult<Option<StoredMessage>>;
+
+    /// Reports the sequences of the messages that [`Store::freeze_after`](crate::Store::freeze_after)
+    /// has left out, in ascending ranges. Reads no file. Call it before the first message is read.
+    fn list_omitted(&self, _each: &mut dyn FnMut(RangeInclusive<u64>)) {}
 }
 
 /// What a store held at one moment.

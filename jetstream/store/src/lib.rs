@@ -699,7 +699,12 @@ pub trait Store: Send {
     /// The messages as they are now, readable while the store keeps changing. A file store
     /// preserves the data that the view needs in the directory `place`, which the caller must
     /// remove.
-    fn freeze(&mut self, place: &Path) -> StoreResult<Frozen>;
+    fn freeze(&mut self, place: &Path) -> StoreResult<Frozen> {
+        self.freeze_after(place, 0)
+    }
+
+    /// Like [`Store::freeze`], but the view has only the sequences of the messages up to `after`.
+    fn freeze_after(&mut self, place: &Path, after: u64) -> StoreResult<Frozen>;
 
     /// An archive of the stream in the form of servers before 2.15.
     fn snapshot(&mut self, request: SnapshotRequest) -> StoreResult<Snapshot>;

@@ -8,7 +8,7 @@
 //! read and compressed, so a [`Job`](crate::shard::Job) reads a bounded part at a time while the
 //! engine serves other clients.
 
-use crate::backup::{BackupWriter, ConsumerBackup};
+use crate::backup::{BackupWriter, ConsumerBackup, History};
 use crate::shard::accounts::usage;
 use crate::shard::advisory::TransferEvent;
 use crate::shard::api::request::{ApiResult, PendingRequest, Request, Served};
@@ -21,6 +21,7 @@ use crate::shard::{
 };
 use jetstream_api::config::{StorageType, StreamConfig};
 use jetstream_api::error::ErrorKind;
+use jetstream_api::headers;
 use jetstream_api::message::Outgoing;
 use jetstream_api::requests::SnapshotRequest;
 use jetstream_api::responses::SnapshotStarted;
@@ -580,6 +581,8 @@ fn take_archive(
     let dir =
         cx.settings.paths().snapshots(request.account).join(format!("backup-{}", cx.random.id()));
     let check_messages = requested.check_messages;
+    let saved = headers::value(request.header, headers::BACKUP_AFTER).map(<[u8]>::to_vec);
+    let stream_epochs = entry.stream.export_epochs().own.clone();
 
     let take = move |store: &mut dyn Store| match consumers {
         Captured::Tar(entries) => {
@@ -590,10 +593,21 @@ fn take_archive(
         Captured::Backup(backups) => {
             let archive =
                 backups.into_iter().collect::<StoreResult<Vec<_>>>().and_then(|consumers| {
-                    let frozen = store.freeze(&dir)?;
+                    // A store has no record of the first epoch of a single server.
+                    let stored = store.epochs();
+                    let epochs = stored.as_ref().map_or(&stream_epochs, |record| &record.own);
+                    let last = store.fast_state().last_seq.get();
+                    let history = History { created, epochs, last };
+                    let after = saved.as_ref().and_then(|saved| history.confirm(saved));
+
+                    let frozen = store.freeze_after(&dir, after.unwrap_or(0))?;
+                    // Freezing may find damage, and then change the epochs or the end.
+                    let is_same = frozen.epochs == stored && frozen.state.last_seq.get() == last;
+                    let position = if saved.is_some() && is_same { history.end() } else { None };
                     let state =
                         StreamState { consumers: consumers.len() as u64, ..frozen.state.clone() };
-                    let archive = Box::new(BackupWriter::new(frozen, consumers, created, now));
+                    let writer = BackupWriter::new(frozen, consumers, created, now);
+                    let archive = Box::new(writer.incremental(position, after));
                     Ok(jetstream_store::Snapshot { state, archive })
                 });
             Taken { allowance, config, dir: Some(dir), archive }

@@ -5,6 +5,7 @@
 //! removed by then are missing.
 
 use std::collections::VecDeque;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -38,6 +39,8 @@ struct FrozenBlock {
 struct FrozenBlocks {
     disk: SharedDisk,
     blocks: VecDeque<FrozenBlock>,
+    /// The messages up to this sequence are omitted. A block without later messages is not read.
+    after: u64,
     /// The files are hard-linked, so they cannot disappear.
     are_kept: bool,
     /// The messages of the block that is being read.
@@ -52,6 +55,9 @@ impl FrozenMessages for FrozenBlocks {
                 return Ok(Some(message));
             }
             let Some(block) = self.blocks.pop_front() else { return Ok(None) };
+            if block.last <= self.after {
+                continue;
+            }
             let read = read_block(self.disk.as_ref(), &block.path, block.key.as_ref(), &block.hash);
             let found = match read {
                 Ok(content) => block.messages(&content.data, self.are_kept),
@@ -65,6 +71,22 @@ impl FrozenMessages for FrozenBlocks {
                 self.suspects.report(block.index);
             }
             self.messages = found?;
+            self.messages.retain(|message| message.sequence().get() > self.after);
+        }
+    }
+
+    fn list_omitted(&self, each: &mut dyn FnMut(RangeInclusive<u64>)) {
+        for block in self.blocks.iter().take_while(|block| block.first <= self.after) {
+            let last = block.last.min(self.after);
+            if block.deleted.is_empty() {
+                each(block.first..=last);
+                continue;
+            }
+            let mut next = block.first;
+            while let Some(live) = block.deleted.next_absent(next).filter(|seq| *seq <= last) {
+                each(live..=live);
+                next = live + 1;
+            }
         }
     }
 }
@@ -131,14 +153,14 @@ impl FrozenBlock {
 
 impl FileStore {
     /// Flushes the store and returns a point-in-time view of its messages.
-    pub(super) fn freeze_messages(&mut self, place: &Path) -> StoreResult<Frozen> {
+    pub(super) fn freeze_messages(&mut self, place: &Path, after: u64) -> StoreResult<Frozen> {
         self.check_open()?;
         self.settle_purge()?;
         self.flush_last()?;
         // A failed backup may be repeated before the maintenance has run.
         self.scrub_suspect();
 
-        let are_kept = self.link_blocks(place).is_ok();
+        let are_kept = self.link_blocks(place, after).is_ok();
         if !are_kept {
             // Remove the links made so far.
             let _ = jetstream_disk::remove_dir_if_exists(self.disk.as_ref(), place);
@@ -159,7 +181,8 @@ impl FileStore {
         let disk = self.disk.clone();
         let messages = VecDeque::new();
         let suspects = self.maintenance.suspects.clone();
-        let frozen = FrozenBlocks { disk, blocks: blocks.collect(), are_kept, messages, suspects };
+        let blocks = blocks.collect();
+        let frozen = FrozenBlocks { disk, blocks, after, are_kept, messages, suspects };
         let sources = self.sources.export();
         Ok(Frozen {
             state: self.state_without_lists(),
@@ -169,9 +192,9 @@ impl FileStore {
         })
     }
 
-    fn link_blocks(&self, place: &Path) -> std::io::Result<()> {
+    fn link_blocks(&self, place: &Path, after: u64) -> std::io::Result<()> {
         self.disk.create_dir_all(place)?;
-        let mut blocks = self.blocks.iter().filter(|block| !block.is_empty());
+        let mut blocks = self.blocks.iter().filter(|it| !it.is_empty() && it.last.seq > after);
         blocks.try_for_each(|block| {
             self.disk.hard_link(&self.paths.block(block.index), &kept_path(place, block))
         })

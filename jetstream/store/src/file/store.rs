@@ -523,8 +523,8 @@ impl Store for FileStore {
         })
     }
 
-    fn freeze(&mut self, place: &Path) -> StoreResult<Frozen> {
-        let frozen = self.freeze_messages(place)?;
+    fn freeze_after(&mut self, place: &Path, after: u64) -> StoreResult<Frozen> {
+        let frozen = self.freeze_messages(place, after)?;
         self.check_repaired().map(|()| frozen)
     }
 

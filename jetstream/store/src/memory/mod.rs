@@ -47,6 +47,7 @@ use jetstream_util::time::Timestamp;
 use record::Record;
 use slots::{Slot, Slots};
 use std::collections::VecDeque;
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::Arc;
 use subjects::SubjectState;
@@ -98,11 +99,18 @@ pub struct MemoryStore {
 }
 
 /// A point-in-time copy of the messages. Each is released once it is read.
-struct FrozenRecords(std::vec::IntoIter<(u64, Arc<[u8]>)>);
+struct FrozenRecords {
+    records: std::vec::IntoIter<(u64, Arc<[u8]>)>,
+    omitted: Vec<RangeInclusive<u64>>,
+}
 
 impl FrozenMessages for FrozenRecords {
     fn next_message(&mut self) -> StoreResult<Option<StoredMessage>> {
-        Ok(self.0.next().map(|(sequence, record)| Record(&record).message(sequence)))
+        Ok(self.records.next().map(|(sequence, record)| Record(&record).message(sequence)))
+    }
+
+    fn list_omitted(&self, each: &mut dyn FnMut(RangeInclusive<u64>)) {
+        self.omitted.iter().cloned().for_each(each);
     }
 }
 
@@ -850,18 +858,25 @@ impl Store for MemoryStore {
         self.effects.pop_front()
     }
 
-    fn freeze(&mut self, _place: &Path) -> StoreResult<Frozen> {
+    fn freeze_after(&mut self, _place: &Path, after: u64) -> StoreResult<Frozen> {
         self.check_open()?;
         let state = self.fast_state();
-        let records: Vec<_> =
-            self.slots.from(0).map(|(sequence, slot)| (sequence, slot.record.clone())).collect();
-        jetstream_util::work_counter::count(records.len());
+        let mut records = Vec::new();
+        let mut omitted: Vec<RangeInclusive<u64>> = Vec::new();
+        for (sequence, slot) in self.slots.from(0) {
+            match omitted.last_mut() {
+                _ if sequence > after => records.push((sequence, slot.record.clone())),
+                Some(range) if range.end() + 1 == sequence => *range = *range.start()..=sequence,
+                _ => omitted.push(sequence..=sequence),
+            }
+        }
+        jetstream_util::work_counter::count(state.messages as usize);
         let sources = self.sources.export();
         Ok(Frozen {
             state,
             sources,
             epochs: self.epochs.clone(),
-            messages: Box::new(FrozenRecords(records.into_iter())),
+            messages: Box::new(FrozenRecords { records: records.into_iter(), omitted }),
         })
     }
 
