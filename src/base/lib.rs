@@ -11,6 +11,7 @@ pub mod logging;
 pub mod advertise;
 pub mod closed;
 pub mod config;
+pub mod credentials;
 pub mod encoding;
 pub mod format;
 pub mod histogram;

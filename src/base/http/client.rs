@@ -27,7 +27,7 @@ const MAX_HEADERS: usize = 256;
 /// A request.
 #[derive(Clone, Copy, Debug)]
 pub struct Request<'a> {
-    /// `GET` or `POST`.
+    /// `GET`, `POST`, `PUT` or `DELETE`.
     pub method: &'a str,
     /// The whole address.
     pub url: &'a str,
@@ -146,6 +146,17 @@ pub fn send_only(
     Err(HttpError::Redirections)
 }
 
+/// As [`send`], but a redirection is returned like any other response.
+///
+/// # Errors
+/// When no whole reply comes; a status other than 200 is no error.
+pub fn send_once(
+    request: &Request<'_>,
+    tls: Option<&Arc<ClientConfig>>,
+) -> Result<Response, HttpError> {
+    send_to(request, request.url, Instant::now() + request.timeout, tls)
+}
+
 /// Resolves the `location` of a redirection against the URL `from`.
 fn redirected(from: &str, location: &str) -> String {
     let (scheme, rest) = from.split_once("://").unwrap_or_default();
@@ -213,9 +224,11 @@ fn send_to(
 
     // The path as it was written: what is escaped in it stays so.
     let target = after_authority(address);
+    let names_encoding = request.headers.contains("Accept-Encoding:");
+    let encoding = if names_encoding { "" } else { "Accept-Encoding: gzip\r\n" };
     let mut bytes = format!(
         "{} {target} HTTP/1.1\r\nHost: {}\r\nUser-Agent: nats-server\r\n\
-         Accept-Encoding: gzip\r\nConnection: close\r\n{}",
+         {encoding}Connection: close\r\n{}",
         request.method, url.host, request.headers
     );
     if let Some(user) = &url.user {
@@ -223,7 +236,7 @@ fn send_to(
         let credentials = BASE64.encode(format!("{}:{password}", user.name).as_bytes());
         bytes.push_str(&format!("Authorization: Basic {credentials}\r\n"));
     }
-    if request.method == "POST" {
+    if matches!(request.method, "POST" | "PUT") {
         bytes.push_str(&format!("Content-Length: {}\r\n", request.body.len()));
     }
     bytes.push_str("\r\n");

@@ -1,22 +1,10 @@
-//! The credentials files of remotes, and the restrictions that remotes have.
+//! The restrictions that remotes have.
 
 use nats_base::config::options::leafnode::RemoteLeafOptions;
+use nats_base::credentials::credentials;
 use nats_base::jwt::decode_user;
 use nats_base::jwt::user::Permissions;
 use nats_core::server::ServerCore;
-
-/// Extracts the JWT and the seed from a credentials file.
-pub fn credentials(content: &str) -> Option<(&str, &str)> {
-    let mut found = content.lines().scan(false, |behind_title, line| {
-        let was =
-            std::mem::replace(behind_title, line.starts_with("---") && line.contains("BEGIN"));
-        Some((was, line.trim()))
-    });
-    let mut next = || {
-        found.find(|(was, line)| *was && !line.is_empty() && !line.starts_with("---")).map(|f| f.1)
-    };
-    Some((next()?, next()?))
-}
 
 /// Logs what limits the traffic of a new remote, since JetStream fails silently where its subjects
 /// are denied. A file that cannot be used is reported when the remote is dialed.
@@ -45,20 +33,5 @@ pub(super) fn log_restrictions(server: &ServerCore, remote: &RemoteLeafOptions) 
             server.log,
             "LeafNode Remote for {account} uses credentials file {path:?} with restricted permissions"
         );
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn credentials_are_found_between_their_titles() {
-        let file = "-----BEGIN NATS USER JWT-----\r\neyJ0.a.b\r\n------END NATS USER JWT------\r\n\r\n\
-                    *** IMPORTANT ***\n\n-----BEGIN USER NKEY SEED-----\nSUAX\n\
-                    ------END USER NKEY SEED------\n";
-        assert_eq!(credentials(file), Some(("eyJ0.a.b", "SUAX")));
-        assert_eq!(credentials("eyJ0.a.b"), None);
-        assert_eq!(credentials("-----BEGIN NATS USER JWT-----\neyJ\n------END------\n"), None);
     }
 }

@@ -1,5 +1,5 @@
 //! Leafnodes: the connections between a hub and its spokes.
 
 pub(crate) mod connection;
-pub mod credentials;
+mod credentials;
 pub mod manager;

@@ -3,8 +3,8 @@
 
 use super::*;
 use crate::links::dial;
-use crate::links::leafnode::credentials::credentials;
 use cluster_links::leafnodes::handshake::check_permissions;
+use nats_base::credentials::credentials;
 
 impl Leaf {
     /// Waits for the remote server's first INFO; over WebSocket, requests the upgrade first.
