@@ -6,7 +6,7 @@ use nats_base::jwt::VerifiedClaims;
 use nats_base::process::allocator::{self, Allocator};
 use nats_base::process::signal_command::{self, SystemProcesses};
 use nats_server::server::Launch;
-use nats_server::server::{build_output, startup, store_tool};
+use nats_server::server::{backup_tool, build_output, startup, store_tool};
 use std::io::Write;
 use std::process::ExitCode;
 
@@ -34,6 +34,9 @@ fn main() -> ExitCode {
     build_output::install();
     if std::env::args_os().nth(1).is_some_and(|word| word == store_tool::COMMAND) {
         return store_tool::run(std::env::args_os().skip(1));
+    }
+    if std::env::args_os().nth(1).is_some_and(|word| word == backup_tool::COMMAND) {
+        return backup_tool::run(std::env::args_os().skip(1));
     }
 
     let mut arguments: Vec<String> =

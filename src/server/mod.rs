@@ -1,5 +1,6 @@
 //! The whole server, and its life: start, reload, stop.
 
+pub mod backup_tool;
 pub mod build_output;
 pub mod embed;
 mod error;

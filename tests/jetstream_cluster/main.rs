@@ -5,6 +5,7 @@ mod exchange;
 mod accounts;
 mod across_links;
 mod api;
+mod backup_tool;
 mod balancing;
 mod domains;
 mod durability;

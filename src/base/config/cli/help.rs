@@ -89,6 +89,8 @@ Check or prepare, then exit
                                  fit for a Go server
   store COMMAND                  List, verify, dump or export the streams of a
                                  stopped server; it has a help of its own
+  backup COMMAND                 Save streams to a directory or to S3, and
+                                 restore them; it has a help of its own
   -v, --version                  Print the versions of NATS and of this program
   -h, --help                     Print this page
   --help_tls                     Explain TLS settings; list ciphers and curves

@@ -1,0 +1,21 @@
+//! Any bytes, as they are and below the compression, are a restore point or an error. A point
+//! survives its encoding.
+#![no_main]
+
+use jetstream_store::file::compression::StreamEncoder;
+use libfuzzer_sys::fuzz_target;
+use nats_backup::Point;
+
+fuzz_target!(|data: &[u8]| {
+    let mut encoder = StreamEncoder::default();
+    let mut compressed = Vec::new();
+    encoder.write(data, &mut compressed);
+    encoder.finish(&mut compressed);
+
+    for point in [data, &compressed].into_iter().flat_map(Point::decode) {
+        assert!(!point.stream().contains(['/', '.', ' ', '\n']));
+        let encoded = point.encode().expect("a small point is encoded");
+        let again = Point::decode(&encoded).expect("an encoded point is decoded");
+        assert_eq!(again.stream(), point.stream());
+    }
+});

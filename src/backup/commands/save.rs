@@ -1,0 +1,203 @@
+//! `save`: its schedule, its streams, and its metric.
+
+use super::{Context, origins_first, row};
+use crate::arguments::SaveArguments;
+use crate::error::{Error, Result};
+use crate::nats::Client;
+use crate::now;
+use crate::output::Status;
+use crate::prune::prune;
+use crate::repository::Repository;
+use crate::repository::names::{Kind, PointName, readable_stream, stream_folder};
+use crate::save::Saver;
+use jetstream_util::text::friendly_bytes;
+use jetstream_util::time::Timestamp;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// A run ends when the repository has failed for this many streams in a row. A stalled bucket
+/// costs several timeouts for each stream.
+const MAX_STORAGE_FAILURES: u32 = 3;
+
+pub(super) fn run(cx: &Context<'_>, wanted: &SaveArguments) -> Result<Status> {
+    // A mistake in the options ends even a command with `--every`.
+    cx.open(&wanted.to)?;
+    cx.client(&wanted.server)?;
+    loop {
+        let (began, time) = (Instant::now(), now());
+        let mut status = all_streams(cx, wanted).unwrap_or_else(|it| cx.output.cannot_run(it));
+        if let Some(path) = &wanted.metrics_file {
+            let good = (status == Status::Success).then_some(time);
+            if let Err(error) = write_metric(path, &wanted.to, good) {
+                status = cx.output.cannot_run(Error::file(path, error));
+            }
+        }
+        let Some(interval) = wanted.every else { return Ok(status) };
+        std::thread::sleep(interval.saturating_sub(began.elapsed()));
+    }
+}
+
+/// The streams to save. A mirror precedes its origin, or else it could be saved with messages that
+/// the origin's point lacks.
+pub(super) fn selected_streams(cx: &Context<'_>, client: &mut Client) -> Result<Vec<String>> {
+    let names = match &cx.arguments.streams[..] {
+        [] => client.stream_names()?,
+        names => names.iter().cloned().collect(),
+    };
+    let mut configs = BTreeMap::new();
+    let has_order = names.len() > 1;
+    for name in names {
+        // Saving the stream reports the error, if the error lasts.
+        let config = if has_order { client.stream_config(&name).ok().flatten() } else { None };
+        configs.insert(name, config.unwrap_or_default());
+    }
+    Ok(origins_first(&configs).into_iter().rev().collect())
+}
+
+/// One run. It reads the key and all credentials again.
+fn all_streams(cx: &Context<'_>, wanted: &SaveArguments) -> Result<Status> {
+    let repository = cx.open(&wanted.to)?;
+    let mut client = cx.client(&wanted.server)?;
+    let selects_all = cx.arguments.streams.is_empty();
+    let folders = if selects_all { repository.stream_folders()? } else { Vec::new() };
+    let streams = selected_streams(cx, &mut client)?;
+    if streams.is_empty() {
+        cx.output.warn(&wanted.to, "this account has no streams");
+    }
+
+    let mut status = Status::Success;
+    let mut storage_failures = 0;
+    for stream in &streams {
+        let saved = save_and_prune(cx, wanted, &repository, &mut client, stream);
+        let is_storage = matches!(saved, Err(Error::Storage(_)));
+        storage_failures = if is_storage { storage_failures + 1 } else { 0 };
+        status = status.and(match saved {
+            Ok(status) => status,
+            // The stream was deleted during this run.
+            Err(error) if selects_all && error.is_stream_not_found() => Status::Success,
+            Err(error) if storage_failures == MAX_STORAGE_FAILURES => return Err(error),
+            Err(error) => cx.output.failed(stream, error),
+        });
+    }
+
+    let present: BTreeSet<String> = streams.iter().map(|it| stream_folder(it)).collect();
+    for folder in folders.iter().filter(|folder| !present.contains(*folder)) {
+        if let Err(error) = record_deletion(cx, &repository, &mut client, folder) {
+            cx.output.warn(readable_stream(folder).unwrap_or(folder), error);
+        }
+    }
+    Ok(status)
+}
+
+fn save_and_prune(
+    cx: &Context<'_>,
+    wanted: &SaveArguments,
+    repository: &Repository,
+    client: &mut Client,
+    stream: &str,
+) -> Result<Status> {
+    let chains_since = (!wanted.full).then(|| now().saturating_sub(wanted.full_every));
+    let status = once(cx, repository, client, stream, chains_since)?;
+    let Some(keep) = wanted.keep.filter(|_| status == Status::Success) else { return Ok(status) };
+    match prune(repository, stream, keep, now(), &cx.output) {
+        Ok(0) => Ok(status),
+        Ok(chains) => {
+            let row = serde_json::json!({"stream": stream, "status": "pruned", "chains": chains});
+            cx.output.result(format!("{stream}: removed {chains} expired chains"), row);
+            Ok(status)
+        }
+        Err(damage @ Error::Damaged { .. }) => {
+            cx.output
+                .warn(stream, format!("{damage}; keeping all chains, and beginning a new chain"));
+            once(cx, repository, client, stream, None)
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Saves one stream, and reports the result.
+pub(super) fn once(
+    cx: &Context<'_>,
+    repository: &Repository,
+    client: &mut Client,
+    stream: &str,
+    chains_since: Option<Timestamp>,
+) -> Result<Status> {
+    repository.take_traffic();
+    let saved = Saver { repository, output: &cx.output, stream, chains_since }.save(client)?;
+    let (read_bytes, written_bytes) = repository.take_traffic();
+
+    let PointName { time, messages, .. } = saved.name;
+    let size = friendly_bytes(written_bytes.try_into().unwrap_or(i64::MAX));
+    let (word, text, status) = match &saved.defect {
+        Some(defect) => (
+            "incomplete",
+            format!("the point at {time} is incomplete: {defect}"),
+            Status::Incomplete,
+        ),
+        None if saved.is_unchanged => {
+            ("unchanged", format!("unchanged since {time}"), Status::Success)
+        }
+        None => {
+            ("saved", format!("saved {messages} messages at {time}, wrote {size}"), Status::Success)
+        }
+    };
+    let mut row = row(stream, word, &saved.name);
+    row["new_chain"] = saved.begins_chain.into();
+    row["received_bytes"] = saved.received_bytes.into();
+    row["read_bytes"] = read_bytes.into();
+    row["written_bytes"] = written_bytes.into();
+    if let Some(defect) = saved.defect {
+        row["error"] = defect.into();
+    }
+    cx.output.result(format!("{stream}: {text}"), row);
+    Ok(status)
+}
+
+/// Records that a saved stream no longer exists, so that a restore of all streams leaves it out.
+fn record_deletion(
+    cx: &Context<'_>,
+    repository: &Repository,
+    client: &mut Client,
+    folder: &str,
+) -> Result<()> {
+    let last = repository.last_point(&repository.chains(folder)?, None, &Kind::ALL)?;
+    let Some(last) = last.filter(|last| last.kind != Kind::Deleted) else { return Ok(()) };
+    let point = repository.read_point(&last)?;
+    let stream = point.stream();
+    if client.stream_config(stream)?.is_some() {
+        return Ok(());
+    }
+
+    let time = now().max(last.time.saturating_add(Duration::from_millis(1)));
+    let name = PointName::new(&last.chain, time, 0, Kind::Deleted)?;
+    repository.write(&name.object, b"")?;
+    let text = format!("{stream}: deleted on the server; its points are kept");
+    cx.output.result(text, row(stream, "deleted", &name));
+    Ok(())
+}
+
+/// Writes the time of a good run. After a failed run the file keeps its time, or is created with 0.
+fn write_metric(path: &Path, repository: &str, good: Option<Timestamp>) -> std::io::Result<()> {
+    if good.is_none() && path.try_exists()? {
+        return Ok(());
+    }
+    let name = "nats_backup_last_success_timestamp_seconds";
+    let label = repository.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
+    let text = format!(
+        "# HELP {name} The start of the last run after which every stream had a complete, current point.\n\
+         # TYPE {name} gauge\n\
+         {name}{{repository=\"{label}\"}} {}\n",
+        good.map_or(0, Timestamp::seconds)
+    );
+
+    let path = std::path::absolute(path)?;
+    let mut file = tempfile::NamedTempFile::new_in(path.parent().unwrap_or(&path))?;
+    file.write_all(text.as_bytes())?;
+    file.as_file().set_permissions(PermissionsExt::from_mode(0o644))?;
+    file.persist(&path)?;
+    Ok(())
+}

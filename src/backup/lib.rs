@@ -1,0 +1,74 @@
+//! `nats-server backup`: incremental backups with restore points, in a directory or an S3 bucket
+//! (docs/restore-points.md; the format is in docs/internals/backups.md).
+//!
+//! The command is an ordinary blocking client of the snapshot and restore API, so it also works
+//! with the Go server. Start with `save`, which turns a snapshot into segments and a [`Point`], and
+//! `join`, which turns a point into a backup again. `repository` names, encrypts and stores the
+//! objects, `nats` is the client, and `commands` applies each command to the selected streams.
+
+mod archive;
+mod arguments;
+mod commands;
+mod error;
+mod join;
+mod nats;
+mod output;
+mod point;
+mod prune;
+mod repository;
+mod save;
+mod verify;
+
+#[cfg(test)]
+mod tests;
+
+pub use point::Point;
+
+use clap::Parser;
+use jetstream_util::time::Timestamp;
+use std::ffi::OsString;
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::SystemTime;
+
+/// The first argument that chooses this command.
+pub const COMMAND: &str = "backup";
+
+/// Opens connections to a server in this process. Dropping it stops the server.
+pub type Connector = Box<dyn Fn() -> std::io::Result<UnixStream>>;
+
+/// Starts a server without ports that has its store in the given directory, for trial restores.
+pub type StartServer = fn(&Path) -> Result<Connector, String>;
+
+/// Runs the command. `arguments` begin with [`COMMAND`].
+pub fn run(arguments: impl Iterator<Item = OsString>, start_server: StartServer) -> ExitCode {
+    let arguments = arguments::Arguments::parse_from(arguments);
+    ExitCode::from(commands::run(&arguments, start_server) as u8)
+}
+
+fn now() -> Timestamp {
+    let elapsed = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    Timestamp::from_nanos(0).saturating_add(elapsed)
+}
+
+/// The value of an environment variable that is set and not empty.
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+fn random<const N: usize>() -> error::Result<[u8; N]> {
+    let mut bytes = [0; N];
+    let filled = getrandom::fill(&mut bytes);
+    filled.map_err(|error| error::Error::Refused(format!("no random numbers: {error}")))?;
+    Ok(bytes)
+}
+
+/// Returns 24 random hexadecimal digits.
+fn unique_id() -> error::Result<String> {
+    Ok(data_encoding::HEXLOWER.encode(&random::<12>()?))
+}
+
+fn is_unique_id(text: &str) -> bool {
+    text.len() == 24 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+}

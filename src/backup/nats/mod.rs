@@ -1,0 +1,358 @@
+//! A blocking client of the JetStream API. It connects when needed, and again after any failure.
+
+mod connection;
+mod login;
+
+use crate::Connector;
+use crate::archive::{temporary_file, temporary_file_error};
+use crate::arguments::ServerArguments;
+use crate::error::{Error, Result};
+use crate::output::Output;
+use crate::save::{Snapshot, Source};
+use connection::{Connection, Message};
+use jetstream_api::headers;
+use jetstream_api::types::StreamState;
+use serde_json::{Map, Value, json};
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{Read, Write};
+use std::time::{Duration, Instant};
+
+/// The pauses between the attempts of a request. Together they outlast an election of the Go server.
+const PAUSES_MS: [u64; 6] = [100, 500, 1000, 2000, 4000, 4000];
+/// The wait for the first attempt's reply, which then doubles. A group without a leader is silent.
+const FIRST_WAIT: Duration = Duration::from_secs(4);
+const CHUNK_BYTES: u64 = 128 << 10;
+/// The most streams of an account, or consumers of a stream.
+const MAX_NAMES: usize = 1_000_000;
+/// The errors with status 503 that a repetition does not cure: JetStream is not enabled.
+const NOT_ENABLED: [u64; 2] = [10039, 10076];
+
+enum Target {
+    Remote(Box<ServerArguments>),
+    InProcess(Connector),
+}
+
+struct Session {
+    connection: Connection,
+    /// Replies arrive one token below this subject.
+    inbox: String,
+    chunk_bytes: u64,
+    last_id: u64,
+}
+
+pub(crate) struct Client {
+    /// Declared before `target`, so that the connection closes before a server in this process stops.
+    session: Option<Session>,
+    target: Target,
+    api_prefix: String,
+    inbox_prefix: String,
+    timeout: Duration,
+    connections: usize,
+}
+
+impl Client {
+    pub(crate) fn new(options: &ServerArguments, timeout: Duration) -> Result<Client> {
+        let options = options.with_variables();
+        let domain = options.js_domain.as_ref().map(|name| format!("{name}.")).unwrap_or_default();
+        let inbox_prefix = options.inbox_prefix.clone().unwrap_or_else(|| "_INBOX".into());
+        if format!("{domain}{inbox_prefix}")
+            .contains(|it: char| it.is_whitespace() || it == '*' || it == '>')
+        {
+            return Err(Error::Refused("the domain or the inbox prefix is invalid".into()));
+        }
+        let target = Target::Remote(Box::new(options));
+        let api_prefix = format!("$JS.{domain}API");
+        Ok(Client { session: None, target, api_prefix, inbox_prefix, timeout, connections: 0 })
+    }
+
+    pub(crate) fn in_process(connector: Connector, timeout: Duration) -> Client {
+        let (api_prefix, inbox_prefix) = ("$JS.API".into(), "_INBOX".into());
+        let target = Target::InProcess(connector);
+        Client { session: None, target, api_prefix, inbox_prefix, timeout, connections: 0 }
+    }
+
+    /// Sends a request that may be repeated, such as `STREAM.INFO.S`.
+    pub(crate) fn api(&mut self, call: &str, body: &Value) -> Result<Value> {
+        let subject = format!("{}.{call}", self.api_prefix);
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        self.with_retries(&mut |session, wait| {
+            response(&session.request(&subject, body.as_bytes(), wait)?)
+        })
+    }
+
+    /// The configuration of a stream; `None` if the server reports that the stream does not exist.
+    pub(crate) fn stream_config(&mut self, stream: &str) -> Result<Option<Value>> {
+        match self.api(&format!("STREAM.INFO.{stream}"), &Value::Null) {
+            Ok(mut info) => Ok(Some(info["config"].take())),
+            Err(error) if error.is_stream_not_found() => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    pub(crate) fn stream_names(&mut self) -> Result<BTreeSet<String>> {
+        self.names("STREAM.NAMES", "streams")
+    }
+
+    /// Creates a stream from a backup, and returns the stream's info. The request is not repeated.
+    pub(crate) fn restore(
+        &mut self,
+        config: &Map<String, Value>,
+        state: &StreamState,
+        backup: &File,
+        output: &Output,
+    ) -> Result<Value> {
+        let stream = config.get("name").and_then(Value::as_str).unwrap_or_default();
+        self.require_absent(stream)?;
+
+        output.begin(stream, "restoring");
+        let subject = format!("{}.STREAM.RESTORE.{stream}", self.api_prefix);
+        let request = json!({"config": config, "state": state}).to_string();
+        let timeout = self.timeout;
+        let started = self
+            .attempt(&mut |it| response(&it.request(&subject, request.as_bytes(), timeout)?))?;
+        let subject = started["deliver_subject"].as_str().unwrap_or_default();
+        self.attempt(&mut |session| session.send_backup(subject, backup, timeout, output)).map_err(
+            |error| {
+                Error::Refused(format!(
+                    "{error}; if the stream exists now, delete it before you try again"
+                ))
+            },
+        )
+    }
+
+    /// Fails if the stream exists. The server checks that too.
+    pub(crate) fn require_absent(&mut self, stream: &str) -> Result<()> {
+        match self.stream_config(stream)? {
+            Some(_) => Err(Error::Refused(
+                "the stream exists, and a restore never replaces a stream".into(),
+            )),
+            None => Ok(()),
+        }
+    }
+
+    fn names(&mut self, call: &str, field: &str) -> Result<BTreeSet<String>> {
+        let mut names = BTreeSet::new();
+        let mut offset = 0;
+        while offset < MAX_NAMES {
+            let reply = self.api(call, &json!({"offset": offset}))?;
+            let page = reply[field].as_array().map_or(&[][..], Vec::as_slice);
+            names.extend(page.iter().filter_map(Value::as_str).map(str::to_owned));
+            offset += page.len();
+            let total = reply["total"].as_u64().ok_or_else(not_a_response)?;
+            if page.is_empty() || offset as u64 >= total {
+                return Ok(names);
+            }
+        }
+        Err(Error::Refused(format!("too many {field}")))
+    }
+
+    /// Repeats `work` while the server is unavailable. `work` gets the time to wait for a reply.
+    fn with_retries<T>(
+        &mut self,
+        work: &mut dyn FnMut(&mut Session, Duration) -> Result<T>,
+    ) -> Result<T> {
+        let began = Instant::now();
+        let mut wait = FIRST_WAIT.min(self.timeout);
+        for pause in PAUSES_MS.map(Duration::from_millis) {
+            match self.attempt(&mut |session| work(session, wait)) {
+                // A transfer that has failed late gets at least a second attempt.
+                Err(Error::Unavailable(_))
+                    if began.elapsed() < self.timeout || pause.as_millis() <= 100 => {}
+                result => return result,
+            }
+            std::thread::sleep(pause);
+            wait = (wait * 2).min(self.timeout);
+        }
+        self.attempt(&mut |session| work(session, wait))
+    }
+
+    fn attempt<T>(&mut self, work: &mut dyn FnMut(&mut Session) -> Result<T>) -> Result<T> {
+        let mut session = match self.session.take() {
+            Some(session) => session,
+            None => self.connect()?,
+        };
+        let result = work(&mut session);
+        if matches!(result, Ok(_) | Err(Error::Api { .. })) {
+            self.session = Some(session);
+        }
+        result
+    }
+
+    fn connect(&mut self) -> Result<Session> {
+        // A server that is cut off from its cluster still accepts clients, so the URLs take turns.
+        let start = self.connections;
+        self.connections += 1;
+        let (mut connection, info) = match &self.target {
+            Target::Remote(options) => login::connect(options, start, self.timeout)?,
+            Target::InProcess(connector) => login::connect_in_process(connector(), self.timeout)?,
+        };
+        let inbox = format!("{}.{}", self.inbox_prefix, crate::unique_id()?);
+        connection.send(format!("SUB {inbox}.* 0\r\n").as_bytes())?;
+        let max_payload = info["max_payload"].as_u64().unwrap_or(u64::MAX);
+        let chunk_bytes = (max_payload / 2).clamp(1, CHUNK_BYTES);
+        Ok(Session { connection, inbox, chunk_bytes, last_id: 0 })
+    }
+}
+
+impl Source for Client {
+    fn snapshot(
+        &mut self,
+        stream: &str,
+        position: Option<&str>,
+        output: &Output,
+    ) -> Result<Snapshot> {
+        let subject = format!("{}.STREAM.SNAPSHOT.{stream}", self.api_prefix);
+        // Any value makes our server report its position.
+        let mut header = Vec::new();
+        headers::append(&mut header, headers::BACKUP_AFTER, position.unwrap_or("none"));
+        let timeout = self.timeout;
+        self.with_retries(&mut |session, wait| {
+            output.begin(stream, "receiving");
+            session.receive_snapshot(&subject, &header, wait, timeout, output)
+        })
+    }
+
+    fn consumer_names(&mut self, stream: &str) -> Result<BTreeSet<String>> {
+        self.names(&format!("CONSUMER.NAMES.{stream}"), "consumers")
+    }
+}
+
+impl Session {
+    fn next_reply_subject(&mut self) -> String {
+        self.last_id += 1;
+        format!("{}.{}", self.inbox, self.last_id)
+    }
+
+    fn request(&mut self, subject: &str, payload: &[u8], wait: Duration) -> Result<Message> {
+        let reply = self.next_reply_subject();
+        self.connection.publish(subject, &reply, b"", payload)?;
+        let deadline = Instant::now() + wait;
+        loop {
+            let message = self.connection.next_message(deadline)?;
+            if message.subject == reply {
+                return Ok(message);
+            }
+        }
+    }
+
+    /// Receives a snapshot into a file. A server waits only 5 seconds for the acknowledgement of a
+    /// chunk, so the transfer cannot depend on the bucket.
+    fn receive_snapshot(
+        &mut self,
+        subject: &str,
+        header: &[u8],
+        reply_wait: Duration,
+        chunk_wait: Duration,
+        output: &Output,
+    ) -> Result<Snapshot> {
+        let mut file = temporary_file()?;
+        let reply = self.next_reply_subject();
+        let (id, chunks) = (self.last_id, format!("{reply}.chunks"));
+        self.connection.send(format!("SUB {chunks} {id}\r\n").as_bytes())?;
+        let request = json!({"deliver_subject": chunks, "chunk_size": self.chunk_bytes});
+        self.connection.publish(subject, &reply, header, request.to_string().as_bytes())?;
+
+        // In a cluster, chunks can overtake the reply.
+        let mut started = None;
+        let mut has_ended = false;
+        let mut bytes = 0;
+        let mut deadline = Instant::now() + reply_wait;
+        let started = loop {
+            if let Some(started) = started.take_if(|_| has_ended) {
+                break started;
+            }
+            let message = self.connection.next_message(deadline)?;
+            if message.subject == reply {
+                match response(&message) {
+                    Ok(mut reply) => started = Some(Ok((reply["config"].take(), crate::now()))),
+                    Err(error) => break Err(error),
+                }
+            } else if message.subject != chunks {
+                continue;
+            } else if message.payload.is_empty() {
+                check_status(&message)?;
+                has_ended = true;
+            } else {
+                file.write_all(&message.payload).map_err(temporary_file_error)?;
+                bytes += message.payload.len() as u64;
+                output.advance(message.payload.len());
+                if !message.reply.is_empty() {
+                    self.connection.publish(&message.reply, "", b"", b"")?;
+                }
+            }
+            deadline = Instant::now() + chunk_wait;
+        };
+
+        self.connection.send(format!("UNSUB {id}\r\n").as_bytes())?;
+        let (Value::Object(config), time) = started? else { return Err(not_a_response()) };
+        Ok(Snapshot { config, time, file, bytes })
+    }
+
+    fn send_backup(
+        &mut self,
+        subject: &str,
+        backup: &File,
+        wait: Duration,
+        output: &Output,
+    ) -> Result<Value> {
+        loop {
+            let mut chunk = Vec::new();
+            backup.take(self.chunk_bytes).read_to_end(&mut chunk).map_err(temporary_file_error)?;
+            let mut reply = self.request(subject, &chunk, wait)?;
+            // The server's subscription may not have reached this client's server yet.
+            for pause in [50, 200, 1000].map(Duration::from_millis) {
+                if status(&reply) == Some(503) {
+                    std::thread::sleep(pause);
+                    reply = self.request(subject, &chunk, wait)?;
+                }
+            }
+            check_status(&reply)?;
+            if chunk.is_empty() {
+                return response(&reply);
+            }
+            if !reply.payload.is_empty() {
+                response(&reply)?;
+            }
+            output.advance(chunk.len());
+        }
+    }
+}
+
+fn status(message: &Message) -> Option<u16> {
+    parser::headers::status(&message.header).map(|status| status.code)
+}
+
+fn check_status(message: &Message) -> Result<()> {
+    match parser::headers::status(&message.header) {
+        Some(status) if status.code == 503 => {
+            Err(Error::Unavailable("JetStream does not respond in this account or domain".into()))
+        }
+        Some(status) if status.code != 204 => {
+            let reason = String::from_utf8_lossy(status.description);
+            Err(Error::Unavailable(format!("the server has ended the transfer: {reason}")))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns the JSON object of a successful API response.
+fn response(message: &Message) -> Result<Value> {
+    check_status(message)?;
+    let response = serde_json::from_slice(&message.payload).ok().filter(Value::is_object);
+    let response: Value = response.ok_or_else(not_a_response)?;
+    let error = &response["error"];
+    if error.is_null() {
+        return Ok(response);
+    }
+    let code = error["err_code"].as_u64().unwrap_or(0);
+    let description = error["description"].as_str().unwrap_or_default().to_owned();
+    if error["code"] == 503 && !NOT_ENABLED.contains(&code) {
+        return Err(Error::Unavailable(format!("{description} ({code})")));
+    }
+    Err(Error::Api { code, description })
+}
+
+fn not_a_response() -> Error {
+    Error::Refused("the reply is no response of the JetStream API".into())
+}

@@ -1,0 +1,185 @@
+//! A restore point: everything that a stream held at one moment, with references to its messages.
+//!
+//! Invariants:
+//! * The parts of a point cover ascending, disjoint ranges of sequences.
+//! * Each live sequence has its message in the part that covers the sequence. The parts may also
+//!   have removed messages, which no restore uses.
+
+use crate::archive::Archive;
+use jetstream::backup::{EntryWriter, SequenceRanges};
+use jetstream_api::stream::config::is_valid_asset_name;
+use jetstream_api::types::StreamState;
+use jetstream_store::file::compression::{StreamDecoder, StreamEncoder};
+use jetstream_util::time::Timestamp;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use std::collections::BTreeMap;
+use std::iter::Peekable;
+use std::ops::RangeInclusive;
+
+/// The most JSON that a point may have.
+const MAX_JSON_BYTES: usize = 192 << 20;
+
+/// A reference to a segment of messages, or to a list of further parts. Lists keep a point small in
+/// a chain of many thousand segments.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Part {
+    pub id: String,
+    pub first: u64,
+    pub last: u64,
+    /// 0 for a segment. The parts of a list have lower levels than the list.
+    pub level: u8,
+}
+
+/// Checks that `parts` ascend within `range`, and that their levels are below `level`.
+pub(crate) fn check_parts(
+    parts: &[Part],
+    range: RangeInclusive<u64>,
+    level: u8,
+) -> Result<(), String> {
+    let is_valid = |part: &Part| {
+        let is_inside = range.contains(&part.first) && range.contains(&part.last);
+        crate::is_unique_id(&part.id) && is_inside && part.first <= part.last && part.level < level
+    };
+    if parts.iter().all(is_valid) && parts.is_sorted_by(|a, b| a.last < b.first) {
+        Ok(())
+    } else {
+        Err("it has an invalid reference to a segment".into())
+    }
+}
+
+/// See the module.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Point {
+    /// The stream's configuration, as its server reported it.
+    pub(crate) config: Map<String, Value>,
+    /// The state in the server's snapshot.
+    pub(crate) state: Map<String, Value>,
+    /// The JSON of each consumer in the server's snapshot.
+    pub(crate) consumers: BTreeMap<String, String>,
+    /// The sequences that had a message.
+    pub(crate) live: SequenceRanges,
+    pub(crate) parts: Vec<Part>,
+    /// What the next request sends to get a partial snapshot. The Go server reports none.
+    pub(crate) position: Option<String>,
+    /// Whether each segment has an object with the fingerprints of its messages.
+    pub(crate) has_fingerprints: bool,
+    /// What an incomplete point lacks.
+    pub(crate) defect: Option<String>,
+}
+
+impl Point {
+    /// Encodes the point as compressed JSON.
+    ///
+    /// # Errors
+    /// The point is too large to be decoded again.
+    pub fn encode(&self) -> Result<Vec<u8>, String> {
+        let json = serde_json::to_vec(self).map_err(|error| error.to_string())?;
+        if json.len() > MAX_JSON_BYTES {
+            return Err("the stream's state is too large for a restore point".into());
+        }
+        let mut encoder = StreamEncoder::default();
+        let mut bytes = Vec::new();
+        encoder.write(&json, &mut bytes);
+        encoder.finish(&mut bytes);
+        Ok(bytes)
+    }
+
+    /// Decodes and checks a point, which may be hostile.
+    ///
+    /// # Errors
+    /// What is wrong with the point.
+    pub fn decode(bytes: &[u8]) -> Result<Point, String> {
+        let mut decoder = StreamDecoder::default();
+        let mut json = Vec::new();
+        decoder.feed(bytes);
+        while let Some(chunk) = decoder.next_chunk().map_err(|error| error.to_string())? {
+            if json.len() + chunk.len() > MAX_JSON_BYTES {
+                return Err("it is too large".into());
+            }
+            json.extend_from_slice(&chunk);
+        }
+        let point: Point = serde_json::from_slice(&json).map_err(|error| error.to_string())?;
+        point.check()?;
+        Ok(point)
+    }
+
+    fn check(&self) -> Result<(), String> {
+        if !is_valid_asset_name(self.stream()) {
+            return Err("it has an invalid stream name".into());
+        }
+        let state = self.restored_state()?;
+        let (first, last) = (state.first_seq.get(), state.last_seq.get());
+        let first_live = self.live.iter().next().map(|range| *range.start());
+        if first_live.is_some_and(|it| it < first) || self.live.last() > last {
+            return Err("it has messages outside the stream's sequences".into());
+        }
+        check_parts(&self.parts, 1..=last, u8::MAX)?;
+
+        let mut writer = self.begin_backup(Timestamp::ZERO);
+        writer.finish();
+        Archive::open(Box::new(&writer.output[..])).map(drop)
+    }
+
+    /// The name of the stream.
+    pub fn stream(&self) -> &str {
+        self.config.get("name").and_then(Value::as_str).unwrap_or_default()
+    }
+
+    /// The stream's last sequence, whether or not that sequence has a message.
+    pub(crate) fn last_sequence(&self) -> u64 {
+        self.state.get("last_seq").and_then(Value::as_u64).unwrap_or(0)
+    }
+
+    /// The state for a restore request.
+    pub(crate) fn restored_state(&self) -> Result<StreamState, String> {
+        serde_json::from_value(self.restored_json()).map_err(|error| error.to_string())
+    }
+
+    /// Writes the head of the point's backup.
+    pub(crate) fn begin_backup(&self, time: Timestamp) -> EntryWriter {
+        let mut writer = EntryWriter::default();
+        writer.begin(self.restored_json().to_string().as_bytes(), time);
+        for (name, json) in &self.consumers {
+            writer.consumer(name, json.as_bytes(), time);
+        }
+        writer
+    }
+
+    /// The state with the numbers of this point. An incomplete point has fewer messages than its
+    /// snapshot announced.
+    fn restored_json(&self) -> Value {
+        let mut state = Value::Object(self.state.clone());
+        if self.live.count() == 0 && state["messages"] != 0 {
+            state["first_seq"] = self.last_sequence().saturating_add(1).into();
+        }
+        state["messages"] = self.live.count().into();
+        state["consumer_count"] = self.consumers.len().into();
+        state
+    }
+}
+
+/// Searches a set of sequences. The searched ranges must not descend.
+pub(crate) struct Cursor<'a>(Peekable<Box<dyn Iterator<Item = RangeInclusive<u64>> + 'a>>);
+
+impl<'a> Cursor<'a> {
+    pub(crate) fn new(set: &'a SequenceRanges) -> Cursor<'a> {
+        let ranges: Box<dyn Iterator<Item = _>> = Box::new(set.iter());
+        Cursor(ranges.peekable())
+    }
+
+    /// The set's first sequence at or after `sequence`.
+    pub(crate) fn next_from(&mut self, sequence: u64) -> Option<u64> {
+        while self.0.next_if(|range| *range.end() < sequence).is_some() {}
+        self.0.peek().map(|range| sequence.max(*range.start()))
+    }
+
+    pub(crate) fn overlaps(&mut self, part: &Part) -> bool {
+        self.next_from(part.first).is_some_and(|sequence| sequence <= part.last)
+    }
+
+    pub(crate) fn contains(&mut self, range: RangeInclusive<u64>) -> bool {
+        self.next_from(*range.start()) == Some(*range.start())
+            && self.0.peek().is_some_and(|own| own.end() >= range.end())
+    }
+}

@@ -1,0 +1,89 @@
+//! Removes whole chains that a retention period no longer needs.
+//!
+//! The *anchor* is the last complete point before the period: a restore to the period's start uses
+//! that point. A chain is removed only if all its points are older than the anchor, and only after
+//! every message of the last complete point has been read back.
+
+use crate::error::Result;
+use crate::join;
+use crate::output::Output;
+use crate::repository::Repository;
+use crate::repository::names::{Chain, Kind, stream_folder};
+use jetstream_util::time::Timestamp;
+use std::time::Duration;
+
+/// A chain without points may belong to a run that is still uploading, unless the chain is this old.
+const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
+
+/// Returns the number of removed chains.
+pub(crate) fn prune(
+    repository: &Repository,
+    stream: &str,
+    keep: Duration,
+    now: Timestamp,
+    output: &Output,
+) -> Result<usize> {
+    let chains = repository.chains(&stream_folder(stream))?;
+    if chains.len() < 2 {
+        return Ok(0);
+    }
+    let period_start = Some(now.saturating_sub(keep));
+    let Some(anchor) = repository.last_point(&chains, period_start, &[Kind::Complete])? else {
+        return Ok(0);
+    };
+
+    let mut expired = Vec::new();
+    for chain in chains.iter().filter(|chain| chain.began < anchor.chain.began) {
+        match repository.last_point(std::slice::from_ref(chain), None, &Kind::ALL)? {
+            Some(last) if last.time < anchor.time => expired.push(chain),
+            // This needs no read-back, which a bucket that lists empty folders would cause each time.
+            None if now.saturating_since(chain.began) > ABANDONED_AFTER => {
+                remove_chain(repository, chain, Timestamp::ZERO)?;
+            }
+            _ => {}
+        }
+    }
+    if expired.is_empty() {
+        return Ok(0);
+    }
+
+    // A concurrent run may add a newer point to an expired chain, so those chains do not count.
+    let kept: Vec<Chain> = chains.iter().filter(|it| !expired.contains(it)).cloned().collect();
+    let last = repository.last_point(&kept, None, &[Kind::Complete])?.unwrap_or(anchor.clone());
+    join::each_message(repository, &last, &repository.read_point(&last)?, output, &mut |_| Ok(()))?;
+
+    output.begin(stream, "pruning");
+    let mut removed = 0;
+    for chain in expired {
+        removed += usize::from(remove_chain(repository, chain, anchor.time)?);
+    }
+    Ok(removed)
+}
+
+/// Removes a chain whose points are all older than `before`. Returns `false` if a concurrent run has
+/// added a point, which keeps the chain's segments.
+fn remove_chain(repository: &Repository, chain: &Chain, before: Timestamp) -> Result<bool> {
+    let storage = &repository.storage;
+    let points = repository.points(chain)?;
+    if points.iter().any(|point| point.time >= before) {
+        return Ok(false);
+    }
+    for point in points.iter().rev() {
+        storage.delete(&point.object)?;
+    }
+    // A run that adds a point then checks that the previous point still exists. So either that run
+    // withdraws its point, or this listing shows the point.
+    if !repository.points(chain)?.is_empty() {
+        return Ok(false);
+    }
+
+    // A killed run may have left a temporary file among the points.
+    for folder in [chain.points_folder(), chain.data_folder()] {
+        for name in storage.list(&folder, "", usize::MAX)? {
+            storage.delete(&format!("{folder}/{name}"))?;
+        }
+        storage.finish_deleting(&folder)?;
+    }
+    storage.finish_deleting(&chain.folder)?;
+    Ok(true)
+}

@@ -1,0 +1,274 @@
+//! Saves one stream: spools a snapshot, surveys it, uploads the new messages, and writes the point.
+//!
+//! A new point continues the *base*, which is the last point of the newest chain. If the stream has
+//! other messages under the base's sequences, the new point begins a new chain.
+
+mod consumers;
+mod fingerprints;
+mod segments;
+mod survey;
+
+use crate::archive::Archive;
+use crate::error::{Error, Result};
+use crate::output::Output;
+use crate::point::{Cursor, Point};
+use crate::repository::Repository;
+use crate::repository::names::{Chain, Kind, PointName, stream_folder};
+use jetstream_util::time::Timestamp;
+use segments::SegmentWriter;
+use serde_json::{Map, Value};
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::time::Duration;
+use survey::Survey;
+
+/// An incomplete snapshot is requested at least this often, and more often while that is cheap.
+const MIN_ATTEMPTS: u32 = 3;
+const MAX_ATTEMPTS: u32 = 20;
+const CHEAP_BYTES: u64 = 32 << 20;
+
+/// A server's snapshot in a temporary file.
+pub(crate) struct Snapshot {
+    pub config: Map<String, Value>,
+    /// A time at which the server had already taken the snapshot.
+    pub time: Timestamp,
+    pub file: File,
+    pub bytes: u64,
+}
+
+/// The server whose streams are saved.
+pub(crate) trait Source {
+    /// Takes a snapshot, which may be partial if `position` is given.
+    fn snapshot(
+        &mut self,
+        stream: &str,
+        position: Option<&str>,
+        output: &Output,
+    ) -> Result<Snapshot>;
+
+    fn consumer_names(&mut self, stream: &str) -> Result<BTreeSet<String>>;
+}
+
+/// The point that a new point continues.
+struct Base {
+    name: PointName,
+    point: Point,
+}
+
+/// The result of saving a stream.
+#[derive(Debug)]
+pub(crate) struct Saved {
+    pub name: PointName,
+    /// The stream equals an existing point, so nothing was written.
+    pub is_unchanged: bool,
+    pub begins_chain: bool,
+    /// What an incomplete point lacks.
+    pub defect: Option<String>,
+    /// The bytes of the server's snapshots.
+    pub received_bytes: u64,
+}
+
+pub(crate) struct Saver<'a> {
+    pub repository: &'a Repository,
+    pub output: &'a Output,
+    pub stream: &'a str,
+    /// A chain that began before this time gets no further points. `None` begins a new chain
+    /// without reading any point.
+    pub chains_since: Option<Timestamp>,
+}
+
+impl Saver<'_> {
+    pub(crate) fn save(&self, source: &mut dyn Source) -> Result<Saved> {
+        let chains = self.repository.chains(&stream_folder(self.stream))?;
+        let mut newest = None;
+        for chain in chains.chunks(1) {
+            newest = self.repository.last_point(chain, None, &Kind::ALL)?;
+            if newest.is_some() {
+                break;
+            }
+        }
+        let previous = newest.as_ref().map(|name| name.time);
+        let base = self.read_base(newest)?;
+
+        let first = self.add_point(source, base, previous)?;
+        if first.defect.is_none() || !first.begins_chain {
+            return Ok(first);
+        }
+        // The incomplete point may have the messages that the next snapshot omits.
+        let base = Base { point: self.repository.read_point(&first.name)?, name: first.name };
+        let previous = Some(base.name.time);
+        let second = self.add_point(source, Some(base), previous)?;
+        let received_bytes = first.received_bytes + second.received_bytes;
+        Ok(Saved { begins_chain: true, received_bytes, ..second })
+    }
+
+    fn read_base(&self, newest: Option<PointName>) -> Result<Option<Base>> {
+        let (Some(name), Some(since)) = (newest, self.chains_since) else { return Ok(None) };
+        if name.kind == Kind::Deleted {
+            return Ok(None);
+        }
+        // The last point of an old chain is read too, because it reveals a wrong key.
+        match self.repository.read_point(&name) {
+            Ok(point) => Ok((name.chain.began >= since).then_some(Base { name, point })),
+            Err(damage @ Error::Damaged { .. }) => {
+                warn_of_damage(self.output, self.stream, &damage);
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    fn add_point(
+        &self,
+        source: &mut dyn Source,
+        mut base: Option<Base>,
+        previous: Option<Timestamp>,
+    ) -> Result<Saved> {
+        let mut received_bytes = 0;
+        let mut attempts = 0;
+        let (snapshot, survey, defect) = loop {
+            let consumers_before = source.consumer_names(self.stream)?;
+            let position = base.as_ref().and_then(|base| base.point.position.as_deref());
+            let snapshot = source.snapshot(self.stream, position, self.output)?;
+            received_bytes += snapshot.bytes;
+            attempts += 1;
+
+            self.output.begin(self.stream, "comparing");
+            let survey = Survey::of(&snapshot.file, base.as_ref(), self.repository, self.output)?;
+            let defect = self.find_defect(&survey, consumers_before, source)?;
+            let adds_up = survey.live.count() == survey.head.state.messages;
+            if survey.is_partial && !(survey.continues_base && adds_up) {
+                if base.take().is_none() {
+                    return Err(survey::unreadable("it is partial without a request".into()));
+                }
+                continue;
+            }
+            let is_cheap = attempts < MAX_ATTEMPTS && received_bytes < CHEAP_BYTES;
+            if defect.is_none() || (attempts >= MIN_ATTEMPTS && !is_cheap) {
+                break (snapshot, survey, defect);
+            }
+        };
+
+        let base = base.filter(|_| survey.continues_base);
+        let Snapshot { config, time, file, .. } = snapshot;
+        let Survey { head, live, repaired_consumers, .. } = survey;
+        let position = head.state.position;
+        let mut point = Point {
+            config,
+            state: head.state_json,
+            consumers: head.consumers,
+            live,
+            parts: base.as_ref().map(|base| base.point.parts.clone()).unwrap_or_default(),
+            has_fingerprints: position.is_none()
+                && base.as_ref().is_none_or(|base| base.point.has_fingerprints),
+            position,
+            defect: defect.clone(),
+        };
+        if point.stream() != self.stream {
+            return Err(survey::unreadable("it belongs to another stream".into()));
+        }
+
+        let is_unchanged = base.as_ref().is_some_and(|base| base.point == point);
+        if !is_unchanged {
+            for name in repaired_consumers {
+                let text = format!(
+                    "consumer {name} has unacknowledged messages below its ack floor; the point has a lower floor"
+                );
+                self.output.warn(self.stream, text);
+            }
+        }
+        let begins_chain = base.is_none();
+        let name = match base {
+            Some(base) if is_unchanged => base.name,
+            base => self.write(&mut point, &file, base, self.point_time(time, previous))?,
+        };
+        Ok(Saved { name, is_unchanged, begins_chain, defect, received_bytes })
+    }
+
+    /// Returns what a snapshot lacks. The Go server omits the messages that are removed while it
+    /// sends a snapshot, and sometimes all consumers.
+    fn find_defect(
+        &self,
+        survey: &Survey,
+        mut omitted_consumers: BTreeSet<String>,
+        source: &mut dyn Source,
+    ) -> Result<Option<String>> {
+        let (found, announced) = (survey.live.count(), survey.head.state.messages);
+        if found != announced {
+            return Ok(Some(format!(
+                "the server's snapshot has {found} of {announced} messages, \
+                 because messages were removed or overwritten meanwhile"
+            )));
+        }
+
+        if let Some(name) = survey.head.invalid_consumers.first() {
+            return Ok(Some(format!("no server restores the state of the consumer {name}")));
+        }
+
+        // A consumer that exists before and after the snapshot must be in the snapshot.
+        omitted_consumers.retain(|name| !survey.head.consumers.contains_key(name));
+        if omitted_consumers.is_empty() {
+            return Ok(None);
+        }
+        let after = source.consumer_names(self.stream)?;
+        Ok(omitted_consumers.intersection(&after).next().map(|name| {
+            format!(
+                "the server's snapshot lacks the consumer {name}; on Go, update the stream once"
+            )
+        }))
+    }
+
+    /// A restore uses the latest point, so a new point is never dated before an existing point.
+    fn point_time(&self, taken: Timestamp, previous: Option<Timestamp>) -> Timestamp {
+        let Some(previous) = previous.filter(|previous| *previous >= taken) else { return taken };
+        let text = format!("the last point is dated {previous}, which is not before this clock");
+        self.output.warn(self.stream, text);
+        previous.saturating_add(Duration::from_millis(1))
+    }
+
+    fn write(
+        &self,
+        point: &mut Point,
+        snapshot: &File,
+        base: Option<Base>,
+        time: Timestamp,
+    ) -> Result<PointName> {
+        let (chain, saved_through) = match &base {
+            Some(base) => (base.name.chain.clone(), base.point.last_sequence()),
+            None => (Chain::new(&stream_folder(self.stream), time)?, 0),
+        };
+        let base = base.map(|base| base.name);
+
+        self.output.begin(self.stream, "uploading");
+        let mut live = Cursor::new(&point.live);
+        let parts = point.parts.iter().filter(|part| live.overlaps(part)).cloned().collect();
+        drop(live);
+        let mut writer = SegmentWriter::new(self.repository, &chain, parts, point.has_fingerprints);
+        if point.live.last() > saved_through {
+            let (_, mut messages) = Archive::open_file(snapshot).map_err(survey::unreadable)?;
+            while let Some(message) = messages.next_message().map_err(survey::unreadable)? {
+                if message.sequence.get() > saved_through {
+                    self.output.advance(writer.add(&message)?);
+                }
+            }
+        }
+        point.parts = writer.finish()?;
+
+        let kind = if point.defect.is_some() { Kind::Incomplete } else { Kind::Complete };
+        let name = PointName::new(&chain, time, point.live.count(), kind)?;
+        self.repository.write(&name.object, &point.encode().map_err(Error::Refused)?)?;
+
+        // Pruning deletes a chain's points before its segments; see `prune::remove_chain`.
+        if let Some(base) = base
+            && !self.repository.has_point(&base)?
+        {
+            self.repository.storage.delete(&name.object)?;
+            return Err(Error::Refused("another run has pruned this chain meanwhile".into()));
+        }
+        Ok(name)
+    }
+}
+
+fn warn_of_damage(output: &Output, stream: &str, damage: &Error) {
+    output.warn(stream, format!("{damage}; beginning a new chain"));
+}
