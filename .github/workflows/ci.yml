@@ -20,6 +20,9 @@ jobs:
         with: { go-version: stable, cache: false }
       - uses: actions/setup-node@v4
         with: { node-version: 20 }
+      # tests/s3/run installs SeaweedFS with it.
+      - uses: mamba-org/setup-micromamba@v2
+      - run: dirname "$MAMBA_EXE" >>"$GITHUB_PATH"
       # The scripts would install these, but only root may. The runner comes with Chrome.
       - run: sudo apt-get update && sudo apt-get install -y --no-install-recommends mosquitto mosquitto-clients prometheus
       # The packages start services, whose ports the tests do not need but could collide with.
