@@ -181,6 +181,7 @@ def dashboard_queries():
 
 def promtool_accepts_the_configuration_and_the_rules(_):
     promtool("check", "config", PACKAGING / "prometheus/prometheus.yml")
+    promtool("test", "rules", PACKAGING / "backup/alerts-test.yml")
 
 
 def each_alert_fires_beyond_its_threshold_and_not_before(deployment):
