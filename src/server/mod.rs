@@ -1,5 +1,6 @@
 //! The top-level server and its lifecycle: startup, reload and shutdown.
 
+pub mod backup_tool;
 pub mod build_output;
 pub mod embed;
 mod error;
