@@ -91,7 +91,7 @@ impl Server {
 
     /// Resident KiB, or 0 if the process has ended.
     pub fn resident(&self) -> u64 {
-        self.process.status_bytes("VmRSS").unwrap_or(0) / 1024
+        self.process.resident_bytes().unwrap_or(0) / 1024
     }
 
     /// Sends a signal that is named without its prefix, such as `TERM`.

@@ -2,6 +2,8 @@
 //!
 //! `linux` and `portable` have the same functions, and this crate exports one of the two sets.
 //! `portable` keeps to what Linux and macOS have in common, so Linux runs the same tests on both.
+//! In a build with debug assertions, the variable `NATS_PORTABLE` selects `portable` on Linux too.
+//! No other crate of the server reads `/proc` or `/sys`.
 //!
 //! # Example
 //!
@@ -16,20 +18,49 @@
 
 #[cfg(target_os = "linux")]
 mod linux;
-#[cfg(any(test, not(target_os = "linux")))]
+#[cfg(any(test, debug_assertions, not(target_os = "linux")))]
 mod portable;
+#[cfg(all(target_os = "linux", debug_assertions))]
+mod switch;
 #[cfg(test)]
 mod tests;
 mod tree;
+mod usage;
 
-#[cfg(target_os = "linux")]
+#[cfg(all(target_os = "linux", not(debug_assertions)))]
 pub use linux::*;
 #[cfg(not(target_os = "linux"))]
 pub use portable::*;
+#[cfg(all(target_os = "linux", debug_assertions))]
+pub use switch::*;
+pub use usage::{ProcessStat, TICKS_PER_SECOND};
 
 use nix::sys::statvfs::{Statvfs, statvfs};
 use std::io;
 use std::path::Path;
+use std::sync::LazyLock;
+
+/// Whether this crate exports the portable set of functions.
+pub fn is_portable() -> bool {
+    static IS_PORTABLE: LazyLock<bool> = LazyLock::new(|| {
+        let is_requested = cfg!(debug_assertions) && std::env::var_os("NATS_PORTABLE").is_some();
+        is_requested || cfg!(not(target_os = "linux"))
+    });
+    *IS_PORTABLE
+}
+
+/// A thread of the process.
+#[derive(Clone, Debug)]
+pub struct Thread {
+    /// The thread id.
+    pub id: u64,
+    /// The name of the thread.
+    pub name: String,
+    /// The scheduling state, such as `running` or `sleeping`.
+    pub state: &'static str,
+    /// The kernel function in which the thread waits; empty if it does not, or that is unknown.
+    pub wait: String,
+}
 
 /// The size of a file system.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

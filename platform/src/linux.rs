@@ -1,5 +1,15 @@
 //! Linux.
 
+mod cgroup;
+mod files;
+mod process;
+mod scheduling;
+
+pub use cgroup::memory_limit_bytes;
+pub use files::{lock_holder, other_writer, page_cache_id};
+pub use process::{library_code, process_stat, thread_name, threads};
+pub use scheduling::set_time_slice;
+
 use nix::errno::Errno;
 use nix::fcntl::{FallocateFlags, PosixFadviseAdvice, fallocate, posix_fadvise};
 use nix::sys::sysinfo::sysinfo;
@@ -69,6 +79,11 @@ pub fn open_descriptors() -> Option<u64> {
         0 => Some(fs::read_dir(DESCRIPTORS).ok()?.count().saturating_sub(1) as u64),
         open => Some(open),
     }
+}
+
+/// `None`: the hard limit of open files never exceeds what Linux allows a process.
+pub fn max_open_files() -> Option<u64> {
+    None
 }
 
 /// The address of a Unix socket: a path, or `@` and an abstract name.

@@ -1,14 +1,15 @@
-//! Other Unix systems.
+//! macOS and other Unix systems.
 
-#![expect(unsafe_code, reason = "`sysconf` has no safe interface for the size of memory")]
+#![expect(unsafe_code, reason = "`sysconf` and `sysctlbyname` have no safe interface")]
 
-use crate::DiskSpace;
+use crate::{DiskSpace, ProcessStat, Thread};
 use nix::errno::Errno;
 use nix::sys::statvfs::fstatvfs;
 use nix::time::{ClockId, clock_gettime};
 use std::ffi::c_void;
 use std::fs::{self, File};
 use std::io;
+use std::ops::Range;
 use std::os::unix::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
@@ -55,6 +56,73 @@ pub fn uptime() -> Option<Duration> {
 pub fn open_descriptors() -> Option<u64> {
     // Reading the directory takes one itself.
     Some(fs::read_dir("/dev/fd").ok()?.count().saturating_sub(1) as u64)
+}
+
+/// The most descriptors that the kernel allows a process. On macOS, the hard limit is usually
+/// "unlimited", which is more than the process gets.
+#[cfg(target_vendor = "apple")]
+pub fn max_open_files() -> Option<u64> {
+    let mut max: libc::c_int = 0;
+    let mut size = size_of_val(&max);
+    let name = c"kern.maxfilesperproc".as_ptr();
+    // SAFETY: the name ends with a zero, the kernel writes at most `size` bytes, and no new value
+    // is given.
+    let result = unsafe {
+        libc::sysctlbyname(name, (&raw mut max).cast(), &raw mut size, std::ptr::null_mut(), 0)
+    };
+    Errno::result(result).ok()?;
+    u64::try_from(max).ok()
+}
+
+/// `None`: only the hard limit of open files is known.
+#[cfg(not(target_vendor = "apple"))]
+pub fn max_open_files() -> Option<u64> {
+    None
+}
+
+/// Reads the processor time and the memory that this process uses.
+pub fn process_stat() -> Option<ProcessStat> {
+    ProcessStat::from_clocks(uptime()?)
+}
+
+/// `None`: only Linux has control groups.
+pub fn memory_limit_bytes() -> Option<u64> {
+    None
+}
+
+/// Returns `false`: the kernel chooses the time slices.
+pub fn set_time_slice(_: u64) -> bool {
+    false
+}
+
+/// `None`: the holder of a lock is unknown.
+pub fn lock_holder(_: &Path) -> Option<u32> {
+    None
+}
+
+/// `None`: the open files of other processes are unknown.
+pub fn other_writer(_: &Path, _: &str) -> Option<u32> {
+    None
+}
+
+/// `None`: nothing shows that the page cache has survived since an earlier process.
+pub fn page_cache_id(_: &Path) -> Option<String> {
+    None
+}
+
+/// Returns no threads: each system lists them in its own way.
+pub fn threads() -> Vec<Thread> {
+    Vec::new()
+}
+
+/// `None`, like [`thread_id`].
+pub fn thread_name(_: i32) -> Option<String> {
+    None
+}
+
+/// Returns no addresses: only the CPU profile needs them, and that profile needs Linux.
+pub fn library_code(_: &[&str]) -> Vec<Range<usize>> {
+    Vec::new()
 }
 
 /// The address of the Unix socket at a path.

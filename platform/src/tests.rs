@@ -37,6 +37,14 @@ macro_rules! contract {
             }
 
             #[test]
+            fn this_process_uses_memory_and_started_after_boot() {
+                let stat = set::process_stat().unwrap();
+                assert!(stat.resident_bytes > 0 && stat.virtual_bytes > stat.resident_bytes);
+                let uptime = set::uptime().unwrap();
+                assert!(uptime.as_secs() + 1 >= stat.start_ticks / crate::TICKS_PER_SECOND);
+            }
+
+            #[test]
             fn descriptors_are_counted() {
                 let files: Vec<File> = (0..40).map(|_| tempfile::tempfile().unwrap()).collect();
                 assert!(set::open_descriptors().unwrap() >= files.len() as u64);
@@ -90,6 +98,9 @@ fn the_fallback_syncs_every_file_and_directory_and_follows_no_link() {
 fn the_fallbacks_say_what_they_lack() {
     assert_eq!(portable::socket_address("@name").unwrap_err().kind(), ErrorKind::Unsupported);
     assert_eq!(portable::thread_id(), None);
+    assert_eq!(portable::thread_name(1), None);
+    assert!(portable::threads().is_empty());
+    assert_eq!(portable::page_cache_id(&std::env::temp_dir()), None);
     // SAFETY: a null pointer is allowed.
     assert_eq!(unsafe { portable::interrupted_at(std::ptr::null_mut()) }, None);
 }

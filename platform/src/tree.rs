@@ -5,8 +5,12 @@ use std::io;
 use std::path::Path;
 
 /// Makes everything below `dir` durable, file by file.
+///
+/// On macOS, `fsync` only hands a file to the drive. `sync_all` uses `F_FULLFSYNC`, which takes
+/// many milliseconds but flushes the drive's whole cache, so one call at the end serves all files.
 pub(crate) fn sync_each(dir: &Path) -> io::Result<()> {
-    walk(dir, |path| File::open(path)?.sync_all())
+    walk(dir, |path| Ok(nix::unistd::fsync(File::open(path)?)?))?;
+    File::open(dir)?.sync_all()
 }
 
 /// Visits `dir`, and the directories and regular files below it. Follows no link below `dir`, and

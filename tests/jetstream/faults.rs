@@ -82,7 +82,11 @@ fn a_second_server_on_a_store_directory_is_refused() {
     let second = format!("listen: \"127.0.0.1:-1\"\n{settings}");
     let (code, output) = Server::launch(Some(&second), &[]).wait_for_exit();
     assert_eq!(code, Some(1), "{output}");
-    let text = format!("is in use by process {}", first.pid());
+    let text = if support::is_portable() {
+        "is in use by another server".to_owned()
+    } else {
+        format!("is in use by process {}", first.pid())
+    };
     assert!(output.contains(&text), "{output}");
     // A crash leaves no lock behind.
     first.signal("KILL");

@@ -53,12 +53,15 @@ fn a_store_in_use_is_read_and_left_as_it_is() {
             ("store", "streams: 1, consumers: 1"),
             ("differs", "acknowledged after it is synced"),
             ("unwise", "the system may empty"),
-            ("unwise", &format!("process {} uses", server.pid())),
             ("unwise", "MiB free"),
             ("way back", "`dead_letter_subject` of $G > ORDERS > worker"),
             ("way back", "js_tar_backups"),
         ],
     );
+    // Only Linux shows which process uses a directory.
+    if !support::is_portable() {
+        expect(&lines, &[("unwise", &format!("process {} uses", server.pid()))]);
+    }
     create(&mut wire, "LATER", "");
     drop(server);
     let (_, lines) = checked(&config(store.path(), "sync_interval: always", ""));

@@ -405,8 +405,9 @@ fn a_connection_that_never_logs_in_leaves_nothing_behind() {
 }
 
 /// The port is fixed, so the address is one of the loopback network that a reserved port makes
-/// unique.
+/// unique. Only Linux has all of those addresses by default.
 #[test]
+#[cfg(target_os = "linux")]
 fn a_remote_without_a_port_is_dialed_at_the_default_one() {
     let [high, low] = support::reserved_address().port().to_be_bytes();
     run(&format!(

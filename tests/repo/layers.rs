@@ -55,6 +55,19 @@ fn messaging_depends_on_neither_the_store_nor_raft() {
     }
 }
 
+/// Other systems have neither directory, so each use needs a fallback in `platform`.
+#[test]
+fn only_the_platform_crate_reads_proc_and_sys() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR"));
+    for dir in ["src", "eventloop", "jetstream", "cluster"] {
+        for (path, text) in files(&root.join(dir)) {
+            let is_bench = path.components().any(|part| part.as_os_str() == "benches");
+            let has_path = ["\"/proc/", "\"/proc\"", "\"/sys/"].iter().any(|it| text.contains(it));
+            assert!(is_bench || !has_path, "{}", path.display());
+        }
+    }
+}
+
 /// The folders of `cluster/src/shard`, from the bottom up.
 const SHARD_LAYERS: [&str; 7] =
     ["groups", "requests", "replica", "assets", "meta", "monitor", "api"];

@@ -11,17 +11,27 @@ use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, OwnedFd};
+use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// The longest wait for something that must happen. Only a failing test waits so long.
 pub const DEADLINE: Duration = Duration::from_secs(20);
 
+/// Whether the tests and their servers do without the features of Linux: on another system, and
+/// under `tests/portable`.
+pub fn is_portable() -> bool {
+    cfg!(not(target_os = "linux")) || std::env::var_os("NATS_PORTABLE").is_some()
+}
+
 /// A server process and its output. Dropping the value kills the process.
 pub struct ServerProcess {
     child: Child,
     log: Arc<Log>,
+    /// The most resident memory that `ps` has reported.
+    highest_reading: AtomicU64,
 }
 
 impl ServerProcess {
@@ -30,7 +40,7 @@ impl ServerProcess {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn()?;
         let log = Log::of(&mut child);
-        Ok(ServerProcess { child, log })
+        Ok(ServerProcess { child, log, highest_reading: AtomicU64::new(0) })
     }
 
     /// The process id.
@@ -82,8 +92,64 @@ impl ServerProcess {
         self.log.read().lines[count..].to_vec()
     }
 
-    /// Returns a figure of `/proc/PID/status` in bytes, such as `VmRSS`. Only Linux has that file.
-    pub fn status_bytes(&self, field: &str) -> io::Result<u64> {
+    /// Returns the resident memory in bytes.
+    pub fn resident_bytes(&self) -> io::Result<u64> {
+        if !is_portable() {
+            return self.status_bytes("VmRSS");
+        }
+        let listed =
+            Command::new("ps").args(["-o", "rss=", "-p", &self.pid().to_string()]).output()?;
+        let kib: u64 =
+            String::from_utf8_lossy(&listed.stdout).trim().parse().map_err(io::Error::other)?;
+        self.highest_reading.fetch_max(kib * 1024, Ordering::Relaxed);
+        Ok(kib * 1024)
+    }
+
+    /// Returns the most resident memory since the start, in bytes. Only Linux records that, so
+    /// other systems return the highest reading.
+    pub fn peak_resident_bytes(&self) -> io::Result<u64> {
+        if !is_portable() {
+            return self.status_bytes("VmHWM");
+        }
+        self.resident_bytes()?;
+        Ok(self.highest_reading.load(Ordering::Relaxed))
+    }
+
+    /// Counts the open descriptors.
+    pub fn descriptors(&self) -> io::Result<usize> {
+        if is_portable() {
+            return self.count_with_lsof(&[]);
+        }
+        Ok(std::fs::read_dir(format!("/proc/{}/fd", self.pid()))?.count())
+    }
+
+    /// Counts the TCP sockets that do not listen. On Linux, only those of IPv4 count.
+    pub fn tcp_connections(&self) -> io::Result<usize> {
+        if is_portable() {
+            return self.count_with_lsof(&["-iTCP", "-sTCP:^LISTEN"]);
+        }
+        let process = Path::new("/proc").join(self.pid().to_string());
+        let files = std::fs::read_dir(process.join("fd"))?.flatten();
+        let open: Vec<_> = files.filter_map(|file| std::fs::read_link(file.path()).ok()).collect();
+        let table = std::fs::read_to_string(process.join("net/tcp"))?;
+        let is_its = |row: &&str| {
+            let columns: Vec<&str> = row.split_whitespace().collect();
+            let (listens, inode) = (columns[3] == "0A", columns[9]);
+            !listens && open.contains(&format!("socket:[{inode}]").into())
+        };
+        Ok(table.lines().skip(1).filter(is_its).count())
+    }
+
+    fn count_with_lsof(&self, selection: &[&str]) -> io::Result<usize> {
+        let mut lsof = Command::new("lsof");
+        lsof.args(["-nP", "-Ff", "-a", "-p", &self.pid().to_string()]).args(selection);
+        let listed = String::from_utf8_lossy(&lsof.output()?.stdout).into_owned();
+        let numbers = listed.lines().filter_map(|line| line.strip_prefix('f')?.parse::<u32>().ok());
+        Ok(numbers.count())
+    }
+
+    /// Returns a figure of `/proc/PID/status` in bytes, such as `VmRSS`.
+    fn status_bytes(&self, field: &str) -> io::Result<u64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid()))?;
         let value = status.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
         let kib = value.and_then(|text| text.split_whitespace().next()?.parse::<u64>().ok());
@@ -101,13 +167,17 @@ impl Drop for ServerProcess {
 
 /// An address that nobody listens on yet, and that no other socket gets while this process runs. A
 /// server can listen on it, because both set `SO_REUSEADDR`.
+///
+/// Only Linux allows that. Other systems get an address that was free a moment ago.
 pub fn reserved_address() -> SocketAddr {
     static RESERVED: Mutex<Vec<Socket>> = Mutex::new(Vec::new());
     let socket = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
     socket.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into()).expect("a free port");
     socket.set_reuse_address(true).expect("SO_REUSEADDR");
     let address = socket.local_addr().ok().and_then(|at| at.as_socket()).expect("an address");
-    RESERVED.lock().push(socket);
+    if cfg!(target_os = "linux") {
+        RESERVED.lock().push(socket);
+    }
     address
 }
 

@@ -175,19 +175,8 @@ impl Disk for RealDisk {
         File::open(dir)?.sync_all()
     }
 
-    /// The boot is not enough, because a volume also loses its cache when it is detached. Linux
-    /// gives ext4 and XFS a directory in sysfs, which has a new inode each time that the volume is
-    /// mounted anew. The inode of `dir` tells it from a copy.
     fn cache_id(&self, dir: &Path) -> Option<String> {
-        let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
-        let dir = fs::metadata(dir).ok()?;
-        let major = (dir.dev() >> 8) & 0xfff;
-        let minor = (dir.dev() & 0xff) | ((dir.dev() >> 12) & 0xf_ff00);
-        let device = fs::read_link(format!("/sys/dev/block/{major}:{minor}")).ok()?;
-        let device = device.file_name()?;
-        let of_kind = |kind| fs::metadata(Path::new("/sys/fs").join(kind).join(device)).ok();
-        let mount = of_kind("ext4").or_else(|| of_kind("xfs"))?;
-        Some(format!("{} {} {}", boot.trim(), mount.ino(), dir.ino()))
+        platform::page_cache_id(dir)
     }
 
     fn free_bytes(&self, path: &Path) -> Option<u64> {

@@ -2,7 +2,6 @@
 
 use std::io;
 use std::os::fd::RawFd;
-use std::path::{Component, Path};
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
@@ -15,17 +14,18 @@ pub struct OpenFiles {
     pub hard: u64,
 }
 
-/// Raises the soft limit on open files to the hard one.
+/// Raises the soft limit on open files as far as the system allows.
 ///
 /// # Errors
 /// When the limit cannot be read or set, as in some sandboxes; the server then goes on with the
 /// limit it has.
 pub fn raise_open_files() -> io::Result<OpenFiles> {
     let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    if soft < hard {
-        setrlimit(Resource::RLIMIT_NOFILE, hard, hard)?;
+    let highest = platform::max_open_files().map_or(hard, |max| max.min(hard));
+    if soft < highest {
+        setrlimit(Resource::RLIMIT_NOFILE, highest, hard)?;
     }
-    Ok(OpenFiles { soft: hard, hard })
+    Ok(OpenFiles { soft: soft.max(highest), hard })
 }
 
 /// How many descriptors the process holds, and how many it may; None where the system does not
@@ -58,8 +58,7 @@ pub fn total_memory_bytes() -> u64 {
 /// The memory that the process may use, in bytes: the machine's, or what its container or service
 /// is limited to; 0 when unknown.
 pub fn usable_memory_bytes() -> u64 {
-    let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    let limit = memory_limit(&groups, Path::new("/sys/fs/cgroup"));
+    let limit = platform::memory_limit_bytes();
     let total = total_memory_bytes();
     match limit {
         Some(limit) if total == 0 || limit < total => limit,
@@ -83,34 +82,6 @@ pub fn parse_go_memory_limit(value: &str) -> Result<Option<u64>, String> {
     bytes.map(Some).ok_or_else(|| format!("{value:?} is not a size such as 512MiB"))
 }
 
-/// The lowest memory limit of the control groups that the process is in. `groups` is what the
-/// kernel lists in `/proc/self/cgroup`, `mounted` where the groups are.
-fn memory_limit(groups: &str, mounted: &Path) -> Option<u64> {
-    let mut limits = Vec::new();
-    for line in groups.lines() {
-        let mut fields = line.splitn(3, ':').skip(1);
-        let (Some(controllers), Some(group)) = (fields.next(), fields.next()) else { continue };
-        let (hierarchy, file) = match controllers {
-            "" => (mounted.to_owned(), "memory.max"),
-            _ if controllers.split(',').any(|name| name == "memory") => {
-                (mounted.join("memory"), "memory.limit_in_bytes")
-            }
-            _ => continue,
-        };
-
-        let group = Path::new(group.trim_start_matches('/'));
-        // Seen from a container, a group may lie outside of what is mounted.
-        let inside = group.components().all(|part| matches!(part, Component::Normal(_)));
-        let innermost = if inside { group } else { Path::new("") };
-        for group in innermost.ancestors() {
-            let text = std::fs::read_to_string(hierarchy.join(group).join(file));
-            // "max" is no limit.
-            limits.extend(text.ok().and_then(|text| text.trim().parse::<u64>().ok()));
-        }
-    }
-    limits.into_iter().min()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -120,7 +91,7 @@ mod tests {
         let limit = raise_open_files().expect("raising to the hard limit is always allowed");
         let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).expect("read");
         assert_eq!((soft, hard), (limit.soft, limit.hard));
-        assert_eq!(soft, hard);
+        assert!(soft >= hard.min(platform::max_open_files().unwrap_or(u64::MAX)));
     }
 
     #[test]
@@ -137,34 +108,9 @@ mod tests {
 
     #[test]
     fn open_files_are_counted() {
-        let _one_more = std::fs::File::open("/proc/self/stat").expect("a file");
+        let _one_more = tempfile::tempfile().expect("a file");
         let (open, max) = open_files().expect("known");
         assert!(open >= 1 && open < max);
-    }
-
-    #[test]
-    fn the_lowest_limit_of_all_groups_counts() {
-        let mounted = tempfile::tempdir().expect("a temporary directory");
-        let limit = |group: &str, file: &str, text: &str| {
-            let group = mounted.path().join(group);
-            std::fs::create_dir_all(&group).expect("made");
-            std::fs::write(group.join(file), text).expect("written");
-        };
-        limit("system.slice", "memory.max", "2000000\n");
-        limit("system.slice/nats.service", "memory.max", "max\n");
-        limit("memory/docker/1", "memory.limit_in_bytes", "3000000\n");
-        for (groups, expected) in [
-            ("0::/system.slice/nats.service\n", Some(2_000_000)),
-            ("0::/\n", None),
-            ("0::/../../elsewhere\n", None),
-            ("5:cpu:/docker/1\n4:memory:/docker/1\n", Some(3_000_000)),
-            ("", None),
-            ("nonsense\n", None),
-        ] {
-            assert_eq!(memory_limit(groups, mounted.path()), expected, "{groups}");
-        }
-        limit("", "memory.max", "1000000\n");
-        assert_eq!(memory_limit("0::/../../elsewhere\n", mounted.path()), Some(1_000_000));
     }
 
     #[test]

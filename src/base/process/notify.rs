@@ -37,6 +37,9 @@ mod tests {
             (UnixDatagram::bind(path), path.to_owned()),
             (UnixDatagram::bind_addr(&abstract_name), format!("@{name}")),
         ] {
+            if socket.starts_with('@') && platform::is_portable() {
+                continue;
+            }
             let listener = listener.expect("bound");
             send_ready(&socket).expect("sent");
             let mut text = [0; 32];

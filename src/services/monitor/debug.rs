@@ -4,9 +4,9 @@ use nats_base::config::cli::redact_arguments;
 use nats_base::process::allocator::Heap;
 use nats_base::process::usage::ProcessStat;
 use parser::compat::json_write;
+use platform::{Thread, threads};
 use serde::Serialize;
 use std::fmt::Write;
-use std::fs;
 
 /// The threads of the process, one paragraph each, in the place of the Go server's goroutines:
 /// number, state, name, and what it waits for in the kernel where the system tells.
@@ -18,56 +18,9 @@ pub(crate) fn stacks() -> Vec<u8> {
         debug_assert!(written.is_ok(), "a string accepts every write");
     }
     if out.is_empty() {
-        out.push_str("threads are not visible: /proc is not mounted\n");
+        out.push_str("threads are not visible: the server needs the /proc of Linux\n");
     }
     out.into_bytes()
-}
-
-/// A thread of the process.
-pub(crate) struct Thread {
-    /// The thread id.
-    pub id: u64,
-    /// The name of the thread.
-    pub name: String,
-    /// The scheduling state, such as `running` or `sleeping`.
-    pub state: &'static str,
-    /// The kernel function in which the thread waits; empty if it does not, or that is unknown.
-    pub wait: String,
-}
-
-/// The threads of the process by number; none where the system does not tell.
-pub(crate) fn threads() -> Vec<Thread> {
-    let mut ids: Vec<u64> = fs::read_dir("/proc/self/task")
-        .into_iter()
-        .flatten()
-        .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
-        .collect();
-    ids.sort_unstable();
-
-    let look_at = |id: u64| {
-        // A thread may end while it is looked at.
-        let read = |file: &str| {
-            let text = fs::read_to_string(format!("/proc/self/task/{id}/{file}"));
-            text.map(|t| t.trim().to_owned()).unwrap_or_default()
-        };
-        let state = read("stat")
-            .rsplit_once(')')
-            .and_then(|(_, rest)| rest.trim_start().chars().next())
-            .map_or("unknown", state_name);
-        let wait = Some(read("wchan")).filter(|wait| wait != "0").unwrap_or_default();
-        Thread { id, name: read("comm"), state, wait }
-    };
-    ids.into_iter().map(look_at).collect()
-}
-
-fn state_name(letter: char) -> &'static str {
-    match letter {
-        'R' => "running",
-        'S' => "sleeping",
-        'D' => "waiting for disk",
-        'T' | 't' => "stopped",
-        _ => "unknown",
-    }
 }
 
 /// Classes of sizes that the Go server's runtime counts allocations in.
@@ -195,7 +148,8 @@ mod tests {
     #[test]
     fn the_thread_that_asks_is_among_the_threads() {
         let text = String::from_utf8(stacks()).expect("text");
-        assert!(text.contains("[running]:"), "{text}");
+        let expected = if platform::is_portable() { "not visible" } else { "[running]:" };
+        assert!(text.contains(expected), "{text}");
     }
 
     #[test]

@@ -43,11 +43,11 @@ impl CpuProfile {
         builder.types(&[("samples", "count"), ("cpu", "nanoseconds")]);
         builder.period("cpu", "nanoseconds", NANOS);
         for (stack, count) in samples {
-            let name = std::fs::read_to_string(format!("/proc/self/task/{}/comm", stack.thread));
+            let name = platform::thread_name(stack.thread);
             // A thread that has ended is named by its id.
-            let name = name.unwrap_or_else(|_| stack.thread.to_string());
+            let name = name.unwrap_or_else(|| stack.thread.to_string());
             let values = [count, count.saturating_mul(NANOS)];
-            builder.sample_of_thread(name.trim_end(), &stack.frames, &values);
+            builder.sample_of_thread(&name, &stack.frames, &values);
         }
         let profile = builder.finish(self.begun, taken);
         // Free the program's symbol table, which takes some hundred megabytes.

@@ -11,8 +11,9 @@
 
 use super::builder::ProfileBuilder;
 use super::compressed;
-use crate::monitor::debug::{self, Thread};
+use crate::monitor::debug;
 use nats_base::process::allocator::Heap;
+use platform::Thread;
 use std::fmt::Write;
 use std::time::{Duration, SystemTime};
 
@@ -101,7 +102,7 @@ impl SnapshotProfile {
                 }
             },
             SnapshotProfile::ThreadCreate => {
-                for thread in debug::threads() {
+                for thread in platform::threads() {
                     let _ = writeln!(out, "1 @ {}", thread.name);
                 }
             }
@@ -122,7 +123,7 @@ impl SnapshotProfile {
             }
             SnapshotProfile::Goroutine => {
                 builder.types(&[("threads", "count")]);
-                for Thread { name, state, wait, .. } in debug::threads() {
+                for Thread { name, state, wait, .. } in platform::threads() {
                     let stack = [wait.as_str(), state, name.as_str()];
                     let known: Vec<&str> = stack.into_iter().filter(|f| !f.is_empty()).collect();
                     builder.sample(&known, &[1]);
@@ -130,7 +131,7 @@ impl SnapshotProfile {
             }
             SnapshotProfile::ThreadCreate => {
                 builder.types(&[("threadcreate", "count")]);
-                for thread in debug::threads() {
+                for thread in platform::threads() {
                     builder.sample(&[thread.name.as_str()], &[1]);
                 }
             }
@@ -191,6 +192,7 @@ mod tests {
     #[test]
     fn the_threads_are_in_the_profile_of_threads() {
         // Other tests' threads come and go meanwhile.
-        assert!(!fields(&SnapshotProfile::ThreadCreate.profile(), 2).1.is_empty());
+        let profile = SnapshotProfile::ThreadCreate.profile();
+        assert_eq!(fields(&profile, 2).1.is_empty(), platform::is_portable());
     }
 }

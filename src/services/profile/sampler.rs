@@ -66,7 +66,7 @@ impl Sampler {
         let start = zeroes.as_ptr().cast_mut().cast::<AtomicUsize>();
         // SAFETY: the vector is not used any more, and an atomic word is laid out like a word.
         let words = unsafe { Vec::from_raw_parts(start, zeroes.len(), zeroes.capacity()) };
-        let left_out = code_left_out();
+        let left_out = platform::library_code(&LEFT_OUT);
         let record = Record { words, next: AtomicUsize::new(0), own_thread, left_out };
         let record = Box::into_raw(Box::new(record));
 
@@ -125,21 +125,6 @@ fn set_timer(microseconds: i32) -> Result<(), Errno> {
     let timer = libc::itimerval { it_interval: time, it_value: time };
     // SAFETY: the timer is read, and there is no place for the old one.
     Errno::result(unsafe { libc::setitimer(libc::ITIMER_PROF, &timer, null_mut()) }).map(drop)
-}
-
-/// Where the libraries are whose code is left out.
-fn code_left_out() -> Vec<Range<usize>> {
-    let maps = std::fs::read_to_string("/proc/self/maps").unwrap_or_default();
-    let code = maps.lines().filter_map(|line| {
-        let mut words = line.split_ascii_whitespace();
-        let (start, end) = words.next()?.split_once('-')?;
-        let is_code = words.next()?.contains('x');
-        let name = words.nth(3)?.rsplit('/').next()?;
-        let number = |text| usize::from_str_radix(text, 16).ok();
-        let left_out = is_code && LEFT_OUT.iter().any(|library| name.starts_with(library));
-        left_out.then_some(number(start)?..number(end)?)
-    });
-    code.collect()
 }
 
 /// What a thread does when the signal interrupts it. It must not allocate, nor wait for what the
@@ -222,6 +207,9 @@ mod tests {
 
     #[test]
     fn a_busy_thread_is_found_where_it_is_busy() {
+        if platform::is_portable() {
+            return assert!(Sampler::start().is_err());
+        }
         static DONE: AtomicBool = AtomicBool::new(false);
         let (tell, told) = std::sync::mpsc::channel();
         let busy = std::thread::spawn(move || {

@@ -108,8 +108,7 @@ fn connections_that_come_and_go_leave_nothing_behind() {
     }
     let grown = server.resident_bytes().saturating_sub(before);
     assert!(grown < 4 * 1024 * 1024, "{grown}");
-    let open = || std::fs::read_dir(format!("/proc/{}/fd", server.pid())).unwrap().count();
-    wait_until("descriptors are closed", || (open() < 40).then_some(()));
+    wait_until("descriptors are closed", || (server.descriptors() < 40).then_some(()));
 }
 
 #[test]

@@ -268,6 +268,9 @@ fn threads_are_shown_by_name() {
     let m = start();
     let response = m.get("/stacksz");
     assert_eq!(response.header("Content-Type"), Some("application/json"));
+    if support::is_portable() {
+        return assert!(response.body.contains("threads are not visible"));
+    }
     // Threads name themselves when they begin to run.
     for name in ["\nmonitor\n", "\nreactor-0\n"] {
         wait_until("a thread has its name", || m.get("/stacksz").body.contains(name).then_some(()));

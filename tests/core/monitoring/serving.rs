@@ -28,7 +28,9 @@ fn without_a_port_nothing_is_served() {
     assert!(!m.log().contains("monitor on"));
 }
 
+/// Only Linux has more than one IPv4 loopback address by default.
 #[test]
+#[cfg(target_os = "linux")]
 fn the_port_listens_on_the_configured_host_only() {
     let m = start_with(|o| o.http_host = "127.0.0.2".into());
     assert_eq!(m.http().ip().to_string(), "127.0.0.2");

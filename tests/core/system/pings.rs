@@ -143,6 +143,10 @@ fn an_exact_name_is_not_the_beginning_of_another() {
 
 #[test]
 fn statistics_do_not_wait_for_a_request_that_takes_long() {
+    // The long request is a CPU profile, which needs Linux.
+    if support::is_portable() {
+        return;
+    }
     let (server, mut requester) = start("S1", "");
     let id = id(&server);
     // All come over one connection, so what is answered first arrives first.

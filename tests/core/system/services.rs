@@ -265,6 +265,11 @@ fn profiles_of_memory_and_threads_are_made_at_once() {
 #[test]
 fn a_profile_of_the_processor_is_made_while_other_requests_are_answered() {
     let (server, mut requester, id) = start();
+    if support::is_portable() {
+        let body = r#"{"name":"cpu","duration":500000000}"#;
+        let error = requester.ask(&format!("{PING}.PROFILEZ"), body)["data"]["error"].clone();
+        return assert_eq!(error, "Failed to start CPU profile: cpu profiling needs Linux");
+    }
     for subject in [format!("{PING}.PROFILEZ"), format!("$SYS.REQ.SERVER.{id}.PROFILEZ")] {
         let body = r#"{"name":"cpu","duration":500000000}"#;
         let mut profiler = PendingRequest::new(&server, "sys");
@@ -317,10 +322,13 @@ fn profiles_are_served_on_a_port_of_their_own() {
     let heap = String::from_utf8(get("/debug/pprof/heap?debug=1").1).expect("text");
     assert!(heap.contains("heap profile: what the allocator has in use"), "{heap}");
     let threads = String::from_utf8(get("/debug/pprof/goroutine?debug=2").1).expect("text");
-    assert!(threads.contains("\nsystem"), "{threads}");
+    assert!(support::is_portable() || threads.contains("\nsystem"), "{threads}");
     assert!(get("/debug/pprof/symbol").0.ends_with("num_symbols: 0\n"));
     for unknown in ["nope", "trace"] {
         assert!(get(&format!("/debug/pprof/{unknown}")).0.starts_with("HTTP/1.1 404 "));
+    }
+    if support::is_portable() {
+        return;
     }
     let (head, response) = get("/debug/pprof/profile?seconds=1");
     assert!(head.starts_with("HTTP/1.1 200 OK\r\n"), "{head}");

@@ -247,7 +247,9 @@ impl Topology {
             }
             "cut" if more.is_empty() => self.lines[name].close_oldest(usize::MAX),
             "cut" => self.lines[name].close_oldest(more.parse().expect("a count")),
-            "sockets" => eventually(|| differs(&connections(self.server(name)).to_string(), more)),
+            "sockets" => {
+                eventually(|| differs(&self.server(name).tcp_connections().to_string(), more))
+            }
             "hold" => self.lines[name].stall(),
             "pass" => self.lines[name].heal(),
             "delay" => {
@@ -445,20 +447,6 @@ impl Drop for Topology {
             }
         }
     }
-}
-
-/// Counts the TCP sockets of a server that do not listen, whatever it has registered them as.
-fn connections(server: &Server) -> usize {
-    let process = std::path::Path::new("/proc").join(server.pid().to_string());
-    let files = std::fs::read_dir(process.join("fd")).expect("open files").flatten();
-    let open: BTreeSet<_> = files.filter_map(|file| std::fs::read_link(file.path()).ok()).collect();
-    let table = std::fs::read_to_string(process.join("net/tcp")).expect("the table of sockets");
-    let is_its = |row: &&str| {
-        let columns: Vec<&str> = row.split_whitespace().collect();
-        let (listens, inode) = (columns[3] == "0A", columns[9]);
-        !listens && open.contains(std::path::Path::new(&format!("socket:[{inode}]")))
-    };
-    table.lines().skip(1).filter(is_its).count()
 }
 
 fn range(text: &str) -> Option<std::ops::RangeInclusive<usize>> {

@@ -9,7 +9,7 @@ pub mod realm;
 pub mod responder;
 pub mod tls_wire;
 
-pub use rig::{DEADLINE, reserved_address};
+pub use rig::{DEADLINE, is_portable, reserved_address};
 
 use parking_lot::Mutex;
 use rig::ServerProcess;
@@ -202,12 +202,22 @@ impl Server {
 
     /// Resident memory in bytes.
     pub fn resident_bytes(&self) -> u64 {
-        self.process.status_bytes("VmRSS").expect("resident memory")
+        self.process.resident_bytes().expect("resident memory")
     }
 
     /// The most resident memory since the start, in bytes.
     pub fn peak_resident_bytes(&self) -> u64 {
-        self.process.status_bytes("VmHWM").expect("resident memory")
+        self.process.peak_resident_bytes().expect("resident memory")
+    }
+
+    /// The number of open descriptors.
+    pub fn descriptors(&self) -> usize {
+        self.process.descriptors().expect("open files")
+    }
+
+    /// The number of TCP sockets that do not listen, whatever the server has registered them as.
+    pub fn tcp_connections(&self) -> usize {
+        self.process.tcp_connections().expect("open sockets")
     }
 
     /// What the monitoring port, which must be configured, answers.

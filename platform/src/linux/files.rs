@@ -1,0 +1,126 @@
+//! What `/proc` and `/sys` show of files: who uses them, and on which mount they are.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+
+/// Open files of other processes that are looked at, at most: some tenths of a second.
+const MAX_FILES: usize = 100_000;
+
+/// The process that has locked a file or directory exclusively, as `/proc/locks` tells:
+/// `1: FLOCK ADVISORY WRITE <process> <device>:<inode> 0 EOF`.
+pub fn lock_holder(path: &Path) -> Option<u32> {
+    let inode = fs::metadata(path).ok()?.ino().to_string();
+    let locks = fs::read_to_string("/proc/locks").ok()?;
+    locks.lines().find_map(|line| {
+        let fields: Vec<&str> = line.split_ascii_whitespace().collect();
+        let [_, "FLOCK", _, "WRITE", process, file, ..] = fields[..] else { return None };
+        let is_it = file.rsplit(':').next() == Some(&inode);
+        process.parse().ok().filter(|id| is_it && *id > 0)
+    })
+}
+
+/// Another process that has a file with this extension below `dir` open for writing.
+pub fn other_writer(dir: &Path, extension: &str) -> Option<u32> {
+    let dir = fs::canonicalize(dir).ok()?;
+    let mut left = MAX_FILES;
+    for process in fs::read_dir("/proc").ok()?.flatten() {
+        let id = process.file_name().to_str().and_then(|name| name.parse::<u32>().ok());
+        let Some(id) = id.filter(|id| *id != std::process::id()) else { continue };
+        // Files of other users' processes are not shown.
+        let Ok(files) = fs::read_dir(process.path().join("fd")) else { continue };
+        for file in files.flatten() {
+            left = left.checked_sub(1)?;
+            let Ok(path) = fs::read_link(file.path()) else { continue };
+            if path.extension() == Some(OsStr::new(extension))
+                && path.starts_with(&dir)
+                && is_same_file(&file.path(), &path)
+                && is_written(&process.path(), &file.file_name())
+            {
+                return Some(id);
+            }
+        }
+    }
+    None
+}
+
+/// In a container, the same path may lead to another file.
+fn is_same_file(one: &Path, other: &Path) -> bool {
+    let file_id = |path| fs::metadata(path).ok().map(|found| (found.dev(), found.ino()));
+    file_id(one).is_some_and(|one| file_id(other) == Some(one))
+}
+
+/// Whether a process has a file open for writing, by the access mode in its `flags`: a backup only
+/// reads.
+fn is_written(process: &Path, file: &OsStr) -> bool {
+    let info = fs::read_to_string(process.join("fdinfo").join(file)).unwrap_or_default();
+    let flags = info.lines().find_map(|line| line.strip_prefix("flags:"));
+    flags.is_some_and(|flags| !flags.trim().ends_with(['0', '4']))
+}
+
+/// Identifies the page cache that holds the unsynced writes below `dir`.
+///
+/// The boot is not enough, because a volume also loses its cache when it is detached. Linux gives
+/// ext4 and XFS a directory in sysfs, which has a new inode each time that the volume is mounted
+/// anew. The inode of `dir` tells it from a copy.
+pub fn page_cache_id(dir: &Path) -> Option<String> {
+    let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+    let dir = fs::metadata(dir).ok()?;
+    let major = (dir.dev() >> 8) & 0xfff;
+    let minor = (dir.dev() & 0xff) | ((dir.dev() >> 12) & 0xf_ff00);
+    let device = fs::read_link(format!("/sys/dev/block/{major}:{minor}")).ok()?;
+    let device = device.file_name()?;
+    let of_kind = |kind| fs::metadata(Path::new("/sys/fs").join(kind).join(device)).ok();
+    let mount = of_kind("ext4").or_else(|| of_kind("xfs"))?;
+    Some(format!("{} {} {}", boot.trim(), mount.ino(), dir.ino()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use nix::fcntl::{Flock, FlockArg};
+    use std::fs::File;
+    use std::process::{Child, Command, Stdio};
+
+    struct Running(Child);
+
+    impl Drop for Running {
+        fn drop(&mut self) {
+            let _ = self.0.kill();
+            let _ = self.0.wait();
+        }
+    }
+
+    fn holding(input: Stdio, output: Stdio) -> Running {
+        let child = Command::new("sleep").arg("600").stdin(input).stdout(output).spawn();
+        Running(child.expect("started"))
+    }
+
+    #[test]
+    fn a_process_that_writes_message_blocks_is_found_and_one_that_reads_is_not() {
+        let store = tempfile::tempdir().expect("a directory");
+        let blocks = store.path().join("$G/streams/S/msgs");
+        fs::create_dir_all(&blocks).expect("made");
+        let block = File::create(blocks.join("1.blk")).expect("made");
+        assert_eq!(other_writer(store.path(), "blk"), None, "this process is no other");
+        let reader = File::open(blocks.join("1.blk")).expect("opened");
+        let reader = holding(reader.into(), Stdio::null());
+        assert_eq!(other_writer(store.path(), "blk"), None);
+        let other = holding(Stdio::null(), block.into());
+        assert_eq!(other_writer(store.path(), "blk"), Some(other.0.id()));
+        drop((other, reader));
+        assert_eq!(other_writer(store.path(), "blk"), None);
+    }
+
+    #[test]
+    fn who_has_locked_a_directory_is_told() {
+        let store = tempfile::tempdir().expect("a directory");
+        assert_eq!(lock_holder(store.path()), None);
+        let directory = File::open(store.path()).expect("opened");
+        let lock = Flock::lock(directory, FlockArg::LockExclusiveNonblock).expect("locked");
+        assert_eq!(lock_holder(store.path()), Some(std::process::id()));
+        drop(lock);
+        assert_eq!(lock_holder(store.path()), None);
+    }
+}

@@ -1,0 +1,70 @@
+//! The time slice of a thread, which Linux lets a thread choose since 6.12.
+
+#![expect(unsafe_code, reason = "these two system calls have no safe interface")]
+
+use std::sync::LazyLock;
+
+/// A filter of system calls may kill the process for `sched_setattr`, as those of hardened
+/// systemd units do.
+static IS_ALLOWED: LazyLock<bool> = LazyLock::new(|| {
+    std::fs::read_to_string("/proc/self/status").is_ok_and(|status| is_unfiltered(&status))
+});
+
+fn is_unfiltered(status: &str) -> bool {
+    status.lines().filter_map(|line| line.strip_prefix("Seccomp:")).all(|mode| mode.trim() == "0")
+}
+
+/// The scheduling attributes of the calling thread.
+fn attributes() -> Option<libc::sched_attr> {
+    // SAFETY: the struct has only integers, and the kernel writes no more than the size that it
+    // is told.
+    unsafe {
+        let mut found: libc::sched_attr = std::mem::zeroed();
+        let size = size_of::<libc::sched_attr>();
+        (libc::syscall(libc::SYS_sched_getattr, 0, &raw mut found, size, 0) == 0).then_some(found)
+    }
+}
+
+/// Sets the time slice of the calling thread, where 0 is the default, and keeps the thread's policy
+/// and niceness. Returns whether the kernel has taken the request; a refusal costs only latency.
+pub fn set_time_slice(nanos: u64) -> bool {
+    // Kernels that ignore the request report no slice.
+    let has_slice = |found: &libc::sched_attr| {
+        found.sched_policy == libc::SCHED_OTHER as u32 && found.sched_runtime > 0
+    };
+    if !*IS_ALLOWED {
+        return false;
+    }
+    let Some(mut wanted) = attributes().filter(has_slice) else {
+        return false;
+    };
+    wanted.sched_runtime = nanos;
+    // SAFETY: the kernel only reads the struct, whose size it has filled in itself.
+    unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const wanted, 0) == 0 }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_process_without_a_filter_asks() {
+        assert!(is_unfiltered("Name:\tx\nSeccomp:\t0\nSeccomp_filters:\t0\n"));
+        assert!(!is_unfiltered("Name:\tx\nSeccomp:\t2\nSeccomp_filters:\t1\n"));
+    }
+
+    #[test]
+    fn the_slice_is_long_only_meanwhile_and_niceness_stays() {
+        let look = || attributes().map(|found| (found.sched_runtime, found.sched_nice));
+        if !*IS_ALLOWED {
+            return;
+        }
+        let (slice, nice) = look().expect("attributes");
+        // Kernels before 6.12 always report 0.
+        let long = if slice == 0 { 0 } else { 20_000_000 };
+        set_time_slice(20_000_000);
+        assert_eq!(look(), Some((long, nice)));
+        set_time_slice(0);
+        assert_eq!(look(), Some((slice, nice)));
+    }
+}
