@@ -11,6 +11,7 @@ mod start;
 pub mod startup;
 mod stop;
 pub mod store_tool;
+mod tpm;
 
 pub use error::StartError;
 pub use launch::Launch;

@@ -2,7 +2,7 @@
 
 use super::reload::certificates::CertificateFiles;
 use super::reload::reload;
-use super::{Server, StartError};
+use super::{Server, StartError, tpm};
 use eventloop::{Reactor, Slots, TcpListener};
 use nats_base::config::options::Options;
 use nats_base::listen::listen;
@@ -86,7 +86,9 @@ impl Server {
         {
             return Err(StartError::Other(nats_services::jetstream::NOT_FOR_SYSTEM.to_owned()));
         }
-        self.services().run_jetstream().map_err(|e| StartError::JetStream(e.0))
+        let options = tpm::unseal_or_create_key(&options, &self.core().log)
+            .map_err(|e| StartError::JetStream(e.to_string()))?;
+        self.services().run_jetstream(&options).map_err(|e| StartError::JetStream(e.0))
     }
 
     fn start_clients(self: &Arc<Server>) -> Result<(), StartError> {

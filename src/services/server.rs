@@ -6,6 +6,7 @@ use super::monitor::Monitor;
 use super::operator::loader::Command;
 use super::profile;
 use super::system::System;
+use nats_base::config::options::Options;
 use nats_connections::server::ServerConnections;
 use nats_core::internal::CommandQueue;
 use nats_core::server::ServerCore;
@@ -101,12 +102,13 @@ impl ServerServices {
         self.jetstream.read().clone()
     }
 
-    /// Starts JetStream, if it is configured.
+    /// Starts JetStream, if it is configured. `options` are those of the server, with the key that
+    /// a TPM has unsealed.
     ///
     /// # Errors
     /// When JetStream cannot run.
-    pub fn run_jetstream(self: &Arc<Self>) -> Result<(), jetstream::StartError> {
-        let Some(handle) = jetstream::start(self)? else { return Ok(()) };
+    pub fn run_jetstream(self: &Arc<Self>, options: &Options) -> Result<(), jetstream::StartError> {
+        let Some(handle) = jetstream::start(self, options)? else { return Ok(()) };
         let domain = handle.settings().domain.clone().unwrap_or_default();
         *self.jetstream.write() = Some(handle);
         self.core().change_info(|info| {

@@ -3,17 +3,9 @@
 use crate::{api, client, create, request, start};
 use support::Server;
 
-/// Bytes of memory this machine has.
-fn machine_memory() -> u64 {
-    let text = std::fs::read_to_string("/proc/meminfo").expect("memory of the machine");
-    let line = text.lines().find(|line| line.starts_with("MemTotal:")).expect("the total");
-    let kib = line.split_whitespace().nth(1).and_then(|n| n.parse::<u64>().ok());
-    kib.expect("a number") * 1024
-}
-
 #[test]
 fn limits_not_given_are_taken_from_the_machine() {
-    let dynamic = machine_memory() / 4 * 3;
+    let dynamic = nats_base::process::limits::usable_memory_bytes() / 4 * 3;
     let gib = 1_u64 << 30;
     for (limits, memory, store) in [
         ("", Some(dynamic), None),
@@ -72,8 +64,9 @@ fn limits_of_accounts_are_shown_to_them() {
     assert_eq!(api(&mut c, "INFO", "")["error"]["err_code"], 10039);
 }
 
-/// What is to be encrypted is not stored in the clear.
+/// What is to be encrypted is not stored in the clear. `tests/tpm/run` tests the feature.
 #[test]
+#[cfg(not(feature = "tpm"))]
 fn a_key_in_a_trusted_platform_module_is_refused() {
     let store = tempfile::tempdir().expect("a directory");
     for (more, text) in [

@@ -28,7 +28,7 @@ pub const KEYS: [NoEffect; 9] = [
         key: "jetstream.meta_compact_sync",
         reason: "snapshots are always written in the background",
     },
-    NoEffect { key: "jetstream.tpm", reason: "a TPM is not supported" },
+    TPM_WITHOUT_FILE,
     NoEffect {
         key: "feature_flags.js_raft_delete_range",
         reason: "gaps in a mirror are always replicated as ranges, which Go servers read from 2.14 on",
@@ -38,6 +38,10 @@ pub const KEYS: [NoEffect; 9] = [
     NoEffect { key: "*.cert_match_skip_invalid", reason: CERTIFICATE_STORE },
     NoEffect { key: "*.ca_certs_match", reason: CERTIFICATE_STORE },
 ];
+
+/// A `tpm` block that names no `keys_file`.
+pub const TPM_WITHOUT_FILE: NoEffect =
+    NoEffect { key: "jetstream.tpm", reason: "the TPM is used only with a `keys_file`" };
 
 /// `GOMEMLIMIT`, on a server that does not derive its cache budget from that variable.
 pub const GO_MEMORY_LIMIT: NoEffect = NoEffect {

@@ -216,6 +216,8 @@ pub struct JetStreamFacts<'a> {
     pub domain: Option<&'a str>,
     /// Cipher, where encryption is configured.
     pub encryption: Option<&'a str>,
+    /// The keys file and the PCR, where a TPM seals the key.
+    pub tpm: Option<(&'a str, i64)>,
     /// API level.
     pub api_level: u32,
     /// The time between syncs; `None` if messages are synced before they are acknowledged.
@@ -250,6 +252,9 @@ pub fn jetstream(facts: &JetStreamFacts<'_>) -> Vec<Line> {
     }
     if let Some(cipher) = facts.encryption {
         lines.push(notice(format!("  Encryption:      {cipher}")));
+    }
+    if let Some((file, pcr)) = facts.tpm {
+        lines.push(notice(format!("  TPM File:        {file:?}, Pcr: {pcr}")));
     }
     lines.push(notice(format!("  API Level:       {}", facts.api_level)));
     lines.push(notice("-------------------------------------------"));
@@ -491,6 +496,7 @@ mod tests {
             store_dir: "/data/jetstream",
             domain: Some("hub"),
             encryption: Some("ChaCha20-Poly1305"),
+            tpm: None,
             api_level: 5,
             no_art: false,
             sync_interval: None,

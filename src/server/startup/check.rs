@@ -212,6 +212,9 @@ fn check_files(options: &Options) -> Vec<Finding> {
         if let Err(error) = nats_services::jetstream::check_options(options) {
             found.push(Finding::new(about, format!("Can't start JetStream: {error}")));
         }
+        if let Err(error) = crate::server::tpm::check(options) {
+            found.push(Finding::new("jetstream.tpm", format!("Can't start JetStream: {error}")));
+        }
     }
     found
 }

@@ -7,6 +7,7 @@ mod links;
 mod streams;
 
 use super::{CLUSTER_LOGIN_DISCARDED, check, has_plaintext_password};
+use crate::server::tpm;
 use accounts::Flow;
 use jetstream::shard::Unusable;
 use jetstream_api::level;
@@ -138,7 +139,7 @@ pub fn check_migration(startup: Startup) -> Exit {
     links::check(&options, &mut notes);
     let flows = accounts::check(&options, &mut notes);
     if options.jetstream.enabled {
-        let survey = Survey::of(&options);
+        let survey = survey_store(&options, &mut notes);
         check_jetstream(&options, &mut notes);
         check_store(&survey, &options, &mut notes);
         check_assets(&survey, &options, &flows, &mut notes);
@@ -165,11 +166,30 @@ pub fn recover(startup: Startup) -> Exit {
     let mut options = startup.options;
     let mut lines = Vec::new();
     options.apply_defaults();
+    let options = match tpm::unseal_key(&options) {
+        Ok(options) => options,
+        Err(error) => return Exit::failure(&error.to_string()),
+    };
     let exit = match recover_store(&options, &mut lines) {
         Ok(()) => Exit::default(),
         Err(error) => Exit::failure(&error.to_string()),
     };
     Exit { stdout: lines.into_iter().map(|line| line + "\n").collect(), ..exit }
+}
+
+/// Reads the store directory, with the key of the TPM if one is configured.
+fn survey_store(options: &Options, notes: &mut Notes) -> Survey {
+    if options.jetstream.tpm.is_enabled() {
+        let text = "a Go server on Linux cannot use a TPM, and needs the key as `encryption_key`";
+        notes.add(NoteKind::WayBack, "jetstream.tpm", text);
+    }
+    match tpm::unseal_key(options) {
+        Ok(unsealed) => Survey::of(&unsealed),
+        Err(error) => {
+            notes.add(NoteKind::Problem, "jetstream.tpm", &error.to_string());
+            Survey::of(options)
+        }
+    }
 }
 
 fn check_configuration(options: &Options, notes: &mut Notes) {
@@ -186,10 +206,10 @@ fn check_configuration(options: &Options, notes: &mut Notes) {
         let wanted =
             Some(options.max_connections.allowed() as u64).filter(|&max| configured && max > 0);
         let needed = wanted.unwrap_or(0).max(FEW_FILES);
-        if files.hard < needed {
+        if files.soft < needed {
             let text = format!(
                 "this process may open {} files, and each connection takes one; allow at least {needed}",
-                files.hard
+                files.soft
             );
             notes.add(NoteKind::Unwise, "max_connections|max_conn", &text);
         }

@@ -3,6 +3,7 @@
 use super::Error;
 use super::arguments::StoreArguments;
 use super::report::printable;
+use crate::server::tpm;
 use cluster::inspect::{Entries, Findings, InspectedStream, Inspector, Progress, StreamPlace};
 use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
 use jetstream_disk::STORE_DIR_NAME;
@@ -154,6 +155,8 @@ fn options(source: &StoreArguments) -> Result<Options, Error> {
     if let Some(file) = &source.key_file {
         let key = std::fs::read_to_string(file).map_err(|error| refused(file, error))?;
         options.jetstream.key = key.trim_end_matches(['\r', '\n']).to_owned().into();
+        return Ok(options);
     }
-    Ok(options)
+    let unsealed = tpm::unseal_key(&options).map_err(|error| Error::Refused(error.to_string()))?;
+    Ok(unsealed.into_owned())
 }

@@ -36,6 +36,7 @@ use jetstream::shard::accounts::usage::ServerUsage;
 use jetstream::shard::{AccountsInUse, Host, Settings};
 use jetstream_disk::{RealDisk, may_be_account, subdirectories};
 use jetstream_util::time::Timestamp;
+use nats_base::config::options::Options;
 use nats_base::config::options::jetstream::JetStreamOptions;
 use nats_base::histogram::Snapshot;
 use nats_base::nkey::{self, KeyType};
@@ -481,15 +482,17 @@ pub fn route_api(server: &ServerServices, runs_here: bool) {
 ///
 /// # Errors
 /// What keeps it from starting, as the Go server words it.
-pub fn start(server: &Arc<ServerServices>) -> Result<Option<Arc<Handle>>, StartError> {
-    let options = server.core().options();
+pub fn start(
+    server: &Arc<ServerServices>,
+    options: &Options,
+) -> Result<Option<Arc<Handle>>, StartError> {
     route_api(server, options.jetstream.enabled);
     if !options.jetstream.enabled {
         return Ok(None);
     }
 
-    settings::check_cluster(server.core(), &options)?;
-    let settings = settings::of(server.core(), &options)?;
+    settings::check_cluster(server.core(), options)?;
+    let settings = settings::of(server.core(), options)?;
     let lock =
         store_lock::take(&settings.store_dir, |text| log_warn!(server.core().log, "{text}"))?;
     worker::start(server, settings, lock).map(Some)

@@ -44,7 +44,6 @@ pub struct StartError(pub String);
 /// The settings of this server. The store directory is made, and checked.
 pub(super) fn of(server: &ServerCore, options: &Options) -> Result<Settings, StartError> {
     let o = &options.jetstream;
-    refuse_tpm(o)?;
     let store_dir = match store_dir(options) {
         StoreDir::Lasting(dir) => dir,
         StoreDir::Temporary(dir) => {
@@ -262,18 +261,6 @@ pub(super) fn encryption_name(settings: &Settings) -> Option<&'static str> {
     })
 }
 
-/// Refuses TPM options: ignoring them would store in the clear what must be encrypted.
-fn refuse_tpm(o: &JetStreamOptions) -> Result<(), StartError> {
-    if o.tpm.keys_file.is_empty() {
-        return Ok(());
-    }
-    Err(StartError(if o.key.is_empty() {
-        "TPM functionality is not supported on this platform".to_owned()
-    } else {
-        "JetStream encryption key may not be used with TPM options".to_owned()
-    }))
-}
-
 /// Where streams are stored.
 pub(super) enum StoreDir {
     Lasting(PathBuf),
@@ -305,7 +292,6 @@ pub(super) fn store_dir(options: &Options) -> StoreDir {
 /// What would keep JetStream from starting, as far as options and the directory tell; nothing is
 /// changed.
 pub fn check(options: &Options) -> Result<(), StartError> {
-    refuse_tpm(&options.jetstream)?;
     let (StoreDir::Lasting(dir) | StoreDir::Temporary(dir)) = store_dir(options);
     // The missing directories would be created in the closest existing one.
     let existing = dir.ancestors().find(|dir| dir.exists()).unwrap_or(Path::new("."));

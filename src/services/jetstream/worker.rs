@@ -409,6 +409,8 @@ fn recover(server: &ServerServices, workers: &mut [Worker]) -> Result<(), String
 
 fn log_banner(server: &ServerServices, settings: &Settings) {
     let dir = settings.store_dir.display().to_string();
+    let options = server.core().options();
+    let tpm = &options.jetstream.tpm;
     let facts = banner::JetStreamFacts {
         no_art: false,
         strict: settings.strict,
@@ -417,6 +419,7 @@ fn log_banner(server: &ServerServices, settings: &Settings) {
         store_dir: &dir,
         domain: settings.domain.as_deref(),
         encryption: encryption_name(settings),
+        tpm: tpm.is_enabled().then(|| (tpm.keys_file.as_str(), tpm.effective_pcr())),
         api_level: API_LEVEL,
         sync_interval: settings.guarantees.commit.interval(),
     };

@@ -186,6 +186,18 @@ pub struct TpmOptions {
     pub pcr: i64,
 }
 
+impl TpmOptions {
+    /// Whether the store's key is sealed by a TPM.
+    pub fn is_enabled(&self) -> bool {
+        !self.keys_file.is_empty()
+    }
+
+    /// The register to which the key is bound.
+    pub fn effective_pcr(&self) -> i64 {
+        if self.pcr == 0 { 22 } else { self.pcr }
+    }
+}
+
 /// What `jetstream` of the server or an account may be.
 pub(super) const EXPECTED_JETSTREAM: &str = "Expected map, bool or string to define JetStream";
 

@@ -12,7 +12,7 @@ use crate::config::claims::{ClaimsDecoder, UnverifiedClaims};
 use crate::config::environment::Environment;
 use crate::config::lang::{self, Table, Value};
 use crate::config::load::{Loader, boolean, duration_text, integer, integer32, port, string};
-use crate::config::no_effect::NoEffect;
+use crate::config::no_effect::{NoEffect, TPM_WITHOUT_FILE};
 use crate::config::report::{ConfigError, Diagnostic, KeyPositions, Report};
 use crate::config::text::{SignedDuration, quote};
 
@@ -90,6 +90,9 @@ impl Options {
         for (key, value) in table.iter().filter(|(key, _)| !is_accounts(key)) {
             let result = loader.top_level(self, key, value);
             loader.ok(result);
+        }
+        if self.jetstream.tpm.is_enabled() {
+            self.without_effect.retain(|setting| *setting != TPM_WITHOUT_FILE);
         }
         for (_, value) in table.iter().filter(|(key, _)| is_accounts(key)) {
             loader.accounts(self, value);
