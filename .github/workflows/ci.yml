@@ -17,14 +17,20 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-go@v5
-        with: { go-version: stable, cache: false }
+        with: { go-version: stable, cache-dependency-path: "tests/**/go.sum" }
       - uses: actions/setup-node@v4
-        with: { node-version: 20 }
+        with: { node-version: 20, cache: npm, cache-dependency-path: "**/package-lock.json" }
       # The scripts would install these, but only root may. The runner comes with Chrome.
-      - run: sudo apt-get update && sudo apt-get install -y --no-install-recommends mosquitto mosquitto-clients prometheus
+      - run: sudo apt-get update && sudo apt-get install -y --no-install-recommends mosquitto mosquitto-clients prometheus jq libtss2-dev pkg-config swtpm tpm2-tools
       # The packages start services, whose ports the tests do not need but could collide with.
       - run: sudo systemctl stop mosquitto prometheus
       - run: rustup toolchain install stable --profile minimal --component clippy,rustfmt
+      # Keeps the compiled dependencies, by compiler and lock files.
+      - uses: Swatinem/rust-cache@v2
+        with:
+          workspaces: |
+            .
+            fuzz
       - run: .ci/run
         env:
           CHROMIUM_BIN: /usr/bin/google-chrome
@@ -34,6 +40,7 @@ jobs:
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@v4
+      - uses: Swatinem/rust-cache@v2
       - run: cargo doc --locked --workspace --no-deps
         env:
           # The readers have the source, so a comment may name a private item.
@@ -50,11 +57,14 @@ jobs:
           cargo "+$version" check --locked --workspace
 
   macos:
-    name: macOS compiles
+    name: The quick tests on macOS
     runs-on: macos-14
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
-      - run: cargo check --locked
+      - run: rustup toolchain install stable --profile minimal
+      - uses: Swatinem/rust-cache@v2
+      - run: cargo test --locked --workspace --no-fail-fast
 
   dependencies:
     name: Licences and advisories

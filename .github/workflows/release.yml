@@ -23,10 +23,15 @@ jobs:
       - run: |
           dpkg --add-architecture arm64
           apt-get update
-          apt-get install -y musl-dev musl-dev:arm64 gcc-aarch64-linux-gnu npm python3
+          apt-get install -y musl-dev musl-dev:arm64 gcc-aarch64-linux-gnu npm python3 python3-venv
           apt-get install -y --no-install-recommends e2fsprogs mmdebstrap qemu-system-x86 qemu-user
-          rustup target add x86_64-unknown-linux-musl aarch64-unknown-linux-musl
+          rustup target add x86_64-unknown-linux-musl aarch64-unknown-linux-musl aarch64-apple-darwin
+          python3 -m venv /opt/zig
+          /opt/zig/bin/pip install ziglang==0.15.2 cargo-zigbuild==0.24.1
+          echo /opt/zig/bin >>"$GITHUB_PATH"
       - run: NATS_SERVER_GIT_COMMIT=$(echo "$GITHUB_SHA" | cut -c1-7) packaging/build
+        env:
+          DOWNLOAD_URL: ${{ github.server_url }}/${{ github.repository }}/releases/download/${{ github.ref_name }}
       - run: packaging/boot-test
       - name: Collect the lock files of what the binary is built from
         run: install -D -m 644 -t target/sbom/nats-server Cargo.lock console/package-lock.json
