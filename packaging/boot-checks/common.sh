@@ -26,7 +26,7 @@ prints() {
 eventually() {
   local deadline=$((SECONDS + 120))
   while ((SECONDS < deadline)); do
-    "$@" 2>/dev/null && return
+    "$@" 2>/dev/null && return 0
     sleep 1
   done
   "$@"

@@ -4,7 +4,11 @@
 #   docker build -f packaging/docker/Dockerfile --build-arg GIT_COMMIT=$(git rev-parse --short HEAD) \
 #     -t nats-server .
 
-FROM rust:1-bookworm@sha256:59037199c44290f2befcdd58dcc540164763fc296950255aaefeef096a1866b0 AS build
+# Other base images must be Debian too, and the runtime image must be no older than the build image.
+ARG BUILD_IMAGE=rust:1-bookworm@sha256:59037199c44290f2befcdd58dcc540164763fc296950255aaefeef096a1866b0
+ARG RUNTIME_IMAGE=debian:bookworm-slim@sha256:abd67ffcfa541b485a3dff59865ab629aa048a6c613e639d36e7456b0b229241
+
+FROM $BUILD_IMAGE AS build
 # For the console. Debian withdraws superseded versions of its packages, so they cannot be pinned.
 # hadolint ignore=DL3008
 RUN apt-get update \
@@ -15,7 +19,7 @@ COPY . .
 ARG GIT_COMMIT=
 RUN NATS_SERVER_GIT_COMMIT=$GIT_COMMIT cargo build --locked --release --features console --bin nats-server
 
-FROM debian:bookworm-slim@sha256:abd67ffcfa541b485a3dff59865ab629aa048a6c613e639d36e7456b0b229241
+FROM $RUNTIME_IMAGE
 # Debian withdraws superseded versions of these packages, so they cannot be pinned.
 # hadolint ignore=DL3008
 RUN apt-get update \

@@ -52,7 +52,9 @@ fn the_image_stops_in_time_and_starts_with_its_configuration() {
 fn the_images_have_pinned_bases_and_the_user_that_the_helm_values_expect() {
     let image = read("packaging/docker/Dockerfile");
     for base in image.lines().filter(|line| line.starts_with("FROM ")) {
-        assert!(base.contains("@sha256:"), "{base}");
+        let argument = base.split([' ', '$']).nth(2).expect("an argument");
+        let default = image.lines().find(|line| line.starts_with(&format!("ARG {argument}=")));
+        assert!(default.is_some_and(|line| line.contains("@sha256:")), "{base}");
     }
 
     let user = image.lines().find_map(|line| line.strip_prefix("USER ")?.split_once(':'));
