@@ -144,6 +144,10 @@ fn an_exact_name_is_not_the_beginning_of_another() {
 
 #[test]
 fn statistics_do_not_wait_for_a_request_that_takes_long() {
+    // The long request is a CPU profile, which needs Linux.
+    if support::is_portable() {
+        return;
+    }
     let (server, mut requester) = start("S1", "");
     let id = id(&server);
     // All responses arrive on one connection, so they arrive in the order in which they were sent.
