@@ -17,7 +17,9 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::Instant;
 use std::{env, fs, thread};
-use swarm::{Kind, KnownDefect, Program, Tally, Violation, generate_for_processes, shrink};
+use swarm::{
+    Kind, KnownDefect, Program, Tally, Violation, generate_for_processes, generate_portable, shrink,
+};
 
 const DIRECTORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/swarm_processes");
 
@@ -54,11 +56,15 @@ fn chosen_programs() -> Vec<(String, Program)> {
 }
 
 /// Returns the outcome of a program, and its log.
-fn execute(program: &Program, tally: &mut Tally) -> (Result<(), Violation>, String) {
+fn execute(
+    program: &Program,
+    peer: Option<&Path>,
+    tally: &mut Tally,
+) -> (Result<(), Violation>, String) {
     let mut log = String::new();
     // The harness panics if a server does not start, or has logged a panic of its own.
     let outcome = catch_unwind(AssertUnwindSafe(|| {
-        let mut processes = Processes::start(&program.setup);
+        let mut processes = Processes::start(&program.setup, peer);
         let outcome = swarm::run(program, &mut processes, tally);
         log = processes.log();
         outcome
@@ -79,9 +85,9 @@ fn save(name: &str, text: &str) -> String {
 }
 
 /// Prints a failing program, and the command that replays the program.
-fn explain(name: &str, program: Program, violation: &Violation, log: &str) {
+fn explain(name: &str, program: Program, peer: Option<&Path>, violation: &Violation, log: &str) {
     let program = shrink(program, number("SHRINK").unwrap_or(0), |candidate| {
-        execute(candidate, &mut Tally::default()).0.is_err_and(|it| it.kind == violation.kind)
+        execute(candidate, peer, &mut Tally::default()).0.is_err_and(|it| it.kind == violation.kind)
     });
     let text = format!("# {}\n{program}", violation.to_string().replace('\n', " "));
     println!(
@@ -96,7 +102,27 @@ fn explain(name: &str, program: Program, violation: &Violation, log: &str) {
 #[test]
 #[ignore = "long"]
 fn programs_break_no_rule_on_real_processes() {
-    let programs = chosen_programs();
+    run_all(chosen_programs(), None);
+}
+
+/// Checks the model itself, if `NATS_PEER_BIN` names the Go server.
+#[test]
+#[ignore = "long"]
+fn the_model_predicts_the_go_server() {
+    for peer in support::harness::peer_programs() {
+        let programs = match env::var_os("PROGRAM") {
+            Some(path) => vec![read_program(path.into())],
+            None => Vec::from_iter(
+                seeds::chosen(0..12)
+                    .into_iter()
+                    .map(|it| (format!("go-{it}"), generate_portable(it))),
+            ),
+        };
+        run_all(programs, Some(&peer));
+    }
+}
+
+fn run_all(programs: Vec<(String, Program)>, peer: Option<&Path>) {
     // A single program fails also for a known defect, so that the defect can be studied.
     let is_sweep = seeds::are_chosen() && programs.len() > 1;
     let waiting = Mutex::new(programs.into_iter());
@@ -106,7 +132,7 @@ fn programs_break_no_rule_on_real_processes() {
     let work = || {
         while let Some((name, program)) = next() {
             let (start, mut tally) = (Instant::now(), Tally::default());
-            let (outcome, log) = execute(&program, &mut tally);
+            let (outcome, log) = execute(&program, peer, &mut tally);
             total.lock().merge(&tally);
             if env::var_os("SIMULATION_LOG").is_some() {
                 println!("the log of {name} is {}", save(&format!("{name}.log"), &log));
@@ -120,7 +146,7 @@ fn programs_break_no_rule_on_real_processes() {
                 continue;
             }
             println!("{name} fails: {violation}");
-            explain(&name, program, &violation, &log);
+            explain(&name, program, peer, &violation, &log);
             failed.lock().push(name);
         }
     };

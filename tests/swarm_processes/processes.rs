@@ -10,7 +10,8 @@ use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 use swarm::mqtt::MqttPorts;
 use swarm::{
-    Account, Content, Deployment, Fault, Message, Problem, Setup, StoredMessage, Subscription, Time,
+    Account, Content, Deployment, Fault, Message, Problem, Setup, State, StoredMessage,
+    Subscription, Time,
 };
 
 /// Input gathers for this long, so that clients that answer each other do not take a whole core.
@@ -59,8 +60,9 @@ fn names_in(directory: &Path) -> Vec<String> {
 }
 
 impl Processes {
-    pub fn start(setup: &Setup) -> Processes {
-        let topology = Topology::start(setup);
+    /// `peer` names another server binary, such as the Go server's.
+    pub fn start(setup: &Setup, peer: Option<&Path>) -> Processes {
+        let topology = Topology::start(setup, peer);
         let since_epoch = SystemTime::UNIX_EPOCH.elapsed().expect("a time after 1970");
         let mut processes = Processes {
             devices: Devices::new(topology.mqtt_addresses()),
@@ -153,8 +155,10 @@ impl Processes {
 
             let time: jiff::Timestamp = text(&message["time"]).parse().expect("a time");
             let payload = data_encoding::BASE64.decode(text(&message["data"]).as_bytes());
+            let header = data_encoding::BASE64.decode(text(&message["hdrs"]).as_bytes());
             let stored = StoredMessage {
                 subject: text(&message["subject"]),
+                header: String::from_utf8_lossy(&header.expect("base64")).into_owned(),
                 payload: payload.expect("base64"),
                 time: time.as_duration().unsigned_abs(),
             };
@@ -172,6 +176,10 @@ impl Deployment for Processes {
 
     fn has_real_time(&self) -> bool {
         true
+    }
+
+    fn is_go(&self) -> bool {
+        self.topology.peer.is_some()
     }
 
     fn mqtt(&mut self) -> Option<&mut dyn MqttPorts> {
@@ -264,12 +272,16 @@ impl Deployment for Processes {
 
     /// The ledger does not know the streams of MQTT, so their problems are left out.
     fn problems(&mut self, server: usize) -> Vec<Problem> {
+        if self.topology.peer.is_some() {
+            return Vec::new();
+        }
         let status = self.topology.monitor(server, "/statusz?list=problems");
         let rows = status["problems"]["rows"].as_array().expect("a list of problems").iter();
         let own = rows.filter(|row| row["account"] != "DEVICES");
         let problems = own.map(|row| Problem {
             kind: text(&row["kind"]).leak(),
             stream: text(&row["stream"]),
+            consumer: text(&row["consumer"]),
             has_invalid_bytes: false,
             cause: format!(
                 "{} {} {}",
@@ -279,6 +291,18 @@ impl Deployment for Processes {
             ),
         });
         problems.collect()
+    }
+
+    fn state(&mut self, server: usize, stream: &str) -> Option<State> {
+        if !self.accepts_clients(server) {
+            return None;
+        }
+        let replica =
+            self.replicas(server, "A").ok()?.into_iter().find(|it| it["name"] == stream)?;
+        let [messages, bytes, first_sequence, last_sequence] =
+            ["messages", "bytes", "first_seq", "last_seq"]
+                .map(|it| replica["state"][it].as_u64().unwrap_or(0));
+        Some(State { messages, bytes, first_sequence, last_sequence })
     }
 
     /// Only a leader serves all messages, so a replica is compared with its leader by its summary.

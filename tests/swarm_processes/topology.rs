@@ -7,6 +7,7 @@ use crate::file_size;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use support::harness::{Cluster, Layout, Port, Proxy};
 use swarm::{Edge, Fault, Setup};
@@ -46,6 +47,8 @@ fn accounts(is_hub: bool) -> String {
 
 pub struct Topology {
     pub setup: Setup,
+    /// The binary of all servers, if that is not this server's.
+    pub peer: Option<PathBuf>,
     /// The servers with JetStream, and then the server behind the gateway.
     hub: Cluster,
     leaf: Cluster,
@@ -58,7 +61,7 @@ pub struct Topology {
 
 impl Topology {
     /// Starts the servers, and waits until the hub is ready.
-    pub fn start(setup: &Setup) -> Topology {
+    pub fn start(setup: &Setup, peer: Option<&Path>) -> Topology {
         file_size::survive_limits();
         let has_gateway = setup.edges.contains(&Edge::Gateway);
         let hub = Cluster::plan(Layout {
@@ -76,6 +79,7 @@ impl Topology {
         };
         let mut topology = Topology {
             setup: setup.clone(),
+            peer: peer.map(Path::to_owned),
             leaf_links: (0..leaves * setup.servers).map(|_| link(Port::reserve())).collect(),
             mqtt_ports: (0..setup.servers + setup.edges.len()).map(|_| Port::reserve()).collect(),
             hub,
@@ -92,7 +96,10 @@ impl Topology {
     fn configure(&mut self, server: usize) {
         let (setup, edge) = (&self.setup, self.edge(server));
         let domain = if self.leaf_links.is_empty() { "" } else { "domain: hub" };
-        let mut jetstream = format!("{domain}\nshards: {}\n", 1 + setup.extra_shards);
+        let mut jetstream = format!("{domain}\n");
+        if self.peer.is_none() {
+            jetstream += &format!("shards: {}\n", 1 + setup.extra_shards);
+        }
         if setup.sync_interval {
             jetstream += "sync_interval: 2s\n";
         }
@@ -117,8 +124,10 @@ impl Topology {
         };
 
         let is_clustered = setup.servers > 1 && edge != Some(Edge::Leafnode);
+        let peer = self.peer.clone();
         let (cluster, n) = self.locate_mut(server);
         let node = &mut cluster.nodes[n];
+        node.program = peer.or(node.program.take());
         node.name = format!("s{server}");
         node.extra = extra;
         node.jetstream = jetstream;

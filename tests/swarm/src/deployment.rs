@@ -54,6 +54,8 @@ impl Message {
 pub struct StoredMessage {
     /// The subject.
     pub subject: String,
+    /// The header block, or empty.
+    pub header: String,
     /// The payload.
     pub payload: Vec<u8>,
     /// The timestamp.
@@ -69,6 +71,19 @@ pub struct Content {
     pub messages: BTreeMap<u64, StoredMessage>,
 }
 
+/// The numbers of one replica of a stream.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct State {
+    /// The number of messages.
+    pub messages: u64,
+    /// What the messages count towards `max_bytes`.
+    pub bytes: u64,
+    /// The sequence of the first message.
+    pub first_sequence: u64,
+    /// The last sequence that the stream has used.
+    pub last_sequence: u64,
+}
+
 /// An entry of a server's list of problems.
 #[derive(Clone, Debug)]
 pub struct Problem {
@@ -76,6 +91,8 @@ pub struct Problem {
     pub kind: &'static str,
     /// The affected stream, or empty.
     pub stream: String,
+    /// The affected consumer, or empty.
+    pub consumer: String,
     /// The explanation.
     pub cause: String,
     /// Whether a recovery of the stream is known to have found bytes that are not a record.
@@ -88,6 +105,10 @@ pub trait Deployment {
     fn now(&self) -> Time;
     /// Whether any server may be slow at any time, also without a fault.
     fn has_real_time(&self) -> bool {
+        false
+    }
+    /// Whether the servers are Go servers, which differ as `docs/differences.md` says.
+    fn is_go(&self) -> bool {
         false
     }
     /// The MQTT ports, if the servers have any.
@@ -124,6 +145,8 @@ pub trait Deployment {
     fn health_problem(&mut self, server: usize) -> Option<String>;
     /// The list of problems of a running server.
     fn problems(&mut self, server: usize) -> Vec<Problem>;
+    /// The numbers of a stream's replica, if the server runs and has a replica. Reads no message.
+    fn state(&mut self, server: usize, stream: &str) -> Option<State>;
     /// Reads the replica of a stream on a running server; `Ok(None)` if the server has no replica.
     fn content(&mut self, server: usize, stream: &str) -> Result<Option<Content>, String>;
     /// The infos of a stream's consumers in `/jsz` of a running server, followers included. A

@@ -8,8 +8,12 @@
 //! ```
 //!
 //! The values are JSON. In a request, a subject in the place of `seq` stands for the latest sequence
-//! that the subject is known to have had. Every program ends with an implicit `check`. The ledger
-//! is right for any sequence of generated steps, so the shrinker may remove any step or setting.
+//! that the subject is known to have had. A value such as `"@last-1"` comes from the stream's current
+//! state: `@first`, `@middle` and `@last` are sequences, `@messages` and `@bytes` are totals, and
+//! `@time` is the timestamp of the middle message, whose neighbours are nanoseconds.
+//!
+//! Every program ends with an implicit `check`. The model and the ledger are right for any sequence
+//! of generated steps, so the shrinker may remove any step or setting.
 
 use crate::mqtt::MqttStep;
 use serde::de::DeserializeOwned;
@@ -18,6 +22,7 @@ use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 use std::str::FromStr;
+use std::time::Duration;
 
 /// The servers of a run, and the steps.
 #[derive(Clone, Debug, PartialEq)]
@@ -25,6 +30,14 @@ pub struct Program {
     /// The servers.
     pub setup: Setup,
     pub(crate) steps: Vec<Step>,
+}
+
+impl Program {
+    /// Whether the program injects no fault, and lets no clients race.
+    pub fn is_calm(&self) -> bool {
+        let is_rough = |step: &Step| matches!(step, Step::Fault(_)) || step.is_concurrent();
+        self.setup.lockstep && !self.steps.iter().any(is_rough)
+    }
 }
 
 /// How a server without JetStream is connected to the others.
@@ -65,6 +78,10 @@ pub struct Setup {
     pub encrypted: bool,
     /// Every turn of a shard is over at once, as on an overloaded server.
     pub short_turns: bool,
+    /// The caches of a server's stores may take only a few blocks.
+    pub small_caches: bool,
+    /// The clients take turns, so that the model can predict every reply and delivery.
+    pub lockstep: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -151,8 +168,24 @@ pub(crate) enum Step {
     Wait {
         millis: u64,
     },
+    /// Ends lockstep until the next check.
+    Race {},
     /// Ends all faults, and compares the servers with the ledger.
     Check {},
+}
+
+impl Step {
+    /// Whether the step makes clients act at the same time.
+    pub(crate) fn is_concurrent(&self) -> bool {
+        matches!(self, Step::Race {} | Step::Poll { .. } | Step::Mqtt(_))
+            || matches!(self, Step::Publish(publish) if publish.steady)
+    }
+
+    /// Whether replicas may move, or lose data, long after the reply.
+    pub(crate) fn outlasts_its_reply(&self) -> bool {
+        matches!(self, Step::RemovePeer { .. })
+            || matches!(self, Step::Admin { api, .. } if ["META.BALANCE", "SERVER.EVACUATE"].contains(&api.as_str()))
+    }
 }
 
 /// Publishes messages in the background.
@@ -215,6 +248,16 @@ pub(crate) enum Answer {
     Ignore,
 }
 
+impl Answer {
+    /// The delay of [`Answer::NakWithDelay`].
+    pub(crate) const NAK_DELAY: Duration = Duration::from_millis(700);
+
+    /// Whether the consumer is done with the message.
+    pub(crate) fn is_final(self) -> bool {
+        matches!(self, Answer::Ack | Answer::AckSync | Answer::AckLate | Answer::Term)
+    }
+}
+
 /// A fault that begins and ends in the background.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -263,6 +306,8 @@ pub enum Fault {
     FullDisk,
     /// Every access to the message files of a stream fails.
     ReadError,
+    /// The disk call that `choice` counts to fails once, whether the call reads, writes or syncs.
+    FailedCall,
     /// The directory with the message files of a stream is missing, as on an unmounted volume.
     MissingDirectory,
     /// A user of the system account subscribes to `>`.
@@ -283,7 +328,7 @@ pub enum Fault {
 
 impl Fault {
     /// Every kind of fault.
-    pub const ALL: [Fault; 21] = [
+    pub const ALL: [Fault; 22] = [
         Fault::Stop,
         Fault::LameDuck,
         Fault::Kill,
@@ -297,6 +342,7 @@ impl Fault {
         Fault::SlowDisk,
         Fault::FullDisk,
         Fault::ReadError,
+        Fault::FailedCall,
         Fault::MissingDirectory,
         Fault::Observer,
         Fault::Wipe,

@@ -6,8 +6,8 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 /// Fields whose removal would turn a step into a different kind of step.
-const ESSENTIAL: [&str; 8] =
-    ["servers", "seed", "kind", "on", "subject", "name", "consumer", "stream"];
+const ESSENTIAL: [&str; 9] =
+    ["servers", "seed", "lockstep", "kind", "on", "subject", "name", "consumer", "stream"];
 /// Numbers that are worth halving.
 const AMOUNTS: [&str; 2] = ["count", "millis"];
 

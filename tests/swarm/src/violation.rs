@@ -22,10 +22,14 @@ pub enum Kind {
     ReplicasDiffer,
     /// A stream or consumer exists, or does not exist, or has settings, contrary to the replies.
     WrongAsset,
+    /// A reply is not the reply that the model has predicted, or does not come.
+    WrongReply,
+    /// A stream does not hold the messages that the model has predicted.
+    WrongContent,
     /// A get has returned the wrong message, or has not found a message that must stay.
     WrongRead,
-    /// A consumer has delivered a message outside its filters, beyond its `max_deliver`, or during
-    /// the delay of a NAK.
+    /// A consumer has delivered a message outside its filters or beyond its `max_deliver`, or
+    /// another message than the model has predicted.
     WrongDelivery,
     /// A consumer has delivered a message after it had confirmed the acknowledgement.
     Redelivered,
@@ -45,6 +49,8 @@ pub enum Kind {
     FalseProblem,
     /// Files or usage remain after their messages or streams have gone.
     Leak,
+    /// The model has lost track of servers that had no fault.
+    Uncertain,
     /// The server or the test has panicked.
     Panic,
 }
@@ -89,7 +95,7 @@ macro_rules! require {
         let holds: bool = $condition;
         if !holds {
             let text = format!($($text)+);
-            return Err($crate::Violation::new($crate::Kind::$kind, $stream, text));
+            return Err($crate::Violation::new($crate::Kind::$kind, $stream, text).into());
         }
     };
 }

@@ -9,6 +9,7 @@
 //! The streams have fixed roles, so each message has one path into each stream: `A` and `B` take
 //! publishes, `M` mirrors `A`, `S` sources `A` or `M` and perhaps `B`, and `N` mirrors `S`.
 
+mod lockstep;
 mod processes;
 mod vocabulary;
 mod workloads;
@@ -51,7 +52,7 @@ const OPERATIONS: [Operation; 22] = [
 ];
 
 /// The faults, each with its weight. `true` marks the faults that need a cluster.
-const FAULTS: [(Fault, usize, bool); 20] = [
+const FAULTS: [(Fault, usize, bool); 21] = [
     (Fault::Stop, 3, false),
     (Fault::LameDuck, 1, true),
     (Fault::Kill, 3, false),
@@ -59,12 +60,13 @@ const FAULTS: [(Fault, usize, bool); 20] = [
     (Fault::PowerLossInWrite, 1, false),
     (Fault::Pause, 3, true),
     (Fault::Isolate, 2, true),
-    (Fault::CutLink, 1, true),
+    (Fault::CutLink, 4, true),
     (Fault::LoseMessages, 1, true),
     (Fault::SlowLink, 1, true),
     (Fault::SlowDisk, 1, false),
     (Fault::FullDisk, 1, false),
-    (Fault::ReadError, 1, false),
+    (Fault::ReadError, 3, false),
+    (Fault::FailedCall, 3, false),
     (Fault::MissingDirectory, 1, false),
     (Fault::Observer, 1, true),
     (Fault::Wipe, 1, false),
@@ -86,11 +88,41 @@ const ANSWERS: [Answer; 9] = [
     Answer::Ignore,
 ];
 
+/// How the clients of a program behave.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Style {
+    /// The clients act at the same time, and the ledger judges.
+    #[default]
+    Racing,
+    /// The clients take turns, and the model judges.
+    Lockstep,
+    /// Lockstep on one server, without faults and without extensions.
+    Portable,
+}
+
 /// The program of a seed.
 pub fn generate(seed: u64) -> Program {
+    generate_in(seed, None)
+}
+
+/// A program without faults, which the model predicts for the Go server too.
+pub fn generate_portable(seed: u64) -> Program {
+    generate_in(seed, Some(Style::Portable))
+}
+
+/// Without a `style`, the seed chooses. A program whose clients race always has a fault.
+fn generate_in(seed: u64, style: Option<Style>) -> Program {
     let mut generator = Generator { state: seed, ..Generator::default() };
     generator.workload = generator.pick(&WORKLOADS);
-    let is_cluster = generator.below(100) < generator.workload.cluster_percent;
+    let drawn = if generator.one_in(6) { Style::Racing } else { Style::Lockstep };
+    generator.style = style.unwrap_or(drawn);
+    // Lockstep has many more requests, and few defects of a cluster show without a race.
+    let cluster_percent = match generator.style {
+        Style::Racing => generator.workload.cluster_percent * 4 / 3,
+        Style::Lockstep => generator.workload.cluster_percent / 2,
+        Style::Portable => 0,
+    };
+    let is_cluster = generator.below(100) < cluster_percent;
     generator.servers = if !is_cluster {
         1
     } else if generator.one_in(10) {
@@ -100,19 +132,15 @@ pub fn generate(seed: u64) -> Program {
     };
     generator.choose_operations();
     generator.choose_faults();
+    generator.spares_data =
+        generator.style == Style::Lockstep && !generator.faults.is_empty() && !generator.one_in(6);
     let setup = generator.choose_setup(seed);
     generator.create_assets();
 
-    for phase in 0..generator.pick(if setup.servers == 1 { &[1, 2, 3] } else { &[1, 1, 2] }) {
-        if phase > 0 {
-            generator.steps.push(Step::Check {});
-        }
-        generator.add_phase();
-    }
-    // After a check every verdict is certain, and a restart must change none of them.
-    if !generator.faults.is_empty() && generator.one_in(if setup.servers == 1 { 2 } else { 6 }) {
-        generator.steps.push(Step::Check {});
-        generator.restart_at_rest();
+    if setup.lockstep {
+        generator.add_lockstep_phases();
+    } else {
+        generator.add_racing_phases();
     }
     Program { setup, steps: generator.steps }
 }
@@ -128,6 +156,11 @@ struct Generator {
     state: u64,
     servers: usize,
     workload: Workload,
+    style: Style,
+    /// The steps under way run in lockstep.
+    takes_turns: bool,
+    /// No fault may lose data, because lockstep would end there.
+    spares_data: bool,
     /// Whether each named feature is enabled; decided when the feature is first considered.
     features: BTreeMap<&'static str, bool>,
     /// The enabled operations; some more than once.
@@ -188,7 +221,16 @@ impl Generator {
     /// The lines of a table that this seed uses.
     fn enabled(&mut self, table: Table) -> Vec<&'static str> {
         let lines = table.lines.trim().lines().map(str::trim);
-        lines.filter(|line| self.has(line, table.rarity)).collect()
+        lines.filter(|line| self.knows(line) && self.has(line, table.rarity)).collect()
+    }
+
+    /// Whether the program's style allows a line of the vocabulary.
+    fn knows(&self, line: &str) -> bool {
+        let has_any = |words: &[&str]| words.iter().any(|word| line.contains(word));
+        self.style == Style::Racing
+            || !(has_any(&vocabulary::BEYOND_THE_MODEL)
+                || (self.spares_data && has_any(&vocabulary::VOLATILE))
+                || (self.style == Style::Portable && has_any(&vocabulary::EXTENSIONS)))
     }
 
     /// Chooses the values of a line's fields.
@@ -214,7 +256,7 @@ impl Generator {
     fn one_setting(&mut self, table: Table, stream: &str) -> Map<String, Value> {
         let mut lines = self.enabled(table);
         if lines.is_empty() {
-            lines.extend(table.lines.trim().lines());
+            lines.extend(table.lines.trim().lines().filter(|line| self.knows(line)));
         }
         let line = self.pick(&lines);
         self.values(line, stream)
@@ -253,9 +295,11 @@ impl Generator {
         let mut setup = Setup {
             servers: self.servers,
             seed,
-            sync_interval: self.one_in(8),
+            sync_interval: self.one_in(8) && !self.spares_data,
             encrypted: self.one_in(8),
             short_turns: self.one_in(4),
+            small_caches: self.one_in(3),
+            lockstep: self.style != Style::Racing,
             extra_job_time: self.pick(&[0, 10, 40]),
             ..Setup::default()
         };
@@ -283,7 +327,7 @@ impl Generator {
     }
 
     fn choose_faults(&mut self) {
-        if self.one_in(5) {
+        if self.style == Style::Portable || (self.style == Style::Lockstep && self.one_in(3)) {
             return;
         }
         let possible =
@@ -298,9 +342,25 @@ impl Generator {
         }
     }
 
-    /// Adds the steps between two checks. Some phases have no fault, so their verdicts are certain.
-    fn add_phase(&mut self) {
+    fn add_racing_phases(&mut self) {
+        for phase in 0..self.pick(if self.servers == 1 { &[1, 2, 3] } else { &[1, 1, 2] }) {
+            if phase > 0 {
+                self.steps.push(Step::Check {});
+            }
+            self.add_racing_phase();
+        }
+        // After a check every verdict is certain, and a restart must change none of them.
+        let has_fault = self.steps.iter().any(|step| matches!(step, Step::Fault(_)));
+        if !has_fault || self.one_in(if self.servers == 1 { 2 } else { 6 }) {
+            self.steps.push(Step::Check {});
+            self.restart_at_rest();
+        }
+    }
+
+    /// Adds the steps between two checks. In some phases the clients race without a fault.
+    fn add_racing_phase(&mut self) {
         self.has_begun = true;
+        self.takes_turns = false;
         self.has_replaced_stream = false;
         if self.has("steady traffic", 2) {
             self.publish_steadily();
@@ -331,6 +391,7 @@ impl Generator {
     }
 
     fn create_assets(&mut self) {
+        self.takes_turns = self.style != Style::Racing;
         self.create_stream("A");
         for (name, feature, rarity) in [("B", "second origin", 6), ("M", "mirror", 4)] {
             if self.chance(feature, rarity) {
@@ -349,7 +410,10 @@ impl Generator {
             self.add_consumer();
         }
         // Only a check proves that a copy has its consumer on an interest stream.
-        if ["M", "S"].iter().any(|it| self.streams.contains_key(it)) && !self.one_in(8) {
+        if ["M", "S"].iter().any(|it| self.streams.contains_key(it))
+            && !self.takes_turns
+            && !self.one_in(8)
+        {
             self.steps.push(Step::Check {});
         }
     }
@@ -365,14 +429,17 @@ impl Generator {
         if retention != "limits" && (is_origin || self.one_in(3)) {
             config.insert("retention".into(), retention.into());
         }
-        if self.chance("in memory", 7) && !self.one_in(3) {
+        if self.chance("in memory", 7) && !self.one_in(3) && !self.spares_data {
             config.insert("storage".into(), "memory".into());
         }
         if self.has("large messages", 4) && !self.one_in(4) {
             // So small a limit means blocks of 32 kB, which large messages soon fill.
             config.insert("max_bytes".into(), 120_000.into());
         }
-        if !is_origin && self.one_in(8) {
+        if !is_origin && self.style != Style::Racing {
+            // The model cannot tell when a full copy goes on.
+            config.retain(|field, _| !field.starts_with("discard") && field != "max_msg_size");
+        } else if !is_origin && self.one_in(8) {
             config.extend(self.values(r#""discard": ["new"], "max_msgs": [10, 60]"#, name));
         }
         match name {
@@ -414,7 +481,14 @@ impl Generator {
             return;
         }
         let any = self.pick(&Vec::from_iter(self.streams.keys().copied()));
-        let name = self.or_its_mirror(any);
+        let mut name = self.or_its_mirror(any);
+        if self.takes_turns {
+            // The model cannot tell when a copy finds its new origin.
+            name = ["N", "S", "M"]
+                .into_iter()
+                .find(|it| self.streams.contains_key(it))
+                .unwrap_or(name);
+        }
         self.steps.push(Step::DeleteStream { name: name.to_owned() });
         self.create_stream(name);
     }
@@ -504,11 +578,20 @@ impl Generator {
         self.read_back();
     }
 
+    /// A sequence at an edge of the stream, or any small sequence.
+    fn sequence(&mut self) -> Value {
+        if self.one_in(4) {
+            json!(1 + self.below(40))
+        } else {
+            json!(self.pick(&vocabulary::SEQUENCES))
+        }
+    }
+
     /// Deletes any message, or undoes the latest publish.
     fn delete_message(&mut self) {
         let (stream, sequence) = match self.last_subject.clone() {
-            Some(subject) if !self.one_in(3) => (subject[..1].to_owned(), json!(subject)),
-            _ => (self.any_stream().to_owned(), json!(1 + self.below(40))),
+            Some(subject) if self.one_in(2) => (subject[..1].to_owned(), json!(subject)),
+            _ => (self.any_stream().to_owned(), self.sequence()),
         };
         let request = json!({ "seq": sequence, "no_erase": self.one_in(2) });
         self.steps.push(Step::DeleteMessage { stream, request });
@@ -533,11 +616,13 @@ impl Generator {
 
     fn get(&mut self) {
         let stream = self.any_origin();
-        let (sequence, subject) = (1 + self.below(40), self.subject(stream));
+        let (sequence, subject) = (self.sequence(), self.subject(stream));
+        let time = self.pick(&["@time-1", "@time", "@time+1"]);
         let request = self.pick(&[
             json!({ "seq": sequence }),
             json!({ "last_by_subj": subject }),
             json!({ "next_by_subj": subject, "seq": sequence }),
+            json!({ "start_time": time }),
         ]);
         self.get_from(stream, request);
     }
@@ -550,7 +635,10 @@ impl Generator {
     }
 
     fn get_from(&mut self, stream: &str, request: Value) {
-        let direct = self.streams[stream]["allow_direct"] == true && !self.one_in(4);
+        // On the Go server, a filtered mirror answers for its origin too.
+        let is_shadowed = self.style == Style::Portable && self.streams.contains_key("M");
+        let direct =
+            self.streams[stream]["allow_direct"] == true && !self.one_in(4) && !is_shadowed;
         self.steps.push(Step::Get { stream: stream.to_owned(), direct, request });
     }
 
@@ -697,7 +785,7 @@ impl Generator {
 
     fn reset_consumer(&mut self) {
         let name = self.any_consumer();
-        let request = json!({ "seq": self.pick(&[0, 1, 10]) });
+        let request = json!({ "seq": if self.one_in(3) { json!(0) } else { self.sequence() } });
         self.steps.push(Step::ResetConsumer { name, request });
     }
 
@@ -797,6 +885,10 @@ impl Generator {
             every: self.pick(&[0, 0, 20, 200]),
             ..Publish::default()
         };
+        if self.takes_turns && !self.one_in(4) {
+            // Lockstep waits after each request, so a burst costs as much as a single message.
+            (publish.count, publish.every) = (self.pick(&[1, 3, 10, 20]), 0);
+        }
         if self.has("all subjects", 3) && self.one_in(2) {
             publish.subject = format!("{stream}.*");
             publish.count = publish.count.max(6);
@@ -807,6 +899,9 @@ impl Generator {
             publish.every = 0;
         } else if self.has("large messages", 4) {
             publish.padding = self.pick(&[0, 2_000, 9_000, 9_000]);
+        } else if let Some(limit) = config["max_msg_size"].as_u64() {
+            // The number in the payload has one to three digits.
+            publish.padding = (limit - self.below(8).min(3) * self.below(3)) as usize;
         }
         if self.one_in(2) {
             for (name, value) in self.some_settings(vocabulary::HEADERS, stream) {
@@ -897,7 +992,12 @@ impl Generator {
 
     fn fault(&mut self) {
         use Fault::*;
-        let kind = self.pick(&self.faults.clone());
+        let mut kind = self.pick(&self.faults.clone());
+        if self.spares_data
+            && matches!(kind, Wipe | FlipBit | RemoveFile | EmptyFile | OlderDirectory)
+        {
+            kind = self.pick(&[PowerLossInWrite, FailedCall]);
+        }
         let stops = matches!(
             kind,
             Stop | Kill | PowerLoss | Wipe | FlipBit | RemoveFile | EmptyFile | OlderDirectory
@@ -928,7 +1028,12 @@ impl Generator {
 
         match fault.kind {
             Stop | Kill | PowerLoss | FullDisk if self.one_in(5) => fault.on = "all".to_owned(),
-            PowerLossInWrite | Pause => fault.choice = self.below(60),
+            Pause => fault.choice = self.below(60),
+            // Most operations have few disk calls.
+            PowerLossInWrite | FailedCall => {
+                let calls = self.pick(&[4, 12, 60]);
+                fault.choice = self.below(calls);
+            }
             ReadError | MissingDirectory | FlipBit | RemoveFile | EmptyFile => {
                 fault.stream = self.any_stream().to_owned();
                 fault.choice = self.below(1_000_000);
@@ -946,6 +1051,10 @@ impl Generator {
                 };
             }
             _ => {}
+        }
+
+        if self.takes_turns {
+            return self.interrupt(fault);
         }
 
         // Without any server, the next steps would do nothing.
@@ -968,6 +1077,10 @@ impl Generator {
         }
         if !self.one_in(3) {
             self.publish();
+        }
+        if !is_outage && end > 300 && !self.is_nested && self.has("ends of faults", 4) {
+            self.steps.push(Step::Wait { millis: end - 20 });
+            self.nest(Generator::operate);
         }
         // The next fault meets the recovery from this fault.
         if stops && !self.is_nested && self.has("series of faults", 4) && self.one_in(2) {

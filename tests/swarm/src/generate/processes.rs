@@ -1,7 +1,7 @@
 //! Turns the program of a seed into a program for real processes: the seed also chooses edges,
 //! importing clients and MQTT devices, and only the faults that need no privileges remain.
 
-use super::{Generator, generate};
+use super::{Generator, Style, generate_in};
 use crate::mqtt::MqttStep;
 use crate::program::{Edge, FaultStep, Step};
 use crate::{Fault, Program, Setup};
@@ -15,7 +15,7 @@ const PULL_EXPIRES: u64 = 3_000;
 
 /// The program of a seed for real processes.
 pub fn generate_for_processes(seed: u64) -> Program {
-    let Program { setup, steps } = generate(seed);
+    let Program { setup, steps } = generate_in(seed, Some(Style::Racing));
     let mut generator = Generator { state: !seed, ..Generator::default() };
     let setup = generator.choose_topology(&setup);
     let mut fleet = Fleet { servers: setup.servers + setup.edges.len(), versions: Vec::new() };
@@ -78,7 +78,11 @@ impl Generator {
             fault.on = format!("s{}", setup.servers as u64 + self.below(setup.edges.len() as u64));
         }
         fault.kind = match fault.kind {
-            Fault::FullDisk | Fault::ReadError | Fault::SlowDisk if !hits_edge => Fault::FullDisk,
+            Fault::FullDisk | Fault::ReadError | Fault::FailedCall | Fault::SlowDisk
+                if !hits_edge =>
+            {
+                Fault::FullDisk
+            }
             Fault::LoseMessages | Fault::SlowLink => Fault::CutLink,
             kind @ (Fault::Stop
             | Fault::LameDuck

@@ -2,6 +2,7 @@
 //!
 //! Each line is one feature: fields that belong together, each with the values to choose from.
 //! `SEC` turns a number of seconds into nanoseconds, and `$` stands for the first token of a subject.
+//! A value that begins with `@` comes from the [state of the stream](crate::program).
 
 /// Features that exclude each other, or that are drawn for the same request.
 #[derive(Clone, Copy)]
@@ -46,6 +47,8 @@ pub(super) const LOW_LIMIT: Table = table(
     "max_age": [1SEC], "duplicate_window": [1SEC]
     "max_msgs_per_subject": [1]
     "max_consumers": [1]
+    "max_msgs": ["@messages", "@messages-1", "@messages+1"]
+    "max_bytes": ["@bytes", "@bytes-1", "@bytes+1"]
 "#,
 );
 
@@ -93,7 +96,8 @@ pub(super) const CONSUMER: Table = table(
     "max_deliver": [2]
     "backoff": [[1SEC, 2SEC]]
     "ack_wait": [1SEC, 5SEC]
-    "metadata": [{"max_ack_pending_per_subject": "1"}, {"max_ack_pending_per_subject": "2", "max_held_messages": "5"}, {"nak_backoff": "300ms,800ms"}]
+    "metadata": [{"max_ack_pending_per_subject": "1"}, {"max_ack_pending_per_subject": "2", "max_held_messages": "5"}]
+    "metadata": [{"nak_backoff": "300ms,800ms"}]
     "sample_freq": ["100%"]
     "description": ["text"]
 "#,
@@ -107,8 +111,8 @@ pub(super) const NEW_CONSUMER: Table = table(
     "ack_policy": ["all", "none"]
     "deliver_policy": ["new", "last"]
     "deliver_policy": ["last_per_subject"], "filter_subject": ["$.*"], "filter_subjects": [null]
-    "deliver_policy": ["by_start_sequence"], "opt_start_seq": [1, 10]
-    "deliver_policy": ["by_start_time"], "opt_start_time": ["2001-01-01T00:00:00Z"]
+    "deliver_policy": ["by_start_sequence"], "opt_start_seq": [1, 10, "@first", "@middle", "@last", "@last+1", "@last+2"]
+    "deliver_policy": ["by_start_time"], "opt_start_time": ["2001-01-01T00:00:00Z", "@time", "@time+1"]
     "mem_storage": [true]
     "num_replicas": [1]
     "durable_name": [""], "inactive_threshold": [5SEC, 3600SEC]
@@ -150,7 +154,8 @@ pub(super) const PURGE: Table = table(
     "filter": ["$.x", "$.y"]
     "filter": ["", "$.x", "$.y"]
     "filter": ["", "$.x"], "seq": [3, 10, 30, "$.x"]
-    "filter": ["", "$.x"], "keep": [1, 5]
+    "filter": ["", "$.x"], "seq": ["@first", "@first+1", "@middle", "@last", "@last+1", "@last+2"]
+    "filter": ["", "$.x"], "keep": [1, 5, "@messages", "@messages-1"]
 "#,
 );
 
@@ -162,6 +167,20 @@ pub(super) const BACKUP: Table = table(
     "chunk_size": [4096], "window_size": [16384]
 "#,
 );
+
+/// The sequences at the edges of a stream, and just beyond them.
+pub(super) const SEQUENCES: [&str; 7] =
+    ["@first-1", "@first", "@first+1", "@middle", "@last-1", "@last", "@last+1"];
+
+/// Words of the settings that the model does not know. Programs in lockstep leave them out.
+pub(super) const BEYOND_THE_MODEL: [&str; 4] =
+    ["subject_delete_marker_ttl", "max_ack_pending_per_subject", "pinned_client", "[5SEC, 3600SEC"];
+
+/// Words of the settings with which a restart or a crash may lose data.
+pub(super) const VOLATILE: [&str; 3] = ["mem_storage", "sync_interval", "persist_mode"];
+
+/// Words of the settings that the Go server does not have.
+pub(super) const EXTENSIONS: [&str; 1] = ["\"metadata\""];
 
 /// Calls that only read. `$` stands for a stream, and `%` for a consumer with its stream.
 pub(super) const READS: [(&str, &str); 8] = [

@@ -37,9 +37,12 @@ pub(super) struct Consumer {
     highest_delivered: u64,
     /// The messages that the consumer owed when it delivered a later message.
     pub passed: BTreeSet<MessageId>,
-    /// When the delays of the NAKs since the last check end, by the sequence and the count of the
-    /// redelivery.
-    pub delayed_until: BTreeMap<(u64, u64), Time>,
+    /// The count of every delivery, in the whole run.
+    pub counts: Vec<u64>,
+    /// The lowest `max_deliver` that the consumer has ever had.
+    pub lowest_max_deliver: Option<u64>,
+    /// The deliveries that a worker has terminated.
+    pub terminated: usize,
 }
 
 /// A message that a worker has received at least once.
@@ -87,17 +90,20 @@ impl Consumer {
         self.configs.is_certain() && self.configs.confirmed.is_some()
     }
 
-    /// Records that a server may lose its replica of the consumer.
-    pub(super) fn lose(&mut self, server: usize, stream_replicas: u64, until: Time) {
+    /// Records that a server may lose its replica of the consumer. Returns whether the consumer may
+    /// lose its state.
+    pub(super) fn lose(&mut self, server: usize, stream_replicas: u64, until: Time) -> bool {
         let own = self.configs.seen.iter().map(|rules| rules.replicas).filter(|count| *count > 0);
         self.losers.insert(server);
-        if is_majority_lost(&self.losers, own.fold(stream_replicas, u64::min)) {
+        let is_lost = is_majority_lost(&self.losers, own.fold(stream_replicas, u64::min));
+        if is_lost {
             self.doubt(until);
             self.configs.may_vanish = true;
             if !self.configs.always(|rules| rules.reads_backlog) {
                 self.exists_since = None;
             }
         }
+        is_lost
     }
 }
 
@@ -122,6 +128,8 @@ impl Ledger {
         if rules.is_ephemeral {
             consumer.configs.may_vanish = true;
         }
+        let lowest = consumer.lowest_max_deliver.get_or_insert(u64::MAX);
+        *lowest = rules.max_deliver.min(*lowest);
         consumer.requests += 1;
         consumer.first_request.get_or_insert(now);
         consumer.configs.request(Some(rules));
@@ -170,6 +178,7 @@ impl Ledger {
     ) -> Checked<Option<MessageId>> {
         let (stream, name) = asset.split_once('.').expect("STREAM.NAME");
         let subject = &message.subject;
+        self.consumer(asset).counts.push(count);
         let Some(id) = self.identify(stream, subject, &message.payload)? else { return Ok(None) };
         self.stored(stream, id, sequence, now)?;
         verify_header_block(stream, &self.messages[id], message)?;
@@ -190,18 +199,7 @@ impl Ledger {
         let sent = self.messages[id].sent;
         let is_refilled =
             stream != self.messages[id].stream() && self.stream(stream).is_doubted(sent);
-        let is_disturbed = self.is_disturbed;
         let consumer = self.consumer(asset);
-        if let Some(due) = consumer.delayed_until.remove(&(sequence, count)) {
-            let is_unchanged = consumer.requests == 1 && consumer.doubted_until.is_none();
-            require!(
-                now >= due || is_disturbed || !is_unchanged,
-                WrongDelivery,
-                stream,
-                "{asset} has delivered sequence {sequence} {:?} before the delay of its NAK ended",
-                due - now
-            );
-        }
         require!(
             consumer.may_take(subject),
             WrongDelivery,
@@ -235,53 +233,15 @@ impl Ledger {
         Ok(Some(id))
     }
 
-    /// Checks the info of a consumer with the ack policy `all`, which was requested after the
-    /// acknowledgement of the message `id` at `sequence` had been confirmed.
-    pub(crate) fn verify_ack_floor(
-        &mut self,
-        asset: &str,
-        (id, sequence): (MessageId, u64),
-        info: &Value,
-        now: Time,
-    ) -> Checked {
-        let (stream, _) = asset.split_once('.').expect("STREAM.NAME");
-        let is_disturbed = self.is_disturbed;
-        let consumer = self.consumer(asset);
-        let Some(floor) = info["ack_floor"]["stream_seq"].as_u64() else { return Ok(()) };
-        let is_plain = consumer.requests == 1
-            && consumer.doubted_until.is_none()
-            && consumer.configs.always(|rules| rules.max_deliver == u64::MAX);
-        // The floor need not pass a message that had left the stream before its acknowledgement.
-        require!(
-            floor >= sequence
-                || is_disturbed
-                || !is_plain
-                || self.may_have_removed(stream, id, sequence, now),
-            WrongCount,
-            stream,
-            "{asset} has the ack floor {floor} after it has confirmed sequence {sequence}"
-        );
-        Ok(())
-    }
-
-    /// Records a NAK of a delivery, with the delay that the NAK names.
-    pub(crate) fn rejected(
-        &mut self,
-        asset: &str,
-        (sequence, count): (u64, u64),
-        delay: Option<Duration>,
-        now: Time,
-    ) {
-        let consumer = self.consumer(asset);
-        if let Some(rules) = &consumer.configs.confirmed {
-            let due = now + rules.nak_delay(count, delay);
-            consumer.delayed_until.insert((sequence, count + 1), due);
+    /// Records an acknowledgement or a termination before it is sent. A delete marker has no id.
+    pub(crate) fn finished(&mut self, asset: &str, id: Option<MessageId>, now: Time) {
+        if let Some(id) = id {
+            self.consumer(asset).deliveries.entry(id).or_default().finished = Some(now);
         }
     }
 
-    /// Records an acknowledgement or a termination before it is sent.
-    pub(crate) fn finished(&mut self, asset: &str, id: MessageId, now: Time) {
-        self.consumer(asset).deliveries.entry(id).or_default().finished = Some(now);
+    pub(crate) fn terminated(&mut self, asset: &str) {
+        self.consumer(asset).terminated += 1;
     }
 
     /// Records the confirmation of an acknowledgement that was sent at `sent`.

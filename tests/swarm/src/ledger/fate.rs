@@ -898,19 +898,6 @@ impl Ledger {
         stored
     }
 
-    /// Whether a request or a limit may have removed a message that a stream has had.
-    pub(super) fn may_have_removed(
-        &self,
-        name: &str,
-        id: MessageId,
-        sequence: u64,
-        now: Time,
-    ) -> bool {
-        let (survey, present) = (Survey::default(), BTreeMap::new());
-        let stay = Stay { sequence: Some(sequence), since: self.messages[id].sent, until: now };
-        Judge::new(self, &survey, &present, now).removed(name, id, stay) != Removed::No
-    }
-
     /// The messages with these sequences that a consumer must have delivered before a later message.
     pub(super) fn owed_in_order(
         &self,

@@ -1,4 +1,4 @@
-//! The oracle: a record of what clients have asked and were told, and of the faults.
+//! The oracle for races: a record of what clients have asked and were told, and of the faults.
 //!
 //! The ledger is not a second server. The ledger does not order concurrent requests, and does not
 //! know where a replica is. For each message, the ledger only derives whether the message must
@@ -14,6 +14,7 @@
 
 mod consumers;
 mod fate;
+mod problems;
 pub(crate) mod rules;
 #[cfg(test)]
 mod tests;
@@ -23,7 +24,7 @@ pub(crate) use fate::OVERHEAD_BYTES;
 pub(crate) use verify::{Certainty, Survey, SurveyedStream};
 
 use crate::violation::{Checked, require};
-use crate::{Kind, Time, Violation};
+use crate::{Kind, Setup, Time, Violation};
 use consumers::Consumer;
 use rules::{Configs, Retention, StreamRules, text};
 use serde_json::Value;
@@ -197,6 +198,8 @@ struct Lifetime {
     /// A server has lost power while the stream may have had only one replica.
     has_lost_power_alone: bool,
     shortest_duplicate_window: Option<Duration>,
+    /// The published messages that were neither stored, nor a duplicate, nor a lost compare-and-set.
+    failed_publishes: usize,
     /// The mirrors and sources that were configured to read the stream.
     readers: BTreeSet<String>,
     origins: BTreeSet<String>,
@@ -235,6 +238,17 @@ fn is_majority_lost(losers: &BTreeSet<usize>, replicas: u64) -> bool {
     2 * losers.len() as u64 >= replicas
 }
 
+/// The verdicts that the [model](crate::model) has reached since the last check.
+#[derive(Default)]
+pub(crate) struct Exact {
+    /// The model has followed the messages before this id.
+    below: MessageId,
+    /// What each stream still held, and each consumer still owed, when lockstep ended.
+    open: BTreeSet<(String, MessageId)>,
+    /// The messages that a request without a reply may have stored or removed.
+    pub in_flight: BTreeSet<MessageId>,
+}
+
 /// See the module.
 #[derive(Default)]
 pub(crate) struct Ledger {
@@ -258,11 +272,53 @@ pub(crate) struct Ledger {
     acknowledged_in_fault: BTreeSet<MessageId>,
     /// Until this time, a server may still act on an assignment that was replaced.
     lags_until: Time,
+    /// Counts the faults that were allowed to lose the data of a stream or consumer.
+    pub losses: usize,
+    pub exact: Exact,
+    /// Clients have raced, or there was a fault, at some time in the run.
+    has_been_rough: bool,
+    /// There was a fault, or a leader or worker has changed, at some time in the run.
+    has_had_fault: bool,
+    /// When the calls to the API were refused, or had no reply.
+    failed_calls: Vec<Time>,
 }
 
 impl Ledger {
-    pub(crate) fn new(is_standalone: bool, syncs_late: bool) -> Ledger {
-        Ledger { is_standalone, syncs_late, ..Ledger::default() }
+    pub(crate) fn new(setup: &Setup) -> Ledger {
+        let mut ledger = Ledger {
+            is_standalone: setup.servers == 1,
+            syncs_late: setup.sync_interval,
+            has_been_rough: !setup.lockstep,
+            ..Ledger::default()
+        };
+        if setup.lockstep {
+            ledger.begin_exact_verdicts();
+        }
+        ledger
+    }
+
+    pub(crate) fn begin_exact_verdicts(&mut self) {
+        self.exact = Exact { below: MessageId::MAX, ..Exact::default() };
+    }
+
+    /// Records that the model has followed all messages so far, and has left these open.
+    pub(crate) fn end_exact_verdicts(&mut self, open: BTreeSet<(String, MessageId)>) {
+        self.exact.below = self.next_id();
+        self.exact.open = open;
+        self.has_been_rough = true;
+    }
+
+    /// Whether any stream has ever been a mirror or had sources.
+    pub(crate) fn has_copies(&self) -> bool {
+        self.streams.values().any(|it| !it.lifetime.origins.is_empty())
+    }
+
+    /// Whether every copy has followed its origins through a single history, with one consumer each.
+    pub(crate) fn has_plain_copies(&self) -> bool {
+        self.streams.values().map(|it| &it.lifetime).all(|it| {
+            (it.origins.is_empty() && it.readers.is_empty())
+                || !(it.has_rewound || it.has_changed_retention)
+        })
     }
 
     pub(crate) fn stream_names(&self) -> Vec<String> {
@@ -362,6 +418,7 @@ impl Ledger {
     pub(crate) fn disturb(&mut self) {
         self.is_disturbed = true;
         self.has_moved = true;
+        self.has_had_fault = true;
     }
 
     pub(crate) fn allow_stale_reads(&mut self) {
@@ -386,6 +443,8 @@ impl Ledger {
 
     /// Records a fault that ends at `end`.
     pub(crate) fn fault(&mut self, end: Time) {
+        self.has_been_rough = true;
+        self.has_had_fault = true;
         self.is_disturbed = true;
         self.lags_until = self.lags_until.max(end + CATCHES_UP_WITHIN);
     }
@@ -554,6 +613,7 @@ impl Ledger {
     /// Records that the directory of an unreplicated stream was replaced by an older copy.
     pub(crate) fn older_directory(&mut self, name: &str, now: Time) {
         self.rewind(name, "older directory", now);
+        self.losses += 1;
         let Stream { configs, lifetime, .. } = self.stream(name);
         lifetime.replaced = now;
         // The operator may have a request under way, which must remain the latest.
@@ -608,12 +668,13 @@ impl Ledger {
                     Loss::Disk => true,
                 };
 
-            let replicas = stream.fewest_replicas();
+            let (replicas, exists) = (stream.fewest_replicas(), configs.allows(|it| it.is_some()));
             stream.lifetime.has_lost_power_alone |= loss == Loss::PageCache && replicas == 1;
             if loses_everything || loss == Loss::Files(name) {
                 stream.losers.insert(server);
                 stream.lifetime.events.insert(event);
                 if is_majority_lost(&stream.losers, replicas) {
+                    self.losses += usize::from(exists);
                     // The messages of a restore that has just ended count as a nanosecond younger.
                     stream.doubt(until + Duration::from_nanos(1), "loss");
                     stream.linked_origins.clear();
@@ -630,7 +691,9 @@ impl Ledger {
             }
             for consumer in stream.consumers.values_mut() {
                 if loses_everything || consumer.configs.ever(|it| it.is_in_memory) {
-                    consumer.lose(server, replicas, until);
+                    let is_lost = consumer.lose(server, replicas, until);
+                    self.losses +=
+                        usize::from(is_lost && consumer.configs.allows(|it| it.is_some()));
                     if self.is_standalone {
                         consumer.ended_with_process.get_or_insert(until);
                     }
@@ -647,6 +710,7 @@ impl Ledger {
         }
         let stream = self.stream(message.stream());
         stream.entries.insert(id, Entry::Unanswered);
+        stream.lifetime.failed_publishes += 1;
         if let Some(scope) = message.header("Nats-Rollup") {
             stream.removals.push(Removal {
                 filter: if scope == "sub" { message.subject.clone() } else { String::new() },
@@ -764,9 +828,7 @@ impl Ledger {
             return Ok(None);
         }
         let digits = payload.iter().take_while(|byte| byte.is_ascii_digit()).count();
-        let number: Option<MessageId> = String::from_utf8_lossy(&payload[..digits]).parse().ok();
-        // A schedule's message has the payload of the schedule, and the next id.
-        let id = number.map(|number| number + usize::from(subject.ends_with(FIRED)));
+        let id = id_of(subject, payload);
         let is_intact = id.and_then(|id| self.messages.get(id)).is_some_and(|message| {
             message.subject == subject
                 && message.payload_bytes == payload.len()
@@ -780,6 +842,13 @@ impl Ledger {
         );
         Ok(id)
     }
+}
+
+/// The id that a payload names. A schedule's message has the payload of the schedule, and the next id.
+pub(crate) fn id_of(subject: &str, payload: &[u8]) -> Option<MessageId> {
+    let digits = payload.iter().take_while(|byte| byte.is_ascii_digit()).count();
+    let number: MessageId = String::from_utf8_lossy(&payload[..digits]).parse().ok()?;
+    Some(number + usize::from(subject.ends_with(FIRED)))
 }
 
 /// Checks that a delivered message has its publisher's own headers, and no instruction to a stream

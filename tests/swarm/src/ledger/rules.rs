@@ -1,5 +1,5 @@
-//! The settings of streams and consumers that the ledger reasons about, and what the ledger knows
-//! about the settings in force.
+//! The settings of streams and consumers that the ledger and the model reason about, and what the
+//! ledger knows about the settings in force.
 
 use super::Outcome;
 use serde_json::Value;
@@ -19,7 +19,7 @@ pub(crate) fn matches(filter: &str, subject: &str) -> bool {
 }
 
 /// A limit, or `u64::MAX` if there is no limit.
-fn limit(value: &Value) -> u64 {
+pub(crate) fn limit(value: &Value) -> u64 {
     value.as_u64().filter(|limit| *limit > 0).unwrap_or(u64::MAX)
 }
 
@@ -32,7 +32,7 @@ pub(crate) fn elements(value: &Value) -> impl Iterator<Item = &Value> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Retention {
+pub(crate) enum Retention {
     Limits,
     Interest,
     WorkQueue,
@@ -40,14 +40,14 @@ pub(super) enum Retention {
 
 /// The stream that a mirror or source reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Origin {
+pub(crate) struct Origin {
     pub name: String,
     pub filter: String,
 }
 
 /// The settings of a stream that the server must report as they were requested.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Limits {
+pub(crate) struct Limits {
     pub retention: Retention,
     pub messages: u64,
     pub bytes: u64,
@@ -56,7 +56,7 @@ pub(super) struct Limits {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct StreamRules {
+pub(crate) struct StreamRules {
     pub limits: Limits,
     pub max_age: Duration,
     pub duplicate_window: Duration,
@@ -80,7 +80,7 @@ pub(super) struct StreamRules {
 }
 
 impl StreamRules {
-    pub(super) fn new(config: &Value) -> StreamRules {
+    pub(crate) fn new(config: &Value) -> StreamRules {
         let is_mirror = config["mirror"].is_object();
         let origins = elements(&config["sources"]).chain(is_mirror.then_some(&config["mirror"]));
         let origin =
@@ -130,13 +130,13 @@ impl StreamRules {
     }
 
     /// Whether the stream may refuse a valid message.
-    pub(super) fn may_refuse(&self) -> bool {
+    pub(crate) fn may_refuse(&self) -> bool {
         self.discards_new || self.max_message_bytes < u64::MAX
     }
 
     /// The messages and the bytes beyond which the stream removes old messages. A stream with
     /// `discard: new` keeps its messages, even above a lowered limit.
-    pub(super) fn removes_beyond(&self) -> (u64, u64) {
+    pub(crate) fn removes_beyond(&self) -> (u64, u64) {
         if self.discards_new {
             (u64::MAX, u64::MAX)
         } else {
@@ -146,15 +146,13 @@ impl StreamRules {
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct ConsumerRules {
+pub(crate) struct ConsumerRules {
     /// Empty if the consumer reads all subjects.
     pub filters: Vec<String>,
     /// The consumer also delivers the messages that are older than the consumer.
     pub reads_backlog: bool,
     pub start_sequence: u64,
     pub max_deliver: u64,
-    backoff: Vec<Duration>,
-    nak_backoff: Vec<Duration>,
     /// Only the acknowledgement of a message releases that message.
     pub is_explicit: bool,
     /// A delivery releases its message.
@@ -173,27 +171,23 @@ pub(super) struct ConsumerRules {
 }
 
 impl ConsumerRules {
-    pub(super) fn new(config: &Value) -> ConsumerRules {
+    pub(crate) fn new(config: &Value) -> ConsumerRules {
         let filters = elements(&config["filter_subjects"]).chain([&config["filter_subject"]]);
         let is_ephemeral = text(&config["durable_name"]).is_empty();
         let max_deliver = limit(&config["max_deliver"]);
         let replicas = config["num_replicas"].as_u64().unwrap_or(0);
         let is_explicit = config["ack_policy"] == "explicit";
         let threshold = Duration::from_nanos(config["inactive_threshold"].as_u64().unwrap_or(0));
-        let nak_backoff = text(&config["metadata"]["nak_backoff"]);
-        let millis = |entry: &str| {
-            let number = entry.strip_suffix("ms").and_then(|it| it.parse().ok());
-            Duration::from_millis(number.expect("programs give nak_backoff in milliseconds"))
-        };
-        let backoff = elements(&config["backoff"]).filter_map(Value::as_u64);
+        // Only the start time that the vocabulary names lies before all messages.
+        let starts_late =
+            config["opt_start_time"].as_str().is_some_and(|it| !it.starts_with("2001"));
         ConsumerRules {
             filters: filters.map(text).filter(|filter| !filter.is_empty()).collect(),
             reads_backlog: !["new", "last", "last_per_subject"]
-                .contains(&text(&config["deliver_policy"]).as_str()),
+                .contains(&text(&config["deliver_policy"]).as_str())
+                && !starts_late,
             start_sequence: config["opt_start_seq"].as_u64().unwrap_or(0),
             max_deliver,
-            backoff: backoff.map(Duration::from_nanos).collect(),
-            nak_backoff: nak_backoff.split_terminator(',').map(millis).collect(),
             is_explicit,
             needs_no_acks: config["ack_policy"] == "none",
             is_reliable: is_explicit && max_deliver == u64::MAX,
@@ -205,20 +199,7 @@ impl ConsumerRules {
         }
     }
 
-    /// How long a message waits after a NAK of its delivery number `count`.
-    pub(super) fn nak_delay(&self, count: u64, requested: Option<Duration>) -> Duration {
-        let entry = |list: &[Duration], count: u64| {
-            list.iter().take(count as usize).next_back().copied().unwrap_or_default()
-        };
-        match requested {
-            Some(delay) => {
-                (delay + entry(&self.backoff, count)).saturating_sub(entry(&self.backoff, 1))
-            }
-            None => entry(&self.nak_backoff, count),
-        }
-    }
-
-    pub(super) fn matches(&self, subject: &str) -> bool {
+    pub(crate) fn matches(&self, subject: &str) -> bool {
         self.filters.is_empty() || self.filters.iter().any(|filter| matches(filter, subject))
     }
 }

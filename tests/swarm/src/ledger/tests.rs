@@ -1,7 +1,7 @@
 //! The ledger must object to wrong servers. These tests show it histories without a server.
 
 use super::*;
-use crate::{Content, Message, StoredMessage};
+use crate::{Content, Message, Problem, StoredMessage};
 use serde_json::json;
 
 /// The stream `A` with the messages 0 to 2, acknowledged at second 2 with the sequences 1 to 3.
@@ -9,6 +9,7 @@ struct History {
     ledger: Ledger,
     config: Value,
     consumers: BTreeMap<String, Value>,
+    problems: Vec<Problem>,
 }
 
 fn second(seconds: u64) -> Time {
@@ -17,8 +18,12 @@ fn second(seconds: u64) -> Time {
 
 impl History {
     fn new(config: Value, consumer: Option<Value>) -> History {
-        let mut history =
-            History { ledger: Ledger::new(false, false), config, consumers: BTreeMap::new() };
+        let mut history = History {
+            ledger: Ledger::new(&Setup { servers: 3, ..Setup::default() }),
+            config,
+            consumers: BTreeMap::new(),
+            problems: Vec::new(),
+        };
         history.ledger.request_stream("A", &history.config);
         history.ledger.answer_stream("A", Outcome::Confirmed);
         if let Some(config) = consumer {
@@ -54,6 +59,7 @@ impl History {
         let stored = |id: &MessageId| {
             let message = StoredMessage {
                 subject: "A.x".into(),
+                header: String::new(),
                 payload: id.to_string().into(),
                 time: second(1),
             };
@@ -64,8 +70,11 @@ impl History {
             messages: ids.iter().map(stored).collect(),
         };
         let stream = SurveyedStream::new(self.config.clone(), 1, content, self.consumers.clone());
-        let survey =
-            Survey { streams: [("A".to_owned(), stream)].into(), is_drained, ..Survey::default() };
+        let survey = Survey {
+            streams: [("A".to_owned(), stream)].into(),
+            is_drained,
+            problems: self.problems.clone(),
+        };
         self.ledger.verify(&survey, second(100)).err().map(|violation| violation.kind)
     }
 }
@@ -126,7 +135,7 @@ fn an_interest_stream_keeps_a_message_until_its_consumer_has_finished() {
     assert_eq!(history.verify(&[1, 2], false), Some(Kind::Lost));
 
     assert_eq!(history.deliver(0, 3), None);
-    history.ledger.finished("A.c", 0, second(3));
+    history.ledger.finished("A.c", Some(0), second(3));
     history.ledger.confirmed("A.c", 0, 1, second(3), second(4));
     assert_eq!(history.verify(&[0, 1, 2], false), Some(Kind::Kept));
     assert_eq!(history.verify(&[1, 2], false), None);
@@ -170,18 +179,33 @@ fn a_read_may_miss_only_recent_messages() {
 }
 
 #[test]
-fn no_redelivery_comes_during_the_delay_of_a_nak() {
-    let config = json!({
-        "durable_name": "c", "ack_policy": "explicit", "backoff": [1_000_000_000, 2_000_000_000],
-        "metadata": { "nak_backoff": "1000ms,5000ms" },
-    });
-    for (delay, due) in [(None, 15), (Some(second(2)), 13)] {
-        for (at, expected) in [(due - 1, Some(Kind::WrongDelivery)), (due, None)] {
-            let mut ledger = History::new(json!({}), Some(config.clone())).ledger;
-            ledger.rejected("A.c", (1, 2), delay, second(10));
-            let message = Message::new("A.x", "0");
-            let outcome = ledger.delivered("A.c", &message, (1, 3), second(0), second(at));
-            assert_eq!(outcome.err().map(|it| it.kind), expected);
-        }
+fn a_problem_needs_its_cause() {
+    let consumer = json!({ "durable_name": "c", "ack_policy": "explicit" });
+    let is_false = |history: &mut History, kind| {
+        let (stream, consumer) = ("A".to_owned(), "c".to_owned());
+        let cause = String::new();
+        history.problems =
+            vec![Problem { kind, stream, consumer, cause, has_invalid_bytes: false }];
+        history.verify(&[0, 1, 2], true) == Some(Kind::FalseProblem)
+    };
+    let mut history = History::new(json!({}), Some(consumer));
+    for id in 0..3 {
+        history.ledger.publish_answered(id, &json!({ "seq": id + 1 }));
+        assert_eq!(history.deliver(id, 3), None);
+        history.ledger.finished("A.c", Some(id), second(3));
     }
+    let kinds = [
+        "requests_refused",
+        "messages_exhausted",
+        "publishes_refused",
+        "deliveries_failing",
+        "messages_not_copied",
+    ];
+    assert_eq!(kinds.map(|kind| is_false(&mut history, kind)), [true; 5]);
+
+    for _ in 0..3 {
+        history.ledger.called(&json!({ "error": { "code": 400 } }), second(90));
+        history.ledger.terminated("A.c");
+    }
+    assert_eq!(kinds.map(|kind| is_false(&mut history, kind)), [false, false, true, true, true]);
 }

@@ -2,7 +2,7 @@
 
 use super::consumers::Consumer;
 use super::fate::{Fate, Judge};
-use super::rules::{Configs, ConsumerRules, Retention, StreamRules, matches, text};
+use super::rules::{Configs, ConsumerRules, StreamRules, matches, text};
 use super::{Entry, Ledger, MAX_STALENESS, MessageId, NEXT_CHECK, Published, Stream};
 use crate::violation::{Checked, require};
 use crate::{Content, Kind, Problem, Time, Violation};
@@ -75,7 +75,12 @@ impl Ledger {
 
         for problem in survey.problems.iter().filter(|_| survey.is_drained) {
             let Problem { kind, stream, cause, .. } = problem;
-            require!(self.explains(&judge, problem), FalseProblem, stream, "{kind}: {cause}");
+            require!(
+                self.explains(&judge, survey, problem, now),
+                FalseProblem,
+                stream,
+                "{kind}: {cause}"
+            );
         }
         Ok(certainty)
     }
@@ -145,10 +150,27 @@ impl Ledger {
                     Fate::MayStay(reason) => ["messages", "uncertain", reason],
                     Fate::MustGo(reason) => ["messages", "must go", reason],
                 };
-                *certainty.entry(verdict).or_default() += 1;
+                *certainty.entry(self.with_model(name, id, verdict)).or_default() += 1;
             }
         }
         Ok(())
+    }
+
+    /// The verdict of the ledger and the model together, on a message in a stream or consumer.
+    fn with_model(
+        &self,
+        asset: &str,
+        id: MessageId,
+        verdict: [&'static str; 3],
+    ) -> [&'static str; 3] {
+        let ([subject, ..], exact) = (verdict, &self.exact);
+        if exact.in_flight.contains(&id) && verdict[1] == "uncertain" {
+            [subject, "uncertain", "it was in flight"]
+        } else if id < exact.below && !exact.open.contains(&(asset.to_owned(), id)) {
+            [subject, "exact", ""]
+        } else {
+            verdict
+        }
     }
 
     /// Whether a verdict counts towards the [`Certainty`]. The verdicts on old and refused messages,
@@ -217,7 +239,7 @@ impl Ledger {
         present: &BTreeMap<MessageId, u64>,
     ) -> Checked {
         let stream = &self.streams[name];
-        for (&id, entry) in &stream.entries {
+        for &id in stream.entries.keys() {
             let message = &self.messages[id];
             if message.stream() != name || !message.is_schedule() {
                 continue;
@@ -226,15 +248,6 @@ impl Ledger {
                 && !self.may_be_cancelled(id)
                 && !judge.may_be_refusing(name);
             require!(!is_waiting, NotFired, name, "the schedule {id} is still stored");
-
-            let is_dropped = matches!(entry, Entry::Stored { .. })
-                && id >= self.first_unchecked
-                && !self.is_disturbed
-                && !stream.lifetime.has_rewound
-                && stream.lifetime.readers.is_empty()
-                && stream.configs.always(|rules| rules.limits.retention == Retention::Interest)
-                && !stream.consumers.values().any(|it| it.may_take(&message.subject));
-            require!(!is_dropped, NotFired, name, "the schedule {id} was acknowledged and dropped");
 
             let cancellations = self.cancellations.get(&id).into_iter().flatten();
             let cancelled_at = cancellations.filter_map(|it| present.get(it)).min();
@@ -322,6 +335,7 @@ impl Ledger {
         certainty: &mut Certainty,
     ) -> Checked {
         let Some(consumer) = self.streams[name].consumers.get(consumer_name) else { return Ok(()) };
+        let asset = format!("{name}.{consumer_name}");
         let repeats = consumer.configs.always(|rules| rules.is_reliable);
         for (id, message) in self.messages.iter().enumerate() {
             let owed = judge.owes(name, consumer, id);
@@ -347,43 +361,10 @@ impl Ledger {
                     Err(reason) if !is_owed => ["deliveries", "uncertain", reason],
                     _ => ["deliveries", "owed", ""],
                 };
-                *certainty.entry(verdict).or_default() += 1;
+                *certainty.entry(self.with_model(&asset, id, verdict)).or_default() += 1;
             }
         }
         Ok(())
-    }
-
-    /// Whether the program gives a reason for a problem that remains after all faults have ended.
-    fn explains(&self, judge: &Judge<'_>, problem: &Problem) -> bool {
-        // Programs send invalid requests on purpose, and their clients leave messages unanswered.
-        if ["requests_refused", "publishes_refused", "deliveries_failing"].contains(&problem.kind) {
-            return true;
-        }
-
-        let name = problem.stream.as_str();
-        let Some(stream) = self.streams.get(name) else { return false };
-        let lifetime = &stream.lifetime;
-        match problem.kind {
-            // Recovery cannot tell a torn write from corruption if a later write has survived.
-            "messages_lost" if lifetime.has_lost_power_alone && problem.has_invalid_bytes => true,
-            "messages_lost" | "stream_emptied" | "stream_set_aside" => lifetime.has_rewound,
-            "stream_degraded" => {
-                problem.cause.contains("replicas are placed")
-                    && ["peer removal", "evacuation"].iter().any(|it| lifetime.events.contains(it))
-            }
-            "stream_limit" => stream.configs.ever(|rules| rules.discards_new),
-            "jobs_discarded" => lifetime.may_discard_jobs,
-            // Clients terminate messages of any consumer.
-            "messages_exhausted" => !stream.consumers.is_empty(),
-            "messages_not_copied" => !lifetime.origins.is_empty(),
-            "mirror_diverged" => self.has_rewound(name),
-            "origin_unreachable" => {
-                lifetime.origins.iter().any(|origin| judge.obstacle(name, origin).is_some())
-            }
-            // The consumer of a copy that refuses messages, or that was deleted, is not read.
-            "consumer_backlog" | "ack_pending_full" => !lifetime.readers.is_empty(),
-            _ => false,
-        }
     }
 
     /// Checks the result of a get that was sent at `sent`: the sequence and the message, if any.
@@ -395,6 +376,10 @@ impl Ledger {
         sent: Time,
         now: Time,
     ) -> Checked {
+        // Only the model knows timestamps.
+        if request["start_time"].is_string() {
+            return Ok(());
+        }
         let is_last = request["last_by_subj"].is_string();
         let filter = text(&request[if is_last { "last_by_subj" } else { "next_by_subj" }]);
         let first = request["seq"].as_u64().unwrap_or(0);
@@ -484,6 +469,7 @@ impl Ledger {
             }
         }
         self.first_unchecked = self.next_id();
+        self.exact.in_flight.clear();
         self.is_disturbed = false;
         self.has_moved = false;
         self.allows_stale_reads = false;
@@ -499,7 +485,6 @@ fn accept_consumer(consumer: &mut Consumer, info: Option<&Value>, now: Time) {
     consumer.configs.may_vanish = consumer.configs.ever(|rules| rules.is_ephemeral);
     consumer.is_new = false;
     consumer.losers.clear();
-    consumer.delayed_until.clear();
     consumer.ended_with_process = None;
     if consumer.doubted_until == Some(NEXT_CHECK) {
         consumer.doubted_until = Some(now);

@@ -10,15 +10,22 @@ use crate::ledger::rules::{elements, text};
 use crate::ledger::{Certainty, OVERHEAD_BYTES, Outcome, Survey, SurveyedStream};
 use crate::program::{Answer, Work};
 use crate::violation::{Checked, require};
-use crate::{Account, Content, Kind, Violation};
+use crate::{Account, Content, Kind, Time, Violation};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Servers hold or repeat a request for up to 5 s. No request may take effect during a check.
-const REQUESTS_END_WITHIN: Duration = Duration::from_secs(6);
-/// How long work may take to resume. A source that was refused waits for up to two minutes.
-const RESUMES_WITHIN: Duration = Duration::from_secs(180);
+pub(super) const REQUESTS_END_WITHIN: Duration = Duration::from_secs(6);
+/// How long healthy servers may need for anything after the last fault: a leader without a quorum
+/// steps down within 20 s, and an election takes up to 9 s.
+pub(super) const HEALS_WITHIN: Duration = Duration::from_secs(30);
+/// How long a consumer may stand still. A worker replaces a lost pull after two heartbeats of 15 s,
+/// and a lost delivery then waits for `ack_wait`.
+const DELIVERS_WITHIN: Duration = Duration::from_secs(40);
+/// How long a copy may take to resume, and a disk error may stay in the list of problems. The
+/// manual gives two minutes for both.
+const RESUMES_WITHIN: Duration = Duration::from_secs(150);
 /// How long a nearly full copy may take for its backlog, as long as the copy advances.
 const TRICKLES_WITHIN: Duration = Duration::from_secs(1800);
 /// How long servers that call themselves healthy may show wrong data.
@@ -36,7 +43,7 @@ impl Runner<'_> {
             self.polls.clear();
         }
         self.deployment.note("the check begins");
-        self.wait(if self.ledger.is_disturbed() {
+        self.wait(if self.ledger.is_disturbed() && !self.lockstep.is_active {
             REQUESTS_END_WITHIN
         } else {
             Duration::from_millis(200)
@@ -64,6 +71,13 @@ impl Runner<'_> {
 
         self.check_devices()?;
         let behaviours = self.drain_consumers(&survey)?;
+        if self.lockstep.is_active {
+            let drained = self.drain_in_turns();
+            self.or_leave(drained)?;
+            for name in survey.streams.keys() {
+                self.call(&format!("STREAM.INFO.{name}"), &Value::Null)?;
+            }
+        }
         let (survey, certainty) = self.eventually(|runner| {
             let survey = runner.survey(true)?;
             let certainty = runner.ledger.verify(&survey, runner.deployment.now())?;
@@ -84,6 +98,7 @@ impl Runner<'_> {
             }
         }
         self.deployment.note("the check has passed");
+        self.resume_lockstep(survey)?;
         self.wait(Duration::from_millis(50))
     }
 
@@ -118,14 +133,26 @@ impl Runner<'_> {
         }
     }
 
+    /// How long a violation may last after the faults have ended.
+    fn patience(&self, violation: &Violation) -> Duration {
+        match violation.kind {
+            Kind::Lost | Kind::ReplicasDiffer | Kind::Changed | Kind::Duplicated => AGREES_WITHIN,
+            Kind::NotHealed => HEALS_WITHIN,
+            Kind::FalseProblem => RESUMES_WITHIN,
+            // What a copy has yet to get, its origin keeps and its consumers owe.
+            _ if self.ledger.has_copies() => RESUMES_WITHIN,
+            Kind::Stalled | Kind::NotDelivered => DELIVERS_WITHIN,
+            _ => HEALS_WITHIN,
+        }
+    }
+
     /// Repeats an attempt until the attempt succeeds, or a violation has lasted for too long.
     pub(super) fn eventually<T>(
         &mut self,
         mut attempt: impl FnMut(&mut Self) -> Checked<T>,
     ) -> Checked<T> {
         let (start, mut pause) = (self.now(), Duration::from_millis(100));
-        let mut deadline = start + RESUMES_WITHIN;
-        let mut wrong_since = None;
+        let mut first_seen: Vec<(Violation, Time)> = Vec::new();
         loop {
             let violation = match attempt(self) {
                 Ok(result) => return Ok(result),
@@ -134,17 +161,24 @@ impl Runner<'_> {
             };
             self.deployment.note(&format!("  not yet: {violation}"));
 
-            let is_wrong_data = matches!(
-                violation.kind,
-                Kind::Lost | Kind::ReplicasDiffer | Kind::Changed | Kind::Duplicated
-            );
-            wrong_since = if is_wrong_data { wrong_since.or(Some(self.now())) } else { None };
-            if self.now() > wrong_since.map_or(deadline, |since| since + AGREES_WITHIN) {
-                let may_wait = !is_wrong_data && self.now() < start + TRICKLES_WITHIN;
+            // A consumer whose numbers change does not stand still.
+            let is_same = |(other, _): &(Violation, Time)| {
+                other.kind == violation.kind
+                    && (other.kind != Kind::Stalled || other.text == violation.text)
+            };
+            let position = first_seen.iter().position(is_same).unwrap_or(first_seen.len());
+            if position == first_seen.len() {
+                first_seen.push((violation.clone(), self.now()));
+            }
+            let patience = self.patience(&violation);
+            if self.now() > first_seen[position].1 + patience
+                || self.now() > start + TRICKLES_WITHIN
+            {
+                let may_wait = patience == RESUMES_WITHIN && self.now() < start + TRICKLES_WITHIN;
                 if !may_wait || !self.has_trickling_copy()? {
                     return Err(violation);
                 }
-                deadline += RESUMES_WITHIN;
+                first_seen.clear();
             }
             self.wait(pause)?;
             pause = Duration::from_secs(8).min(pause * 2);
@@ -186,6 +220,7 @@ impl Runner<'_> {
                 self.set_worker(&Work {
                     answers: vec![Answer::AckSync],
                     pulls: 0,
+                    batch: if self.lockstep.is_active { 0 } else { former.batch },
                     ..former.clone()
                 })?;
                 behaviours.push(former);
@@ -194,7 +229,7 @@ impl Runner<'_> {
         Ok(behaviours)
     }
 
-    fn require_health(&mut self) -> Checked {
+    pub(super) fn require_health(&mut self) -> Checked {
         self.restart_failed_servers();
         for server in 0..self.servers {
             if let Some(problem) = self.deployment.health_problem(server) {
@@ -210,7 +245,7 @@ impl Runner<'_> {
     }
 
     /// Reads all streams. Fails unless all servers are healthy and all replicas are equal.
-    fn survey(&mut self, is_drained: bool) -> Checked<Survey> {
+    pub(super) fn survey(&mut self, is_drained: bool) -> Checked<Survey> {
         self.require_health()?;
         let mut infos = Vec::new();
         for name in self.ledger.stream_names() {
@@ -250,7 +285,7 @@ impl Runner<'_> {
     }
 
     /// The reply to a call about a stream; `None` if the stream does not exist.
-    fn info(&mut self, stream: &str, api: &str) -> Checked<Option<Value>> {
+    pub(super) fn info(&mut self, stream: &str, api: &str) -> Checked<Option<Value>> {
         const STREAM_NOT_FOUND: u64 = 10059;
         let (outcome, response) =
             self.call_as(Account::Application, &format!("{api}.{stream}"), &Value::Null)?;
@@ -268,7 +303,11 @@ impl Runner<'_> {
     }
 
     /// The infos of the consumers that the program has created on a stream.
-    fn consumers_of(&mut self, stream: &str, is_drained: bool) -> Checked<BTreeMap<String, Value>> {
+    pub(super) fn consumers_of(
+        &mut self,
+        stream: &str,
+        is_drained: bool,
+    ) -> Checked<BTreeMap<String, Value>> {
         let list = self.info(stream, "CONSUMER.LIST")?.unwrap_or_default();
         let missing = &list["missing"];
         require!(
@@ -300,9 +339,11 @@ impl Runner<'_> {
             return Ok(());
         }
         let may_have_more = self.workers.get(asset).is_some_and(|it| it.may_have_extra_pulls());
+        let is_away = self.lockstep.is_active
+            && self.workers.get(asset).is_none_or(|it| it.present_since.is_none());
         let waiting = info["num_waiting"].as_u64().unwrap_or(0);
         require!(
-            waiting == 1 || (waiting > 1 && may_have_more),
+            waiting == 1 || (waiting > 1 && may_have_more) || (waiting == 0 && is_away),
             Stalled,
             stream,
             "{asset} has num_waiting {waiting} with one worker"
@@ -331,7 +372,7 @@ impl Runner<'_> {
     }
 
     /// The content of each replica of a stream, with its server.
-    fn replicas_of(&mut self, name: &str) -> Checked<Vec<(usize, Content)>> {
+    pub(super) fn replicas_of(&mut self, name: &str) -> Checked<Vec<(usize, Content)>> {
         let mut replicas = Vec::new();
         for server in 0..self.servers {
             let content = self.deployment.content(server, name);
@@ -377,6 +418,7 @@ impl Runner<'_> {
 
     /// Ends a run: deleting all streams must leave no files and no usage behind.
     pub(super) fn delete_everything(&mut self) -> Checked {
+        self.lockstep.is_active = false;
         for (_, mut worker) in std::mem::take(&mut self.workers) {
             self.close_inbox(&mut worker);
         }

@@ -23,6 +23,8 @@ pub(super) struct Faults {
     damaged: Option<usize>,
     /// The server that has a copy of each stream's directory.
     copies: BTreeMap<String, usize>,
+    /// Since lockstep has reset this flag, a server may have lost what the server had not stored.
+    pub has_crashed: bool,
 }
 
 impl Faults {
@@ -100,6 +102,8 @@ impl Runner<'_> {
         self.ledger.fault(end);
         self.deployment.begin_fault(server, fault, stream, step.choice);
         self.faults.active.insert(server, (fault, end));
+        self.faults.has_crashed |=
+            !matches!(fault, Fault::Stop | Fault::LameDuck | Fault::Observer);
         self.devices.record_fault(fault);
         if server >= self.servers {
             // An edge stores nothing.
@@ -128,7 +132,7 @@ impl Runner<'_> {
                 (Loss::Memory, "restart", now)
             }
             Fault::FullDisk => return self.ledger.add_event("full disk"),
-            Fault::ReadError => return self.ledger.add_event("read error"),
+            Fault::ReadError | Fault::FailedCall => return self.ledger.add_event("read error"),
             Fault::MissingDirectory if is_damage => (Loss::Files(stream), "missing file", end),
             Fault::MissingDirectory => return self.ledger.add_event("missing directory"),
             // A follower takes the delayed heartbeats of its leader for current.

@@ -1,26 +1,32 @@
-//! Executes a program on a deployment, and feeds the ledger.
+//! Executes a program on a deployment, and feeds the model and the ledger.
 //!
 //! The steps are the actions of one operator, who waits for the reply to each request. Producers,
-//! polls, workers and faults continue in the background, in [`Runner::tick`].
+//! polls, workers and faults continue in the background, in [`Runner::tick`]. In [`lockstep`], they
+//! take turns with the operator instead.
 
 mod check;
 mod devices;
 mod faults;
+mod lockstep;
 mod operator;
+mod outages;
 mod producers;
 mod readers;
+mod turns;
 mod workers;
 
 use crate::ledger::{Ledger, MessageId, Outcome};
+use crate::model::Request;
 use crate::program::{Step, line};
 use crate::violation::Checked;
 use crate::{Account, Deployment, Kind, Message, Program, Subscription, Time, Violation};
 use devices::Devices;
 use faults::Faults;
+use lockstep::{Lockstep, Reply, reply_of};
 use operator::Archive;
 use producers::Producer;
 use readers::Get;
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -78,12 +84,13 @@ pub fn run(
 ) -> Result<(), Violation> {
     let servers = program.setup.servers;
     let mut runner = Runner {
+        lockstep: Lockstep::new(&program.setup, deployment.has_real_time()),
         deployment,
         tally,
         servers,
         edges: program.setup.edges.len(),
         devices: Devices::new(program),
-        ledger: Ledger::new(servers == 1, program.setup.sync_interval),
+        ledger: Ledger::new(&program.setup),
         tick: BUSY_TICK,
         turn: 0,
         inboxes: BTreeMap::new(),
@@ -100,7 +107,7 @@ pub fn run(
 
     let outcome = catch_unwind(AssertUnwindSafe(|| {
         program.steps.iter().try_for_each(|step| runner.step(step))?;
-        runner.check()?;
+        runner.step(&Step::Check {})?;
         runner.delete_everything()
     }));
     let outcome = outcome.unwrap_or_else(|panic| {
@@ -127,12 +134,10 @@ enum Requester {
         sequence: u64,
         sent: Time,
     },
-    /// A request for the info of a consumer that has confirmed all messages up to `sequence`.
-    AckFloor {
-        consumer: String,
-        id: MessageId,
-        sequence: u64,
-    },
+    /// Another answer of a worker in lockstep, which needs to know when the answer has arrived.
+    Answer,
+    /// A request that only a reply subject makes valid.
+    Unread,
     Nobody,
 }
 
@@ -144,6 +149,7 @@ struct Runner<'a> {
     edges: usize,
     devices: Devices,
     ledger: Ledger,
+    lockstep: Lockstep,
     tick: Duration,
     /// Counts the choices of a server, so that clients use all servers in turn.
     turn: usize,
@@ -167,7 +173,15 @@ struct Runner<'a> {
 
 impl Runner<'_> {
     fn step(&mut self, step: &Step) -> Checked {
+        if !self.before_step(step)? {
+            return Ok(());
+        }
         self.deployment.note(&line(step));
+        self.perform(step)?;
+        self.after_step(step)
+    }
+
+    fn perform(&mut self, step: &Step) -> Checked {
         match step {
             Step::Stream { name, config } => self.create_stream(name, config),
             Step::UpdateStream { name, config } => self.update_stream(name, config),
@@ -190,6 +204,7 @@ impl Runner<'_> {
             Step::Work(work) => self.set_worker(work),
             Step::Fault(fault) => self.plan_fault(fault),
             Step::Wait { millis } => self.wait(Duration::from_millis(*millis)),
+            Step::Race {} => Ok(()),
             Step::Check {} => self.check(),
         }
     }
@@ -203,11 +218,12 @@ impl Runner<'_> {
         let late_answers = self.workers.values().filter_map(Worker::due);
         let producers = self.producers.iter().map(Producer::due);
         let polls = self.polls.iter().map(|get| get.time);
-        let due = producers.chain(polls).chain(late_answers).chain(self.faults.due()).min();
+        let due = producers.chain(polls).chain(late_answers).chain(self.faults.due());
+        let due = due.chain(self.next_departure()).min();
         let until_due = due.map_or(limit, |due| due.saturating_sub(self.now()).max(BUSY_TICK));
         self.deployment.advance(self.tick.min(limit).min(until_due));
         self.tick = IDLE_TICK.min(self.tick * 2);
-        if self.deployment.has_real_time() {
+        if self.deployment.has_real_time() && !self.lockstep.is_active {
             // A busy machine delays a server as a short pause does.
             self.ledger.fault(self.deployment.now());
             self.ledger.allow_stale_reads();
@@ -224,6 +240,10 @@ impl Runner<'_> {
 
     fn wait(&mut self, duration: Duration) -> Checked {
         let end = self.now() + duration;
+        if self.lockstep.is_calm() {
+            let passed = self.pass_time(duration);
+            self.or_leave(passed)?;
+        }
         while self.now() < end {
             self.tick(end - self.now())?;
         }
@@ -286,22 +306,15 @@ impl Runner<'_> {
                     {
                         let now = self.now();
                         self.ledger.confirmed(&consumer, id, sequence, sent, now);
-                        if self.configs.get(&consumer).is_some_and(|it| it["ack_policy"] == "all") {
-                            let info =
-                                Message::new(&format!("$JS.API.CONSUMER.INFO.{consumer}"), "");
-                            self.send(
-                                key.0,
-                                key.1,
-                                info,
-                                Requester::AckFloor { consumer, id, sequence },
-                            );
-                        }
+                        self.lockstep.unconfirmed = self.lockstep.unconfirmed.saturating_sub(1);
                     }
-                    Requester::AckFloor { consumer, id, sequence } => {
-                        let (info, now) = (classify(&reply).1, self.now());
-                        self.ledger.verify_ack_floor(&consumer, (id, sequence), &info, now)?
+                    Requester::Answer if reply.status().is_none() => {
+                        self.lockstep.unconfirmed = self.lockstep.unconfirmed.saturating_sub(1);
                     }
-                    Requester::Worker { .. } | Requester::Nobody => {}
+                    Requester::Worker { .. }
+                    | Requester::Answer
+                    | Requester::Unread
+                    | Requester::Nobody => {}
                 }
             }
         }
@@ -325,18 +338,14 @@ impl Runner<'_> {
     }
 
     /// Calls the API through the next server. The reply is `null` if there is none.
-    fn call_as(
-        &mut self,
-        account: Account,
-        api: &str,
-        request: &Value,
-    ) -> Checked<(Outcome, Value)> {
+    fn call_as(&mut self, account: Account, api: &str, request: &Value) -> Checked<Reply> {
         let Some(server) = self.next_server() else { return Ok((Outcome::Refused, Value::Null)) };
         let is_empty = request.as_object().is_none_or(|fields| fields.is_empty());
         let body = if is_empty { String::new() } else { request.to_string() };
         let reply =
             self.request_at(server, account, Message::new(&format!("$JS.API.{api}"), body))?;
-        let (outcome, response) = reply.as_ref().map_or((Outcome::Unknown, Value::Null), classify);
+        let (outcome, response) = reply.as_ref().map_or((Outcome::Unknown, Value::Null), reply_of);
+        self.ledger.called(&response, self.deployment.now());
         self.deployment.note(&format!(
             "  {api}: {outcome:?} {}",
             response["error"]["description"].as_str().unwrap_or_default()
@@ -345,10 +354,25 @@ impl Runner<'_> {
     }
 
     /// Calls the API for a step, and counts the outcome.
-    fn call(&mut self, api: &str, request: &Value) -> Checked<(Outcome, Value)> {
-        let (outcome, response) = self.call_as(Account::Application, api, request)?;
-        self.count_call(api, outcome);
-        Ok((outcome, response))
+    fn call(&mut self, api: &str, request: &Value) -> Checked<Reply> {
+        self.call_for_step(Account::Application, api, request)
+    }
+
+    /// A call that lockstep skips counts as refused.
+    fn call_for_step(&mut self, account: Account, api: &str, request: &Value) -> Checked<Reply> {
+        let call = Request::Call(api.to_owned(), request.clone());
+        let replies = self.exchange(&call, |runner| {
+            let (outcome, response) = runner.call_as(account, api, request)?;
+            Ok(vec![(
+                outcome,
+                if response.is_null() { json!({ "status": "none" }) } else { response },
+            )])
+        })?;
+        let Some(reply) = replies.and_then(|mut replies| replies.pop()) else {
+            return Ok((Outcome::Refused, Value::Null));
+        };
+        self.count_call(api, reply.0);
+        Ok(reply)
     }
 
     fn count_call(&mut self, api: &str, outcome: Outcome) {

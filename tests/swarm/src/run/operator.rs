@@ -3,8 +3,9 @@
 use super::{REQUEST_TIMEOUT, Requester, Runner, classify, timestamp};
 use crate::ledger::Outcome;
 use crate::ledger::rules::text;
+use crate::model::Request;
 use crate::violation::{Checked, require};
-use crate::{Account, Message};
+use crate::{Account, Message, State};
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -32,6 +33,11 @@ fn merged(mut config: Value, changes: &Value) -> Value {
     config
 }
 
+/// Whether a call of the vocabulary only reads.
+pub(super) fn is_read(api: &str) -> bool {
+    ["INFO", "NAMES", "LIST"].iter().any(|read| api.contains(read))
+}
+
 impl Runner<'_> {
     pub(super) fn create_stream(&mut self, name: &str, settings: &Value) -> Checked {
         let mut config = merged(json!({ "name": name }), settings);
@@ -42,6 +48,7 @@ impl Runner<'_> {
     }
 
     pub(super) fn update_stream(&mut self, name: &str, changes: &Value) -> Checked {
+        let changes = &self.resolve(name, changes)?;
         let Some(config) = self.configs.get(name) else { return Ok(()) };
         let retention =
             |config: &Value| config["retention"].as_str().unwrap_or("limits").to_owned();
@@ -99,13 +106,53 @@ impl Runner<'_> {
         Ok(())
     }
 
-    /// Replaces a subject in the place of `seq` by the subject's latest sequence.
-    pub(super) fn with_sequence(&self, stream: &str, request: &Value) -> Value {
+    /// Replaces the values of a request that depend on a stream's state. See [`crate::program`].
+    pub(super) fn resolve(&mut self, stream: &str, request: &Value) -> Checked<Value> {
         let mut request = request.clone();
-        if let Some(subject) = request["seq"].as_str() {
-            request["seq"] = self.ledger.last_sequence(stream, subject).max(1).into();
+        for (field, value) in request.as_object_mut().into_iter().flatten() {
+            match value.as_str().map(|text| (text, text.strip_prefix('@'))) {
+                Some((_, Some(term))) => *value = self.evaluate(stream, term)?,
+                Some((subject, _)) if field == "seq" => {
+                    *value = self.ledger.last_sequence(stream, subject).max(1).into();
+                }
+                _ => {}
+            }
         }
-        request
+        Ok(request)
+    }
+
+    /// The value of a term such as `last-1`.
+    fn evaluate(&mut self, stream: &str, term: &str) -> Checked<Value> {
+        let (name, offset) = term.split_at(term.find(['+', '-']).unwrap_or(term.len()));
+        let offset: i64 = offset.parse().unwrap_or(0);
+        let state = (0..self.servers).find_map(|server| self.deployment.state(server, stream));
+        let State { messages, bytes, first_sequence, last_sequence } = state.unwrap_or_default();
+        let middle = first_sequence.midpoint(last_sequence);
+        let number = match name {
+            "first" => first_sequence,
+            "middle" => middle,
+            "last" => last_sequence,
+            "messages" => messages,
+            "bytes" => bytes,
+            "time" => return self.time_near(stream, middle, offset),
+            _ => panic!("@{term} is no value"),
+        };
+        Ok(number.saturating_add_signed(offset).max(1).into())
+    }
+
+    /// The timestamp of the first message from a sequence on, or else the present time.
+    fn time_near(&mut self, stream: &str, sequence: u64, nanos: i64) -> Checked<Value> {
+        if self.lockstep.is_calm() {
+            let compared = self.await_contents();
+            self.or_leave(compared)?;
+        }
+        let request = json!({ "seq": sequence, "next_by_subj": ">" });
+        let (_, response) =
+            self.call_as(Account::Application, &format!("STREAM.MSG.GET.{stream}"), &request)?;
+        let Ok(time) = text(&response["message"]["time"]).parse::<jiff::Timestamp>() else {
+            return Ok(timestamp(self.now()).into());
+        };
+        Ok((time + jiff::SignedDuration::from_nanos(nanos)).to_string().into())
     }
 
     pub(super) fn remove_messages(
@@ -114,7 +161,7 @@ impl Runner<'_> {
         is_purge: bool,
         request: &Value,
     ) -> Checked {
-        let request = &self.with_sequence(stream, request);
+        let request = &self.resolve(stream, request)?;
         self.ledger.request_removal(stream, is_purge, request, self.deployment.now());
         let api = if is_purge { "STREAM.PURGE" } else { "STREAM.MSG.DELETE" };
         let (outcome, _) = self.call(&format!("{api}.{stream}"), request)?;
@@ -173,11 +220,22 @@ impl Runner<'_> {
     pub(super) fn restore(&mut self, stream: &str, changes: &Value) -> Checked {
         let Some(mut archive) = self.archives.get(stream).cloned() else { return Ok(()) };
         archive.description["config"] = merged(archive.description["config"].take(), changes);
+        let deletion = Request::Call(format!("STREAM.DELETE.{stream}"), Value::Null);
+        let restore =
+            || Request::Call(format!("STREAM.RESTORE.{stream}"), archive.description.clone());
+        if !self.can_predict(&[deletion, restore()]) {
+            return Ok(());
+        }
         self.delete_stream(stream)?;
 
         let config = &archive.description["config"];
         self.ledger.request_restore(stream, config);
-        let outcome = self.upload(stream, &archive)?;
+        let replies = self.exchange(&restore(), |runner| {
+            let outcome = runner.upload(stream, &archive)?;
+            let error = (outcome != Outcome::Confirmed).then_some("the restore has failed");
+            Ok(vec![(outcome, json!({ "error": error }))])
+        })?;
+        let outcome = replies.map_or(Outcome::Refused, |replies| replies[0].0);
         self.count_call("STREAM.RESTORE", outcome);
         self.remember(stream, config.clone(), outcome);
         for consumer in self.ledger.answer_restore(stream, outcome, self.deployment.now()) {
@@ -225,6 +283,7 @@ impl Runner<'_> {
 
     pub(super) fn put_consumer(&mut self, asset: &str, changes: &Value) -> Checked {
         let (stream, name) = asset.split_once('.').expect("STREAM.NAME");
+        let changes = &self.resolve(stream, changes)?;
         let usual = json!({ "name": name, "durable_name": name, "ack_policy": "explicit" });
         let mut config = merged(self.configs.get(asset).cloned().unwrap_or(usual), changes);
         if config["deliver_subject"].is_string() {
@@ -251,6 +310,7 @@ impl Runner<'_> {
     }
 
     pub(super) fn reset_consumer(&mut self, asset: &str, request: &Value) -> Checked {
+        let request = &self.resolve(&asset[..1], request)?;
         self.ledger.reset_consumer(asset, request["seq"].as_u64().unwrap_or(0));
         self.call(&format!("CONSUMER.RESET.{asset}"), request).map(drop)
     }
@@ -275,14 +335,12 @@ impl Runner<'_> {
         api: &str,
         request: &Value,
     ) -> Checked {
-        if !["INFO", "NAMES", "LIST"].iter().any(|read| api.contains(read)) {
+        if !is_read(api) {
             self.ledger.disturb();
         }
         if api == "SERVER.EVACUATE" {
             self.ledger.add_event("evacuation");
         }
-        let (outcome, _) = self.call_as(account, api, request)?;
-        self.count_call(api, outcome);
-        Ok(())
+        self.call_for_step(account, api, request).map(drop)
     }
 }

@@ -1,13 +1,27 @@
 //! Clients that publish.
 
-use super::{Requester, Runner, classify, timestamp};
+use super::lockstep::{Reply, reply_of};
+use super::{REQUEST_TIMEOUT, Requester, Runner, classify, timestamp};
 use crate::ledger::{FIRED, MessageId, Outcome, Published, padding};
+use crate::model::{Body, Request, Window};
 use crate::program::Publish;
 use crate::violation::Checked;
 use crate::{Account, Message, Time};
+use serde_json::json;
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::rc::Rc;
 use std::time::Duration;
+
+/// The most messages of a step that lockstep sends one by one.
+const MAX_SINGLES: u64 = 4;
+
+/// A message with what the ledger must know about the message, and about its firing.
+struct Draft {
+    message: Message,
+    records: Vec<Published>,
+    wants_reply: bool,
+}
 
 /// A `publish` step that has messages left.
 pub(super) struct Producer {
@@ -28,6 +42,9 @@ impl Producer {
 
 impl Runner<'_> {
     pub(super) fn start_producer(&mut self, step: &Publish) -> Checked {
+        if self.lockstep.is_active {
+            return self.publish_in_turns(step);
+        }
         self.producers.push(Producer { step: step.clone(), sent: 0, due: self.now() });
         self.run_producers();
         Ok(())
@@ -40,7 +57,8 @@ impl Runner<'_> {
                 let count =
                     if step.atomic || step.every == 0 { step.count } else { step.count.min(1) };
                 if let Some(server) = self.next_server() {
-                    self.publish(server, step, *sent..*sent + count);
+                    let drafts = self.compose(step, *sent..*sent + count);
+                    self.publish(server, drafts);
                 }
                 *sent += count;
                 *due = self.now() + Duration::from_millis(step.every);
@@ -51,16 +69,78 @@ impl Runner<'_> {
         }
     }
 
-    /// Publishes the messages at these positions of a step.
-    fn publish(&mut self, server: usize, step: &Publish, positions: Range<u64>) {
+    /// Publishes a step's messages in lockstep: all at once, unless their effect on copies would
+    /// depend on a race, or a fault could hit any of them.
+    fn publish_in_turns(&mut self, step: &Publish) -> Checked {
+        let whole = request_of(&self.compose(step, 0..step.count), step.atomic);
+        let (mut trial, when) =
+            (self.lockstep.model.clone(), Window::new(self.now(), self.lockstep.slack));
+        let is_orderly = trial.apply(&whole, when).is_ok()
+            && (trial.displaced == self.lockstep.model.displaced || !self.ledger.has_copies())
+            && (step.headers.is_empty()
+                || trial.streams.values().all(|it| it.keeps_what_it_stores()));
+        let is_burst = step.atomic || (step.every == 0 && is_orderly && self.lockstep.is_calm());
+        let (rounds, size) = if is_burst {
+            (step.count.min(1), step.count)
+        } else {
+            (step.count.min(MAX_SINGLES), 1)
+        };
+
+        for round in 0..rounds {
+            let drafts = self.compose(step, round * size..(round + 1) * size);
+            let request = request_of(&drafts, step.atomic);
+            if self.exchange(&request, |runner| runner.publish_and_wait(drafts))?.is_none() {
+                break;
+            }
+            if self.lockstep.is_calm() {
+                let settled = self.settle();
+                self.or_leave(settled)?;
+            } else if !self.outage_takes(&step.subject[..1]) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn publish_and_wait(&mut self, drafts: Vec<Draft>) -> Checked<Vec<Reply>> {
+        let Some(server) = self.next_server() else {
+            return Ok(vec![(Outcome::Refused, json!({ "status": "no server" }))]);
+        };
+        let (awaited, deadline) = (self.publish(server, drafts), self.now() + REQUEST_TIMEOUT);
+        while self.now() < deadline
+            && !awaited.iter().all(|id| self.lockstep.acknowledgements.contains_key(id))
+        {
+            self.tick(REQUEST_TIMEOUT)?;
+        }
+        let mut replies = std::mem::take(&mut self.lockstep.acknowledgements);
+        let missing = || (Outcome::Unknown, json!({ "status": "none" }));
+        Ok(awaited.iter().map(|id| replies.remove(id).unwrap_or_else(missing)).collect())
+    }
+
+    /// Returns the messages that get a reply.
+    fn publish(&mut self, server: usize, drafts: Vec<Draft>) -> Vec<MessageId> {
+        let mut awaited = Vec::new();
+        for Draft { message, records, wants_reply } in drafts {
+            let (id, sent) = (self.ledger.next_id(), self.now());
+            records.into_iter().for_each(|it| self.ledger.publish(Published { sent, ..it }));
+            awaited.extend(wants_reply.then_some(id));
+            let requester = if wants_reply { Requester::Producer(id) } else { Requester::Nobody };
+            self.send(server, Account::Application, message, requester);
+        }
+        awaited
+    }
+
+    /// The messages at these positions of a step. They must be the next to be published.
+    fn compose(&self, step: &Publish, positions: Range<u64>) -> Vec<Draft> {
         // A schedule takes two ids, and the ledger needs consecutive ids for a batch.
         let count = if step.atomic && step.schedule > 0 { step.count.min(1) } else { step.count };
         let first = self.ledger.next_id();
         let batch = if step.atomic { first..first + count as usize } else { 0..0 };
         let stream = step.subject.split('.').next().unwrap_or_default();
 
+        let (mut drafts, mut id) = (Vec::new(), first);
         for position in positions.filter(|position| *position < count) {
-            let (id, is_last) = (self.ledger.next_id(), position + 1 == count);
+            let is_last = position + 1 == count;
             let mut subject = step.subject.replace('*', ["x", "y", "z"][position as usize % 3]);
             let mut headers = self.fill_in_headers(stream, step, position);
             if step.atomic {
@@ -88,29 +168,20 @@ impl Runner<'_> {
             }
 
             let payload = [id.to_string().into_bytes(), padding(step.padding)].concat();
-            let published = Published {
-                payload_bytes: payload.len(),
-                sent: self.now(),
-                ..Published::default()
-            };
+            let published = Published { payload_bytes: payload.len(), ..Published::default() };
             let message =
                 Message { header: header_block(&headers), ..Message::new(&subject, payload) };
-            self.ledger.publish(Published {
-                subject,
-                headers,
-                batch: batch.clone(),
-                cancels,
-                ..published.clone()
-            });
+            let batch = batch.clone();
+            let mut records =
+                vec![Published { subject, headers, batch, cancels, ..published.clone() }];
             if step.schedule > 0 {
                 let subject = format!("{stream}{FIRED}");
-                self.ledger.publish(Published { subject, schedule: Some(id), ..published });
+                records.push(Published { subject, schedule: Some(id), ..published });
             }
-
-            let requester =
-                if is_last || !step.atomic { Requester::Producer(id) } else { Requester::Nobody };
-            self.send(server, Account::Application, message, requester);
+            id += records.len();
+            drafts.push(Draft { message, records, wants_reply: is_last || !step.atomic });
         }
+        drafts
     }
 
     fn fill_in_headers(
@@ -133,6 +204,10 @@ impl Runner<'_> {
 
     pub(super) fn publish_answered(&mut self, id: MessageId, reply: &Message) -> Checked {
         let (mut outcome, ack) = classify(reply);
+        if self.lockstep.busy_since.is_some() {
+            self.lockstep.acknowledgements.entry(id).or_insert_with(|| reply_of(reply));
+        }
+        self.ledger.publish_answered(id, &ack);
         if ack["duplicate"] == true {
             self.ledger.verify_duplicate(id)?;
             outcome = Outcome::Refused;
@@ -150,6 +225,11 @@ impl Runner<'_> {
 
     /// Publishes a message, and waits for the reply. Returns whether the stream has decided.
     pub(super) fn probe(&mut self, stream: &str) -> Checked<bool> {
+        if self.lockstep.is_active {
+            let subject = format!("{stream}.x");
+            self.publish_in_turns(&Publish { subject, count: 1, ..Publish::default() })?;
+            return Ok(true);
+        }
         let Some(server) = self.next_server() else { return Ok(false) };
         let (id, subject) = (self.ledger.next_id(), format!("{stream}.x"));
         let message = Message::new(&subject, id.to_string());
@@ -167,6 +247,11 @@ impl Runner<'_> {
         self.publish_answered(id, &reply)?;
         Ok(reply.status().is_none() && classify(&reply).0 != Outcome::Unknown)
     }
+}
+
+fn request_of(drafts: &[Draft], is_atomic: bool) -> Request {
+    let messages = drafts.iter().map(|draft| Rc::new(Body::of(&draft.message))).collect();
+    Request::Publish { messages, is_atomic }
 }
 
 fn header_block(headers: &BTreeMap<String, String>) -> String {

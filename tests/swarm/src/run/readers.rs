@@ -1,14 +1,31 @@
 //! Clients that get single messages.
 
-use super::{Requester, Runner, classify};
+use super::lockstep::{Reply, reply_of};
+use super::{Requester, Runner};
 use crate::ledger::Outcome;
+use crate::model::Request;
 use crate::violation::Checked;
 use crate::{Account, Message, Time};
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::time::Duration;
 
 /// The time between two gets of a `poll` step.
 const POLL_EVERY: Duration = Duration::from_millis(200);
+
+const NO_MESSAGE: u64 = 10037;
+
+/// The reply to any get, in the form of the reply to `STREAM.MSG.GET`.
+fn as_response(reply: &Message) -> Reply {
+    if let Some(sequence) = reply.header_value("Nats-Sequence") {
+        let (sequence, subject) =
+            (sequence.parse::<u64>().ok(), reply.header_value("Nats-Subject"));
+        (Outcome::Confirmed, json!({ "message": { "seq": sequence, "subject": subject } }))
+    } else if reply.status() == Some(404) {
+        (Outcome::Refused, json!({ "error": { "err_code": NO_MESSAGE } }))
+    } else {
+        reply_of(reply)
+    }
+}
 
 /// A get, with the time at which the get was sent or is due.
 #[derive(Clone)]
@@ -30,20 +47,30 @@ impl Get {
 }
 
 impl Runner<'_> {
-    fn new_get(&self, stream: &str, is_direct: bool, request: &Value) -> Get {
-        let request = self.with_sequence(stream, request);
-        Get { stream: stream.to_owned(), is_direct, request, time: self.now() }
+    fn new_get(&mut self, stream: &str, is_direct: bool, request: &Value) -> Checked<Get> {
+        let request = self.resolve(stream, request)?;
+        Ok(Get { stream: stream.to_owned(), is_direct, request, time: self.now() })
     }
 
     pub(super) fn get(&mut self, stream: &str, is_direct: bool, request: &Value) -> Checked {
-        let Some(server) = self.next_server() else { return Ok(()) };
-        let get = self.new_get(stream, is_direct, request);
-        let reply = self.request_at(server, Account::Application, get.message())?;
-        reply.map_or(Ok(()), |reply| self.get_answered(&get, &reply))
+        let get = self.new_get(stream, is_direct, request)?;
+        let call = Request::Call(format!("{}.{stream}", get.api()), get.request.clone());
+        let send = |runner: &mut Self| {
+            let Some(server) = runner.next_server() else { return Ok(Vec::new()) };
+            let get = Get { time: runner.now(), ..get };
+            let Some(reply) = runner.request_at(server, Account::Application, get.message())?
+            else {
+                return Ok(vec![(Outcome::Unknown, json!({ "status": "none" }))]);
+            };
+            runner.get_answered(&get, &reply)?;
+            Ok(vec![as_response(&reply)])
+        };
+        self.exchange(&call, send).map(drop)
     }
 
     pub(super) fn start_poll(&mut self, stream: &str, is_direct: bool, request: &Value) -> Checked {
-        self.polls.push(self.new_get(stream, is_direct, request));
+        let get = self.new_get(stream, is_direct, request)?;
+        self.polls.push(get);
         Ok(())
     }
 
@@ -62,21 +89,15 @@ impl Runner<'_> {
     }
 
     pub(super) fn get_answered(&mut self, get: &Get, reply: &Message) -> Checked {
-        const NO_MESSAGE: u64 = 10037;
-        let (_, response) = classify(reply);
+        let (_, response) = as_response(reply);
         let stored = &response["message"];
-        let found = if let Some(sequence) = reply.header_value("Nats-Sequence") {
-            let subject = reply.header_value("Nats-Subject").unwrap_or_default();
-            Some((sequence.parse().expect("a sequence"), subject, Some(&reply.payload[..])))
-        } else if let Some((sequence, subject)) =
-            stored["seq"].as_u64().zip(stored["subject"].as_str())
-        {
-            Some((sequence, subject, None))
-        } else if reply.status() == Some(404) || response["error"]["err_code"] == NO_MESSAGE {
-            None
-        } else {
+        let payload = get.is_direct.then_some(&reply.payload[..]);
+        let found = stored["seq"].as_u64().zip(stored["subject"].as_str());
+        let found = found.map(|(sequence, subject)| (sequence, subject, payload));
+        if found.is_none() && response["error"]["err_code"] != NO_MESSAGE {
+            self.ledger.called(&response, self.deployment.now());
             return Ok(());
-        };
+        }
         self.count_call(get.api(), Outcome::Confirmed);
         let now = self.now();
         self.ledger.verify_read(&get.stream, (&get.request, get.is_direct), found, get.time, now)

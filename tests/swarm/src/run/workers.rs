@@ -1,6 +1,7 @@
 //! Clients that consume. Like the client libraries, a worker sends long pulls with heartbeats, and
 //! pulls again only when its pull has ended, its connection has closed, or two heartbeats are missing.
 
+use super::turns::PULL_LASTS;
 use super::{Requester, Runner};
 use crate::ledger::MessageId;
 use crate::program::{Answer, Work};
@@ -14,8 +15,6 @@ use std::time::Duration;
 const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// How long a worker takes for [`Answer::AckLate`].
 const LATE_BY: Duration = Duration::from_millis(300);
-/// The delay of [`Answer::NakWithDelay`].
-const NAK_DELAY: Duration = Duration::from_millis(700);
 
 #[derive(Default)]
 pub(super) struct Worker {
@@ -32,15 +31,29 @@ pub(super) struct Worker {
     late_answers: VecDeque<(Time, Received)>,
     /// The worker has given up a pull that may still be waiting.
     has_given_up: bool,
+
+    /// In lockstep, since when the consumer can deliver to the worker.
+    pub present_since: Option<Time>,
+    /// In lockstep, the deliveries that the model has yet to judge.
+    pub arrived: VecDeque<Message>,
+    /// In lockstep, the answers that wait for the worker's turn.
+    pub held: Vec<(Received, Answer)>,
 }
 
 /// What a worker needs to answer a delivery.
-struct Received {
+pub(super) struct Received {
     server: usize,
     reply: String,
     /// `None` for a delete marker.
-    id: Option<MessageId>,
-    sequence: u64,
+    pub id: Option<MessageId>,
+    /// The count, the sequence, the consumer sequence, the timestamp and the messages that are left.
+    pub numbers: [u64; 5],
+}
+
+impl Received {
+    pub(super) fn sequence(&self) -> u64 {
+        self.numbers[1]
+    }
 }
 
 struct Inbox {
@@ -67,9 +80,16 @@ impl Worker {
         self.has_given_up && self.behaviour.keeps_inbox
     }
 
+    pub(super) fn has_pulls_left(&self) -> bool {
+        self.behaviour.pulls == 0 || self.pulls < self.behaviour.pulls
+    }
+
     fn wants_pull(&self, now: Time) -> bool {
-        let has_pulls_left = self.behaviour.pulls == 0 || self.pulls < self.behaviour.pulls;
-        self.pull.is_none() && now >= self.next_pull && has_pulls_left
+        self.pull.is_none() && now >= self.next_pull && self.has_pulls_left()
+    }
+
+    pub(super) fn wants_to_return(&self) -> bool {
+        self.present_since.is_none() && self.has_pulls_left()
     }
 
     fn expires(&self) -> Duration {
@@ -92,7 +112,9 @@ impl Runner<'_> {
             worker.behaviour = work.clone();
             worker.pulls = 0;
         } else if let Some(mut worker) = self.workers.remove(&work.consumer) {
-            self.ledger.disturb();
+            if !self.lockstep.is_active {
+                self.ledger.disturb();
+            }
             self.close_inbox(&mut worker);
         }
         self.run_workers()
@@ -112,21 +134,15 @@ impl Runner<'_> {
     }
 
     fn run_worker(&mut self, worker: &mut Worker) -> Checked {
+        if self.lockstep.is_active {
+            return self.watch(worker);
+        }
         let Some(config) = self.configs.get(&worker.behaviour.consumer) else { return Ok(()) };
         let push_subject = config["deliver_subject"].as_str().map(str::to_owned);
         let group = config["priority_groups"][0].as_str().map(str::to_owned);
 
-        if let Some(inbox) = &worker.inbox {
-            let (server, since) = (inbox.server, inbox.since);
-            match self.deployment.receive(inbox.subscription) {
-                Some(messages) => messages
-                    .iter()
-                    .try_for_each(|message| self.handle(worker, server, since, message))?,
-                None => {
-                    worker.late_answers.clear();
-                    self.close_inbox(worker);
-                }
-            }
+        for message in self.receive_for(worker) {
+            self.handle(worker, &message)?;
         }
         while worker.due().is_some_and(|due| due <= self.now())
             && let Some((_, received)) = worker.late_answers.pop_front()
@@ -146,10 +162,33 @@ impl Runner<'_> {
 
         match push_subject {
             Some(subject) if worker.inbox.is_none() => self.open_inbox(worker, subject),
-            None if worker.wants_pull(self.now()) => self.pull(worker, group),
+            None if worker.wants_pull(self.now()) => self.pull(worker, group, None),
             _ => {}
         }
         Ok(())
+    }
+
+    /// Takes the messages that have arrived for a worker.
+    pub(super) fn receive_for(&mut self, worker: &mut Worker) -> Vec<Message> {
+        let Some(inbox) = &worker.inbox else { return Vec::new() };
+        self.deployment.receive(inbox.subscription).unwrap_or_else(|| {
+            worker.late_answers.clear();
+            self.close_inbox(worker);
+            Vec::new()
+        })
+    }
+
+    /// Lets a consumer deliver to its worker in lockstep. `batch` replaces the worker's own size.
+    pub(super) fn present(&mut self, worker: &mut Worker, batch: Option<u64>) {
+        let consumer = self.lockstep.model.consumer(&worker.behaviour.consumer);
+        let config = consumer.expect("the caller has found the consumer").1.config.clone();
+        match config["deliver_subject"].as_str() {
+            Some(subject) => self.open_inbox(worker, subject.to_owned()),
+            None => {
+                self.pull(worker, config["priority_groups"][0].as_str().map(str::to_owned), batch)
+            }
+        }
+        worker.present_since = Some(self.now());
     }
 
     fn open_inbox(&mut self, worker: &mut Worker, subject: String) {
@@ -159,15 +198,29 @@ impl Runner<'_> {
     }
 
     pub(super) fn close_inbox(&mut self, worker: &mut Worker) {
-        worker.pull = None;
+        let was_pulling = worker.pull.take().is_some();
+        if worker.present_since.take().is_some() || was_pulling {
+            self.lockstep.last_departure = self.now();
+        }
         if let Some(inbox) = worker.inbox.take() {
             self.deployment.unsubscribe(inbox.subscription);
+            if was_pulling && self.deployment.is_go() {
+                // Only an info makes the Go server drop the pull. Otherwise that server would take
+                // a redelivery for the pull, and queue the redelivery again at the end.
+                let subject = format!("$JS.API.CONSUMER.INFO.{}", worker.behaviour.consumer);
+                self.send(
+                    inbox.server,
+                    Account::Application,
+                    Message::new(&subject, ""),
+                    Requester::Unread,
+                );
+            }
         }
     }
 
-    fn pull(&mut self, worker: &mut Worker, group: Option<String>) {
+    fn pull(&mut self, worker: &mut Worker, group: Option<String>, batch: Option<u64>) {
         let consumer = worker.behaviour.consumer.clone();
-        if !worker.behaviour.keeps_inbox {
+        if !worker.behaviour.keeps_inbox || self.lockstep.is_active {
             self.close_inbox(worker);
             self.open_inbox(worker, format!("_INBOX.pull.{}", self.turn));
         } else if worker.inbox.is_none() {
@@ -175,9 +228,13 @@ impl Runner<'_> {
         }
         let Some(inbox) = &worker.inbox else { return };
 
-        let batch = if worker.behaviour.batch == 0 { 100 } else { worker.behaviour.batch };
+        let batch =
+            batch.unwrap_or(if worker.behaviour.batch == 0 { 100 } else { worker.behaviour.batch });
         let nanos = |duration: Duration| duration.as_nanos() as u64;
         let mut request = json!({ "batch": batch, "expires": nanos(worker.expires()), "idle_heartbeat": nanos(worker.heartbeat()) });
+        if self.lockstep.is_active {
+            request = json!({ "batch": batch, "expires": nanos(PULL_LASTS) });
+        }
         if let Some(group) = group {
             request["group"] = group.into();
         }
@@ -192,18 +249,13 @@ impl Runner<'_> {
         worker.pull = Some(Pull { messages_left: batch, last_heard: self.now() });
     }
 
-    fn handle(
-        &mut self,
-        worker: &mut Worker,
-        server: usize,
-        subscribed: Time,
-        message: &Message,
-    ) -> Checked {
+    pub(super) fn handle(&mut self, worker: &mut Worker, message: &Message) -> Checked {
+        let Some(server) = worker.inbox.as_ref().map(|it| it.server) else { return Ok(()) };
         if let Some(pull) = &mut worker.pull {
             pull.last_heard = self.now();
         }
         match message.status() {
-            None => return self.process(worker, server, subscribed, message),
+            None => return self.process(worker, message),
             Some(100) => {
                 let flow_control =
                     message.header_value("Nats-Consumer-Stalled").unwrap_or(&message.reply);
@@ -232,17 +284,32 @@ impl Runner<'_> {
     }
 
     /// Records a delivery, and answers now or later.
-    fn process(
+    fn process(&mut self, worker: &mut Worker, message: &Message) -> Checked {
+        let (received, answer) = self.record(worker, message)?;
+        if answer == Answer::AckLate {
+            // A second attempt takes less time, so acknowledgements overtake each other.
+            let due = self.now() + if received.numbers[0] > 1 { LATE_BY / 6 } else { LATE_BY };
+            let position = worker.late_answers.partition_point(|(other, _)| *other <= due);
+            worker.late_answers.insert(position, (due, received));
+        } else {
+            self.answer(&worker.behaviour.consumer, received, answer);
+        }
+        Ok(())
+    }
+
+    /// Records a delivery, and chooses the answer.
+    pub(super) fn record(
         &mut self,
         worker: &mut Worker,
-        server: usize,
-        subscribed: Time,
         message: &Message,
-    ) -> Checked {
+    ) -> Checked<(Received, Answer)> {
+        let Inbox { server, since, .. } = *worker.inbox.as_ref().expect("a message has arrived");
         if let Some(pull) = &mut worker.pull {
             pull.messages_left -= 1;
         }
-        worker.pull.take_if(|pull| pull.messages_left == 0);
+        if worker.pull.take_if(|pull| pull.messages_left == 0).is_some() {
+            worker.present_since = None;
+        }
         if let Some(pin) = message.header_value("Nats-Pin-Id") {
             worker.pin = Some(pin.to_owned());
         }
@@ -250,8 +317,9 @@ impl Runner<'_> {
         // The subject ends with COUNT.SEQUENCE.CONSUMER_SEQUENCE.TIME.PENDING.
         let token =
             |from_end| message.reply.rsplit('.').nth(from_end).and_then(|it| it.parse().ok());
-        let (sequence, count) =
-            token(3).zip(token(4)).unwrap_or_else(|| panic!("not a delivery: {message:?}"));
+        let numbers = [4, 3, 2, 1, 0]
+            .map(|it| token(it).unwrap_or_else(|| panic!("not a delivery: {message:?}")));
+        let [count, sequence, ..] = numbers;
         let (consumer, now) = (&worker.behaviour.consumer, self.now());
         let is_repeated = worker.behaviour.repeats_answers && count <= 3;
         let turn = if is_repeated { sequence as usize } else { worker.deliveries };
@@ -260,38 +328,33 @@ impl Runner<'_> {
         self.tally.add(format!("answer: {answer:?}"), 1);
         self.deployment
             .note(&format!("  {consumer} delivers sequence {sequence}, count {count}: {answer:?}"));
-        let id = self.ledger.delivered(consumer, message, (sequence, count), subscribed, now)?;
-        if matches!(answer, Answer::Nak | Answer::NakWithDelay) {
-            let delay = (answer == Answer::NakWithDelay).then_some(NAK_DELAY);
-            self.ledger.rejected(consumer, (sequence, count), delay, now);
-        }
-
-        let received = Received { server, reply: message.reply.clone(), id, sequence };
-        if answer == Answer::AckLate {
-            // A second attempt takes less time, so acknowledgements overtake each other.
-            let due = now + if count > 1 { LATE_BY / 6 } else { LATE_BY };
-            let position = worker.late_answers.partition_point(|(other, _)| *other <= due);
-            worker.late_answers.insert(position, (due, received));
-        } else {
-            self.answer(consumer, received, answer);
-        }
-        Ok(())
+        let id = self.ledger.delivered(consumer, message, (sequence, count), since, now)?;
+        Ok((Received { server, reply: message.reply.clone(), id, numbers }, answer))
     }
 
-    fn answer(&mut self, consumer: &str, received: Received, answer: Answer) {
-        let (Received { server, reply, id, sequence }, now) = (received, self.now());
-        let mut requester = Requester::Nobody;
-        if let (Some(id), Answer::Ack | Answer::AckSync | Answer::Term) = (id, answer) {
+    pub(super) fn answer(&mut self, consumer: &str, received: Received, answer: Answer) {
+        let (sequence, now) = (received.sequence(), self.now());
+        let Received { server, reply, id, .. } = received;
+        if answer.is_final() {
             self.ledger.finished(consumer, id, now);
-            if answer == Answer::AckSync {
-                requester =
-                    Requester::Worker { consumer: consumer.to_owned(), id, sequence, sent: now };
-            }
         }
+        if answer == Answer::Term {
+            self.ledger.terminated(consumer);
+        }
+        let requester = match (answer, id) {
+            (Answer::AckSync | Answer::AckLate, Some(id)) => {
+                Requester::Worker { consumer: consumer.to_owned(), id, sequence, sent: now }
+            }
+            _ if answer != Answer::Ack && self.lockstep.is_active => Requester::Answer,
+            _ => Requester::Nobody,
+        };
+        self.lockstep.unconfirmed += usize::from(!matches!(requester, Requester::Nobody));
         let body = match answer {
             Answer::Ack | Answer::AckSync | Answer::AckLate => "+ACK",
             Answer::Nak => "-NAK",
-            Answer::NakWithDelay => &format!(r#"-NAK {{"delay": {}}}"#, NAK_DELAY.as_nanos()),
+            Answer::NakWithDelay => {
+                &format!(r#"-NAK {{"delay": {}}}"#, Answer::NAK_DELAY.as_nanos())
+            }
             Answer::InProgress => "+WPI",
             Answer::Term => "+TERM",
             Answer::Ignore => return,

@@ -1,26 +1,38 @@
 //! The swarm test on simulated servers. `docs/internals/swarm.md` explains the variables:
 //! `SEEDS`, `WITH`, `PROGRAM`, `SHRINK` and `SIMULATION_LOG`.
 
+mod blind_spots;
 mod coverage;
 mod simulator;
 
 use jetstream_util::seeds;
 use simulator::Simulator;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::LazyLock;
 use std::{env, fs};
-use swarm::{Fault, KnownDefect, Program, Tally, Violation, generate, shrink};
+use swarm::{Fault, Kind, KnownDefect, Program, Tally, Violation, generate, shrink};
+
+const USUAL_SEEDS: Range<u64> = 20..44;
 
 /// The runs that the shrinker may use for one failure, unless `SHRINK` says otherwise.
 const SHRINK_RUNS: usize = 400;
 
-/// The highest shares of uncertain verdicts, in percent. Forty seeds vary widely.
-const MAX_UNCERTAIN_PERCENT: [(&str, u64); 2] = [("messages", 55), ("deliveries", 65)];
+/// The share of uncertain verdicts must be lower than this, on messages and on deliveries. Only
+/// the usual seeds and large sweeps are held to the limit, because a few seeds vary widely.
+const UNCERTAIN_PERCENT: u64 = 10;
 
 /// Returns the outcome of a program, and its log.
 fn simulate(program: &Program, tally: &mut Tally) -> (Result<(), Violation>, String) {
     let mut simulator = Simulator::new(&program.setup);
-    let outcome = swarm::run(program, &mut simulator, tally);
+    let mut own = Tally::default();
+    let mut outcome = swarm::run(program, &mut simulator, &mut own);
+    tally.merge(&own);
+    let uncertain = own.sum("messages: uncertain") + own.sum("deliveries: uncertain");
+    if outcome.is_ok() && program.is_calm() && uncertain > 0 {
+        let text = format!("{uncertain} verdicts are uncertain without a fault");
+        outcome = Err(Violation::new(Kind::Uncertain, "", text));
+    }
     (outcome, simulator.log())
 }
 
@@ -57,21 +69,28 @@ fn explain(program: Program, violation: &Violation, runs: usize) {
 fn generated_programs_break_no_rule() {
     let mut programs: Vec<Program> = match env::var_os("PROGRAM") {
         Some(path) => vec![read_program(Path::new(&path))],
-        None => seeds::chosen(0..40).into_iter().map(generate).collect(),
+        None => seeds::chosen(USUAL_SEEDS).into_iter().map(generate).collect(),
     };
     let words = env::var("WITH").unwrap_or_default();
-    programs.retain(|program| words.split_whitespace().all(|it| program.to_string().contains(it)));
+    programs.retain(|program| {
+        let has = |word: &str| program.to_string().contains(word);
+        words
+            .split_whitespace()
+            .all(|it| it.strip_prefix('-').map_or_else(|| has(it), |it| !has(it)))
+    });
     assert!(!programs.is_empty(), "no program has {words}");
     let shrink_runs = env::var("SHRINK").ok().map(|runs| runs.parse().expect("a number"));
+    let is_usual = !seeds::are_chosen() && env::var_os("PROGRAM").is_none();
     let is_single = programs.len() == 1;
-    let has_statistics = programs.len() >= 40 && words.is_empty();
+    let has_statistics =
+        words.is_empty() && (programs.len() >= 200 || (is_usual && seeds::includes_long_tests()));
 
     let (mut tally, mut failed) = (Tally::default(), Vec::new());
     for program in programs {
         let seed = program.setup.seed;
         let (outcome, log) = simulate(&program, &mut tally);
         if env::var_os("SIMULATION_LOG").is_some() {
-            println!("{log}");
+            println!("{program}{log}");
         }
         let Err(violation) = outcome else {
             tally.add("runs: passed", 1);
@@ -95,8 +114,8 @@ fn generated_programs_break_no_rule() {
 
     println!("{tally}");
     assert!(failed.is_empty(), "failed seeds: {failed:?}");
-    for (subject, limit) in MAX_UNCERTAIN_PERCENT {
-        let is_weak = has_statistics && tally.uncertain_percent(subject) > limit;
+    for subject in ["messages", "deliveries"] {
+        let is_weak = has_statistics && tally.uncertain_percent(subject) >= UNCERTAIN_PERCENT;
         assert!(!is_weak, "too many verdicts on {subject} are uncertain");
     }
 }
@@ -108,7 +127,8 @@ fn each_fault_is_injected_and_breaks_no_rule() {
     let mut tally = Tally::default();
     for fault in Fault::ALL.into_iter().rev() {
         let name = serde_json::json!(fault).to_string();
-        let mut programs = (40..2_000).map(generate).filter(|it| it.to_string().contains(&name));
+        let mut programs =
+            (USUAL_SEEDS.end..2_000).map(generate).filter(|it| it.to_string().contains(&name));
         while tally.sum(&format!("fault: {fault:?}")) == 0 {
             let program = programs.next().unwrap_or_else(|| panic!("no program injects {name}"));
             assert_eq!(simulate(&program, &mut tally).0, Ok(()), "seed {}", program.setup.seed);

@@ -8,6 +8,7 @@ use jetstream_disk::{Disk, OpenMode, SimDisk};
 use jetstream_store::file::encryption::Cipher;
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::keys::Keys;
+use jetstream_store::memory_budget::MemoryBudget;
 use jetstream_util::random::Random;
 use jetstream_util::time::Timestamp;
 use serde_json::{Value, json};
@@ -15,17 +16,22 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use swarm::{
-    Account, Content, Deployment, Fault, Message, Problem, Setup, StoredMessage, Subscription, Time,
+    Account, Content, Deployment, Fault, Message, Problem, Setup, State, StoredMessage,
+    Subscription, Time,
 };
 
 const ACCOUNT: &str = "A";
 /// Where a missing directory is kept meanwhile.
 const UNMOUNTED: &str = "/unmounted";
 const USUAL_JOB: Duration = Duration::from_millis(4);
+/// Two of the smallest blocks.
+const SMALL_CACHE_BYTES: u64 = 64_000;
 /// A real server has a new id after each start.
 const ID_SUFFIXES: [&str; 8] = ["", "a", "b", "c", "d", "e", "f", "g"];
 
 pub struct Simulator {
+    /// Changes what clients send, so that the servers seem to ignore a setting.
+    pub distort: fn(&mut Message),
     cluster: TestCluster,
     /// The longest time of a job on a disk without a fault.
     job_time: Duration,
@@ -67,7 +73,7 @@ fn cluster_settings(setup: &Setup) -> Settings {
     settings
 }
 
-fn configure<const SYNC_INTERVAL: bool, const ENCRYPTED: bool>(
+fn configure<const SYNC_INTERVAL: bool, const ENCRYPTED: bool, const SMALL_CACHES: bool>(
     settings: &mut jetstream::shard::Settings,
 ) {
     if settings.cluster.is_empty() {
@@ -75,6 +81,9 @@ fn configure<const SYNC_INTERVAL: bool, const ENCRYPTED: bool>(
     }
     if SYNC_INTERVAL {
         settings.guarantees.commit = Commit::Lazy(Duration::from_secs(2));
+    }
+    if SMALL_CACHES {
+        settings.memory_budget = MemoryBudget::new(SMALL_CACHE_BYTES);
     }
     if ENCRYPTED {
         settings.keys =
@@ -101,11 +110,15 @@ impl Simulator {
             cluster: if setup.servers == 1 { "" } else { "C" }.to_owned(),
             // `TestCluster` does not route a standalone server's requests among several shards.
             shards: if setup.servers == 1 { 1 } else { 1 + setup.extra_shards },
-            configure: match (setup.sync_interval, setup.encrypted) {
-                (false, false) => configure::<false, false>,
-                (false, true) => configure::<false, true>,
-                (true, false) => configure::<true, false>,
-                (true, true) => configure::<true, true>,
+            configure: match (setup.sync_interval, setup.encrypted, setup.small_caches) {
+                (false, false, false) => configure::<false, false, false>,
+                (false, false, true) => configure::<false, false, true>,
+                (false, true, false) => configure::<false, true, false>,
+                (false, true, true) => configure::<false, true, true>,
+                (true, false, false) => configure::<true, false, false>,
+                (true, false, true) => configure::<true, false, true>,
+                (true, true, false) => configure::<true, true, false>,
+                (true, true, true) => configure::<true, true, true>,
             },
             ..Profile::default()
         };
@@ -126,6 +139,7 @@ impl Simulator {
         let job_time = USUAL_JOB + Duration::from_millis(setup.extra_job_time);
         transit.job_time = (0..setup.servers).map(|server| (server, job_time)).collect();
         Simulator {
+            distort: |_| {},
             cluster,
             job_time,
             starts: vec![0; setup.servers],
@@ -302,7 +316,8 @@ impl Deployment for Simulator {
         Some(messages.collect())
     }
 
-    fn publish(&mut self, server: usize, account: Account, message: Message) {
+    fn publish(&mut self, server: usize, account: Account, mut message: Message) {
+        (self.distort)(&mut message);
         let Message { subject, reply, header, payload } = message;
         match account {
             _ if !self.cluster.runs(server) => {}
@@ -345,6 +360,7 @@ impl Deployment for Simulator {
             }
             Fault::FullDisk => self.cluster.disk(server).fill_up(),
             Fault::ReadError => self.cluster.disk(server).deny(stream_dir(stream).join("msgs")),
+            Fault::FailedCall => self.cluster.disk(server).plan_outage(choice, false),
             Fault::MissingDirectory => self.unmount(server, stream),
             Fault::Observer => {
                 let observer = self.subscribe(server, Account::System, ">");
@@ -394,7 +410,11 @@ impl Deployment for Simulator {
             Fault::SlowLink => _ = self.cluster.transit().bandwidth.remove(&server),
             Fault::SlowDisk => _ = self.cluster.transit().job_time.insert(server, self.job_time),
             Fault::FullDisk => self.cluster.disk(server).set_capacity(None),
-            Fault::ReadError => _ = self.cluster.disk(server).end_outage(),
+            Fault::ReadError | Fault::FailedCall => {
+                if let Some(path) = self.cluster.disk(server).end_outage() {
+                    self.note(&format!("  a call for {} has failed", path.display()));
+                }
+            }
             Fault::Observer => {
                 let observer = self.observers.remove(&server).expect("the fault has begun");
                 self.unsubscribe(observer);
@@ -448,9 +468,30 @@ impl Deployment for Simulator {
             has_invalid_bytes: has_invalid_bytes(&finding.place.stream),
             kind: finding.kind.description().name,
             stream: finding.place.stream,
+            consumer: finding.place.consumer,
             cause: format!("{} {}", finding.cause, finding.detail),
         });
         problems.collect()
+    }
+
+    fn state(&mut self, server: usize, stream: &str) -> Option<State> {
+        if !self.accepts_clients(server) {
+            return None;
+        }
+        let mut found = None;
+        self.cluster.drive_all(server, |shard, _, _| {
+            let id = shard.engine().hosted(ACCOUNT, stream);
+            if let Some(replica) = id.and_then(|id| shard.engine_mut().replica(id)) {
+                let state = replica.store().fast_state();
+                found = Some(State {
+                    messages: state.messages,
+                    bytes: state.bytes,
+                    first_sequence: state.first_seq.get(),
+                    last_sequence: state.last_seq.get(),
+                });
+            }
+        });
+        found
     }
 
     fn content(&mut self, server: usize, stream: &str) -> Result<Option<Content>, String> {
@@ -495,6 +536,7 @@ fn read(replica: &mut jetstream_stream::Stream) -> Result<Content, String> {
         next = message.sequence().next();
         let stored = StoredMessage {
             subject: text(message.subject()),
+            header: text(message.header()),
             payload: message.payload().to_vec(),
             time: since_epoch(message.timestamp()),
         };

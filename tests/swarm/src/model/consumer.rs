@@ -1,0 +1,496 @@
+//! A consumer: where it starts, what it delivers next, and what answers and timeouts change.
+
+use super::pattern::{anything, between, refusal, success};
+use super::stream::parse_time;
+use super::{Body, CONSUMER_NOT_FOUND, Predicted, Stream, Window, settings, unpredictable_if};
+use crate::Time;
+use crate::ledger::rules::{ConsumerRules, Retention, elements, text};
+use crate::program::Answer;
+use crate::violation::{Checked, require};
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+/// A stored state has whole seconds, so a restart can delay a timeout by this much.
+const STORED_PRECISION: Duration = Duration::from_secs(1);
+
+/// A delivery, with the numbers in its reply subject.
+#[derive(Debug)]
+pub(crate) struct Delivery {
+    pub body: Body,
+    pub count: u64,
+    pub sequence: u64,
+    pub consumer_sequence: u64,
+    /// The messages that are left; `None` if the stream was changing at the time.
+    pub left: Option<u64>,
+}
+
+/// A message that awaits its acknowledgement.
+#[derive(Clone, Copy)]
+struct Pending {
+    count: u64,
+    timeout: Window,
+    /// The consumer sequence of the latest delivery; `None` if the place in the queue is unknown.
+    place: Option<u64>,
+}
+
+#[derive(Clone)]
+pub(crate) struct Consumer {
+    pub config: Rc<Value>,
+    pub rules: ConsumerRules,
+    pub(super) max_ack_pending: u64,
+    slack: Duration,
+
+    /// No earlier message gets a first delivery.
+    next: u64,
+    /// The superseded values that `last_per_subject` leaves out.
+    superseded: BTreeSet<u64>,
+    deliveries: u64,
+    last_delivered: u64,
+    pending: BTreeMap<u64, Pending>,
+    /// The messages that have reached `max_deliver`, and are no longer pending.
+    exhausted: BTreeSet<u64>,
+    acknowledged: BTreeSet<u64>,
+    /// When the latest pause ends.
+    pause: Option<Window>,
+
+    /// An observed consumer has more exhausted messages than `exhausted` lists.
+    pub(super) has_unknown_exhausted: bool,
+    has_changed_filter: bool,
+    /// As on the Go server, the ack floor can stay behind once a pending message was given up or removed.
+    has_unclear_floor: bool,
+    /// A restart would make a superseded value the latest value of its subject.
+    has_lost_latest_value: bool,
+    /// A crash may undo a delivery or an answer, because no later acknowledgement was confirmed.
+    pub has_unconfirmed: bool,
+}
+
+impl Consumer {
+    fn new(stream: &Stream, config: &Value, next: u64) -> Predicted<Consumer> {
+        let rules = ConsumerRules::new(config);
+        unpredictable_if(rules.may_expire, "a consumer may expire")?;
+        unpredictable_if(!rules.keeps_order, "a consumer holds messages back")?;
+        unpredictable_if(config["priority_policy"] == "pinned_client", "a pin may expire")?;
+        Ok(Consumer {
+            config: Rc::new(config.clone()),
+            rules,
+            max_ack_pending: settings::max_ack_pending(&stream.config, config),
+            slack: stream.slack,
+            next,
+            superseded: BTreeSet::new(),
+            deliveries: 0,
+            last_delivered: 0,
+            pending: BTreeMap::new(),
+            exhausted: BTreeSet::new(),
+            acknowledged: BTreeSet::new(),
+            pause: None,
+            has_unknown_exhausted: false,
+            has_changed_filter: false,
+            has_unclear_floor: false,
+            has_lost_latest_value: false,
+            has_unconfirmed: false,
+        })
+    }
+
+    /// A consumer at the start that its deliver policy names.
+    fn starting(stream: &Stream, config: &Value) -> Predicted<Consumer> {
+        let mut consumer = Consumer::new(stream, config, 1)?;
+        let mut matching = Vec::from_iter(consumer.undelivered(stream));
+        consumer.next = match config["deliver_policy"].as_str().unwrap_or("all") {
+            "new" => stream.last_sequence + 1,
+            "last" if consumer.rules.filters.is_empty() => {
+                let may_be_gap = stream.highest_sequence() > stream.last_sequence;
+                unpredictable_if(may_be_gap, "a mirror may end in a gap")?;
+                stream.last_sequence.max(1)
+            }
+            "last" => matching.pop().unwrap_or(1),
+            "by_start_sequence" => consumer.rules.start_sequence,
+            "by_start_time" => stream.sequence_at(&config["opt_start_time"])?,
+            "last_per_subject" => {
+                let mut subjects = BTreeSet::new();
+                let is_superseded = |it: &u64| !subjects.insert(&stream.messages[it].body.subject);
+                consumer.superseded = matching.into_iter().rev().filter(is_superseded).collect();
+                1
+            }
+            _ => 1,
+        };
+        Ok(consumer)
+    }
+
+    /// A drained consumer with this info.
+    pub(super) fn observed(stream: &Stream, info: &Value) -> Predicted<Consumer> {
+        let number = |value: &Value| value.as_u64().unwrap_or(0);
+        let mut consumer = Consumer::new(stream, &info["config"], 1)?;
+        let position = number(&info["delivered"]["stream_seq"]);
+        let is_ahead = position.max(consumer.rules.start_sequence) > stream.last_sequence;
+        unpredictable_if(is_ahead, "a consumer may wait beyond the end")?;
+        unpredictable_if(info["paused"] == true, "a pause is under way")?;
+
+        consumer.next = consumer.undelivered(stream).last().unwrap_or(0).max(position) + 1;
+        consumer.deliveries = number(&info["delivered"]["consumer_seq"]);
+        consumer.has_unknown_exhausted =
+            consumer.rules.max_deliver == 1 || number(&info["num_redelivered"]) > 0;
+        consumer.has_changed_filter = true;
+        consumer.has_unclear_floor = consumer.rules.max_deliver < u64::MAX;
+        Ok(consumer)
+    }
+
+    /// Whether the consumer is stored in another way, or on other servers, than its stream.
+    pub(super) fn has_own_storage(&self) -> bool {
+        self.rules.is_in_memory || self.rules.replicas > 0
+    }
+
+    /// The sequences that have yet to get their first delivery.
+    pub(crate) fn undelivered(&self, stream: &Stream) -> impl Iterator<Item = u64> {
+        let later = stream.messages.range(self.next..);
+        let wanted = later.filter(|(at, it)| {
+            !self.superseded.contains(at) && self.rules.matches(&it.body.subject)
+        });
+        wanted.map(|(sequence, _)| *sequence)
+    }
+
+    /// The sequences that the consumer may still deliver, for the first time or again.
+    pub(crate) fn owed(&self, stream: &Stream) -> impl Iterator<Item = u64> {
+        self.pending.keys().copied().chain(self.undelivered(stream))
+    }
+
+    /// Whether an interest stream must keep a message for this consumer.
+    pub(super) fn needs(&self, sequence: u64, body: &Body) -> bool {
+        let is_open = self.pending.contains_key(&sequence) || self.exhausted.contains(&sequence);
+        (sequence >= self.next || is_open) && self.rules.matches(&body.subject)
+    }
+
+    /// Whether the consumer has yet to pass messages that match its filters, without a delivery.
+    pub(super) fn will_skip(&self, stream: &Stream) -> bool {
+        self.next > stream.last_sequence + 1 || self.superseded.range(self.next..).next().is_some()
+    }
+
+    /// Whether a pending message has had its last delivery.
+    fn is_spent(&self, pending: &Pending) -> bool {
+        pending.count >= self.rules.max_deliver
+    }
+
+    /// The windows in which a timeout, or the end of a pause, can cause a delivery.
+    pub(crate) fn timers(&self) -> impl Iterator<Item = Window> {
+        self.pending.values().map(|it| it.timeout).chain(self.pause)
+    }
+
+    /// The window of the next delivery, if a timer causes that delivery and nothing else.
+    pub(crate) fn next_wake_up(&self, stream: &Stream, now: Time) -> Option<Window> {
+        if let Some(pause) = self.pause.filter(|it| now <= it.latest) {
+            let has_message = self.pending.is_empty() && self.undelivered(stream).next().is_some();
+            return has_message.then_some(pause);
+        }
+        let has_spent = self.pending.values().any(|it| self.is_spent(it));
+        let first = self.pending.values().map(|it| it.timeout).min()?;
+        (!has_spent && self.choices(stream, now).is_empty()).then_some(first)
+    }
+
+    /// The sequences that the next delivery may have. There are several only if timeouts coincide.
+    pub(crate) fn choices(&self, stream: &Stream, now: Time) -> Vec<u64> {
+        if self.pause.is_some_and(|it| now < it.earliest) {
+            return Vec::new();
+        }
+        let timed_out = self.pending.iter().filter(|(_, it)| it.timeout.earliest <= now);
+        let (spent, due): (Vec<_>, Vec<_>) = timed_out.partition(|(_, it)| self.is_spent(it));
+        if due.is_empty() {
+            let has_room = ((self.pending.len() - spent.len()) as u64) < self.max_ack_pending;
+            return Vec::from_iter(self.undelivered(stream).next().filter(|_| has_room));
+        }
+
+        let precedes = |one: &(&u64, &Pending), other: &(&u64, &Pending)| {
+            let is_tie = one.1.timeout == other.1.timeout && one.1.place.is_some();
+            one.1.timeout.latest < other.1.timeout.earliest
+                || (is_tie && one.0 < other.0 && one.1.place < other.1.place)
+        };
+        let first = due.iter().filter(|it| !due.iter().any(|other| precedes(other, it)));
+        first.map(|(sequence, _)| **sequence).collect()
+    }
+
+    /// Gives up the messages whose last delivery has timed out. A server does that only when it
+    /// looks for the next delivery.
+    pub(super) fn give_up_spent(&mut self, now: Time) {
+        if self.pause.is_none_or(|it| it.latest < now) {
+            let max_deliver = self.rules.max_deliver;
+            let is_over = |it: &Pending| it.count >= max_deliver && it.timeout.latest <= now;
+            let given_up = self.pending.extract_if(.., |_, it| is_over(it));
+            self.exhausted.extend(given_up.map(|(sequence, _)| sequence));
+        }
+    }
+
+    /// How long the consumer waits for the acknowledgement of delivery number `count`.
+    fn ack_wait(&self, count: u64) -> Duration {
+        let backoff = elements(&self.config["backoff"]).take(count as usize).last();
+        let nanos = backoff.unwrap_or(&self.config["ack_wait"]).as_u64();
+        nanos.map_or(Duration::from_secs(30), Duration::from_nanos)
+    }
+
+    /// How long a message waits after a NAK that names no delay.
+    fn nak_delay(&self, count: u64) -> Option<Duration> {
+        let list = text(&self.config["metadata"]["nak_backoff"]);
+        let entry = list.split_terminator(',').take(count as usize).last()?;
+        let millis = entry.trim_end_matches("ms").parse().expect("programs give milliseconds");
+        (count < self.rules.max_deliver).then_some(Duration::from_millis(millis))
+    }
+
+    /// Returns the messages that an answer has finished.
+    fn answer(&mut self, sequence: u64, answer: Answer, when: Window) -> Vec<u64> {
+        if answer.is_final() {
+            let first = if self.rules.is_explicit { sequence } else { 0 };
+            let pending = self.pending.extract_if(first..=sequence, |_, _| true).map(|(at, _)| at);
+            let mut finished = Vec::from_iter(pending);
+            self.acknowledged.extend(&finished);
+            finished.extend(self.exhausted.extract_if(first..=sequence, |_| true));
+            self.has_unconfirmed = answer == Answer::Ack || finished.is_empty();
+            return finished;
+        }
+
+        let Some(Pending { count, timeout, place }) = self.pending.get(&sequence).copied() else {
+            return Vec::new();
+        };
+        let delay = match answer {
+            Answer::Nak => self.nak_delay(count),
+            // The delay replaces only the first value of `backoff`.
+            Answer::NakWithDelay => {
+                Some(Answer::NAK_DELAY + self.ack_wait(count) - self.ack_wait(1))
+            }
+            _ => Some(self.ack_wait(count)),
+        };
+        let mut changed = delay.map_or(when, |it| when.later_by(it).extended_by(self.slack));
+        if timeout.earliest <= when.latest {
+            // The message may already be queued, or given up.
+            changed.earliest = timeout.earliest;
+        }
+        self.pending.insert(sequence, Pending { count, timeout: changed, place });
+        self.has_unconfirmed = true;
+        Vec::new()
+    }
+
+    /// Forgets a message that has left the stream.
+    pub(super) fn forget(&mut self, sequence: u64) {
+        self.has_unclear_floor |= self.pending.remove(&sequence).is_some();
+        self.exhausted.remove(&sequence);
+        self.acknowledged.remove(&sequence);
+        self.has_lost_latest_value |= !self.superseded.remove(&sequence)
+            && self.superseded.range(..sequence).next_back().is_some_and(|it| *it >= self.next);
+    }
+
+    fn update(&mut self, stream: &Stream, config: &Value, when: Window) -> Predicted {
+        const FIXED: [&str; 7] = [
+            "ack_policy",
+            "deliver_policy",
+            "opt_start_seq",
+            "opt_start_time",
+            "mem_storage",
+            "deliver_subject",
+            "max_waiting",
+        ];
+        let is_changed =
+            |field: &&str| !config[field].is_null() && config[field] != self.config[field];
+        unpredictable_if(FIXED.iter().any(is_changed), "an update changes a fixed setting")?;
+        let changed = Consumer::new(stream, config, self.next)?;
+        let has_open =
+            !self.pending.is_empty() || !self.exhausted.is_empty() || self.has_unknown_exhausted;
+        let has_new_limit = changed.rules.max_deliver != self.rules.max_deliver;
+        unpredictable_if(has_new_limit && has_open, "a message may or may not be given up yet")?;
+
+        if changed.rules.filters != self.rules.filters {
+            // The server's position is somewhere between the last delivery and the next.
+            let reach = self.undelivered(stream).next().unwrap_or(u64::MAX);
+            let may_be_passed = changed.undelivered(stream).next().is_some_and(|it| it < reach);
+            let mut open = self.pending.keys().chain(&self.exhausted);
+            let is_left_out =
+                open.any(|it| !changed.rules.matches(&stream.messages[it].body.subject));
+            let is_unclear =
+                may_be_passed || is_left_out || config["deliver_policy"] == "last_per_subject";
+            unpredictable_if(is_unclear, "a new filter meets a position that nobody shows")?;
+            self.has_changed_filter = true;
+        }
+
+        let waits = |it: &Consumer| [it.ack_wait(1), it.ack_wait(2)];
+        if waits(&changed) != waits(self) {
+            let longest = changed.ack_wait(1).max(changed.ack_wait(2));
+            self.blur_timeouts(when.earliest, when.latest + longest + self.slack);
+        }
+        (self.config, self.rules) = (changed.config, changed.rules);
+        self.max_ack_pending = changed.max_ack_pending;
+        Ok(())
+    }
+
+    /// Lets every pending message time out as early as `earliest`, or as late as `latest`.
+    fn blur_timeouts(&mut self, earliest: Time, latest: Time) {
+        for pending in self.pending.values_mut() {
+            pending.timeout.earliest = pending.timeout.earliest.min(earliest);
+            pending.timeout.latest = pending.timeout.latest.max(latest);
+            pending.place = None;
+        }
+    }
+
+    pub(super) fn reopen(&mut self, now: Time) -> Predicted {
+        unpredictable_if(self.has_lost_latest_value, "a superseded value may return")?;
+        let longest = self.ack_wait(1).max(self.ack_wait(2));
+        self.blur_timeouts(Time::MAX, now + longest + STORED_PRECISION + self.slack);
+        Ok(())
+    }
+
+    fn reset(&mut self, stream: &Stream, sequence: u64) -> Predicted<Value> {
+        let policy = self.config["deliver_policy"].as_str().unwrap_or("all");
+        let next = if sequence == 0 {
+            let has_clear_floor =
+                policy == "all" && !self.has_changed_filter && !self.has_unclear_floor;
+            unpredictable_if(!has_clear_floor, "the ack floor may pass skipped messages")?;
+            self.pending.keys().next().copied().unwrap_or(self.next)
+        } else {
+            unpredictable_if(policy == "by_start_time", "the start may have moved")?;
+            if !self.rules.reads_backlog || sequence < self.rules.start_sequence {
+                return Ok(refusal(10204));
+            }
+            sequence
+        };
+        let fresh = Consumer::new(stream, &self.config, next)?;
+        *self = Consumer { pause: self.pause, max_ack_pending: self.max_ack_pending, ..fresh };
+        Ok(success(if sequence == 0 { json!({}) } else { json!({ "reset_seq": sequence }) }))
+    }
+
+    /// The pattern of the consumer's info.
+    pub(crate) fn info(&self, stream: &Stream, now: Time) -> Value {
+        let is_live = |it: &&Pending| !self.is_spent(it) || now < it.timeout.earliest;
+        let live = self.pending.iter().filter(|(_, it)| is_live(it)).map(|(sequence, _)| *sequence);
+        let live = Vec::from_iter(live);
+        // Positions may or may not include the sequences that the consumer will skip.
+        let end = self.next.max(stream.highest_sequence() + 1);
+        let upcoming = self.undelivered(stream).next().unwrap_or(end);
+        let first_pending = self.pending.keys().next().copied().unwrap_or(u64::MAX);
+        let mut passed =
+            self.acknowledged.range(..first_pending).filter(|_| !self.has_unclear_floor);
+        let floor = passed.next_back().copied().unwrap_or(0);
+
+        let mut info = json!({
+            "num_pending": self.undelivered(stream).count(),
+            "num_ack_pending": between(live.len() as u64, self.pending.len() as u64),
+            "delivered": {
+                "consumer_seq": self.deliveries,
+                "stream_seq": between(self.last_delivered, upcoming - 1),
+            },
+            "ack_floor": { "stream_seq": between(floor, live.first().unwrap_or(&upcoming) - 1) },
+        });
+        if !self.has_unknown_exhausted && self.rules.max_deliver > 1 {
+            let repeated = self.pending.values().filter(|it| it.count > 1);
+            info["num_redelivered"] = (repeated.count() + self.exhausted.len()).into();
+        }
+        success(info)
+    }
+}
+
+impl Stream {
+    /// Handles `CONSUMER.VERB.STREAM.NAME`.
+    pub(super) fn call_consumer(
+        &mut self,
+        verb: &str,
+        name: &str,
+        body: &Value,
+        when: Window,
+    ) -> Predicted<Value> {
+        let config = &body["config"];
+        if verb == "CREATE"
+            && let Some(code) = settings::consumer_error(self, name, config)
+        {
+            return Ok(refusal(code));
+        }
+        let Some(mut consumer) = self.consumers.remove(name) else {
+            unpredictable_if(verb == "RESET", "nobody answers")?;
+            if verb != "CREATE" {
+                return Ok(refusal(CONSUMER_NOT_FOUND));
+            }
+            self.consumers.insert(name.to_owned(), Consumer::starting(self, config)?);
+            return Ok(success(json!({})));
+        };
+
+        let reply = match verb {
+            "DELETE" => return Ok(success(json!({ "success": true }))),
+            "CREATE" => {
+                consumer.update(self, config, when)?;
+                let may_share = self.rules.limits.retention == Retention::WorkQueue
+                    && consumer.rules.filters.is_empty()
+                    && !self.consumers.is_empty();
+                unpredictable_if(may_share, "two consumers compete for the jobs of a work queue")?;
+                success(json!({}))
+            }
+            "RESET" => consumer.reset(self, body["seq"].as_u64().unwrap_or(0))?,
+            "PAUSE" => {
+                let end = parse_time(&text(&body["pause_until"]));
+                let window = Window { earliest: end, latest: end.max(when.latest) + self.slack };
+                consumer.pause = (end > when.earliest).then_some(window);
+                success(json!({}))
+            }
+            "INFO" => consumer.info(self, when.latest),
+            _ => anything(),
+        };
+        self.consumers.insert(name.to_owned(), consumer);
+        Ok(reply)
+    }
+
+    pub(super) fn answer(&mut self, name: &str, sequence: u64, answer: Answer, when: Window) {
+        let consumer = self.consumers.get_mut(name).expect("only a consumer delivers");
+        let finished = consumer.answer(sequence, answer, when);
+        if self.rules.limits.retention == Retention::WorkQueue {
+            self.remove(&finished);
+        }
+    }
+
+    pub(super) fn deliver(&mut self, name: &str, delivery: &Delivery, when: Window) -> Checked {
+        let Delivery { body, count, sequence, consumer_sequence, left } = delivery;
+        let (stream, consumer) = (text(&self.config["name"]), &self.consumers[name]);
+        let choices = consumer.choices(self, when.latest);
+        require!(
+            choices.contains(sequence),
+            WrongDelivery,
+            &stream,
+            "{stream}.{name} has delivered sequence {sequence} instead of one of {choices:?}"
+        );
+        let stored = &self.messages[sequence].body;
+        require!(
+            **stored == *body,
+            Changed,
+            &stream,
+            "sequence {sequence} is delivered with {:?}",
+            body.headers
+        );
+
+        let before = consumer.pending.get(sequence).map_or(0, |it| it.count);
+        let rest = consumer.undelivered(self).filter(|it| it != sequence).count() as u64;
+        let (expected, found) = (
+            [before + 1, consumer.deliveries + 1, rest],
+            [*count, *consumer_sequence, left.unwrap_or(rest)],
+        );
+        require!(
+            found == expected,
+            WrongCount,
+            &stream,
+            "{stream}.{name} delivers {sequence} with the count, consumer sequence and rest {found:?} instead of {expected:?}"
+        );
+
+        let consumer = self.consumers.get_mut(name).expect("the consumer was just read");
+        if before == 0 {
+            consumer.give_up_spent(when.latest);
+            consumer.next = sequence + 1;
+            consumer.last_delivered = *sequence;
+        }
+        consumer.deliveries += 1;
+        consumer.has_unclear_floor |= *count >= consumer.rules.max_deliver;
+        consumer.has_unconfirmed = true;
+        if consumer.rules.needs_no_acks {
+            consumer.acknowledged.insert(*sequence);
+            self.release();
+            self.removed.clear();
+        } else {
+            let timeout = when.later_by(consumer.ack_wait(*count)).extended_by(self.slack);
+            consumer.pending.insert(
+                *sequence,
+                Pending { count: *count, timeout, place: Some(*consumer_sequence) },
+            );
+        }
+        Ok(())
+    }
+}

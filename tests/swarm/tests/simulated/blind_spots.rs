@@ -1,0 +1,51 @@
+//! Generated programs must notice servers that ignore a setting. The ledger alone passed with each
+//! of these defects. The simulator imitates them by changing the requests on their way.
+
+use crate::simulator::Simulator;
+use swarm::{Kind, Message, Tally, generate};
+
+/// Replaces a text in the requests that create consumers.
+fn edit_consumer(message: &mut Message, from: &str, to: &str) {
+    if message.subject.starts_with("$JS.API.CONSUMER.CREATE.") {
+        message.payload = String::from_utf8_lossy(&message.payload).replace(from, to).into();
+    }
+}
+
+/// The first violation of the programs without faults that contain `word`.
+fn first_violation(word: &str, distort: fn(&mut Message)) -> Option<Kind> {
+    let programs = (0..1_000).map(generate).filter(|it| it.is_calm() && it.setup.servers == 1);
+    programs.filter(|it| it.to_string().contains(word)).take(8).find_map(|program| {
+        let mut simulator = Simulator::new(&program.setup);
+        simulator.distort = distort;
+        let violation = swarm::run(&program, &mut simulator, &mut Tally::default()).err()?;
+        println!("seed {}: {violation}", program.setup.seed);
+        Some(violation.kind)
+    })
+}
+
+#[test]
+#[ignore = "long"]
+fn a_compare_and_set_that_always_fails_is_found() {
+    let found = first_violation("Subject-Sequence\":\"last", |message| {
+        message.header = message.header.replace("Subject-Sequence: ", "Subject-Sequence: 9999");
+    });
+    assert_eq!(found, Some(Kind::WrongReply));
+}
+
+#[test]
+#[ignore = "long"]
+fn a_consumer_of_new_messages_that_delivers_everything_is_found() {
+    let found = first_violation(r#""deliver_policy":"new""#, |message| {
+        edit_consumer(message, r#""deliver_policy":"new""#, r#""deliver_policy":"all""#);
+    });
+    assert!(matches!(found, Some(Kind::WrongCount | Kind::WrongDelivery)), "{found:?}");
+}
+
+#[test]
+#[ignore = "long"]
+fn an_ignored_max_ack_pending_is_found() {
+    let found = first_violation(r#""max_ack_pending":1,"#, |message| {
+        edit_consumer(message, r#""max_ack_pending":1,"#, r#""max_ack_pending":400,"#);
+    });
+    assert!(matches!(found, Some(Kind::WrongCount | Kind::WrongDelivery)), "{found:?}");
+}
