@@ -214,8 +214,8 @@ impl Consumer {
         if self.pause.is_none_or(|it| it.latest < now) {
             let max_deliver = self.rules.max_deliver;
             let is_over = |it: &Pending| it.count >= max_deliver && it.timeout.latest <= now;
-            let given_up = self.pending.extract_if(.., |_, it| is_over(it));
-            self.exhausted.extend(given_up.map(|(sequence, _)| sequence));
+            self.exhausted.extend(self.pending.iter().filter(|(_, it)| is_over(it)).map(|it| it.0));
+            self.pending.retain(|_, it| !is_over(it));
         }
     }
 
@@ -238,10 +238,12 @@ impl Consumer {
     fn answer(&mut self, sequence: u64, answer: Answer, when: Window) -> Vec<u64> {
         if answer.is_final() {
             let first = if self.rules.is_explicit { sequence } else { 0 };
-            let pending = self.pending.extract_if(first..=sequence, |_, _| true).map(|(at, _)| at);
-            let mut finished = Vec::from_iter(pending);
+            let covered = first..=sequence;
+            let mut finished = Vec::from_iter(self.pending.range(covered.clone()).map(|it| *it.0));
             self.acknowledged.extend(&finished);
-            finished.extend(self.exhausted.extract_if(first..=sequence, |_| true));
+            finished.extend(self.exhausted.range(covered.clone()));
+            self.pending.retain(|at, _| !covered.contains(at));
+            self.exhausted.retain(|at| !covered.contains(at));
             self.has_unconfirmed = answer == Answer::Ack || finished.is_empty();
             return finished;
         }

@@ -87,7 +87,9 @@ fn names(steps: &BTreeSet<String>) -> Vec<(String, bool)> {
 #[test]
 fn everything_that_a_client_can_send_is_drawn_or_listed_with_a_reason() {
     // Only racing programs have every feature, and all programs for processes race.
-    let programs = (0..400).map(|seed| swarm::generate_for_processes(seed).to_string());
+    let racing = (0..400).map(swarm::generate_for_processes);
+    // The rare cancellation of an administrator's move is in none of those programs.
+    let programs = racing.chain([swarm::generate(282)]).map(|program| program.to_string());
     let steps = programs.flat_map(|text| Vec::from_iter(text.lines().map(str::to_owned))).collect();
     let names = names(&steps);
     assert!(names.len() > 150, "only {} names were found in the server's source", names.len());
