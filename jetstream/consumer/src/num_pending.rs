@@ -115,6 +115,9 @@ pub(super) struct NumPending {
     count: i64,
     /// The last sequence included in the last full count.
     counted_through: StreamSequence,
+    /// The stream's first sequence at the last full count, if that is known. The consumer may hear
+    /// of the removal of an earlier message only afterwards.
+    counted_from: StreamSequence,
     /// A count computed in advance for the update or reset that is running.
     prepared: Option<Box<Counted>>,
 }
@@ -127,6 +130,11 @@ impl NumPending {
     /// Counts a matching message, unless the last full count has.
     pub(super) fn stored(&mut self, sequence: StreamSequence) {
         self.count += i64::from(sequence > self.counted_through);
+    }
+
+    /// Discounts a removed message, unless the last full count has left the message out.
+    pub(super) fn removed(&mut self, sequence: StreamSequence) {
+        self.count -= i64::from(sequence >= self.counted_from);
     }
 
     /// A message was delivered or removed.
@@ -243,7 +251,11 @@ impl Consumer {
     pub(super) fn count_pending(&mut self, turn: &mut Turn<'_>) {
         let count = self.count_from(self.progress.next_stream);
         let counted = turn.store.with(|store| count.of(store));
+        let is_counted = counted.pending.is_ok();
         self.set_count(counted);
+        if is_counted {
+            self.num_pending.counted_from = turn.store.fast_state().first_seq;
+        }
     }
 
     fn set_pending(&mut self, pending: StoreResult<Pending>) {
@@ -251,6 +263,7 @@ impl Consumer {
             Ok(pending) => {
                 self.num_pending.set(pending.total);
                 self.num_pending.counted_through = pending.valid_through;
+                self.num_pending.counted_from = StreamSequence::ZERO;
             }
             Err(error) => {
                 self.reading = Reading::Failed;

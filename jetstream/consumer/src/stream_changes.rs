@@ -96,7 +96,7 @@ impl Consumer {
                 self.num_pending.decrement();
             }
         } else if sequence >= self.progress.next_stream && self.filter.matches(subject) {
-            self.num_pending.decrement();
+            self.num_pending.removed(sequence);
         }
     }
 
