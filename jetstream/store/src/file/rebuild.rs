@@ -21,7 +21,7 @@ use super::files::{
 };
 use super::index_db::{IndexFile, IndexedBlock};
 use super::purge::each_record;
-use super::record::{NamedHash, NewRecord, find_next};
+use super::record::{NamedHash, NewRecord, RecordKind, find_next};
 use super::remove::Removal;
 use super::scan::{find_unwritten, last_before_damage, scan_verified};
 use super::subject_totals::SubjectTotals;
@@ -488,6 +488,7 @@ impl FileStore {
                 .map_err(|error| disk_error("write", &path, &error))?;
         }
 
+        let known_repeats = findings.repeated.len();
         let mut scan = BlockScan::new(&content.data, number, hash.clone(), before);
         scan_verified(&content.data, &hash, &mut |item| scan.take(item, findings));
         let is_plain = !content.compressed && content.damage.is_none();
@@ -516,10 +517,14 @@ impl FileStore {
             ));
         }
 
-        if only_end && !converts {
+        // A repeated sequence would count as a message once the earlier block is gone.
+        let drops_repeats = findings.repeated.len() > known_repeats
+            && self.keep_copy(number, "it repeats sequences of an earlier block");
+        if only_end && !converts && !drops_repeats {
             self.cut_end(&mut block, &content.data, end);
-        } else if damaged || converts {
-            let sound = sound_records(&content.data, &block.hash);
+        } else if damaged || converts || drops_repeats {
+            let sound =
+                sound_records(&content.data, &block.hash, drops_repeats.then_some(before.seq));
             self.replace_recovered(&mut block, sound, converts)?;
         }
 
@@ -676,6 +681,26 @@ impl FileStore {
         Ok(())
     }
 
+    /// Keeps a block's file as `.bad` too, before a rewrite drops valid records. Returns whether
+    /// that copy exists.
+    fn keep_copy(&mut self, number: u32, reason: &str) -> bool {
+        let paths = [self.paths.block(number), self.paths.block_key(number)];
+        let kept = paths.iter().try_for_each(|path| {
+            let mut aside = path.clone().into_os_string();
+            aside.push(".bad");
+            remove_file_if_exists(self.disk.as_ref(), Path::new(&aside))?;
+            if_exists(self.disk.hard_link(path, Path::new(&aside))).map(drop)
+        });
+        self.syncs.names_changed();
+        self.warn(match &kept {
+            Ok(()) => format!("Message block {number}.blk is kept as {number}.blk.bad: {reason}"),
+            Err(error) => {
+                format!("Could not keep a copy of {number}.blk, although {reason}: {error}")
+            }
+        });
+        kept.is_ok()
+    }
+
     fn remove_orphan_keys(&mut self, entries: &[DirEntry], numbers: &[u32]) {
         for entry in entries {
             if let Some(number) = numbered(&entry.name, ".key")
@@ -791,8 +816,13 @@ fn has_record(data: &Bytes, hash: &NamedHash) -> bool {
 }
 
 /// The valid records of a block, concatenated.
-fn sound_records(data: &Bytes, hash: &NamedHash) -> Vec<u8> {
+/// With `after`, the messages up to that sequence are left out.
+fn sound_records(data: &Bytes, hash: &NamedHash, after: Option<u64>) -> Vec<u8> {
     let mut sound = Vec::with_capacity(data.len());
-    each_record(data, hash, |_, bytes| sound.extend_from_slice(bytes));
+    each_record(data, hash, |record, bytes| {
+        if record.kind != RecordKind::Message || Some(record.seq) > after {
+            sound.extend_from_slice(bytes);
+        }
+    });
     sound
 }

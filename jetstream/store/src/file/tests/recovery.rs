@@ -568,6 +568,36 @@ fn a_sequence_that_two_blocks_hold_counts_once() {
     }
 }
 
+/// Found by the fuzz target `message_block`: a limit removed the earlier block without a tombstone,
+/// and the next start without an index then served the later block's message with that sequence.
+#[test]
+fn a_repeated_sequence_stays_absent_when_the_earlier_block_is_gone() {
+    let mut rig = Rig::new();
+    let now = rig.time();
+    rig.store().stop(now).unwrap();
+    rig.close_roughly();
+    rig.config.max_msgs_per_subject = 1;
+    let mut files = Vec::new();
+    for (number, records) in [(1, &[(1, b"a")][..]), (2, &[(1, b"b"), (2, b"a")])] {
+        let (mut data, hash) = (Vec::new(), NamedHash::for_block(&rig.config.name, number));
+        for &(seq, subject) in records {
+            let kind = RecordKind::Message;
+            let record = NewRecord { kind, subject, ..NewRecord::skip(seq, 7) };
+            record.encode(&mut data, &hash).unwrap();
+        }
+        rig.write_file(&format!("{number}.blk"), &data);
+        files.push(data);
+    }
+    for _ in 0..3 {
+        let _ = rig.disk.remove_file(&rig.file("index.db"));
+        rig.open();
+        assert_eq!(rig.sequences(), [2]);
+        rig.store().sync().unwrap();
+        rig.close_roughly();
+    }
+    assert_eq!(rig.disk.read(&rig.file("2.blk.bad")).unwrap(), files[1]);
+}
+
 #[test]
 fn blocks_read_by_several_threads_make_the_same_store() {
     let (rig, all) = sample(|_| {});
