@@ -7,8 +7,8 @@ use super::files::{expected_sum, name_of};
 use super::paths::{self, StorePaths};
 use crate::shard::{Files, Host, Level, ShardContext, StreamKey, Unusable};
 use jetstream_api::config::ConsumerMeta;
-use jetstream_disk::remove_dir_if_exists;
 use jetstream_disk::{DirEntry, Disk, FileName, SCRATCH_DIR, may_be_account};
+use jetstream_disk::{remove_dir_if_exists, staging_path};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
@@ -228,19 +228,27 @@ impl Files {
         let Some(label) = label_of(&name) else { return Ok(false) };
 
         // The checksum depends on the stream's name, so a copy under another one does not match.
-        let read = |file| self.disk().read_if_exists(&dir.join(file));
+        // A power loss can undo the renames of the stream's last change of metadata, so a staged
+        // file may be the match.
+        let versions = |file| -> std::io::Result<Vec<Vec<u8>>> {
+            let path = dir.join(file);
+            let staged = self.disk().read_if_exists(&staging_path(&path))?;
+            Ok(self.disk().read_if_exists(&path)?.into_iter().chain(staged).collect())
+        };
         let entries = self.disk().list(dir)?;
-        if let Some((meta, sum)) = read("meta.inf")?.zip(read("meta.sum")?) {
+        let sums = versions("meta.sum")?;
+        let mut is_whole = false;
+        for meta in versions("meta.inf")? {
             let expected = expected_sum(Path::new(label), &meta);
-            if sum == expected.as_bytes() {
+            if sums.iter().any(|sum| sum == expected.as_bytes()) {
                 return Ok(true);
             }
-            // A power loss can tear metadata that was never synced. A copy has whole files, and a
-            // directory of messages.
-            let is_whole = !meta.is_empty() && sum.len() == expected.len();
-            if is_whole && entries.iter().any(|it| it.is_dir) {
-                return Ok(false);
-            }
+            is_whole |= !meta.is_empty() && sums.iter().any(|sum| sum.len() == expected.len());
+        }
+        // A power loss can tear metadata that was never synced. A copy has whole files, and a
+        // directory of messages.
+        if is_whole && entries.iter().any(|it| it.is_dir) {
+            return Ok(false);
         }
         Ok(entries.iter().all(|it| paths::is_entry_of_stream(&it.name)))
     }
@@ -407,6 +415,31 @@ mod tests {
         let left = server.disk().list(streams).expect("there").into_iter().map(|it| it.name);
         assert_eq!(Vec::from_iter(left), [".C.bak", ".saved", ".snapshot"]);
         assert_eq!(server.engine.check_health("", "", ""), Ok(()));
+    }
+
+    /// Seed 7000488 of the swarm: a stream was deleted just after a change of its metadata, and a
+    /// power loss undid the rename of `meta.sum`. The start took the mismatch for an operator's copy.
+    #[test]
+    fn a_deletion_is_completed_if_a_power_loss_has_undone_half_an_update() {
+        let (mut server, streams) = (TestServer::new(), Path::new("/js/$G/streams"));
+        let cases = [("A", ".A", "meta.sum"), ("B", ".B", "meta.inf"), ("C", ".saved", "meta.sum")];
+        let mut former = Vec::new();
+        for (name, _, file) in cases {
+            server.stream(json!({ "name": name }));
+            former.push(server.disk().read(&streams.join(name).join(file)).expect("a file"));
+            let config = json!({ "name": name, "max_msgs": 5 }).to_string();
+            assert!(server.api(&format!("STREAM.UPDATE.{name}"), &config)["error"].is_null());
+        }
+        server.down_while(|disk| {
+            for ((name, hidden, file), former) in cases.iter().zip(&former) {
+                let path = streams.join(name).join(file);
+                disk.rename(&path, &jetstream_disk::staging_path(&path)).expect("a file");
+                jetstream_disk::write_new(disk, &path, former).expect("room");
+                disk.rename(&streams.join(name), &streams.join(hidden)).expect("a stream");
+            }
+        });
+        let left = server.disk().list(streams).expect("there").into_iter().map(|it| it.name);
+        assert_eq!(Vec::from_iter(left), [".saved"]);
     }
 
     #[test]
