@@ -123,7 +123,7 @@ fn groups() -> Vec<(String, PathBuf, String, Option<&'static str>)> {
 }
 
 #[test]
-fn directories_are_read_whole_and_their_files_written_back_alike() {
+fn recorded_directories_are_read_completely_and_their_files_round_trip() {
     let mut held = 0;
     for (name, path, group, key) in groups() {
         let disk = SimDisk::new(1);
@@ -165,7 +165,7 @@ fn directories_are_read_whole_and_their_files_written_back_alike() {
 }
 
 #[test]
-fn assignments_of_a_meta_group_are_understood_and_written_back_alike() {
+fn recorded_assignments_of_a_meta_group_are_decoded_and_round_trip() {
     let (mut snapshots, mut operations) = (0, 0);
     for (name, path, group, key) in
         groups().into_iter().filter(|(_, _, group, _)| group == "_meta_")
@@ -200,7 +200,7 @@ fn assignments_of_a_meta_group_are_understood_and_written_back_alike() {
 }
 
 #[test]
-fn messages_are_read_and_written_back_alike() {
+fn recorded_messages_round_trip() {
     let mut responses = [0; 4];
     for version in VERSIONS {
         let recorded = fs::read_to_string(data().join(version).join("messages.txt"));

@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn written_buffers_go_back_up_to_a_bound() {
+    fn written_buffers_are_kept_as_spares_up_to_a_limit() {
         let poll = mio::Poll::new().unwrap();
         let mailbox = Mailbox::new(Waker::new(poll.registry(), mio::Token(0)).unwrap());
         assert!(mailbox.take_spare().is_none());

@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_block_with_a_living_slice_is_not_handed_out_again() {
+    fn a_block_with_a_live_slice_is_not_reused() {
         let mut pool = Pool::new();
         let mut block = pool.block();
         block.bytes_mut().unwrap()[..3].copy_from_slice(b"abc");

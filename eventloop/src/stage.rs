@@ -300,7 +300,7 @@ mod tests {
     use std::net::{TcpListener, TcpStream as StdStream};
 
     #[test]
-    fn of_a_wide_fan_out_a_part_is_written_at_once_and_the_rest_later() {
+    fn a_wide_fan_out_is_written_partly_at_once_and_the_rest_in_later_passes() {
         let poll = mio::Poll::new().unwrap();
         let waker = mio::Waker::new(poll.registry(), mio::Token(0)).unwrap();
         let mailbox = Arc::new(Mailbox::new(waker));

@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn past_ticks_come_due_at_the_next_one() {
+    fn an_entry_for_a_past_tick_expires_at_the_next_tick() {
         let mut w = TimerWheel::new();
         assert_eq!(drain(&mut w, 1000), [0u64; 0]);
         w.arm(3, 3);

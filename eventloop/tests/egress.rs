@@ -93,7 +93,7 @@ fn an_idle_queue_writes_at_once_and_gives_the_buffer_back() {
 }
 
 #[test]
-fn what_does_not_fit_is_written_by_the_owner_in_order() {
+fn output_that_does_not_fit_the_socket_is_written_by_the_owner_in_order() {
     let (egress, mut peer) = egress(LIMITS);
     let mut sent = fill(&egress, 0);
     let HandOver::Pending(before) = give(&egress, b"last".to_vec(), 0) else { panic!() };
@@ -155,7 +155,7 @@ fn threads_that_hand_over_at_once_do_not_mix_or_reorder() {
 }
 
 #[test]
-fn more_pending_than_allowed_makes_a_slow_consumer_once() {
+fn exceeding_the_pending_limit_reports_a_slow_consumer_exactly_once() {
     let (egress, _peer) = egress(Limits { max_pending_bytes: 400_000, ..LIMITS });
     let mut outcomes = Vec::new();
     loop {
@@ -241,7 +241,7 @@ fn an_unblocked_queue_needs_no_deadline() {
 }
 
 #[test]
-fn a_broken_connection_refuses_and_says_so() {
+fn a_broken_connection_refuses_output_and_reports_the_error() {
     let (egress, peer) = egress(LIMITS);
     drop(peer);
     // The first write may still be taken by the socket; the reset shows at a later one.
@@ -277,7 +277,7 @@ fn only_the_owner_writes_in_owner_mode() {
 }
 
 #[test]
-fn waiting_for_a_drain_is_refused_where_it_would_be_in_vain() {
+fn waiting_for_a_drain_is_refused_when_the_wait_would_be_pointless() {
     let (egress, _peer) = egress(LIMITS);
     let mailbox = egress.owner().clone();
     let token = Token { key: 9, generation: 9 };
@@ -298,7 +298,7 @@ fn waiting_for_a_drain_is_refused_where_it_would_be_in_vain() {
 /// Regression test: each small pending message held a staging buffer of at least 4 KiB, so the
 /// pending output of 10,000 stalled readers took eight times its size in memory.
 #[test]
-fn small_messages_that_wait_are_put_together() {
+fn small_pending_messages_are_coalesced() {
     let (egress, mut peer) = egress(LIMITS);
     let filled = fill(&egress, 0);
     let mut returned = 0;
@@ -324,7 +324,7 @@ fn small_messages_that_wait_are_put_together() {
 }
 
 #[test]
-fn output_of_others_waits_behind_a_fence_for_what_the_owner_puts_first() {
+fn output_of_other_connections_waits_behind_a_fence_until_the_owners_output_is_sent() {
     let (egress, mut peer) = egress(LIMITS);
     egress.raise_fence();
     give(&egress, b"b".to_vec(), 0);

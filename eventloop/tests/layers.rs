@@ -159,7 +159,7 @@ fn read_all(mut stream: &StdStream) -> Vec<u8> {
 
 #[test]
 #[ignore = "long"]
-fn bytes_pass_all_layers_both_ways_and_the_end_passes_them_too() {
+fn data_and_the_close_message_pass_through_all_layers() {
     with_connection(|stream, ends| {
         let bytes: Vec<u8> = (0..4_000_000_u32).map(|n| (n % 200 + 1) as u8).collect();
         let sent = bytes.clone();
@@ -179,7 +179,7 @@ fn bytes_pass_all_layers_both_ways_and_the_end_passes_them_too() {
 }
 
 #[test]
-fn a_layer_may_see_the_end_or_a_mistake_behind_bytes_that_count() {
+fn bytes_before_the_end_of_stream_or_a_layer_error_are_still_processed() {
     for (last, cause) in [(0, "Eof"), (255, "Layer(\"255 is no byte\")")] {
         with_connection(|stream, ends| {
             let mut writer = &stream;

@@ -332,7 +332,7 @@ fn frames_of_any_size_come_back_whole() {
 }
 
 #[test]
-fn frames_may_be_cut_anywhere() {
+fn frames_may_be_split_across_reads_at_any_byte() {
     let server = run(None, true);
     let mut s = connect(server.address);
     expect(&mut s, b"hello");
@@ -372,7 +372,7 @@ fn frames_of_any_size_come_back_whole_over_tls() {
 }
 
 #[test]
-fn tls_peers_that_break_the_protocol_are_closed_alone() {
+fn a_peer_that_breaks_the_tls_protocol_is_closed_without_affecting_others() {
     let (config, client) = tls();
     let server = run(Some(config), true);
     let mut good = secured(server.address, client);
@@ -468,7 +468,7 @@ fn a_paused_connection_is_not_read_until_it_resumes() {
 
 /// Regression test: the close of the connection was handled first, and the kept input was dropped.
 #[test]
-fn what_a_paused_peer_sent_before_it_closed_is_used() {
+fn input_that_a_paused_peer_sent_before_closing_is_processed() {
     let server = run(None, true);
     let (mut sink, mut brief) = (connect(server.address), connect(server.address));
     expect(&mut sink, b"hello");
@@ -514,7 +514,7 @@ fn handshakes_may_be_made_on_other_threads() {
 }
 
 #[test]
-fn a_connection_whose_handshake_is_away_writes_nothing_and_may_end() {
+fn a_connection_whose_handshake_is_on_another_thread_writes_nothing_and_can_be_closed() {
     let (config, client) = tls();
     let server = run_with(Some(config), true, Steps::Kept);
     let mut waiting = secured(server.address, client.clone());

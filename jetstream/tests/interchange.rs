@@ -230,7 +230,7 @@ fn filled(dir: &Path, kind: &str) -> FileStore {
 /// left there, for another server to read.
 #[test]
 #[ignore = "long"]
-fn directories_written_here_hold_what_they_should() {
+fn directories_written_here_have_the_expected_content() {
     let scratch = tempfile::tempdir().unwrap();
     let target = std::env::var_os("FILESTORE_SAMPLES")
         .map_or_else(|| scratch.path().to_path_buf(), PathBuf::from);
@@ -347,7 +347,7 @@ fn snapshots_taken_here_are_restored() {
 
 #[test]
 #[ignore = "long"]
-fn cut_and_damaged_archives_are_refused_or_bring_proper_messages_only() {
+fn truncated_and_damaged_archives_are_refused_or_yield_only_intact_messages() {
     let stores = tempfile::tempdir().unwrap();
     let mut store = filled(&stores.path().join("S"), "plain");
     let expected = state_of(&mut store);

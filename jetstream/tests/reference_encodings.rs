@@ -20,7 +20,7 @@ fn json<T: DeserializeOwned>(name: &str) -> T {
 }
 
 #[test]
-fn sequence_sets_read_with_any_base() {
+fn sequence_sets_of_the_go_server_are_decoded_with_any_base() {
     for name in ["seqset-aligned", "seqset-unaligned"] {
         let encoded = bytes(&format!("{name}.bin"));
         let (set, len) = SequenceSet::decode(&encoded).expect(name);
@@ -36,7 +36,7 @@ fn sequence_sets_read_with_any_base() {
 }
 
 #[test]
-fn expiries_read() {
+fn expiries_of_the_go_server_are_decoded() {
     let (mut wheel, high) = TimeWheel::decode(&bytes("thw.db")).expect("valid");
     assert_eq!((wheel.len(), high), (40, 300));
     for (sequence, expiry) in json::<Vec<(u64, i64)>>("thw.json") {
@@ -46,7 +46,7 @@ fn expiries_read() {
 }
 
 #[test]
-fn schedules_read() {
+fn schedules_of_the_go_server_are_decoded() {
     #[derive(serde::Deserialize)]
     #[serde(rename_all = "PascalCase")]
     struct Entry {
@@ -63,7 +63,7 @@ fn schedules_read() {
 }
 
 #[test]
-fn consumer_state_reads() {
+fn consumer_state_of_the_go_server_is_decoded() {
     let state = codec::decode(&bytes("o.dat")).expect("valid");
     let expected: serde_json::Value = json("o.json");
     assert_eq!(serde_json::to_value(state.delivered).expect("plain"), expected["delivered"]);
@@ -81,7 +81,7 @@ fn consumer_state_reads() {
 }
 
 #[test]
-fn stream_states_read() {
+fn stream_states_of_the_go_server_are_decoded() {
     let deleted = |name: &str| {
         let state = ReplicatedState::decode(&bytes(name)).expect(name);
         let mut deleted: Vec<u64> = state.deleted.iter().flat_map(DeleteBlock::iter).collect();

@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn no_responders_names_the_subject_and_counts_it() {
+    fn no_responders_includes_the_subject_in_the_header_and_its_size() {
         assert_eq!(
             built(|out| no_responders(out, b"_INBOX.1", b"7", b"foo.bar")),
             "HMSG _INBOX.1 7 39 39\r\nNATS/1.0 503\r\nNats-Subject: foo.bar\r\n\r\n\r\n"

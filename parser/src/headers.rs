@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_need_the_version_line_and_end_with_what_does_not_parse() {
+    fn fields_require_the_version_line_and_omit_lines_that_do_not_parse() {
         assert_eq!(fields(b"A: 1\r\n\r\n").count(), 0);
         assert_eq!(fields(b"NATS/1.0 503\r\nA: 1\r\n\r\n").count(), 0);
         assert_eq!(fields(b"NATS/1.0\r\nA: 1\r\nB: unfinished").count(), 1);
@@ -443,7 +443,7 @@ mod tests {
     }
 
     #[test]
-    fn append_keeps_what_is_there() {
+    fn append_keeps_existing_fields() {
         let mut twice = Vec::new();
         append(&mut twice, b"k", b"1");
         append(&mut twice, b"k", b"2");
@@ -458,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn remove_takes_every_field_of_that_key() {
+    fn remove_deletes_every_field_with_the_key() {
         for (header, expected) in [
             ("NATS/1.0\r\na: 1\r\n\r\n", None),
             ("NATS/1.0\r\na: 1\r\nb: 2\r\n\r\n", Some("NATS/1.0\r\nb: 2\r\n\r\n")),
@@ -473,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn remove_prefixed_takes_every_line_with_that_prefix() {
+    fn remove_prefixed_deletes_every_line_with_the_prefix() {
         for (header, expected) in [
             ("NATS/1.0\r\nX-a: 1\r\nX-b: 2\r\n\r\n", None),
             ("NATS/1.0\r\nX-a: 1\r\nY: 2\r\nX-b: 3\r\n\r\n", Some("NATS/1.0\r\nY: 2\r\n\r\n")),

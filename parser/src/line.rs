@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn payload_terminators_are_judged_as_they_come() {
+    fn payload_terminator_bytes_are_checked_as_they_arrive() {
         let unterminated = |state, index| Frame::Unterminated { state, index };
         for (buf, frame) in [
             (&b"PUB"[..], Frame::Incomplete { wanted: 6 }),
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn word_ends_at_the_first_byte_up_to_a_space() {
+    fn a_word_ends_at_the_first_space_or_control_byte() {
         for (buf, end) in [
             (&b"foo 1"[..], Some(3)),
             (b"foo", None),

@@ -524,7 +524,7 @@ mod tests {
     }
 
     #[test]
-    fn v1_leaves_the_bytes_behind_its_line() {
+    fn v1_leaves_the_bytes_after_its_line_unconsumed() {
         let bytes = b"PROXY TCP4 203.0.113.77 10.8.3.6 40961 4222\r\nCONNECT {}\r\n";
         let (outcome, left) = decode(bytes);
         assert!(matches!(outcome, Ok(Outcome::Done(Some(_)))));
@@ -532,7 +532,7 @@ mod tests {
     }
 
     #[test]
-    fn v1_refuses_what_is_wrong_with_the_exact_text() {
+    fn v1_rejects_invalid_headers_with_the_exact_error_text() {
         for (line, text) in [
             ("TCP4 203.0.113.9", "invalid PROXY protocol header: invalid v1 format"),
             ("", "invalid PROXY protocol header: invalid v1 format"),
@@ -614,7 +614,7 @@ mod tests {
     }
 
     #[test]
-    fn v2_extensions_are_skipped_and_the_bytes_behind_left() {
+    fn v2_extensions_are_skipped_and_later_bytes_are_left_unconsumed() {
         let body = [ipv4_body(), vec![7; 500]].concat();
         let bytes = [v2(0x21, 0x11, &body), b"PING\r\n".to_vec()].concat();
         let (outcome, left) = decode(&bytes);
@@ -623,7 +623,7 @@ mod tests {
     }
 
     #[test]
-    fn v2_refuses_what_is_wrong_with_the_exact_text() {
+    fn v2_rejects_invalid_headers_with_the_exact_error_text() {
         let mut wrong_signature = v2(0x21, 0x11, &ipv4_body());
         wrong_signature[11] = b'X';
         for (header, text) in [
@@ -646,7 +646,7 @@ mod tests {
     }
 
     #[test]
-    fn other_bytes_are_a_direct_connection_and_stay() {
+    fn other_bytes_mean_a_direct_connection_and_are_not_consumed() {
         for bytes in [&b"EHLO barn\r\n"[..], b"CONNECT {}\r\n", b"PROXYX", b"\x16\x03\x01\0\0\0"] {
             assert_eq!(decode(bytes), (Ok(Outcome::Direct), bytes.len()));
         }
@@ -654,7 +654,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_closes_early_is_told_from_a_silent_one() {
+    fn a_peer_that_closes_mid_header_is_distinguished_from_one_that_sent_nothing() {
         let cut = |bytes: &[u8]| {
             let (decoder, outcome, _) = decode_pieces([bytes]);
             assert_eq!(outcome, Ok(Outcome::NeedMore));

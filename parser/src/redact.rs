@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_secret_stays() {
+    fn values_that_are_not_secret_are_unchanged() {
         for arg in [
             r#"{"verbose":false,"user":"a","lang":"go"}"#,
             r#"{"design":"x","unsig":1,"my_sig":2,"nkeys":3}"#,
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_may_grow_until_its_separator() {
+    fn a_secret_key_prefix_matches_any_longer_key_up_to_the_separator() {
         let shown = redact_connect(br#"{"passphrase" : "x", "compass=y"}"#);
         assert_eq!(&*shown, &br#"{"passphrase" : "[REDACTED]", "compass=[REDACTED]"}"#[..]);
     }

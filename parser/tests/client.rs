@@ -393,7 +393,7 @@ fn argument_errors_close_without_an_error_line() {
 }
 
 #[test]
-fn first_byte_of_an_argument_belongs_to_it_whatever_it_is() {
+fn the_first_byte_of_an_argument_belongs_to_it_even_if_it_is_a_line_end() {
     // A LF there does not end the line, and a CR there is not dropped.
     assert_eq!(error_log(b"PUB \n\n"), r#"processPub Parse Error: "\n""#);
     assert_eq!(ops(b"PUB \nfoo 1\r\nx\r\n"), ["PUB \\nfoo size=1 [x]"]);
@@ -446,7 +446,7 @@ fn control_line_limit_counts_the_argument_only() {
 }
 
 #[test]
-fn control_line_limit_spares_discarded_bytes_and_blanks() {
+fn control_line_limit_does_not_count_discarded_bytes_and_blanks() {
     let limits = Limits { max_control_line: 8, ..LIMITS };
     let blanks = " \t".repeat(50);
     for (input, expected) in [
@@ -477,7 +477,7 @@ fn endless_blanks_and_discarded_bytes_are_not_carried() {
 }
 
 #[test]
-fn payload_limit_is_judged_with_the_line() {
+fn payload_limit_is_checked_as_soon_as_the_line_is_complete() {
     let limits = Limits { max_payload: 10, ..LIMITS };
     for (input, size) in [
         ("PUB foo 11\r\n", 11),
@@ -541,7 +541,7 @@ fn hpub_needs_negotiated_headers_and_hmsg_does_not() {
 }
 
 #[test]
-fn pending_authentication_lets_only_connect_begin() {
+fn only_connect_is_accepted_while_authentication_is_pending() {
     let limits = Limits { auth_pending: true, ..LIMITS };
     for input in ["PING\r\n", "P", "xyz", "\r\n", "pub foo 1\r\nx\r\n", "INFO {}\r\n", "HPUB"] {
         let (log, wire) = error_with(input.as_bytes(), &limits);
@@ -608,7 +608,7 @@ fn publication_is_announced_before_its_terminator_fails() {
 }
 
 #[test]
-fn announced_publication_says_so() {
+fn an_announced_publication_has_the_announced_flag_set() {
     let limits = Limits { announce: true, ..LIMITS };
     let mut parser = Parser::new();
     let mut pos = 0;

@@ -112,7 +112,7 @@ fn a_message_from_a_leaf_cluster_names_its_account_unless_the_route_is_for_one()
 }
 
 #[test]
-fn lines_of_a_route_are_read_by_the_table() {
+fn route_lines_parse_to_the_expected_commands() {
     let table = [
         ("RS+ $G hay\r\n", "RS+ origin= account=$G subject=hay queue=None weight=1"),
         (
@@ -170,7 +170,7 @@ fn lines_of_a_route_are_read_by_the_table() {
 }
 
 #[test]
-fn a_peer_that_does_not_know_origins_leaves_them_out_at_the_end_only() {
+fn a_peer_without_origin_support_omits_the_origin_only_in_unsubscribes() {
     let rules = Rules { origin_in_unsubscribe: false, ..rules(LinkKind::Route) };
     let (ops, error) = run(b"LS+ ln1 $G foo\r\nLS- $G foo\r\n", &rules);
     assert_eq!(error, None);
@@ -178,7 +178,7 @@ fn a_peer_that_does_not_know_origins_leaves_them_out_at_the_end_only() {
 }
 
 #[test]
-fn wrong_lines_are_refused_with_the_words_of_the_go_server() {
+fn invalid_lines_are_rejected_with_the_go_servers_error_texts() {
     use LinkKind::{Gateway, Leaf, Route};
     let table = [
         (Route, "RS+ $G foo bar\r\n", "processRemoteSub Parse Error: '$G foo bar'"),
@@ -207,7 +207,7 @@ fn wrong_lines_are_refused_with_the_words_of_the_go_server() {
 }
 
 #[test]
-fn nothing_is_taken_before_connect() {
+fn no_command_is_accepted_before_connect() {
     let pending = Rules { connect_pending: true, ..rules(LinkKind::Route) };
     assert_eq!(run(b"INFO {}\r\n", &pending).1.as_deref(), Some("authentication error"));
     assert_eq!(run(b"CONNECT {}\r\n", &pending).1, None);
@@ -216,7 +216,7 @@ fn nothing_is_taken_before_connect() {
 }
 
 #[test]
-fn what_has_to_be_carried_is_bounded() {
+fn the_bytes_carried_between_reads_are_bounded() {
     let rules = Rules { max_control_line: 64, max_payload: 16, ..rules(LinkKind::Leaf) };
     let long = "x".repeat(100);
     for line in
@@ -272,7 +272,7 @@ fn again(op: &Op<'_>, rules: &Rules, out: &mut Vec<u8>) {
 
 #[test]
 #[ignore = "long"]
-fn what_go_servers_said_is_read_and_written_alike() {
+fn recorded_go_server_traffic_is_parsed_and_encoded_identically() {
     let recorded: [(&str, LinkKind, &[u8]); 8] = [
         ("route.dialer", LinkKind::Route, include_bytes!("recorded/route.dialer")),
         ("route.acceptor", LinkKind::Route, include_bytes!("recorded/route.acceptor")),

@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn the_configured_address_goes_before_all() {
+    fn the_configured_advertise_address_takes_precedence() {
         let urls = |advertise| connect_urls(advertise, "0.0.0.0", 4222, &ips(&["10.0.0.7"]));
         let one = |url: &str| Ok(ConnectUrls { urls: vec![url.into()], is_unresolved: false });
         assert_eq!(urls("nats.example:1"), one("nats.example:1"));

@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn snappy_goes_before_gzip_and_the_unknown_is_said() {
+    fn snappy_is_preferred_to_gzip_and_an_unknown_encoding_gives_identity() {
         assert_eq!(Encoding::of(b""), Encoding::Plain);
         assert_eq!(Encoding::of(b"NATS/1.0\r\na: gzip\r\n\r\n"), Encoding::Plain);
         let table = [
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_encoded_can_be_decoded() {
+    fn encoded_bodies_can_be_decoded() {
         let body = "{\"a\":1}".repeat(1000).into_bytes();
         let (header, gzip) = Encoding::Gzip.encode(body.clone());
         assert_eq!(header, b"NATS/1.0\r\nContent-Encoding: gzip\r\n\r\n");

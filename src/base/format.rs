@@ -88,7 +88,7 @@ mod tests {
     use std::time::UNIX_EPOCH;
 
     #[test]
-    fn times_have_the_digits_they_need() {
+    fn times_use_only_as_many_fractional_digits_as_needed() {
         let at = |nanos: u64| Time::utc(UNIX_EPOCH + Duration::from_nanos(nanos));
         let second = 1_763_739_504_000_000_000;
         let table = [

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_count_in_their_class_and_all_above() {
+    fn bucket_counts_are_cumulative() {
         let histogram = Histogram::new(10);
         for value in [0, 10, 11, 40, 41, u64::MAX / 8] {
             histogram.record(value);

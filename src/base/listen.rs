@@ -138,7 +138,7 @@ mod tests {
     use std::net::TcpStream;
 
     #[test]
-    fn any_address_takes_both_families() {
+    fn a_wildcard_address_accepts_ipv4_and_ipv6() {
         let (listener, address) = listen("0.0.0.0", Port::RANDOM).unwrap();
         listener.set_nonblocking(false).unwrap();
         TcpStream::connect((Ipv4Addr::LOCALHOST, address.port())).unwrap();

@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn seed_tells_its_type_and_is_no_public_key() {
+    fn a_seed_reports_its_type_and_is_not_a_public_key() {
         for kind in KeyType::ALL {
             let text = seed(kind);
             assert_eq!(seed_type(&text), Ok(kind));

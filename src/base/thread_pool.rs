@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_done_after_the_end() {
+    fn no_job_runs_after_the_pool_stops() {
         let pool = pool();
         pool.stop();
         let (sender, receiver) = mpsc::channel();

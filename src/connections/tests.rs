@@ -114,7 +114,7 @@ impl Rig {
 }
 
 #[test]
-fn a_client_is_understood_byte_by_byte() {
+fn client_input_is_parsed_when_it_arrives_byte_by_byte() {
     let mut rig = Rig::new("");
     let client = rig.connect(Listener::Client, "");
     assert!(rig.ask(client, "").starts_with("INFO {"));
@@ -126,7 +126,7 @@ fn a_client_is_understood_byte_by_byte() {
 }
 
 #[test]
-fn a_client_logs_in_with_the_right_password_and_in_time() {
+fn a_client_login_requires_the_right_password_before_the_timeout() {
     let mut rig = Rig::new("authorization { user: u, password: p, timeout: 3 }");
     let login = |password| {
         format!("CONNECT {{\"user\":\"u\",\"pass\":\"{password}\",\"verbose\":false}}\r\nPING\r\n")
@@ -167,7 +167,7 @@ fn a_websocket_client_gets_frames_after_its_upgrade() {
 
 /// Everything after an accepted CONNECT needs JetStream; see the tests of `mqtt::sessions`.
 #[test]
-fn an_mqtt_client_is_refused_with_the_reason_that_its_connect_deserves() {
+fn an_invalid_mqtt_connect_is_refused_with_the_matching_reason_code() {
     let mut rig =
         Rig::new("server_name: s\nmqtt { port: 1 }\nauthorization { user: u, password: p }");
     let connect = |level: u8| {
@@ -194,7 +194,7 @@ fn an_http_request_is_published() {
 }
 
 #[test]
-fn a_route_exchanges_interest_and_messages_and_forwards_nothing_that_it_got() {
+fn a_route_exchanges_interest_and_messages_and_routed_messages_are_not_forwarded() {
     let mut rig = Rig::new("cluster { name: C, port: 1 }");
     let (route, other) = (rig.route("R", ""), rig.route("O", "RS+ $G in\r\n"));
     rig.ask(route, "RS+ $G out\r\n");
@@ -220,7 +220,7 @@ fn the_password_of_a_route_waits_in_the_hash_pool_until_the_route_closes() {
 }
 
 #[test]
-fn a_gateway_hears_of_interest_and_reaches_only_the_queue_groups_that_it_names() {
+fn a_gateway_receives_interest_and_its_messages_reach_only_the_named_queue_groups() {
     let mut rig = Rig::new("gateway { name: A, port: 1 }");
     let hello = "CONNECT {\"gateway\":\"B\"}\r\nINFO {\"gateway\":\"B\",\"server_id\":\"G\"}\r\n";
     let gateway = rig.connect(Listener::Gateway, hello);
@@ -244,7 +244,7 @@ fn a_leafnode_exchanges_interest_and_messages_and_gets_none_of_its_own_back() {
 
 /// Regression test: a service that responded to such a message acknowledged a job of the hub.
 #[test]
-fn a_leafnode_names_the_ack_subject_of_a_consumer_here_only_with_permission() {
+fn a_leafnode_needs_permission_to_use_a_local_consumers_ack_subject_as_reply() {
     let mut rig = Rig::new(
         r#"cluster { name: C, port: 1 }
         leafnodes { port: 2 }
@@ -290,7 +290,7 @@ fn a_leafnode_names_the_ack_subject_of_a_consumer_here_only_with_permission() {
 /// Regression test: the empty status reply to a pull request deleted the stream that the request's
 /// reply subject named.
 #[test]
-fn no_answer_reaches_the_api_under_any_name() {
+fn a_response_cannot_reach_the_jetstream_api_through_any_subject() {
     let mut rig = Rig::new(
         r#"accounts {
           V { users: [{ user: v, password: p }], exports: [{ service: "$JS.API.>" }, { service: echo }] }
@@ -335,7 +335,7 @@ fn no_answer_reaches_the_api_under_any_name() {
 }
 
 #[test]
-fn an_import_of_one_token_carries_no_full_wildcard() {
+fn an_import_with_a_single_token_wildcard_does_not_carry_a_full_wildcard() {
     let mut rig = Rig::new(
         r#"accounts {
             V { users: [{ user: v, password: p }], exports: [{ service: "one.*" }, { service: "all.>" }] }
@@ -355,7 +355,7 @@ fn an_import_of_one_token_carries_no_full_wildcard() {
 }
 
 #[test]
-fn a_leafnode_that_is_a_user_cannot_ask_the_authorization_service() {
+fn a_leafnode_user_cannot_publish_auth_callout_requests() {
     let issuer = nkeys::KeyPair::new_account().public_key();
     for (own_login, may) in [("", false), ("authorization { user: a, password: p }", true)] {
         let mut rig = Rig::new(&format!(
@@ -378,7 +378,7 @@ fn a_leafnode_that_is_a_user_cannot_ask_the_authorization_service() {
 
 /// A consumer leader on another server, including a Go server, checks the interest in the inbox.
 #[test]
-fn an_imported_pull_names_its_inbox() {
+fn an_imported_pull_request_carries_its_original_inbox() {
     let mut rig = Rig::new(
         r#"accounts {
             A { users: [{ user: a, password: p }], exports: [{ service: "$JS.API.>" }] }
@@ -419,7 +419,7 @@ mod delivery {
     }
 
     #[test]
-    fn each_receiver_gets_the_form_that_it_has_asked_for() {
+    fn each_receiver_gets_a_message_in_the_format_that_it_negotiated() {
         let mut rig = Rig::new("");
         let with_headers = rig.client("SUB a 1\r\nUNSUB 1 1\r\n");
         let without = rig.connect(Listener::Client, "CONNECT {\"verbose\":false}\r\nSUB a 2\r\n");
@@ -433,7 +433,7 @@ mod delivery {
     }
 
     #[test]
-    fn a_message_leaves_its_account_only_by_an_import_and_passes_no_denial() {
+    fn a_message_leaves_its_account_only_through_an_import_and_deny_rules_apply() {
         let mut rig = Rig::new(
             r#"accounts {
                  A { users: [{ user: a, password: p }], exports: [{ stream: "s.>" }] }
@@ -476,7 +476,7 @@ mod routed_replies {
     }
 
     #[test]
-    fn the_route_of_a_spoke_only_adds_a_destination() {
+    fn a_routed_reply_from_a_spoke_adds_a_destination_without_diverting_messages() {
         let mut rig = Rig::new("leafnodes { port: 1 }");
         let leaf = rig.connect(Listener::Leaf, "CONNECT {\"name\":\"edge\"}\r\n");
         let client = rig.client("SUB ok.> 1\r\n");
@@ -492,7 +492,7 @@ mod routed_replies {
     }
 
     #[test]
-    fn a_prefix_is_passed_on_neither_from_a_spoke_nor_into_another_account() {
+    fn a_routing_prefix_is_not_forwarded_from_a_spoke_or_into_another_account() {
         let mut rig = Rig::new(CONFIG);
         let route = rig.route("R", "RS+ A news\r\n");
         let [own, importer] = ["a", "v"].map(|user| leaf(&mut rig, user));
@@ -508,7 +508,7 @@ mod routed_replies {
     }
 
     #[test]
-    fn the_prefix_of_a_consumer_is_passed_on_only_to_a_leafnode_that_takes_it() {
+    fn the_routing_prefix_of_a_delivery_is_forwarded_only_to_a_leafnode_that_supports_it() {
         for (takes, prefix) in [(false, ""), (true, PREFIX)] {
             let mut rig = Rig::new(CONFIG);
             let route = rig.route("R", "");
@@ -584,7 +584,7 @@ mod shards {
     use super::*;
 
     #[test]
-    fn messages_to_a_route_are_counted_in_their_account_once_a_hand_over() {
+    fn messages_to_a_route_are_added_to_account_counters_once_per_hand_over() {
         let mut rig = Rig::new("cluster { name: C, port: 1 }");
         rig.route("R", "RS+ $G out\r\n");
         let shard = rig.internal_client(&Inbox::new());
@@ -738,7 +738,7 @@ mod full_inboxes {
     }
 
     #[test]
-    fn what_clients_have_queued_does_not_lock_a_route_out() {
+    fn messages_queued_by_clients_do_not_lock_out_a_route() {
         let (mut rig, inbox) = rig_with_shard("cluster { name: C, port: 1 }");
         let (route, client) = (rig.route("R", ""), delivery::Origin::client(0, true));
         let queued = fill_as(&client, &rig, "orders", INBOX_REFUSE_LINKS_BYTES);

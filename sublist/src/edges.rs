@@ -142,7 +142,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn edges_survive_colliding_neighbours_coming_and_going() {
+    fn edges_stay_findable_while_colliding_edges_are_inserted_and_removed() {
         let mut edges = Edges::new();
         // Few different hashes, near the end of the table as well, so that runs wrap around.
         let hash = |node: u32| [0, 1, 6, 7, u32::MAX, u32::MAX - 8][node as usize % 6];

@@ -137,7 +137,7 @@ mod tests {
     /// the client's wildcard subscription, and a backup continued after its receiver had closed the
     /// connection.
     #[test]
-    fn cached_results_are_stale_before_a_listener_hears_of_a_change() {
+    fn cached_results_are_invalidated_before_a_listener_is_notified_of_a_change() {
         struct Listener(Weak<Sublist<Arc<Plain>>>, AtomicU64);
         impl InterestListener for Listener {
             fn interest_changed(&self, _: bool) {
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn custom_inboxes_are_known_until_too_many_have_literal_subscriptions() {
+    fn custom_inboxes_are_tracked_until_too_many_have_literal_subscriptions() {
         let list = Sublist::with_cache();
         let is_uniform = |subject: &str| list.match_inbox(subject.as_bytes(), &mut Matches::new());
         let all: Vec<_> = (0..=MAX_CUSTOM).map(|n| plain(&format!("c{n}.x"))).collect();
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_match_holds_for_an_inbox_unless_a_subscription_names_a_last_token() {
+    fn a_match_applies_to_a_whole_inbox_unless_a_subscription_names_a_last_token() {
         let list = Sublist::with_cache();
         list.insert(plain("_I.a.*")).expect("valid");
         let matched = || {

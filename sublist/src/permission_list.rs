@@ -228,7 +228,7 @@ mod tests {
 
     /// Regression test: each entry was compared with the whole subject.
     #[test]
-    fn a_search_takes_no_time_for_each_entry() {
+    fn the_cost_of_a_search_does_not_grow_with_the_number_of_entries() {
         let list = List::new(&texts(10_000, |n| format!("*.{n}")));
         let subject = format!("{}.b", "a".repeat(4_000));
         let (spent, is_found) = steps::of(|| list.has_plain(subject.as_bytes()));

@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_sees_each_change_once_and_as_it_is_now() {
+    fn a_reader_sees_each_changed_entry_once_in_its_current_state() {
         let mut tally = Tally::default();
         let (a, b) = (plain("a"), plain("b"));
         tally.change(&a, Part::Own, 0, 1);
@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn what_came_and_went_unread_is_never_told_of() {
+    fn an_entry_added_and_removed_between_two_reads_is_never_reported() {
         let mut tally = Tally::default();
         let reader = tally.add_reader();
         let a = plain("a");
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_is_kept_until_everybody_who_knew_has_heard_or_gone() {
+    fn a_removed_entry_is_kept_until_all_readers_that_knew_it_have_read_the_removal_or_left() {
         let mut tally = Tally::default();
         let (here, away) = (tally.add_reader(), tally.add_reader());
         let a = plain("a");
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn queue_groups_and_leaf_clusters_count_apart_and_each_weight_is_told() {
+    fn queue_groups_and_leaf_clusters_are_counted_separately_and_weight_changes_are_reported() {
         let mut tally = Tally::default();
         let reader = tally.add_reader();
         let group = Arc::new(Sub("a", Some("q"), ""));
@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_with_new_rules_looks_at_everything_again() {
+    fn a_reader_with_new_rules_reads_all_entries_again() {
         let mut tally = Tally::default();
         let reader = tally.add_reader();
         tally.change(&plain("a"), Part::Own, 0, 1);
@@ -440,7 +440,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn peers_always_come_to_know_what_there_is(
+        fn peers_always_converge_on_the_current_interest(
             steps in prop::collection::vec((0_usize..6, 0_usize..4, 0_u32..4), 1..200),
         ) {
             let subjects = ["a", "b", "c", "d"];

@@ -101,7 +101,7 @@ fn an_internal_service_answers_requests_of_clients() {
 }
 
 #[test]
-fn a_service_import_into_the_system_account_tells_who_asks() {
+fn a_service_import_into_the_system_account_identifies_the_requester() {
     let server = Running::start(
         "system_account: SYS, accounts { \
          SYS { exports = [ {service: \"$SYS.ECHO\"} ] }, \
@@ -143,7 +143,7 @@ fn an_imported_stream_reaches_internal_subscribers() {
 
 #[test]
 #[ignore = "long"]
-fn a_full_inbox_holds_its_publishers_and_loses_nothing() {
+fn a_full_inbox_stalls_its_publishers_and_loses_nothing() {
     const MESSAGES: usize = 60_000;
     const SIZE: usize = 1024;
     let server = Running::start("");
@@ -202,7 +202,7 @@ fn a_full_inbox_holds_its_publishers_and_loses_nothing() {
 }
 
 #[test]
-fn traced_requests_leave_no_response_expected() {
+fn traced_requests_leave_no_pending_response() {
     let server = Running::start(
         "system_account: SYS, accounts { SYS {}, \
          A { exports = [ {service: bar, allow_trace: true} ], \

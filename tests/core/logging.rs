@@ -141,8 +141,8 @@ fn stderr_of_child(test: &str, options: &LogOptions) -> Option<(u32, String)> {
 }
 
 #[test]
-fn stderr_gets_plain_lines_when_it_is_no_terminal() {
-    let test = "stderr_gets_plain_lines_when_it_is_no_terminal";
+fn stderr_gets_plain_lines_when_it_is_not_a_terminal() {
+    let test = "stderr_gets_plain_lines_when_it_is_not_a_terminal";
     if let Some((pid, text)) = stderr_of_child(test, &LogOptions::default()) {
         assert_eq!(text, format!("[{pid}] [INF] foo\n"));
     }
@@ -365,7 +365,7 @@ fn remote_syslog_gets_nothing_that_is_switched_off() {
 }
 
 #[test]
-fn a_file_goes_before_a_remote_syslog() {
+fn a_log_file_takes_precedence_over_a_remote_syslog() {
     let (daemon, _) = with_remote_syslog(false, false);
     let dir = tempfile::tempdir().expect("a temporary directory");
     let path = dir.path().join("nats.log");
@@ -451,7 +451,7 @@ fn lines_of_many_threads_never_mix() {
 }
 
 #[test]
-fn a_line_of_before_does_not_reach_a_log_that_does_not_want_it() {
+fn a_line_rendered_before_a_reconfiguration_obeys_the_new_switches() {
     struct Replacing<'a>(&'a Logger, &'a LogOptions);
     impl std::fmt::Display for Replacing<'_> {
         fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -503,7 +503,7 @@ fn a_quoted_text_neither_fills_the_log_nor_forges_a_line() {
 /// Regression test: a full pipe blocked every thread that logged. For a shard, that stopped all its
 /// streams.
 #[test]
-fn a_destination_that_blocks_costs_lines_and_stops_nobody() {
+fn a_blocking_destination_drops_lines_and_blocks_no_thread() {
     const LINES: usize = 1_000;
     let (logger, out) = captured();
     logger.start_thread().expect("a thread");

@@ -4,7 +4,7 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use support::{Server, Wire, connect_line};
 
 #[test]
-fn clients_log_in_on_a_socket_that_replaces_a_stale_one_and_goes_with_the_server() {
+fn the_socket_replaces_a_stale_one_accepts_logins_and_is_removed_on_shutdown() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("socket");
     let config = format!("unix_socket: {path:?}\nauthorization {{ token: secret }}");

@@ -41,7 +41,7 @@ fn messages(wire: &mut Wire, stream: &str) -> Value {
 }
 
 #[test]
-fn import_of_a_deliver_subject_is_no_interest_until_somebody_listens() {
+fn an_import_of_a_deliver_subject_is_not_interest_until_it_has_a_subscriber() {
     let store = tempfile::tempdir().expect("a directory");
     let accounts = tenants(json!({
         "depot": {"jetstream": true, "exports": [{"stream": "outbox"}]},

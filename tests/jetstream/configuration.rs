@@ -29,7 +29,7 @@ fn limits_not_given_are_taken_from_the_machine() {
 }
 
 #[test]
-fn domain_alone_does_not_switch_it_on() {
+fn a_domain_alone_does_not_enable_jetstream() {
     let server = Server::start("jetstream { domain: HUB, enabled: false }");
     let mut wire = client(&server, "");
     assert!(wire.info["jetstream"].is_null());
@@ -85,7 +85,7 @@ fn a_key_in_a_trusted_platform_module_is_refused() {
 }
 
 #[test]
-fn account_without_room_on_the_disk_has_none() {
+fn an_account_with_a_zero_disk_limit_cannot_use_file_storage() {
     let store = tempfile::tempdir().expect("a directory");
     let limits = "mem: 1024, disk: 0, streams: 1, consumers: 2";
     let server = start(
@@ -165,7 +165,7 @@ fn accounts_stored_beside_the_jetstream_directory_are_moved_into_it() {
 }
 
 #[test]
-fn sync_interval_is_the_server_s() {
+fn jsz_shows_the_configured_sync_interval() {
     for (option, interval, always) in [
         // Regression check: the interval was shown as two minutes, although nothing is acknowledged
         // before it is synced.
@@ -184,7 +184,7 @@ fn sync_interval_is_the_server_s() {
 }
 
 #[test]
-fn system_account_cannot_have_it() {
+fn the_system_account_cannot_enable_jetstream() {
     let store = tempfile::tempdir().expect("a directory");
     let config = format!(
         "listen: \"127.0.0.1:-1\"\njetstream {{ store_dir: \"{}\" }}\n\

@@ -38,7 +38,7 @@ fn push_consumers_go_on_after_a_restart() {
 
 #[test]
 #[ignore = "long"]
-fn listener_that_leaves_among_many_messages_holds_nobody_up() {
+fn a_subscriber_that_leaves_during_heavy_delivery_blocks_nobody() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path(), "", "");
     let mut wire = client(&server, "");
@@ -57,7 +57,7 @@ fn listener_that_leaves_among_many_messages_holds_nobody_up() {
 }
 
 #[test]
-fn requests_that_wait_are_told_that_the_server_stops() {
+fn waiting_pull_requests_are_notified_of_shutdown() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path(), "", "");
     let mut wire = client(&server, "");

@@ -49,7 +49,7 @@ fn a_terminated_message_moves_from_a_work_queue_to_the_dead_letter_stream() {
 
 #[test]
 #[ignore = "long"]
-fn a_dead_letter_waits_over_a_kill_for_its_stream() {
+fn a_dead_letter_that_waits_for_its_stream_survives_a_kill() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path(), "", "");
     let mut wire = client(&server, "");
@@ -79,7 +79,7 @@ fn a_dead_letter_waits_over_a_kill_for_its_stream() {
 }
 
 #[test]
-fn subjects_stay_in_order_over_a_kill() {
+fn per_subject_order_survives_a_kill() {
     let store = tempfile::tempdir().expect("a directory");
     let mut server = start(store.path(), "", "");
     let mut wire = client(&server, "");

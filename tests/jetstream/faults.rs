@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use support::Server;
 
 #[test]
-fn a_stream_that_cannot_be_written_stops_alone_and_health_tells() {
+fn an_unwritable_stream_stops_alone_and_fails_the_health_check() {
     let store = tempfile::tempdir().expect("a directory");
     let settings = config(store.path(), "", "");
     let mut server = Server::start_with_file_size(256 * 1024, &settings);

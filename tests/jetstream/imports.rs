@@ -72,7 +72,7 @@ fn batches_are_published_fast_through_an_import() {
 }
 
 #[test]
-fn account_takes_part_in_a_stream_of_another_one() {
+fn an_account_publishes_to_and_consumes_another_accounts_stream_through_imports() {
     let store = tempfile::tempdir().expect("a directory");
     let accounts = tenants(json!({
         "depot": {"jetstream": true, "exports": [
@@ -114,7 +114,7 @@ fn account_takes_part_in_a_stream_of_another_one() {
 }
 
 #[test]
-fn requests_through_imports_are_served_and_end_with_the_interest_of_who_asked() {
+fn requests_through_imports_are_served_and_end_with_the_requesters_interest() {
     let store = tempfile::tempdir().expect("a directory");
     let next = "$JS.API.CONSUMER.MSG.NEXT.jobs.*";
     let exports = json!([{"service": next, "response": "stream"}]);
@@ -251,7 +251,7 @@ fn advisories_of_an_account_are_collected_in_another_one() {
 /// Regression test: both servers answered, and the "JetStream not enabled" error often arrived
 /// first.
 #[test]
-fn account_that_imports_the_api_has_one_answer() {
+fn an_account_that_imports_the_api_gets_exactly_one_response() {
     let store = tempfile::tempdir().expect("a directory");
     let accounts = |imported: &str| {
         tenants(json!({

@@ -7,7 +7,7 @@ use support::wait_until;
 /// Regression test: a consumer on a memory stream with a NUL in its name made every later
 /// checkpoint fail.
 #[test]
-fn names_that_no_file_can_have_do_not_reach_the_disk() {
+fn names_that_are_invalid_as_file_names_do_not_reach_the_disk() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path(), "", "");
     let mut wire = client(&server, "");
@@ -78,7 +78,7 @@ fn a_stream_whose_files_are_deleted_refuses_publishes_and_fails_liveness() {
 
 #[test]
 #[ignore = "long"]
-fn what_is_behind_a_link_is_served_and_fails_readiness_while_the_target_is_missing() {
+fn symlinked_data_is_served_and_readiness_fails_while_the_target_is_missing() {
     for linked in std::path::Path::new("jetstream/$G/streams/S/obs/c").ancestors().take(5) {
         let store = tempfile::tempdir().expect("a directory");
         let at = |name: &str| store.path().join(name);
@@ -124,7 +124,7 @@ fn the_store_directory_has_only_accounts_and_the_scratch_directory() {
 }
 
 #[test]
-fn a_stream_syncs_less_often_than_the_operator_has_chosen_only_if_that_is_allowed() {
+fn a_stream_may_relax_the_sync_interval_only_if_the_operator_allows_it() {
     for (options, wanted, expected) in [
         ("", "1h", "1h0m0s"),
         ("sync_interval: always", "1h", "always"),

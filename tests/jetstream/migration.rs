@@ -70,7 +70,7 @@ fn a_store_in_use_is_read_and_left_as_it_is() {
 }
 
 #[test]
-fn only_an_interval_above_zero_is_said_to_acknowledge_early() {
+fn only_a_positive_sync_interval_is_reported_as_acknowledging_early() {
     let store = tempfile::tempdir().expect("a directory");
     let cluster = "server_name: a\ncluster { name: C, port: -1, routes: [\"nats://127.0.0.1:1\"] }";
     for (interval, is_early) in [("\"2m\"", true), ("\"0s\"", false), ("always", false)] {
@@ -137,7 +137,7 @@ fn streams_that_would_not_be_served_are_problems() {
 }
 
 #[test]
-fn settings_are_named_with_their_places() {
+fn settings_are_reported_with_their_positions() {
     let authority = Authority::new();
     let expired = authority.issue(|params| params.not_after = rcgen::date_time_ymd(2020, 1, 1));
     let (cert, key) = authority.write("old", &expired);
@@ -178,7 +178,7 @@ fn ocsp_stapling_on_routes_is_a_problem_beside_go_servers() {
 }
 
 #[test]
-fn what_a_start_refuses_fails_this_check_too() {
+fn a_configuration_that_startup_refuses_fails_this_check_too() {
     let (code, lines) = checked("max_payload: 9000\nmax_pending: 8000");
     assert_eq!(code, Some(1));
     assert!(line(&lines, "", "cannot be higher than max_pending").is_some(), "{lines:#?}");
@@ -294,7 +294,7 @@ fn certificates_are_verified_against_the_names_of_routes_and_gateways() {
 }
 
 #[test]
-fn permissions_that_mean_less_here_are_reported() {
+fn permissions_that_allow_less_than_on_a_go_server_are_reported() {
     let users = r#"authorization { users: [
         { user: narrow, password: p, permissions: { subscribe: ["a.*", "$MQTT.>"] } }
         { user: wide, password: p, permissions: { subscribe: ["a.*", ">"], publish: { deny: "$KV.>" } } }

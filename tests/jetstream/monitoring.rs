@@ -30,7 +30,7 @@ fn monitoring_shows_streams_and_what_they_hold() {
 }
 
 #[test]
-fn health_tells_of_what_is_missing_and_of_what_was_not_recovered() {
+fn healthz_reports_missing_and_unrecovered_assets() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path(), "", "");
     let mut wire = client(&server, "");
@@ -55,7 +55,7 @@ fn health_tells_of_what_is_missing_and_of_what_was_not_recovered() {
 }
 
 #[test]
-fn entries_of_the_file_system_and_parents_of_accounts_are_no_unknown_accounts() {
+fn file_system_entries_and_parents_of_accounts_are_not_unknown_accounts() {
     let store = tempfile::tempdir().expect("a directory");
     for dir in ["lost+found", ".snapshot", "team/a/streams"] {
         std::fs::create_dir_all(store.path().join("jetstream").join(dir)).expect("a directory");
@@ -66,7 +66,7 @@ fn entries_of_the_file_system_and_parents_of_accounts_are_no_unknown_accounts() 
 
 /// Regression test: the page showed the top receivers since startup, and no consumers at all.
 #[test]
-fn the_status_page_is_told_which_consumer_is_behind_and_who_publishes() {
+fn the_status_page_shows_lagging_consumers_and_active_publishers() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path(), "", "");
     let mut wire = client(&server, "\"name\":\"publisher\"");

@@ -24,7 +24,7 @@ fn jetstream_stops_and_starts_with_the_configuration() {
 }
 
 #[test]
-fn accounts_get_lose_and_change_what_they_may_use() {
+fn a_reload_can_enable_disable_and_change_jetstream_for_accounts() {
     let store = tempfile::tempdir().expect("a directory");
     let accounts = |a: &str, b: &str, c: &str| {
         let account = |name: &str, jetstream: &str| {
@@ -63,7 +63,7 @@ fn accounts_get_lose_and_change_what_they_may_use() {
 }
 
 #[test]
-fn account_that_comes_again_has_its_streams_again() {
+fn a_re_added_account_gets_its_streams_back() {
     let store = tempfile::tempdir().expect("a directory");
     let accounts = |names: &[&str]| {
         let account = |name: &&str| {
@@ -236,7 +236,7 @@ fn jetstream_comes_back_with_the_settings_it_had() {
 }
 
 #[test]
-fn a_server_may_end_while_accounts_get_jetstream() {
+fn shutdown_is_safe_while_accounts_are_being_enabled() {
     let store = tempfile::tempdir().expect("a directory");
     let accounts = |jetstream: &str| {
         let a = format!("A {{ users: [ {{user: a, password: x}} ] {jetstream} }}");

@@ -37,7 +37,7 @@ fn pipelined_publishes_and_requests_for_one_stream_keep_their_order() {
 }
 
 #[test]
-fn of_streams_that_are_created_together_on_one_subject_one_succeeds() {
+fn only_one_of_several_concurrent_streams_on_one_subject_is_created() {
     let store = tempfile::tempdir().unwrap();
     let server = start(store.path(), "shards: 5", "");
     let mut wire = client(&server, "");
@@ -83,7 +83,7 @@ fn lists_and_monitoring_show_all_shards_also_after_their_number_has_changed() {
 
 /// The client may have no permission to send the request that its reply subject names.
 #[test]
-fn an_answer_of_the_api_is_no_request_to_another_shard() {
+fn an_api_response_is_not_treated_as_a_request_by_another_shard() {
     let store = tempfile::tempdir().unwrap();
     let server = start(store.path(), "shards: 5\n strict: false", "");
     let mut wire = client(&server, "");

@@ -40,7 +40,7 @@ fn messages(wire: &mut Wire, stream: &str) -> u64 {
 }
 
 #[test]
-fn a_traced_message_is_stored_and_one_that_is_only_traced_is_not() {
+fn a_traced_message_is_stored_but_a_trace_only_message_is_not() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path(), "", "server_name: S1");
     let mut wire = client(&server, "");
@@ -56,7 +56,7 @@ fn a_traced_message_is_stored_and_one_that_is_only_traced_is_not() {
 }
 
 #[test]
-fn what_keeps_a_message_from_being_stored_is_told() {
+fn the_trace_reports_why_a_message_was_not_stored() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path(), "", "");
     let mut wire = client(&server, "");
@@ -91,7 +91,7 @@ fn what_keeps_a_message_from_being_stored_is_told() {
 }
 
 #[test]
-fn the_limits_of_the_server_are_told() {
+fn the_trace_reports_exceeded_server_limits() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path(), "max_memory_store: 270, max_file_store: 1GB", "");
     let mut wire = client(&server, "");
@@ -104,7 +104,7 @@ fn the_limits_of_the_server_are_told() {
 }
 
 #[test]
-fn a_message_nobody_wants_is_told_to_be_one() {
+fn the_trace_reports_a_message_without_interest() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path(), "", "");
     let mut wire = client(&server, "");
@@ -116,7 +116,7 @@ fn a_message_nobody_wants_is_told_to_be_one() {
 }
 
 #[test]
-fn what_is_stored_of_a_traced_message_starts_no_trace_of_its_own() {
+fn the_stored_copy_of_a_traced_message_starts_no_new_trace() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path(), "", "");
     let mut wire = client(&server, "");
@@ -134,7 +134,7 @@ fn what_is_stored_of_a_traced_message_starts_no_trace_of_its_own() {
 }
 
 #[test]
-fn streams_and_subscribers_are_told_in_one_trace() {
+fn one_trace_covers_streams_and_subscribers() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path(), "", "mappings { in: foo }");
     let mut wire = client(&server, "");
@@ -154,7 +154,7 @@ fn streams_and_subscribers_are_told_in_one_trace() {
 }
 
 #[test]
-fn a_message_that_is_only_traced_is_delivered_and_answered_by_nobody() {
+fn a_trace_only_message_is_neither_delivered_nor_answered() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path(), "", "");
     let mut wire = client(&server, "");

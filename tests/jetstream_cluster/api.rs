@@ -238,7 +238,7 @@ fn streams_are_placed_by_tags_zones_room_and_load() {
 
 #[test]
 #[ignore = "long"]
-fn leaders_step_down_to_the_preferred_server_and_tell_of_it() {
+fn leaders_step_down_to_the_preferred_server_and_publish_advisories() {
     let mut cluster = Cluster::plan(Layout::of(3));
     cluster
         .nodes

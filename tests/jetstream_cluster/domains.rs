@@ -114,7 +114,7 @@ fn a_stream_that_finds_no_room_in_its_clients_cluster_goes_to_another() {
 
 #[test]
 #[ignore = "long"]
-fn the_later_of_two_servers_with_one_name_gives_its_jetstream_up() {
+fn the_later_of_two_servers_with_one_name_disables_jetstream() {
     let mut cluster = Cluster::start_with(Layout { sizes: vec![2, 2], ..Layout::of(0) });
     cluster.client(0).create_stream(in_cluster("S", 2, "C0"));
     let twin = cluster.add("C1");

@@ -150,7 +150,7 @@ fn a_rolling_restart_under_load_loses_no_message_and_no_acknowledgement() {
 
 #[test]
 #[ignore = "long"]
-fn a_server_with_an_empty_disk_fills_from_the_others() {
+fn a_server_with_an_empty_disk_is_rebuilt_from_the_others() {
     let mut cluster = with_stream();
     let acknowledged = under_load(&mut cluster, 2, 0, Cluster::wipe);
     assert_all_replicas_have(&cluster, &acknowledged);

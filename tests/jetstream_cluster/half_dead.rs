@@ -17,7 +17,7 @@ fn a_server_without_a_route_to_the_leader_reaches_its_successor() {
 /// Regression test: the dead connections got their share of gets and queue messages for 90 s.
 #[test]
 #[ignore = "long"]
-fn the_routes_of_a_vanished_server_end_while_its_namesake_runs_elsewhere() {
+fn routes_to_a_vanished_server_close_while_a_server_of_the_same_name_runs() {
     let mut cluster = Cluster::start(2);
     // The pool, and the route of the system account.
     let routes = 4;
@@ -35,7 +35,7 @@ fn the_routes_of_a_vanished_server_end_while_its_namesake_runs_elsewhere() {
 /// becomes suspect.
 #[test]
 #[ignore = "long"]
-fn leaders_leave_a_suspect_route() {
+fn leaders_behind_a_suspect_route_step_down() {
     let cluster = Cluster::start_proxied(3);
     let mut client = cluster.client(2);
     client.create_stream(json!({ "name": "S", "num_replicas": 3 }));

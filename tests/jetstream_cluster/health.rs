@@ -35,7 +35,7 @@ fn request(cluster: &Cluster, n: usize, options: &Value) -> Value {
 
 #[test]
 #[ignore = "long"]
-fn parameters_choose_among_what_is_assigned_to_the_server() {
+fn healthz_parameters_select_among_the_servers_assigned_assets() {
     let cluster = Cluster::start(3);
     let mut client = cluster.client(0);
     client.create_stream(json!({ "name": "R3", "num_replicas": 3 }));
@@ -112,7 +112,7 @@ fn parameters_choose_among_what_is_assigned_to_the_server() {
 /// Each server is restarted as soon as the one before reports that it is ready.
 #[test]
 #[ignore = "long"]
-fn a_restarted_server_is_ready_only_with_all_that_it_missed() {
+fn a_restarted_server_is_ready_only_after_catching_up() {
     let mut cluster = Cluster::start(3);
     let mut client = cluster.client(0);
     client.create_stream(json!({ "name": "S", "subjects": ["s"], "num_replicas": 3 }));

@@ -304,7 +304,7 @@ fn routes_survive_mqtt_filters_and_acknowledgements_by_the_server() {
 
 #[test]
 #[ignore = "long"]
-fn the_largest_message_is_sourced_over_a_leafnode_that_no_larger_one_closes() {
+fn the_largest_message_is_sourced_over_a_leafnode_and_larger_ones_do_not_close_it() {
     let (hub, port) = crate::domains::hub("domain: hub");
     let mut edge = leaves(1, "domain: edge", remotes(&port, &[("a", "A")], ""));
     edge.nodes[0].is_clustered = false;

@@ -258,7 +258,7 @@ fn from(domain: &str, stream: &str, filter: &str) -> Value {
 
 #[test]
 #[ignore = "long"]
-fn copies_in_both_directions_resume_after_the_connection_was_down() {
+fn mirrors_and_sources_in_both_directions_resume_after_an_outage() {
     let port = Port::reserve();
     let link = Proxy::to(port.address);
     let hub = single_leaf("H", Some("domain: hub"), ACCOUNTS, listening(&port));

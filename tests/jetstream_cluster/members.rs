@@ -111,7 +111,7 @@ fn two_emptied_servers_that_start_first_are_refilled_by_the_third() {
 /// was logged.
 #[test]
 #[ignore = "long"]
-fn the_log_tells_of_servers_that_come_and_go_and_of_streams_that_start_empty() {
+fn the_log_reports_joining_and_leaving_servers_and_streams_that_start_empty() {
     let mut cluster = named_servers();
     let mut client = cluster.client(0);
     client.create_stream(stream("SHARED", 3));
@@ -347,7 +347,7 @@ fn a_server_without_a_meta_quorum_serves_its_own_streams() {
 /// rebalanced afterwards.
 #[test]
 #[ignore = "long"]
-fn a_rolling_restart_hands_leaders_over_and_they_spread_again() {
+fn a_rolling_restart_transfers_leaders_and_rebalances_them() {
     let mut cluster = Cluster::start_with(Layout {
         extra: "lame_duck_duration: 120s\nlame_duck_grace_period: 90s".to_owned(),
         ..Layout::of(3)

@@ -86,7 +86,7 @@ fn a_session_moves_between_servers_and_survives_the_loss_of_one() {
 /// closed waited for the ack wait, and filled the window meanwhile.
 #[test]
 #[ignore = "long"]
-fn a_device_that_reconnects_after_each_message_waits_for_none() {
+fn a_device_that_reconnects_after_each_message_never_waits_for_a_redelivery() {
     let cluster = start(3, "ack_wait: 1h, max_ack_pending: 1");
     let mut publisher = connect(&cluster, 1, &Hello::clean("publisher"));
     for n in 0..3 {
@@ -107,7 +107,7 @@ fn a_device_that_reconnects_after_each_message_waits_for_none() {
 
 #[test]
 #[ignore = "long"]
-fn what_is_retained_is_the_same_on_every_server_and_after_restarts() {
+fn retained_messages_are_the_same_on_every_server_and_after_restarts() {
     let mut cluster = start(3, "");
     let mut devices: Vec<Device> =
         (0..3).map(|n| connect(&cluster, n, &Hello::clean(&format!("d{n}")))).collect();

@@ -249,7 +249,7 @@ fn a_removed_peer_is_replaced_and_the_consumers_follow() {
 
 #[test]
 #[ignore = "long"]
-fn a_stream_without_a_quorum_goes_on_when_its_dead_peers_are_removed() {
+fn a_stream_without_a_quorum_recovers_when_its_dead_peers_are_removed() {
     let mut cluster = Cluster::start(5);
     filled(&cluster, config(3));
     let peers = cluster.settled_peers("S", 3);

@@ -104,7 +104,7 @@ fn servers_behind_a_gateway_are_asked_too_and_a_missing_gateway_is_shown() {
 
 /// The port has no login, so the number of requests to it must not decide the work of the cluster.
 #[test]
-fn many_requests_share_one_gathering() {
+fn many_requests_share_one_snapshot() {
     let cluster = Cluster::start(3);
     let id = cluster[1].monitor("/varz")["server_id"].as_str().expect("an id").to_owned();
     let subject = format!("$SYS.REQ.SERVER.{id}.VARZ");

@@ -198,7 +198,7 @@ fn messages_beyond_their_age_are_still_read() {
 }
 
 #[test]
-fn what_could_do_harm_or_mislead_is_refused() {
+fn harmful_or_misleading_commands_are_refused() {
     let mut server = start_single("key: secret");
     fill(&mut server.client(0), 1);
     let store = Store::of(&server, 0);
@@ -222,7 +222,7 @@ fn what_could_do_harm_or_mislead_is_refused() {
 
 #[test]
 #[ignore = "long"]
-fn damage_is_named_by_sequence_and_the_rest_is_saved() {
+fn corruption_is_reported_by_sequence_and_the_rest_is_exported() {
     let mut server = start_single("");
     let mut client = server.client(0);
     // A stream this small has blocks of 32,000 bytes, which hold three messages each.

@@ -14,7 +14,7 @@ const NO_MESSAGE_FOUND: u64 = 10037;
 
 #[test]
 #[ignore = "long"]
-fn a_store_that_version_0_1_has_closed_goes_on() {
+fn a_store_closed_by_version_0_1_is_usable() {
     goes_on(unpack("0.1/stopped", Layout::of(1)));
 }
 
@@ -35,20 +35,20 @@ fn the_recorded_power_loss_costs_messages_without_the_journal() {
 
 #[test]
 #[ignore = "long"]
-fn an_encrypted_store_of_version_0_1_goes_on_after_a_power_loss() {
+fn an_encrypted_store_of_version_0_1_recovers_after_a_power_loss() {
     let layout = Layout { jetstream: "key: secret".to_owned(), ..Layout::of(1) };
     goes_on(unpack("0.1/encrypted", layout));
 }
 
 #[test]
 #[ignore = "long"]
-fn a_killed_cluster_of_version_0_1_goes_on() {
+fn a_killed_cluster_of_version_0_1_recovers() {
     goes_on(unpack("0.1/cluster", Layout::of(3)));
 }
 
 #[test]
 #[ignore = "long"]
-fn a_store_that_version_0_2_has_closed_goes_on() {
+fn a_store_closed_by_version_0_2_is_usable() {
     goes_on(unpack("0.2/stopped", Layout::of(1)));
 }
 
@@ -60,20 +60,20 @@ fn the_journal_of_version_0_2_restores_what_a_power_loss_took() {
 
 #[test]
 #[ignore = "long"]
-fn an_encrypted_store_of_version_0_2_goes_on_after_a_power_loss() {
+fn an_encrypted_store_of_version_0_2_recovers_after_a_power_loss() {
     let layout = Layout { jetstream: "key: secret".to_owned(), ..Layout::of(1) };
     goes_on(unpack("0.2/encrypted", layout));
 }
 
 #[test]
 #[ignore = "long"]
-fn a_killed_cluster_of_version_0_2_goes_on() {
+fn a_killed_cluster_of_version_0_2_recovers() {
     goes_on(unpack("0.2/cluster", Layout::of(3)));
 }
 
 #[test]
 #[ignore = "long"]
-fn a_store_that_version_0_3_has_closed_goes_on() {
+fn a_store_closed_by_version_0_3_is_usable() {
     goes_on(unpack("0.3/stopped", Layout::of(1)));
 }
 
@@ -85,14 +85,14 @@ fn the_journal_of_version_0_3_restores_what_a_power_loss_took() {
 
 #[test]
 #[ignore = "long"]
-fn an_encrypted_store_of_version_0_3_goes_on_after_a_power_loss() {
+fn an_encrypted_store_of_version_0_3_recovers_after_a_power_loss() {
     let layout = Layout { jetstream: "key: secret".to_owned(), ..Layout::of(1) };
     goes_on(unpack("0.3/encrypted", layout));
 }
 
 #[test]
 #[ignore = "long"]
-fn a_killed_cluster_of_version_0_3_goes_on() {
+fn a_killed_cluster_of_version_0_3_recovers() {
     goes_on(unpack("0.3/cluster", Layout::of(3)));
 }
 

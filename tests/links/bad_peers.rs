@@ -6,7 +6,7 @@ use support::Wire;
 const USER: &str = "authorization { user: r, password: secret }";
 
 #[test]
-fn a_server_without_the_right_password_stays_outside() {
+fn a_server_with_the_wrong_password_is_refused() {
     let first = Member::start(&config(&[], USER, ""));
     let join = |user: &str| {
         let config = config(&[first.routes], USER, "");
@@ -20,7 +20,7 @@ fn a_server_without_the_right_password_stays_outside() {
 }
 
 #[test]
-fn nonsense_closes_the_connection_that_it_came_on_and_no_other() {
+fn invalid_input_closes_only_its_own_connection() {
     let members = cluster(2, "", "");
     let nonsense: [&[u8]; 6] = [
         b"GET / HTTP/1.0\r\n\r\n",

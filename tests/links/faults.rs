@@ -17,7 +17,7 @@ fn over_a_line(options: &str) -> (Member, Member, Proxy) {
 
 #[test]
 #[ignore = "long"]
-fn a_line_cut_in_the_middle_of_a_message_loses_that_one_and_comes_back() {
+fn a_route_cut_in_the_middle_of_a_message_loses_that_message_and_reconnects() {
     let (first, second, line) = over_a_line("pool_size: -1");
     let mut subscriber = first.client("");
     subscriber.send("SUB foo 1\r\n");
@@ -41,7 +41,7 @@ fn a_line_cut_in_the_middle_of_a_message_loses_that_one_and_comes_back() {
 }
 
 #[test]
-fn a_line_that_is_dead_in_one_direction_is_noticed_and_made_anew() {
+fn a_route_that_is_dead_in_one_direction_is_detected_and_reconnected() {
     for way in [0, 1] {
         let (first, second, line) =
             over_a_line("pool_size: -1, ping_interval: \"100ms\", ping_max: 2");
@@ -55,7 +55,7 @@ fn a_line_that_is_dead_in_one_direction_is_noticed_and_made_anew() {
 }
 
 #[test]
-fn interest_is_the_same_after_a_line_was_cut_while_it_changed() {
+fn interest_converges_after_a_route_was_cut_while_it_changed() {
     let (first, second, line) = over_a_line("");
     let mut client = first.client("");
     for round in 0..5 {
@@ -119,7 +119,7 @@ fn a_peer_that_floods_with_interest_holds_up_nobody() {
 }
 
 #[test]
-fn who_announces_itself_as_this_server_is_not_let_in() {
+fn a_peer_that_claims_to_be_this_server_is_refused() {
     let members = cluster(2, "", "server_name: \"\"");
     let id = members[0].monitor("/varz")["server_id"].as_str().expect("an id").to_owned();
     for (id, name, log) in [
@@ -138,7 +138,7 @@ fn who_announces_itself_as_this_server_is_not_let_in() {
 
 /// The peer never answers the first INFO, or the CONNECT.
 #[test]
-fn every_phase_of_a_handshake_has_an_end() {
+fn every_phase_of_a_handshake_has_a_timeout() {
     let server = Server::start(
         "gateway { name: A, listen: \"127.0.0.1:-1\", authorization { user: g, password: p, timeout: 0.1 } }\n\
          cluster { name: A, listen: \"127.0.0.1:-1\", authorization { user: r, password: p, timeout: 0.1 } }",

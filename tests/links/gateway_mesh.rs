@@ -25,7 +25,7 @@ fn all_servers_of_a_cluster_connect_and_their_addresses_stay_current() {
 
 /// Only the advertised address is announced.
 #[test]
-fn gateways_are_dialed_where_they_say_that_they_are() {
+fn gateways_are_dialed_at_their_advertised_address() {
     run(r#"start C gateway=C {no_header_support: true}
         start B cluster=B gateway=B
         start A gateway=A:B{advertise: "<C.gateway>"}
@@ -130,7 +130,7 @@ fn messages_reach_every_server_of_the_other_cluster_and_groups_stay_local() {
 }
 
 #[test]
-fn answers_find_the_server_that_asked_and_clients_never_see_the_prefix() {
+fn replies_reach_the_requesting_server_and_clients_never_see_the_prefix() {
     run(r#"let accounts accounts=SYS,X
         start A1 cluster=A gateway=A %accounts
         start B gateway=B:A1 %accounts

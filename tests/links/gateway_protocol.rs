@@ -10,7 +10,7 @@ fn start(remotes: &str, others: &str) -> Server {
 }
 
 #[test]
-fn a_cluster_that_has_connected_hears_of_interest_and_sends_messages() {
+fn an_inbound_gateway_receives_interest_and_sends_messages() {
     let server = start("", "");
     let mut a = Actor::client(&server, "");
     let mut g = Actor::gateway(listening(&server, "gateways"), "B");
@@ -63,7 +63,7 @@ fn connected(info: &str) -> (Server, Actor) {
 }
 
 #[test]
-fn a_cluster_that_was_connected_to_tells_what_it_wants() {
+fn the_peer_of_an_outbound_gateway_announces_its_interest() {
     let (server, mut g) = connected(",\"headers\":true,\"gateway_nrp\":true,\"gateway_iom\":true");
     let mut a = Actor::client(&server, "");
     let script = "a> PUB foo 2|ok
@@ -105,7 +105,7 @@ fn headers_are_left_out_for_a_cluster_without_them() {
 }
 
 #[test]
-fn what_makes_no_sense_ends_the_connection() {
+fn invalid_commands_close_the_connection() {
     let server = start("", "");
     server.allow_fault("NONSENSE");
     let at = listening(&server, "gateways");
@@ -141,7 +141,7 @@ fn what_makes_no_sense_ends_the_connection() {
 }
 
 #[test]
-fn the_wrong_server_at_the_other_end_is_told_so() {
+fn an_unexpected_server_at_the_other_end_gets_an_error() {
     for (info, error) in [
         ("\"server_id\":\"X\"", "Attempt to connect to gateway \"B\" using wrong port"),
         (

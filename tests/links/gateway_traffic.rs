@@ -64,7 +64,7 @@ fn an_old_cluster_with_a_queue_group_cannot_refuse_its_account() {
 
 #[test]
 #[ignore = "long"]
-fn a_queue_group_is_served_at_home_or_in_the_nearest_cluster() {
+fn a_queue_group_is_served_locally_or_in_the_nearest_cluster() {
     run(r#"start B gateway=B
         line P C.gateway
         start A gateway=A:B {ping_interval: "100ms", ping_max: 300}
@@ -195,7 +195,7 @@ fn a_reply_reaches_its_subscribers_in_both_clusters_over_any_kind_of_route() {
 }
 
 #[test]
-fn the_reply_of_an_imported_service_crosses_only_the_route_to_who_asked() {
+fn the_reply_of_an_imported_service_crosses_only_the_route_to_the_requester() {
     run("let exporter account=X{exports: [{ service: svc }]} nosys
         let words gateway=A:B %exporter \
             account=Y{imports: [{ service: { account: X, subject: svc }, to: ask }]}

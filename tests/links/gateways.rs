@@ -94,7 +94,7 @@ fn messages_cross_to_the_other_cluster_once_and_back() {
 
 /// The request overtakes the interest in its reply.
 #[test]
-fn an_answer_finds_whoever_has_just_begun_to_wait() {
+fn a_reply_reaches_a_requester_that_has_only_just_subscribed() {
     let a = gate("A", &[], &[], "");
     let b = gate("B", &[("A", a.gateway)], &[], "");
     wait_for_gateways(&a, &["B"]);

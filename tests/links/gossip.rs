@@ -47,7 +47,7 @@ fn routes_are_told_of_a_new_server_and_where_it_is() {
 
 #[test]
 #[ignore = "long"]
-fn certificates_with_names_are_enough_for_servers_that_are_told_of_by_address() {
+fn certificates_with_host_names_suffice_for_servers_discovered_by_address() {
     let authority = Authority::new();
     let pair = authority.issue(|params| {
         params.distinguished_name.push(DnType::CommonName, "localhost");
@@ -70,7 +70,7 @@ fn certificates_with_names_are_enough_for_servers_that_are_told_of_by_address() 
 
 #[test]
 #[ignore = "long"]
-fn whoever_wants_no_checks_of_certificates_is_warned() {
+fn disabling_certificate_verification_logs_a_warning() {
     let authority = Authority::new();
     let (cert, key) = authority.write("node", &authority.client("nobody"));
     let tls = format!(
@@ -99,7 +99,7 @@ fn whoever_wants_no_checks_of_certificates_is_warned() {
 /// Older versions use one route for all accounts. A server without pools plays such a version here.
 #[test]
 #[ignore = "long"]
-fn a_server_without_pools_is_one_of_the_cluster() {
+fn a_server_without_route_pools_can_join_the_cluster() {
     let accounts = "accounts { A { users: [{ user: a, password: a }] } }\nno_auth_user: a";
     let pooled = "pool_size: 2, accounts: [A]";
     for old in 0..3 {
@@ -183,7 +183,7 @@ fn clusters_tell_each_other_where_all_their_gateways_are() {
 }
 
 #[test]
-fn leafnodes_are_told_of_all_servers_that_take_them() {
+fn leafnodes_are_told_of_all_servers_that_accept_leafnodes() {
     let block = "leafnodes { listen: \"127.0.0.1:-1\" }";
     let first = Member::start(&config(&[], "", block));
     let at = listening(&first, "leafnode");
@@ -204,7 +204,7 @@ fn leafnodes_are_told_of_all_servers_that_take_them() {
 }
 
 #[test]
-fn a_gateway_that_was_heard_of_is_connected_again() {
+fn a_discovered_gateway_is_reconnected() {
     let gateway = |name: &str, remotes: &str, listen: &str| {
         Server::start(&format!(
             "http: \"127.0.0.1:-1\"\ngateway {{ name: {name}, listen: \"{listen}\", connect_retries: 100, gateways: [{remotes}] }}"

@@ -214,7 +214,7 @@ fn a_hub_checks_what_a_leafnode_publishes_on_the_wire() {
 }
 
 #[test]
-fn spokes_drop_what_is_denied_and_hubs_close() {
+fn spokes_drop_denied_messages_and_hubs_close_the_connection() {
     run(r#"listen P
         let first {"server_id":"H","client_id":1,"info_on_connect":true,"leafnode_urls":["<P.leaf>"]}
         start L remote=P{deny_imports: in.no}
@@ -282,7 +282,7 @@ fn the_prefix_of_routed_replies_does_not_hide_a_subject_from_permissions() {
 }
 
 #[test]
-fn the_payload_limit_of_the_account_holds_for_its_leafnodes() {
+fn the_payload_limit_of_the_account_applies_to_its_leafnodes() {
     for_each(
         &["LMSG foo 17", "HMSG foo 4 17"],
         r#"start H hub account=X{limits { max_payload: 16 }}
@@ -359,7 +359,7 @@ fn a_forged_delivery_is_kept_from_wildcard_subscribers_of_other_servers() {
 /// Regression test: the JetStream API and the system account treated the subject shown by a
 /// delivery as the request's subject, so any leafnode could query other accounts.
 #[test]
-fn services_of_the_server_do_not_take_deliveries_for_requests() {
+fn internal_services_do_not_mistake_deliveries_for_requests() {
     run(r#"start H hub jetstream account=X{jetstream: enabled} accounts=Y,SYS
         ours H
         client a H/x

@@ -11,7 +11,7 @@ use support::{Server, Wire};
 
 #[test]
 #[ignore = "long"]
-fn tls_comes_first_where_both_sides_say_so() {
+fn the_tls_handshake_comes_first_if_both_sides_configure_it() {
     let authority = Authority::new();
     let (cert, key) = authority.write("hub", &authority.server("localhost"));
     let tls = |first: &str| {
@@ -97,7 +97,7 @@ fn certificates_name_the_users_of_leafnodes() {
 
 #[test]
 #[ignore = "long"]
-fn renewed_certificates_hold_for_the_next_leafnode() {
+fn renewed_certificates_apply_to_the_next_leafnode_connection() {
     let (old, new) = (Authority::new(), Authority::new());
     let (cert, key) = old.write("hub", &old.server("localhost"));
     let config = format!(
@@ -121,7 +121,7 @@ fn renewed_certificates_hold_for_the_next_leafnode() {
 }
 
 #[test]
-fn answers_are_allowed_where_the_user_may_answer() {
+fn replies_are_allowed_if_the_user_has_response_permissions() {
     let users = "accounts { A { users: [{ user: a, password: p }, { user: edge, password: p, permissions: {\n\
                  publish: { deny: \">\" }, subscribe: \"svc\", allow_responses: { max: 1, expires: \"1m\" } } }] } }\nno_auth_user: a";
     let (hub, at) = hub("", users);

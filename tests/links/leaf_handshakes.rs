@@ -65,7 +65,7 @@ fn a_cluster_name_with_a_space_is_refused_at_any_time() {
 }
 
 #[test]
-fn the_origin_of_unnamed_leafnodes_is_no_cluster_name() {
+fn the_origin_of_unnamed_leafnodes_is_not_a_cluster_name() {
     run(r#"fail A cluster=_ => cluster name is reserved
         fail A gateway=_ => cluster name is reserved
         fail A name=_ remote=H => cluster name is reserved
@@ -125,7 +125,7 @@ fn a_hub_that_does_not_advertise_sends_no_urls() {
 
 #[test]
 #[ignore = "long"]
-fn a_leafnode_notices_every_other_kind_of_port() {
+fn a_leafnode_detects_that_it_has_dialed_another_kind_of_port() {
     for_each(
         &["false | false", "true | false", "false | true"],
         r#"start A B cluster=C:A{no_advertise: %1} gateway=C hub{no_advertise: %2} sys
@@ -245,7 +245,7 @@ fn a_hub_may_leave_the_certificate_to_its_leafnodes() {
 }
 
 #[test]
-fn remotes_that_cannot_work_stop_the_start() {
+fn invalid_remotes_fail_startup() {
     run(r#"fail A accounts=X remote=u@H{account: X} remote=v@I remote=u@H{account: X} \
             => duplicate remote
         let same remote=u@H{account: X, credentials: file}

@@ -249,7 +249,7 @@ fn only_the_connection_that_brings_a_servers_loop_detection_subject_back_is_clos
 /// Only a real loop counts. The subjects of all three servers travel round it in both directions,
 /// so a race decides which of its connections close: at least one, and possibly the oldest.
 #[test]
-fn a_loop_is_refused_and_a_reconnect_is_none() {
+fn a_loop_is_refused_but_a_reconnect_is_not_mistaken_for_one() {
     run(r#"start A hub
         start B hub remote=A
         leafs A=1
@@ -491,7 +491,7 @@ fn leafnodes_are_announced_counted_and_can_be_kicked() {
 }
 
 #[test]
-fn leafnode_options_that_cannot_work_stop_the_start() {
+fn invalid_leafnode_options_fail_startup() {
     let realm = support::realm::Realm::new();
     let mut topology = crate::topology::Topology::default();
     topology.set("operator", format!("{{{}}}", realm.memory(&[])));

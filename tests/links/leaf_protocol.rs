@@ -70,7 +70,7 @@ fn a_leafnode_hears_of_interest_and_gets_messages_once() {
 }
 
 #[test]
-fn the_hub_holds_a_leafnode_to_the_rights_of_its_user() {
+fn the_hub_enforces_the_permissions_of_a_leafnodes_user() {
     const LOGIN: &str = "\"user\":\"edge\",\"pass\":\"p\",\"headers\":true";
     let server = hub("", RIGHTS);
     let at = listening(&server, "leafnode");
@@ -109,7 +109,7 @@ fn the_hub_holds_a_leafnode_to_the_rights_of_its_user() {
 }
 
 #[test]
-fn who_does_not_fit_is_told_why() {
+fn an_unacceptable_leafnode_is_refused_with_the_reason() {
     let server = hub("min_version: 2.8.0", "cluster { name: me, listen: \"127.0.0.1:-1\" }");
     let at = listening(&server, "leafnode");
     for (connect, error) in [
@@ -176,7 +176,7 @@ fn spoke(remote: &str, info: &str) -> (Server, Actor, serde_json::Value) {
 }
 
 #[test]
-fn the_server_says_who_it_is_and_keeps_to_what_the_hub_allows() {
+fn the_server_identifies_itself_and_obeys_the_hubs_permissions() {
     let rights = ",\"export\":{\"allow\":[\"up.>\"]},\"import\":{\"allow\":[\"down.>\"],\"deny\":[\"down.no\"]}";
     let (server, mut l, connect) = spoke("deny_imports: \"down.own\"", rights);
     for (key, value) in [("name", "edge"), ("user", "u"), ("pass", "p"), ("remote_account", "$G")] {
@@ -207,7 +207,7 @@ fn the_server_says_who_it_is_and_keeps_to_what_the_hub_allows() {
 }
 
 #[test]
-fn another_port_than_that_for_leafnodes_is_noticed() {
+fn dialing_a_port_that_is_not_for_leafnodes_is_detected() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let at = listener.local_addr().expect("an address");
     let server = Server::start(&format!("leafnodes {{ remotes: [{{ url: \"nats://{at}\" }}] }}"));
@@ -217,7 +217,7 @@ fn another_port_than_that_for_leafnodes_is_noticed() {
 }
 
 #[test]
-fn a_hub_that_says_nothing_is_left_and_tried_again() {
+fn a_silent_hub_is_disconnected_and_redialed() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let at = listener.local_addr().expect("an address");
     let server = Server::start(&format!(
@@ -230,7 +230,7 @@ fn a_hub_that_says_nothing_is_left_and_tried_again() {
 
 /// After a loop, a duplicate cluster name or an old version, the next attempt is delayed.
 #[test]
-fn errors_that_will_not_go_away_are_waited_for() {
+fn persistent_errors_delay_the_reconnect() {
     for (error, seconds) in [
         ("Loop detected for leafnode account=\"$G\"", 30),
         ("remote leafnode has same cluster name", 30),

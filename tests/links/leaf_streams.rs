@@ -4,7 +4,7 @@ use crate::topology::{Topology, run};
 
 #[test]
 #[ignore = "long"]
-fn copies_of_a_stream_at_the_edge_go_on_when_it_is_back() {
+fn copies_of_an_edge_stream_resume_when_the_edge_is_back() {
     run(r#"let from {"name":"EDGE","external":{"api":"$JS.edge.API"}}
         start H hub jetstream=hub
         line P H.leaf

@@ -26,7 +26,7 @@ fn shares(publisher: &mut Wire, subject: &str, count: usize, workers: &mut [Wire
 }
 
 #[test]
-fn users_and_keys_of_the_leafnode_port_decide_about_the_account() {
+fn the_leafnode_ports_users_and_nkeys_determine_the_account() {
     let key = nkeys::KeyPair::new_user();
     let seed = key.seed().expect("a seed");
     let users = "authorization { users: [{ user: x, password: p, account: A }, { user: y, password: p, account: B }] }";
@@ -98,7 +98,7 @@ fn one_account_may_have_several_hubs_and_passes_messages_between_them() {
 }
 
 #[test]
-fn the_next_server_takes_over_when_a_hub_goes() {
+fn the_next_server_takes_over_when_a_hub_stops() {
     let members = cluster(2, "", "leafnodes { listen: \"127.0.0.1:-1\" }");
     let at = |member: &Member| -> SocketAddr { listening(member, "leafnode") };
     let first = at(&members[0]);
@@ -220,7 +220,7 @@ fn a_leafnode_that_comes_back_replaces_its_old_connection() {
 }
 
 #[test]
-fn remotes_come_go_and_change_by_a_reload() {
+fn a_reload_adds_removes_and_changes_remotes() {
     let (one, two) = (hub("", "server_name: h1"), hub("", "server_name: h2"));
     let config = |remotes: &[String]| {
         format!(
@@ -257,7 +257,7 @@ fn remotes_come_go_and_change_by_a_reload() {
 }
 
 #[test]
-fn mappings_hold_for_messages_of_leafnodes_and_are_told_when_they_change() {
+fn mappings_apply_to_leafnode_messages_and_changes_are_announced() {
     let mapped = |to: &str| {
         format!("{USERS}\nserver_name: hub")
             .replace("A { users", &format!("A {{ mappings {{ foo: {to} }}, users"))
@@ -304,7 +304,7 @@ fn a_leafnode_can_be_kicked_and_comes_back() {
 }
 
 #[test]
-fn limits_of_an_account_hold_for_its_leafnodes() {
+fn limits_of_an_account_apply_to_its_leafnodes() {
     let realm = support::realm::Realm::new();
     let mut tenant = support::realm::Tenant::new("T");
     tenant.claims.account.limits.leafnodes = 1;

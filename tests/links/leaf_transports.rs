@@ -46,7 +46,7 @@ fn leafnodes_reach_their_hub_over_websocket() {
 }
 
 #[test]
-fn the_path_before_the_last_part_is_free_and_users_log_in() {
+fn the_url_path_may_have_any_prefix_and_users_log_in() {
     let users = "accounts { A { users: [{ user: a, password: p }, \
                  { user: ws, password: p, allowed_connection_types: [LEAFNODE_WS] }] } }\nno_auth_user: a";
     let (hub, port) = hub("no_tls: true", users);
@@ -75,7 +75,7 @@ fn a_hub_may_ask_for_tls_on_its_websocket_port() {
 }
 
 #[test]
-fn what_is_no_websocket_server_is_noticed() {
+fn a_peer_that_is_not_a_websocket_server_is_detected() {
     let server = Server::start("http: \"127.0.0.1:-1\"");
     let line = server.wait_for_log("Starting http monitor on ");
     let at: SocketAddr = line.rsplit(' ').next().expect("an address").parse().expect("an address");

@@ -105,7 +105,7 @@ const ACCOUNTS: &str = "accounts {\n\
     B { users: [{ user: b, password: b }] } }";
 
 #[test]
-fn the_user_of_a_leafnode_decides_about_its_account_and_what_may_cross() {
+fn a_leafnodes_user_determines_its_account_and_permissions() {
     let (hub, address) = hub("", ACCOUNTS);
     let spoke = spoke(address, &format!("url: \"nats://edge:secret@{address}\""), "");
     let (mut here, mut there) = (hub.client("\"user\":\"a\",\"pass\":\"a\""), spoke.client(""));
@@ -130,7 +130,7 @@ fn the_user_of_a_leafnode_decides_about_its_account_and_what_may_cross() {
 }
 
 #[test]
-fn who_has_the_wrong_password_is_refused_and_tries_again() {
+fn a_leafnode_with_the_wrong_password_is_refused_and_retries() {
     let (hub, address) = hub("authorization { user: leaf, password: right }", "");
     let _wrong = spoke(address, &format!("url: \"nats://leaf:wrong@{address}\""), "");
     hub.wait_for_log("Leafnode connection closed: Authentication Failure");
@@ -140,7 +140,7 @@ fn who_has_the_wrong_password_is_refused_and_tries_again() {
 }
 
 #[test]
-fn what_a_leafnode_denies_does_not_cross() {
+fn subjects_that_a_leafnode_denies_do_not_cross() {
     let (hub, address) = hub("", "");
     let spoke = spoke(address, "deny_imports: [\"in.no\"], deny_exports: [\"out.no\"]", "");
     let (mut here, mut there) = (hub.client(""), spoke.client(""));
@@ -186,7 +186,7 @@ fn leafnodes_of_one_hub_hear_each_other() {
 }
 
 #[test]
-fn a_circle_of_leafnodes_is_noticed_and_opened() {
+fn a_loop_of_leafnodes_is_detected_and_broken() {
     let (first, first_at) = hub("", "server_name: first");
     let second = Server::start(&format!(
         "server_name: second\nhttp: \"127.0.0.1:-1\"\n\
@@ -229,7 +229,7 @@ fn a_leafnode_comes_back_with_its_interest() {
 }
 
 #[test]
-fn streams_of_both_sides_stay_apart_and_are_asked_by_domain() {
+fn streams_of_both_sides_stay_apart_and_are_addressed_by_domain() {
     let jetstream = |domain: &str| {
         format!("server_name: {domain}\njetstream {{ domain: {domain}, store_dir: js }}")
     };

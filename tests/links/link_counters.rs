@@ -86,7 +86,7 @@ fn the_log_names_the_cluster_and_the_hosts_that_were_dialed() {
 }
 
 #[test]
-fn only_what_the_configuration_names_is_shown_as_a_configured_gateway() {
+fn only_gateways_in_the_configuration_are_shown_as_configured() {
     run(r#"start A gateway=A accounts=X {debug: true}
         start B gateway=B:A
         gateways A,B=1/1

@@ -85,7 +85,7 @@ impl Signed {
 }
 
 #[test]
-fn a_leafnode_logs_in_with_a_token_that_says_what_it_may_do() {
+fn a_leafnode_logs_in_with_a_jwt_that_sets_its_permissions() {
     let (mut signed, signer) = (Signed::new(), KeyPair::new_account());
     let tenant = signed.account("X", &json!({ "signing_keys": [signer.public_key()] }));
 
@@ -148,7 +148,7 @@ fn signed_imports_reach_a_leafnode_of_another_server_also_after_a_reload() {
 
 #[test]
 #[ignore = "long"]
-fn limits_of_leafnodes_and_clients_hold_for_the_whole_cluster() {
+fn limits_of_leafnodes_and_clients_apply_to_the_whole_cluster() {
     let mut signed = Signed::new();
     let tenant = signed.account("X", &json!({ "limits": { "leaf": 2 } }));
     let lower = signed.token(&tenant, &json!({ "limits": { "leaf": 1, "conn": 1 } }));
@@ -175,7 +175,7 @@ fn limits_of_leafnodes_and_clients_hold_for_the_whole_cluster() {
 }
 
 #[test]
-fn signed_mappings_hold_for_the_cluster_that_they_name() {
+fn signed_mappings_apply_to_the_cluster_that_they_name() {
     let mut signed = Signed::new();
     let to = |cluster: &str| json!({ "subject": format!("in.{cluster}"), "weight": 100, "cluster": cluster });
     signed.account("X", &json!({ "mappings": { "foo": [to("A"), to("B")] } }));
@@ -430,7 +430,7 @@ fn signed_accounts_are_pinned_and_unpinned_by_reloads() {
 }
 
 #[test]
-fn a_remote_whose_local_account_is_missing_is_dialed_until_that_is_there() {
+fn a_remote_is_redialed_until_its_local_account_exists() {
     let mut signed = Signed::new();
     signed.account("X", &json!({}));
     signed.topology.run(
@@ -506,7 +506,7 @@ fn signed_imports_reach_a_leafnode_of_a_single_server() {
 }
 
 #[test]
-fn allow_lists_of_a_token_and_deny_lists_of_a_remote_hold_for_wildcards() {
+fn allow_lists_of_a_token_and_deny_lists_of_a_remote_apply_to_wildcards() {
     let mut signed = Signed::new();
     let tenant = signed.account("X", &json!({}));
     let rights = json!({ "pub": { "allow": ["up.>"] }, "sub": { "allow": ["down.>", "one"] } });

@@ -27,7 +27,7 @@ fn advertised_addresses_timeouts_and_pings_change_without_closing_routes() {
 }
 
 #[test]
-fn a_new_cluster_name_holds_for_clients_mappings_and_hubs() {
+fn a_new_cluster_name_applies_to_clients_mappings_and_hubs() {
     run(r#"start H hub cluster=C
         route r H {"lnoc":true,"lnocu":true}
         let rest remote=H {mappings { foo: { dest: bar, cluster: NEW, weight: 100% } }}
@@ -207,7 +207,7 @@ fn remotes_are_added_reordered_disabled_and_removed() {
 }
 
 #[test]
-fn a_remote_logs_in_with_the_nkey_that_it_has_now() {
+fn a_remote_logs_in_with_its_reloaded_nkey() {
     let [right, wrong] = [(); 2].map(|()| nkeys::KeyPair::new_user());
     let seeds = [&right, &wrong].map(|key| key.seed().expect("a seed")).join("|");
     let key = right.public_key();

@@ -109,7 +109,7 @@ fn a_discovered_server_may_have_a_certificate_for_its_address_only() {
 
 #[test]
 #[ignore = "long"]
-fn nothing_but_connect_is_taken_from_a_server_that_has_not_logged_in() {
+fn only_connect_is_accepted_from_a_server_that_has_not_logged_in() {
     let mut topology = crate::topology::Topology::default();
     topology.run(
         r#"let user authorization { user: u, password: p, timeout: 3 }

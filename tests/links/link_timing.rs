@@ -31,7 +31,7 @@ fn every_link_is_pinged_and_closed_when_it_stops_answering() {
 /// Every phase of a link has a deadline, and the server tries again.
 #[test]
 #[ignore = "long"]
-fn a_peer_that_never_speaks_is_left_and_dialed_again() {
+fn a_silent_peer_is_disconnected_and_redialed() {
     let pings = "ping_interval: \"50ms\", ping_max: 1";
     let tls = "tls { %cert, %ca, timeout: 0.1 }";
     for_each(
@@ -55,7 +55,7 @@ fn a_peer_that_never_speaks_is_left_and_dialed_again() {
 /// A slow connection gets the configured timeouts, and only its latency raises the level of
 /// `s2_auto`.
 #[test]
-fn a_slow_line_gets_its_time_and_more_compression() {
+fn a_slow_connection_gets_its_configured_timeout_and_more_compression() {
     for_each(
         &["leaf | P", "ws | ws://P"],
         r#"start H hub{compression: s2_fast} websocket
@@ -77,7 +77,7 @@ fn a_slow_line_gets_its_time_and_more_compression() {
 
 #[test]
 #[ignore = "long"]
-fn a_link_that_takes_nothing_is_closed_at_the_write_deadline_of_its_block() {
+fn a_link_that_reads_nothing_is_closed_at_the_write_deadline_of_its_block() {
     let rules = "write_deadline: \"100ms\", write_timeout";
     for (own, other, port, counter, policy) in [
         ("cluster=C{pool_size: -1, ", "cluster=C:P{%tls}", "route", "routes", "close"),
@@ -233,7 +233,7 @@ fn the_interest_of_a_slow_consumer_ends_on_the_other_server() {
 }
 
 #[test]
-fn failed_attempts_are_errors_as_often_as_configured_before_and_after_a_connection() {
+fn failed_connects_and_reconnects_are_logged_as_errors_as_often_as_configured() {
     run(r#"let reports {debug: true, connect_error_reports: 3, reconnect_error_reports: 2}
         start H hub
         start B cluster=C
@@ -259,7 +259,7 @@ fn failed_attempts_are_errors_as_often_as_configured_before_and_after_a_connecti
 }
 
 #[test]
-fn a_server_ends_at_once_while_it_dials_and_takes_its_links_along() {
+fn a_server_shuts_down_at_once_while_dialing_and_closes_its_links() {
     run(r#"listen P
         start B gateway=Y
         start A cluster=C:P gateway=C:B,Z/P remote=P hub websocket accounts=SYS

@@ -70,7 +70,7 @@ fn the_reply_subject_of_a_consumer_gets_a_prefix_only_for_a_gateway_that_takes_i
 }
 
 #[test]
-fn the_way_back_of_a_reply_is_added_and_remembered_only_for_a_while() {
+fn a_replys_return_path_is_added_and_remembered_only_for_a_while() {
     run("start A gateway=A {trace: true}
         start B gateway=B:A
         gateways A,B=1/1

@@ -53,7 +53,7 @@ fn hops_are_counted_over_all_kinds_of_links() {
 }
 
 #[test]
-fn a_server_that_knows_no_traces_gets_only_what_is_to_be_delivered() {
+fn a_server_without_trace_support_gets_no_trace_only_messages() {
     let old = r#""server_id":"OLD","server_name":"OLD","headers":true"#;
     for_each(
         &[
@@ -133,7 +133,7 @@ fn a_trace_ends_before_the_leafnode_of_an_account_that_imports_the_stream() {
 }
 
 #[test]
-fn a_trace_that_an_account_has_sampled_goes_on_at_the_next_server() {
+fn a_trace_that_an_account_has_sampled_continues_at_the_next_server() {
     run(r#"let traced account=X{msg_trace: { dest: traces, sampling: 100 }}
         start A cluster=C %traced
         start B cluster=C:A %traced

@@ -123,7 +123,7 @@ fn one_member_of_a_queue_group_gets_a_message_wherever_it_was_published() {
 }
 
 #[test]
-fn requests_are_answered_and_nobody_there_is_said_at_once() {
+fn requests_are_answered_and_no_responders_is_reported_at_once() {
     let members = cluster(2, "", "");
     let (mut asks, mut responses) = (members[0].client(HEADERS), members[1].client(HEADERS));
     responses.send("SUB service 1\r\n");
@@ -146,7 +146,7 @@ fn requests_are_answered_and_nobody_there_is_said_at_once() {
 
 /// Servers have their configuration reloaded one by one (nats-server#8560).
 #[test]
-fn an_account_that_is_added_later_hears_what_was_told_before() {
+fn an_account_added_later_gets_the_interest_that_was_announced_earlier() {
     const USERS: &str = "accounts { A { users: [{ user: a, password: a }] }";
     const BOTH: &str = "\nB { users: [{ user: b, password: b }] }";
     let first = Member::start(&crate::servers::config(&[], "", &format!("{USERS}{BOTH} }}")));

@@ -46,7 +46,7 @@ fn certificates_name_the_user_of_a_cluster_or_one_of_its_servers() {
 }
 
 #[test]
-fn only_pinned_keys_join() {
+fn only_servers_with_pinned_keys_can_join() {
     let authority = Authority::new();
     let (own, other) = (certificate(&authority, "one"), certificate(&authority, "two"));
     let pin = |hash: &str| format!("tls {{ {own}, pinned_certs: [\"{hash}\"] }}");

@@ -36,7 +36,7 @@ fn settled(members: &[Member], counts: &[usize]) {
 }
 
 #[test]
-fn servers_that_know_each_other_keep_one_pool_and_call_it_configured() {
+fn servers_that_list_each_other_share_one_pool_that_counts_as_configured() {
     let places = [reserved_address(), reserved_address()];
     let members = start_at(&places, |at| vec![1 - at], |_| String::new());
     // Three for accounts, and one for the system account.
@@ -76,7 +76,7 @@ fn pools_of_different_sizes_settle_at_the_larger_one() {
 }
 
 #[test]
-fn a_server_that_is_its_own_route_notices() {
+fn a_server_detects_a_route_to_itself() {
     let place = reserved_address();
     let members = start_at(&[place], |_| vec![0], |_| String::new());
     members[0].wait_for_log("Detected route to self, ignoring");
@@ -86,7 +86,7 @@ fn a_server_that_is_its_own_route_notices() {
 }
 
 #[test]
-fn a_route_that_names_the_server_itself_is_no_error() {
+fn a_route_to_the_server_itself_is_not_an_error() {
     let port = reserved_address().port();
     let server = support::Server::start(&format!(
         "debug: true, cluster {{ name: C, port: {port}, routes: [\"nats://localhost:{port}\"] }}"
@@ -127,7 +127,7 @@ fn groups_that_were_apart_join_by_one_new_route() {
 
 #[test]
 #[ignore = "long"]
-fn many_servers_find_each_other_by_one_without_many_duplicates() {
+fn many_servers_join_through_one_seed_with_few_duplicate_routes() {
     let seed = Member::start(&config(&[], "pool_size: -1", "debug: true"));
     let mut members = vec![seed];
     while members.len() < 6 {
@@ -167,7 +167,7 @@ fn both_sides_agree_on_compression() {
 }
 
 #[test]
-fn an_address_to_advertise_is_what_others_are_told() {
+fn the_advertised_address_is_announced_to_others() {
     let first = Member::start(&config(
         &[],
         "advertise: \"me.example:1234\"",
@@ -194,7 +194,7 @@ fn an_address_to_advertise_is_what_others_are_told() {
 }
 
 #[test]
-fn addresses_that_are_none_stop_the_start() {
+fn invalid_addresses_fail_startup() {
     for (config, text) in [
         ("cluster { name: C, listen: \"127.0.0.1:-1\", advertise: \"a:b:c\" }", "a:b:c"),
         ("gateway { name: A, listen: \"127.0.0.1:-1\", advertise: \"a:b:c\" }", "a:b:c"),
@@ -208,7 +208,7 @@ fn addresses_that_are_none_stop_the_start() {
 }
 
 #[test]
-fn ports_that_are_taken_stop_the_start() {
+fn ports_in_use_fail_startup() {
     let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
     let at = taken.local_addr().expect("an address");
     for (config, text) in [
@@ -224,7 +224,7 @@ fn ports_that_are_taken_stop_the_start() {
 }
 
 #[test]
-fn a_route_that_nobody_answers_is_told_of_as_often_as_configured() {
+fn an_unreachable_route_is_logged_as_often_as_configured() {
     let config = config(
         &[reserved_address()],
         "connect_backoff: false",

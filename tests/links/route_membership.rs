@@ -18,7 +18,7 @@ fn wait_for_urls(wire: &mut Wire, ports: &[u16]) {
 }
 
 #[test]
-fn clients_are_told_of_the_servers_that_are_there() {
+fn clients_are_told_of_the_current_servers() {
     let mut members = cluster(2, "", "");
     let ports: Vec<u16> = members.iter().map(|member| member.port()).collect();
     let mut client = members[0].client("\"protocol\":1");
@@ -36,7 +36,7 @@ fn clients_are_told_of_the_servers_that_are_there() {
 
 #[test]
 #[ignore = "long"]
-fn the_others_stay_connected_without_the_one_they_all_know() {
+fn the_other_servers_stay_connected_without_the_seed() {
     let mut members = cluster(3, "", "");
     let first = members.remove(0);
     let address = first.routes;
@@ -60,7 +60,7 @@ fn the_others_stay_connected_without_the_one_they_all_know() {
 }
 
 #[test]
-fn routes_and_how_they_are_made_can_be_changed_by_a_reload() {
+fn routes_and_their_options_can_be_changed_by_a_reload() {
     let (first, second) =
         (Member::start(&config(&[], "", "")), Member::start(&config(&[], "", "")));
     second.reload(&config(&[first.routes], "", "")).expect("a reload");

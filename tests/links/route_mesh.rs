@@ -499,7 +499,7 @@ fn routes_listen_on_ipv6() {
 }
 
 #[test]
-fn a_lame_duck_leaves_the_urls_of_clients_of_both_kinds() {
+fn a_lame_duck_is_removed_from_the_urls_of_both_kinds_of_clients() {
     run(r#"start A cluster=C websocket{advertise: "a:1"}
         start B cluster=C:A websocket{advertise: "b:1"}
         start D cluster=C:A websocket{advertise: "d:1"}

@@ -28,7 +28,7 @@ fn check(config: &str, info: &str, scripts: &[(&str, &str)]) {
 const ORIGINS: &str = "\"lnoc\":true,\"lnocu\":true";
 
 #[test]
-fn interest_is_told_as_it_changes() {
+fn interest_changes_are_announced() {
     check(
         "",
         "",
@@ -77,7 +77,7 @@ fn interest_is_told_as_it_changes() {
 }
 
 #[test]
-fn subscriptions_from_before_are_told_and_all_end_with_their_client() {
+fn existing_subscriptions_are_announced_and_all_end_with_their_client() {
     let server = Server::start("cluster { name: C, listen: \"127.0.0.1:-1\" }");
     let mut client = server.client("");
     client.send("SUB foo 1\r\n");
@@ -239,7 +239,7 @@ fn subscriptions_with_the_same_words_stay_apart() {
 }
 
 #[test]
-fn imports_are_made_where_the_client_is() {
+fn imports_are_applied_on_the_clients_server() {
     check(
         ACCOUNTS,
         "",
@@ -268,7 +268,7 @@ fn imports_are_made_where_the_client_is() {
 }
 
 #[test]
-fn what_makes_no_sense_ends_the_route() {
+fn invalid_commands_close_the_route() {
     let server = Server::start("cluster { name: C, listen: \"127.0.0.1:-1\" }");
     let at = listening(&server, "route");
     for (line, log) in [
@@ -289,7 +289,7 @@ fn what_makes_no_sense_ends_the_route() {
 }
 
 #[test]
-fn who_connects_to_the_port_of_routes_by_mistake_is_told() {
+fn a_peer_that_connects_to_the_route_port_by_mistake_gets_an_error() {
     let server = Server::start("cluster { name: C, listen: \"127.0.0.1:-1\" }");
     let at = listening(&server, "route");
     for (connect, error) in [

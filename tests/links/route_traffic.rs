@@ -3,7 +3,7 @@
 use crate::topology::{for_each, run};
 
 #[test]
-fn members_share_evenly_whatever_lies_between_them() {
+fn queue_members_share_evenly_whatever_links_connect_them() {
     for_each(
         &[
             "cluster=C | cluster=C:A | B | b+first+last+next@8",

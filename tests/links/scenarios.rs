@@ -3,23 +3,23 @@
 //!
 //! | Scenario | Test |
 //! |---|---|
-//! | 32 interest ends equal to the subscriptions | `faults::interest_is_the_same_after_a_line_was_cut_while_it_changed`, and whole clusters in `cluster_links::sim` |
-//! | 34 interest ends with its connection on every server | `route_protocol::subscriptions_from_before_are_told_and_all_end_with_their_client` |
-//! | 36 the time for a login begins when the server gets to the client | [`a_busy_server_does_not_take_late_logins_for_wrong_ones`] |
-//! | 37 one name as the only route | [`one_name_is_enough_to_find_everybody`], `route_discovery::a_server_that_is_its_own_route_notices` |
+//! | 32 interest ends equal to the subscriptions | `faults::interest_converges_after_a_route_was_cut_while_it_changed`, and whole clusters in `cluster_links::sim` |
+//! | 34 interest ends with its connection on every server | `route_protocol::existing_subscriptions_are_announced_and_all_end_with_their_client` |
+//! | 36 the time for a login begins when the server gets to the client | [`a_busy_server_does_not_refuse_logins_that_it_reads_late`] |
+//! | 37 one name as the only route | [`one_host_name_as_the_only_route_discovers_all_servers`], `route_discovery::a_server_detects_a_route_to_itself` |
 //! | 38 a route that fell behind | `faults::a_peer_that_floods_with_interest_holds_up_nobody`, [`a_route_outlives_a_slow_client`] |
-//! | 39 an account added server by server | `messages::an_account_that_is_added_later_hears_what_was_told_before` |
+//! | 39 an account added server by server | `messages::an_account_added_later_gets_the_interest_that_was_announced_earlier` |
 //! | 40 the level of compression under load | `cluster_links::compression`, the tests of `AutoLevel` |
 //! | 41 renewed certificates | [`renewed_certificates_reach_links_without_closing_them`] |
-//! | 42 addresses behind NAT | `route_discovery::an_address_to_advertise_is_what_others_are_told` |
-//! | 44 every phase of a link has a deadline | `faults::every_phase_of_a_handshake_has_an_end`, `leaf_protocol::a_hub_that_says_nothing_is_left_and_tried_again` |
+//! | 42 addresses behind NAT | `route_discovery::the_advertised_address_is_announced_to_others` |
+//! | 44 every phase of a link has a deadline | `faults::every_phase_of_a_handshake_has_a_timeout`, `leaf_protocol::a_silent_hub_is_disconnected_and_redialed` |
 //! | 45 one of several leafnodes restarted | [`a_group_behind_one_of_several_leafnodes_stays_reachable`] |
-//! | 46 slow links | `faults::a_line_that_is_dead_in_one_direction_is_noticed_and_made_anew`, `cluster_links::heartbeat` |
+//! | 46 slow links | `faults::a_route_that_is_dead_in_one_direction_is_detected_and_reconnected`, `cluster_links::heartbeat` |
 //! | 47 a restart further along a chain | [`a_restart_in_a_chain_leaves_no_interest_and_loses_none`] |
-//! | 48 an edge that was offline | `leaf_streams::copies_of_a_stream_at_the_edge_go_on_when_it_is_back` |
+//! | 48 an edge that was offline | `leaf_streams::copies_of_an_edge_stream_resume_when_the_edge_is_back` |
 //! | 49 two links from one cluster | `leaf_topologies::a_cluster_of_leafnodes_gets_messages_once_and_shares_work` |
-//! | 50 only a real loop counts | [`several_remotes_of_a_cluster_are_no_loop`], `leafnodes::a_circle_of_leafnodes_is_noticed_and_opened` |
-//! | 51 JetStream on both sides | `leafnodes::streams_of_both_sides_stay_apart_and_are_asked_by_domain` |
+//! | 50 only a real loop counts | [`several_remotes_of_a_cluster_are_not_a_loop`], `leafnodes::a_loop_of_leafnodes_is_detected_and_broken` |
+//! | 51 JetStream on both sides | `leafnodes::streams_of_both_sides_stay_apart_and_are_addressed_by_domain` |
 //! | 52 a queue group spread over a leaf cluster | `leaf_topologies::a_cluster_of_leafnodes_gets_messages_once_and_shares_work` |
 //!
 //! 33, 35 and 43 need replicated streams.
@@ -32,7 +32,7 @@ use support::certificates::Authority;
 use support::{Server, Wire, wait_until};
 
 #[test]
-fn one_name_is_enough_to_find_everybody() {
+fn one_host_name_as_the_only_route_discovers_all_servers() {
     let at = support::reserved_address();
     let first = config(&[], "", "").replacen(
         "listen: \"127.0.0.1:-1\", routes",
@@ -53,7 +53,7 @@ fn one_name_is_enough_to_find_everybody() {
 
 #[test]
 #[ignore = "long"]
-fn a_busy_server_does_not_take_late_logins_for_wrong_ones() {
+fn a_busy_server_does_not_refuse_logins_that_it_reads_late() {
     let hash = "$2a$11$3kIDaCxw.Glsl1.u5nKa6eUnNDLV5HV9tIuUp7EHhMt6Nm9myW1aS";
     let server =
         Server::start(&format!("authorization {{ user: u, password: \"{hash}\", timeout: 2 }}"));
@@ -173,7 +173,7 @@ fn a_restart_in_a_chain_leaves_no_interest_and_loses_none() {
 }
 
 #[test]
-fn several_remotes_of_a_cluster_are_no_loop() {
+fn several_remotes_of_a_cluster_are_not_a_loop() {
     let hubs = cluster(2, "", "leafnodes { listen: \"127.0.0.1:-1\" }");
     let ats: Vec<String> =
         hubs.iter().map(|hub| format!("\"nats://{}\"", listening(hub, "leafnode"))).collect();

@@ -15,7 +15,7 @@ fn responses(asks: &mut Wire, subject: &str, body: &str, count: usize) -> Vec<Va
 
 #[test]
 #[ignore = "long"]
-fn every_server_answers_whoever_asks_all() {
+fn every_server_answers_a_ping_request() {
     for way in [Way::Route, Way::Gateway, Way::Below, Way::Above] {
         let [here, there] = pair(way, ACCOUNTS);
         let mut asks = client(&here, "sys");
@@ -131,7 +131,7 @@ fn connections_to_all_servers_count_for_the_limit_of_an_account() {
 }
 
 #[test]
-fn claims_that_one_server_gets_are_known_to_all() {
+fn claims_pushed_to_one_server_reach_all_servers() {
     let realm = support::realm::Realm::new();
     let tenant = support::realm::Tenant::new("T");
     let config = |kind: &str, routes: &str| {
@@ -174,7 +174,7 @@ fn claims_that_one_server_gets_are_known_to_all() {
 }
 
 #[test]
-fn mappings_may_hold_for_one_cluster_only() {
+fn mappings_may_apply_to_one_cluster_only() {
     let mappings = "mappings { foo: [{ destination: here, weight: 100%, cluster: C },\n\
                                      { destination: elsewhere, weight: 100% }] }";
     for (name, expected) in [("C", "here"), ("D", "elsewhere")] {

@@ -25,7 +25,7 @@ fn entered(arguments: &[&str]) -> String {
 }
 
 #[test]
-fn the_image_takes_flags_alone_a_command_or_nothing() {
+fn the_image_accepts_only_flags_a_command_or_no_arguments() {
     assert_eq!(entered(&[]), "server");
     assert_eq!(entered(&["-js", "-m", "8222"]), "server -js -m 8222");
     assert_eq!(entered(&["nats-server", "--config", "/x"]), "server --config /x");
@@ -73,7 +73,7 @@ fn packages_and_images_have_the_console() {
 }
 
 #[test]
-fn the_unit_gives_the_server_what_it_needs() {
+fn the_systemd_unit_gives_the_server_what_it_needs() {
     let unit = read("packaging/systemd/nats-server.service");
     // Readiness, streams, `log_file`, `pid_file`, and a stop in lame duck mode with the time that
     // it takes: two minutes unless configured.

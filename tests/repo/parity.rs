@@ -151,7 +151,7 @@ fn every_go_test_of_a_started_area_has_one_row() {
 }
 
 #[test]
-fn rows_say_what_they_must() {
+fn every_row_has_its_required_fields() {
     for row in ledger() {
         let at = format!("line {} ({})", row.line, row.go_test);
         match row.status.as_str() {

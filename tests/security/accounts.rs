@@ -28,7 +28,7 @@ fn accounts_are_isolated() {
 }
 
 #[test]
-fn queue_groups_of_one_name_are_one_per_account() {
+fn queue_groups_with_one_name_are_separate_in_each_account() {
     let server = Server::start(TWO);
     let (mut a, mut b) = (accepted(&server, A), accepted(&server, B));
     a.send("SUB foo q 1\r\n");
@@ -201,7 +201,7 @@ fn only_the_system_account_may_publish_raft_subjects() {
 }
 
 #[test]
-fn accounts_that_are_only_named_exist() {
+fn accounts_declared_only_by_name_exist() {
     let server = Server::start("accounts = [A, B]");
     let mut client = accepted(&server, "\"protocol\":1");
     assert_eq!(client.info["remote_account"], "$G");
@@ -221,7 +221,7 @@ fn the_name_of_an_account_may_be_anything() {
 }
 
 #[test]
-fn accounts_that_make_no_sense_stop_the_start() {
+fn invalid_accounts_fail_startup() {
     for (config, error) in [
         ("accounts { $G {} }", "\"$G\" is a Reserved Account"),
         ("accounts = [A, A]", "Duplicate Account Entry: A"),

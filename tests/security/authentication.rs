@@ -12,7 +12,7 @@ fn hash() -> String {
 
 /// Operators look for the user in the list of closed connections.
 #[test]
-fn a_refused_connection_is_shown_as_the_user_that_those_without_credentials_are() {
+fn a_refused_connection_without_credentials_is_shown_as_the_no_auth_user() {
     let server = Server::start(
         "http: \"127.0.0.1:-1\"\nno_auth_user: nobody\n\
          authorization { users: [ {user: nobody, password: p, proxy_required: true} ] }",
@@ -64,7 +64,7 @@ fn a_single_user_and_a_token_may_be_hashed() {
 }
 
 #[test]
-fn commands_behind_a_connect_wait_for_the_password_and_keep_their_order() {
+fn commands_after_connect_wait_for_the_password_check_and_keep_their_order() {
     let server = Server::start(&format!(
         "authorization {{ users = [ {{user: a, password: \"{}\"}} ] }}",
         hash()
@@ -117,7 +117,7 @@ fn passwords_of_clients_that_have_gone_are_not_hashed() {
 
 /// A client that disconnects after its last command may still expect that command to be executed.
 #[test]
-fn commands_behind_a_hashed_login_count_although_the_client_has_gone() {
+fn commands_after_a_hashed_login_are_executed_although_the_client_has_left() {
     let server = Server::start(&format!(
         "authorization {{ users = [ {{user: a, password: \"{}\"}}, {{user: b, password: b}} ] }}",
         bcrypt::hash("sesame", 4).expect("hashed")
@@ -267,7 +267,7 @@ fn other_commands_before_connect_are_refused() {
 }
 
 #[test]
-fn silence_ends_with_the_authentication_timeout() {
+fn a_silent_client_is_closed_at_the_authentication_timeout() {
     for config in [
         "authorization { user: u, password: p, timeout: 0.1 }",
         "authorization { timeout: 0.1, users = [ {user: g, password: p} ] }\nno_auth_user: g",
@@ -345,7 +345,7 @@ fn a_later_connect_authenticates_anew() {
 }
 
 #[test]
-fn naming_an_account_is_a_violation() {
+fn naming_an_account_in_connect_is_a_violation() {
     let server = Server::start("");
     refused(&server, r#""account":"A""#);
     refused(&server, r#""new_account":true"#);
@@ -369,7 +369,7 @@ fn bad_credentials_of_any_shape_are_refused_without_harm() {
 }
 
 #[test]
-fn unknown_connection_types_stop_the_start() {
+fn unknown_connection_types_fail_startup() {
     let config = "listen: \"127.0.0.1:-1\"\nauthorization { users = [ \
                   {user: u, password: p, allowed_connection_types: [STANDARD, TELEGRAPH]} ] }\n";
     let mut server = Server::launch(Some(config), &[]);

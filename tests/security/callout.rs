@@ -130,7 +130,7 @@ fn refused_by(wire: &mut Wire) {
 }
 
 #[test]
-fn the_service_is_told_of_the_certificate_and_whom_it_goes_back_to() {
+fn the_service_gets_the_client_certificate_and_its_verified_chain() {
     let issuer = KeyPair::new_account();
     let authority = Authority::named("staff");
     let (files, ca) = (authority.server_config(), authority.ca_config());
@@ -259,7 +259,7 @@ fn the_service_decides_about_users_the_server_does_not_know() {
 }
 
 #[test]
-fn refusals_and_answers_that_make_no_sense_end_the_connection() {
+fn refusals_and_invalid_responses_close_the_connection() {
     let issuer = KeyPair::new_account();
     let server = server(&issuer, "");
     let mut service = Service::new(&server, issuer, AUTH);
@@ -304,7 +304,7 @@ fn refusals_and_answers_that_make_no_sense_end_the_connection() {
 }
 
 #[test]
-fn a_wrong_password_is_the_services_business_unless_it_is_its_own_users() {
+fn passwords_are_checked_by_the_service_except_for_its_own_users() {
     let issuer = KeyPair::new_account();
     let server = server(&issuer, "");
     crate::refused(&server, r#""user":"auth","pass":"wrong""#);
@@ -326,7 +326,7 @@ fn a_wrong_password_is_the_services_business_unless_it_is_its_own_users() {
 }
 
 #[test]
-fn accounts_that_are_not_the_services_decide_for_themselves() {
+fn valid_users_of_accounts_outside_the_callout_bypass_the_service() {
     let issuer = KeyPair::new_account();
     let server = server(&issuer, ", allowed_accounts: [ OTHER ]");
     let mut service = Service::new(&server, issuer, AUTH);
@@ -430,7 +430,7 @@ fn requests_and_answers_are_sealed_where_a_key_is_configured() {
 }
 
 #[test]
-fn the_time_the_service_gives_a_user_ends() {
+fn a_user_expires_at_the_time_that_the_service_sets() {
     let issuer = KeyPair::new_account();
     let server = server(&issuer, "");
     let mut service = Service::new(&server, issuer, AUTH);
@@ -448,7 +448,7 @@ fn the_time_the_service_gives_a_user_ends() {
 }
 
 #[test]
-fn commands_behind_connect_wait_for_the_answer() {
+fn commands_after_connect_wait_for_the_response() {
     let issuer = KeyPair::new_account();
     let server = server(&issuer, "");
     let mut service = Service::new(&server, issuer, AUTH);
@@ -615,7 +615,7 @@ mod with_operators {
     }
 
     #[test]
-    fn a_service_puts_users_only_where_it_may() {
+    fn a_service_places_users_only_in_allowed_accounts() {
         let mut world = world(false);
         let mut user = login_with(&world.server, &world.sentinel, "");
         let requested = world.service.next();
@@ -637,7 +637,7 @@ mod tenants;
 mod users;
 
 #[test]
-fn a_client_cannot_pass_the_service_by_sending_no_connect() {
+fn a_client_cannot_bypass_the_service_by_sending_no_connect() {
     let issuer = KeyPair::new_account().public_key();
     let callout = format!("auth_callout {{ issuer: {issuer}, auth_users: [ auth ] }}");
     let server = Server::start(&format!("authorization {{ {callout} }}"));

@@ -38,7 +38,7 @@ fn passes(from: &mut Wire, to: &mut Wire, publish: &str) -> Vec<String> {
 }
 
 #[test]
-fn an_activation_counts_only_for_what_it_was_issued_for() {
+fn an_activation_is_valid_only_for_its_account_and_subject() {
     let realm = Realm::new();
     let (mut a, other) = (Tenant::new("A"), Tenant::new("other"));
     a.claims.account.exports = ["events.>", "foo"]
@@ -59,7 +59,7 @@ fn an_activation_counts_only_for_what_it_was_issued_for() {
 }
 
 #[test]
-fn activations_of_a_signing_key_count_as_long_as_the_key_does() {
+fn activations_of_a_signing_key_are_valid_as_long_as_the_key_is() {
     let realm = Realm::new();
     let (mut a, mut b) = (Tenant::new("A"), Tenant::new("B"));
     let signer = KeyPair::new_account();
@@ -137,7 +137,7 @@ fn a_signing_key_without_scope_signs_as_the_account_does() {
 }
 
 #[test]
-fn an_export_with_the_importers_name_in_it_is_for_that_account() {
+fn an_export_with_an_account_token_position_admits_only_the_named_account() {
     let realm = Realm::new();
     let (mut a, mut b, mut c) = (Tenant::new("A"), Tenant::new("B"), Tenant::new("C"));
     let exports = |position| {
@@ -243,7 +243,7 @@ fn accounts_that_need_each_other_are_loaded_together() {
 }
 
 #[test]
-fn an_account_works_without_the_one_it_imports_from_and_gets_it_when_it_comes() {
+fn an_account_works_without_its_exporter_and_imports_once_that_is_loaded() {
     let realm = Realm::new();
     let (mut a, mut b) = (Tenant::new("A"), Tenant::new("B"));
     a.claims.account.exports = vec![export("news", ExportKind::Stream)];
@@ -269,7 +269,7 @@ fn an_account_works_without_the_one_it_imports_from_and_gets_it_when_it_comes() 
 }
 
 #[test]
-fn mappings_of_claims_come_and_go() {
+fn mappings_in_claims_can_be_added_and_removed() {
     let realm = Realm::new();
     let mut a = Tenant::new("A");
     let server = realm.server(&[&a]);
@@ -314,7 +314,7 @@ fn the_servers_own_limits_hold_beside_those_of_the_claims() {
 }
 
 #[test]
-fn the_log_names_who_may_not_subscribe_at_all() {
+fn the_log_names_users_who_may_not_subscribe_at_all() {
     let realm = Realm::new();
     let mut a = Tenant::new("A");
     a.claims.account.limits.subs = 0;
@@ -343,7 +343,7 @@ fn service_imports_that_are_not_allowed_are_not_shown() {
 }
 
 #[test]
-fn who_has_more_subscriptions_than_are_left_is_told_and_closed() {
+fn a_connection_above_a_lowered_subscription_limit_gets_an_error_and_is_closed() {
     let realm = Realm::new();
     let mut a = Tenant::new("A");
     a.claims.account.limits.subs = 10;
@@ -362,7 +362,7 @@ fn who_has_more_subscriptions_than_are_left_is_told_and_closed() {
 }
 
 #[test]
-fn a_service_switches_between_all_and_those_with_an_activation() {
+fn a_service_export_switches_between_public_and_activation_only() {
     let realm = Realm::new();
     let (mut a, mut b) = (Tenant::new("A"), Tenant::new("B"));
     a.claims.account.exports = vec![export("usage.*", ExportKind::Service)];
@@ -385,7 +385,7 @@ fn a_service_switches_between_all_and_those_with_an_activation() {
 }
 
 #[test]
-fn claims_in_messages_with_headers_are_taken() {
+fn claims_pushed_with_headers_are_accepted() {
     let realm = Realm::new();
     let a = Tenant::new("A");
     let server = Server::start(&format!(
@@ -449,7 +449,7 @@ fn an_account_that_is_configured_no_more_loses_its_users_at_a_reload() {
 }
 
 #[test]
-fn limits_beyond_32_bits_are_as_good_as_none() {
+fn limits_beyond_32_bits_act_as_unlimited() {
     let realm = Realm::new();
     let a = Tenant::new("A");
     let server = realm.server(&[&a]);
@@ -465,7 +465,7 @@ fn limits_beyond_32_bits_are_as_good_as_none() {
 }
 
 #[test]
-fn the_system_account_is_asked_about_ones_own_account_only() {
+fn an_account_can_query_system_services_only_about_itself() {
     let realm = Realm::new();
     let mut a = Tenant::new("A");
     let import_as = |subject: String, local: &str| Import {

@@ -131,7 +131,7 @@ fn imported_subscriptions_end_with_unsub_limit_and_connection() {
 }
 
 #[test]
-fn imported_messages_respect_denials_here() {
+fn imported_messages_respect_the_importers_deny_lists() {
     let server = Server::start(
         "accounts { A { exports = [ {stream: \"s.*\"} ], users = [ {user: a, password: p} ] }, \
          B { imports = [ {stream: {account: A, subject: \"s.*\"}, prefix: x} ], users = [ \
@@ -201,7 +201,7 @@ fn requests_of_accounts_that_do_not_import_do_not_arrive() {
 }
 
 #[test]
-fn streamed_answers_go_on_until_an_empty_one() {
+fn streamed_responses_continue_until_an_empty_message() {
     for kind in ["stream", "chunked"] {
         let server = server(
             &format!("{{service: req, response: {kind}}}"),
@@ -299,7 +299,7 @@ fn imports_may_be_chained_and_answers_find_the_way_back() {
 /// without a limit, so a chain of a few hundred accounts overflowed the stack of the publisher's
 /// thread.
 #[test]
-fn a_chain_of_services_is_followed_to_a_depth() {
+fn a_chain_of_services_has_a_depth_limit() {
     const FOLLOWED: usize = 64;
     let mut accounts =
         String::from("A0 { exports = [ {service: s} ], users = [ {user: u0, password: p} ] }");
@@ -328,7 +328,7 @@ fn a_chain_of_services_is_followed_to_a_depth() {
 }
 
 #[test]
-fn an_answer_may_ask_for_an_answer() {
+fn a_response_may_have_its_own_reply_subject() {
     let server = server("{service: req}", "{service: {account: A, subject: req}}");
     let (mut a, mut b) = (user(&server, "a"), user(&server, "b"));
     a.send("SUB req 1\r\nSUB back 2\r\n");
@@ -416,7 +416,7 @@ fn large_requests_and_answers_cross_whole() {
 }
 
 #[test]
-fn imports_that_are_not_allowed_stop_the_start() {
+fn unauthorized_imports_fail_startup() {
     for (exports, imports, error) in [
         (
             "{stream: s, accounts: [C]}",
@@ -635,7 +635,7 @@ fn layers(depth: usize, name: impl Fn(char, usize) -> String) -> String {
 /// Regression test: several paths to one account were mistaken for a cycle, depending on the
 /// accounts' names.
 #[test]
-fn several_ways_to_an_account_are_no_cycle_whatever_its_name() {
+fn several_paths_to_an_account_are_not_a_cycle_whatever_its_name() {
     let names: [fn(char, usize) -> String; 2] =
         [|side, layer| format!("{side}{layer}"), |side, layer| format!("{side}{}", 9 - layer)];
     for name in names {
@@ -652,7 +652,7 @@ fn several_ways_to_an_account_are_no_cycle_whatever_its_name() {
 /// Regression test: every layer of accounts doubled the deliveries of one message, and its reactor
 /// served no other connection until the last delivery was made.
 #[test]
-fn a_message_that_imports_multiply_is_not_delivered_without_end() {
+fn the_deliveries_of_a_message_that_imports_multiply_are_bounded() {
     let server = Server::start(&layers(13, |side, layer| format!("{side}{layer:02}")));
     let (mut first, mut last) = (user(&server, "A00"), user(&server, "A13"));
     last.send("SUB q 1\r\n");
@@ -669,7 +669,7 @@ fn a_message_that_imports_multiply_is_not_delivered_without_end() {
 }
 
 #[test]
-fn an_import_of_everything_does_not_send_answers_round() {
+fn an_import_of_all_subjects_does_not_make_responses_loop() {
     let direct = "accounts { \
          A { imports = [ {service: {account: B, subject: \">\"}} ], users = [ {user: a, password: p} ] }, \
          B { exports = [ {service: \">\"} ], users = [ {user: x, password: p} ] } }";
@@ -809,7 +809,7 @@ fn a_service_and_a_stream_of_one_subject_do_not_double_messages() {
 }
 
 #[test]
-fn duplicate_imports_stop_the_start() {
+fn duplicate_imports_fail_startup() {
     for (exports, import, error) in [
         ("{stream: s}", "{stream: {account: A, subject: s}}", "stream import already exists"),
         (

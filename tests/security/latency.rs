@@ -110,7 +110,7 @@ fn is_shared(who: &Value, account: &str, user: &str) {
 }
 
 #[test]
-fn an_answer_is_measured_between_both_connections() {
+fn latency_is_measured_between_requestor_and_responder() {
     let mut services = Services::start("latency: results", "");
     let (mut responder, mut requestor) = (services.responder(), services.requestor());
     // Let the server's time pass by exchanging commands, so that the service time eventually
@@ -165,7 +165,7 @@ fn an_answer_is_measured_between_both_connections() {
 }
 
 #[test]
-fn a_requestor_that_shares_is_told_of_until_it_does_not_any_more() {
+fn requestor_details_are_reported_only_while_the_import_shares_them() {
     let mut services = Services::start("latency: results", "share: true");
     let (mut responder, mut requestor) = (services.responder(), services.requestor());
     for shared in [true, false] {
@@ -233,7 +233,7 @@ fn requests_that_are_not_answered_have_a_result_that_says_why() {
 }
 
 #[test]
-fn a_requestor_that_waits_no_longer_is_a_result() {
+fn a_requestor_that_unsubscribes_from_the_reply_produces_a_result() {
     let mut services = Services::start("latency: results", "");
     let mut responder = services.responder();
     let ends: [(&str, &str); 4] = [
@@ -445,7 +445,7 @@ fn results_may_be_exported_as_a_stream() {
 }
 
 #[test]
-fn a_message_that_is_only_traced_has_nobody_to_answer_it() {
+fn a_trace_only_request_is_measured_as_having_no_responder() {
     let mut services = Services::start("latency: {sampling: headers, subject: results}", "");
     let (mut responder, mut requestor) = (services.responder(), services.requestor());
     let lines = "X-B3-Sampled: 1\r\nNats-Trace-Dest: traces\r\nNats-Trace-Only: true\r\n";
@@ -549,7 +549,7 @@ fn claims_begin_and_end_measurements() {
 }
 
 #[test]
-fn requests_by_who_is_not_listened_to_are_still_answered() {
+fn requests_are_answered_even_if_the_results_have_no_subscriber() {
     // Nobody has subscribed to the results.
     let server = Server::start(&config("latency: results", ""));
     let mut responder = services_responder(&server);

@@ -297,7 +297,7 @@ pub(crate) fn open_leaf_port(server: &Server) -> Wire {
 }
 
 #[test]
-fn a_stranger_cannot_make_the_leafnode_port_decompress_much() {
+fn an_unauthenticated_peer_cannot_make_the_leafnode_port_decompress_much() {
     let server = Server::start(
         "debug: true\nleafnodes { listen: \"127.0.0.1:-1\", authorization { timeout: 600 } }",
     );

@@ -59,7 +59,7 @@ fn published_subjects_are_mapped() {
 }
 
 #[test]
-fn destinations_share_messages_by_weight_and_the_rest_stays() {
+fn destinations_share_messages_by_weight_and_the_rest_keep_their_subject() {
     let server =
         Server::start("mappings { foo: [ {dest: one, weight: 20%}, {dest: two, weight: 30} ] }");
     let (mut source, mut sink) = (accepted(&server, ""), accepted(&server, ""));
@@ -74,7 +74,7 @@ fn destinations_share_messages_by_weight_and_the_rest_stays() {
 }
 
 #[test]
-fn a_source_among_its_destinations_loses_the_rest() {
+fn listing_the_source_as_a_destination_drops_the_remaining_share() {
     let server = Server::start("mappings { foo: {dest: foo, weight: 50} }");
     let (mut source, mut sink) = (accepted(&server, ""), accepted(&server, ""));
     sink.send("SUB foo 1\r\n");
@@ -97,7 +97,7 @@ fn destinations_of_other_clusters_are_not_used() {
 }
 
 #[test]
-fn permissions_are_about_the_mapped_subject() {
+fn permissions_apply_to_the_mapped_subject() {
     let server = Server::start(
         "accounts { A { mappings { foo: bar, open: foo }, users = [ \
          {user: a, password: p, permissions: {publish: bar}} ] } }",
@@ -165,7 +165,7 @@ fn each_function_makes_its_part_of_the_subject() {
 }
 
 #[test]
-fn a_destination_that_cannot_be_made_stops_the_start() {
+fn an_invalid_destination_fails_startup() {
     for (destination, text) in [
         ("{{nothing(1)}}", "unknown function"),
         // This function exists for other transforms, but not for mappings.

@@ -32,7 +32,7 @@ fn users_with_a_token_of_their_account_are_let_in() {
 }
 
 #[test]
-fn whoever_cannot_show_that_he_is_the_user_is_refused() {
+fn a_client_that_cannot_prove_that_it_is_the_user_is_refused() {
     let realm = Realm::new();
     let a = Tenant::new("A");
     let stranger = Tenant::new("stranger");
@@ -92,7 +92,7 @@ fn whoever_cannot_show_that_he_is_the_user_is_refused() {
 }
 
 #[test]
-fn accounts_that_no_trusted_operator_signed_do_not_count() {
+fn accounts_not_signed_by_a_trusted_operator_are_refused() {
     let (realm, other) = (Realm::new(), Realm::new());
     let (mut late, a) = (Tenant::new("late"), Tenant::new("A"));
     late.claims.base.expires = now() - 10;
@@ -111,7 +111,7 @@ fn accounts_that_no_trusted_operator_signed_do_not_count() {
 }
 
 #[test]
-fn a_system_account_that_is_not_there_ends_the_start() {
+fn a_missing_system_account_fails_startup() {
     let realm = Realm::new();
     let config = format!("port: -1\n{}resolver: MEMORY\n", realm.head());
     let mut server = Server::launch(Some(&config), &[]);
@@ -121,7 +121,7 @@ fn a_system_account_that_is_not_there_ends_the_start() {
 }
 
 #[test]
-fn an_operator_whose_signature_is_wrong_ends_the_start() {
+fn an_operator_with_an_invalid_signature_fails_startup() {
     let realm = Realm::new();
     let mut jwt = realm.claims.encode(&realm.operator, now()).expect("claims");
     let last = if jwt.ends_with('A') { "B" } else { "A" };
@@ -210,7 +210,7 @@ fn an_account_has_no_more_connections_than_it_may() {
 }
 
 #[test]
-fn the_time_of_a_user_ends_his_connection() {
+fn an_expired_user_is_disconnected() {
     let realm = Realm::new();
     let a = Tenant::new("A");
     let server = realm.server(&[&a]);
@@ -220,7 +220,7 @@ fn the_time_of_a_user_ends_his_connection() {
 }
 
 #[test]
-fn the_time_of_an_account_ends_its_connections_until_there_are_new_claims() {
+fn an_expired_account_is_disconnected_until_it_has_new_claims() {
     let realm = Realm::new();
     let mut a = Tenant::new("A");
     a.claims.base.expires = now() + 3;
@@ -450,7 +450,7 @@ fn imports_follow_the_claims_of_both_accounts() {
 
 #[test]
 #[ignore = "long"]
-fn what_is_not_for_everybody_needs_an_activation() {
+fn a_private_export_needs_an_activation() {
     let realm = Realm::new();
     let (mut a, mut b) = (Tenant::new("A"), Tenant::new("B"));
     a.claims.account.exports =
@@ -499,7 +499,7 @@ fn what_is_not_for_everybody_needs_an_activation() {
 }
 
 #[test]
-fn a_strict_operator_wants_signing_keys() {
+fn a_strict_operator_requires_signing_keys() {
     let mut realm = Realm::new();
     let signer = KeyPair::new_operator();
     realm.claims.signing_keys = vec![signer.public_key()];
@@ -582,7 +582,7 @@ fn a_default_sentinel_stands_in_for_connections_without_a_token() {
 }
 
 #[test]
-fn updates_that_cannot_be_are_answered_with_the_reason() {
+fn invalid_updates_are_answered_with_the_reason() {
     let realm = Realm::new();
     let (a, b) = (Tenant::new("A"), Tenant::new("B"));
     let server = realm.server(&[&a, &b]);
@@ -620,7 +620,7 @@ fn full(realm: &Realm, more: &str) -> String {
 }
 
 #[test]
-fn a_directory_takes_keeps_and_gives_claims() {
+fn a_directory_resolver_accepts_stores_and_serves_claims() {
     let realm = Realm::new();
     let (a, mut b) = (Tenant::new("A"), Tenant::new("B"));
     let server = Server::start(&full(&realm, "allow_delete: true"));
@@ -690,7 +690,7 @@ fn a_directory_takes_keeps_and_gives_claims() {
 }
 
 #[test]
-fn a_cache_takes_only_what_is_in_use() {
+fn a_cache_resolver_stores_only_accounts_in_use() {
     let realm = Realm::new();
     let (mut a, b) = (Tenant::new("A"), Tenant::new("B"));
     let config = format!(
@@ -715,7 +715,7 @@ fn a_cache_takes_only_what_is_in_use() {
 }
 
 #[test]
-fn claims_missing_in_a_directory_are_asked_for() {
+fn claims_missing_from_a_directory_are_requested_from_other_servers() {
     let realm = Realm::new();
     let a = Tenant::new("A");
     let config = format!("{}{}", full(&realm, "interval: \"1s\""), realm.preload(&[&realm.system]));

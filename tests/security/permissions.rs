@@ -161,7 +161,7 @@ fn wide_subscriptions_do_not_get_denied_messages() {
 }
 
 #[test]
-fn a_denial_for_a_queue_group_is_about_that_group_only() {
+fn a_denial_for_a_queue_group_applies_to_that_group_only() {
     for (deny, denied, allowed) in [
         ("admin.ledger workers", "workers", "auditors"),
         ("admin.ledger work.*", "work.prod", "audit.prod"),
@@ -180,7 +180,7 @@ fn a_denial_for_a_queue_group_is_about_that_group_only() {
 }
 
 #[test]
-fn denials_with_wildcards_hold_back_what_they_share_with_a_subscription() {
+fn wildcard_denials_block_the_subjects_that_overlap_a_subscription() {
     for (deny, subject, denied, allowed) in [
         ("*.secret", "foo.*", "foo.secret", "foo.public"),
         ("foo.*.bar", "foo.baz.*", "foo.baz.bar", "foo.baz.qux"),
@@ -232,7 +232,7 @@ fn a_queue_group_moves_on_to_a_member_that_may_have_the_message() {
 }
 
 #[test]
-fn a_denied_delivery_is_no_responder() {
+fn a_denied_delivery_does_not_count_as_a_responder() {
     let server = server("{subscribe: {deny: foo.secret}}");
     let mut u = user(&server);
     u.send("SUB foo.* 1\r\n");
@@ -287,7 +287,7 @@ fn answers_without_limit_are_allowed_for_ever() {
 }
 
 #[test]
-fn an_answer_comes_too_late_after_its_time() {
+fn a_response_is_refused_after_its_permission_expires() {
     let server = server("{subscribe: req, allow_responses: {max: 1000, expires: \"1ns\"}}");
     let (mut service, mut requestor) = (user(&server), all(&server));
     service.send("SUB req 1\r\n");

@@ -43,7 +43,7 @@ fn reply(responder: &mut Wire) -> String {
 }
 
 #[test]
-fn requests_that_are_not_answered_are_shown_until_they_are() {
+fn unanswered_requests_are_shown_until_they_are_answered() {
     let server = two_services();
     let (mut a, mut b) = (user(&server, "a"), user(&server, "b"));
     a.send("SUB foo 1\r\nSUB bar 2\r\n");
@@ -79,7 +79,7 @@ fn requests_that_are_not_answered_are_shown_until_they_are() {
 }
 
 #[test]
-fn measured_requests_show_how() {
+fn pending_responses_show_their_latency_tracking() {
     let server = start(
         "{service: req, latency: {sampling: headers, subject: results}}",
         "{service: {account: A, subject: req}, share: true}",
@@ -107,7 +107,7 @@ fn measured_requests_show_how() {
 }
 
 #[test]
-fn nothing_is_owed_where_nobody_can_answer_or_asks_for_it() {
+fn no_response_is_pending_without_a_responder_or_a_reply_subject() {
     let server = two_services();
     let (mut a, mut b) = (user(&server, "a"), user(&server, "b"));
     b.send("PUB foo reply 0\r\n\r\n".repeat(10));
@@ -132,7 +132,7 @@ fn nothing_is_owed_where_nobody_can_answer_or_asks_for_it() {
 }
 
 #[test]
-fn answers_are_forgotten_with_the_last_subscription_that_could_hear_them() {
+fn pending_responses_are_dropped_with_the_last_subscription_to_their_reply() {
     let server = two_services();
     let mut a = user(&server, "a");
     a.send("SUB foo 1\r\n");
@@ -173,7 +173,7 @@ fn answers_are_forgotten_with_the_last_subscription_that_could_hear_them() {
 
 #[test]
 #[ignore = "long"]
-fn many_answers_are_forgotten_when_a_connection_with_an_inbox_of_its_own_ends() {
+fn many_pending_responses_are_dropped_when_their_inboxs_connection_closes() {
     let server = two_services();
     let mut a = user(&server, "a");
     a.send("SUB foo 1\r\n");
@@ -214,7 +214,7 @@ fn traffic(server: &Server, account: &str) -> (i64, i64, i64, i64) {
 }
 
 #[test]
-fn what_crosses_accounts_counts_where_it_is_delivered() {
+fn cross_account_messages_count_in_the_account_where_they_are_delivered() {
     let server = start(
         "{service: req}, {stream: news}",
         "{service: {account: A, subject: req}}, {stream: {account: A, subject: news}}",

@@ -195,7 +195,7 @@ fn streams_are_limited_in_bytes() {
 }
 
 #[test]
-fn what_serves_streams_is_no_connection_of_the_account() {
+fn internal_jetstream_clients_do_not_count_as_connections_of_the_account() {
     let realm = Realm::new();
     let mut a = Tenant::new("A");
     a.claims.account.limits.jetstream = UNLIMITED;
@@ -244,7 +244,7 @@ fn an_account_gets_and_loses_its_storage_with_its_claims() {
 }
 
 #[test]
-fn streams_of_accounts_that_nobody_has_asked_for_are_there_after_a_restart() {
+fn streams_of_accounts_without_logins_are_recovered_after_a_restart() {
     let realm = Realm::new();
     let mut a = Tenant::new("A");
     a.claims.account.limits.jetstream = UNLIMITED;
@@ -271,7 +271,7 @@ fn small(realm: &Realm, tenants: &[&Tenant], store: &std::path::Path, room: &str
 }
 
 #[test]
-fn limits_that_the_server_has_no_room_for_leave_those_before() {
+fn limits_that_exceed_the_servers_capacity_leave_the_previous_limits_in_effect() {
     const KIB: i64 = 1024;
     let limits = |memory: i64, disk: i64, streams: i64, consumers: i64| JetStreamLimits {
         memory_storage: memory * KIB,
@@ -450,7 +450,7 @@ fn deleted_accounts_leave_nothing_behind_and_make_room() {
 }
 
 #[test]
-fn an_expired_account_keeps_its_streams_and_is_no_fault_of_the_server() {
+fn an_expired_account_keeps_its_streams_and_the_server_stays_healthy() {
     let realm = Realm::new();
     let mut a = Tenant::new("A");
     a.claims.account.limits.jetstream = UNLIMITED;
@@ -488,7 +488,7 @@ fn an_expired_account_keeps_its_streams_and_is_no_fault_of_the_server() {
 }
 
 #[test]
-fn an_account_without_room_on_the_disk_has_none() {
+fn an_account_with_a_zero_disk_limit_cannot_use_file_storage() {
     let realm = Realm::new();
     let mut a = Tenant::new("A");
     a.claims.account.limits.jetstream =

@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_sides_decide_by_the_table() {
+    fn negotiation_yields_the_expected_mode_for_each_pair_of_modes() {
         let table = [
             ("", Mode::Accept, Mode::NotSupported),
             ("not supported", Mode::Fast, Mode::NotSupported),

@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn plain_subscriptions_of_other_servers_by_the_table() {
+    fn forwarding_to_plain_subscriptions_depends_on_the_source_and_target_connection() {
         // Each row has the source, and whether its message goes to a route, to a leafnode of which
         // this server is the hub, to a leafnode of which this server is the spoke, and to a
         // gateway.
@@ -405,7 +405,7 @@ mod tests {
     /// Regression test: a reply from another cluster missed a queue inbox on a server with a
     /// wildcard subscriber.
     #[test]
-    fn a_route_that_gets_a_message_anyway_gets_it_for_its_groups_too() {
+    fn a_message_routed_for_a_plain_subscription_also_serves_that_routes_queue_groups() {
         let members = [to_cluster(ROUTE, b"")];
         for side in [LOCAL, ROUTE, GATEWAY, HUB] {
             for any_route in [false, true] {
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn detours_are_counted_and_no_group_is_taken_for_their_mark() {
+    fn detours_are_counted_and_no_queue_group_is_mistaken_for_their_mark() {
         let groups = [GROUPS_ONLY_MARK[0]];
         let mut detours = Detours::take(&mut groups.as_slice());
         assert!(!detours.is_groups_only());
@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_goes_back_to_its_leaf_cluster() {
+    fn no_message_returns_to_the_leaf_cluster_that_it_came_from() {
         let other = to_cluster(Side::Leaf { id: 3, hub: true }, b"edge");
         assert!(!takes(&source(HUB, "edge"), &other, false));
         assert!(!takes(&source(ROUTE, "edge"), &other, false));
@@ -466,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_is_served_once_and_by_whoever_is_nearest() {
+    fn a_queue_group_is_served_once_by_its_nearest_member() {
         let leaf = to_cluster(HUB, b"edge");
         let route = to_cluster(ROUTE, b"");
         let local = to_cluster(LOCAL, b"");

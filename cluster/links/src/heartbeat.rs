@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_is_received_proves_life() {
+    fn any_input_proves_that_the_peer_is_alive() {
         let mut heart = Heartbeat::new(SECOND, 1, 0.0, Time::ZERO);
         for _ in 0..5 {
             assert_eq!(heart.due(heart.next()), Beat::Ping);

@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_route_is_told_by_the_table() {
+    fn interest_updates_on_a_route_have_the_expected_lines() {
         let all = RouteInterestEncoder {
             names_account: true,
             takes_origins: true,
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_imported_any_more_is_taken_back() {
+    fn interest_that_is_no_longer_imported_is_withdrawn() {
         let mut encoder =
             RouteInterestEncoder { names_account: true, ..RouteInterestEncoder::default() };
         let deny =

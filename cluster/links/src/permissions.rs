@@ -84,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wildcard_does_not_reach_what_is_denied() {
+    fn a_wildcard_subscription_receives_no_denied_subject() {
         let permissions = Permissions { import: None, export: lists(&[], &["foo.no"]) };
         assert!(permissions.exports(b"foo.*") && permissions.screens_messages());
         assert!(permissions.sends(b"foo.yes") && !permissions.sends(b"foo.no"));

@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_is_borne_for_as_long_as_the_output_may_take() {
+    fn silence_is_tolerated_for_as_long_as_the_output_may_take() {
         assert_eq!(checks_until_suspect(Watchdog::new(true), sent(0)), Some(7));
         assert_eq!(checks_until_suspect(Watchdog::new(false), sent(0)), None);
         assert_eq!(checks_until_suspect(Watchdog::new(false), sent(100)), Some(7));
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_side_that_gets_parts_of_a_message_keeps_the_link_and_says_so() {
+    fn a_side_that_receives_part_of_a_message_trusts_the_link_and_sends_pings() {
         let mut watchdog = Watchdog::new(true);
         for _ in 0..100 {
             assert!(watchdog.check(Traffic { has_input: true, ..sent(0) }));
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn input_ends_a_suspicion_and_only_unbroken_input_is_steady() {
+    fn input_ends_a_suspicion_and_only_uninterrupted_input_is_steady() {
         let mut watchdog = Watchdog::new(true);
         let mut health_after = |checks: u64, has_input| {
             for _ in 0..checks {
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn pings_and_pongs_cause_no_further_ones() {
+    fn pings_and_pongs_trigger_no_further_probes() {
         let traffic = Traffic { parsed_bytes: 12, has_input: true, ..sent(12) };
         assert!(!Watchdog::new(false).check(traffic));
     }

@@ -338,7 +338,7 @@ mod tests {
     /// another entry in its place. The completion of that sync confirmed the new entry, which was
     /// lost in the next power loss.
     #[test]
-    fn a_sync_from_before_a_truncation_confirms_nothing_that_came_after_it() {
+    fn a_sync_that_began_before_a_truncation_confirms_no_later_entry() {
         let mut log = log(&[1, 1]);
         let inbox = Inbox(bytes::Bytes::from_static(b"leader"));
         log.synced(WriteId(2));

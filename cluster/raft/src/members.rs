@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn replaying_changes_over_the_members_they_led_to_changes_nothing() {
+    fn replaying_changes_that_are_already_applied_changes_nothing() {
         let replayed = vec![
             (Index(1), change(EntryKind::AddPeer, C)[0].clone()),
             (Index(2), change(EntryKind::RemovePeer, C)[0].clone()),

@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn elections_by_the_votes_cast() {
+    fn the_outcome_of_an_election_follows_from_the_votes_cast() {
         use Outcome::{Lost, Open, Won};
         use Vote::{Empty, Full, Refused};
         let table: &[(&[Vote], usize, usize, Outcome)] = &[
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_has_what_its_slowest_member_has() {
+    fn the_common_index_is_that_of_the_slowest_member_of_the_majority() {
         let table: &[(&[u64], usize, u64)] = &[
             (&[7], 1, 7),
             (&[7, 3], 2, 3),

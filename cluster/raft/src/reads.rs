@@ -271,7 +271,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rounds_become_readable_in_order_although_later_ones_keep_coming() {
+    fn rounds_become_readable_in_order_although_later_rounds_keep_arriving() {
         let mut reads = Reads { started: 200, ..Reads::new(100) };
         for bad in [100, 201] {
             reads.confirm(bad, Index(0));

@@ -29,7 +29,7 @@ fn messages_have_the_go_servers_bytes() {
 }
 
 #[test]
-fn operations_come_back() {
+fn stream_operations_round_trip() {
     let limits = jetstream_store::limits::Limits { messages: 300, bytes: 0, per_subject: 1 };
     let message = |payload: Vec<u8>| ReplicatedMessage {
         after: 7,
@@ -69,7 +69,7 @@ fn operations_come_back() {
 }
 
 #[test]
-fn what_is_broken_off_is_refused() {
+fn truncated_entries_are_refused() {
     let committed = ReplicatedMessage {
         subject: bytes("a"),
         payload: bytes("payload"),
@@ -91,7 +91,7 @@ fn what_is_broken_off_is_refused() {
 }
 
 #[test]
-fn operations_of_consumers_come_back() {
+fn consumer_operations_round_trip() {
     let (consumer, stream) = (3.into(), 4.into());
     let timestamp = Timestamp::from_nanos(1_700_000_000_000_000_001);
     for op in [

@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn replicas_keep_to_their_cluster_and_their_tags() {
+    fn replicas_stay_in_their_cluster_and_on_servers_with_their_tags() {
         let mut world = World::of(&["C ssd", "C ssd", "C", "C ssd !jetstream", "D ssd"]);
         let placement = Placement { tags: vec!["ssd".to_owned()], ..Placement::default() };
         world.add(10, &[0], |config, _| config.placement = Some(placement.clone()));
@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn moves_under_way_count_and_streams_of_unknown_size_stay() {
+    fn moves_in_progress_are_counted_and_streams_of_unknown_size_are_not_moved() {
         let mut world = World::of(&["C"; 2]);
         let desired = Desired { peers: vec![world.members[1]], ..Desired::default() };
         world.add(4, &[0], |_, group| group.desired = Some(Box::new(desired.clone())));

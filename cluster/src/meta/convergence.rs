@@ -739,7 +739,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_leaves_before_the_others_have_everything() {
+    fn no_member_is_removed_before_the_others_have_caught_up() {
         let assigned = group(&[A, B], Some(Desired { term: 1, ..desired(&[B], false) }));
         let mut members =
             [A, B].map(|peer| Member { peer, online: true, lag: 0, has_messages: peer == A });
@@ -896,7 +896,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_that_are_not_known_are_refused() {
+    fn a_reconcile_request_may_have_unknown_fields_but_no_field_of_the_wrong_type() {
         assert!(Reconcile::decode(br#"{"account":"A","stream":"S","term":1}"#).is_ok());
         assert!(Reconcile::decode(br#"{"account":"A","stream":"S","term":1,"x":1}"#).is_ok());
         assert!(Reconcile::decode(br#"{"account":"A","stream":"S","term":"1"}"#).is_err());

@@ -328,7 +328,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_keeps_what_it_does_not_know() {
+    fn a_group_preserves_unknown_fields() {
         let json = br#"{"name":"S-R3F-a","peers":["aaaaaaaa","bbbbbbbb"],"store":"memory","cluster":"C","preferred":"aaaaaaaa","scale_up":true,"excluded":["cccccccc"],"desired":{"id":"i","term":7,"peers":["aaaaaaaa"],"scale_down":true,"origin":{"peers":["aaaaaaaa"],"replicas":3,"placement":{"cluster":"C"},"retention":"interest"},"created":"1970-01-01T00:00:00Z"},"later":{"a":[1]}}"#;
         let group = Group::decode(json).expect("a group");
         assert_eq!(String::from_utf8_lossy(&group.encode()), String::from_utf8_lossy(json));

@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_object_is_refused() {
+    fn json_that_is_not_an_object_is_refused() {
         for json in ["", "[]", "null", "{", "{} {}", r#"{"a"}"#] {
             assert!(Fields::of(json.as_bytes()).is_err(), "{json}");
         }

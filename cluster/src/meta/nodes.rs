@@ -622,7 +622,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_is_there_as_long_as_it_is_heard_of() {
+    fn a_server_stays_online_while_its_statistics_arrive() {
         let mut nodes = Nodes::default();
         let statistics = br#"{"server":{"name":"a","host":"h","id":"I","cluster":"C","ver":"2.15.0-dev","tags":["Az:1"],"flags":7,"seq":1},"statsz":{"jetstream":{"config":{"max_memory":10,"max_storage":100},"stats":{"memory":1,"storage":30,"reserved_storage":40,"ha_assets":3,"api":{}}}}}"#;
         let at = |now| Node::from_statsz(statistics, now).expect("statistics");
@@ -674,7 +674,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_ends_with_its_process_or_its_time() {
+    fn a_status_is_cleared_when_its_server_restarts_or_it_expires() {
         let members = ["a", "b", "c"].map(peer_id);
         let full = Status { is_full: true, ..Status::default() };
         let mut nodes = Nodes::default();
@@ -693,7 +693,7 @@ mod tests {
     }
 
     #[test]
-    fn one_late_report_is_no_clock_skew() {
+    fn one_delayed_report_is_not_treated_as_clock_skew() {
         let node = |name: &str, origin: i64| Node {
             name: name.to_owned(),
             jetstream: true,
@@ -709,7 +709,7 @@ mod tests {
     }
 
     #[test]
-    fn a_recorded_cluster_holds_while_a_server_of_it_is_online() {
+    fn a_recorded_cluster_name_is_kept_while_one_of_its_servers_is_online() {
         let mut nodes = Nodes::default();
         for (name, cluster) in [("a", "old"), ("b", "new")] {
             let (name, cluster) = (name.to_owned(), cluster.to_owned());

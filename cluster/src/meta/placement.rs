@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn the_emptiest_servers_that_are_there_come_first() {
+    fn the_least_loaded_online_servers_are_chosen_first() {
         let mut servers = Servers::new([
             node("a", "C", &[], 5 << 30),
             node("b", "C", &[], 1 << 30),

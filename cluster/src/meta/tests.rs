@@ -31,7 +31,7 @@ fn told(changes: &[Change]) -> Vec<String> {
 }
 
 #[test]
-fn proposals_are_read_and_written_as_the_go_server_does_but_for_secrets() {
+fn proposals_have_the_go_servers_encoding_except_that_secrets_are_dropped() {
     let assignment = stream("REC", "S-R3F-nrsd8hf7");
     assert_eq!(assignment.account(), "APP");
     let peers: Vec<String> = assignment.group.peers.iter().copied().map(peer_text).collect();
@@ -52,7 +52,7 @@ fn proposals_are_read_and_written_as_the_go_server_does_but_for_secrets() {
 }
 
 #[test]
-fn what_a_newer_server_configured_is_kept_as_it_is() {
+fn unknown_configuration_fields_of_a_newer_server_are_preserved() {
     let json = STREAM.replace("\"sealed\":false", "\"sealed\":false,\"later\":{\"a\":1}");
     let assignment = StreamAssignment::decode(json.as_bytes()).expect("a stream");
     let reason = "unsupported - config error: unknown field \"later\"";
@@ -72,7 +72,7 @@ fn what_a_newer_server_configured_is_kept_as_it_is() {
 }
 
 #[test]
-fn entries_that_nobody_should_write_are_errors() {
+fn malformed_meta_entries_are_errors() {
     for (entry, error) in [
         (&b""[..], "jetstream cluster bad replicated entry"),
         (b"\x63{}", "unknown meta entry op type: 99"),
@@ -85,7 +85,7 @@ fn entries_that_nobody_should_write_are_errors() {
 }
 
 #[test]
-fn each_change_is_told_once_it_is_committed() {
+fn each_committed_operation_returns_its_changes() {
     let mut state = Assignments::default();
     assert!(told(&state.apply(Op::AssignConsumer(consumer("S", "C1")))).is_empty());
     assert!(told(&state.apply(Op::UpdateStream(stream("S", "G1")))).is_empty());
@@ -99,7 +99,7 @@ fn each_change_is_told_once_it_is_committed() {
 }
 
 #[test]
-fn after_a_start_only_the_outcome_is_told_and_nobody_is_answered() {
+fn recovery_returns_only_the_net_changes_and_replies_to_no_request() {
     let mut state = Assignments::recovering();
     for op in [
         Op::AssignStream(stream("GONE", "G1")),
@@ -121,7 +121,7 @@ fn after_a_start_only_the_outcome_is_told_and_nobody_is_answered() {
 }
 
 #[test]
-fn a_snapshot_replaces_what_there_is() {
+fn a_snapshot_replaces_the_existing_assignments() {
     let mut leader = Assignments::default();
     for op in [
         Op::AssignStream(stream("A", "G1")),
@@ -147,7 +147,7 @@ fn a_snapshot_replaces_what_there_is() {
 }
 
 #[test]
-fn loads_count_streams_and_those_with_copies() {
+fn loads_count_all_streams_and_replicated_streams() {
     let mut state = Assignments::default();
     state.apply(Op::AssignStream(stream("A", "G1")));
     let mut single = stream("B", "G2");
@@ -160,7 +160,7 @@ fn loads_count_streams_and_those_with_copies() {
 }
 
 #[test]
-fn a_snapshot_is_the_same_after_a_restore_when_it_keeps_nothing_of_the_client() {
+fn a_snapshot_that_keeps_no_client_fields_is_unchanged_by_a_restore() {
     let json = STREAM
         .replace(r#""acc":"APP","#, "")
         .replace(r#","cluster":"rec"},"created""#, r#"},"created""#);

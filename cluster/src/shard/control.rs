@@ -244,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn retries_shorten_the_deadline_only_while_something_waits() {
+    fn retries_shorten_the_deadline_only_while_work_is_waiting() {
         let (mut timers, now) = (Timers::default(), Time::from_secs(1));
         assert!(timers.take_tick(now) && timers.take_retry(now));
         assert!(!timers.take_tick(now + RETRY) && !timers.take_retry(now));

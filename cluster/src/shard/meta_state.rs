@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forwarded_proposal_that_overtakes_leaves_no_trace_in_the_plan() {
+    fn a_forwarded_proposal_applied_out_of_order_leaves_the_planned_assignments_correct() {
         let mut meta = recovered();
         meta.record_proposals(vec![Op::AssignStream(stream("S"))], [Index(2)].into_iter());
         commit(&mut meta, 1, Op::RemoveStream(stream("S")));

@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn transfers_take_turns_and_go_on_without_acknowledgements() {
+    fn transfers_take_turns_and_continue_without_acknowledgements() {
         let windows = PeerWindows::default();
         windows.send(PEER, 2 * MIN, ms(0));
         let [first, second] = [MIN, 1].map(|bytes| windows.enqueue(PEER, bytes));

@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_write_above_the_budget_goes_alone_and_in_its_turn() {
+    fn a_write_larger_than_the_budget_is_granted_alone_and_in_order() {
         let budget = Arc::new(WriteBudget::default());
         let [before, large, after] = [1, 2 * MAX_BYTES, 1].map(|bytes| budget.reserve(bytes));
         assert!(before.is_granted() && !large.is_granted() && !after.is_granted());
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn merged_and_abandoned_reservations_give_back_just_their_bytes() {
+    fn merged_and_abandoned_reservations_release_exactly_their_bytes() {
         let budget = Arc::new(WriteBudget::default());
         let [mut first, second, abandoned, last] =
             [MAX_BYTES / 2; 4].map(|bytes| budget.reserve(bytes));

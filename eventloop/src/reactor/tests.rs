@@ -112,7 +112,7 @@ impl Rig {
 }
 
 #[test]
-fn a_cut_command_is_carried_over() {
+fn a_partial_command_is_carried_over_to_the_next_read() {
     let mut rig = Rig::new();
     let client = rig.connect();
     assert_eq!(rig.ask(client, "one\ntw"), "one\n");
@@ -211,7 +211,7 @@ impl Layer for Unchanged {
 
 /// Regression test: sixteen HTTP event streams blocked their reactor for seconds in each pass.
 #[test]
-fn much_output_waits_for_the_next_pass_when_layers_have_used_up_this_one() {
+fn large_output_waits_for_the_next_pass_when_the_encoding_budget_is_used_up() {
     let mut rig = Rig::new();
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let ours = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();

@@ -301,7 +301,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_stages_much_for_long_makes_room_for_others() {
+    fn a_connection_that_stages_a_lot_for_too_long_yields_to_others() {
         let start = Instant::now();
         let after = |millis: u64| move || start + Duration::from_millis(millis);
         let mut turn = Turn::default();

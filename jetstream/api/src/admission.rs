@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_receiver_has_its_causes_and_its_ways_into_the_account() {
+    fn each_receiver_admits_only_the_expected_causes_and_import_paths() {
         let causes = [Publish, Answer, Delivery, Copy, Event, Request, Peer, Relayed];
         let ways = [Via::Own, Via::ServiceImport, Via::StreamImport, Via::Response];
         let mark = |is_admitted| if is_admitted { "y" } else { "-" };

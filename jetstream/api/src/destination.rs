@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_purpose_has_its_subjects() {
+    fn each_purpose_accepts_only_its_allowed_subjects() {
         let long = "a".repeat(MAX_DEAD_LETTER_BYTES + 1);
         for (subject, expected) in [
             ("orders.out", "yyyyy"),

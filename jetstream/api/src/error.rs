@@ -596,7 +596,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_are_without_gaps_and_lead_back_to_their_kind() {
+    fn error_codes_are_contiguous_and_map_back_to_their_kind() {
         for (kind, number) in ErrorKind::ALL.iter().zip(10_002..) {
             assert_eq!(kind.err_code(), number);
             assert_eq!(ApiError::from(*kind).kind(), Some(*kind));

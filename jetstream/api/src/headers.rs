@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_inside_a_value_is_no_field() {
+    fn a_name_inside_a_value_is_not_a_field() {
         let block = b"NATS/1.0\r\nA: Nats-TTL: 5\r\nNats-TTL: 7\r\n\r\n";
         assert_eq!(value(block, "Nats-TTL"), Some(&b"7"[..]));
     }
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn appending_starts_a_block_and_cannot_break_it() {
+    fn append_starts_an_empty_block_and_replaces_line_breaks_in_values() {
         let mut block = Vec::new();
         append(&mut block, "A", "1");
         append(&mut block, "B", " 2\r\nC: 3 ");
@@ -246,7 +246,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_survived(bytes in "(NATS/1.0)?[AB: \r\n]{0,60}") {
+        fn arbitrary_bytes_cause_no_panic(bytes in "(NATS/1.0)?[AB: \r\n]{0,60}") {
             let mut block = bytes.into_bytes();
             let _ = value(&block, "A");
             remove(&mut block, "A");

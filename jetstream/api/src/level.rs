@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_level_is_taken_over_before_comparing() {
+    fn stored_level_is_copied_before_comparing() {
         let mut metadata = map(&[(REQUIRED_LEVEL, "2"), (VERSION, "x")]);
         copy_required(&map(&[(REQUIRED_LEVEL, "1")]), &mut metadata);
         assert_eq!(metadata, map(&[(REQUIRED_LEVEL, "1")]));

@@ -260,7 +260,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn finds_what_comparing_all_pairs_finds(
+        fn results_match_a_comparison_of_all_pairs(
             subjects in proptest::collection::vec(subject(), 0..6),
             others in proptest::collection::vec(subject(), 0..4),
         ) {
@@ -278,7 +278,7 @@ mod tests {
 
     /// Regression test: tens of thousands of subjects took a minute.
     #[test]
-    fn many_subjects_take_time_by_their_number() {
+    fn work_is_proportional_to_the_number_of_subjects() {
         let literals = (0..10_000).map(|n| format!("a.b{n}"));
         let subjects: Vec<String> =
             literals.chain((0..10_000).map(|n| format!("*.c{n}.>"))).collect();
@@ -293,7 +293,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn wildcards_everywhere_are_refused_before_they_take_long() {
+    fn too_many_wildcard_patterns_are_refused_after_bounded_work() {
         let token = |n: usize, bit: usize| if n >> bit & 1 == 1 { "*" } else { "a" };
         let subject = |n: usize| {
             let tokens: Vec<&str> = (0..14).map(|bit| token(n, bit)).collect();

@@ -286,7 +286,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_foreign_text_is_cut_and_cannot_forge_a_log_line() {
+    fn untrusted_text_is_truncated_and_cannot_forge_a_log_line() {
         let cause = Finding::new(Kind::OriginUnreachable, "a\r\n".repeat(1000)).cause;
         assert_eq!((cause.len(), cause.lines().count()), (MAX_TEXT_CHARS, 1));
     }

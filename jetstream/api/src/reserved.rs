@@ -140,7 +140,7 @@ mod tests {
     use super::Sender::*;
 
     #[test]
-    fn each_internal_subject_has_its_senders() {
+    fn each_internal_subject_admits_only_its_allowed_senders() {
         let senders = [Client, SystemClient, Leafnode, OnBehalf, Server];
         for (subject, publish, reply) in [
             ("_INBOX.a", "yyyyy", "yyyyy"),

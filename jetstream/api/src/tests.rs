@@ -15,7 +15,7 @@ fn consumer(json: &str) -> Result<CreateConsumerRequest, String> {
 }
 
 #[test]
-fn wrong_requests_are_refused_in_the_go_servers_words() {
+fn invalid_requests_are_refused_with_the_error_texts_of_the_go_server() {
     const FIELD: &str = "json: cannot unmarshal";
     for (json, error) in [
         (
@@ -113,7 +113,7 @@ fn requests_are_read_as_leniently_as_the_go_server_does() {
 }
 
 #[test]
-fn bodies_are_told_apart() {
+fn bodies_are_classified_as_json_and_as_empty() {
     for (body, json, empty) in [
         ("", false, true),
         ("  ", false, false),
@@ -138,7 +138,7 @@ fn bodies_are_told_apart() {
 }
 
 #[test]
-fn subjects_name_what_is_asked_for() {
+fn api_subjects_are_parsed_into_calls() {
     let stream = |stream, call| Some(Call::Stream { stream, call });
     for (subject, call) in [
         ("$JS.API.INFO", Some(Call::AccountInfo)),
@@ -163,7 +163,7 @@ fn subjects_name_what_is_asked_for() {
 }
 
 #[test]
-fn pages_stay_within_what_there_is() {
+fn pages_are_clamped_to_the_list() {
     let all = [1, 2, 3, 4, 5];
     for (offset, limit, start, shown) in
         [(0, 2, 0, &[1, 2][..]), (-7, 9, 0, &all), (4, 2, 4, &[5]), (99, 2, 5, &[])]

@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ttl_texts() {
+    fn ttl_header_values_are_parsed_or_refused() {
         for (text, expected) in [
             ("never", Ok(MessageTtl::Never)),
             ("NEVER", Ok(MessageTtl::Never)),

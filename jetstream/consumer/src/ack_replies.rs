@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_came_before_the_write_is_confirmed_by_it() {
+    fn write_confirms_only_acknowledgements_that_arrived_before_it_started() {
         let mut waiting = Confirmations::default();
         waiting.hold(subject("a"));
         waiting.start_write();

@@ -85,7 +85,7 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn request_is_due_at_half_of_the_window_and_delivery_rests_past_it() {
+    fn request_is_due_at_half_the_window_and_delivery_stalls_beyond_the_window() {
         let mut flow = FlowControl::new();
         assert!(!flow.sent(MIB, false));
         assert!(flow.sent(1, false));
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn what_exceeds_the_window_after_the_request_is_confirmed_with_it() {
+    fn bytes_beyond_the_window_after_a_request_are_confirmed_by_its_reply() {
         let mut flow = FlowControl::new();
         assert!(flow.sent(MIB + 1, false));
         flow.requested(Bytes::from_static(b"r"));

@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_import_can_name_an_inbox_and_only_that_of_an_importer() {
+    fn inbox_is_accepted_only_from_an_import_and_only_for_an_importing_account() {
         assert!(
             inbox("_R_.a.b", "B", "_INBOX.x", true)
                 .is_some_and(|it| it.is_closed(&Importer(false)))

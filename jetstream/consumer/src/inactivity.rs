@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_runs_only_with_a_threshold() {
+    fn timer_runs_only_with_a_threshold() {
         for (seconds, expected) in [(0, None), (5, Some(Timestamp::from_seconds(6)))] {
             let mut timer = InactivityTimer::new(Duration::from_secs(seconds));
             timer.restart(Timestamp::from_seconds(1));

@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn rate_lets_a_burst_through_and_then_so_many_bytes_a_second() {
+    fn rate_limit_allows_a_burst_and_then_the_configured_bytes_per_second() {
         let mut pacing = Pacing::default();
         // 1,000 bytes a second.
         pacing.set_rate(8_000, 500, NOW);
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn message_larger_than_the_burst_goes_out() {
+    fn message_larger_than_the_burst_is_sent() {
         let mut pacing = Pacing::default();
         pacing.set_rate(8_000, 100, NOW);
         assert!(pacing.admit(1.into(), NOW, 5_000, NOW));

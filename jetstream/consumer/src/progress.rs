@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn state_survives_store_and_back() {
+    fn progress_round_trips_through_the_stored_state() {
         let mut progress = progress(&[(2, 20), (3, 30)], (4, 31), (1, 19));
         progress.redelivered.insert(20.into(), 3);
         assert_eq!(Progress::restored(&progress.to_state()), progress);
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn state_that_contradicts_itself_is_made_to_fit() {
+    fn inconsistent_stored_state_is_repaired() {
         let mut state = progress(&[(2, 20)], (3, 21), (1, 19)).to_state();
         state.pending.insert(99.into(), PendingDelivery { sequence: 50.into(), timestamp: NOW });
         state.ack_floor = SequencePair { consumer: 70.into(), stream: 200.into() };
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn stream_that_lost_its_end_takes_the_consumer_back() {
+    fn consumer_is_rolled_back_when_the_stream_has_lost_its_last_messages() {
         let mut ahead = progress(&[], (8, 8), (7, 7));
         ahead.reconcile(5.into());
         assert_eq!((floor(&ahead), ahead.next_stream.get()), ((7, 5), 6));

@@ -124,7 +124,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn many_messages_leave_in_parts_and_are_not_delivered_meanwhile() {
+    fn bulk_removed_messages_are_cleaned_up_in_parts_and_never_delivered() {
         let (mut queue, last) = (RedeliveryQueue::default(), 3 * MAX_CHECKED_PER_TURN as u64);
         (1..=last).for_each(|number| queue.push(number.into()));
         queue.keep_from(last.into());

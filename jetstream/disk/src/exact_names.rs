@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn the_probe_tells_the_file_systems_apart_and_leaves_nothing() {
+    fn the_probe_detects_case_sensitivity_and_leaves_no_file_behind() {
         let root = Path::new("/js");
         for (sim, ignores) in [(SimDisk::new(1), false), (SimDisk::ignoring_case(1), true)] {
             sim.create_dir_all(root).expect("created");

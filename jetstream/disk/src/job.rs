@@ -593,7 +593,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_that_lacked_a_descriptor_goes_on_where_it_stopped() {
+    fn a_job_that_lacked_a_descriptor_resumes_at_the_failed_step() {
         let disk = SimDisk::new(3);
         disk.create_dir_all(Path::new("/d")).expect("made");
         disk.sync_dir(Path::new("/")).expect("synced");
@@ -690,7 +690,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_error_ends_a_job_and_is_told_to_all_who_ask() {
+    fn the_first_error_ends_a_job_and_is_returned_to_every_caller() {
         let disk = SimDisk::new(3);
         disk.create_dir_all(Path::new("/d")).expect("made");
         let job = job(&disk);

@@ -451,7 +451,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn it_behaves_like_a_file_system_and_leaves_the_lower_one_alone() {
+    fn overlay_behaves_like_a_file_system_and_does_not_change_the_lower_disk() {
         for round in 0..20 {
             let [lower, model] = [0; 2].map(|_| tempfile::tempdir().unwrap());
             let (lower, model) = (lower.path(), model.path());
@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn large_changes_leave_the_memory() {
+    fn large_changes_spill_to_the_scratch_file() {
         let (disk, path) = (overlay(), Path::new("/large"));
         let data = b"1234567".repeat(MEMORY_BYTES as usize / 6);
         write_new(&*disk, path, &data).unwrap();

@@ -81,7 +81,7 @@ fn synced_bytes_survive_a_power_loss_for_every_seed() {
 }
 
 #[test]
-fn unsynced_bytes_are_lost_torn_and_kept_over_the_seeds() {
+fn unsynced_bytes_are_lost_torn_or_kept_depending_on_the_seed() {
     let mut lengths = std::collections::BTreeSet::new();
     for seed in 0..256 {
         let (disk, path) = sim_with_file(seed, b"");
@@ -94,7 +94,7 @@ fn unsynced_bytes_are_lost_torn_and_kept_over_the_seeds() {
 }
 
 #[test]
-fn new_names_need_a_directory_sync_to_be_sure() {
+fn new_names_are_durable_only_after_a_directory_sync() {
     let mut seen = [false; 2];
     for seed in 0..64 {
         let (disk, _) = sim_with_file(seed, b"");
@@ -179,7 +179,7 @@ fn flipped_bit_is_seen_and_stays() {
 }
 
 #[test]
-fn the_removal_of_a_directory_does_not_take_the_files_of_its_successor() {
+fn the_removal_of_a_directory_does_not_remove_the_files_of_its_successor() {
     let (disk, path) = sim_with_file(1, b"old");
     disk.remove_dir_all(&dir()).unwrap();
     disk.create_dir_all(&dir()).unwrap();
@@ -190,7 +190,7 @@ fn the_removal_of_a_directory_does_not_take_the_files_of_its_successor() {
 }
 
 #[test]
-fn a_denied_path_is_no_destination() {
+fn rename_and_hard_link_to_a_denied_path_fail() {
     let (disk, from) = sim_with_file(1, b"");
     let to = dir().join("denied");
     disk.deny(&to);

@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_an_entry_is_refused() {
+    fn malformed_entries_are_refused() {
         let endless = [0xff; 11];
         let long_name = b"\x81\x80\x40\0\0\0\0";
         let sum = b"\0\0\0\x80\x80\x80\x80\x80\x80\x80\x80\x40\x80\x80\x80\x80\x80\x80\x80\x80\x40";

@@ -152,7 +152,7 @@ fn a_backup_that_was_cut_is_not_complete() {
 }
 
 #[test]
-fn only_backups_begin_like_one() {
+fn input_without_the_magic_bytes_is_refused() {
     let (mut encoder, mut archive) = (StreamEncoder::default(), Vec::new());
     encoder.write(b"NOTANARC", &mut archive);
     encoder.finish(&mut archive);

@@ -185,7 +185,7 @@ mod tests {
     use crate::shard::tests::*;
 
     #[test]
-    fn transfers_are_told_to_who_listens() {
+    fn snapshot_and_restore_advisories_reach_subscribers() {
         let mut bench = Bench::new();
         bench.with_data();
         bench.world.listeners.push("$JS.EVENT.ADVISORY.STREAM.>".to_owned());
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn who_listens_is_told_why_a_backup_failed() {
+    fn advisory_reports_why_a_backup_failed() {
         let mut bench = Bench::new();
         bench.create("S", "");
         for number in 0..20 {
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_beyond_what_may_wait_are_dropped_and_told_of() {
+    fn requests_beyond_the_queue_limit_are_dropped_and_reported() {
         let settings = Settings { request_queue_limit: 2, info_queue_limit: 3, ..settings() };
         let everybody = [("$G", tiers(AccountLimits::UNLIMITED))];
         let mut bench = Bench::with(Arc::new(SimDisk::new(1)), settings, &everybody);

@@ -549,7 +549,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn filters_that_match_nothing_are_paid_for() {
+    fn filters_that_match_nothing_still_count_towards_the_cost() {
         let (mut set, subject) = (ConsumerSet::default(), "a.".repeat(64) + "a");
         for stars in 1..=32 {
             let filter = "*.".repeat(stars) + &"a.".repeat(64 - stars) + "z";

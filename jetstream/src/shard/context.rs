@@ -147,7 +147,7 @@ mod tests {
     /// Regression test: a sync that has found the disk full cannot be retried, but was treated as a
     /// transient error.
     #[test]
-    fn a_stream_heals_or_asks_for_a_restart_whichever_call_finds_the_disk_full() {
+    fn stream_recovers_or_asks_for_a_restart_whichever_call_finds_the_disk_full() {
         let needs_restart = |call: u64| {
             let disk = Arc::new(SimDisk::new(1));
             let mut bench = Bench::on(disk.clone());

@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn kinds_share_one_sequence_and_assets_sort_by_age() {
+    fn all_kinds_of_ids_share_one_sequence_and_assets_sort_by_age() {
         let mut ids = IdSource::default();
         let (consumer, stream) = (ids.next(ConsumerId::new), ids.next(StreamId::new));
         assert!(AssetId::from(consumer) < AssetId::from(stream));

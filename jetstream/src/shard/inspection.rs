@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_is_found_until_a_message_is_stored() {
+    fn full_disk_is_reported_until_a_message_is_stored() {
         let disk = Arc::new(SimDisk::new(1));
         let mut bench = Bench::on(disk.clone());
         bench.create("S", "");

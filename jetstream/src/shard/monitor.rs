@@ -526,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_that_is_deleted_during_a_health_check_is_not_lost() {
+    fn stream_deleted_during_a_health_check_is_not_reported_as_lost() {
         let disk = Arc::new(SimDisk::new(1));
         let mut bench = Bench::on(disk.clone());
         bench.create("s", "");

@@ -494,7 +494,7 @@ fn pull_requests_to_a_push_consumer_are_refused() {
 /// Regression test: a stream unsubscribed when it was sealed. Publishers got "no responders",
 /// whereas the Go server sends them an error.
 #[test]
-fn publishers_to_a_sealed_stream_are_told() {
+fn publishers_to_a_sealed_stream_get_an_error() {
     let mut bench = Bench::new();
     bench.create("S", "");
     let sealed = bench.api("STREAM.UPDATE.S", r#"{"name":"S","subjects":["S"],"sealed":true}"#);
@@ -505,7 +505,7 @@ fn publishers_to_a_sealed_stream_are_told() {
 }
 
 #[test]
-fn idle_consumers_go_away_with_their_subscriptions() {
+fn idle_consumers_are_deleted_with_their_subscriptions() {
     let mut bench = Bench::new();
     bench.create("S", "");
     let before = bench.world.subscriptions.len();
@@ -519,7 +519,7 @@ fn idle_consumers_go_away_with_their_subscriptions() {
 }
 
 #[test]
-fn a_damaged_stream_is_told_of_and_left_alone() {
+fn damaged_stream_is_reported_and_left_untouched() {
     let disk = Arc::new(SimDisk::new(1));
     let mut bench = Bench::on(disk.clone());
     bench.create("S", "");

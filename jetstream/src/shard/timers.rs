@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn assets_come_when_due_and_once() {
+    fn each_asset_is_returned_once_when_it_is_due() {
         let at = Timestamp::from_nanos;
         let mut schedule = Schedule::default();
         schedule.arm(Asset::Stream(StreamId::new(1)), Some(at(50)));

@@ -391,7 +391,7 @@ mod tests {
     /// Regression test: after the clock was set back by an hour, no running timer fired for that
     /// hour.
     #[test]
-    fn what_runs_ends_in_time_when_the_clock_is_set() {
+    fn running_timers_fire_on_time_after_a_clock_step() {
         for seconds in [-3600, 3600] {
             let mut bench = Bench::new();
             bench.create("S", "");

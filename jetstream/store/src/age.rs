@@ -230,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_is_proposed_once_and_left_to_the_log() {
+    fn an_expired_message_is_proposed_once_and_not_removed_locally() {
         let at = Timestamp::from_seconds;
         let mut age = AgeExpiry::new(AgeRule::Keep);
         assert_eq!(age.decide(1), Aged::Stop);
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn times_to_live_follow_the_same_rule() {
+    fn ttl_expiry_follows_the_age_rule() {
         let mut wheel = TimeWheel::new();
         wheel.insert(1, Timestamp::from_seconds(105));
         wheel.insert(2, Timestamp::from_seconds(10));
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn many_times_to_live_end_in_several_proposals() {
+    fn many_due_ttls_are_split_into_several_proposals() {
         let mut wheel = TimeWheel::new();
         for second in 1..=25_000_i64 {
             wheel.insert(second.unsigned_abs(), Timestamp::from_seconds(second));

@@ -272,7 +272,9 @@ pub(crate) fn discard_new_refuses_but_followers_accept(make: Maker<'_>) {
     }
 }
 
-pub(crate) fn bytes_limit_with_discard_new_refuses_and_keeps_what_it_has(make: Maker<'_>) {
+pub(crate) fn bytes_limit_with_discard_new_refuses_new_messages_and_keeps_stored_ones(
+    make: Maker<'_>,
+) {
     let mut probe = Bench::new(make, config());
     let size = probe.put_full("tiny", "", &[0; 7], MessageTtl::Unset).expect("stored").bytes;
     let max_bytes = i64::try_from(3 * size + size / 2).expect("small");
@@ -286,7 +288,7 @@ pub(crate) fn bytes_limit_with_discard_new_refuses_and_keeps_what_it_has(make: M
     assert_eq!((state.messages, state.bytes), (3, 3 * size));
 }
 
-pub(crate) fn lower_limits_cost_no_message_where_new_ones_are_refused(make: Maker<'_>) {
+pub(crate) fn lowering_limits_removes_no_message_with_discard_new(make: Maker<'_>) {
     for discard in [DiscardPolicy::New, DiscardPolicy::Old] {
         let mut bench = Bench::new(make, StreamConfig { discard, ..config() });
         bench.put_many("foo", 5);
@@ -395,7 +397,7 @@ pub(crate) fn removing_everything_leaves_first_one_past_last(make: Maker<'_>) {
     assert_eq!(bench.put("foo"), 11);
 }
 
-pub(crate) fn removal_effects_tell_what_went(make: Maker<'_>) {
+pub(crate) fn removal_effects_report_the_removed_messages(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
     bench.put_many("foo.a", 3);
     let added: Vec<u64> = bench
@@ -467,7 +469,7 @@ pub(crate) fn purge_of_a_subject_takes_only_its_messages(make: Maker<'_>) {
     assert_eq!(bench.ends(), (21, 20, 0));
 }
 
-pub(crate) fn purge_keeps_the_newest_of_what_remains(make: Maker<'_>) {
+pub(crate) fn purge_with_keep_retains_the_newest_remaining_messages(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
     bench.put_many("foo", 50);
     bench.remove((2..=50).step_by(2));
@@ -476,7 +478,7 @@ pub(crate) fn purge_keeps_the_newest_of_what_remains(make: Maker<'_>) {
     assert_eq!(bench.ends(), (41, 50, 5));
 }
 
-pub(crate) fn purge_up_to_a_deleted_sequence(make: Maker<'_>) {
+pub(crate) fn purge_up_to_a_deleted_sequence_removes_all_earlier_messages(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
     bench.put_many("foo", 10);
     bench.remove([2, 9]);
@@ -558,7 +560,7 @@ pub(crate) fn truncate_to_zero_resets(make: Maker<'_>) {
     assert_eq!((state.bytes, state.num_subjects, state.num_deleted), (bytes, 1, 0));
 }
 
-pub(crate) fn truncate_to_a_removed_message(make: Maker<'_>) {
+pub(crate) fn truncate_to_a_removed_message_keeps_its_sequence_as_the_last(make: Maker<'_>) {
     for erase in [false, true] {
         for held in [0, 1] {
             let mut bench = Bench::new(make, config());
@@ -622,7 +624,7 @@ pub(crate) fn skip_keeps_the_last_time_unless_there_is_none(make: Maker<'_>) {
     }
 }
 
-pub(crate) fn skip_without_interest_dates_the_last_sequence(make: Maker<'_>) {
+pub(crate) fn skip_without_interest_sets_the_last_time(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
     for number in 1..=2 {
         bench.pass(Duration::from_secs(1));
@@ -655,7 +657,7 @@ pub(crate) fn next_message_of_a_union_of_filters(make: Maker<'_>) {
     assert_eq!(bench.next(&filter, start), Lookup::Exhausted(sequence(1000)));
 }
 
-pub(crate) fn next_message_of_a_wildcard_behind_many_others(make: Maker<'_>) {
+pub(crate) fn next_message_of_a_wildcard_is_found_after_many_other_messages(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
     for subject in 0..300 {
         bench.put(&format!("bar.{subject}"));
@@ -727,7 +729,7 @@ pub(crate) fn previous_message_by_filter(make: Maker<'_>) {
     assert_eq!(bench.previous(&SubjectFilter::new("bus.*"), 100).sequence().get(), 1);
 }
 
-pub(crate) fn subject_ends_follow_every_removal(make: Maker<'_>) {
+pub(crate) fn first_and_last_sequence_of_a_subject_are_updated_by_every_removal(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
     let foo = SubjectFilter::new("foo");
     let check = |bench: &mut Bench, first: u64, last: u64, messages: u64| {
@@ -937,7 +939,7 @@ pub(crate) fn sequence_from_time_steps_over_deletes(make: Maker<'_>) {
     assert_eq!(found.get(), 2);
 }
 
-pub(crate) fn a_sealed_store_ends_ttls_only_for_its_log(make: Maker<'_>) {
+pub(crate) fn a_sealed_store_expires_ttls_only_when_its_log_says_so(make: Maker<'_>) {
     let mut bench = Bench::new(make, StreamConfig { allow_msg_ttl: true, ..config() });
     for _ in 0..2 {
         let header = "NATS/1.0\r\nNats-TTL: 1\r\n\r\n";
@@ -988,7 +990,7 @@ pub(crate) fn message_ttl_removes_only_while_allowed(make: Maker<'_>) {
     }
 }
 
-pub(crate) fn max_age_removes_and_never_stays(make: Maker<'_>) {
+pub(crate) fn max_age_removes_all_messages_except_those_with_ttl_never(make: Maker<'_>) {
     let age = StreamConfig { max_age: 10_000_000_000, allow_msg_ttl: true, ..config() };
     let mut bench = Bench::new(make, age);
     for round in 0..2 {
@@ -1103,7 +1105,7 @@ pub(crate) fn schedule_is_published_and_rearmed(make: Maker<'_>) {
     assert_eq!(bench.effects(), []);
 }
 
-pub(crate) fn replicated_state_tells_all_deletes(make: Maker<'_>) {
+pub(crate) fn replicated_state_lists_all_deletes(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
     bench.put_many("foo", 1000);
     bench.remove((2..=1000).step_by(3));
@@ -1120,7 +1122,7 @@ pub(crate) fn replicated_state_tells_all_deletes(make: Maker<'_>) {
     assert_eq!(deleted, state.deleted);
 }
 
-pub(crate) fn deletes_of_a_replica_are_followed(make: Maker<'_>) {
+pub(crate) fn deletes_from_another_replica_are_applied(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
     bench.put_many("foo", 100);
     bench.effects();
@@ -1139,7 +1141,7 @@ pub(crate) fn deletes_of_a_replica_are_followed(make: Maker<'_>) {
     assert_eq!(bench.ends(), (11, 100, 81));
 }
 
-pub(crate) fn closed_store_refuses(make: Maker<'_>) {
+pub(crate) fn closed_store_refuses_calls(make: Maker<'_>) {
     let mut bench = Bench::new(make, config());
     let bytes = bench.put_full("foo", "", b"", MessageTtl::Unset).expect("stored").bytes;
     bench.effects();

@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn state_with_deletes_reads_back() {
+    fn state_with_deletes_round_trips() {
         let state = sample();
         assert_eq!(count_deleted(&state.deleted), 1000);
         assert_eq!(ReplicatedState::decode(&state.encode()), Ok(state));
@@ -243,14 +243,14 @@ mod tests {
     }
 
     #[test]
-    fn deletes_do_not_count_unless_last_is_above_first() {
+    fn deletes_are_not_encoded_unless_last_is_above_first() {
         let state = ReplicatedState { last: StreamSequence::new(22), ..sample() };
         let decoded = ReplicatedState::decode(&state.encode()).expect("valid");
         assert!(decoded.deleted.is_empty());
     }
 
     #[test]
-    fn foreign_and_broken_states_are_told_apart() {
+    fn unknown_format_and_corrupt_state_give_different_errors() {
         let foreign = Err(StoreError::BadStreamStateEncoding);
         assert_eq!(ReplicatedState::decode(b""), foreign);
         assert_eq!(ReplicatedState::decode(b"{\"messages\":1}"), foreign);
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_and_lists_tell_their_ends_and_members() {
+    fn delete_ranges_and_sets_report_their_bounds_and_members() {
         for (block, state) in [
             (DeleteBlock::Range { first: 2, count: 1 }, (2, 2, 1)),
             (DeleteBlock::Set([2].into_iter().collect()), (2, 2, 1)),
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_at_the_end_of_the_numbers_do_not_overflow() {
+    fn delete_range_at_the_maximum_sequence_does_not_overflow() {
         let run = DeleteBlock::Range { first: u64::MAX, count: u64::MAX };
         assert_eq!(run.state(), (u64::MAX, u64::MAX, u64::MAX));
         assert_eq!(run.iter().count(), 0);

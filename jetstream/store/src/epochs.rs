@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_that_no_server_has_written_is_refused() {
+    fn an_invalid_epoch_list_is_refused() {
         let long: String = (1..=101).map(|first| format!("a:{first},")).collect();
         for text in ["a", "a:0", "a:2,b:2", "x:1", "a:1,,b:2", &long] {
             assert!(Epochs::try_from(text.to_owned()).is_err(), "{text}");

@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn matching_goes_by_whole_tokens() {
+    fn wildcards_match_only_as_whole_tokens() {
         for (filter, subject, expected) in [
             ("foo.*", "foo.bar", true),
             ("foo.*", "foo", false),
@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn many_filters_match_like_few() {
+    fn large_union_matches_the_same_way_as_a_small_union() {
         let literals: Vec<String> = (0..100).map(|n| format!("l.{n}")).collect();
         let wildcards: Vec<String> = (0..100).map(|n| format!("w.{n}.*")).collect();
         let mut tree = SubjectTree::new();

@@ -148,7 +148,7 @@ mod tests {
     use jetstream_util::time::Timestamp;
 
     #[test]
-    fn sources_that_make_several_jobs_of_a_message_do_not_stand_for_each_other() {
+    fn sources_that_turn_one_message_into_several_jobs_are_not_kept_as_predecessors() {
         let queue = |destinations: &[&str]| {
             let sources = destinations.iter().map(|to| {
                 let destination = (*to).to_owned();

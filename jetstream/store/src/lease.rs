@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn who_asks_how_things_stand_does_not_wait_and_others_do() {
+    fn state_queries_do_not_wait_for_a_lease_but_store_access_does() {
         let mut slot = slot();
         let lease = slot.lend();
         let ((started, wait), (release, released)) = (channel(), channel());
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_comes_back_into_its_place() {
+    fn take_back_returns_the_store_to_its_slot_and_ends_the_lease() {
         let mut slot = slot();
         let lease = slot.lend();
         assert_eq!(lease.with(|store| store.purge()), Some(Ok(1)));

@@ -399,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_message_of_each_configured_source_counts() {
+    fn the_last_message_of_each_configured_source_sets_its_position() {
         let mut positions = positions();
         assert_eq!(positions.get("A > >"), None);
         record(&mut positions, "A 7 > > a ident");
@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn a_source_without_messages_is_told_from_one_whose_position_is_lost() {
+    fn a_source_without_messages_is_distinguished_from_one_whose_position_is_lost() {
         let mut lost = positions();
         record(&mut lost, "A 7 > > a");
         lost.import(None);
@@ -458,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_files_are_told_apart_and_change_nothing() {
+    fn corrupt_files_give_distinct_errors_and_change_nothing() {
         let mut known = positions();
         record(&mut known, "A 300 > > a ident");
         let file = known.encode(9).expect("something is known");
@@ -478,14 +478,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_survived(tail in prop::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_bytes_cause_no_panic(tail in prop::collection::vec(any::<u8>(), 0..200)) {
             let _ = positions().decode(&[&[1, 2, 0, 0, 0, 0, 0, 0, 0][..], &tail].concat());
             positions().record(&tail, Timestamp::ZERO);
         }
     }
 
     #[test]
-    fn a_header_that_the_go_server_has_cut_counts_for_the_only_source_that_it_fits() {
+    fn header_truncated_by_the_go_server_applies_to_the_only_source_that_matches() {
         let mut positions = positions();
         let name = "A *.* p.{{partition(3, 1)}}";
         positions.set(name, at(1, ""));

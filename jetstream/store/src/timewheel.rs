@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_that_share_a_second_of_the_wheel_expire_in_their_own_round() {
+    fn entries_a_whole_wheel_revolution_apart_expire_separately() {
         let mut wheel = TimeWheel::new();
         wheel.insert(1, at(1));
         wheel.insert(2, at(1 + 4096));
@@ -265,12 +265,12 @@ mod tests {
     }
 
     #[test]
-    fn empty_file_is_a_header() {
+    fn empty_wheel_encodes_as_only_a_header() {
         assert_eq!(TimeWheel::new().encode(7), [1, 0, 0, 0, 0, 0, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0]);
     }
 
     #[test]
-    fn broken_files_tell_what_is_wrong() {
+    fn corrupt_files_give_specific_errors() {
         let mut wheel = TimeWheel::new();
         wheel.insert(1, at(1));
         let bytes = wheel.encode(2);

@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn held_confirmations_are_charged_and_leave_with_their_own_job() {
+    fn held_confirmations_are_charged_and_released_only_by_their_own_job() {
         let memory = WorkingMemory::default();
         let mut held = HeldConfirmations::new(&memory);
         let reply = Bytes::from(vec![b'r'; (1 << 20) - OVERHEAD]);

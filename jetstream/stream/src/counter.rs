@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn sourced_totals_are_taken_over_as_differences() {
+    fn sourced_totals_are_added_as_differences() {
         let sourced = |counter: &mut Counter, value: &str| {
             let source = b"O 3 > > a.b";
             let header = b"NATS/1.0\r\nNats-Incr: 1\r\nNats-Stream-Source: O 3 > > a.b\r\n\r\n";
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn origin_without_subjects_is_filled_in_when_it_is_heard_of() {
+    fn null_origin_is_filled_in_when_its_first_message_arrives() {
         let header = b"NATS/1.0\r\nNats-Counter-Sources: {\"O\":null}\r\n\r\n";
         let mut counter = Counter::of_message(header, br#"{"val":"1"}"#).expect("a counter");
         let (kept, _) = counter.add(number("1"), None, b"a", header, b"").expect("added");
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_counters_are_told() {
+    fn malformed_counters_are_reported_as_errors() {
         assert_eq!(Counter::of_message(b"", b"x").expect_err("damaged").err_code, 10172);
         assert_eq!(Counter::of_message(b"", b"{}").expect("empty").total, Decimal::default());
         let header = b"NATS/1.0\r\nNats-Counter-Sources: x\r\n\r\n";

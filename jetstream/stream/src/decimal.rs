@@ -123,7 +123,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn counts_like_ordinary_numbers(a in any::<i128>(), b in any::<i128>(), shift in 0..120_u32) {
+        fn arithmetic_matches_i128(a in any::<i128>(), b in any::<i128>(), shift in 0..120_u32) {
             let (a, b) = (a >> 2, (b >> 2) >> shift);
             let (x, y) = (number(&a.to_string()), number(&b.to_string()));
             prop_assert_eq!(x.to_string(), a.to_string());
@@ -152,7 +152,7 @@ mod tests {
 
     /// Regression test: one publish with a million digits took two seconds.
     #[test]
-    fn long_numbers_take_time_by_their_length() {
+    fn work_is_linear_in_the_number_of_digits() {
         let text = "7".repeat(1_000_000);
         let (taken, sum) = work_counter::of(|| {
             let number = number(&text);

@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn id_stored_again_lives_on() {
+    fn id_stored_again_outlives_its_first_entry() {
         let mut dedupe = Dedupe::new(2 * SECOND);
         dedupe.insert(b"a", sequence(1), at(10));
         dedupe.insert(b"a", sequence(5), at(11));
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn setting_the_clock_leaves_the_window_as_long_as_it_is() {
+    fn clock_step_does_not_change_the_length_of_the_window() {
         for seconds in [-3600, 3600] {
             let mut dedupe = Dedupe::new(120 * SECOND);
             dedupe.insert(b"a", sequence(1), at(10_000));
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn shorter_window_forgets_at_once_and_longer_one_keeps() {
+    fn shorter_window_expires_ids_at_once_and_longer_window_keeps_them() {
         let mut dedupe = Dedupe::new(10 * SECOND);
         dedupe.insert(b"a", sequence(1), at(10));
         dedupe.insert(b"b", sequence(2), at(13));
@@ -371,7 +371,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn many_ids_come_and_go_in_short_steps() {
+    fn many_ids_are_added_and_expired_in_bounded_steps() {
         const IDS: u64 = 100_000;
         let mut dedupe = Dedupe::new(SECOND);
         let mut longest = 0;
@@ -394,7 +394,7 @@ mod tests {
     proptest! {
         /// Compares the results with a list of all ids that were ever stored.
         #[test]
-        fn finds_what_a_full_history_finds(
+        fn lookups_match_a_model_with_the_full_history(
             steps in prop::collection::vec((0_u8..6, 0_i64..4, any::<bool>()), 1..80),
         ) {
             let window = 5;

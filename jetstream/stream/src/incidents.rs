@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_counts_until_shortly_after_a_message_is_stored_or_publishers_have_given_up() {
+    fn refusal_is_reported_until_shortly_after_a_message_is_stored_or_publishers_give_up() {
         let full = ErrorKind::StreamStoreFailed.with(StoreError::MaxBytes);
         for (last, after, remaining) in [
             (7, REFUSAL_KEPT / 2, 1),
@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loss_outlasts_new_messages_and_updates_but_not_its_time() {
+    fn loss_is_reported_despite_new_messages_and_updates_until_it_expires() {
         let mut incidents = Incidents::default();
         incidents.insert(Finding::new(Kind::MessagesLost, ""), DAMAGE_KEPT, None);
         kinds(&mut incidents, 1, Duration::ZERO);

@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn publishers_are_told_when_nothing_becomes_durable_any_more() {
+    fn waiting_publishers_get_the_error_when_the_store_fails() {
         let mut outbox = Outbox::new(StreamSequence::new(4));
         let hold = |outbox: &mut Outbox, after, subject, on_failure| {
             outbox.hold(StreamSequence::new(after), message(subject), on_failure);
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn usage_is_told_in_one_sum() {
+    fn usage_changes_are_reported_as_one_sum() {
         let mut outbox = Outbox::default();
         outbox.add_usage(10);
         outbox.add_usage(-4);

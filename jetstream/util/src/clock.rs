@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_set_is_told_from_one_that_runs() {
+    fn a_clock_step_is_distinguished_from_elapsed_time() {
         let (wall, ms) = (Timestamp::from_seconds, Duration::from_millis);
         let mut clock = WallClock::new(wall(1000), ms(5_000));
         assert_eq!(clock.look(wall(1002), ms(7_100)), None, "it runs a little slower");
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn deadlines_move_along() {
+    fn shift_follows_a_clock_step_and_hasten_only_moves_deadlines_earlier() {
         let mut time = Some(Timestamp::from_seconds(100));
         step(-60, 0).shift(&mut time);
         assert_eq!(time, Some(Timestamp::from_seconds(40)));

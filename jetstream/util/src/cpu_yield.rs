@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn an_offer_that_took_long_delays_the_next_one_as_long() {
+    fn a_slow_offer_delays_the_next_offer_by_its_own_duration() {
         let (began, long) = (Instant::now(), Duration::from_millis(20));
         assert_eq!(next_offer(began, began), began + INTERVAL);
         assert_eq!(next_offer(began, began + long), began + 2 * long);

@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_follow_the_table() {
+    fn sizes_are_formatted_with_binary_units() {
         let table = [
             (0, "0 B"),
             (-1, "-1 B"),
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn commas_follow_the_table() {
+    fn commas_separate_groups_of_three_digits() {
         let table = [
             (0, "0"),
             (7, "7"),

@@ -274,7 +274,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn known_moments_read_and_write_alike() {
+    fn known_dates_are_parsed_and_formatted_consistently() {
         for (text, seconds) in [
             ("1970-01-01T00:00:00Z", 0),
             ("2022-03-07T23:59:11.834611Z", 1_646_697_551),
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn zero_time_survives_both_forms() {
+    fn zero_time_round_trips_as_timestamp_and_as_date_time() {
         assert_eq!(Timestamp::ZERO.to_string(), "0001-01-01T00:00:00Z");
         assert_eq!(DateTime::ZERO.to_timestamp(), Timestamp::ZERO);
         assert!(Timestamp::default().is_zero());
@@ -351,14 +351,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_timestamp_survives_its_text(nanos in any::<i64>()) {
+        fn every_timestamp_round_trips_through_text(nanos in any::<i64>()) {
             let timestamp = Timestamp::from_nanos(nanos);
             let parsed = DateTime::parse(&timestamp.to_string()).expect("own output");
             prop_assert_eq!(parsed.to_timestamp(), timestamp);
         }
 
         #[test]
-        fn every_second_of_every_year_survives_its_text(
+        fn every_second_of_every_year_round_trips_through_text(
             seconds in DateTime::MIN.seconds..=DateTime::MAX.seconds,
         ) {
             let moment = DateTime { seconds, ..DateTime::ZERO };

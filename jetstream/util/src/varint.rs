@@ -54,7 +54,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn values_broken_off_or_too_long_are_refused() {
+    fn truncated_and_overlong_values_are_refused() {
         for bytes in [&[][..], &[0x80], &[0xff; 9], &[0xff; 11]] {
             let mut input = bytes;
             assert_eq!(take_uvarint(&mut input), None);

@@ -170,7 +170,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn known_durations_read() {
+    fn known_durations_are_parsed() {
         for (text, nanos) in [
             ("0", Some(0)),
             ("-0", Some(0)),
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn known_durations_write() {
+    fn known_durations_are_formatted() {
         for (nanos, text) in [
             (0, "0s"),
             (1, "1ns"),
@@ -231,7 +231,7 @@ mod tests {
         }
 
         #[test]
-        fn any_text_is_survived(text in "[-+]?[0-9.hmsnu]{0,20}") {
+        fn parsing_any_text_does_not_panic(text in "[-+]?[0-9.hmsnu]{0,20}") {
             let _ = parse(text.as_bytes());
         }
     }

@@ -606,7 +606,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_taken_in_any_case_and_order() {
+    fn fields_are_decoded_in_any_case_and_order() {
         let json = r#" {"USER" : "joe", "what":[{"user":"x"},"]"], "protocol":-1,"user":"ann",
             "Verbose":true,"import":{"allow":["a"],"DENY":null,"x":5},"urls":["a",null]} "#;
         let values = vec![
@@ -624,7 +624,7 @@ mod tests {
     }
 
     #[test]
-    fn strings_are_unescaped_and_what_is_no_text_is_replaced() {
+    fn strings_are_unescaped_and_invalid_unicode_is_replaced() {
         let cases: [(&[u8], &str); 6] = [
             (br#"a\"b\\\/\b\f\n\r\t"#, "a\"b\\/\u{8}\u{c}\n\r\t"),
             (br"\u00e9\u0041", "\u{e9}A"),
@@ -640,7 +640,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_json_is_named_with_its_place() {
+    fn invalid_json_is_reported_with_its_position() {
         for (json, error) in [
             ("", "unexpected end of JSON input"),
             ("{", "unexpected end of JSON input"),
@@ -676,7 +676,7 @@ mod tests {
     }
 
     #[test]
-    fn values_of_a_wrong_type_are_named_and_the_others_taken() {
+    fn a_value_of_the_wrong_type_is_reported_and_other_fields_are_still_decoded() {
         for (json, error) in [
             ("[]", "array into Go value of type server.ClientOpts"),
             ("5", "number into Go value of type server.ClientOpts"),

@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bound_counts_the_escaped_text() {
+    fn the_size_limit_applies_to_the_escaped_text() {
         assert_eq!(to_vec_within("<", 8).unwrap(), br#""\u003c""#);
         assert!(to_vec_within("<", 7).is_err());
     }

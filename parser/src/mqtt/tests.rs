@@ -34,7 +34,7 @@ fn connect_error(packet: &[u8]) -> (String, Option<u8>) {
 }
 
 #[test]
-fn a_packet_ends_where_its_length_says_wherever_reads_are_cut() {
+fn a_packet_is_framed_by_its_length_wherever_reads_are_split() {
     let mut long = vec![0x30, 0x80 | 0x48, 0x03];
     long.resize(3 + 456, b'x');
     for cut in 0..long.len() {
@@ -52,7 +52,7 @@ fn a_packet_ends_where_its_length_says_wherever_reads_are_cut() {
 }
 
 #[test]
-fn a_connect_of_3_1_1_says_who_comes_and_what_to_send_when_it_is_lost() {
+fn a_3_1_1_connect_yields_the_client_id_credentials_and_will() {
     let rest = bytes(&[&text("device 1"), &text("a/b"), &text("gone"), &text("me"), &text("pass")]);
     let packet = connect(4, 0b1110_1100, &rest);
     let connect = decode_connect(whole(&packet), false).unwrap();
@@ -110,7 +110,7 @@ fn bad_connects_get_the_go_servers_texts_and_return_codes() {
 }
 
 #[test]
-fn a_browser_on_the_mqtt_port_is_told_so_by_its_first_bytes() {
+fn an_http_request_on_the_mqtt_port_is_recognised_by_its_first_bytes() {
     assert!(expect_connect(b"").is_ok());
     assert!(expect_connect(&[0x10]).is_ok());
     let error = expect_connect(b"GET /mqtt").unwrap_err();
@@ -118,7 +118,7 @@ fn a_browser_on_the_mqtt_port_is_told_so_by_its_first_bytes() {
 }
 
 #[test]
-fn a_connect_of_5_has_properties_for_itself_and_its_will() {
+fn an_mqtt_5_connect_has_connection_properties_and_will_properties() {
     let properties = [
         Property::SessionExpiryInterval(30),
         Property::ReceiveMaximum(7),
@@ -139,7 +139,7 @@ fn a_connect_of_5_has_properties_for_itself_and_its_will() {
 }
 
 #[test]
-fn properties_are_refused_where_the_standard_does_not_have_them() {
+fn properties_are_rejected_in_packets_where_the_standard_does_not_allow_them() {
     let publish = |properties: &[Property<'_>]| {
         let mut body = text("t");
         encode::put_properties(&mut body, properties);
@@ -159,7 +159,7 @@ fn properties_are_refused_where_the_standard_does_not_have_them() {
 }
 
 #[test]
-fn published_messages_come_back_as_they_were_sent() {
+fn publish_packets_survive_an_encoding_round_trip() {
     for version in [Version::V311, Version::V5] {
         for qos in [QoS::AtMostOnce, QoS::AtLeastOnce, QoS::ExactlyOnce] {
             let id = (qos != QoS::AtMostOnce).then(|| PacketId::new(513).unwrap());
@@ -233,7 +233,7 @@ fn bad_packets_of_3_1_1_get_the_go_servers_texts() {
 }
 
 #[test]
-fn subscriptions_of_5_have_options_and_an_identifier() {
+fn mqtt_5_subscriptions_have_options_and_an_identifier() {
     let mut body = vec![0, 9];
     encode::put_properties(&mut body, &[Property::SubscriptionIdentifier(300)]);
     body.extend(bytes(&[&text("a/#"), &[0b10_1101], &text("b"), &[2]]));
@@ -251,7 +251,7 @@ fn subscriptions_of_5_have_options_and_an_identifier() {
 }
 
 #[test]
-fn acknowledgements_are_read_as_they_are_written() {
+fn acknowledgements_survive_an_encoding_round_trip() {
     let id = PacketId::new(7).unwrap();
     for reason in [0, 0x10, 0x87] {
         let mut out = Vec::new();
@@ -273,7 +273,7 @@ fn acknowledgements_are_read_as_they_are_written() {
 }
 
 #[test]
-fn topics_and_subjects_stand_for_each_other() {
+fn topics_and_subjects_convert_in_both_directions() {
     let pairs = [
         ("home/hall/lamp", "home.hall.lamp"),
         ("/hall", "/.hall"),
@@ -306,7 +306,7 @@ fn topics_and_subjects_stand_for_each_other() {
 }
 
 #[test]
-fn filters_have_the_wildcards_of_subjects() {
+fn topic_filter_wildcards_convert_to_subject_wildcards() {
     let pairs = [
         ("#", ">"),
         ("+", "*"),

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_length_shift_and_cut_gives_what_single_bytes_give() {
+    fn block_masking_matches_bytewise_masking_for_any_length_shift_and_split() {
         let key = [1, 0x80, 0, 0xff];
         let plain: Vec<u8> = (0..200).map(|n| (n * 7) as u8).collect();
         let masked: Vec<u8> = plain.iter().enumerate().map(|(at, b)| b ^ key[at % 4]).collect();
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_of_zeros_only_moves() {
+    fn a_zero_key_only_moves_the_bytes() {
         let mut bytes = b"..hello".to_vec();
         assert_eq!(mask_into(&mut bytes, 2, 0, 5, [0; 4]), [0; 4]);
         assert_eq!(&bytes[..5], b"hello");

@@ -58,7 +58,7 @@ fn frames(frames: &[(u8, &[u8])]) -> Vec<u8> {
 
 #[test]
 #[ignore = "long"]
-fn frames_of_all_lengths_are_read_however_they_are_cut() {
+fn frames_of_all_lengths_are_decoded_however_the_input_is_split() {
     let long: Vec<u8> = (0..70_000_u32).map(|n| n as u8).collect();
     for len in [0, 1, 125, 126, 300, 65_535, 65_536, 70_000] {
         let stream = frames(&[(FINAL | BINARY, &long[..len]), (FINAL | TEXT, b"end")]);
@@ -78,7 +78,7 @@ fn unmasked_frames_are_read_where_that_was_agreed_on() {
 }
 
 #[test]
-fn control_frames_stand_between_fragments() {
+fn control_frames_may_appear_between_fragments() {
     let stream = frames(&[
         (BINARY, b"one "),
         (FINAL | PING, b"are you there"),
@@ -102,7 +102,7 @@ fn a_compressed_message_is_compressed_in_all_its_frames() {
 }
 
 #[test]
-fn violations_are_told_apart_in_the_order_of_the_checks() {
+fn violations_are_reported_in_the_order_of_the_checks() {
     let too_long = [0; 126];
     let mut unmasked = Vec::new();
     write_frame(&mut unmasked, FINAL | BINARY, b"x", None);
@@ -162,7 +162,7 @@ fn a_close_frame_is_answered_with_its_own_code_and_reason() {
 }
 
 #[test]
-fn a_reason_that_is_too_long_is_cut_between_characters() {
+fn a_reason_that_is_too_long_is_truncated_at_a_character_boundary() {
     let payload = |reason: &str| close_payload(1002, reason)[2..].to_vec();
     assert_eq!(payload(&"x".repeat(123)), "x".repeat(123).as_bytes());
     assert_eq!(payload(&"x".repeat(124)), format!("{}...", "x".repeat(120)).as_bytes());

@@ -238,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn jwt_is_taken_out_of_its_decoration() {
+    fn the_jwt_is_extracted_from_a_credentials_file() {
         let decorated = "\n-----BEGIN NATS USER JWT-----\r\neyJ0.a-_.b=\n------END NATS USER JWT\
                          ------\n\n----SEED----\nSUABC\n----END----\n";
         assert_eq!(undecorate(decorated), "eyJ0.a-_.b=");

@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slip_leads_to_the_key_that_was_meant() {
+    fn a_typo_suggests_the_intended_key() {
         for (slip, key) in [
             ("prot", "port"),
             ("Port_", "port"),

@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn floats_take_an_exponent_only_when_far_from_one() {
+    fn floats_use_an_exponent_only_if_very_large_or_very_small() {
         for (value, text, json) in [
             (0.5, "0.5", "0.5"),
             (61.0, "61", "61"),
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn system_errors_lose_their_number() {
+    fn system_error_texts_omit_the_error_number() {
         let error = io::Error::from_raw_os_error(libc::ENOENT);
         assert_eq!(system_error(&error), "no such file or directory");
     }

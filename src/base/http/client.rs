@@ -385,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_is_whole_and_within_the_limit_or_an_error() {
+    fn a_truncated_or_oversized_response_is_an_error() {
         let (malformed, too_long) = (Err("malformed HTTP response"), Err("answer too long"));
         for (rest, expected) in [
             ("Content-Length: 2\r\n\r\nhigh", Ok("hi")),
@@ -406,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn redirections_lead_to_addresses_of_all_forms() {
+    fn redirect_locations_of_all_forms_are_resolved() {
         for (location, to) in [
             ("https://other/x", "https://other/x"),
             ("//other/x", "http://other/x"),

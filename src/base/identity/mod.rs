@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sealed_for_the_xkey_opens_with_it() {
+    fn a_message_sealed_for_the_xkey_can_be_opened_with_it() {
         let identity = ServerIdentity::from_seeds([1; 32], [2; 32]).expect("keys");
         let sender = XKey::new_from_raw([9; 32]);
         let receiver = XKey::from_public_key(identity.xkey_public()).expect("a public key");

@@ -105,7 +105,7 @@ mod tests {
 
     /// Every subject of up to three tokens, compared with all others one by one.
     #[test]
-    fn the_tree_finds_what_comparing_finds() {
+    fn the_tree_agrees_with_pairwise_comparison() {
         let tokens = ["a", "b", "*", ">"];
         let mut all: Vec<String> = tokens.iter().map(|&t| t.to_owned()).collect();
         for length in 1..3 {
@@ -145,7 +145,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn wildcards_in_every_combination_are_too_much() {
+    fn wildcards_in_every_combination_exceed_the_step_limit() {
         let nested = |n: usize| {
             let token = |bit: usize| if n >> bit & 1 == 0 { "a" } else { "*" };
             let tokens: Vec<&str> = (0..13).map(token).collect();

@@ -55,7 +55,7 @@ fn a_token_whose_issuer_did_not_sign_it_is_refused() {
 }
 
 #[test]
-fn what_is_no_token_is_refused_with_the_reason() {
+fn malformed_tokens_are_refused_with_the_reason() {
     let key = KeyPair::new_account();
     let nats = |nats: serde_json::Value| json!({"iss": key.public_key(), "nats": nats});
     for (token, text) in [
@@ -114,7 +114,7 @@ fn what_is_no_token_is_refused_with_the_reason() {
 }
 
 #[test]
-fn the_first_version_is_read_as_what_it_has_become() {
+fn version_1_tokens_are_converted_to_the_current_format() {
     let (account, user) = (KeyPair::new_account(), KeyPair::new_user());
     let token = sign(
         &account,
@@ -237,7 +237,7 @@ fn full_account(key: &KeyPair, signing: &KeyPair) -> AccountClaims {
 }
 
 #[test]
-fn all_claims_of_an_account_come_back_as_they_were() {
+fn all_account_claims_survive_a_round_trip() {
     let (operator, key, signing) =
         (KeyPair::new_operator(), KeyPair::new_account(), KeyPair::new_account());
     let claims = full_account(&key, &signing);
@@ -389,7 +389,7 @@ fn import(subject: &str, share: ExportKind) -> Import {
 }
 
 #[test]
-fn a_token_counts_from_its_beginning_to_its_end() {
+fn a_token_is_valid_from_its_start_time_until_it_expires() {
     let mut claims = UserClaims::new(&KeyPair::new_user().public_key());
     assert!(claims.validate(NOW).is_empty());
     claims.base.expires = NOW;
@@ -429,7 +429,7 @@ fn issues_of_user_claims_are_named() {
 }
 
 #[test]
-fn a_user_of_a_scoped_key_must_say_nothing_at_all() {
+fn a_user_of_a_scoped_key_must_have_no_permissions_or_limits() {
     let account = KeyPair::new_account();
     let read = |nats: serde_json::Value| {
         let mut nats = nats;
@@ -454,7 +454,7 @@ fn a_user_of_a_scoped_key_must_say_nothing_at_all() {
 }
 
 #[test]
-fn templates_are_filled_with_what_is_particular_to_the_user() {
+fn templates_are_filled_with_user_specific_values() {
     let mut user = UserClaims::new("UKEY");
     user.base.name = "bob".to_owned();
     user.issuer_account = "AKEY".to_owned();
@@ -558,7 +558,7 @@ fn users_connect_at_their_times_only() {
 }
 
 #[test]
-fn revocations_count_for_what_was_issued_up_to_their_time() {
+fn revocations_apply_to_tokens_issued_up_to_the_revocation_time() {
     let list = [("U1".to_owned(), 10), ("*".to_owned(), 5)].into();
     for (subject, issued_at, revoked) in
         [("U1", 10, true), ("U1", 11, false), ("U2", 5, true), ("U2", 6, false)]
@@ -568,7 +568,7 @@ fn revocations_count_for_what_was_issued_up_to_their_time() {
 }
 
 #[test]
-fn generic_claims_keep_what_they_say() {
+fn generic_claims_preserve_their_data() {
     let operator = KeyPair::new_operator();
     let me = operator.public_key();
     let claims = json!({"iss": me, "sub": me, "nats": {"accounts": ["A1"]}});

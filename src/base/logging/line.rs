@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_before_the_epoch_shows_a_stamp_all_the_same() {
+    fn a_time_before_the_epoch_still_gets_a_timestamp() {
         let mut format = LineFormat::new(None, true, true, false);
         let line = render(&mut format, Level::Notice, UNIX_EPOCH - Duration::from_secs(1), "x");
         assert_eq!(line, "1969/12/31 23:59:59.000000 [INF] x\n");

@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn repeats_are_held_back_until_a_tick_finds_them_old() {
+    fn repeats_are_suppressed_until_a_tick_expires_their_entry() {
         let limiter = StatementLimiter::new();
         let start = Instant::now();
         assert!(limiter.allow("maximum connections exceeded", start));
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tick_is_due_once_in_its_time() {
+    fn a_tick_is_due_once_per_interval() {
         let limiter = StatementLimiter::new();
         let start = Instant::now();
         limiter.tick_if_due(start);
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn an_account_has_a_burst_and_then_a_rate_of_its_own() {
+    fn each_account_has_its_own_burst_and_sustained_rate() {
         let budgets = AccountBudgets::default();
         let start = Instant::now();
         let kibibytes = |account: &str, second: u64| {

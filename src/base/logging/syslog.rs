@@ -504,7 +504,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_reads_nothing_is_left_alone_for_a_while() {
+    fn sending_pauses_after_the_peer_stalls() {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join("log");
         let daemon = std::os::unix::net::UnixListener::bind(&path).expect("bound");

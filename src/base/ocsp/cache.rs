@@ -454,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_is_counted_and_survives_in_the_file() {
+    fn cached_responses_are_counted_and_persisted() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("rc");
         let one = cache(&path, false);
@@ -481,7 +481,7 @@ mod tests {
     }
 
     #[test]
-    fn streams_of_the_go_server_are_read() {
+    fn s2_streams_written_by_the_go_server_are_read() {
         let stream = "/wYAAFMyc1R3TwASAACcUWuk8AEUaGVsbG8gEQYVANo=";
         assert_eq!(decompress(stream).unwrap(), "hello ".repeat(40).as_bytes());
         assert!(decompress("/wYAAFMyc1R3TwASAACcUWuk8AEUaGVsbG8gEQYVANs=").is_err());
@@ -489,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn a_find_of_no_use_is_a_miss_and_revocations_may_be_preserved() {
+    fn an_unusable_entry_counts_as_a_miss_and_revocations_may_be_preserved() {
         let dir = tempfile::tempdir().unwrap();
         for (preserve, left) in [(false, 0), (true, 1)] {
             let cache = cache(dir.path(), preserve);
@@ -506,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_none_is_replaced() {
+    fn an_invalid_cache_file_is_replaced() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("cache.json");
         for text in ["[]", "{\"a\": 1}", "", "{\"a\": {\"resp_status\": 5}}"] {

@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_feature_of_the_status_counts_among_others_and_only_when_well_formed() {
+    fn the_status_request_feature_is_found_among_others_only_if_well_formed() {
         for (value, want) in [
             (&[0x30, 3, 2, 1, 5][..], true),
             (&[0x30, 6, 2, 1, 17, 2, 1, 5], true),
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_certificate_is_none() {
+    fn malformed_certificates_are_not_parsed() {
         assert_eq!(Certificate::parse(b""), None);
         assert_eq!(Certificate::parse(&[0x30, 3, 2, 1, 5]), None);
     }

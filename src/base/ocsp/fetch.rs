@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_in_addresses_have_no_characters_that_mean_something_there() {
+    fn requests_in_urls_have_reserved_characters_escaped() {
         let request: Vec<u8> = (0..=255).chain([0xfb, 0xff]).collect();
         let escaped = query_escaped(&request);
         assert!(!escaped.contains(['+', '/', '=']), "{escaped}");
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn only_web_addresses_are_asked() {
+    fn only_http_and_https_responders_are_queried() {
         let all = ["http://a/", "ldap://b", "https://c:8080/x", "nonsense", "", "HTTP://d"];
         let all: Vec<String> = all.iter().map(|a| (*a).to_owned()).collect();
         assert_eq!(web_endpoints(&all), ["http://a/", "https://c:8080/x", "HTTP://d"]);

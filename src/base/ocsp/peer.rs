@@ -287,7 +287,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_response_holds_within_its_time_give_or_take_the_skew() {
+    fn a_response_is_valid_within_its_period_plus_the_allowed_clock_skew() {
         let log = Logger::new();
         let at = |second| Timestamp::from_second(second).unwrap();
         let now = at(1_700_000_000);

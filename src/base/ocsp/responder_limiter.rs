@@ -126,7 +126,7 @@ mod tests {
     /// Regression test: 200 connections with one certificate, whose responder did not answer,
     /// locked out all other clients.
     #[test]
-    fn few_wait_for_a_silent_responder_and_none_for_a_moment_afterwards() {
+    fn a_silent_responder_blocks_few_handshakes_and_then_gets_a_backoff() {
         let limiter = ResponderLimiter::default();
         let (requested, asks) = mpsc::channel();
         let (silence, ends) = mpsc::channel::<()>();
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn one_answer_that_does_not_come_is_no_silence() {
+    fn one_lost_answer_does_not_cause_a_backoff() {
         let limiter = ResponderLimiter::default();
         let lost = limiter.ask(URL, LONG, || {
             limiter.ask(URL, LONG, || Ok(()))?;

@@ -448,7 +448,7 @@ mod tests {
     use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 
     #[test]
-    fn the_mode_and_the_certificate_decide() {
+    fn the_mode_and_the_must_staple_flag_determine_the_policy() {
         let of = |mode: Option<OcspMode>, must: bool| {
             let options = mode.map(|mode| OcspOptions { mode, override_urls: Vec::new() });
             Policy::of(options.as_ref(), must)
@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn a_status_holds_from_its_beginning_to_its_next_update() {
+    fn a_status_is_valid_from_this_update_to_next_update() {
         let at = |second| Timestamp::from_second(second).unwrap();
         let with = |next| Response::unsigned(Vec::new(), Status::Good, at(100), next);
         assert_eq!(check_time(&with(Some(at(200))), at(150)), Ok(()));
@@ -481,7 +481,7 @@ mod tests {
     }
 
     #[test]
-    fn the_issuer_stands_behind_the_certificate_or_among_the_authorities() {
+    fn the_issuer_is_the_next_certificate_in_the_chain_or_a_trusted_ca() {
         let named = |name: &str, is_ca: bool| {
             let mut params = CertificateParams::default();
             params.distinguished_name = rcgen::DistinguishedName::new();

@@ -164,7 +164,7 @@ mod tests {
     /// Regression test: the C library's allocator kept 2.4 GB after the connections had closed.
     #[test]
     #[ignore = "long"]
-    fn what_is_freed_goes_back_to_the_system() {
+    fn freed_memory_is_returned_to_the_system() {
         declare_global();
         give_way();
         let piece = || std::hint::black_box(vec![1_u8; 4000]);

@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expression_reaches_those_it_is_a_prefix_of() {
+    fn a_prefix_expression_signals_all_matching_process_ids() {
         let processes = table(Some("123\n124\n456\n999\n"));
         assert_eq!(run("reload=12*", &processes), Ok(()));
         let expected = [(123, Signal::SIGHUP), (124, Signal::SIGHUP)];

@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_strictly_semantic_is_never_at_least() {
+    fn an_invalid_semantic_version_never_satisfies_a_minimum() {
         let bad = [
             "",
             "v2.2.2",

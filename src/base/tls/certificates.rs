@@ -97,7 +97,7 @@ mod tests {
     /// Regression test: old devices have such keys, and got the misleading error that the authority
     /// is unknown.
     #[test]
-    fn an_rsa_key_that_is_too_short_is_called_that() {
+    fn a_short_rsa_key_is_reported_as_too_short() {
         let (chain, key) = (include_bytes!("short_rsa.pem"), made(&PKCS_ED25519).1);
         let error = load(chain, key.as_bytes()).map(|_| ()).unwrap_err();
         assert_eq!(error, "tls: RSA key of 1024 bits is too short: it needs 2048 at least");

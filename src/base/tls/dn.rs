@@ -421,7 +421,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_parts_of_attributes() {
+    fn names_are_parsed_into_parts_and_attributes() {
         type Row = (&'static str, &'static [&'static [(&'static str, &'static str)]]);
         let read = |text: &str| -> Vec<Vec<(String, String)>> {
             let parts = parsed(text).parts.into_iter();

@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_first_record_that_is_no_tls_is_a_probe() {
+    fn only_a_non_tls_first_record_counts_as_a_probe() {
         let garbage = Error::InvalidMessage(InvalidMessage::InvalidContentType);
         let probe = Failure::session(&garbage, false);
         assert!(probe.probe);

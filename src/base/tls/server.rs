@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn authorities_that_are_none_are_refused() {
+    fn an_invalid_ca_file_is_refused() {
         let mut o = options();
         o.verify = true;
         o.ca = Some(b"nothing".to_vec());

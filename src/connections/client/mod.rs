@@ -1144,7 +1144,7 @@ mod tests {
     use super::effective_limit;
 
     #[test]
-    fn the_smallest_limit_of_user_account_and_server_counts() {
+    fn the_smallest_limit_of_user_account_and_server_applies() {
         for (user, account, server, expected) in [
             (1, 1, 1, 1),
             (-1, -1, -1, -1),

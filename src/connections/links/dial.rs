@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_looked_up_and_the_own_addresses_are_left_out() {
+    fn a_host_name_is_resolved_and_the_servers_own_addresses_are_skipped() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let at = listener.local_addr().unwrap();
         let reached = |host: &str, random, is_own: bool| {

@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_reply_of_a_consumer_carries_a_subject_to_show() {
+    fn only_an_ack_reply_subject_carries_a_shown_subject() {
         let ack = "$JS.ACK.S.C.1.2.3.4.5";
         let shown = |reply: &str| {
             shown_subject(reply.as_bytes()).map(|(reply, subject)| (reply.len(), subject.to_vec()))

@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_success_opens_the_way() {
+    fn only_a_success_status_from_the_proxy_opens_the_tunnel() {
         let validated = |head: &str| validate(head.as_bytes());
         assert_eq!(validated("HTTP/1.1 200 Connection established\r\n\r\n"), Ok(()));
         let refused = validated("HTTP/1.1 407 Proxy Authentication Required\r\nA: b\r\n\r\n");

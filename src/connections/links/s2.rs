@@ -265,7 +265,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn what_is_packed_at_any_level_is_unpacked_wherever_it_is_cut() {
+    fn data_compressed_at_any_level_is_restored_wherever_the_input_is_split() {
         let text: Vec<u8> = (0..700_000_u32).flat_map(|n| (n / 7).to_le_bytes()).collect();
         for mode in [Mode::Uncompressed, Mode::Fast, Mode::Better, Mode::Best] {
             let mut layer = Compression::new(CompressionLevel::new(mode), Vec::new());
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_of_other_threads_fit_between_those_of_the_layer() {
+    fn blocks_framed_by_other_threads_can_be_interleaved_with_the_layers_blocks() {
         let level = CompressionLevel::new(Mode::Uncompressed);
         let mut layer = Compression::new(level.clone(), Vec::new());
         assert!(layer.framer().is_none(), "the identifier comes first");
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_noticed() {
+    fn corrupt_input_is_detected() {
         let bytes = encoded(
             &mut Compression::new(CompressionLevel::new(Mode::Fast), Vec::new()),
             &[7; 500],

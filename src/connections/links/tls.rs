@@ -242,7 +242,7 @@ mod tests {
     use nats_base::tls::peer::Peer;
 
     #[test]
-    fn a_name_covers_hosts_with_as_many_labels() {
+    fn a_wildcard_name_matches_only_hosts_with_the_same_number_of_labels() {
         for (name, host, expected) in [
             ("foo", "foo", true),
             ("foo", ".foo", false),
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn the_certificate_decides_only_where_that_is_configured() {
+    fn the_certificate_replaces_the_password_only_if_configured() {
         let peer = Peer {
             dns_names: vec!["route-b".to_owned()],
             subject: "CN=b".to_owned(),

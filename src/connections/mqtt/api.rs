@@ -368,7 +368,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_without_sense_are_failures() {
+    fn malformed_responses_are_failures() {
         for poison in ["null", "", "[]", "5", "{", r#"{"error":5}"#] {
             assert!(
                 matches!(ApiResponse::read(poison.as_bytes()), Err(Failure::Other(_))),
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_write_is_told_from_a_repetition_with_the_same_code() {
+    fn a_failed_write_is_distinguished_from_a_duplicate_with_the_same_error_code() {
         for (err_code, description, is_taken, is_gone) in [
             (10077, "maximum messages per subject exceeded", true, false),
             (10077, "maximum messages exceeded", false, false),
@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_read() {
+    fn valid_responses_are_parsed() {
         let read = |json: &str| ApiResponse::read(json.as_bytes()).unwrap();
         assert_eq!(read(r#"{"stream":"S","seq":7,"domain":"hub"}"#).seq, Some(7));
         let json =

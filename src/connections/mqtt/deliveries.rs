@@ -919,7 +919,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_in_use_are_passed_over() {
+    fn ids_that_are_in_use_are_skipped() {
         let mut deliveries = Deliveries::new(u16::MAX, false);
         let one = sent(deliveries.offer(at(FOO, 1), QOS, 1, b"a"));
         // Another consumer whose message would have the same id.
@@ -936,7 +936,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_client_has_no_room_for_goes_out_when_it_answers() {
+    fn packets_queued_for_a_full_window_are_sent_when_the_client_acknowledges() {
         let mut deliveries = Deliveries::new(1, false);
         let first = sent(deliveries.offer(at(FOO, 1), QOS, 1, b"1"));
         for sequence in [2, 3] {
@@ -973,7 +973,7 @@ mod tests {
     }
 
     #[test]
-    fn the_connections_of_an_account_share_the_room_for_packets_that_wait() {
+    fn the_connections_of_an_account_share_the_limit_for_queued_packets() {
         let account = AccountQueues::default();
         let filled = || {
             let mut deliveries = Deliveries::new(1, false).within(account.clone());
@@ -1010,7 +1010,7 @@ mod tests {
     }
 
     #[test]
-    fn in_mqtt_5_a_packet_is_sent_once_and_counts_to_the_end() {
+    fn in_mqtt_5_a_packet_is_sent_once_and_fills_the_window_until_its_final_ack() {
         let mut deliveries = Deliveries::new(1, true);
         let first = sent(deliveries.offer(at(FOO, 1), QOS, 1, b"1"));
         assert_eq!(deliveries.offer(at(FOO, 1), QOS, 2, b"2"), Offer::Known);
@@ -1032,7 +1032,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_open_is_given_back_in_order() {
+    fn unacknowledged_messages_are_returned_to_jetstream_in_order() {
         let mut deliveries = Deliveries::new(3, false);
         deliveries.offer(at(FOO, 5), QOS, 1, b"5");
         deliveries.offer(at(BAR, 2), QOS, 1, b"2");
@@ -1047,7 +1047,7 @@ mod tests {
     }
 
     #[test]
-    fn retained_messages_have_ids_that_are_free() {
+    fn retained_messages_get_unused_packet_ids() {
         let mut deliveries = Deliveries::new(2, false);
         assert!((0..3).all(|_| deliveries.wait_retained(waiting(vec![9; 3]))));
         let mut out = Vec::new();
@@ -1099,7 +1099,7 @@ mod tests {
     }
 
     #[test]
-    fn a_packet_leaves_only_after_a_write_that_has_its_id() {
+    fn a_packet_is_sent_only_after_its_id_is_stored() {
         let mut deliveries = Deliveries::new(4, false).resumable(true);
         assert_eq!(sent(deliveries.offer(at(FOO, 1), QoS::AtLeastOnce, 1, b"ack")), id(102));
         assert!(!deliveries.take_due_write());
@@ -1124,7 +1124,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_that_prefer_one_id_keep_theirs_in_any_order() {
+    fn messages_that_prefer_the_same_id_keep_their_ids_in_any_redelivery_order() {
         let mut messages = [at(FOO, 2), at(FOO + 1, 1), at(FOO, 65_537)];
         let mut first = Deliveries::new(4, false).resumable(true);
         assert_eq!(messages.map(|it| deferred(&mut first, it, QOS)), [103, 104, 105]);
@@ -1148,7 +1148,7 @@ mod tests {
     }
 
     #[test]
-    fn the_next_connection_resends_or_releases_what_was_retained() {
+    fn the_next_connection_resends_or_releases_unacknowledged_retained_messages() {
         let mut first = Deliveries::new(4, false).resumable(true);
         assert_eq!(sent(first.offer(at(FOO + 1, 1), QoS::AtLeastOnce, 1, b"ack")), id(103));
         assert_eq!(load(&mut first, &[1, 2, 3, 9]).0, [1, 0, 102, 2, 0, 104, 3, 0, 105]);

@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn held_ids_are_read_as_they_are_written() {
+    fn held_ids_survive_an_encoding_round_trip() {
         let mut held = HeldIds::default();
         assert_eq!(HeldIds::decode(&held.encode()), Some(HeldIds::default()));
         for (consumer, sequence, number) in [(7, 5, 9), (7, 6, 8), (8, 1, 1)] {

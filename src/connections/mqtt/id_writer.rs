@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_outlasts_any_lost_requests_and_responses_but_replaces_no_unknown_ids() {
+    fn a_write_survives_lost_requests_and_responses_but_never_replaces_unknown_ids() {
         // The cases: the first write, a later write, a write after a purge, and two writes after
         // another connection has written.
         let cases = [(0, 0, true), (5, 5, true), (5, 0, true), (5, 6, false), (0, 6, false)];
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_ignores_the_responses_and_timers_of_the_last_one_and_ends_in_time() {
+    fn a_write_ignores_responses_and_timers_of_the_previous_write_and_times_out() {
         let mut writer = IdWriter::after(0);
         let first = writer.number();
         assert_eq!(run(&mut writer, &mut (0, Vec::new()), 0), WriteStep::Stored);

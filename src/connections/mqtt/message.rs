@@ -381,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn releases_name_their_packet() {
+    fn a_stored_pubrel_header_contains_its_packet_id() {
         assert_eq!(
             text(&release_header(123, "", b"", None)),
             "NATS/1.0\r\nNmqtt-PubRel:123\r\n\r\n"
@@ -395,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn what_other_publishers_send_is_no_publish() {
+    fn headers_of_non_mqtt_publishers_are_not_parsed_as_a_publish() {
         assert_eq!(published(b""), None);
         assert_eq!(published(b"NATS/1.0\r\nA: b\r\n\r\n"), None);
         assert_eq!(published(b"NATS/1.0\r\nNmqtt-Pub:9\r\n\r\n"), None);
@@ -403,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn properties_come_back_from_headers() {
+    fn properties_survive_a_round_trip_through_headers() {
         let sent = [
             Property::PayloadFormatIndicator(true),
             Property::ContentType("text/plain"),

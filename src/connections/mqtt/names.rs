@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hashes_are_the_go_servers() {
+    fn client_id_hashes_match_the_go_server() {
         assert_eq!(IdHash::of("sub").to_string().len(), 8);
         // A search found these two ids, whose hashes collide.
         assert_eq!(IdHash::of("dev-4c2270688888"), IdHash::of("dev-82a4e82bc51a"));
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_that_are_no_tokens_have_subjects_that_no_other_id_has() {
+    fn client_ids_that_are_not_valid_tokens_get_unique_subjects() {
         assert_eq!(staging_prefix("dev-1"), "$MQTT.qos2.in.dev-1.");
         for id in ["a b", "a.b", "a*", ">", "a\tb", &"x".repeat(65_535)] {
             let prefix = staging_prefix(id);
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_that_begin_with_a_wildcard() {
+    fn filters_that_begin_with_a_wildcard_are_recognised() {
         for filter in [">", "*", "*.foo", "*./"] {
             assert!(begins_with_wildcard(filter), "{filter}");
         }

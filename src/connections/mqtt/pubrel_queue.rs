@@ -87,7 +87,7 @@ mod tests {
     const ACK: Option<&[u8]> = Some(b"ack");
 
     #[test]
-    fn packets_leave_in_order_once_they_are_confirmed() {
+    fn packets_are_sent_in_order_once_they_are_confirmed() {
         let [a, b, c] = [3, 2, 1].map(|number| PacketId::new(number).unwrap());
         let mut queue = PubrelQueue::default();
         assert!(queue.push(a, ACK) && queue.push(b, None) && queue.push(c, ACK));
@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn an_acknowledgement_is_repeated_but_not_for_ever() {
+    fn an_unconfirmed_acknowledgement_is_retried_a_limited_number_of_times() {
         let mut queue = PubrelQueue::default();
         queue.push(PacketId::MIN, ACK);
         assert!(queue.overdue().is_empty());

@@ -337,7 +337,7 @@ mod tests {
     };
 
     #[test]
-    fn records_are_the_go_servers() {
+    fn records_use_the_go_servers_format() {
         let hash = IdHash::of("sub");
         let names = || ["D".to_owned(), "S".to_owned()];
         let mut record = Record {
@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn odd_records_are_read_or_refused() {
+    fn unusual_records_are_either_decoded_or_rejected() {
         let read = |json: &str| Record::decode(json.as_bytes(), IdHash::of("a"));
         assert_eq!(read("null").unwrap(), Record::default());
         let record = read(r#"{"id":"a","subs":{"x":9},"cons":{"x":null},"pubrel":null,"new":1}"#);
@@ -380,7 +380,7 @@ mod tests {
 
     /// Regression test: the server created and deleted whatever consumer a record described.
     #[test]
-    fn a_forged_record_has_only_what_a_subscribe_could_have_stored() {
+    fn a_forged_record_is_reduced_to_what_a_subscribe_could_have_stored() {
         let hash = IdHash::of("sub");
         let genuine = SETTINGS.messages(hash, ["D", "S"].map(str::to_owned), "ok");
         for (field, value, is_kept) in [
@@ -412,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn a_loaded_record_has_the_limits_of_a_session() {
+    fn a_loaded_record_must_respect_the_limits_of_a_session() {
         let many = |count: usize, prefix: &str, value: Value| {
             Value::Object((0..count).map(|n| (format!("{prefix}{n}"), value.clone())).collect())
         };

@@ -77,7 +77,7 @@ mod tests {
     /// Regression test: one account guessed the reply subjects of another account, and made that
     /// account's devices publish on its behalf.
     #[test]
-    fn a_reply_subject_holds_only_unchanged_and_in_its_own_account() {
+    fn a_reply_subject_is_valid_only_unmodified_and_in_its_own_account() {
         let (own, other) = (Replies::new("SERVER00"), Replies::new("SERVER00"));
         let parts: &[u8] = b"MS.7.a65537";
         let subject = own.subject(&[parts]).to_vec();

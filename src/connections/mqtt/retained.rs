@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_are_the_go_servers() {
+    fn retained_headers_match_the_go_servers_format() {
         let mut header = Vec::new();
         new(QoS::AtLeastOnce).put_header(&mut header, false);
         assert_eq!(
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_retained_message_is_told() {
+    fn invalid_retained_messages_are_reported_as_errors() {
         for (header, body, error) in [
             ("NATS/1.0\r\nNmqtt-RFlags:f\r\n\r\n", "", "invalid retained message flags"),
             ("NATS/1.0\r\nNmqtt-RFlags:7\r\n\r\n", "", "invalid retained message flags"),

@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_queue_is_returned_by_its_size_and_long_before_ack_wait() {
+    fn a_queue_is_returned_after_a_delay_that_depends_on_its_size_and_long_before_ack_wait() {
         for (len, ack_wait_ms, expected_ms) in
             [(3, 30_000, 1_000), (3, 800, 200), (1 << 20, 30_000, 2_000), (8 << 20, 30_000, 7_500)]
         {

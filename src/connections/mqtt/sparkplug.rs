@@ -113,7 +113,7 @@ mod tests {
     use parser::mqtt::topic::to_subject;
 
     #[test]
-    fn births_and_deaths_are_known_by_their_topics() {
+    fn birth_and_death_messages_are_recognised_by_their_topics() {
         for (topic, expected) in [
             ("spBv1.0/plant/NBIRTH/edge", Some(Certificate::Birth)),
             ("spBv1.0/plant/DBIRTH/edge/device", Some(Certificate::Birth)),
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn deaths_get_the_time_of_their_delivery() {
+    fn death_messages_are_stamped_with_their_delivery_time() {
         // Time 5, then sequence (field 3) 7.
         assert_eq!(with_time(&[0x08, 5, 0x18, 7], 300), [0x08, 0xac, 0x02, 0x18, 7]);
         assert_eq!(with_time(&[0x12, 1, b'x', 0x08, 5], 1), [0x12, 1, b'x', 0x08, 1]);

@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn head_gets_the_headers_of_get() {
+    fn a_head_request_gets_the_same_headers_as_a_get_request() {
         let head = ask(PAGE, "HEAD /console", "").unwrap();
         assert!(head.contains("Content-Security-Policy: default-src 'none'; script-src 'self';"));
         assert_eq!(ask(PAGE, "GET /console", ""), Some(head + "page"));

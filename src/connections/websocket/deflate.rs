@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_compressed_comes_back_in_pieces_of_any_size() {
+    fn compressed_data_can_be_inflated_in_pieces_of_any_size() {
         let random: Vec<u8> =
             (0..200_000_u32).map(|n| (n.wrapping_mul(2_654_435_761) >> 13) as u8).collect();
         for whole in [b"".as_slice(), b"PING\r\n", &[b'x'; 100_000], &random] {
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_is_exact() {
+    fn the_inflated_size_limit_is_exact() {
         let message = compressed(&[&[b'x'; 100_000]]);
         for piece in [999, 100_000, 100_001] {
             assert_eq!(inflated(&message, 100_000, piece).unwrap().len(), 100_000);
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_found() {
+    fn corrupt_input_is_detected() {
         let mut message = compressed(&[b"some text, some text, some text, some text"]);
         message.truncate(message.len() / 2);
         assert!(matches!(inflated(&message, 1000, 100), Err(InflateError::Corrupt(_))));

@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn what_comes_right_behind_the_answer_belongs_to_the_protocol() {
+    fn bytes_directly_after_the_upgrade_response_are_passed_to_the_protocol() {
         let response = [HEAD.as_bytes(), b"\r\n\x82\x05INFO \x82\x02{}"].concat();
         for size in [1, 7, 4096] {
             let mut layer = dialing(false);
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_that_are_none_are_refused() {
+    fn invalid_upgrade_responses_are_rejected() {
         let cases = [
             "HTTP/1.1 200 OK\r\n\r\n".to_owned(),
             HEAD.replace("s3pP", "xxxx") + "\r\n",

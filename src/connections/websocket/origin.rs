@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn origins_that_are_no_urls_are_refused_with_the_reason() {
+    fn origins_that_are_not_urls_are_refused_with_the_reason() {
         let check = |origin| origins(true, &[]).check(Some(origin), "host", true).unwrap_err();
         assert_eq!(check("null"), "parse \"null\": invalid URI for request");
         assert!(check("http://shop.test:a").contains("invalid port"));

@@ -198,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn expired_replies_do_not_pile_up_beside_a_recent_one() {
+    fn expired_replies_are_removed_even_while_a_recent_reply_is_pending() {
         let began = Instant::now();
         let mut table: HashMap<Box<[u8]>, Instant> = HashMap::new();
         table.insert(b"recent".as_slice().into(), began + Duration::from_secs(86_400));

@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn followers_hear_of_what_was_there_and_are_woken_once_for_what_comes() {
+    fn followers_read_existing_interest_and_are_woken_once_for_new_interest() {
         let account = account();
         let (a, b) = (subscription(&account, "a"), subscription(&account, "b"));
         account.subscribe(&a).expect("a subject");
@@ -456,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn of_many_subscriptions_those_that_are_refused_do_not_count() {
+    fn refused_subscriptions_of_a_batch_are_not_counted() {
         let account = account();
         let follower = account.follow(Arc::new(|| {}));
         let many = ["a", "a..b", "c"].map(|subject| subscription(&account, subject));
@@ -467,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn following_begins_beside_connections_that_come_and_go() {
+    fn following_can_begin_while_connections_subscribe_and_unsubscribe() {
         let account = Arc::new(account());
         let subject = |n: usize| format!("s.{}", n % 64);
         let churn: Vec<_> = (0..2)

@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_window_opens_by_a_grant_or_by_its_expiry() {
+    fn a_full_window_opens_when_credit_is_granted_or_the_window_expires() {
         let now = Instant::now();
         let window = PublishWindow::new(now);
         window.grant(u64::MAX, now);

@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_of_budget_passes_at_once_and_the_rest_at_the_rate() {
+    fn a_burst_of_one_second_passes_immediately_and_further_messages_are_paced() {
         let limiter = Limiter::new(limit(10, 1000)).expect("a limit");
         let wait = |bytes, at_millis| {
             limiter.reserve(bytes, limiter.created + Duration::from_millis(at_millis)).as_millis()
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_keeps_its_spent_budget_while_rested_ones_are_forgotten() {
+    fn user_limiters_with_spent_budget_are_kept_and_idle_limiters_are_pruned() {
         let limits = RateLimits::default();
         let of = |name: &str| limits.of_user(name, limit(0, 1)).expect("a limit");
         of("greedy").reserve(3600, Instant::now());

@@ -438,7 +438,7 @@ mod tests {
     /// Regression test: the pending responses of a removed account kept that account and the
     /// requesting accounts in memory.
     #[test]
-    fn an_account_that_is_removed_owes_nothing_any_more() {
+    fn removing_an_account_drops_its_pending_responses() {
         use crate::account::import_export::{
             DEFAULT_RESPONSE_THRESHOLD, ExportAuth, ServiceExport,
         };
@@ -514,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn accounts_forward_requests_for_jetstream_only_while_they_are_told_to() {
+    fn accounts_forward_jetstream_requests_only_while_forwarding_is_enabled() {
         let accounts = Accounts::new(&options(&["A"]), 1).unwrap();
         for forwards in [true, false, true] {
             accounts.set_forwards_jetstream(forwards, &NoActivations);

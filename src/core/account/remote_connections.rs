@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_each_server_told_last_counts() {
+    fn the_latest_report_of_each_server_determines_the_total() {
         let remote_connections = RemoteConnections::default();
         let of = |clients, leafnodes| Connections { clients, leafnodes };
         for (server, told, total) in [

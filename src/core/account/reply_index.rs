@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_prefix_ends_where_subjects_begin_to_differ() {
+    fn the_literal_prefix_ends_before_the_first_wildcard() {
         for (subject, prefix) in [
             ("a.b.*", "a.b."),
             ("a.*.c", "a."),

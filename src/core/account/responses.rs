@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_owed_stands_with_the_requestor_as_long_as_it_is() {
+    fn a_response_is_indexed_in_the_requesting_account_while_it_is_pending() {
         let (requestor, responder) = (account(), account());
         let (table, now) = (table(), Instant::now());
         let expect = |reply: &[u8], random| {
@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[test]
-    fn interest_in_an_answer_is_that_of_who_asked_however_far_away() {
+    fn interest_in_a_response_is_the_original_requesters_interest_across_accounts() {
         let (near, middle, far) = (account(), account(), account());
         let (export, now) = (export(ResponseType::Streamed), Instant::now());
         let to_far = Response::new(&far, &middle, b"inbox", &export, now);
@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn a_single_answer_is_taken_once_and_a_stream_of_them_until_its_end() {
+    fn a_singleton_response_is_taken_once_and_a_streamed_response_until_it_ends() {
         let table = table();
         let now = Instant::now();
         let one = expect(&table, ResponseType::Singleton, 1, now);
@@ -454,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_that_take_too_long_are_forgotten_and_each_part_renews_the_time() {
+    fn pending_responses_time_out_and_each_part_restarts_the_timeout() {
         let table = table();
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
@@ -498,7 +498,7 @@ mod tests {
     /// Regression test: each response in a chain used a stack frame, and 50,000 responses aborted
     /// the server.
     #[test]
-    fn interest_is_followed_through_no_more_responses_than_a_delivery() {
+    fn the_interest_check_follows_a_response_chain_only_up_to_the_hop_limit() {
         let account = account();
         let table = account.responses(1);
         let (export, now) = (export(ResponseType::Singleton), Instant::now());

@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn the_service_decides_about_all_but_its_own_users_and_accounts_that_are_not_its() {
+    fn logins_are_delegated_except_for_auth_users_and_accounts_outside_the_allowed_list() {
         // allowed accounts, user, account, delegated
         for (allowed, user, account, delegated) in [
             (&[][..], "u", None, true),
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn the_users_that_claims_name_are_not_delegated() {
+    fn auth_users_in_account_claims_are_not_delegated() {
         let account = Arc::new(Account::new("A", crate::account::AccountLimits::default(), false));
         let external = ExternalAuthorization {
             auth_users: vec!["UAUTH".to_owned()],

@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn names_match_in_any_case_and_the_last_duplicate_wins() {
+    fn field_names_are_case_insensitive_and_the_last_duplicate_wins() {
         let o = decoded(r#"{"VERBOSE":false,"Name":"a","name":"b","what":[1,{"x":2}]}"#).unwrap();
         assert!(!o.verbose);
         assert_eq!(&*o.name, "b");

@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_second_delivery_uses_a_good_grant_and_renews_a_spent_one() {
+    fn a_second_delivery_uses_a_valid_grant_and_renews_an_exhausted_grant() {
         let now = Instant::now();
         let mut s = delivery_filter(responses(1, Some(120)), &[], &[]);
         s.delivered(b"inbox", now);
@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_with_one_response_topic_add_up_until_they_expire() {
+    fn grants_for_the_same_response_topic_accumulate_until_they_expire() {
         let start = Instant::now();
         for (seconds, allowed) in [(10, 4), (11, 2)] {
             let now = start + Duration::from_secs(seconds);
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn replies_that_may_be_published_to_anyway_are_not_tracked() {
+    fn reply_subjects_that_are_already_allowed_are_not_tracked() {
         let now = Instant::now();
         let mut s = delivery_filter(responses(1, Some(120)), &["_INBOX.>"], &[]);
         s.delivered(b"_INBOX.a", now);
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn denied_messages_are_held_back_once_a_subscription_reaches_them() {
+    fn denied_messages_are_filtered_once_a_subscription_can_match_them() {
         let mut s = delivery_filter(None, &[], &["foo.secret", "jobs q"]);
         assert!(s.passes(b"foo.secret", b""));
         s.hold_denied();
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn denied_subjects_stay_held_back_when_permissions_are_replaced() {
+    fn denied_subjects_stay_filtered_when_permissions_are_replaced() {
         let mut before = delivery_filter(None, &[], &["secret"]);
         before.hold_denied();
         let permissions = before.permissions().clone();
@@ -324,7 +324,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn long_replies_are_tracked_up_to_a_size_until_they_expire() {
+    fn long_reply_subjects_are_tracked_up_to_a_byte_limit_until_they_expire() {
         let start = Instant::now();
         let mut s = delivery_filter(responses(1, Some(10)), &[], &[]);
         for byte in b'a'..=b'q' {

@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn permissions_of_claims_are_those_of_a_configuration() {
+    fn permissions_in_claims_convert_to_configured_permissions() {
         assert_eq!(permissions(&Claimed::default()), None);
         let claimed = Claimed {
             publish: SubjectLists { allow: texts(&["foo", "bar"]), deny: texts(&["baz"]) },
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn who_may_answer_may_publish_nothing_else() {
+    fn a_response_permission_denies_all_other_publishing() {
         let second = 1_000_000_000;
         for (max, ttl, messages, expires) in [
             (22, second / 10, 22, Some(Duration::from_millis(100))),

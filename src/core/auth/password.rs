@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hash_is_never_its_own_password() {
+    fn presenting_the_hash_as_the_password_does_not_match() {
         let hash = hashed("edith");
         assert!(!matches(&hash, &hash));
     }
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_hashes_match_nothing() {
+    fn malformed_hashes_match_nothing() {
         let hash = hashed("edith");
         let bad = [
             hash[..58].to_owned(),

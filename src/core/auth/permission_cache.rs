@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_verdict_is_judged_once() {
+    fn a_cached_verdict_is_not_computed_again() {
         let mut verdicts = PermissionCache::new(8);
         for (subject, queue, verdict) in [
             ("a.b", "", true),
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bound_is_kept_and_the_latest_verdict_stays() {
+    fn the_cache_stays_within_its_bound_and_keeps_the_latest_verdict() {
         let mut verdicts = PermissionCache::new(128);
         for n in 0..10_000_u32 {
             let subject = format!("subject.{n}");

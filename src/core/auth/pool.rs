@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_take_turns_and_the_latest_connection_comes_first() {
+    fn addresses_are_served_round_robin_and_the_newest_connection_first() {
         let mut turns = Turns::default();
         for id in 0..300 {
             turns.push(address("10.0.0.1"), id, id);
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ipv6_network_has_one_turn() {
+    fn addresses_of_one_ipv6_network_share_a_turn() {
         let mut turns = Turns::default();
         turns.push(address("2001:db8::1"), 1, 1);
         turns.push(address("2001:db8::2"), 2, 2);
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_gone_is_not_served_and_who_has_hung_up_comes_last() {
+    fn removed_jobs_are_not_served_and_deferred_jobs_are_served_last() {
         let mut turns = Turns::default();
         let (one, other) = (address("10.0.0.1"), address("10.0.0.2"));
         for id in 0..4 {

@@ -511,7 +511,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_allowed_by_what_they_read() {
+    fn requests_are_allowed_only_if_the_user_may_read_their_subjects() {
         const CONSUMER: &str = "CONSUMER.CREATE.S";
         const GET: &str = "DIRECT.GET.S";
         const STREAM: &str = "STREAM.UPDATE.S";
@@ -585,7 +585,7 @@ mod tests {
     }
 
     #[test]
-    fn a_schedule_reads_its_source() {
+    fn a_schedule_requires_read_permission_for_its_source() {
         for (source, allowed) in [
             ("ok.a", true),
             ("no", false),
@@ -599,7 +599,7 @@ mod tests {
     }
 
     #[test]
-    fn dead_letters_need_the_right_to_publish_without_the_option() {
+    fn dead_letters_require_publish_permission_even_without_read_permissions() {
         for (allowed, body) in [
             (true, r#"{"config":{"metadata":{"dead_letter_subject":"dead"}}}"#),
             (false, r#"{"config":{"metadata":{"dead_letter_subject":"locked"}}}"#),
@@ -611,7 +611,7 @@ mod tests {
     }
 
     #[test]
-    fn an_acknowledgement_for_a_stream_called_api_is_no_unknown_call() {
+    fn an_acknowledgement_for_a_stream_named_api_is_not_treated_as_an_api_call() {
         assert_eq!(check(&permissions(), true, request("$JS.ACK.API.c.1.1.1.1.0", "")), Ok(()));
     }
 }

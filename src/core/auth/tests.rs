@@ -90,7 +90,7 @@ fn without_configuration_everybody_is_let_in() {
 }
 
 #[test]
-fn a_token_is_compared_alone() {
+fn token_authentication_checks_only_the_token() {
     let a = authenticator(&Options { authorization: "t0k".into(), ..Options::default() });
     assert!(a.required() && a.announced());
     check(
@@ -214,7 +214,7 @@ fn keys_of_other_types_and_curve_keys_do_not_verify() {
 }
 
 #[test]
-fn clients_without_credentials_become_the_user_for_them() {
+fn clients_without_credentials_log_in_as_the_no_auth_user() {
     let o = Options {
         users: vec![user("a", "1"), user("guest", "g")],
         no_auth_user: "guest".into(),
@@ -243,7 +243,7 @@ fn clients_without_credentials_become_the_user_for_them() {
 }
 
 #[test]
-fn the_user_for_clients_without_credentials_must_not_have_a_hashed_password() {
+fn the_no_auth_user_must_not_have_a_hashed_password() {
     let o = Options {
         users: vec![user("guest", HASH)],
         no_auth_user: "guest".into(),
@@ -376,7 +376,7 @@ fn the_user_added_for_a_lone_system_account_is_not_announced() {
 }
 
 #[test]
-fn who_failed_is_named_without_secrets() {
+fn a_failed_login_is_identified_without_revealing_secrets() {
     for (json, name) in [
         (r#"{"nkey":"UA","user":"u"}"#, r#" - Nkey "UA""#),
         (r#"{"user":"u\"v","auth_token":"t"}"#, r#" - User "u\"v""#),
@@ -390,7 +390,7 @@ fn who_failed_is_named_without_secrets() {
 }
 
 #[test]
-fn certificates_name_users_where_they_are_mapped() {
+fn certificates_identify_users_if_verify_and_map_is_set() {
     use nats_base::config::options::tls::TlsOptions;
     let o = Options {
         users: vec![
@@ -448,7 +448,7 @@ fn certificates_name_users_where_they_are_mapped() {
 }
 
 #[test]
-fn a_subject_is_the_user_whose_name_has_its_parts() {
+fn a_certificate_subject_maps_to_the_user_whose_name_has_the_same_parts() {
     use nats_base::config::options::tls::TlsOptions;
     use nats_base::tls::test_subjects::{C, CN, DC, L, O, OU, ST, subject};
     use x509_parser::prelude::FromDer;
@@ -534,7 +534,7 @@ fn the_websocket_block_replaces_credentials_for_its_own_clients() {
 }
 
 #[test]
-fn users_known_by_certificate_on_one_port_need_it_on_the_other() {
+fn users_identified_by_certificate_on_one_port_need_a_certificate_on_other_ports() {
     let tls = |maps| Some(TlsOptions { verify_and_map: maps, ..TlsOptions::default() });
     let needed = "Authentication Failure: User \"c\" requires a client certificate";
     for kind in [ConnectionType::Standard, ConnectionType::Websocket] {

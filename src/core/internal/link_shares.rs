@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_account_waits_for_the_bytes_ahead_of_its_share_and_holds_up_no_other() {
+    fn an_account_that_used_its_share_waits_for_earlier_bytes_without_blocking_others() {
         let pending = 10 * SHARE_BYTES;
         let after = |bytes| OutputLevel { pending, written: usize::MAX.wrapping_add(bytes) };
         let mut shares = LinkShares::default();

@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn an_account_waits_for_one_request_of_a_flood_and_keeps_its_room() {
+    fn a_flooding_account_delays_another_by_one_request_and_does_not_fill_its_queue() {
         let (mut queues, now) = (TenantQueues::new(MAX_QUEUED_BYTES), Instant::now());
         let bytes = MAX_QUEUED_BYTES / 8 - ITEM_BYTES;
         assert_eq!((0..100).filter(|number| queues.push(1, *number, bytes, now)).count(), 8);

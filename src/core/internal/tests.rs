@@ -99,7 +99,7 @@ fn a_batch_is_handed_over_with_one_wake_for_the_owner() {
 }
 
 #[test]
-fn nobody_gets_its_own_messages() {
+fn an_internal_client_does_not_receive_its_own_messages() {
     let server = server();
     let to = client(&server, Kind::JetStream);
     to.subscribe(b"orders.new", None, 1).expect("subscribes");
@@ -178,7 +178,7 @@ fn large_messages_of_an_internal_client_arrive_whole_and_a_shared_one_is_not_cop
 
 #[test]
 #[ignore = "long"]
-fn a_full_inbox_says_so_and_refuses_only_what_cannot_wait() {
+fn a_full_inbox_signals_backpressure_and_refuses_only_senders_that_cannot_be_paused() {
     let server = server();
     let to = client(&server, Kind::JetStream);
     to.subscribe(b"orders.new", None, 1).expect("subscribes");
@@ -231,7 +231,7 @@ fn an_unsubscribed_client_is_no_responder() {
 }
 
 #[test]
-fn a_closed_inbox_gives_what_it_has_and_then_ends() {
+fn a_closed_inbox_delivers_its_queued_messages_and_then_reports_the_close() {
     let server = server();
     let to = client(&server, Kind::System);
     to.subscribe(b"orders.new", None, 1).expect("subscribes");
@@ -248,7 +248,7 @@ fn a_closed_inbox_gives_what_it_has_and_then_ends() {
 }
 
 #[test]
-fn waits_end_with_the_deadline_and_with_mail() {
+fn a_wait_ends_at_the_deadline_or_when_a_command_arrives() {
     let inbox = Inbox::new();
     let mail = CommandQueue::new(inbox.clone());
     let mut batches = VecDeque::new();
@@ -263,7 +263,7 @@ fn waits_end_with_the_deadline_and_with_mail() {
 }
 
 #[test]
-fn the_latest_interest_in_a_watched_subject_is_told() {
+fn a_watch_reports_the_latest_interest_in_its_subject() {
     let server = server();
     let account = server.global_account();
     let (watcher, other) = (client(&server, Kind::JetStream), client(&server, Kind::System));
@@ -296,7 +296,7 @@ fn the_latest_interest_in_a_watched_subject_is_told() {
 }
 
 #[test]
-fn what_internal_clients_send_each_other_is_no_traffic() {
+fn messages_between_internal_clients_are_not_counted_as_traffic() {
     let server = server();
     let to = client(&server, Kind::System);
     to.subscribe(b"orders.new", None, 1).expect("subscribes");
@@ -321,14 +321,14 @@ fn what_internal_clients_send_each_other_is_no_traffic() {
 }
 
 #[test]
-fn a_parcel_of_another_kind_is_not_taken() {
+fn an_inbox_ignores_a_sink_batch_of_another_type() {
     let inbox = Inbox::new();
     assert!(!inbox.hand_over(Box::new(1)));
     assert_eq!(inbox.receive(&mut VecDeque::new(), Some(Instant::now())), Wake::Deadline);
 }
 
 #[test]
-fn owners_who_take_turns_miss_nothing() {
+fn no_work_is_lost_when_several_owners_take_turns() {
     let inbox = Inbox::new();
     let mail = CommandQueue::new(inbox.clone());
     let mut batches = VecDeque::new();
@@ -408,7 +408,7 @@ fn the_owner_who_fell_asleep_last_takes_the_next_turn() {
 /// Regression test: an owner that fell asleep while another owner took the last messages of a
 /// closed inbox was never woken.
 #[test]
-fn who_sleeps_ends_when_the_last_turn_of_a_closed_inbox_is_passed_on() {
+fn sleeping_owners_exit_when_the_last_turn_of_a_closed_inbox_ends() {
     let inbox = Inbox::new();
     inbox.wake();
     assert_eq!(inbox.wait_for_turn(None), Turn::Taken);
@@ -456,7 +456,7 @@ fn messages_of_a_turn_arrive_whole() {
 }
 
 #[test]
-fn the_owner_who_looks_after_the_time_wakes_at_the_earliest_deadline() {
+fn the_owner_that_handles_deadlines_wakes_at_the_earliest_deadline() {
     let inbox = Inbox::new();
     inbox.set_deadline(Instant::now() + Duration::from_secs(3600));
     inbox.set_deadline(Instant::now());
@@ -562,7 +562,7 @@ fn a_flood_over_a_route_is_refused_before_the_publishes_of_other_accounts() {
 /// Regression test: each thread kept up to 8,192 closed connections, so memory use rose for hours.
 #[test]
 #[ignore = "long"]
-fn the_match_caches_let_go_of_ended_subscriptions() {
+fn the_match_caches_release_ended_subscriptions() {
     let server = server();
     let account = server.global_account();
     let to = client(&server, Kind::System);

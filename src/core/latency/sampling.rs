@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn chance_measures_one_percent_more_than_it_says() {
+    fn random_sampling_measures_one_percent_more_than_configured() {
         let measured = |percent, random| sample(percent, random, b"").is_some();
         assert!(measured(100, 99) && measured(1, 1) && measured(1, 0) && !measured(1, 2));
         assert!(measured(50, 50) && !measured(50, 51));
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn each_tracing_system_asks_in_its_own_way() {
+    fn the_headers_of_each_tracing_system_trigger_sampling() {
         let trace = "b86821f508806d4:37cd90373af7fcfb:b86821f508806d4";
         let parent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7";
         let yes = [
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_that_are_not_well_formed_ask_for_nothing() {
+    fn malformed_headers_do_not_trigger_sampling() {
         for lines in [
             "X-B3-Sampled: 1\r\nnonsense\r\n",
             "X-B3-Sampled: 1\r\n: empty\r\n",

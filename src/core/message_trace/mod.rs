@@ -468,7 +468,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sampling_takes_one_percent_more_than_it_says() {
+    fn sampling_traces_one_percent_more_than_configured() {
         let samples = |sampling: u8, random: u64| {
             AccountDestination { subject: "d".to_owned(), sampling }.samples(random)
         };

@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_destination_or_a_sampled_trace_context_asks() {
+    fn a_destination_header_or_a_sampled_trace_context_requests_a_trace() {
         let parent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7";
         assert!(parse("A: b\r\n").is_none());
         assert!(parse("Nats-Trace-Only: true\r\n").is_none());
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn what_only_looks_like_one_of_the_headers_is_none() {
+    fn similar_header_names_do_not_request_a_trace() {
         let parent = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
         for (key, value) in [("Nats-Trace-Dest", "some.dest"), ("traceparent", parent)] {
             assert!(parse(&format!("{key}:{value}\r\n")).is_some());
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn the_headers_may_stand_anywhere_among_others() {
+    fn trace_headers_are_found_at_any_position() {
         let parent = "TrAcEpArEnT:  00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-27  \r\n";
         let wanted = "Nats-Trace-Dest: some.dest\r\n";
         let other = ["Some: value1\r\n", "Some: value2\r\n"];
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_keep_their_case_and_values_lose_their_blanks() {
+    fn header_names_keep_their_case_and_values_are_trimmed() {
         let headers = parse(
             "nats-trace-dest: no\r\nNats-Trace-Dest: \t one \t\r\nNats-Trace-Dest: two\r\n\
              empty:\r\n: x\r\nMiXeD: v\r\n",
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_well_formed_ends_the_headers() {
+    fn parsing_stops_at_a_malformed_header_line() {
         assert!(Headers::parse(b"NATS/1.0\r\nNats-Trace-Dest: d").is_none());
         assert!(Headers::parse(b"NATS/1.0 503\r\nNats-Trace-Dest: d\r\n\r\n").is_none());
         assert!(Headers::parse(b"").is_none());
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn trace_only_is_on_in_several_ways() {
+    fn trace_only_accepts_several_spellings_of_true() {
         for (value, on) in [
             ("1", true),
             ("true", true),

@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn subscriptions_come_back_as_they_were() {
+    fn packed_subscriptions_are_read_back_unchanged() {
         let client = client(7, 2);
         let expected = ShownSubscription {
             subject: b"subject.of.7",
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_bounded_and_old_subscriptions_go_before_connections() {
+    fn memory_is_bounded_and_old_subscriptions_are_dropped_before_connections() {
         let mut clients = ClosedClients::new(1_000);
         clients.max_bytes = 100_000;
         for cid in 0..50 {

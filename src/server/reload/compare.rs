@@ -556,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_change_users_and_accounts_are_looked_at_all_the_same() {
+    fn users_and_accounts_are_rechecked_even_without_a_change() {
         assert_eq!(changed(|_| {}), Ok(vec![Change::Users, Change::Accounts]));
     }
 
@@ -598,7 +598,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_refusal_in_order_is_told() {
+    fn only_the_first_unsupported_change_is_reported() {
         let text = "config reload not supported for Host: old=0.0.0.0, new=h";
         let both = changed(|o| {
             o.max_pending = 1;
@@ -622,7 +622,7 @@ mod tests {
     }
 
     #[test]
-    fn the_user_without_credentials_may_go_with_its_entry_only() {
+    fn no_auth_user_may_be_removed_only_together_with_its_user_entry() {
         let mut old = Options::with_defaults();
         old.no_auth_user = "u".to_owned();
         let mut new = Options::with_defaults();
@@ -647,7 +647,7 @@ mod tests {
     }
 
     #[test]
-    fn trusted_proxies_come_and_go_with_and_without_their_block() {
+    fn trusted_proxies_can_be_added_and_removed_with_or_without_their_block() {
         let of = |keys: &[&str]| {
             let trusted = keys.iter().map(|&key| key.to_owned()).collect();
             Options { proxies: Some(ProxiesOptions { trusted }), ..Options::with_defaults() }
@@ -711,7 +711,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_of_batches_stay_and_compaction_may_change() {
+    fn batch_limits_cannot_be_reloaded_but_compaction_settings_can() {
         let running = Running { jetstream: true, ..RUNNING };
         let mut old = Options::with_defaults();
         old.jetstream.enabled = true;

@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pass_that_is_over_leaves_the_rest_to_the_next_one() {
+    fn a_pass_that_runs_out_of_time_leaves_the_remaining_messages_to_the_next_pass() {
         let mut rig = Rig::new();
         rig.send(&["a1 a2 a3", "a4 a5"]);
         assert_eq!(rig.pass(), "a1 a2");
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_inbox_pauses_only_the_accounts_that_have_much_in_it() {
+    fn a_full_inbox_pauses_only_accounts_with_a_large_backlog() {
         let mut rig = Rig::new();
         let is_paused = |rig: &mut Rig, account: char, bytes: usize| {
             // A batch from another inbox is handed over directly, to see the result.

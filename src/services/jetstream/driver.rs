@@ -668,7 +668,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_name_their_stream() {
+    fn the_stream_is_extracted_from_log_lines() {
         for (text, account, stream) in [
             ("Starting restore for stream '$G > S'", "$G", "S"),
             ("Error creating consumer 'A > S > c': it's 'x > y'", "A", "S"),
@@ -680,7 +680,7 @@ mod tests {
     }
 
     #[test]
-    fn targets_come_back_from_their_tags() {
+    fn targets_round_trip_through_their_tags() {
         let targets = |number| {
             let (stream, consumer) = (StreamId::new(number), ConsumerId::new(number));
             [

@@ -495,7 +495,7 @@ mod tests {
     /// Regression test: the limit derived from free disk space shrank with every restart, until
     /// streams could no longer be updated.
     #[test]
-    fn what_is_stored_counts_as_room() {
+    fn stored_data_counts_as_free_disk_space() {
         let store = tempfile::tempdir().expect("a directory");
         assert_eq!(stored_bytes(store.path()), 0);
         let blocks = store.path().join("$G/streams/S/msgs");

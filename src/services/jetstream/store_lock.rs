@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_that_is_deleted_or_made_anew_is_not_the_locked_one() {
+    fn a_deleted_or_recreated_directory_is_detected_as_displaced() {
         let store = tempfile::tempdir().expect("a directory");
         let dir = store.path().join("jetstream");
         fs::create_dir(&dir).expect("made");

@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn made_up_kinds_are_summed_up_too() {
+    fn an_unbounded_number_of_warning_kinds_is_summarised_too() {
         let (mut warnings, now) = (Warnings::default(), Instant::now());
         let text = |n| format!("JetStream consumer 'A > S > c'{}' has failed", "x".repeat(n));
         assert_eq!((1..200).filter(|n| warnings.admit(&text(*n), now)).count(), MAX_KINDS + 25);

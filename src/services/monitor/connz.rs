@@ -744,7 +744,7 @@ mod tests {
     }
 
     #[test]
-    fn points_in_time_compare_as_numbers_on_both_sides_of_now_and_the_epoch() {
+    fn times_sort_correctly_before_and_after_now_and_the_epoch() {
         let now = SystemTime::now();
         let minutes = |n: u64| Duration::from_secs(n * 60);
         let ordered = [

@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_thread_that_asks_is_among_the_threads() {
+    fn the_calling_thread_is_listed() {
         let text = String::from_utf8(stacks()).expect("text");
         let expected = if platform::is_portable() { "not visible" } else { "[running]:" };
         assert!(text.contains(expected), "{text}");

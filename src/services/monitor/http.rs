@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_read_behind_the_last_request() {
+    fn input_after_the_last_request_is_ignored() {
         let input = format!("GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n{OK}");
         assert_eq!(requests(&input).len(), 1);
     }
@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_request_is_rejected_with_the_go_servers_text() {
+    fn malformed_requests_are_rejected_with_the_go_servers_text() {
         let bad: [&[u8]; 12] = [
             b"garbage\r\n",
             b"GET /healthz\r\n",

@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_endpoints_asked_for_are_in_the_statistics() {
+    fn only_requested_endpoints_appear_in_the_statistics() {
         let monitor = Monitor::default();
         assert!(monitor.requests().is_empty());
         monitor.count(Counted::Varz);

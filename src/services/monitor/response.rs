@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn connection_is_mentioned_only_where_it_is_not_the_default() {
+    fn the_connection_header_is_sent_only_if_it_differs_from_the_default() {
         let mentioned = |is_http11, keep_alive| {
             let (text, closes) = encode(&healthy(), &request(Method::Get, is_http11, keep_alive));
             assert_eq!(closes, !keep_alive);

@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn the_script_finds_what_it_sets_and_loads_nothing_from_elsewhere() {
+    fn the_scripts_elements_exist_and_it_loads_no_external_resources() {
         let page = text("/");
         let ids = SCRIPT.split("byId(\"").skip(1).filter_map(|rest| rest.split('"').next());
         let ids: Vec<&str> = ids.collect();

@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn jetstream_is_enabled_by_room_in_one_of_the_tiers() {
+    fn jetstream_is_enabled_if_any_tier_has_capacity() {
         let mut claims = claims();
         assert_eq!(jetstream_limits(&claims), None);
         claims.account.limits.jetstream.disk_storage = 1024;
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn trace_destinations_that_are_none_are_ignored_and_percentages_default_to_all() {
+    fn invalid_trace_destinations_are_ignored_and_sampling_defaults_to_100_percent() {
         let of = |destination: &str, sampling: i64| {
             let mut claims = claims();
             let destination = destination.to_owned();
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn only_one_negative_number_lets_in_any_number_of_connections() {
+    fn only_minus_one_means_unlimited_connections() {
         let mut claims = claims();
         for (claimed, limit) in [(-1, -1), (-5, 0), (0, 0), (5, 5)] {
             claims.account.limits.connections = claimed;
@@ -422,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn services_answer_as_the_claims_say() {
+    fn service_response_types_follow_the_claims() {
         let mut claims = claims();
         claims.account.exports = vec![
             service("stream", |e| e.response_type = "Stream".to_owned()),
@@ -456,7 +456,7 @@ mod tests {
     }
 
     #[test]
-    fn measurements_that_cannot_be_made_are_left_out() {
+    fn invalid_latency_tracking_settings_are_ignored() {
         let mut claims = claims();
         let latency = |results: &str| Some(Latency { sampling: 0, results: results.to_owned() });
         claims.account.exports = vec![

@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn every_profile_refers_to_what_is_in_it() {
+    fn every_profile_refers_only_to_entries_that_it_contains() {
         for named in SnapshotProfile::ALL {
             assert_eq!(SnapshotProfile::parse(named.name()), Some(named));
             let profile = named.profile();

@@ -207,7 +207,7 @@ mod tests {
     use std::sync::atomic::AtomicBool;
 
     #[test]
-    fn a_busy_thread_is_found_where_it_is_busy() {
+    fn samples_show_the_function_in_which_a_thread_is_busy() {
         if platform::is_portable() {
             return assert!(Sampler::start().is_err());
         }

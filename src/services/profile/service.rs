@@ -221,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn more_bytes_gain_an_overdue_request_no_time() {
+    fn more_input_does_not_extend_the_deadline_of_a_request() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut peer = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (stream, _) = listener.accept().unwrap();

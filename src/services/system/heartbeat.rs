@@ -56,7 +56,7 @@ mod tests {
     }
 
     #[test]
-    fn accounts_are_told_of_twice_a_minute_while_they_have_connections() {
+    fn accounts_with_connections_are_reported_every_30_seconds() {
         let server = server();
         let account = server.account_registry().get_or_make("A");
         let start = Instant::now();
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn missed_beats_are_not_made_up_for() {
+    fn missed_heartbeats_are_skipped() {
         let server = server();
         server.account_registry().get_or_make("A").add_client(7).expect("no limit");
         let start = Instant::now();
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn the_global_account_is_not_told_of() {
+    fn the_global_account_is_not_reported() {
         let server = server();
         server.global_account().add_client(7).expect("no limit");
         let start = Instant::now();

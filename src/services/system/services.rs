@@ -856,7 +856,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tags_lead_back_to_their_service() {
+    fn tags_round_trip_to_their_service() {
         for (index, service) in SERVICES.into_iter().enumerate() {
             assert_eq!(service as usize, index);
         }

@@ -138,7 +138,7 @@ fn full_wildcard_matches_one_or_more_tokens() {
 }
 
 #[test]
-fn published_wildcards_stand_for_themselves() {
+fn wildcards_in_a_published_subject_are_literal_tokens() {
     with_and_without_cache(|list| {
         insert_all(list, &["foo.*", "foo.>", ">", "*.*", "foo.bar", "a.>"]);
         assert_eq!(plain_matches(list, "foo.*"), ["*.*", ">", "foo.*", "foo.>"]);
@@ -242,7 +242,7 @@ fn a_node_stays_while_others_need_it() {
 }
 
 #[test]
-fn wildcards_at_the_end_take_no_nodes_until_something_else_is_below() {
+fn trailing_wildcards_need_no_nodes_until_another_subscription_branches_off() {
     with_and_without_cache(|list| {
         let acks = ["ack.s.c.*.*.*", "ack.s.d.*.*.>"];
         insert_all(list, &acks);
@@ -381,7 +381,7 @@ fn batch_larger_than_one_step_removes_all() {
 }
 
 #[test]
-fn batch_clears_the_cache_and_keeps_it_switched_as_it_was() {
+fn a_batch_removal_clears_the_cache_and_keeps_it_enabled_or_disabled() {
     for enabled in [true, false] {
         let list = List::new(enabled);
         let subs = insert_all(&list, &["foo", "bar"]);
@@ -449,7 +449,7 @@ fn a_result_handed_out_does_not_change_afterwards() {
 }
 
 #[test]
-fn wide_cached_result_in_use_is_not_copied_but_found_anew() {
+fn a_large_cached_result_in_use_is_dropped_and_rebuilt_instead_of_copied() {
     let list = List::with_cache();
     for _ in 0..3000 {
         list.insert(plain("foo")).unwrap();
@@ -716,7 +716,7 @@ fn absurd_weights_do_not_exhaust_memory_and_leave_everyone_a_slot() {
 }
 
 #[test]
-fn interest_is_what_a_match_would_find() {
+fn has_interest_agrees_with_matching() {
     // The inserted subject, the subjects that then have interest, and the subjects that do not.
     let table: [(&str, &[&str], &[&str]); 7] = [
         ("*", &["hall", "yard"], &["hall.fan"]),
@@ -802,7 +802,7 @@ fn interest_queries_count_hits_but_no_matches() {
 }
 
 #[test]
-fn match_into_reuses_a_buffer_and_passes_by_the_cache() {
+fn match_into_reuses_a_buffer_and_bypasses_the_cache() {
     with_and_without_cache(|list| {
         insert_all(list, &["foo", "*"]);
         list.insert(member("foo", "q")).unwrap();
@@ -915,7 +915,7 @@ fn listener() -> (Arc<dyn InterestListener>, Receiver<bool>) {
 }
 
 #[test]
-fn notification_tells_the_state_and_then_first_and_last_interest() {
+fn a_notification_reports_the_current_state_then_the_first_and_last_subscription() {
     let list = List::with_cache();
     let (watcher, told) = listener();
     let next = || told.try_recv().ok();
@@ -1057,7 +1057,7 @@ fn a_full_notification_channel_does_not_block_changes() {
 }
 
 #[test]
-fn matches_during_changes_see_only_what_fits_and_end_up_right() {
+fn concurrent_matches_return_only_matching_subscriptions_and_end_up_correct() {
     for list in [List::with_cache(), List::without_cache()] {
         let stable = insert_all(&list, &["foo.bar", "foo.*", "*.bar", "foo.>"]);
         let start = Barrier::new(5);
@@ -1113,7 +1113,7 @@ fn matches_during_changes_see_only_what_fits_and_end_up_right() {
 }
 
 #[test]
-fn result_kept_under_a_generation_never_misses_a_finished_change() {
+fn a_result_cached_under_a_generation_never_misses_a_completed_change() {
     for list in [List::with_cache(), List::without_cache()] {
         let finished = AtomicU32::new(0);
         let start = Barrier::new(3);
@@ -1149,7 +1149,7 @@ fn result_kept_under_a_generation_never_misses_a_finished_change() {
 
 #[test]
 #[ignore = "long"]
-fn a_scan_sees_everything_that_stays_exactly_once_whatever_comes_and_goes() {
+fn a_scan_visits_each_remaining_subscription_exactly_once_despite_concurrent_changes() {
     let list = Arc::new(List::with_cache());
     let staying: Vec<String> = (0..20_000)
         .map(|n| if n % 3 == 0 { format!("stay.{n}.*") } else { format!("stay.{n}.x") })
@@ -1191,6 +1191,6 @@ fn a_scan_sees_everything_that_stays_exactly_once_whatever_comes_and_goes() {
 }
 
 #[test]
-fn a_scan_of_nothing_sees_nothing() {
+fn a_scan_of_an_empty_list_visits_nothing() {
     with_and_without_cache(|list| assert_eq!(list.scan(|| 0, |count, _| *count += 1), 0));
 }

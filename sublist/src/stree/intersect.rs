@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn intersection_stops_when_told_to() {
+    fn intersection_stops_when_the_visitor_returns_false() {
         let tree = tree_of(&SUBJECTS.map(|subject| (subject, ())));
         let mut visited = 0;
         assert!(!intersect_gsl(&tree, &list_of(&[">"]), |_, ()| {
@@ -138,7 +138,7 @@ mod tests {
 
         #[test]
         #[ignore = "long"]
-        fn intersection_is_what_has_interest(
+        fn the_intersection_contains_exactly_the_subjects_with_interest(
             subjects in prop::collection::btree_set("([ab]{0,2}\\.){0,3}[abc*>]{0,2}", 0..30),
             filters in prop::collection::vec("([ab]{1,2}\\.|\\*\\.){0,3}([abc]{1,2}|\\*|>)", 0..6),
         ) {

@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_are_cut_at_whole_token_wildcards_only() {
+    fn filters_are_split_only_at_whole_token_wildcards() {
         use Segment::{Literal, Rest, Token};
         assert_eq!(segments("hall.lamp"), [Literal(b"hall.lamp")]);
         assert_eq!(segments("*"), [Token]);
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_tokens_match_except_a_last_one_under_a_star() {
+    fn a_star_matches_an_empty_token_except_at_the_end_of_a_subject() {
         assert!(matches("*.bar", ".bar"));
         assert!(matches("foo.*.bar", "foo..bar"));
         assert!(!matches("foo.*", "foo."));

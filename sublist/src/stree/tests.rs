@@ -220,7 +220,7 @@ fn nodes_grow_and_shrink_to_any_fanout() {
 }
 
 #[test]
-fn a_lone_survivor_takes_the_place_of_its_node() {
+fn the_last_remaining_member_replaces_its_node() {
     let mut tree = tree_of(["hall.lamp.on", "hall.lamp.dim", "hall.lamp.hue"]);
     assert_eq!(tree.delete(b"hall.lamp.hue"), Some(2));
     assert_eq!(tree.delete(b"hall.lamp.dim"), Some(1));
@@ -303,7 +303,7 @@ fn visited_subjects_come_with_their_values() {
 }
 
 #[test]
-fn match_stops_when_told_to() {
+fn matching_stops_when_the_visitor_returns_false() {
     let tree = tree_of(SEVEN);
     let until = |filter: &[u8], stop_after: usize| {
         let mut visited = 0;
@@ -319,7 +319,7 @@ fn match_stops_when_told_to() {
 }
 
 #[test]
-fn iteration_is_in_bytewise_order_and_stops_when_told_to() {
+fn iteration_is_in_bytewise_order_and_stops_when_the_visitor_returns_false() {
     let tree = tree_of(SEVEN);
     let mut sorted = SEVEN;
     sorted.sort();
@@ -436,7 +436,7 @@ fn partial_literals_after_a_wildcard_are_compared_to_their_end() {
 }
 
 #[test]
-fn wildcards_that_are_no_whole_token_are_literals() {
+fn wildcard_characters_that_are_not_a_whole_token_are_literals() {
     let tree = tree_of(["2*.x", "23.x", "a->b", "a.b.c"]);
     assert_eq!(matches(&tree, ">").len(), 4);
     assert_eq!(matches(&tree, "2*.*"), ["2*.x"]);
@@ -469,7 +469,7 @@ fn each_subject_is_visited_once() {
 }
 
 #[test]
-fn empty_tree_answers_everything() {
+fn every_operation_works_on_an_empty_tree() {
     let mut tree = SubjectTree::<u8>::new();
     assert_eq!((tree.len(), tree.is_empty(), tree.heap_bytes()), (0, true, 0));
     assert_eq!(tree.find(b"foo"), None);
@@ -520,7 +520,7 @@ fn odd_filters_match_nothing() {
 }
 
 #[test]
-fn subjects_that_end_within_others_are_told_apart() {
+fn subjects_that_are_prefixes_of_other_subjects_are_distinct() {
     let mut tree = tree_of(["a", "aa", "aaa", "weatherstation.sensor", "weatherstation.sensors"]);
     for (value, subject) in ["a", "aa", "aaa"].into_iter().enumerate() {
         assert_eq!(tree.find(subject.as_bytes()), Some(&value));

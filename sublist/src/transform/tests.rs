@@ -65,7 +65,7 @@ fn destination_tokens_are_read_with_their_arguments() {
 }
 
 #[test]
-fn wrong_destination_tokens_are_named_with_the_reason() {
+fn invalid_destination_tokens_are_reported_with_the_reason() {
     const UNKNOWN: &str = "unknown function";
     const FEW: &str = "not enough arguments passed to the function";
     const MANY: &str = "too many arguments passed to the function";
@@ -273,7 +273,7 @@ fn destinations_turn_into_filters_and_back() {
 }
 
 #[test]
-fn reverse_leads_back() {
+fn the_reverse_transform_restores_the_original_subject() {
     for (source, destination, subject) in [
         ("*.to.*", "{{Wildcard(2)}}.from.$1", "oslo.to.rome"),
         ("foo.*.*.*", "bar.$2.$3.$1", "foo.a.b.c"),
@@ -355,7 +355,7 @@ fn spread(
 }
 
 #[test]
-fn weights_share_out_messages() {
+fn messages_are_distributed_according_to_the_weights() {
     let counts = |mapping: Result<SubjectMapping, String>, cluster, subject| {
         spread(mapping.unwrap(), cluster, subject).into_iter().collect::<Vec<_>>()
     };
@@ -470,7 +470,7 @@ proptest! {
     }
 
     #[test]
-    fn reverse_of_any_order_of_wildcards_leads_back(
+    fn the_reverse_transform_restores_the_subject_for_any_order_of_wildcards(
         order in Just((1..=5).collect::<Vec<_>>()).prop_shuffle(),
         tokens in prop::collection::vec("[a-z]{1,3}", 5),
     ) {

@@ -65,7 +65,7 @@ fn messages_from_another_connection_count_the_same() {
 }
 
 #[test]
-fn the_limit_counts_from_sub_on() {
+fn the_limit_counts_all_messages_since_the_sub() {
     let server = Server::start("");
     let mut client = server.client("");
     client.send("SUB foo 1\r\n");
@@ -91,7 +91,7 @@ fn a_limit_that_is_reached_already_unsubscribes_at_once() {
 }
 
 #[test]
-fn zero_and_what_is_no_number_unsubscribe_at_once() {
+fn a_zero_or_non_numeric_limit_unsubscribes_at_once() {
     let server = Server::start("");
     for max in ["0", "x", "-1", "1234567890"] {
         let mut client = server.client("");
@@ -141,7 +141,7 @@ fn queue_members_leave_their_group_at_the_limit() {
 }
 
 #[test]
-fn subscriptions_that_end_under_fire_disturb_nobody() {
+fn subscriptions_can_end_during_heavy_publishing() {
     /// Stops the publisher however the test ends.
     struct Fire<'a>(&'a AtomicBool);
     impl Drop for Fire<'_> {

@@ -54,7 +54,7 @@ fn a_huge_payload_is_refused_before_it_is_read() {
 }
 
 #[test]
-fn announced_payloads_cost_memory_only_as_they_come() {
+fn announced_payloads_use_memory_only_as_their_bytes_arrive() {
     let server = Server::start("max_payload: 67108864\nmax_pending: 67108864");
     let before = server.resident_bytes();
     // A hundred peers that announce 64 MiB each, and send a little of it.
@@ -146,7 +146,7 @@ fn peers_that_send_byte_by_byte_and_stop_anywhere_are_waited_for() {
 }
 
 #[test]
-fn a_peer_that_only_closes_its_sending_side_gets_what_was_due() {
+fn a_half_closed_peer_still_gets_its_pending_output() {
     let server = Server::start("debug: true");
     let mut client = server.client("");
     client.send("SUB foo 1\r\nPUB foo 2\r\nok\r\nPING\r\n");

@@ -97,7 +97,7 @@ fn sid_and_queue_are_opaque() {
 }
 
 #[test]
-fn commands_are_the_same_however_they_are_cut() {
+fn commands_parse_the_same_however_they_are_split_across_reads() {
     let server = Server::start("");
     let script = "CONNECT {\"verbose\":true,\"headers\":true}\r\nSUB foo.*  1\r\nSUB bar 2\r\n\
                   PUB foo.a reply 5\r\nhello\r\nHPUB bar 12 14\r\nNATS/1.0\r\n\r\nok\r\n\
@@ -116,7 +116,7 @@ fn commands_are_the_same_however_they_are_cut() {
 }
 
 #[test]
-fn connect_cut_before_its_line_end_waits_for_it() {
+fn a_connect_split_before_its_line_ending_waits_for_the_rest() {
     let server = Server::start("");
     let mut client = server.connect();
     let mut other = server.client("");
@@ -128,7 +128,7 @@ fn connect_cut_before_its_line_end_waits_for_it() {
 }
 
 #[test]
-fn commands_begin_right_behind_the_line_before() {
+fn a_command_may_start_immediately_after_the_previous_line() {
     let server = Server::start("");
     for bad in ["\r\n", " PING\r\n", "PING\r\n\r\n", "\tPING\r\n"] {
         let mut client = server.client("");
@@ -163,7 +163,7 @@ fn verbs_of_other_kinds_of_connections_are_refused() {
 }
 
 #[test]
-fn verbs_run_into_their_arguments_are_refused() {
+fn verbs_without_a_space_before_their_arguments_are_refused() {
     let server = Server::start("debug: true");
     let bad = [
         "PUB\r\n",
@@ -288,7 +288,7 @@ fn an_overlong_line_fails_before_its_end_comes() {
 }
 
 #[test]
-fn hmsg_from_a_client_is_an_empty_message_to_nobody() {
+fn hmsg_from_a_client_is_treated_as_an_empty_message_without_receivers() {
     let server = Server::start("");
     let mut client = server.connect();
     client.send("SUB > 1\r\nHMSG whatever it says\r\n\r\nPING\r\n");
@@ -345,7 +345,7 @@ fn http_on_the_client_port_is_refused() {
 }
 
 #[test]
-fn a_payload_cut_short_takes_the_next_command_for_its_rest() {
+fn a_short_payload_consumes_the_bytes_of_the_next_command() {
     let server = Server::start("");
     let mut client = server.connect();
     client.send(QUIET);
@@ -396,7 +396,7 @@ fn pedantic_clients_are_told_of_invalid_publish_subjects() {
 }
 
 #[test]
-fn a_cut_publication_of_a_pedantic_client_is_judged_twice() {
+fn a_split_publish_of_a_pedantic_client_is_validated_twice() {
     let server = Server::start("");
     let mut client = server.connect();
     client.send("CONNECT {\"verbose\":true,\"pedantic\":true}\r\nSUB foo.* 1\r\n");

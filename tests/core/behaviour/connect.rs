@@ -135,7 +135,7 @@ fn a_second_connect_drops_the_subscriptions_and_keeps_other_options() {
 }
 
 #[test]
-fn own_messages_come_back_unless_echo_is_off() {
+fn a_client_receives_its_own_messages_unless_echo_is_off() {
     let server = Server::start("");
     let mut client = server.client("\"echo\":false");
     let mut other = server.client("");

@@ -32,7 +32,7 @@ fn connections_without_descriptors_wait_and_are_served_later() {
 }
 
 #[test]
-fn failing_to_accept_pauses_longer_and_longer_up_to_a_second() {
+fn accept_failures_back_off_up_to_one_second() {
     let mut server = Server::start_with_open_files(40, "");
     let connect = || TcpStream::connect(server.address()).unwrap();
     let began = Instant::now();
@@ -115,7 +115,7 @@ fn connections_that_come_and_go_leave_nothing_behind() {
 }
 
 #[test]
-fn nothing_is_done_behind_what_closes_the_connection() {
+fn commands_after_one_that_closes_the_connection_are_not_processed() {
     let server = Server::start("http: \"127.0.0.1:-1\"\nno_system_account: true");
     for last in ["PUB foo\r\n", "-ERR 'bye'\r\n", "CONNECT {]\r\n", "SUB a 1\r\nCONNECT {]\r\n"] {
         let mut client = server.connect();
@@ -129,7 +129,7 @@ fn nothing_is_done_behind_what_closes_the_connection() {
 }
 
 #[test]
-fn who_connects_and_closes_at_once_is_forgotten() {
+fn a_connection_that_closes_immediately_is_cleaned_up() {
     let server = Server::start("http: \"127.0.0.1:-1\"");
     for _ in 0..500 {
         drop(TcpStream::connect(server.address()).unwrap());

@@ -57,7 +57,7 @@ fn order_holds_for_payloads_of_all_sizes() {
 }
 
 #[test]
-fn pong_comes_behind_the_deliveries_of_earlier_publications() {
+fn pong_follows_the_deliveries_of_earlier_publishes() {
     let server = Server::start("");
     let mut sub = server.client("");
     sub.send("SUB foo 1\r\n");
@@ -75,7 +75,7 @@ fn pong_comes_behind_the_deliveries_of_earlier_publications() {
 /// Regression test: a PONG was written before the deliveries of the same read if another PING
 /// preceded them.
 #[test]
-fn pong_says_that_everything_before_it_can_be_read() {
+fn after_a_pong_all_earlier_deliveries_are_readable() {
     let server = Server::start("");
     const MESSAGE: &[u8] = b"MSG foo 1 2\r\nok\r\n";
     // The most destinations that are written to directly; further destinations wait for their own
@@ -117,7 +117,7 @@ fn pong_says_that_everything_before_it_can_be_read() {
 }
 
 #[test]
-fn ok_comes_before_an_own_message() {
+fn ok_precedes_the_delivery_of_a_clients_own_message() {
     let server = Server::start("");
     let mut client = server.connect();
     client.send("SUB foo 1\r\nPUB foo 2\r\nok\r\n");

@@ -5,7 +5,7 @@ use support::Server;
 const BLOCK: &str = "NATS/1.0\r\nA: b\r\n\r\n";
 
 #[test]
-fn headers_reach_receivers_that_know_them() {
+fn headers_reach_receivers_that_support_them() {
     let server = Server::start("");
     let mut sub = server.client("\"headers\":true");
     sub.send("SUB foo 1\r\n");
@@ -17,7 +17,7 @@ fn headers_reach_receivers_that_know_them() {
 }
 
 #[test]
-fn headers_are_removed_for_receivers_that_do_not_know_them() {
+fn headers_are_removed_for_receivers_without_header_support() {
     let server = Server::start("");
     let mut sub = server.client("\"headers\":false");
     sub.send("SUB foo 1\r\nSUB foo q 2\r\n");
@@ -45,7 +45,7 @@ fn large_messages_lose_their_headers_too() {
 }
 
 #[test]
-fn header_blocks_are_not_judged() {
+fn header_blocks_are_not_validated() {
     let server = Server::start("");
     let mut client = server.client("\"headers\":true");
     client.send("SUB foo 1\r\nHPUB foo 12 14\r\nName:Edith\r\nOK\r\n");
@@ -102,7 +102,7 @@ fn a_request_that_reaches_nobody_is_answered_with_503() {
 }
 
 #[test]
-fn nothing_is_said_when_somebody_got_the_request_or_nobody_would_hear() {
+fn no_503_is_sent_if_the_request_had_a_receiver_or_the_reply_has_none() {
     let server = Server::start("");
     let mut service = server.client("");
     service.send("SUB foo 1\r\n");
@@ -133,7 +133,7 @@ fn a_subscription_of_another_client_is_not_told_of_missing_responders() {
 }
 
 #[test]
-fn own_subscriptions_without_echo_are_no_responders() {
+fn own_subscriptions_without_echo_do_not_count_as_responders() {
     let server = Server::start("");
     let mut client = server.client("\"headers\":true,\"no_responders\":true,\"echo\":false");
     client.send("SUB foo 1\r\nSUB rep 2\r\nPUB foo rep 2\r\nok\r\n");

@@ -77,7 +77,7 @@ fn characters_special_to_html_are_escaped() {
 }
 
 #[test]
-fn client_ids_are_not_given_twice() {
+fn client_ids_are_never_reused() {
     let server = Server::start("");
     let ids: Vec<u64> =
         (0..5).map(|_| server.connect().info["client_id"].as_u64().unwrap()).collect();
@@ -135,7 +135,7 @@ fn clients_of_protocol_0_get_no_second_info() {
 }
 
 #[test]
-fn pings_before_connect_do_not_bring_info() {
+fn pings_before_connect_trigger_no_second_info() {
     let server = Server::start("");
     let mut client = server.connect();
     client.send("PING\r\nPING\r\n");

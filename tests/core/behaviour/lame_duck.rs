@@ -14,7 +14,7 @@ fn informed(server: &Server) -> Wire {
 }
 
 #[test]
-fn without_clients_the_server_ends_at_once() {
+fn lame_duck_mode_without_clients_shuts_down_at_once() {
     let mut server = Server::start("");
     server.signal("USR2");
     let (code, output) = server.wait_for_exit();
@@ -27,7 +27,7 @@ fn without_clients_the_server_ends_at_once() {
 
 #[test]
 #[ignore = "long"]
-fn clients_that_understand_it_are_told() {
+fn clients_that_support_async_info_are_told_of_lame_duck_mode() {
     let mut server = Server::start(QUICK);
     let mut new = informed(&server);
     let mut old = server.client("\"protocol\":0");
@@ -72,7 +72,7 @@ fn no_new_clients_are_taken_while_the_present_ones_are_served() {
     assert!(!output.contains("Closing existing clients"), "{output}");
 }
 
-/// See also `clients_that_understand_it_are_told` and the URLs in tests/links/route_mesh.rs.
+/// See also `clients_that_support_async_info_are_told_of_lame_duck_mode` and the URLs in tests/links/route_mesh.rs.
 #[test]
 #[ignore = "long"]
 fn clients_are_closed_one_after_the_other() {

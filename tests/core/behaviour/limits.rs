@@ -137,7 +137,7 @@ fn the_default_payload_limit_is_one_mebibyte() {
 }
 
 #[test]
-fn unlimited_payloads_take_what_comes() {
+fn an_unlimited_max_payload_accepts_large_messages() {
     let server = Server::start("max_payload: -1");
     let mut client = server.client("");
     let size = 5 * 1024 * 1024;

@@ -86,7 +86,7 @@ fn requests_and_replies_cross_many_connections() {
 
 #[test]
 #[ignore = "long"]
-fn a_publisher_that_is_faster_than_its_readers_fills_no_memory() {
+fn a_publisher_that_outpaces_its_readers_does_not_exhaust_memory() {
     const BURST: usize = 20_000;
     let server = Server::start("max_pending: 32MB\nwrite_deadline: \"2m\"");
     let mut sub = server.client("");
@@ -139,7 +139,7 @@ fn many_subscriptions_come_and_go() {
 /// The writes of a wide fan-out are done in steps, so that other work can run in between.
 #[test]
 #[ignore = "long"]
-fn a_message_to_very_many_comes_to_each_once_and_in_order() {
+fn a_wide_fan_out_reaches_each_subscriber_once_and_in_order() {
     const SUBSCRIBERS: usize = 700;
     let server = Server::start("");
     let mut all: Vec<_> = (0..SUBSCRIBERS).map(|_| server.client("")).collect();

@@ -13,7 +13,7 @@ fn traced(server: &Server, direction: &str) -> Vec<String> {
 }
 
 #[test]
-fn labels_have_address_and_id_and_after_connect_who_it_is() {
+fn labels_have_address_and_id_and_after_connect_the_identity() {
     let server = Server::start("debug: true");
     let mut client = server.connect();
     let id = client.info["client_id"].clone();
@@ -99,7 +99,7 @@ fn operations_are_traced_with_their_arguments() {
 }
 
 #[test]
-fn a_publication_is_traced_by_its_line_before_its_payload_is_judged() {
+fn a_publishs_control_line_is_traced_before_its_payload_is_validated() {
     let server = Server::start("trace: true");
     let mut client = server.client("");
     client.send("PUB foo 2\r\nok no end\r\n");
@@ -119,7 +119,7 @@ fn a_publication_is_traced_by_its_line_before_its_payload_is_judged() {
 /// Regression test: a mapped publish was traced in the order MAPPING, PUB, and the error for a
 /// pedantic client's invalid subject came after the payload.
 #[test]
-fn what_becomes_of_a_publication_is_traced_in_order() {
+fn the_processing_steps_of_a_publish_are_traced_in_order() {
     let server = Server::start("trace: true\nmappings: { a: b }");
     let mut client = server.connect();
     client.send("CONNECT {\"verbose\":false}\r\nPUB a 2\r\nok\r\nPUB c..d 1\r\nx\r\nPING\r\n");

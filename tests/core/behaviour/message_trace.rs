@@ -68,7 +68,7 @@ fn cid(wire: &Wire) -> Value {
 }
 
 #[test]
-fn a_trace_tells_the_way_of_a_message() {
+fn a_trace_records_the_path_of_a_message() {
     let server = Server::start("server_name: S1\nmappings { foo: bar }");
     let mut publisher = tracer(&server, "");
     publisher.send(traced("dummy", true));
@@ -208,7 +208,7 @@ const TRACER_AND_PUBLISHER: &str = r#"accounts { A { users: [
 } }"#;
 
 #[test]
-fn whoever_may_not_publish_traces_there_publishes_nothing() {
+fn a_publisher_without_permission_for_the_trace_subject_publishes_nothing() {
     for by_account in [false, true] {
         let account = if by_account { "trace_dest: trace.to" } else { "" };
         let server = Server::start(&TRACER_AND_PUBLISHER.replace("TRACE", account));
@@ -225,7 +225,7 @@ fn whoever_may_not_publish_traces_there_publishes_nothing() {
 }
 
 #[test]
-fn reserved_subjects_are_no_destinations() {
+fn reserved_subjects_are_refused_as_trace_destinations() {
     for reserved in ["_GR_.trace", "$NRG.trace"] {
         for by_account in [false, true] {
             let account =
@@ -267,7 +267,7 @@ fn an_invalid_destination_is_logged() {
 /// Regression test: a destination with white space was copied into the control line of the trace
 /// message, so a publisher could inject protocol lines into other connections.
 #[test]
-fn a_destination_does_not_reach_into_the_protocol() {
+fn a_trace_destination_cannot_inject_protocol_lines() {
     let server = Server::start("");
     let mut publisher = client(&server, "");
     let mut subscriber = client(&server, "");
@@ -282,7 +282,7 @@ fn a_destination_does_not_reach_into_the_protocol() {
 }
 
 #[test]
-fn too_large_a_message_is_traced_as_far_as_its_headers_came() {
+fn an_oversized_message_is_traced_using_the_headers_received_so_far() {
     let server = Server::start("max_payload: 1024");
     let mut sees = tracer(&server, "");
     for only in [true, false] {
@@ -309,7 +309,7 @@ fn too_large_a_message_is_traced_as_far_as_its_headers_came() {
 }
 
 #[test]
-fn too_large_a_message_is_not_traced_to_where_its_publisher_may_not() {
+fn an_oversized_message_is_not_traced_to_a_forbidden_subject() {
     let accounts = TRACER_AND_PUBLISHER.replace("TRACE", "");
     let server = Server::start(&format!("max_payload: 1024\n{accounts}"));
     let mut sees = tracer(&server, &user("t"));
@@ -323,7 +323,7 @@ fn too_large_a_message_is_not_traced_to_where_its_publisher_may_not() {
 }
 
 #[test]
-fn the_header_of_another_origin_ends_tracing() {
+fn an_origin_account_header_naming_another_account_disables_tracing() {
     let accounts = "accounts {
         A { users: [{user: a, password: x}], trace_dest: trace.to }
         B { users: [{user: b, password: x}] }
@@ -362,7 +362,7 @@ fn the_header_of_another_origin_ends_tracing() {
 }
 
 #[test]
-fn a_trace_context_is_traced_to_where_the_account_says() {
+fn a_traceparent_header_is_traced_to_the_accounts_destination() {
     let accounts = |trace: &str| {
         format!(
             "listen: \"127.0.0.1:-1\"\naccounts {{
@@ -421,7 +421,7 @@ fn a_trace_context_is_traced_to_where_the_account_says() {
 }
 
 #[test]
-fn an_account_traces_the_share_it_says() {
+fn an_account_traces_its_configured_sampling_percentage() {
     let accounts = |sampling: &str| {
         format!(
             "listen: \"127.0.0.1:-1\"\naccounts {{ A {{

@@ -59,7 +59,7 @@ fn anything_but_connect_is_refused_on_its_first_byte() {
 }
 
 #[test]
-fn commands_behind_connect_in_one_write_are_served() {
+fn commands_after_connect_in_the_same_write_are_served() {
     let server = Server::start(USER);
     let mut client = server.connect();
     client.send("connect {\"user\":\"edith\",\"pass\":\"fooled\",\"verbose\":false}\r\nPING\r\n");
@@ -67,7 +67,7 @@ fn commands_behind_connect_in_one_write_are_served() {
 }
 
 #[test]
-fn who_does_not_authenticate_in_time_is_closed() {
+fn a_client_that_does_not_authenticate_in_time_is_closed() {
     let server = Server::start("authorization { token: s3cret, timeout: 0.1 }\ndebug: true");
     let mut silent = server.connect();
     let mut begun = server.connect();
@@ -80,7 +80,7 @@ fn who_does_not_authenticate_in_time_is_closed() {
 }
 
 #[test]
-fn who_has_authenticated_is_not_timed_out() {
+fn an_authenticated_client_does_not_time_out() {
     let server = Server::start("authorization { token: s3cret, timeout: 1 }");
     let mut client = server.connect();
     client.send("CONNECT {\"auth_token\":\"s3cret\",\"verbose\":false}\r\nPING\r\n");

@@ -50,7 +50,7 @@ fn a_client_that_answers_stays() {
 }
 
 #[test]
-fn pongs_nobody_asked_for_do_no_harm_and_no_good() {
+fn unsolicited_pongs_have_no_effect() {
     let server = Server::start("ping_interval: \"50ms\"\nping_max: 2");
     let mut client = connected(&server);
     client.send("PONG\r\n".repeat(100));
@@ -81,7 +81,7 @@ fn the_first_ping_comes_soon_after_connect_whatever_the_interval() {
 }
 
 #[test]
-fn pings_are_put_off_while_the_client_is_active() {
+fn pings_are_postponed_while_the_client_is_active() {
     let server = Server::start("ping_interval: \"100ms\"\nping_max: 100\ndebug: true");
     let mut client = connected(&server);
     client.expect("PING\r\n");
@@ -115,7 +115,7 @@ fn an_active_client_need_not_answer() {
 }
 
 #[test]
-fn pongs_are_no_activity() {
+fn pongs_do_not_count_as_activity() {
     let server = Server::start("ping_interval: \"100ms\"\nping_max: 1000\ndebug: true");
     let mut client = connected(&server);
     // Despite continuous PONGs, the server sends a PING in every interval.
@@ -155,7 +155,7 @@ fn round_trip_time_is_measured_by_pong() {
 /// Service latency includes the round-trip time of clients. A client that never sent CONNECT has no
 /// measurement, so it is pinged when a request goes to it.
 #[test]
-fn a_request_asks_for_a_round_trip_time_that_is_not_known() {
+fn a_request_triggers_a_ping_if_the_round_trip_time_is_unknown() {
     let server = Server::start(
         "authorization { users: [ {user: a, password: b} ] }\nno_auth_user: a\ntrace: true",
     );
@@ -183,7 +183,7 @@ fn a_request_asks_for_a_round_trip_time_that_is_not_known() {
 
 #[test]
 #[ignore = "long"]
-fn a_client_that_said_nothing_is_asked_for_its_round_trip_time_after_two_seconds() {
+fn a_silent_client_is_pinged_for_its_round_trip_time_after_two_seconds() {
     let server = Server::start("");
     let accepted = Instant::now();
     let mut service = server.connect();

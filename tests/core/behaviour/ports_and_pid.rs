@@ -14,7 +14,7 @@ fn a_random_port_is_announced_and_served() {
 }
 
 #[test]
-fn any_address_serves_both_families() {
+fn a_wildcard_address_serves_ipv4_and_ipv6() {
     let server = Server::start("listen: \"0.0.0.0:-1\"\ndebug: true");
     let v4 = Wire::open(SocketAddr::from((Ipv4Addr::LOCALHOST, server.port())));
     assert_eq!(v4.info["client_ip"], "127.0.0.1");
@@ -55,7 +55,7 @@ fn a_pid_file_that_cannot_be_written_is_fatal() {
 }
 
 #[test]
-fn the_ports_file_lists_the_listeners_and_goes() {
+fn the_ports_file_lists_the_listeners_and_is_removed_on_shutdown() {
     let dir = tempfile::tempdir().unwrap();
     let config = format!("ports_file_dir: \"{}\"\nhttp: \"127.0.0.1:-1\"", dir.path().display());
     let mut server = Server::start(&config);
@@ -96,7 +96,7 @@ fn the_log_says_what_is_started() {
 }
 
 #[test]
-fn the_node_is_named_where_there_is_jetstream() {
+fn the_node_name_is_logged_if_jetstream_is_enabled() {
     let store = tempfile::tempdir().expect("a directory");
     let config =
         format!("server_name: same\njetstream {{ store_dir: '{}' }}", store.path().display());
@@ -104,7 +104,7 @@ fn the_node_is_named_where_there_is_jetstream() {
 }
 
 #[test]
-fn an_advertised_port_may_be_one_that_the_network_does_not_know() {
+fn an_advertised_port_may_be_out_of_range() {
     let server = Server::start("client_advertise: 'me:70000'");
     let info = server.connect().info;
     assert_eq!((&info["host"], &info["port"]), (&"me".into(), &70_000.into()));
@@ -126,7 +126,7 @@ fn a_server_name_with_blanks_keeps_the_server_from_starting() {
 }
 
 #[test]
-fn the_log_file_is_opened_anew_on_a_signal() {
+fn the_log_file_is_reopened_on_a_signal() {
     let text = "listen: \"127.0.0.1:-1\"\nlogfile: \"nats.log\"";
     let mut server = Server::launch(Some(text), &[]);
     let (path, moved) = (server.path("nats.log"), server.path("moved.log"));

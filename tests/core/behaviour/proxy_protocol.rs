@@ -54,7 +54,7 @@ fn version_1_gives_the_address_of_the_client() {
 }
 
 #[test]
-fn version_1_takes_ipv6_and_the_bytes_behind_the_header() {
+fn version_1_accepts_ipv6_and_data_after_the_header() {
     let server = server();
     let header = b"PROXY TCP6 2001:db8::1 2001:db8::2 12345 443\r\nPING\r\n";
     let mut client = server.connect();
@@ -85,7 +85,7 @@ fn version_2_gives_the_address_of_the_client() {
 }
 
 #[test]
-fn checks_by_the_proxy_itself_keep_the_address_of_the_socket() {
+fn health_checks_by_the_proxy_keep_the_sockets_address() {
     let server = server();
     let headers = [v2(0x20, 0x00, b""), v2(0x20, 0x11, &ipv4()), v2(0x21, 0x01, &[1, 2, 3]), {
         b"PROXY UNKNOWN whatever it says\r\n".to_vec()
@@ -202,7 +202,7 @@ fn silent_peers_are_closed_and_disturb_nobody() {
 }
 
 #[test]
-fn without_the_option_a_header_is_no_protocol() {
+fn without_the_option_a_proxy_header_is_a_protocol_error() {
     let server = Server::start("");
     let mut client = server.connect();
     client.send("PROXY TCP4 203.0.113.50 10.0.0.1 54321 4222\r\n");

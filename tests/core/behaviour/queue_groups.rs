@@ -40,7 +40,7 @@ fn every_group_gets_every_message_and_plain_subscriptions_too() {
 }
 
 #[test]
-fn one_name_is_one_group_across_subjects() {
+fn queue_subscriptions_with_one_name_form_one_group_across_subjects() {
     let server = Server::start("");
     let mut client = server.client("");
     client.send("SUB foo.bar q 1\r\nSUB foo.* q 2\r\nSUB > q 3\r\nSUB foo.> other 4\r\n");

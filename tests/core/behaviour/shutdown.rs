@@ -31,7 +31,7 @@ fn connections_are_closed_for_the_shutdown() {
 }
 
 #[test]
-fn what_is_pending_is_delivered_before_the_end() {
+fn pending_output_is_delivered_before_shutdown() {
     let mut server = Server::start("");
     let mut sub = server.client("");
     sub.send("SUB foo 1\r\n");
@@ -54,7 +54,7 @@ fn what_is_pending_is_delivered_before_the_end() {
 }
 
 #[test]
-fn a_peer_that_does_not_read_holds_up_the_end_no_longer_than_the_write_deadline() {
+fn a_peer_that_does_not_read_delays_shutdown_by_at_most_the_write_deadline() {
     let mut server = Server::start("write_deadline: \"3s\"");
     let mut stuck = server.client("");
     stuck.send("SUB foo 1\r\n");
@@ -75,7 +75,7 @@ fn a_peer_that_does_not_read_holds_up_the_end_no_longer_than_the_write_deadline(
 }
 
 #[test]
-fn signals_in_any_number_shut_down_once() {
+fn repeated_signals_shut_down_once() {
     let mut server = Server::start("");
     let _clients: Vec<Wire> = (0..5).map(|_| server.client("")).collect();
     for _ in 0..5 {

@@ -117,7 +117,7 @@ fn a_client_that_never_said_connect_is_a_slow_consumer_as_well() {
 /// as long.
 #[test]
 #[ignore = "long"]
-fn a_steady_reader_of_a_large_backlog_is_no_slow_consumer() {
+fn a_steady_reader_of_a_large_backlog_is_not_a_slow_consumer() {
     let server = Server::start("write_deadline: \"3s\"\nhttp: \"127.0.0.1:-1\"");
     let mut steady = subscriber(&server);
     let mut publisher = server.client("");
@@ -156,7 +156,7 @@ fn under_retry_a_reader_that_makes_progress_is_kept() {
 }
 
 #[test]
-fn a_write_that_fails_is_told_of() {
+fn a_failed_write_is_logged() {
     let server = Server::start("debug: true");
     // It is random whether a read or a write first detects that the peer has closed.
     wait_until("a write to fail", || {
@@ -218,7 +218,7 @@ fn a_reader_that_is_slow_for_a_while_loses_nothing() {
 
 #[test]
 #[ignore = "long"]
-fn more_than_one_write_deadline_covers_is_delivered_whole() {
+fn a_backlog_larger_than_one_write_deadline_covers_is_delivered_completely() {
     const SIZE: usize = 16 * 1024 * 1024;
     let server = Server::start(
         "max_payload: 16777216\nmax_pending: 146800640\nwrite_deadline: \"30s\"\n\
@@ -251,7 +251,7 @@ fn more_than_one_write_deadline_covers_is_delivered_whole() {
 /// scheduled. Near the limit, a publisher is now always stalled.
 #[test]
 #[ignore = "long"]
-fn a_reader_that_goes_on_when_the_publisher_is_stalled_loses_nothing() {
+fn a_reader_that_resumes_while_the_publisher_is_stalled_loses_nothing() {
     let server = Server::start("http: \"127.0.0.1:-1\"\ndebug: true");
     let mut slow = subscriber(&server);
     let mut publisher = server.client("");
@@ -323,7 +323,7 @@ fn without_stalling_messages_for_a_nearly_full_client_are_dropped() {
 
 #[test]
 #[ignore = "long"]
-fn a_queue_member_that_is_nearly_full_is_passed_over_without_stalling() {
+fn without_stalling_a_nearly_full_queue_member_is_skipped() {
     let server = Server::start(
         "no_fast_producer_stall: true\nmax_payload: 65536\nmax_pending: 500000\n\
          write_deadline: \"10m\"",

@@ -8,7 +8,7 @@ use support::Server;
 /// A turn ends after a few milliseconds in this server, so processing a read takes seconds only if
 /// the machine stalls: it is overloaded, swaps, or was suspended.
 #[test]
-fn reads_that_take_seconds_are_told_of() {
+fn reads_that_take_seconds_are_logged() {
     let server = Server::start("");
     let mut wire = server.client(r#""echo":false"#);
     // Each message costs the server more to process than it costs the client to send.

@@ -14,7 +14,7 @@ fn checked(config: &str) -> (Option<i32>, Vec<String>) {
 
 /// Regression test: `-t` accepted all of these, and startup refused each.
 #[test]
-fn a_check_finds_everything_that_a_start_refuses_with_its_place() {
+fn a_check_reports_every_startup_error_with_its_position() {
     let config = "port: 70000\n\
                   http: 'localhost:8222'\n\
                   prof_port: 8222\n\
@@ -82,7 +82,7 @@ fn a_cluster_without_routes_waits_for_others() {
 }
 
 #[test]
-fn a_taken_port_is_named_with_a_way_out() {
+fn a_port_in_use_is_reported_with_a_hint() {
     let first = Server::start("");
     let config = format!("listen: \"{}\"", first.address());
     let (code, output) = Server::launch(Some(&config), &[]).wait_for_exit();
@@ -103,7 +103,7 @@ fn an_unknown_flag_is_named_last_and_fails() {
 /// Regression test: without `store_dir`, a service stored its streams in a directory that is
 /// cleared on every stop.
 #[test]
-fn a_service_of_systemd_is_ready_when_it_says_so_and_stores_in_its_directory() {
+fn a_systemd_service_signals_readiness_and_uses_its_state_directory() {
     let directory = tempfile::tempdir().expect("a directory");
     let socket = directory.path().join("notify");
     let listener = UnixDatagram::bind(&socket).expect("a socket");

@@ -117,7 +117,7 @@ fn several_subscriptions_of_a_client_are_served_each() {
 }
 
 #[test]
-fn unsubscribing_an_unknown_sid_is_no_error() {
+fn unsubscribing_an_unknown_sid_is_not_an_error() {
     let server = Server::start("");
     let mut client = server.connect();
     client.send("CONNECT {\"verbose\":true}\r\nUNSUB 77\r\nUNSUB 77 5\r\nPING\r\n");
@@ -125,7 +125,7 @@ fn unsubscribing_an_unknown_sid_is_no_error() {
 }
 
 #[test]
-fn unsubscribed_is_unsubscribed() {
+fn no_message_arrives_after_unsub() {
     let server = Server::start("");
     let mut client = server.client("");
     client.send("SUB foo 1\r\nSUB foo 2\r\nUNSUB 1\r\nPUB foo 5\r\nhello\r\n");
@@ -162,7 +162,7 @@ fn a_duplicate_sid_is_one_subscription() {
 }
 
 #[test]
-fn the_queue_group_of_the_system_is_refused() {
+fn the_reserved_system_queue_group_is_refused() {
     let server = Server::start("");
     let mut client = server.connect();
     client.send("CONNECT {\"verbose\":true}\r\nSUB foo _sys_ 1\r\nPING\r\n");

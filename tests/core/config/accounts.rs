@@ -65,7 +65,7 @@ fn default_permissions_apply_to_users_without_their_own() {
 }
 
 #[test]
-fn response_permissions_turn_off_everything_else() {
+fn response_permissions_without_an_allow_list_deny_all_other_publishes() {
     let responses = |value: &str| {
         let options = load(&format!(
             "authorization {{ users [ {{ user: a, permissions {{ {value} }} }} ] }}"
@@ -118,7 +118,7 @@ fn response_permissions_turn_off_everything_else() {
 }
 
 #[test]
-fn permission_subjects_are_checked_where_they_stand() {
+fn invalid_permission_subjects_are_reported_at_their_position() {
     let user = |inner: &str| {
         problems(&format!(
             "authorization {{ users [ {{\nuser: a, permissions {{\n{inner} }} }} ] }}"
@@ -515,7 +515,7 @@ fn malformed_imports_are_refused() {
 
 #[test]
 #[ignore = "long"]
-fn the_search_for_cycles_gives_up_at_a_depth() {
+fn the_search_for_import_cycles_has_a_depth_limit() {
     for (kind, export) in [("service", "*"), ("stream", "foo")] {
         let account = |n: usize| {
             let imports = match n {

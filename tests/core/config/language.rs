@@ -85,7 +85,7 @@ fn size_suffixes_multiply() {
 /// number failed startup with `Expected a top-level value to end with a new line`, and `1kbb` was
 /// not a value at all.
 #[test]
-fn what_begins_like_a_number_and_is_none_is_a_string() {
+fn text_that_only_begins_like_a_number_is_a_string() {
     for word in [
         "4e2secret",
         "0K1abc",
@@ -119,7 +119,7 @@ fn what_begins_like_a_number_and_is_none_is_a_string() {
 /// Regression test: a variable's text was parsed as if it were in the file, so `a,b` gave `a`, and
 /// `a b` gave an error.
 #[test]
-fn environment_variables_that_are_no_value_are_strings() {
+fn environment_variables_that_do_not_parse_as_a_value_are_strings() {
     for text in
         ["a,b", "a;b=c", "a b", "a}", "a]", "don't", "[a", "(a", "\"a", "{a", "a\\d", "1 2", "a ,"]
     {
@@ -138,7 +138,7 @@ fn key_without_a_value_names_the_map() {
 }
 
 #[test]
-fn numbers_end_with_their_array() {
+fn a_closing_bracket_ends_a_number() {
     assert_eq!(parse("a = [1, 2 ]"), "{a=[1 2]}");
     // The Go server takes the bracket for a part of the number, and then does not find it.
     assert_eq!(parse("a = [1, 2]"), "{a=[1 2]}");
@@ -279,7 +279,7 @@ fn blocks_without_a_name_belong_to_the_top_level() {
 }
 
 #[test]
-fn keys_without_values_are_refused_but_for_a_closing_brace() {
+fn keys_without_values_are_refused_except_for_a_closing_brace() {
     for (text, message) in [
         ("foo", "config is invalid (:1:3)"),
         ("\nmqtt\n", "config is invalid (:3:1)"),
@@ -385,7 +385,7 @@ fn file_that_includes_itself_is_refused() {
 }
 
 #[test]
-fn files_that_include_each_other_twice_are_refused_in_the_end() {
+fn exponentially_growing_includes_are_refused() {
     // Without a limit on files these 40 would be read 2^40 times.
     let mut machine = Machine::new();
     for i in 0..40 {

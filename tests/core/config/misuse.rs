@@ -217,7 +217,7 @@ fn misuse_of_the_cluster_is_reported() {
 }
 
 #[test]
-fn misuse_of_compression_is_reported_wherever_it_stands() {
+fn misuse_of_compression_is_reported_in_every_block() {
     check_problems(&[
         (
             "cluster {\ncompression: 123 }",
@@ -422,7 +422,7 @@ fn misuse_of_several_certificates_is_reported() {
 }
 
 #[test]
-fn errors_are_followed_by_what_to_do() {
+fn errors_are_followed_by_hints() {
     for (text, hint) in [
         ("prot: 4222", "Did you mean \"port\"?"),
         ("authorization { users: [ {user: a, pasword: b} ] }", "Did you mean \"password\"?"),

@@ -40,7 +40,7 @@ fn defaults_are_those_of_an_unconfigured_server() {
 
 /// Regression test: a token made of digits, or one that begins like a number, failed startup.
 #[test]
-fn names_and_secrets_are_the_text_that_is_written() {
+fn names_and_secrets_keep_their_text_as_written() {
     for text in ["12345", "007", "4k", "1.50", "-3", "yes", "4e2secret", "2023-09-17T11:26:38Z"] {
         let o = load(&format!("authorization {{ token: {text} }}\nserver_name: {text}"));
         assert_eq!((o.authorization.expose(), o.server_name.as_str()), (text, text));
@@ -166,7 +166,7 @@ fn listen_takes_a_port_or_an_address() {
 }
 
 #[test]
-fn monitoring_listens_where_clients_do() {
+fn monitoring_defaults_to_the_client_host() {
     let mut options = load("host: '10.7.3.58'\nhttp_port: 1");
     options.apply_defaults();
     assert_eq!(options.http_host, "10.7.3.58");
@@ -266,7 +266,7 @@ fn write_deadline_may_differ_by_block() {
 }
 
 #[test]
-fn wrong_types_name_what_they_are_and_should_be() {
+fn wrong_type_errors_name_the_actual_and_the_expected_type() {
     check_problems(&[
         ("port: 'x'", ":1:0: interface conversion: interface {} is string, not int64"),
         ("debug: 1", ":1:0: interface conversion: interface {} is int64, not bool"),
@@ -444,7 +444,7 @@ fn trusted_keys_and_operators_are_checked() {
 }
 
 #[test]
-fn what_kubernetes_charts_write_is_read() {
+fn configurations_from_kubernetes_charts_are_read() {
     let main = r#"{
   "accounts": {
     "$SYS": {

@@ -321,7 +321,7 @@ fn connections_with_the_most_pending_come_first() {
 }
 
 #[test]
-fn closed_connections_can_be_asked_for_in_two_ways_at_once() {
+fn closed_connections_can_be_requested_concurrently_in_two_forms() {
     let m = start();
     for _ in 0..20 {
         let mut wire = m.client("");
@@ -533,7 +533,7 @@ fn the_subject_filter_needs_an_account_and_finds_overlapping_interest() {
 
 #[test]
 #[ignore = "long"]
-fn subscriptions_that_stay_are_listed_once_whatever_comes_and_goes() {
+fn stable_subscriptions_are_listed_once_despite_concurrent_changes() {
     const STAY: usize = 5_000;
     let m = start_bare();
     let mut client = m.client("");

@@ -29,7 +29,7 @@ fn all_documents_name_the_same_server() {
 }
 
 #[test]
-fn links_are_empty_lists() {
+fn link_endpoints_show_empty_lists_without_links() {
     let m = start();
     let r = m.json("/routez");
     assert_eq!((&r["num_routes"], &r["routes"]), (&json!(0), &json!([])));
@@ -278,7 +278,7 @@ fn threads_are_shown_by_name() {
 }
 
 #[test]
-fn variables_are_json_of_their_own() {
+fn debug_vars_is_json_in_its_own_layout() {
     let m = start();
     let response = m.get("/debug/vars");
     assert_eq!(response.header("Content-Type"), Some("application/json; charset=utf-8"));

@@ -42,7 +42,7 @@ fn metrics(m: &Monitored, query: &str) -> BTreeMap<String, f64> {
 }
 
 #[test]
-fn openmetrics_is_for_those_who_ask_for_it() {
+fn openmetrics_is_served_on_request() {
     let m = start();
     let accept = "Accept: application/openmetrics-text;version=1.0.0;q=0.5,text/plain;q=0.2\r\n";
     let response = request_with(m.http(), "GET", "/metrics", accept);
@@ -61,7 +61,7 @@ fn name(m: &Monitored) -> String {
 }
 
 #[test]
-fn figures_have_the_names_of_the_exporter() {
+fn metrics_have_the_names_of_the_exporter() {
     let m = start();
     let _client = m.busy_client("busy");
     let figures = metrics(&m, "");

@@ -13,7 +13,7 @@ fn connect(m: &crate::monitoring::Monitored) -> TcpStream {
 }
 
 #[test]
-fn the_port_is_announced_before_clients_are_listened_to() {
+fn the_monitoring_port_is_announced_before_the_client_port() {
     let m = start();
     let log = m.log();
     let monitor = log.find(&format!("Starting http monitor on {}", m.http()));
@@ -47,7 +47,7 @@ fn start_error(configure: impl FnOnce(&mut nats_base::config::options::Options))
 }
 
 #[test]
-fn both_ports_are_refused() {
+fn configuring_both_http_and_https_ports_is_refused() {
     let error = start_error(|o| {
         o.http_port = Port::from(8222);
         o.https_port = Port::from(8443);
@@ -159,13 +159,13 @@ fn any_method_is_served_and_head_has_no_body() {
 }
 
 #[test]
-fn callbacks_are_ignored() {
+fn the_jsonp_callback_parameter_is_ignored() {
     let m = start();
     assert_eq!(m.get("/healthz?callback=foo").body, r#"{"status":"ok"}"#);
 }
 
 #[test]
-fn requests_sent_at_once_are_answered_in_order() {
+fn pipelined_requests_are_answered_in_order() {
     let m = start();
     let one = |path: &str| format!("GET {path} HTTP/1.1\r\nHost: x\r\n\r\n");
     let mut all: String = (0..50).map(|_| one("/healthz") + &one("/raftz")).collect();
@@ -180,7 +180,7 @@ fn requests_sent_at_once_are_answered_in_order() {
 }
 
 #[test]
-fn requests_cut_anywhere_are_put_together() {
+fn requests_split_at_any_byte_are_reassembled() {
     let m = start();
     let mut stream = connect(&m);
     for byte in b"GET /healthz HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n" {
@@ -192,7 +192,7 @@ fn requests_cut_anywhere_are_put_together() {
 }
 
 #[test]
-fn what_is_no_request_is_refused_and_the_connection_closed() {
+fn a_malformed_request_is_refused_and_the_connection_closed() {
     let m = start();
     let refused = |bytes: &[u8]| {
         let text = raw_request(m.http(), bytes);

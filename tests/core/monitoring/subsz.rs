@@ -101,7 +101,7 @@ fn pages_have_offset_and_limit_and_never_overlap() {
 }
 
 #[test]
-fn a_test_subject_selects_those_who_would_get_it() {
+fn a_test_subject_selects_the_matching_subscriptions() {
     let m = start_bare();
     let mut wire = m.client("");
     wire.send("SUB foo.* 1\r\nSUB foo.bar 2\r\nSUB foo.foo 3\r\n");
@@ -120,7 +120,7 @@ fn a_test_subject_selects_those_who_would_get_it() {
 }
 
 #[test]
-fn an_account_is_looked_at_alone() {
+fn the_account_filter_selects_one_account() {
     let m = start_bare();
     let mut wire = m.client("");
     wire.send("SUB foo 1\r\n");
@@ -131,7 +131,7 @@ fn an_account_is_looked_at_alone() {
 }
 
 #[test]
-fn details_are_no_value_of_subs_here() {
+fn subs_does_not_accept_the_value_detail() {
     let m = start_bare();
     m.expect_bad_request(
         "/subsz?subs=detail",

@@ -62,7 +62,7 @@ fn a_system_account_alone_keeps_clients_without_credentials() {
 }
 
 #[test]
-fn the_system_account_cannot_become_another() {
+fn the_system_account_cannot_be_changed() {
     let server = Server::start("accounts { S { users: [{user: s, password: x}] } }");
     let refusal =
         server.reload("system_account: S\naccounts { S { users: [{user: s, password: x}] } }");
@@ -106,7 +106,7 @@ fn mappings_of_the_global_account_change_too() {
 }
 
 #[test]
-fn streams_are_imported_and_no_longer_by_subscriptions_that_are_there() {
+fn adding_and_removing_a_stream_import_affects_existing_subscriptions() {
     let config = |import: &str| {
         format!(
             "accounts {{
@@ -137,7 +137,7 @@ fn streams_are_imported_and_no_longer_by_subscriptions_that_are_there() {
 }
 
 #[test]
-fn an_imported_stream_follows_its_prefix_and_what_the_user_may_subscribe_to() {
+fn an_imported_stream_follows_changes_of_its_prefix_and_of_subscribe_permissions() {
     let config = |export: &str, deny: &str, import: &str, prefix: &str| {
         format!(
             "no_system_account: true\nhttp: \"127.0.0.1:-1\"\naccounts {{
@@ -186,7 +186,7 @@ fn an_imported_stream_follows_its_prefix_and_what_the_user_may_subscribe_to() {
 }
 
 #[test]
-fn services_are_imported_and_no_longer() {
+fn service_imports_can_be_added_and_removed() {
     let config = |exports: &str, imports: &str| {
         format!(
             "accounts {{

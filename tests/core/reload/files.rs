@@ -96,7 +96,7 @@ fn the_servers_own_client_is_traced_on_request() {
 }
 
 #[test]
-fn traces_of_connected_clients_are_switched() {
+fn tracing_can_be_switched_on_and_off_for_connected_clients() {
     let server = Server::start("");
     let mut client = server.client("");
     assert_eq!(server.reload("trace: true"), Ok(()));

@@ -7,7 +7,7 @@ use support::{Server, Wire, wait_until};
 const MONITOR: &str = "http: \"127.0.0.1:-1\"\n";
 
 #[test]
-fn a_reload_without_a_change_says_what_it_always_says_and_keeps_clients() {
+fn a_reload_without_changes_logs_the_usual_lines_and_keeps_clients() {
     let server = Server::start("");
     let mut client = server.client("");
     client.send("SUB foo 1\r\n");
@@ -29,7 +29,7 @@ fn a_server_without_a_file_has_nothing_to_reload() {
 }
 
 #[test]
-fn every_change_is_told_in_order() {
+fn every_change_is_logged_in_order() {
     let server = Server::start("");
     let config = "
         client_advertise: \"me:1\"
@@ -79,7 +79,7 @@ fn every_change_is_told_in_order() {
 }
 
 #[test]
-fn jetstream_starts_after_everything_else_is_as_it_is_to_be() {
+fn jetstream_starts_after_all_other_changes_are_applied() {
     let server = Server::start("");
     let store = server.path("store");
     let config = format!("jetstream {{ store_dir: '{}' }}\nmax_payload: 1024", store.display());
@@ -132,7 +132,7 @@ fn monitoring_shows_what_was_reloaded_and_when() {
 }
 
 #[test]
-fn a_file_that_is_wrong_changes_nothing() {
+fn an_invalid_file_changes_nothing() {
     let server = Server::start("max_payload: 100");
     let mut client = server.client("");
     let wrong = |config: &str, text: &str| {
@@ -156,7 +156,7 @@ fn a_file_that_is_wrong_changes_nothing() {
 }
 
 #[test]
-fn limits_hold_for_clients_that_are_connected_already() {
+fn new_limits_apply_to_connected_clients() {
     let server = Server::start("");
     let (mut payload, mut line) = (server.client(""), server.client(""));
     let mut subscriber = server.client("");
@@ -245,7 +245,7 @@ fn signals_of_another_process_reload_too() {
 }
 
 #[test]
-fn features_that_are_missing_cannot_be_reloaded_into_being() {
+fn a_reload_cannot_enable_mqtt_gateways_or_clustering() {
     let server = Server::start("");
     for config in ["mqtt { port: -1 }", "gateway { name: a, port: -1 }"] {
         assert!(server.reload(config).is_err(), "{config}");

@@ -55,7 +55,7 @@ fn switching_authentication_off_keeps_connections() {
 }
 
 #[test]
-fn other_credentials_of_the_single_user_end_its_connections() {
+fn changing_the_single_users_credentials_closes_its_connections() {
     let server = Server::start("authorization { user: ulric, password: one }");
     let mut client = server.client(&user("ulric", "one"));
     assert_eq!(server.reload("authorization { user: ulric, password: one, timeout: 3 }"), Ok(()));
@@ -71,7 +71,7 @@ fn other_credentials_of_the_single_user_end_its_connections() {
 }
 
 #[test]
-fn another_token_ends_connections_with_the_old_one() {
+fn changing_the_token_closes_connections_that_used_the_old_one() {
     let server = Server::start("authorization { token: one }");
     let mut client = server.client("\"auth_token\":\"one\"");
     assert_eq!(server.reload("authorization { token: two }"), Ok(()));
@@ -112,7 +112,7 @@ fn users_whose_password_changed_are_refused_those_that_are_gone_are_closed_other
 }
 
 #[test]
-fn hashed_passwords_are_not_hashed_again_unless_the_hash_is_another() {
+fn hashed_passwords_are_not_rechecked_unless_the_hash_changes() {
     let hash = |password: &str| bcrypt::hash(password, 4).unwrap();
     let (one, same, other) = (hash("sesame"), hash("sesame"), hash("other"));
     let config =
@@ -181,7 +181,7 @@ fn requests_received_before_a_reload_can_be_answered_after_it() {
 }
 
 #[test]
-fn the_user_without_credentials_can_get_another_password() {
+fn the_password_of_no_auth_user_can_be_changed() {
     let config = |password: &str| {
         format!(
             "no_auth_user: a\nauthorization {{ users: [{{user: a, password: {password}}},
@@ -204,7 +204,7 @@ fn the_user_without_credentials_can_get_another_password() {
 }
 
 #[test]
-fn nkey_users_come_and_go() {
+fn nkey_users_can_be_added_and_removed() {
     let (one, two) = (KeyPair::new_user(), KeyPair::new_user());
     let config =
         |key: &KeyPair| format!("authorization {{ users: [{{nkey: {}}}] }}", key.public_key());
@@ -314,7 +314,7 @@ fn a_denied_queue_group_loses_its_subscription() {
 }
 
 #[test]
-fn a_connection_that_has_not_logged_in_yet_does_so_by_the_new_rules() {
+fn a_connection_that_logs_in_after_a_reload_uses_the_new_rules() {
     let server = Server::start("");
     let mut early = server.connect();
     let mut wrong = server.connect();
@@ -326,7 +326,7 @@ fn a_connection_that_has_not_logged_in_yet_does_so_by_the_new_rules() {
 }
 
 #[test]
-fn proxies_that_are_trusted_no_longer_lose_their_connections() {
+fn proxies_that_are_no_longer_trusted_lose_their_connections() {
     let proxy = KeyPair::new_from_raw(nkeys::KeyPairType::Server, [7; 32]).unwrap();
     let other = KeyPair::new_from_raw(nkeys::KeyPairType::Server, [8; 32]).unwrap();
     let config = |keys: &[&KeyPair]| {

@@ -185,7 +185,7 @@ fn subscriptions_of_an_account_are_paged_and_tested() {
 }
 
 #[test]
-fn without_credentials_means_the_global_account_where_only_the_system_account_has_users() {
+fn anonymous_clients_use_the_global_account_if_only_the_system_account_has_users() {
     let server = Server::start("accounts { $SYS { users: [{user: admin, password: pwd}] } }");
     for (members, account) in [
         (r#""user":"admin","pass":"pwd""#, Some("$SYS")),
@@ -208,7 +208,7 @@ fn without_credentials_means_the_global_account_where_only_the_system_account_ha
 }
 
 #[test]
-fn a_reload_leaves_what_the_server_serves_as_it_is() {
+fn a_reload_leaves_the_system_services_unchanged() {
     let server = Server::start(
         "http: \"127.0.0.1:-1\"\nsystem_account: sys\naccounts {
             A { users: [{user: a, password: x}] }, B { users: [{user: b, password: x}] }

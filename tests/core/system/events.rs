@@ -12,7 +12,7 @@ fn listener(server: &Server, subject: &str) -> Wire {
 }
 
 #[test]
-fn clients_that_come_and_go_are_told_of() {
+fn connects_and_disconnects_are_published() {
     let server = Server::start(ACCOUNTS);
     let mut events = listener(&server, "$SYS.ACCOUNT.A.*");
     let id = id(&server);
@@ -49,7 +49,7 @@ fn clients_that_come_and_go_are_told_of() {
 }
 
 #[test]
-fn clients_that_are_refused_are_told_of() {
+fn refused_logins_are_published() {
     let server = Server::start(ACCOUNTS);
     let id = id(&server);
     let mut errors = listener(&server, "$SYS.SERVER.*.CLIENT.AUTH.ERR");
@@ -74,7 +74,7 @@ fn clients_that_are_refused_are_told_of() {
 }
 
 #[test]
-fn the_global_account_hears_of_clients_that_are_refused() {
+fn the_global_account_gets_events_about_refused_clients() {
     let server = Server::start("authorization { users [ {user: a, password: a} ] }");
     let mut listener = server.client("\"user\":\"a\",\"pass\":\"a\"");
     listener.send("SUB $SYS.ACCOUNT.CLIENT.AUTH.ERR 1\r\n");
@@ -91,7 +91,7 @@ fn the_global_account_hears_of_clients_that_are_refused() {
 }
 
 #[test]
-fn the_number_of_an_accounts_connections_is_told_on_two_subjects() {
+fn an_accounts_connection_count_is_published_on_two_subjects() {
     let server = Server::start(ACCOUNTS);
     let mut events = listener(&server, "$SYS.ACCOUNT.A.SERVER.CONNS");
     let mut old = listener(&server, "$SYS.SERVER.ACCOUNT.A.CONNS");
@@ -117,7 +117,7 @@ fn the_number_of_an_accounts_connections_is_told_on_two_subjects() {
 }
 
 #[test]
-fn the_traffic_of_an_account_is_told_with_its_connections() {
+fn connection_count_events_include_the_accounts_traffic() {
     let server = Server::start(ACCOUNTS);
     let mut client = server.client(&user("a"));
     // A message without subscribers counts only as received.
@@ -166,7 +166,7 @@ fn tags_that_change_are_sent_with_the_statistics() {
 }
 
 #[test]
-fn a_reload_tells_of_connected_clients_again() {
+fn a_reload_publishes_events_for_connected_clients_again() {
     let server = Server::start(ACCOUNTS);
     let mut client = server.client(&user("a"));
     let mut events = listener(&server, "$SYS.ACCOUNT.A.CONNECT");
@@ -176,7 +176,7 @@ fn a_reload_tells_of_connected_clients_again() {
 }
 
 #[test]
-fn the_shutdown_is_the_last_thing_that_is_told() {
+fn the_shutdown_event_is_the_last_event() {
     let mut server = Server::start(ACCOUNTS);
     let mut events = listener(&server, "$SYS.SERVER.*.SHUTDOWN");
     let mut connections = listener(&server, "$SYS.ACCOUNT.>");
@@ -194,7 +194,7 @@ fn the_shutdown_is_the_last_thing_that_is_told() {
 }
 
 #[test]
-fn lame_duck_mode_is_told_before_clients_are() {
+fn the_lame_duck_event_is_published_before_clients_are_notified() {
     let server = Server::start(ACCOUNTS);
     let mut events = listener(&server, "$SYS.SERVER.*.LAMEDUCK");
     server.signal("USR2");
@@ -218,7 +218,7 @@ fn without_a_system_account_nothing_is_served() {
 }
 
 #[test]
-fn clients_without_credentials_come_and_go_in_the_global_account() {
+fn anonymous_clients_connect_and_disconnect_in_the_global_account() {
     let server = Server::start("accounts { $SYS { users: [{user: sys, password: x}] } }");
     let mut came = listener(&server, "$SYS.ACCOUNT.$G.CONNECT");
     let mut went = listener(&server, "$SYS.ACCOUNT.$G.DISCONNECT");
@@ -231,7 +231,7 @@ fn clients_without_credentials_come_and_go_in_the_global_account() {
 }
 
 #[test]
-fn a_queue_group_hears_of_everything_once() {
+fn a_queue_group_receives_each_event_once() {
     let server = Server::start(ACCOUNTS);
     let mut group: Vec<Wire> = (0..2)
         .map(|_| {

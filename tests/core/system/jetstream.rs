@@ -37,7 +37,7 @@ fn fill(server: &Server) {
 }
 
 #[test]
-fn an_account_is_told_what_it_holds() {
+fn an_accounts_jsz_reports_its_usage_and_streams() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path());
     let mut requester = PendingRequest::new(&server, "sys");
@@ -72,7 +72,7 @@ fn an_account_is_told_what_it_holds() {
 }
 
 #[test]
-fn health_is_told_with_what_it_is_about() {
+fn healthz_errors_name_the_affected_account_stream_or_consumer() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path());
     fill(&server);
@@ -160,7 +160,7 @@ fn every_stream_that_was_not_recovered_is_listed() {
 }
 
 #[test]
-fn statistics_and_queues_tell_of_jetstream() {
+fn statistics_and_queue_lengths_include_jetstream() {
     let store = tempfile::tempdir().expect("a directory");
     let server = start(store.path());
     fill(&server);

@@ -81,7 +81,7 @@ fn claims_are_refused_by_a_server_without_operators() {
 }
 
 #[test]
-fn the_system_account_has_a_limit_of_connections_that_the_servers_own_do_not_reach() {
+fn internal_clients_do_not_count_towards_the_system_accounts_connection_limit() {
     let mut realm = Realm::new();
     let server = start(&realm, &[]);
     realm.system.claims.account.limits.connections = 10;
@@ -238,7 +238,7 @@ fn the_issuer_of_an_account_follows_its_claims() {
 }
 
 #[test]
-fn documents_tell_accounts_by_key_and_by_name() {
+fn documents_identify_accounts_by_key_and_by_name() {
     let realm = Realm::new();
     let a = Tenant::new("APP");
     let server = start(&realm, &[&a]);
@@ -292,7 +292,7 @@ fn connections_are_found_by_the_key_of_their_user_open_and_closed() {
 }
 
 #[test]
-fn tokens_of_users_are_shown_unless_they_are_good_for_anyone() {
+fn user_tokens_are_shown_unless_they_are_bearer_tokens() {
     let realm = Realm::new();
     let a = Tenant::new("A");
     let tagged = |bearer: bool| {
@@ -371,7 +371,7 @@ fn the_operator_is_shown_with_its_claims() {
 }
 
 #[test]
-fn another_sentinel_stands_in_after_a_reload() {
+fn a_reload_can_replace_the_default_sentinel() {
     let realm = Realm::new();
     let (a, b) = (Tenant::new("A"), Tenant::new("B"));
     let sentinel = |of: &Tenant| of.user_with(|claims| claims.user.bearer_token = true).jwt;
@@ -502,7 +502,7 @@ fn a_stream_is_traced_into_an_account_as_long_as_its_claims_allow_it() {
 }
 
 #[test]
-fn a_user_that_is_a_key_is_shown_by_it() {
+fn an_nkey_user_is_shown_by_its_key() {
     let key = KeyPair::new_user();
     let server = Server::start(&format!(
         "http: \"127.0.0.1:-1\"\naccounts {{ A {{ users: [{{nkey: {}}}] }} }}",
@@ -529,7 +529,7 @@ fn a_user_that_is_a_key_is_shown_by_it() {
 }
 
 #[test]
-fn an_account_traces_where_and_as_often_as_its_claims_say() {
+fn an_accounts_trace_destination_and_sampling_follow_its_claims() {
     const MESSAGES: usize = 400;
     let realm = Realm::new();
     let mut a = Tenant::new("A");
@@ -564,7 +564,7 @@ fn an_account_traces_where_and_as_often_as_its_claims_say() {
 }
 
 #[test]
-fn what_an_account_stores_is_shown_by_key_and_by_name() {
+fn an_accounts_jetstream_usage_is_shown_by_key_and_by_name() {
     let store = tempfile::tempdir().expect("a directory");
     let realm = Realm::new();
     let mut a = Tenant::new("APP");

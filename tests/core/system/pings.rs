@@ -24,7 +24,7 @@ fn clients_are_told_the_name_of_the_cluster() {
 }
 
 #[test]
-fn every_document_is_answered_with_its_options_and_whatever_header() {
+fn every_document_is_served_with_its_options_and_any_request_header() {
     let (_server, mut requester) = start("S1", "");
     let header = "NATS/1.0\r\nheader: for header sake\r\n\r\n";
     let table: [(&str, &str, &[&str]); 32] = [
@@ -72,7 +72,7 @@ fn every_document_is_answered_with_its_options_and_whatever_header() {
 }
 
 #[test]
-fn statistics_are_answered_to_parts_of_names_and_to_unknown_options() {
+fn statistics_requests_match_partial_names_and_ignore_unknown_options() {
     let (_server, mut requester) = start("A_SRV", "");
     for body in [
         r#"{"cluster":"TEST"}"#,
@@ -127,7 +127,7 @@ fn servers_with_all_the_tags_answer() {
 }
 
 #[test]
-fn an_exact_name_is_not_the_beginning_of_another() {
+fn an_exact_match_does_not_match_a_name_prefix() {
     let (_one, mut of_one) = start("srv1", "");
     let (_ten, mut of_ten) = start("srv10", "");
     let subject = format!("{PING}.VARZ");
@@ -163,7 +163,7 @@ fn statistics_do_not_wait_for_a_request_that_takes_long() {
 }
 
 #[test]
-fn what_another_server_measured_of_nothing_is_nothing() {
+fn an_invalid_remote_latency_measurement_is_ignored() {
     let server = Server::start(
         "accounts {
             $SYS { users: [{user: sys, password: x}] },

@@ -126,7 +126,7 @@ fn filters_choose_servers() {
 }
 
 #[test]
-fn requests_that_are_wrong_are_told_so() {
+fn invalid_requests_get_an_error() {
     let (_server, mut requester, _) = start();
     let mut error = |service: &str, body: &str| -> Value {
         let response = requester.respond(&format!("{PING}.{service}"), body);
@@ -359,7 +359,7 @@ fn a_connection_can_be_kicked() {
 }
 
 #[test]
-fn a_single_client_can_be_told_to_go() {
+fn a_single_client_can_be_sent_a_lame_duck_notice() {
     let (server, mut requester, id) = start();
     let ldm = format!("$SYS.REQ.SERVER.{id}.LDM");
     let of = |wire: &support::Wire| format!("{{\"cid\":{}}}", wire.info["client_id"]);

@@ -31,7 +31,7 @@ fn random(len: usize) -> Vec<u8> {
 }
 
 #[test]
-fn frame_boundaries_mean_nothing_to_the_protocol() {
+fn frame_boundaries_do_not_affect_protocol_parsing() {
     let server = start("compression: true", "");
     let mut client = Client::greeted(&server, DEFLATE, "");
     client.send("SUB a 1\r\nSUB b 2\r\nPUB a 1\r\nx\r\n");
@@ -69,7 +69,7 @@ fn pings_are_answered_with_their_payload() {
 }
 
 #[test]
-fn large_messages_go_through_whatever_the_peer_is() {
+fn large_messages_are_delivered_to_browsers_and_other_clients() {
     let server = start("compression: true", "");
     let safari = "User-Agent: Mozilla/5.0 (Macintosh) Version/17 Safari/605\r\n";
     let body = random(900_000);
@@ -95,7 +95,7 @@ fn large_messages_go_through_whatever_the_peer_is() {
 }
 
 #[test]
-fn mistakes_end_the_connection_with_a_close_frame_behind_what_was_delivered() {
+fn protocol_errors_send_a_close_frame_after_the_pending_deliveries() {
     let server = start("", "debug: true\nhttp: \"127.0.0.1:-1\"");
     let mistakes: [(u8, &[u8], &str); 6] = [
         (FINAL | 0x20 | BINARY, b"", "RSV2 and RSV3 must be clear"),
@@ -166,7 +166,7 @@ fn compressed_messages_are_bounded() {
 }
 
 #[test]
-fn goodbyes_are_answered() {
+fn close_frames_are_answered() {
     let server = start("", "debug: true");
     for (code, reason) in [(1000, "bye"), (3000, ""), (4999, "own code")] {
         let mut client = Client::greeted(&server, "", "");

@@ -27,7 +27,7 @@ fn signature(client: &Client, key: &KeyPair) -> String {
 }
 
 #[test]
-fn the_block_has_credentials_of_its_own() {
+fn the_websocket_block_has_its_own_credentials() {
     // Each case: the block, the rest of the configuration, the CONNECT fields, and whether the
     // WebSocket port and the client port accept them.
     let user = "\"user\":\"w\",\"pass\":\"p\"";
@@ -53,7 +53,7 @@ fn the_block_has_credentials_of_its_own() {
 }
 
 #[test]
-fn the_user_without_credentials_may_be_another_one() {
+fn the_websocket_block_may_have_its_own_no_auth_user() {
     let accounts = "accounts { A { users: [{user: a, password: p}] }\n\
                     B { users: [{user: b, password: p}] } }\nno_auth_user: a\n\
                     http: \"127.0.0.1:-1\"";
@@ -93,7 +93,7 @@ fn keys_sign_the_challenge() {
 }
 
 #[test]
-fn cookies_stand_for_what_connect_leaves_out() {
+fn cookies_supply_credentials_that_connect_omits() {
     let cookies = "user_cookie: u\npass_cookie: p\ntoken_cookie: t";
     let server = start(cookies, "authorization { users: [{user: w, password: secret}] }");
     let cookie = "Cookie: other=1; u=w; p=secret\r\n";
@@ -207,7 +207,7 @@ fn an_authorization_service_is_told_what_the_cookies_say() {
 }
 
 #[test]
-fn the_time_to_log_in_is_that_of_the_block() {
+fn the_websocket_blocks_authentication_timeout_applies() {
     let server =
         start("authorization { timeout: 0.05 }", "authorization { token: t, timeout: 60 }");
     let (lines, goodbye) = Client::connect(&server, "").end();
@@ -216,7 +216,7 @@ fn the_time_to_log_in_is_that_of_the_block() {
 }
 
 #[test]
-fn the_authorization_header_counts_where_it_is_enabled() {
+fn the_authorization_header_is_accepted_only_if_enabled() {
     let (enabled, token) = ("authorization_header: true", "authorization { token: secret }");
     let header = |value: &str| format!("Authorization: {value}\r\n");
     assert!(!accepts(&start("", token), &header("Bearer secret"), ""));

@@ -88,7 +88,7 @@ fn pings_have_an_interval_of_their_own() {
 }
 
 #[test]
-fn lame_ducks_tell_the_clients_and_close_the_port() {
+fn lame_duck_mode_notifies_the_clients_and_closes_the_port() {
     let mut server = start("", "lame_duck_duration: \"30s\"\nlame_duck_grace_period: \"10s\"");
     let address = port_of(&server);
     let mut client = Client::greeted(&server, "", "\"protocol\":1");
@@ -104,7 +104,7 @@ fn lame_ducks_tell_the_clients_and_close_the_port() {
 }
 
 #[test]
-fn full_servers_say_so() {
+fn a_server_at_its_connection_limit_sends_an_error() {
     let server = start("", "max_connections: 1");
     let _first = Client::greeted(&server, "", "");
     let (lines, goodbye) = Client::connect(&server, "").end();
@@ -125,7 +125,7 @@ fn the_ports_file_has_the_port() {
 }
 
 #[test]
-fn starts_that_cannot_serve_the_port_say_why() {
+fn startup_fails_with_a_reason_if_the_port_cannot_be_served() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = taken.local_addr().expect("an address").port();
     for (block, text) in [

@@ -36,7 +36,7 @@ fn clients_are_served_over_tls() {
 }
 
 #[test]
-fn requests_without_tls_are_told_so() {
+fn a_request_without_tls_gets_an_error_response() {
     let authority = Authority::new();
     let server = Server::start(&block(&authority.server_config()));
     let mut stream = open(port_of(&server));
@@ -48,7 +48,7 @@ fn requests_without_tls_are_told_so() {
 }
 
 #[test]
-fn certificates_name_users_where_the_block_says_so() {
+fn certificates_are_mapped_to_users_if_the_block_enables_it() {
     let authority = Authority::new();
     let tls = |map: bool| {
         let (files, ca) = (authority.server_config(), authority.ca_config());
@@ -106,7 +106,7 @@ fn an_authorization_service_is_told_of_the_certificate() {
 }
 
 #[test]
-fn who_does_not_shake_hands_is_told_of() {
+fn a_peer_that_does_not_complete_the_tls_handshake_is_logged() {
     let authority = Authority::new();
     let tls = authority.server_config();
     let server = Server::start(&format!(
@@ -118,7 +118,7 @@ fn who_does_not_shake_hands_is_told_of() {
 }
 
 #[test]
-fn a_reload_brings_other_certificates() {
+fn a_reload_installs_new_certificates() {
     let (old, new) = (Authority::new(), Authority::new());
     let server = Server::start(&block(&old.server_config()));
     let mut before = Client::secure(&server, &Setup::new(&old));

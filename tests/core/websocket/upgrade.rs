@@ -13,7 +13,7 @@ fn refused(server: &Server, bytes: impl AsRef<[u8]>) -> String {
 }
 
 #[test]
-fn refusals_are_answered_and_told_of_in_the_log() {
+fn refused_upgrades_are_answered_and_logged() {
     let server = start("same_origin: true", "");
     for (request, status, reason) in [
         (
@@ -61,7 +61,7 @@ fn an_endless_request_is_cut_off() {
 }
 
 #[test]
-fn who_says_nothing_is_closed_after_the_handshake_timeout() {
+fn a_silent_peer_is_closed_after_the_handshake_timeout() {
     let server = start("handshake_timeout: \"50ms\"", "");
     let mut silent = open(port_of(&server));
     let mut slow = open(port_of(&server));

@@ -13,7 +13,7 @@ fn connect(server: &Server, id: &str, user: &str) -> Device {
 }
 
 #[test]
-fn what_a_user_must_not_see_comes_by_no_way() {
+fn denied_messages_reach_a_user_by_no_path() {
     let server = start(
         "",
         r#"authorization { users: [{ user: pub, password: p }
@@ -40,7 +40,7 @@ fn what_a_user_must_not_see_comes_by_no_way() {
 }
 
 #[test]
-fn subjects_of_the_server_itself_are_closed_to_devices() {
+fn devices_cannot_use_the_servers_internal_subjects() {
     let server = start(
         "",
         r#"authorization { users: [{ user: all, password: p }
@@ -75,7 +75,7 @@ fn subjects_of_the_server_itself_are_closed_to_devices() {
 }
 
 #[test]
-fn retained_messages_go_when_their_users_may_not_publish_any_more() {
+fn retained_messages_are_removed_when_their_publisher_loses_permission() {
     let config = |allowed: &str| {
         format!(
             "authorization {{ users: [{{ user: reader, password: p }}\n\
@@ -153,7 +153,7 @@ fn streams_of_other_accounts_reach_devices_live() {
 }
 
 #[test]
-fn mappings_and_imports_meet() {
+fn mappings_and_imports_work_together() {
     let server = start(
         "",
         r#"accounts {
@@ -216,7 +216,7 @@ const UNLIMITED: JetStreamLimits = JetStreamLimits {
 };
 
 #[test]
-fn a_token_may_stand_for_the_password() {
+fn a_jwt_may_be_sent_as_the_password() {
     let realm = Realm::new();
     let mut tenant = Tenant::new("A");
     tenant.claims.account.limits.jetstream = UNLIMITED;
@@ -282,7 +282,7 @@ fn an_authorization_service_is_told_of_the_client_id_and_of_tokens() {
 }
 
 #[test]
-fn an_opaque_password_goes_with_the_default_sentinel() {
+fn an_opaque_password_is_used_with_the_default_sentinel() {
     let realm = Realm::new();
     let mut tenant = Tenant::new("A");
     tenant.claims.account.limits.jetstream = UNLIMITED;

@@ -21,7 +21,7 @@ fn witness(server: &Server) -> Device {
 /// Uses topics and filters of maximum depth, in every place that takes a topic.
 #[test]
 #[ignore = "long"]
-fn the_deepest_topics_are_like_others() {
+fn topics_of_maximum_depth_work_like_other_topics() {
     let server = start("", "");
     let mut witness = witness(&server);
     for topic in ["/".repeat(65_535), "a/".repeat(32_767), ".".repeat(65_535), "a".repeat(65_535)] {
@@ -83,7 +83,7 @@ fn a_storm_of_takeovers_ends_with_one_winner() {
 /// Covers incomplete packets, client ids of 64 KiB, and silent connections.
 #[test]
 #[ignore = "long"]
-fn half_a_packet_takes_little_and_long_ids_are_served() {
+fn incomplete_packets_use_little_memory_and_long_ids_are_served() {
     let server = start("", "http: \"127.0.0.1:-1\"");
     let mut witness = witness(&server);
     let at = port_of(&server);
@@ -114,7 +114,7 @@ fn half_a_packet_takes_little_and_long_ids_are_served() {
 /// A device that asks for much and reads nothing is closed, or its messages stay in the stream.
 #[test]
 #[ignore = "long"]
-fn who_does_not_read_takes_no_memory() {
+fn a_client_that_does_not_read_uses_bounded_memory() {
     let server = start("", "max_pending: 8MB\nwrite_deadline: 1s");
     let mut witness = witness(&server);
     for (qos, hello) in
@@ -182,7 +182,7 @@ fn a_device_that_reconnects_at_once_loses_nothing_that_it_has_sent() {
 }
 
 #[test]
-fn a_subscription_right_behind_a_retained_publish_gets_it() {
+fn a_subscription_immediately_after_a_retained_publish_gets_it() {
     let server = start("", "");
     let mut device = Device::connect(&server, &Hello::clean("sensor"));
     for round in 0..20 {

@@ -63,7 +63,7 @@ fn client_ids_may_have_any_characters() {
 }
 
 #[test]
-fn packets_out_of_place_end_the_connection() {
+fn unexpected_packets_close_the_connection() {
     let server = start("", "");
     for (bytes, log) in [
         (Hello::clean("a").packet(), "received a second CONNECT packet"),
@@ -190,7 +190,7 @@ fn a_newer_client_of_the_same_id_wins() {
 }
 
 #[test]
-fn the_answer_to_connect_comes_first() {
+fn connack_is_the_first_packet_sent() {
     let server = start("", "ping_interval: \"50ms\", ping_max: 10000");
     let mut device = Device::connect(&server, &Hello::new("device"));
     device.subscribe(&[("flood", 0)]);

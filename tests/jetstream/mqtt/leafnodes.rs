@@ -56,7 +56,7 @@ fn retained(server: &Server) -> Vec<(String, String)> {
 
 /// The latest state wins, whichever server it was changed on.
 #[test]
-fn what_is_retained_is_the_same_on_both_servers() {
+fn retained_messages_are_the_same_on_both_servers() {
     let hub = hub("", HUB);
     let edge = edge(&hub, "", "js_domain: hub", "");
     let both = [&hub.0, &edge];
@@ -163,7 +163,7 @@ fn devices_of_both_servers_reach_each_other_through_one_jetstream() {
 
 /// `foo/#` also matches `foo`, including for NATS clients on the other server.
 #[test]
-fn a_filter_reaches_the_level_above_on_other_servers_too() {
+fn a_multi_level_wildcard_matches_the_parent_level_on_other_servers_too() {
     let hub = hub("", HUB);
     let edge = edge(&hub, "", "js_domain: hub", "");
     let mut device = Device::connect(&edge, &Hello::clean("device"));
@@ -255,7 +255,7 @@ fn a_publish_gets_one_acknowledgement_when_both_servers_have_streams() {
 /// takeover.
 #[test]
 #[ignore = "long"]
-fn sessions_stay_on_their_side_without_domains() {
+fn without_domains_each_server_keeps_its_own_sessions() {
     let jetstream = |domain| format!("jetstream {{ {domain} store_dir: store }}");
     for (of_hub, of_edge) in [("", ""), ("", "domain: edge,"), ("domain: hub,", "")] {
         let hub = hub("", &jetstream(of_hub));

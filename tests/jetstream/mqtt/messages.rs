@@ -4,7 +4,7 @@ use super::start;
 use support::mqtt_wire::{Device, Hello, packet};
 
 #[test]
-fn each_quality_of_service_meets_each_subscription() {
+fn every_publish_qos_works_with_every_subscription_qos() {
     let server = start("", "");
     let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
     let mut nats = server.client("\"headers\":true");
@@ -97,7 +97,7 @@ fn a_message_with_qos_2_is_delivered_once_and_only_when_it_is_released() {
 }
 
 #[test]
-fn unacknowledged_messages_come_again() {
+fn unacknowledged_messages_are_redelivered() {
     let server = start("ack_wait: 200ms", "");
     let mut subscriber = Device::connect(&server, &Hello::clean("subscriber"));
     subscriber.subscribe(&[("t", 2)]);
@@ -119,7 +119,7 @@ fn unacknowledged_messages_come_again() {
 }
 
 #[test]
-fn a_client_gets_no_more_than_it_acknowledges() {
+fn unacknowledged_messages_to_a_client_are_limited() {
     let server = start("max_ack_pending: 1", "");
     let mut subscriber = Device::connect(&server, &Hello::clean("subscriber"));
     subscriber.subscribe(&[("a", 1), ("b", 1)]);
@@ -136,7 +136,7 @@ fn a_client_gets_no_more_than_it_acknowledges() {
 }
 
 #[test]
-fn permissions_hold_for_topics() {
+fn permissions_apply_to_topics() {
     let server = start(
         "",
         r#"accounts { A { jetstream: enabled, users: [{ user: u, password: p, permissions: {
@@ -185,7 +185,7 @@ fn mappings_of_the_account_apply() {
 }
 
 #[test]
-fn large_and_cut_packets_arrive_whole() {
+fn large_and_split_packets_arrive_whole() {
     let server = start("", "");
     let mut device = Device::connect(&server, &Hello::clean("device"));
     device.subscribe(&[("t", 1)]);
@@ -220,7 +220,7 @@ fn sparkplug_births_are_kept_and_deaths_get_their_time() {
 }
 
 #[test]
-fn topics_of_the_server_are_not_for_wildcards() {
+fn leading_wildcards_do_not_match_topics_that_begin_with_a_dollar() {
     let server = start("", "");
     let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
     let filters = [("+", 0), ("#", 1), ("+/foo", 1), ("+/#", 2)];
@@ -248,7 +248,7 @@ fn topics_of_the_server_are_not_for_wildcards() {
 }
 
 #[test]
-fn unanswered_messages_of_an_ended_subscription_take_no_room() {
+fn unacknowledged_messages_of_an_ended_subscription_free_their_window_slots() {
     let server = start("max_ack_pending: 2", "");
     let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
     publisher.publish("a", 1, true, "kept");

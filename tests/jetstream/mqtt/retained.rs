@@ -32,7 +32,7 @@ fn the_last_retained_message_comes_with_every_subscribe() {
 }
 
 #[test]
-fn an_empty_payload_removes_what_is_retained() {
+fn an_empty_payload_removes_the_retained_message() {
     let server = start("", "");
     let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
     let mut live = Device::connect(&server, &Hello::clean("live"));
@@ -78,7 +78,7 @@ fn retained_messages_survive_a_restart() {
 }
 
 #[test]
-fn a_will_is_sent_unless_the_client_takes_its_leave() {
+fn a_will_is_sent_unless_the_client_sends_disconnect() {
     let server = start("", "");
     let mut watcher = Device::connect(&server, &Hello::clean("watcher"));
     watcher.subscribe(&[("will/#", 2)]);

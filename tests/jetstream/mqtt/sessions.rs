@@ -6,7 +6,7 @@ use support::Server;
 use support::mqtt_wire::{Device, Hello, packet, port_of, text};
 
 #[test]
-fn what_was_published_meanwhile_waits_for_the_client() {
+fn messages_published_while_a_client_is_offline_are_kept_for_it() {
     let server = start("", "");
     let mut device = Device::connect(&server, &Hello::new("device"));
     device.subscribe(&[("a/#", 1), ("b", 0)]);
@@ -153,7 +153,7 @@ fn a_subscriber_with_qos_2_outlasts_a_purge_of_its_packet_ids() {
 /// Regression test: the next session's message with that packet id was mistaken for a duplicate,
 /// and dropped.
 #[test]
-fn a_session_ends_with_what_its_earlier_connections_have_staged() {
+fn ending_a_session_removes_the_messages_that_its_connections_staged() {
     let server = start("", "");
     let mut reader = Device::connect(&server, &Hello::clean("reader"));
     reader.subscribe(&[("t", 0)]);

@@ -43,7 +43,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[test]
-fn a_store_of_the_go_server_goes_on_here() {
+fn a_store_written_by_the_go_server_is_usable() {
     let recorded = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/jetstream/mqtt/data/store");
     let store = tempfile::tempdir().expect("a directory");
     copy(&recorded, store.path());
@@ -104,7 +104,7 @@ fn a_store_of_the_go_server_goes_on_here() {
 }
 
 #[test]
-fn streams_of_applications_stand_beside() {
+fn application_streams_coexist_with_mqtt_streams() {
     let server = start("", "");
     let mut device = Device::connect(&server, &Hello::clean("device"));
     device.subscribe(&[("foo/bar", 1), ("mqtt/again", 0)]);
@@ -132,7 +132,7 @@ fn streams_of_applications_stand_beside() {
 }
 
 #[test]
-fn records_that_make_no_sense_harm_nobody() {
+fn malformed_records_cause_no_harm() {
     let server = start("", LEAFNODES);
     let mut first = Device::connect(&server, &Hello::clean("first"));
     first.publish("ok", 0, true, "ok");
@@ -171,7 +171,7 @@ fn records_that_make_no_sense_harm_nobody() {
 }
 
 #[test]
-fn retained_messages_may_come_from_elsewhere_and_go() {
+fn retained_messages_can_be_stored_and_removed_externally() {
     let server = start("", "");
     let mut publisher = Device::connect(&server, &Hello::clean("publisher"));
     publisher.publish("foo/bar", 0, true, "ours");

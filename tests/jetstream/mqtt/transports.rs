@@ -129,7 +129,7 @@ fn devices_are_served_over_tls() {
 }
 
 #[test]
-fn certificates_stand_for_users() {
+fn certificates_are_mapped_to_users() {
     let authority = Authority::new();
     let (files, ca) = (authority.server_config(), authority.ca_config());
     let server = Server::start(&format!(
@@ -183,7 +183,7 @@ fn devices_are_served_over_websocket() {
 }
 
 #[test]
-fn a_session_goes_on_over_another_transport() {
+fn a_session_can_be_resumed_over_another_transport() {
     let server = Server::start(&format!(
         "{JETSTREAM}mqtt {{ listen: \"127.0.0.1:-1\" }}\n\
          websocket {{ listen: \"127.0.0.1:-1\", no_tls: true }}"

@@ -33,7 +33,7 @@ fn sessions_last_as_long_as_the_client_asks() {
 }
 
 #[test]
-fn refusals_and_ends_have_reasons() {
+fn refusals_and_disconnects_have_reason_codes() {
     let server = start("authorization { user: a, password: b }", "");
     let mut stranger = Device::open(&server);
     assert_eq!(stranger.hello(&Hello::v5("x", &[]).user("a", "c")), 0x87);
@@ -256,7 +256,7 @@ fn messages_expire() {
 }
 
 #[test]
-fn no_more_packets_than_the_client_takes() {
+fn unacknowledged_messages_do_not_exceed_the_clients_receive_maximum() {
     let server = start("", "");
     let mut device = Device::connect(&server, &Hello::v5("device", &[0x21, 0, 2]));
     device.subscribe(&[("t", 1)]);
@@ -273,7 +273,7 @@ fn no_more_packets_than_the_client_takes() {
 }
 
 #[test]
-fn a_will_waits_for_the_client_to_come_back() {
+fn a_will_is_delayed_so_that_the_client_can_reconnect() {
     let server = start("", "");
     let mut watcher = Device::connect(&server, &Hello::v5("watcher", &[]));
     watcher.subscribe(&[("will", 1)]);

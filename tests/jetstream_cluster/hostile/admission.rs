@@ -398,7 +398,7 @@ fn a_stream_records_the_replies_of_applications_and_the_answers_on_inboxes() {
 /// A client's permissions apply after mappings, so the right to a reply subject says nothing about
 /// the subject to which the response is mapped.
 #[test]
-fn a_mapping_leads_no_response_past_the_permissions_of_the_requester() {
+fn a_mapping_does_not_let_a_response_bypass_the_requesters_permissions() {
     let accounts = r#"system_account: SYS, accounts {
         SYS { users: [{ user: sys, password: p }] }
         V { users: [{ user: v, password: p }], exports: [{ service: far }] }

@@ -196,7 +196,7 @@ fn a_login_has_its_permissions_as_a_client_and_as_a_leafnode() {
 }
 
 #[test]
-fn a_restricted_leafnode_does_not_keep_its_rules_from_before_read_permissions() {
+fn enabling_read_permissions_disconnects_only_restricted_leafnodes() {
     let store = tempfile::tempdir().expect("a directory");
     let server = Server::start(&config(&store, false));
     let mut restricted = login(&server, Role::Spoke, "wholes");
@@ -210,7 +210,7 @@ fn a_restricted_leafnode_does_not_keep_its_rules_from_before_read_permissions() 
 
 #[test]
 #[ignore = "long"]
-fn the_texts_of_a_leafnode_take_the_log_budget_of_its_account() {
+fn texts_from_a_leafnode_count_against_its_accounts_log_budget() {
     let store = tempfile::tempdir().expect("a directory");
     let server = Server::start(&config(&store, false));
     let connect = json!({ "user": "narrow", "pass": "p", "domain": "x".repeat(9_000) });
@@ -225,7 +225,7 @@ fn the_texts_of_a_leafnode_take_the_log_budget_of_its_account() {
 /// for seconds.
 #[test]
 #[ignore = "long"]
-fn the_deny_list_of_a_user_does_not_hold_a_reactor() {
+fn the_deny_list_of_a_user_does_not_block_a_reactor() {
     let store = tempfile::tempdir().expect("a directory");
     let long = "x".repeat(100);
     let deny: Vec<String> = (0..4_000).map(|n| format!("a.{n}.{long}")).collect();
@@ -251,7 +251,7 @@ fn the_deny_list_of_a_user_does_not_hold_a_reactor() {
 /// reactor for seconds. Together they would exceed every deadline.
 #[test]
 #[ignore = "long"]
-fn the_deny_list_of_a_leafnode_does_not_hold_a_reactor() {
+fn the_deny_list_of_a_leafnode_does_not_block_a_reactor() {
     const GROUPS: usize = 990;
     const MESSAGES: usize = 40;
     let store = tempfile::tempdir().expect("a directory");

@@ -223,7 +223,7 @@ fn every_word_that_the_parser_matches_is_on_the_page() {
 }
 
 #[test]
-fn what_has_no_effect_is_documented_and_warned_of_at_the_start() {
+fn settings_without_effect_are_documented_and_logged_at_startup() {
     let samples = Samples::new();
     let config = samples.fill(
         "prof_block_rate: 1, feature_flags { js_raft_delete_range: false }

@@ -26,7 +26,7 @@ fn expect_refusal(server: &Server, events: &mut Wire, user: &mut Wire, reason: &
 }
 
 #[test]
-fn each_answer_that_is_not_good_enough_has_its_reason() {
+fn each_invalid_response_is_refused_with_its_reason() {
     let issuer = KeyPair::new_account();
     let server = Server::start(&format!(
         "accounts {{ AUTH {{ users = [ {{user: auth, password: pw}} ] }}, APP {{}}, \
@@ -118,7 +118,7 @@ fn each_answer_that_is_not_good_enough_has_its_reason() {
 
 /// Otherwise no user could log in, and nothing would say why.
 #[test]
-fn a_service_that_nobody_can_be_is_told_of_at_the_start() {
+fn an_invalid_callout_account_or_user_is_logged_at_startup() {
     let server = Server::start(&format!(
         "authorization {{ users: [{{user: a, password: p}}], auth_callout {{ issuer: {}, \
          account: NONE, auth_users: [ nobody ] }} }}\n",
@@ -131,7 +131,7 @@ fn a_service_that_nobody_can_be_is_told_of_at_the_start() {
 }
 
 #[test]
-fn answers_that_cannot_be_opened_are_refused() {
+fn responses_that_cannot_be_decrypted_are_refused() {
     let (issuer, xkey) = (KeyPair::new_account(), XKey::new());
     let server = super::server(&issuer, &format!(", xkey: {}", xkey.public_key()));
     let mut service = Service::new(&server, issuer, AUTH);

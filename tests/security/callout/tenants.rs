@@ -80,7 +80,7 @@ fn a_response_overtakes_the_costly_ones_of_another_account() {
 
 #[test]
 #[ignore = "long"]
-fn the_refusals_of_a_service_take_the_log_budget_of_its_account() {
+fn a_services_refusals_count_against_its_accounts_log_budget() {
     let (hostile, user) = tenant("A");
     let server = start(&[&hostile]);
     let mut refusing = service(&server, &hostile, &user);

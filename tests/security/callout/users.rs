@@ -98,7 +98,7 @@ fn claims_name_the_key_that_requests_are_sealed_with() {
 }
 
 #[test]
-fn others_are_told_of_the_token_that_a_user_came_with() {
+fn user_info_shows_the_name_of_the_token_that_the_user_presented() {
     let mut world = world(|_, _| {});
     world.sentinel = {
         let named = |claims: &mut UserClaims| {
@@ -122,7 +122,7 @@ fn others_are_told_of_the_token_that_a_user_came_with() {
 }
 
 #[test]
-fn who_is_not_let_in_is_told_no_more_than_that() {
+fn a_refused_client_is_not_told_the_reason() {
     let mut world = world(|_, _| {});
     let mut wire = world.login("x");
     let requested = world.service.next();
@@ -176,7 +176,7 @@ fn a_user_of_the_service_who_cannot_sign_is_refused_without_harm() {
 /// Regression test: the service was asked about any client that named the account, and could admit
 /// clients that the server had refused.
 #[test]
-fn whom_the_server_refuses_the_service_is_not_asked_about() {
+fn the_service_is_not_asked_about_clients_that_the_server_refuses() {
     let (revoked, bearer) = (KeyPair::new_user(), |claims: &mut UserClaims| {
         claims.user.bearer_token = true;
     });
@@ -289,7 +289,7 @@ fn a_reload_does_not_bring_back_earlier_default_permissions() {
 }
 
 #[test]
-fn the_service_is_asked_no_more_when_the_claims_name_none() {
+fn the_service_is_no_longer_asked_once_the_claims_remove_it() {
     let mut world = world(|_, _| {});
     world.user();
     world.auth.claims.account.authorization = Default::default();
@@ -310,7 +310,7 @@ fn configured(issuer: &KeyPair, accounts: &str, auth_users: &str) -> Server {
 }
 
 #[test]
-fn users_of_the_service_come_and_go_in_their_accounts() {
+fn connect_and_disconnect_events_of_callout_users_appear_in_their_accounts() {
     let issuer = KeyPair::new_account();
     let accounts = "FOO {}, BAR {}, $SYS { users = [ {user: admin, password: s} ] }";
     let server = configured(&issuer, accounts, "auth, admin");
@@ -401,7 +401,7 @@ fn the_service_sees_the_signature_of_a_user_with_a_key() {
 /// Regression test: a client with a valid password or token could also name one of the service's
 /// own users, and so bypass the service.
 #[test]
-fn naming_a_user_of_the_service_keeps_nobody_from_it() {
+fn naming_one_of_the_services_own_users_does_not_bypass_it() {
     let issuer = KeyPair::new_account();
     let server = configured(&issuer, "APP { users = [ {user: app, password: pw} ] }", "auth");
     let mut service = Service::new(&server, issuer, AUTH);
@@ -466,7 +466,7 @@ fn a_reload_leaves_the_users_of_the_service_alone() {
 
 /// The keys that may sign are looked up when the response arrives, not when the login begins.
 #[test]
-fn a_key_that_is_replaced_answers_for_no_login_under_way() {
+fn a_replaced_key_cannot_answer_logins_in_progress() {
     let (old, new) = (KeyPair::new_account(), KeyPair::new_account());
     let mut world = world(|auth, _| {
         auth.claims.account.signing_keys.insert(old.public_key(), None);

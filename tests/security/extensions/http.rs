@@ -221,7 +221,7 @@ fn a_key_is_written_and_deleted_only_at_the_expected_revision() {
 }
 
 #[test]
-fn a_publish_that_its_stream_refuses_is_no_success() {
+fn a_publish_that_its_stream_refuses_returns_an_error() {
     let (server, _store) = start();
     let stream = r#"{"name":"S","max_msgs":1,"discard":"new","max_msg_size":100}"#;
     admin_request(&mut user(&server, "admin"), "$JS.API.STREAM.CREATE.S", stream);
@@ -241,7 +241,7 @@ fn a_publish_that_its_stream_refuses_is_no_success() {
 }
 
 #[test]
-fn events_follow_a_subject_until_the_permission_goes() {
+fn events_stream_a_subject_until_the_permission_is_revoked() {
     let (server, store) = start();
     assert_eq!(ask(&server, "ann", "GET /sub/>").0, 403);
     let (mut wire, mut admin) = (connect(&server), user(&server, "admin"));
@@ -350,7 +350,7 @@ fn bad_requests_get_an_error_and_publish_nothing() {
 }
 
 #[test]
-fn the_limit_of_connections_holds_and_mistakes_are_found() {
+fn the_connection_limit_applies_and_configuration_errors_are_found() {
     let server = Server::start(&format!("{GATEWAY}max_connections: 1"));
     let _only = server.client("");
     assert_eq!(response(&mut connect(&server)).0, 503);

@@ -224,7 +224,7 @@ fn a_connection_ends_with_its_token_and_follows_reloads() {
 }
 
 #[test]
-fn an_authorization_service_is_asked_about_all_others() {
+fn clients_without_an_oidc_token_go_to_the_authorization_service() {
     let (provider, issuer) = (Provider::start(), nkeys::KeyPair::new_account().public_key());
     let server = Server::start(&format!(
         "accounts {{ AUTH {{ users: [{{ user: admin, password: admin }}] }}, A {{}} }}\n\
@@ -242,7 +242,7 @@ fn an_authorization_service_is_asked_about_all_others() {
 }
 
 #[test]
-fn mistakes_are_found_by_the_check() {
+fn configuration_errors_are_found_by_the_check() {
     let valid = "issuer: \"https://id\", audience: a, rules: [{}]";
     for (block, text) in [
         ("issuer: \"https://id\", rules: [{}]".to_owned(), "requires an issuer and an audience"),

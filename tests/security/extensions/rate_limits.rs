@@ -59,7 +59,7 @@ fn a_user_is_slowed_over_all_connections_and_loses_nothing() {
 }
 
 #[test]
-fn others_go_on_while_one_waits_and_a_reload_ends_the_wait() {
+fn others_continue_while_one_user_is_throttled_and_a_reload_ends_the_wait() {
     let config = |ann| format!("{MONITOR}{}", users("rate_limit { bytes: 200KB }", ann));
     let server = Server::start(&config("rate_limit { bytes: 4 }"));
     let (mut reader, mut ann) = (subscriber(&server, "a"), user(&server, "ann"));

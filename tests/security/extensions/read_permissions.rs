@@ -112,7 +112,7 @@ fn the_server_cannot_be_made_to_send_a_request_for_the_user() {
 }
 
 #[test]
-fn mqtt_is_no_way_around() {
+fn mqtt_cannot_bypass_read_permissions() {
     let store = tempfile::tempdir().expect("a directory");
     let (server, mut admin, _ann) = start(&store, true);
     let request = consumer(r#""durable_name":"c","deliver_subject":"out""#);

@@ -42,7 +42,7 @@ fn is_accepted(user: &Credentials, server: &Server) -> bool {
 
 #[test]
 #[ignore = "long"]
-fn connections_end_with_the_times_of_their_users() {
+fn connections_close_when_their_users_time_ranges_end() {
     let realm = Realm::new();
     let a = Tenant::new("A");
     let server = realm.server(&[&a]);
@@ -70,7 +70,7 @@ fn connections_end_with_the_times_of_their_users() {
 }
 
 #[test]
-fn users_are_let_in_from_where_and_when_their_tokens_say() {
+fn users_are_admitted_only_from_the_networks_and_at_the_times_in_their_tokens() {
     const HOUR: i64 = 3600;
     let realm = Realm::new();
     let a = Tenant::new("A");
@@ -106,7 +106,7 @@ fn users_are_let_in_from_where_and_when_their_tokens_say() {
 }
 
 #[test]
-fn limits_of_a_user_hold_for_subscriptions_and_payloads() {
+fn limits_of_a_user_apply_to_subscriptions_and_payloads() {
     let realm = Realm::new();
     let a = Tenant::new("A");
     let server = realm.server(&[&a]);
@@ -155,7 +155,7 @@ fn an_answer_that_comes_after_the_threshold_of_the_service_is_lost() {
 }
 
 #[test]
-fn a_user_whose_token_has_ended_comes_back_with_another() {
+fn a_user_with_an_expired_token_can_reconnect_with_a_new_one() {
     let realm = Realm::new();
     let a = Tenant::new("A");
     let server = realm.server(&[&a]);
@@ -201,7 +201,7 @@ fn queue_groups_are_part_of_what_a_token_allows_and_denies() {
 
 #[test]
 #[ignore = "long"]
-fn a_service_ends_with_its_activation_and_what_needs_none_stays() {
+fn a_service_import_ends_with_its_activation_and_public_imports_stay() {
     let realm = Realm::new();
     let (mut a, mut b) = (Tenant::new("A"), Tenant::new("B"));
     let mut ask = service("ask");
@@ -264,7 +264,7 @@ fn revoking_tells_the_system_account_who_was_closed() {
 }
 
 #[test]
-fn a_user_revoked_before_it_ever_came_is_refused() {
+fn a_user_revoked_before_its_first_login_is_refused() {
     let realm = Realm::new();
     let mut a = Tenant::new("A");
     let (user, other) = (a.user(), a.user());
@@ -275,7 +275,7 @@ fn a_user_revoked_before_it_ever_came_is_refused() {
 }
 
 #[test]
-fn imports_that_were_revoked_before_they_were_made_bring_nothing() {
+fn imports_revoked_in_advance_deliver_nothing() {
     let realm = Realm::new();
     for importer_first in [true, false] {
         let (mut a, mut b) = (Tenant::new("A"), Tenant::new("B"));
@@ -307,7 +307,7 @@ fn imports_that_were_revoked_before_they_were_made_bring_nothing() {
 }
 
 #[test]
-fn services_and_streams_need_what_their_exports_ask_for() {
+fn imports_must_meet_the_requirements_of_their_exports() {
     let realm = Realm::new();
     let (mut a, mut b) = (Tenant::new("A"), Tenant::new("B"));
     let closed = |export: Export| Export { token_required: true, ..export };
@@ -357,7 +357,7 @@ fn services_and_streams_need_what_their_exports_ask_for() {
 }
 
 #[test]
-fn what_the_system_account_exports_can_be_widened_but_not_narrowed() {
+fn the_system_accounts_exports_can_be_widened_but_not_narrowed() {
     let responses = |wire: &mut Wire, subject: &str| {
         wire.send(format!("PUB {subject} inbox 0\r\n\r\n"));
         let (_, body) = wire.message();
@@ -509,7 +509,7 @@ fn accounts_that_share_with_each_other_can_change_all_at_once() {
 
 #[test]
 #[ignore = "long"]
-fn imports_are_there_for_everybody_who_comes_at_once_after_a_start() {
+fn imports_work_for_all_concurrent_logins_after_startup() {
     const COUNT: usize = 40;
     let realm = Realm::new();
     let mut main = Tenant::new("main");

@@ -13,7 +13,7 @@ fn start(realm: &Realm) -> Server {
 /// Regression test: the file name was the claims' subject, so any user of the system account could
 /// overwrite other files, such as the operator's JWT.
 #[test]
-fn claims_about_a_path_write_no_file() {
+fn claims_whose_subject_is_a_path_write_no_file() {
     let realm = Realm::new();
     let server = start(&realm);
     let mut admin = realm.admin(&server);

@@ -68,7 +68,7 @@ impl World {
 }
 
 #[test]
-fn what_is_no_token_of_an_account_is_refused() {
+fn anything_but_an_account_token_is_refused() {
     let mut world = World::new();
     let operator =
         KeyPair::from_seed(&world.realm.operator.seed().expect("a seed")).expect("a key");
@@ -167,7 +167,7 @@ fn a_cache_names_itself_in_its_refusals() {
 }
 
 #[test]
-fn accounts_are_deleted_on_the_operators_word_alone() {
+fn only_the_operator_can_delete_accounts() {
     let (stranger, account) = (KeyPair::new_operator(), KeyPair::new_account().public_key());
     let me = stranger.public_key();
     for (more, subject, reason) in [

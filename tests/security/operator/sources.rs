@@ -141,7 +141,7 @@ fn serve(stream: &mut (impl Read + Write), known: &Mutex<Known>) -> Served {
 }
 
 #[test]
-fn claims_come_over_tls_to_who_shows_a_certificate() {
+fn claims_are_fetched_over_tls_with_a_client_certificate() {
     let realm = Realm::new();
     let a = Tenant::new("A");
     let authority = Authority::new();
@@ -161,7 +161,7 @@ fn claims_come_over_tls_to_who_shows_a_certificate() {
 }
 
 #[test]
-fn a_reload_changes_whom_claims_come_from_and_how() {
+fn a_reload_changes_the_source_of_claims_and_its_settings() {
     let realm = Realm::new();
     let [a, b, c] = ["A", "B", "C"].map(Tenant::new);
     let authority = Authority::new();
@@ -346,7 +346,7 @@ fn interest_from_a_route_counts_once_its_accounts_are_fetched() {
 }
 
 #[test]
-fn imports_of_what_nobody_exports_are_given_up() {
+fn imports_without_an_export_are_not_retried_forever() {
     let realm = Realm::new();
     let (mut a, mut b) = (Tenant::new("A"), Tenant::new("B"));
     let test = |of: &Tenant| Import {
@@ -376,7 +376,7 @@ fn imports_of_what_nobody_exports_are_given_up() {
 }
 
 #[test]
-fn claims_that_have_ended_are_fetched_again_when_a_user_comes() {
+fn expired_claims_are_fetched_again_at_a_login() {
     let realm = Realm::new();
     let mut a = Tenant::new("A");
     a.claims.account.limits.connections = 10;
@@ -406,7 +406,7 @@ fn claims_that_have_ended_are_fetched_again_when_a_user_comes() {
 }
 
 #[test]
-fn nobody_who_knows_the_claims_means_a_refusal_in_time() {
+fn a_login_is_refused_in_time_if_no_server_has_the_claims() {
     let realm = Realm::new();
     let a = Tenant::new("A");
     for kind in ["full", "cache"] {

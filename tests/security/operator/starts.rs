@@ -15,7 +15,7 @@ fn fails(config: &str, text: &str) {
 }
 
 #[test]
-fn operators_go_with_nothing_that_is_configured_directly() {
+fn operators_cannot_be_combined_with_configured_users_or_accounts() {
     let realm = Realm::new();
     let a = Tenant::new("A");
     let good = realm.memory(&[&a]);
@@ -51,7 +51,7 @@ fn operators_go_with_nothing_that_is_configured_directly() {
 }
 
 #[test]
-fn every_key_of_an_operator_counts_wherever_its_token_stands() {
+fn every_key_of_an_operator_is_trusted_wherever_its_token_is_configured() {
     let mut realm = Realm::new();
     let signers = [(); 3].map(|()| KeyPair::new_operator());
     realm.claims.signing_keys = signers.iter().map(KeyPair::public_key).collect();
@@ -88,7 +88,7 @@ fn every_key_of_an_operator_counts_wherever_its_token_stands() {
 }
 
 #[test]
-fn a_system_account_of_another_operator_ends_the_start() {
+fn a_system_account_of_another_operator_fails_startup() {
     let realm = Realm::new();
     let preload = format!("{}: {}", realm.system.id(), Realm::new().token(&realm.system));
     let config = format!("{}resolver: MEMORY\nresolver_preload: {{ {preload} }}\n", realm.head());
@@ -108,7 +108,7 @@ fn a_directory_of_claims_needs_a_system_account() {
 }
 
 #[test]
-fn trusted_keys_stand_for_operators() {
+fn trusted_keys_can_replace_operators() {
     let keys = [(); 2].map(|()| KeyPair::new_operator());
     let tenants = [(); 2].map(|()| Tenant::new("T"));
     let preload: Vec<String> = keys
@@ -134,7 +134,7 @@ fn trusted_keys_stand_for_operators() {
 }
 
 #[test]
-fn a_sentinel_must_need_no_signature() {
+fn a_sentinel_must_be_a_bearer_token() {
     let realm = Realm::new();
     let mut a = Tenant::new("A");
     let signer = KeyPair::new_account();
@@ -168,7 +168,7 @@ fn a_sentinel_must_need_no_signature() {
 }
 
 #[test]
-fn a_reload_keeps_nonces_and_refuses_claims_that_are_none() {
+fn a_reload_keeps_nonces_and_refuses_invalid_claims() {
     let realm = Realm::new();
     let (mut late, a) = (Tenant::new("late"), Tenant::new("A"));
     late.claims.base.expires = now() - 2;
@@ -226,7 +226,7 @@ fn pinned_accounts_change_with_a_reload() {
 }
 
 #[test]
-fn tokens_mean_nothing_without_operators() {
+fn jwts_are_ignored_without_operators() {
     let a = Tenant::new("A");
     for (config, members) in [
         ("http: 127.0.0.1:-1", String::new()),

@@ -67,7 +67,7 @@ fn a_token_with_several_faults_is_refused_for_the_first() {
 }
 
 #[test]
-fn users_of_a_scoped_key_bring_nothing_of_their_own() {
+fn users_of_a_scoped_key_may_have_no_permissions_of_their_own() {
     let (realm, mut a) = (Realm::new(), Tenant::new("A"));
     let (scoped, broken) = (KeyPair::new_account(), KeyPair::new_account());
     for (key, denied) in [(&scoped, "$JS.API.>"), (&broken, "{{tag(no)}}")] {
@@ -94,7 +94,7 @@ fn users_of_a_scoped_key_bring_nothing_of_their_own() {
 
 /// Otherwise the operator would not notice them until a user complains.
 #[test]
-fn preloaded_claims_that_cannot_be_used_are_told_of_at_the_start_and_by_reloads() {
+fn unusable_preloaded_claims_are_logged_at_startup_and_on_reload() {
     let (realm, mut late, mut later) = (Realm::new(), Tenant::new("late"), Tenant::new("later"));
     late.claims.base.expires = 1;
     later.claims.base.expires = 1;
@@ -108,7 +108,7 @@ fn preloaded_claims_that_cannot_be_used_are_told_of_at_the_start_and_by_reloads(
 
 /// The template of a scoped key may impose the same restrictions as a token.
 #[test]
-fn a_scoped_key_may_want_its_users_to_come_through_a_trusted_proxy() {
+fn a_scoped_key_may_require_a_trusted_proxy() {
     let (realm, mut a) = (Realm::new(), Tenant::new("A"));
     let (proxy, signer) = (KeyPair::new_server(), KeyPair::new_account());
     let template = UserPermissions { proxy_required: true, ..UserPermissions::unlimited() };

@@ -53,7 +53,7 @@ fn hello(authority: &Authority) -> Vec<u8> {
 }
 
 #[test]
-fn what_is_no_tls_is_a_probe_and_not_an_error() {
+fn non_tls_input_counts_as_a_probe_and_not_as_an_error() {
     let authority = Authority::new();
     let server = start(&authority, "");
     let mut witness = Secure::client(server.address(), &Setup::new(&authority));
@@ -155,7 +155,7 @@ fn a_peer_that_breaks_off_in_the_handshake_is_reported_with_both_ends() {
 /// Regression test: a probe that reset its connection was logged as a failed handshake, although
 /// none had begun.
 #[test]
-fn who_is_gone_before_info_has_not_failed_a_handshake() {
+fn a_peer_that_closes_before_info_is_not_a_failed_handshake() {
     let authority = Authority::new();
     let server = start(&authority, "");
     // The connection is closed before the server accepts it.
@@ -173,7 +173,7 @@ fn who_is_gone_before_info_has_not_failed_a_handshake() {
 }
 
 #[test]
-fn monitoring_shows_who_has_not_begun_the_handshake() {
+fn monitoring_shows_connections_that_have_not_begun_the_handshake() {
     let authority = Authority::new();
     let server = start(&authority, "timeout: 10");
     let waiting = greeted(&server);
@@ -185,7 +185,7 @@ fn monitoring_shows_who_has_not_begun_the_handshake() {
 }
 
 #[test]
-fn who_leaves_before_the_handshake_is_forgotten() {
+fn a_peer_that_closes_before_the_handshake_is_cleaned_up() {
     let authority = Authority::new();
     let server = start(&authority, "");
     for _ in 0..100 {
@@ -284,7 +284,7 @@ fn a_record_that_was_changed_ends_the_connection_and_nothing_of_it_is_executed()
 }
 
 #[test]
-fn a_stream_cut_in_a_record_is_an_end() {
+fn a_stream_cut_in_the_middle_of_a_record_counts_as_closed() {
     let authority = Authority::new();
     let server = start(&authority, "");
     let mut cut = Secure::client(server.address(), &Setup::new(&authority));

@@ -58,7 +58,7 @@ fn an_optional_certificate_may_be_missing_but_not_wrong() {
 }
 
 #[test]
-fn a_certificate_of_a_stranger_is_refused_and_named_in_the_log() {
+fn a_certificate_from_an_unknown_ca_is_refused_and_named_in_the_log() {
     let authority = Authority::new();
     let server = start(&authority, "verify: true", "");
     let stranger = Authority::new().client("mallory");

@@ -31,7 +31,7 @@ fn info_requires_tls_and_the_connection_works_encrypted() {
 }
 
 #[test]
-fn both_versions_are_spoken_and_the_lower_one_can_be_excluded() {
+fn tls_1_2_and_1_3_are_supported_and_1_2_can_be_disabled() {
     let authority = Authority::new();
     let mut old = Setup::new(&authority);
     old.versions = vec![&TLS12];

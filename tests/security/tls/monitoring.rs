@@ -34,7 +34,7 @@ fn documents_are_served_encrypted_and_without_client_certificates() {
 }
 
 #[test]
-fn a_plain_request_is_told_where_it_is() {
+fn a_plain_http_request_is_told_that_the_port_uses_https() {
     let authority = Authority::new();
     let (server, address) = start(&authority, "");
     let mut plain = open(address);
@@ -76,7 +76,7 @@ fn another_certificate_serves_after_a_reload() {
 
 #[test]
 #[ignore = "long"]
-fn the_days_a_certificate_has_left_are_told() {
+fn the_days_until_a_certificate_expires_are_reported() {
     const DAYS: u64 = 10;
     let authority = Authority::new();
     let certificate = authority.issue(|params| {

@@ -15,7 +15,7 @@ fn file(server: &Server, directory: &str) -> Option<Value> {
 }
 
 #[test]
-fn a_client_that_comes_again_is_not_asked_about_again() {
+fn a_returning_clients_status_comes_from_the_cache() {
     let realm = Realm::new();
     let server = Server::start(&realm.config("true", ""));
     server.wait_for_log("OCSP peer cache online, type [local]");
@@ -43,7 +43,7 @@ fn a_client_that_comes_again_is_not_asked_about_again() {
 
 #[test]
 #[ignore = "long"]
-fn without_a_cache_every_client_is_asked_about() {
+fn without_a_cache_the_responder_is_queried_for_every_client() {
     let realm = Realm::new();
     for cache in ["ocsp_cache: false", "ocsp_cache { type: none }"] {
         let server = Server::start(&realm.config("true", cache));
@@ -110,7 +110,7 @@ fn the_cache_is_saved_while_the_server_runs() {
 
 #[test]
 #[ignore = "long"]
-fn what_does_not_hold_any_more_is_asked_for_again() {
+fn an_expired_response_is_fetched_again() {
     let realm = Realm::new();
     let peer = "{verify: true, allowed_clockskew: 0}";
     for (preserve, left) in [(false, 0), (true, 1)] {
@@ -157,7 +157,7 @@ fn another_cache_is_used_from_a_reload_on() {
 }
 
 #[test]
-fn a_file_that_is_none_is_warned_of_and_replaced() {
+fn an_invalid_cache_file_is_logged_and_replaced() {
     let realm = Realm::new();
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("cache.json");

@@ -58,7 +58,7 @@ fn is_refused(outcome: Result<(), String>) -> bool {
 }
 
 #[test]
-fn a_good_client_is_let_in_and_a_revoked_one_hears_why_not() {
+fn a_good_client_is_admitted_and_a_revoked_one_gets_an_alert() {
     let realm = Realm::new();
     let server = Server::start(&realm.config("true", ""));
     let good = realm.client("good", Known::Good);
@@ -81,7 +81,7 @@ fn a_good_client_is_let_in_and_a_revoked_one_hears_why_not() {
 
 #[test]
 #[ignore = "long"]
-fn what_is_unknown_is_refused_unless_it_counts_as_good() {
+fn an_unknown_status_is_refused_unless_it_is_configured_as_good() {
     let realm = Realm::new();
     for (peer, admitted) in [
         ("true", false),
@@ -98,7 +98,7 @@ fn what_is_unknown_is_refused_unless_it_counts_as_good() {
 }
 
 #[test]
-fn warnings_alone_keep_nobody_out() {
+fn warn_only_refuses_no_client() {
     let realm = Realm::new();
     let server = Server::start(&realm.config("{verify: true, warn_only: true}", ""));
     assert_eq!(realm.outcome(&server, &realm.client("a", Known::Revoked)), Ok(()));
@@ -147,7 +147,7 @@ fn without_a_usable_response_nobody_is_let_in() {
 }
 
 #[test]
-fn an_unreachable_responder_lets_in_whoever_was_never_revoked() {
+fn an_unreachable_responder_admits_clients_without_a_known_revocation() {
     let realm = Realm::new();
     let peer = "{verify: true, allow_when_ca_unreachable: true, allowed_clockskew: 0}";
     let server = Server::start(&realm.config(peer, "ocsp_cache {preserve_revoked: true}"));
@@ -170,7 +170,7 @@ fn an_unreachable_responder_lets_in_whoever_was_never_revoked() {
 
 #[test]
 #[ignore = "long"]
-fn the_whole_chain_counts() {
+fn every_certificate_of_the_chain_is_checked() {
     let realm = Realm::new();
     let url = realm.responder.url();
     let server = Server::start(&realm.config("true", "ocsp_cache: false"));
@@ -211,7 +211,7 @@ fn a_chain_that_names_no_responder_is_good() {
 }
 
 #[test]
-fn a_delegate_signs_for_the_issuer_if_it_was_made_one() {
+fn only_an_authorized_delegate_may_sign_for_the_issuer() {
     let realm = Realm::new();
     let server = Server::start(&realm.config("true", "ocsp_cache: false"));
     let client = realm.client("a", Known::Good);
@@ -246,7 +246,7 @@ fn a_delegate_signs_for_the_issuer_if_it_was_made_one() {
 
 #[test]
 #[ignore = "long"]
-fn a_response_without_an_end_holds_as_long_as_configured() {
+fn a_response_without_next_update_is_valid_for_the_configured_time() {
     let realm = Realm::new();
     realm.responder.holds(-100, None);
     for (ttl, admitted) in [("10", false), ("\"5m\"", true)] {
@@ -291,7 +291,7 @@ fn a_responder_that_is_silent_keeps_nobody_else_waiting() {
 /// wait.
 #[test]
 #[ignore = "long"]
-fn a_silent_responder_keeps_out_nobody_elses_clients() {
+fn a_silent_responder_does_not_block_the_clients_of_other_responders() {
     let realm = Realm::new();
     let server = Server::start(&realm.config("{verify: true, ca_timeout: 30}", ""));
     let waiting = realm.client("waiting", Known::Good);
@@ -310,7 +310,7 @@ fn a_silent_responder_keeps_out_nobody_elses_clients() {
 
 #[test]
 #[ignore = "long"]
-fn a_handshake_that_waits_ends_in_time_and_with_the_server() {
+fn a_waiting_handshake_ends_at_its_timeout_and_at_shutdown() {
     let realm = Realm::new();
     let config = realm.config("{verify: true, ca_timeout: 30}", "");
     let client = realm.client("a", Known::Good);
@@ -334,7 +334,7 @@ fn a_handshake_that_waits_ends_in_time_and_with_the_server() {
 }
 
 #[test]
-fn sessions_are_not_resumed_past_the_check() {
+fn session_resumption_cannot_bypass_the_check() {
     let realm = Realm::new();
     let server = Server::start(&realm.config("true", "ocsp_cache: false"));
     let pair = realm.client("a", Known::Good);
@@ -350,7 +350,7 @@ fn sessions_are_not_resumed_past_the_check() {
 }
 
 #[test]
-fn refusals_are_told_in_the_system_account() {
+fn refusals_are_published_in_the_system_account() {
     let realm = Realm::new();
     let accounts = "accounts { SYS { users: [{user: sys, password: s}] }, A { users: [{user: a, \
                     password: a}] } }\nsystem_account: SYS\n";
@@ -410,7 +410,7 @@ fn monitoring_asks_for_certificates_as_well() {
 }
 
 #[test]
-fn the_check_needs_certificates_to_check() {
+fn the_check_requires_client_certificates_to_be_verified() {
     let realm = Realm::new();
     let files = realm.authority.server_config();
     let config = format!("listen: \"127.0.0.1:-1\"\ntls {{ {files}, ocsp_peer: true }}\n");
@@ -422,7 +422,7 @@ fn the_check_needs_certificates_to_check() {
 }
 
 #[test]
-fn the_check_comes_and_goes_with_a_reload() {
+fn a_reload_enables_and_disables_the_check() {
     let realm = Realm::new();
     let server = Server::start(&realm.config("false", ""));
     let revoked = realm.client("revoked", Known::Revoked);

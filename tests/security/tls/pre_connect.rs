@@ -213,7 +213,7 @@ fn commands_before_the_handshake_are_not_executed() {
 }
 
 #[test]
-fn a_connection_too_many_is_refused_in_the_clear() {
+fn a_connection_above_the_limit_is_refused_in_plaintext() {
     let authority = Authority::new();
     let server = start(&authority, "", "max_connections: 1");
     let mut one = Secure::client(server.address(), &Setup::new(&authority));
@@ -224,7 +224,7 @@ fn a_connection_too_many_is_refused_in_the_clear() {
 }
 
 #[test]
-fn authentication_has_its_time_after_the_handshake() {
+fn the_authentication_timeout_starts_after_the_handshake() {
     let authority = Authority::new();
     let server = start(&authority, "timeout: 20", "authorization { token: t, timeout: 1 }");
     // Take longer than the authentication timeout, which does not apply during the handshake.

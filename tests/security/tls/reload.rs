@@ -11,7 +11,7 @@ fn members(authority: &Authority, name: &str) -> String {
 }
 
 #[test]
-fn tls_is_switched_on_and_off_for_connections_to_come() {
+fn tls_is_switched_on_and_off_for_new_connections() {
     let authority = Authority::new();
     let on = format!("tls {{ {} }}", members(&authority, "a"));
     let server = Server::start("");
@@ -32,7 +32,7 @@ fn tls_is_switched_on_and_off_for_connections_to_come() {
 }
 
 #[test]
-fn another_certificate_and_rule_are_for_handshakes_to_come() {
+fn a_new_certificate_and_new_rules_apply_to_new_handshakes() {
     let (one, two) = (Authority::new(), Authority::new());
     let server = Server::start(&format!("tls {{ {} }}", members(&one, "a")));
     let mut before = Secure::client(server.address(), &Setup::new(&one));
@@ -67,7 +67,7 @@ fn files_that_changed_on_disk_are_read_again_without_a_reload() {
 }
 
 #[test]
-fn several_certificates_come_and_go() {
+fn several_certificates_can_be_added_and_removed() {
     let (one, two) = (Authority::new(), Authority::new());
     let pair = |authority: &Authority| {
         let (cert, key) = authority.write("pair", &authority.server("localhost"));
@@ -86,7 +86,7 @@ fn several_certificates_come_and_go() {
 }
 
 #[test]
-fn settings_of_the_handshake_are_told_and_rules_of_users_cannot_change() {
+fn handshake_changes_are_logged_and_user_mapping_and_rate_limit_cannot_change() {
     let authority = Authority::new();
     let files = members(&authority, "a");
     let server = Server::start(&format!("tls {{ {files} }}"));
@@ -170,7 +170,7 @@ fn handshake_first_is_switched_by_reloads_and_shown() {
 }
 
 #[test]
-fn the_lowest_version_changes_for_handshakes_to_come() {
+fn a_new_minimum_version_applies_to_new_handshakes() {
     let authority = Authority::new();
     let members = members(&authority, "a");
     let config = |version: &str| format!("tls {{ {members}, min_version: \"{version}\" }}");

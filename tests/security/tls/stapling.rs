@@ -181,7 +181,7 @@ fn mode_and_certificate_decide_what_is_stapled() {
 
 #[test]
 #[ignore = "long"]
-fn a_revoked_certificate_keeps_the_server_from_starting_where_that_is_asked_for() {
+fn a_revoked_certificate_fails_startup_if_the_mode_requires_it() {
     for (must_staple, options, starts) in [
         (true, "", true),
         (true, "ocsp { mode: auto }", true),
@@ -215,7 +215,7 @@ fn a_revoked_certificate_keeps_the_server_from_starting_where_that_is_asked_for(
 
 #[test]
 #[ignore = "long"]
-fn a_certificate_that_is_revoked_later_stops_the_server_where_that_is_asked_for() {
+fn a_certificate_revoked_later_stops_the_server_if_the_mode_requires_it() {
     for (must_staple, options, stops) in [
         (true, "ocsp { mode: must }", true),
         (false, "ocsp { mode: always }", true),
@@ -248,7 +248,7 @@ fn a_certificate_that_is_revoked_later_stops_the_server_where_that_is_asked_for(
 
 #[test]
 #[ignore = "long"]
-fn a_status_is_renewed_before_it_ends() {
+fn a_status_is_renewed_before_it_expires() {
     let stapled = Stapled::new(true);
     stapled.realm.responder.holds(-60, Some(3));
     let server = Server::start(&stapled.config(""));
@@ -293,7 +293,7 @@ fn the_status_is_stored_and_found_again() {
 
 #[test]
 #[ignore = "long"]
-fn without_a_status_at_the_start_there_is_no_server() {
+fn startup_fails_without_a_status() {
     let stapled = Stapled::with(true, false);
     assert!(stapled.failure("").contains("': no available ocsp servers"));
     // Configure a responder, because the certificate names none.
@@ -323,7 +323,7 @@ fn without_a_status_at_the_start_there_is_no_server() {
 
 #[test]
 #[ignore = "long"]
-fn requests_are_posted_and_otherwise_put_into_the_address() {
+fn requests_use_post_and_fall_back_to_get() {
     for (only, requested) in [("POST", &["POST"][..]), ("GET", &["POST", "GET"])] {
         let stapled = Stapled::new(true);
         stapled.realm.responder.responses(Manner::Only(only));
@@ -335,7 +335,7 @@ fn requests_are_posted_and_otherwise_put_into_the_address() {
 
 #[test]
 #[ignore = "long"]
-fn the_issuer_may_stand_behind_the_certificate() {
+fn the_issuer_may_follow_the_certificate_in_its_file() {
     let realm = Realm::new();
     let middle = realm.authority.below(|_| {});
     let own = Responder::start(Signer { key: middle.key(), certificate: None });
@@ -366,7 +366,7 @@ fn the_issuer_may_stand_behind_the_certificate() {
 }
 
 #[test]
-fn stapling_comes_and_goes_with_a_reload() {
+fn a_reload_enables_and_disables_stapling() {
     let stapled = Stapled::new(false);
     let server = Server::start(&stapled.config("ocsp: false"));
     assert_eq!(stapled.status(&server), None);
@@ -421,7 +421,7 @@ fn a_silent_responder_keeps_nobody_waiting() {
 
 #[test]
 #[ignore = "long"]
-fn both_sides_certificates_are_asked_about() {
+fn the_status_of_both_sides_certificates_is_checked() {
     let stapled = Stapled::new(false);
     let tls = ", verify: true, ocsp_peer: true }";
     let config = stapled.config("ocsp { mode: always }").replacen('}', tls, 1);

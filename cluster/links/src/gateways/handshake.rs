@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_wanted_cluster_is_connected_to() {
+    fn an_outbound_gateway_accepts_only_the_expected_cluster() {
         let good = Info { gateway: "B".into(), gateway_iom: true, ..Info::default() };
         let validate =
             |info: &Info| validate_info(info, "A", "B").map_err(|refusal| refusal.reason);
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn strangers_are_refused_where_that_is_configured() {
+    fn unknown_clusters_are_refused_if_so_configured() {
         let connect = PeerConnect { gateway: "C".into(), ..PeerConnect::default() };
         assert!(validate_connect(&connect, "A", |name| name == "C").is_ok());
         assert!(validate_connect(&connect, "A", |name| name == "B").is_err());

@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_speaks_as_one() {
+    fn the_interest_of_a_whole_cluster_is_merged() {
         let mut encoder = GatewayInterestEncoder::new("A");
         let mut out = Vec::new();
         let group = Subscribed { subject: b"a", queue: Some(b"q"), origin: b"" };

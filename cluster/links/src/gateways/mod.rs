@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn configured_clusters_are_tried_for_ever_and_each_server_in_every_round() {
+    fn configured_clusters_are_retried_forever_and_each_round_tries_every_server() {
         let mut gateways =
             Gateways::new(settings(&[("A", &["self:1"]), ("B", &["b:1", "b:2"])]), 1);
         let mut now = Time::ZERO;
@@ -328,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn clusters_that_others_tell_of_are_connected_to_and_given_up() {
+    fn discovered_clusters_are_dialed_and_eventually_given_up() {
         let mut gateways = Gateways::new(settings(&[]), 1);
         let urls = ["c:1".to_owned()];
         assert!(gateways.told_of("C", &urls, false, SECOND));
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_connection_is_made_again_soon() {
+    fn a_lost_connection_is_redialed_soon() {
         let mut gateways = Gateways::new(settings(&[("B", &["b:1"])]), 1);
         gateways.due(Time::ZERO);
         gateways.connected("B");
@@ -375,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn pauses_between_attempts_double_where_that_is_configured() {
+    fn pauses_between_attempts_double_with_connect_backoff() {
         let backoff = Settings { connect_backoff: true, ..settings(&[("B", &["b:1"])]) };
         let (mut gateways, mut now) = (Gateways::new(backoff, 1), Time::ZERO);
         for seconds in [1, 2, 4, 8, 16, 30, 30] {

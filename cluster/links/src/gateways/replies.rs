@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_way_back_is_read_as_it_was_written() {
+    fn a_routed_reply_subject_round_trips() {
         let subject = [&prefix("aaaaaa", "bbbbbb")[..], b"_INBOX.x.1"].concat();
         let way = RoutedReply { cluster: b"aaaaaa", server: b"bbbbbb", subject: b"_INBOX.x.1" };
         assert_eq!(routed_reply(&subject), Some(way));

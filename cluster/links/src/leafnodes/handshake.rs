@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_no_leafnode_of_this_server_is_told_why() {
+    fn an_invalid_leafnode_connect_is_refused_with_a_reason() {
         let validate = |edit: fn(&mut LeafConnect)| {
             let mut connect = LeafConnect { version: "2.14.5".into(), ..LeafConnect::default() };
             edit(&mut connect);
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_that_is_not_for_leafnodes_is_noticed() {
+    fn a_port_that_is_not_a_leafnode_port_is_detected() {
         let leaf = Info { client_id: 5, info_on_connect: true, ..Info::default() };
         assert_eq!(validate_info(&leaf), Ok(()));
         let older = Info { info_on_connect: false, leafnode_urls: vec!["a:1".into()], ..leaf };
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn some_refusals_are_worth_waiting_after() {
+    fn persistent_errors_delay_the_next_connection_attempt() {
         assert_eq!(Delay::after(&loop_text("A")), Some(Delay::LOOP));
         assert_eq!(Delay::after("Authorization Violation"), None);
     }

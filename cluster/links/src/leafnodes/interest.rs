@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn hubs_tell_everything_and_spokes_what_is_behind_them() {
+    fn hubs_announce_all_interest_and_spokes_only_their_own_and_their_leafnodes() {
         let only = |edit: fn(&mut Counts)| {
             let mut counts = Counts::default();
             edit(&mut counts);
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_told_of_its_own_subscriptions() {
+    fn a_peer_is_not_sent_its_own_subscriptions() {
         let mut hub = encoder(true, false);
         let leafs = |count| Counts { leafs: count, ..Counts::default() };
         assert_eq!(told(&mut hub, sub("a", ""), leafs(1), 1, false), (String::new(), false));
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_name_for_leafnodes_is_one_to_them() {
+    fn subscriptions_that_differ_only_in_origin_are_merged_for_leafnodes() {
         let mut hub = encoder(true, false);
         let some = |count| Counts { routed: count, ..Counts::default() };
         let (line, none) = ("LS+ a;".to_owned(), String::new());
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_subscription_counts_as_one() {
+    fn additional_subjects_are_announced_like_subscriptions() {
         let mut encoder = encoder(true, false);
         let mut out = Vec::new();
         let set = |subjects: &[&str]| subjects.iter().map(|s| s.as_bytes().to_vec()).collect();

@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_take_turns_and_attempts_never_end() {
+    fn servers_are_dialed_in_turn_without_a_limit_on_attempts() {
         let off = RemoteSettings { disabled: true, ..settings(&["x:1"]) };
         let mut remotes = Remotes::new(vec![settings(&["a:1", "b:1"]), off], SECOND, 1);
         assert_eq!(remotes.deadline(), Some(Time::ZERO));
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn places_come_change_and_go() {
+    fn remotes_can_be_added_changed_and_removed() {
         let mut remotes = Remotes::new(vec![settings(&["a:1"])], SECOND, 1);
         assert_eq!(dialed(&mut remotes, Time::ZERO), [("a:1".to_owned(), 1)]);
         remotes.connected(0);
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_connection_is_made_again_after_what_the_peer_said() {
+    fn a_lost_connection_is_redialed_after_the_delay_that_the_peers_error_calls_for() {
         let mut remotes = Remotes::new(vec![settings(&["a:1"])], SECOND, 1);
         remotes.due(Time::ZERO);
         remotes.connected(0);
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_that_were_told_of_come_first_and_the_configured_ones_stay() {
+    fn discovered_servers_are_tried_first_and_configured_servers_are_kept() {
         let mut remotes = Remotes::new(vec![settings(&["a:1"])], SECOND, 1);
         remotes.discovered(0, &["A:1".to_owned(), "c:1".to_owned()]);
         let mut seen = Vec::new();

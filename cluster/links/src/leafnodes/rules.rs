@@ -406,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn interest_crosses_if_a_part_of_it_is_allowed_and_messages_are_looked_at() {
+    fn interest_crosses_if_a_part_of_it_is_allowed_and_each_message_is_checked() {
         let rules = Subjects::new(Some(&lists(&["a.*", "b q"], &["a.secret", "c g", "a.x.>"])));
         for (subject, queue, interest) in [
             ("a.b", None, true),
@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_with_a_queue_is_only_about_the_groups_that_match_it() {
+    fn an_entry_with_a_queue_name_applies_only_to_matching_groups() {
         let rules = Subjects::new(Some(&lists(&["a q1", "b v1.*", "c"], &["c v1.*"])));
         for (text, allowed) in [
             ("a", false),
@@ -454,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn each_side_keeps_its_jetstream_and_asks_for_the_other_one_by_domain() {
+    fn each_side_keeps_its_own_jetstream_and_reaches_the_other_side_by_domain() {
         let mut rules = Rules::default();
         rules.separate_jetstream(false, "edge", "hub");
         assert!(!rules.out.allow_message(b"$JS.API.INFO") && !rules.out.allow_message(b"$KV.b.k"));
@@ -465,7 +465,7 @@ mod tests {
     }
 
     #[test]
-    fn both_sides_have_their_say() {
+    fn the_permissions_of_both_sides_apply() {
         let (publish, subscribe) = (lists(&["up.>"], &[]), lists(&["down.>"], &[]));
         let hub = Rules::of_acceptor(Some(&publish), Some(&subscribe), &["down.no".to_owned()]);
         assert!(hub.out.allow_message(b"down.a") && !hub.out.allow_message(b"down.no"));
@@ -508,7 +508,7 @@ mod tests {
     }
 
     #[test]
-    fn denials_follow_a_mapping_if_they_are_strict_or_about_a_part_of_jetstream() {
+    fn denials_apply_to_mapped_subjects_if_strict_or_if_they_cover_a_part_of_jetstream() {
         let delete = ("$JS.hub.API.STREAM.DELETE.S", "$JS.API.STREAM.DELETE.S");
         let put = ("$JS.hub.API.$KV.b.k", "$KV.b.k");
         // The last column says whether the message is allowed by default, and whether it is allowed

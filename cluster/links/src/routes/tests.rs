@@ -43,7 +43,7 @@ fn closed_for(commands: &[Command]) -> Option<(Option<&str>, Reason)> {
 }
 
 #[test]
-fn accounts_are_spread_as_all_servers_do() {
+fn accounts_map_to_the_same_pool_indexes_as_on_all_other_servers() {
     for (account, size, index) in
         [("$G", 3, 2), ("$SYS", 3, 0), ("APP", 3, 1), ("TWO", 5, 2), ("$G", 1, 0)]
     {
@@ -53,7 +53,7 @@ fn accounts_are_spread_as_all_servers_do() {
 }
 
 #[test]
-fn who_does_not_belong_here_is_refused_with_the_words_of_the_go_server() {
+fn an_invalid_route_connect_is_refused_with_the_go_servers_error_text() {
     let connect = |change: fn(&mut PeerConnect)| {
         let mut connect = PeerConnect { cluster: "C".to_owned(), ..PeerConnect::default() };
         change(&mut connect);
@@ -90,7 +90,7 @@ fn who_does_not_belong_here_is_refused_with_the_words_of_the_go_server() {
 }
 
 #[test]
-fn a_name_that_was_made_up_gives_way() {
+fn a_generated_cluster_name_yields_to_the_peers_name() {
     let mut own = settings("A");
     own.info.cluster_dynamic = true;
     let (mut routes, id) = (Routes::new(own, 1), ConnectionId(1));
@@ -103,7 +103,7 @@ fn a_name_that_was_made_up_gives_way() {
 }
 
 #[test]
-fn wrong_places_are_refused() {
+fn invalid_pool_indexes_and_unpinned_accounts_are_refused() {
     let peer = |change: fn(&mut Info)| {
         let mut info = settings("B").info;
         info.route_pool_idx = 1;
@@ -174,7 +174,7 @@ fn a_connection_that_the_peer_has_given_up_is_replaced() {
 }
 
 #[test]
-fn a_server_that_leaves_is_not_told_of_twice() {
+fn a_server_that_leaves_is_not_reported_twice() {
     let (mut routes, id) = accepting(settings("A"));
     let info = Info { connect_urls: vec!["10.0.0.2:4222".into()], ..settings("B").info };
     routes.info(id, info.clone(), NOW);
@@ -192,7 +192,7 @@ fn a_server_that_leaves_is_not_told_of_twice() {
 /// Regression test: a reload removed a route while further connections of its pool were being
 /// established.
 #[test]
-fn a_route_that_is_removed_is_not_completed() {
+fn the_pool_of_a_removed_route_is_not_completed() {
     let there = Endpoint { address: "10.0.0.2:6222".to_owned(), user: None };
     let mut routes = Routes::new(Settings { routes: vec![there], ..settings("A") }, 1);
     routes.tick(NOW);
@@ -208,7 +208,7 @@ fn a_route_that_is_removed_is_not_completed() {
 }
 
 #[test]
-fn pauses_between_attempts_double_where_that_is_configured() {
+fn pauses_between_attempts_double_with_connect_backoff() {
     let there = Endpoint { address: "10.0.0.2:6222".to_owned(), user: None };
     let settings = Settings { routes: vec![there], connect_backoff: true, ..settings("A") };
     let (mut routes, mut now) = (Routes::new(settings, 1), NOW);

@@ -565,7 +565,7 @@ mod tests {
 
     /// `SEEDS=1000..2000` chooses other seeds, and `LINK_LOG=1` prints every step.
     #[test]
-    fn servers_find_each_other_whatever_happens() {
+    fn servers_form_a_full_mesh_after_random_faults() {
         let log = std::env::var("LINK_LOG").is_ok();
         let mut failed = Vec::new();
         for seed in jetstream_util::seeds::chosen((0..120).chain([5_204_738, 5_204_897])) {

@@ -132,7 +132,7 @@ pub(super) fn entries(last: u64) -> Vec<LogWrite> {
 }
 
 #[test]
-fn a_log_is_found_as_it_was_left() {
+fn a_reopened_log_has_the_state_in_which_it_was_closed() {
     let disk = SimDisk::new(1);
     let (mut log, found) = GroupLog::open(options(&disk, GROUP), at(0)).expect("opened");
     assert_eq!((found.condition, found.peers), (Condition::Sound, members()));
@@ -147,7 +147,7 @@ fn a_log_is_found_as_it_was_left() {
 }
 
 #[test]
-fn a_member_that_lags_gets_entries_as_long_as_there_are_any_then_the_snapshot() {
+fn a_lagging_member_gets_entries_while_the_log_has_them_and_otherwise_the_snapshot() {
     let disk = SimDisk::new(1);
     let (mut log, _) = GroupLog::open(options(&disk, GROUP), at(0)).expect("opened");
     assert!(write(&mut log, &entries(9), at(0)));
@@ -165,7 +165,7 @@ fn a_member_that_lags_gets_entries_as_long_as_there_are_any_then_the_snapshot() 
 }
 
 #[test]
-fn entries_in_memory_are_gone_after_a_restart_and_the_member_says_so() {
+fn entries_in_memory_are_lost_in_a_restart_and_the_log_reports_damage() {
     let disk = SimDisk::new(1);
     let in_memory = || LogOptions { storage: StorageType::Memory, ..options(&disk, GROUP) };
     let (mut log, found) = GroupLog::open(in_memory(), at(0)).expect("opened");
@@ -209,7 +209,7 @@ fn an_idle_log_is_closed_and_opened_again_when_it_is_used() {
 }
 
 #[test]
-fn a_clock_that_was_set_back_does_not_hold_up_the_mark() {
+fn a_clock_that_was_set_back_does_not_delay_the_mark() {
     let disk = SimDisk::new(1);
     let (mut log, _) = GroupLog::open(options(&disk, GROUP), at(0)).expect("opened");
     assert!(write(&mut log, &entries(3), at(0)));
@@ -250,7 +250,7 @@ fn unsynced_log(disk: &SimDisk) -> GroupLog {
 }
 
 #[test]
-fn unsynced_entries_behind_a_snapshot_of_the_whole_log_survive_a_kill() {
+fn unsynced_entries_after_a_snapshot_of_the_whole_log_survive_a_kill() {
     let (disk, first) = (SimDisk::new(1), Position::new(1, 1));
     let mut log = unsynced_log(&disk);
     assert!(write(&mut log, &[LogWrite::Compact(snapshot(first))], at(0)));
@@ -293,7 +293,7 @@ fn a_log_with_a_sync_interval_syncs_before_it_exceeds_the_unsynced_operations() 
 }
 
 #[test]
-fn a_part_reports_only_its_own_writes_and_a_read_waits_for_its_entries() {
+fn a_partial_job_reports_only_its_own_writes_and_a_read_waits_for_its_entries() {
     let disk = SimDisk::new(1);
     let (mut log, _) = GroupLog::open(options(&disk, GROUP), at(0)).expect("a new log");
     log.write(LogWrite::HardState(HardState { term: Term(1), vote: None }));

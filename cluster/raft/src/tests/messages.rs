@@ -110,7 +110,7 @@ fn last(group: &Group) -> Position {
 }
 
 #[test]
-fn every_entry_and_heartbeat_is_confirmed_but_not_a_commit_that_follows_at_once() {
+fn every_entry_and_heartbeat_is_confirmed_except_an_immediate_commit_notice() {
     let mut group = member();
     hear(&mut group, entry(B, 1, (0, 0), normal()), None);
     hear(&mut group, entry(B, 1, (1, 1), normal()), None);
@@ -123,7 +123,7 @@ fn every_entry_and_heartbeat_is_confirmed_but_not_a_commit_that_follows_at_once(
 }
 
 #[test]
-fn an_older_leader_is_turned_away_and_changes_nothing() {
+fn a_leader_of_an_older_term_is_rejected_and_changes_nothing() {
     let mut group = member();
     hear(&mut group, entry(B, 20, (0, 0), normal()), None);
     responses(&mut group);
@@ -137,7 +137,7 @@ fn an_older_leader_is_turned_away_and_changes_nothing() {
 }
 
 #[test]
-fn a_candidate_goes_on_when_an_older_leader_is_heard() {
+fn a_candidate_keeps_campaigning_when_it_hears_a_leader_of_an_older_term() {
     let mut group = member();
     hear(&mut group, entry(B, 4, (0, 0), normal()), None);
     group.wait_for("a candidate", |group| group.raft(0).state() == State::Candidate);
@@ -150,7 +150,7 @@ fn a_candidate_goes_on_when_an_older_leader_is_heard() {
 }
 
 #[test]
-fn entries_that_come_again_are_neither_stored_nor_confirmed_again() {
+fn duplicate_entries_are_neither_stored_nor_confirmed_again() {
     let mut group = member();
     for index in 0..4 {
         hear(&mut group, entry(B, 1, (index.min(1), index), normal()), None);
@@ -181,7 +181,7 @@ fn entries_that_overtake_each_other_need_no_catch_up() {
 }
 
 #[test]
-fn a_follower_asks_for_what_it_missed_and_is_current_when_it_has_it() {
+fn a_follower_requests_missed_entries_and_is_current_when_it_has_them() {
     let mut group = member();
     let current = |group: &Group| group.raft(0).current(group.now);
     hear(&mut group, heartbeat(B, 1, (1, 3), 3), None);
@@ -249,7 +249,7 @@ fn a_vote_in_a_later_term_ends_a_catch_up() {
 }
 
 #[test]
-fn what_a_new_leader_does_not_have_is_replaced_from_where_the_logs_agree() {
+fn entries_that_a_new_leader_lacks_are_replaced_from_where_the_logs_agree() {
     let mut group = member();
     for index in 0..3 {
         hear(&mut group, entry(B, 1, (index.min(1), index), normal()), None);
@@ -283,7 +283,7 @@ fn an_entry_of_the_next_term_replaces_an_uncommitted_one_at_once() {
 }
 
 #[test]
-fn an_uncommitted_entry_behind_a_snapshot_is_replaced_too() {
+fn an_uncommitted_entry_after_a_snapshot_is_replaced_by_one_of_the_next_term() {
     let mut group = member();
     hear(&mut group, entry(B, 1, (0, 0), normal()), None);
     hear(&mut group, entry(B, 1, (1, 1), normal()), None);
@@ -296,7 +296,7 @@ fn an_uncommitted_entry_behind_a_snapshot_is_replaced_too() {
 }
 
 #[test]
-fn a_leader_that_contradicts_what_is_committed_changes_nothing() {
+fn a_leader_that_contradicts_committed_entries_changes_nothing() {
     let mut group = member();
     for index in 0..5 {
         hear(&mut group, entry(B, 1, (index.min(1), index), normal()), None);
@@ -311,7 +311,7 @@ fn a_leader_that_contradicts_what_is_committed_changes_nothing() {
 }
 
 #[test]
-fn votes_go_to_logs_that_are_as_good_and_only_once_a_term() {
+fn a_member_votes_once_per_term_and_only_for_a_log_that_is_at_least_as_up_to_date() {
     let mut group = member();
     let first = request_vote(&mut group, B, 1, (0, 0));
     assert_eq!((first.granted, first.empty), (true, false), "the group is new");
@@ -327,7 +327,7 @@ fn votes_go_to_logs_that_are_as_good_and_only_once_a_term() {
 }
 
 #[test]
-fn a_request_from_the_past_does_not_postpone_an_election() {
+fn a_vote_request_from_an_older_term_does_not_postpone_an_election() {
     let mut group = member();
     hear(&mut group, entry(B, 5, (0, 0), normal()), None);
     let due = group.raft(0).deadline();
@@ -338,7 +338,7 @@ fn a_request_from_the_past_does_not_postpone_an_election() {
 }
 
 #[test]
-fn an_empty_log_votes_so_unless_the_group_is_new() {
+fn a_member_with_an_empty_log_marks_its_vote_as_empty_unless_the_group_is_new() {
     let mut group = Group::of(true);
     group.add(0, &Recovered { peers: peers(3), ..Recovered::default() }, |_| {});
     let vote = request_vote(&mut group, B, 1, (0, 0));
@@ -360,7 +360,7 @@ fn an_empty_log_does_not_win_with_the_vote_of_one_new_member() {
 }
 
 #[test]
-fn who_joins_a_group_campaigns_only_with_something_in_its_log() {
+fn a_joining_member_campaigns_only_after_its_log_has_an_entry() {
     let mut group = Group::of(true);
     group.add(0, &Recovered::nothing(peers(3), false), |config| config.joining = true);
     group.run(Duration::from_secs(60));
@@ -433,7 +433,7 @@ fn a_snapshot_from_a_later_term_than_its_senders_is_ignored() {
 }
 
 #[test]
-fn nobody_campaigns_before_all_that_is_committed_is_applied() {
+fn a_member_does_not_campaign_before_it_has_applied_all_committed_entries() {
     let mut group = member();
     hear(&mut group, heartbeat(B, 1, (1, 9), 9), None);
     group.run(Duration::from_millis(30));
@@ -492,7 +492,7 @@ fn confirmations_count_for_one_term_and_for_members_only() {
 }
 
 #[test]
-fn proposals_are_for_one_term_of_a_leader_that_is_ready() {
+fn proposals_need_a_ready_leader_and_its_current_term() {
     let mut group = member();
     let propose = |group: &mut Group, term| {
         group.with(0, |raft, now, effects| raft.propose(Term(term), normal(), now, effects))
@@ -527,7 +527,7 @@ fn a_leader_keeps_its_log_when_it_hears_of_a_later_term() {
 }
 
 #[test]
-fn a_leader_sends_what_a_member_lacks() {
+fn a_leader_sends_the_entries_that_a_member_lacks() {
     let mut group = member();
     for index in 0..3 {
         hear(&mut group, entry(B, 1, (index.min(1), index), normal()), None);
@@ -553,7 +553,7 @@ fn a_leader_sends_what_a_member_lacks() {
 }
 
 #[test]
-fn a_leader_that_cannot_read_what_a_member_lacks_leaves_that_to_another_one() {
+fn a_leader_that_cannot_read_the_entries_that_a_member_lacks_steps_down() {
     let mut group = member();
     hear(&mut group, entry(B, 1, (0, 0), normal()), None);
     let term = elect(&mut group).0;
@@ -572,7 +572,7 @@ fn a_leader_that_cannot_read_what_a_member_lacks_leaves_that_to_another_one() {
 }
 
 #[test]
-fn a_leader_knows_how_much_each_member_lacks() {
+fn a_leader_knows_the_lag_of_each_member() {
     let mut group = member();
     let term = elect(&mut group);
     confirm(&mut group, B, (term.0, 1));
@@ -588,7 +588,7 @@ fn a_leader_knows_how_much_each_member_lacks() {
 }
 
 #[test]
-fn a_leader_with_too_much_to_commit_steps_down() {
+fn a_leader_with_too_many_uncommitted_entries_steps_down() {
     let mut group = Group::of(true);
     group.add(0, &Recovered::nothing(peers(3), false), |config| {
         config.initializing = true;
@@ -607,7 +607,7 @@ fn a_leader_with_too_much_to_commit_steps_down() {
 }
 
 #[test]
-fn a_follower_that_is_far_behind_in_applying_takes_nothing_more() {
+fn a_follower_that_is_far_behind_in_applying_accepts_no_more_entries() {
     let mut group = Group::of(true);
     group.add(0, &Recovered::nothing(peers(3), false), |config| {
         config.parameters.overrun = 5;
@@ -687,7 +687,7 @@ fn a_paused_follower_is_current_only_while_no_commit_waits() {
 /// Found by the simulator: a restarted leader added a removed server again, and the group then
 /// waited for that server's vote.
 #[test]
-fn a_confirmation_of_an_earlier_term_adds_nobody_to_the_meta_group() {
+fn a_confirmation_of_an_earlier_term_adds_no_member_to_the_meta_group() {
     let mut group = Group::of(false);
     group.add(0, &Recovered::nothing(peers(3), false), |config| config.initializing = true);
     hear(&mut group, entry(B, 1, (0, 0), normal()), None);
@@ -712,7 +712,7 @@ fn heartbeats_of_a_removed_leader_do_not_make_it_a_member_again() {
 }
 
 #[test]
-fn a_new_leader_completes_the_change_that_it_finds_before_it_makes_another() {
+fn a_new_leader_completes_a_pending_membership_change_before_it_makes_another() {
     let mut group = member();
     let removal = Entry { kind: EntryKind::RemovePeer, data: Bytes::copy_from_slice(&id(C).0) };
     hear(&mut group, entry(B, 1, (0, 0), vec![removal]), None);
@@ -729,7 +729,7 @@ fn a_new_leader_completes_the_change_that_it_finds_before_it_makes_another() {
 
 /// A second snapshot at the same index is refused, and so is a snapshot of unapplied entries.
 #[test]
-fn a_snapshot_covers_what_is_applied_and_something_new() {
+fn a_snapshot_must_cover_only_applied_entries_and_at_least_one_new_entry() {
     let mut group = member();
     let snapshot = |group: &mut Group, index| {
         group.with(0, |raft, _, effects| raft.snapshot(Index(index), Bytes::new(), effects))
@@ -745,7 +745,7 @@ fn a_snapshot_covers_what_is_applied_and_something_new() {
 }
 
 #[test]
-fn impossible_terms_and_indexes_are_passed_over() {
+fn impossible_terms_and_indexes_are_ignored() {
     let mut group = member();
     hear(&mut group, entry(B, 1, (0, 0), normal()), None);
     let before = group.raft(0).hard_state();
@@ -774,7 +774,7 @@ fn a_second_server_of_the_same_name_is_reported() {
 }
 
 #[test]
-fn the_layer_above_hears_of_every_loss_of_leadership() {
+fn the_layer_above_is_notified_of_every_loss_of_leadership() {
     let mut group = member();
     let term = elect(&mut group);
     confirm(&mut group, B, (term.0, 1));
@@ -854,7 +854,7 @@ fn a_declined_transfer_starts_an_election_only_in_its_term_and_from_a_member() {
 }
 
 #[test]
-fn a_new_leader_tells_the_entries_of_its_term_from_older_ones() {
+fn a_new_leader_distinguishes_the_entries_of_its_term_from_older_entries() {
     let mut group = member();
     hear(&mut group, entry(B, 1, (0, 0), normal()), None);
     elect(&mut group);

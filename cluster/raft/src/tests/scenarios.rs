@@ -33,7 +33,7 @@ fn join(group: &mut Group, assigned: &[usize]) -> usize {
 }
 
 #[test]
-fn all_members_apply_what_the_leader_proposes_in_its_order() {
+fn all_members_apply_the_leaders_proposals_in_order() {
     let mut group = Group::new(3);
     let leader = group.leader().unwrap();
     for round in 1..=20 {
@@ -60,7 +60,7 @@ fn a_split_vote_of_two_survivors_does_not_wait_for_the_dead_member() {
 }
 
 #[test]
-fn a_member_that_was_away_gets_what_it_missed() {
+fn a_member_that_was_away_gets_the_entries_that_it_missed() {
     for new_leader in [false, true] {
         let mut group = Group::new(3);
         let leader = group.leader().unwrap();
@@ -101,7 +101,7 @@ fn a_member_that_was_away_too_long_gets_a_snapshot() {
 }
 
 #[test]
-fn a_leader_hands_over_to_the_member_it_is_asked_for() {
+fn a_leader_transfers_leadership_to_the_requested_member() {
     let mut group = Group::new(3);
     let leader = group.leader().unwrap();
     let chosen = group.followers()[1];
@@ -165,7 +165,7 @@ fn an_unfit_successor_leads_only_if_no_other_member_will() {
 }
 
 #[test]
-fn everybody_votes_for_the_successor() {
+fn all_members_vote_for_the_successor() {
     let mut group = Group::new(9);
     let leader = group.leader().unwrap();
     let term = group.raft(leader).hard_state().term;
@@ -215,7 +215,7 @@ fn followers_without_a_leader_elect_one() {
 }
 
 #[test]
-fn a_candidate_that_was_cut_off_raises_the_term_of_all() {
+fn a_candidate_that_was_cut_off_raises_the_term_of_all_members() {
     let mut group = Group::new(3);
     let lonely = group.followers()[0];
     group.cut.insert(lonely);
@@ -288,7 +288,7 @@ fn members_are_removed_one_at_a_time() {
 }
 
 #[test]
-fn an_uncommitted_addition_can_be_taken_back_and_allows_no_other_change() {
+fn an_uncommitted_addition_can_be_reverted_and_blocks_all_other_changes() {
     let mut group = Group::new(3);
     let leader = group.leader().unwrap();
     let dead = group.followers()[0];
@@ -311,7 +311,7 @@ fn an_uncommitted_addition_can_be_taken_back_and_allows_no_other_change() {
 }
 
 #[test]
-fn a_forwarded_removal_of_nobody_changes_nothing() {
+fn a_forwarded_removal_of_a_non_member_changes_nothing() {
     let mut group = Group::new(3);
     let leader = group.leader().unwrap();
     group.step(leader, Input::Message(Incoming::Removal(PeerId(*b"deadbeef"))));
@@ -323,7 +323,7 @@ fn a_forwarded_removal_of_nobody_changes_nothing() {
 }
 
 #[test]
-fn a_removal_needs_a_quorum_of_those_that_remain() {
+fn a_removal_needs_a_quorum_of_the_remaining_members() {
     for leader_leaves in [false, true] {
         let mut group = Group::new(3);
         let leader = group.leader().unwrap();
@@ -413,7 +413,7 @@ fn a_cut_off_leader_of_two_can_remove_the_other_one() {
 }
 
 #[test]
-fn new_members_do_not_elect_one_that_restarted_while_it_joined() {
+fn new_members_do_not_elect_a_member_that_restarted_while_it_was_joining() {
     let mut group = Group::new(1);
     group.propose(0, "a");
     group.cut.insert(0);
@@ -453,7 +453,7 @@ fn a_new_member_counts_before_its_entry_is_committed() {
 }
 
 #[test]
-fn a_change_that_a_leader_leaves_behind_is_completed_by_the_next_one() {
+fn a_membership_change_that_a_leader_leaves_behind_is_completed_by_the_next_leader() {
     let mut group = Group::new(3);
     let leader = group.leader().unwrap();
     let new = join(&mut group, &[0, 1, 2]);
@@ -469,7 +469,7 @@ fn a_change_that_a_leader_leaves_behind_is_completed_by_the_next_one() {
 }
 
 #[test]
-fn the_vote_of_a_removed_member_elects_nobody() {
+fn the_vote_of_a_removed_member_does_not_count() {
     let mut group = Group::new(4);
     let leader = group.leader().unwrap();
     let [_, third, removed] = group.followers()[..] else { panic!("there are three") };
@@ -486,7 +486,7 @@ fn the_vote_of_a_removed_member_elects_nobody() {
 }
 
 #[test]
-fn whoever_answers_joins_the_meta_group() {
+fn any_server_that_responds_joins_the_meta_group() {
     let mut group = Group::of(false);
     for at in 0..3 {
         let expected = PeerState::expecting(3, &[id(at)]);
@@ -551,7 +551,7 @@ fn a_new_server_joins_the_meta_group_while_another_one_is_dead() {
 /// In this case, Go servers elect the candidate of the two empty servers, and all confirmed entries
 /// are lost.
 #[test]
-fn a_wiped_member_does_not_vote_away_what_it_had_confirmed() {
+fn a_wiped_member_does_not_help_elect_a_leader_that_lacks_its_confirmed_entries() {
     let mut group = Group::new(3);
     let leader = group.leader().unwrap();
     let [wiped, behind] = group.followers()[..] else { panic!("there are two") };
@@ -578,7 +578,7 @@ fn a_wiped_member_does_not_vote_away_what_it_had_confirmed() {
 /// Regression test for seed 95292 of the simulator, in which the member then won an election
 /// although it lacked a committed entry.
 #[test]
-fn a_leader_that_restarted_does_not_vouch_for_a_damaged_member() {
+fn a_reply_from_a_restarted_leader_does_not_end_a_damaged_members_recovery() {
     let mut group = Group::new(3);
     let leader = group.leader().unwrap();
     let [damaged, other] = group.followers()[..] else { panic!("there are two") };
@@ -702,7 +702,7 @@ fn an_election_with_damaged_voters_does_not_wait_for_a_dropped_member() {
 }
 
 #[test]
-fn a_log_that_is_opened_again_is_damaged_only_if_it_lacks_what_was_durable() {
+fn a_reopened_log_is_damaged_only_if_it_lacks_data_that_was_durable() {
     let mut group = Group::new(3);
     let member = group.followers()[0];
     let reopened = |group: &mut Group| group.members[member].disk.open(peers(3), true, group.now).0;
@@ -731,7 +731,7 @@ fn a_log_that_is_opened_again_is_damaged_only_if_it_lacks_what_was_durable() {
 }
 
 #[test]
-fn a_rescue_lets_the_rest_of_a_group_go_on() {
+fn a_rescue_lets_the_remaining_members_of_a_group_continue() {
     let mut group = Group::new(5);
     let leader = group.leader().unwrap();
     group.propose(leader, "a");
@@ -765,7 +765,7 @@ fn a_rescue_lets_the_rest_of_a_group_go_on() {
 }
 
 #[test]
-fn a_rescue_ends_by_itself() {
+fn a_rescue_expires_automatically() {
     let mut group = Group::new(3);
     let leader = group.leader().unwrap();
     let [rest, other] = group.followers()[..] else { panic!("there are two") };
@@ -781,7 +781,7 @@ fn a_rescue_ends_by_itself() {
 }
 
 #[test]
-fn a_group_that_lost_its_majority_evicts_the_removed() {
+fn a_group_that_lost_its_majority_evicts_the_removed_members() {
     let mut group = Group::new(3);
     let leader = group.leader().unwrap();
     let [rest, other] = group.followers()[..] else { panic!("there are two") };
@@ -933,7 +933,7 @@ fn a_follower_that_may_not_campaign_forgets_a_silent_leader() {
 }
 
 #[test]
-fn a_leader_that_hears_from_nobody_steps_down() {
+fn a_leader_that_hears_from_no_member_steps_down() {
     let mut group = Group::new(3);
     let leader = group.leader().unwrap();
     group.run(SECOND);
@@ -947,7 +947,7 @@ fn a_leader_that_hears_from_nobody_steps_down() {
 }
 
 #[test]
-fn a_member_whose_disk_fails_says_nothing_more() {
+fn a_member_whose_disk_fails_sends_no_more_messages() {
     let mut group = Group::new(3);
     let leader = group.leader().unwrap();
     let failed = group.followers()[0];
@@ -963,7 +963,7 @@ fn a_member_whose_disk_fails_says_nothing_more() {
 }
 
 #[test]
-fn a_group_of_one_confirms_by_itself() {
+fn a_group_of_one_member_commits_by_itself() {
     let mut group = Group::new(1);
     let leader = group.leader().unwrap();
     assert!(group.now < SECOND);

@@ -15,7 +15,7 @@ fn peers() -> Vec<PeerId> {
 }
 
 #[test]
-fn messages_are_those_of_the_go_server() {
+fn messages_have_the_go_servers_encoding() {
     let members = PeerState { cluster_size: 3, peers: peers(), domain_extension: 0 };
     let first = AppendEntry {
         leader: Some(peers()[0]),
@@ -49,7 +49,7 @@ fn messages_are_those_of_the_go_server() {
 }
 
 #[test]
-fn an_entry_without_senders_term_or_with_bytes_behind_it_is_read() {
+fn an_entry_without_the_senders_term_or_with_trailing_bytes_is_decoded() {
     let mut sent = hex("0000000000000000 0200000000000000 0100000000000000 0100000000000000 \
          0100000000000000 0100 01000000 00");
     let read = AppendEntry::decode(&Bytes::from(sent.clone())).expect("an old server's message");
@@ -61,7 +61,7 @@ fn an_entry_without_senders_term_or_with_bytes_behind_it_is_read() {
 }
 
 #[test]
-fn what_breaks_off_is_refused_wherever_it_does() {
+fn a_message_that_is_truncated_at_any_point_is_refused() {
     let entry = |kind| Entry { kind, data: Bytes::from_static(b"some data") };
     let sent = AppendEntry {
         leader: Some(peers()[2]),
@@ -88,7 +88,7 @@ fn what_breaks_off_is_refused_wherever_it_does() {
 }
 
 #[test]
-fn a_count_or_length_that_lies_allocates_nothing() {
+fn an_inflated_count_or_length_allocates_nothing() {
     let mut sent = vec![0; APPEND_ENTRY_BASE_LEN];
     sent[40..42].copy_from_slice(&u16::MAX.to_le_bytes());
     sent.extend(u32::MAX.to_le_bytes());
@@ -118,7 +118,7 @@ fn more_entries_than_the_format_can_count_are_refused() {
 
 proptest! {
     #[test]
-    fn whatever_is_read_is_written_back(mut bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn any_decodable_input_round_trips(mut bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         if let Some(count) = bytes.get_mut(40..42) {
             count.copy_from_slice(&[1, 0]);
         }

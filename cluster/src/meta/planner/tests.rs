@@ -128,7 +128,7 @@ fn replicas_run_with_the_old_placement_and_retention_until_the_peers_fit() {
 }
 
 #[test]
-fn removed_peers_stay_on_record_even_if_they_are_wanted_again() {
+fn removed_peers_stay_recorded_as_removed_even_if_they_are_desired_again() {
     let remove = |old: &StreamAssignment, letters| {
         let group =
             plan(|planner| planner.replace_peers(old, &peers(letters), Departure::Remove, &[]));
@@ -160,7 +160,7 @@ fn a_consumer_drops_the_peers_that_its_stream_has_lost() {
 }
 
 #[test]
-fn a_consumer_of_a_stream_without_online_peers_has_no_place() {
+fn a_consumer_cannot_be_placed_if_its_stream_has_no_online_peers() {
     for letters in ["", "abc"] {
         let refused = plan(|planner| {
             planner.consumer_group(&stream(3, group(letters)), &ConsumerConfig::default())

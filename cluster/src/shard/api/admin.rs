@@ -340,7 +340,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn new_servers_join_the_meta_group_and_a_removed_one_may_return_later() {
+    fn new_servers_join_the_meta_group_and_a_removed_server_may_rejoin_later() {
         let mut cluster = TestCluster::new(2);
         for size in [3, 4] {
             cluster.add_server();
@@ -432,7 +432,7 @@ mod tests {
     /// Regression test: a header without its final line break hid the field that names the client's
     /// account. The other servers then treated the request as coming from the system account.
     #[test]
-    fn no_header_makes_a_request_one_of_the_system_account() {
+    fn no_header_can_make_a_request_appear_to_come_from_the_system_account() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let forged = r#"Nats-Request-Info: {"acc":"$SYS"}"#;
         let headers = [

@@ -375,7 +375,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn nothing_moves_before_a_request_beyond_its_limit_or_after_a_cancellation() {
+    fn balancing_moves_nothing_unrequested_beyond_its_limit_or_after_cancellation() {
         let mut cluster = grown(10, 2);
         let before = cluster.assignments().clone();
         let plan = cluster.call_as_system("META.BALANCE", json!({ "dry_run": true }));

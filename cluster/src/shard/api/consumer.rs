@@ -241,7 +241,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn all_who_create_the_same_consumer_at_once_succeed() {
+    fn concurrent_requests_to_create_the_same_consumer_all_succeed() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let config = durable("c", json!({ "deliver_subject": "d", "deliver_group": "q" }));
         let request =
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn the_floor_of_a_consumer_without_acknowledgements_is_at_its_start() {
+    fn the_ack_floor_of_a_consumer_without_acknowledgements_is_at_its_start() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.send("s.a", "", "earlier");
         cluster.add_durable("c", json!({ "ack_policy": "none", "deliver_policy": "new" }));
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn the_audit_of_an_update_names_who_made_it() {
+    fn the_audit_advisory_of_an_update_names_the_client_that_made_it() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_durable("c", json!({}));
         cluster.seconds(1);
@@ -331,7 +331,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_lowered_limit_of_consumers_keeps_those_that_exist() {
+    fn lowering_the_consumer_limit_keeps_existing_consumers() {
         let mut cluster = TestCluster::with_stream(json!({}));
         ["c", "d"].into_iter().for_each(|name| cluster.add_durable(name, json!({})));
         cluster.edit("S", json!({ "max_consumers": 1 }));
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn of_consumers_that_want_the_same_subject_of_a_work_queue_at_once_one_is_created() {
+    fn only_one_of_concurrent_work_queue_consumers_with_the_same_subject_is_created() {
         let mut cluster =
             TestCluster::with_stream(json!({ "retention": "workqueue", "num_replicas": 1 }));
         for n in 0..9 {

@@ -315,7 +315,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_reply_waits_for_the_successor_but_not_for_ever() {
+    fn a_step_down_reply_waits_for_the_successor_for_a_limited_time() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let replies = cluster.subscribe(0, "reply");
         cluster.mute(&["$NRG.V.S-"]);

@@ -1177,7 +1177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_for_a_missing_stream_is_answered_although_the_next_one_creates_it() {
+    fn a_request_for_a_missing_stream_is_answered_even_if_the_next_request_creates_it() {
         let mut cluster = TestCluster::new(3);
         let leader = cluster.leading("");
         let inbox = cluster.subscribe(leader, "info");

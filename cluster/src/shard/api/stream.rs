@@ -246,7 +246,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn an_update_takes_effect_and_a_refused_one_changes_nothing() {
+    fn a_valid_update_takes_effect_and_a_refused_update_changes_nothing() {
         let mut cluster =
             TestCluster::with_stream(json!({ "max_msgs": 2, "discard": "new", "placement": {} }));
         cluster.add_stream(json!({ "name": "OTHER" }));
@@ -353,7 +353,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn requests_are_judged_with_the_proposals_in_flight() {
+    fn requests_are_validated_against_the_proposals_in_flight() {
         let mut cluster = TestCluster::with_stream(json!({ "max_consumers": 2 }));
         cluster.add_consumer(json!({}));
         cluster.add_stream(json!({ "name": "GONE" }));
@@ -401,7 +401,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn of_two_clients_that_create_a_stream_with_different_replicas_one_wins() {
+    fn only_one_of_two_concurrent_creations_with_different_replica_counts_succeeds() {
         let mut cluster = TestCluster::new(3);
         cluster.transit().delay = Duration::from_millis(5);
         for (n, counts) in [[1, 2], [3, 1], [2, 1], [1, 3]].into_iter().enumerate() {
@@ -419,7 +419,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn creating_a_stream_again_changes_nothing_whoever_leads() {
+    fn creating_an_existing_stream_changes_nothing_whichever_server_leads() {
         let config = json!({ "sources": [{ "name": "O", "filter_subject": "o.>" }] });
         let mut cluster = TestCluster::with_stream(config.clone());
         cluster.fill(0..3);

@@ -140,7 +140,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn advisories_tell_a_hand_over_from_the_loss_of_the_quorum() {
+    fn advisories_distinguish_a_leadership_transfer_from_a_lost_quorum() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let follower = cluster.followers("S")[0];
         let advisories = cluster.subscribe((follower + 1) % 3, "$JS.EVENT.ADVISORY.STREAM.>");

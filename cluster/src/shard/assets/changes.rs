@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn blocked_changes_return_in_their_order_ahead_of_later_ones() {
+    fn unblocked_changes_keep_their_order_and_precede_later_changes() {
         let (mut queue, s) = (ChangeQueue::default(), asset("A", "S", None));
         queue.block(s.clone(), change("S", "a"), Origin::Log, ms(1));
         queue.block(s.clone(), change("S", "b"), Origin::Log, ms(2));
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_latest_deferred_change_returns_and_waits_with_its_stream() {
+    fn only_the_latest_deferred_change_is_resumed_and_it_waits_if_its_stream_is_blocked() {
         let (mut queue, s) = (ChangeQueue::default(), asset("A", "S", None));
         queue.defer(s.clone(), "c", change("S", "a"), Origin::Log);
         queue.defer(s.clone(), "c", change("S", "b"), Origin::Log);

@@ -302,7 +302,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn a_creation_gets_its_reply_when_the_leader_fails_while_it_awaits_the_streams_leader() {
+    fn a_creation_is_answered_if_the_consumer_leader_fails_while_awaiting_the_stream_leader() {
         let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
         let server = cluster.leading("");
         cluster.hand_over("S", server);

@@ -354,7 +354,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_pull_that_finds_no_leader_is_told_why_it_ends() {
+    fn a_pull_that_finds_no_leader_ends_with_a_status_that_gives_the_reason() {
         let mut cluster = leaderless();
         let short = cluster.pull_at(0, "c", "short", json!({ "batch": 7, "expires": SECOND }));
         let long = cluster.pull_at(0, "c", "long", json!({ "batch": 1 }));
@@ -373,7 +373,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn an_account_has_limited_room_and_gets_it_back() {
+    fn held_requests_are_limited_per_account_and_their_space_is_released() {
         let mut cluster = leaderless();
         // Requests have no owner if their replies go to another server.
         let inbox = cluster.subscribe(1, "many");

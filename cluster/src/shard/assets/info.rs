@@ -255,7 +255,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn infos_name_the_raft_group_and_its_directory_names_the_asset() {
+    fn infos_name_the_raft_group_and_the_log_directory_names_the_asset() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_consumer(json!({}));
         for (asset, labels) in [

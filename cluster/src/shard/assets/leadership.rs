@@ -511,7 +511,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_lame_duck_hands_its_groups_over_in_parts() {
+    fn a_server_in_lame_duck_mode_transfers_its_groups_in_batches() {
         let mut cluster = crowded(3);
         cluster.shorten_turns();
         let led = |cluster: &TestCluster, server| {
@@ -570,7 +570,7 @@ mod tests {
     /// No single shard leads three more groups than a peer, but the server as a whole does.
     #[test]
     #[ignore = "long"]
-    fn leaders_spread_by_the_surplus_of_all_shards() {
+    fn leader_balancing_uses_the_surplus_summed_over_all_shards() {
         let mut cluster = with_streams([16; 3], 6, 3);
         cluster.stop(2);
         // Simulated servers keep their ids. A real server restarts with a new id, which starts the
@@ -602,7 +602,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn the_groups_that_a_stop_leaves_behind_elect_their_leaders() {
+    fn groups_that_were_not_transferred_before_shutdown_elect_new_leaders() {
         let mut cluster = unused(30);
         cluster.stop(0);
         cluster
@@ -611,7 +611,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn only_consumers_in_use_are_handed_to_a_server_that_has_returned() {
+    fn only_consumers_in_use_are_transferred_to_a_restarted_server() {
         let mut cluster = unused(24);
         cluster.stop(2);
         // A real server comes back with a new id, which starts the balancing.
@@ -631,7 +631,7 @@ mod tests {
     /// transfers.
     #[test]
     #[ignore = "long"]
-    fn balancing_leaves_groups_alone_that_are_created_after_its_start() {
+    fn balancing_does_not_move_groups_created_after_it_started() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.inside(0, "S", |shard, cx| shard.leadership.balance_soon(&shard.assets, cx.time));
         add_consumers(&mut cluster, 0..6);

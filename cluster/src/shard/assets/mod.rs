@@ -567,7 +567,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_server_listens_to_no_group_and_keeps_no_log() {
+    fn a_removed_server_keeps_no_group_subscription_and_no_log() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_consumer(json!({}));
         let removed = (cluster.leading("") + 1) % 3;

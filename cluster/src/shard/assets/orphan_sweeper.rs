@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_was_away_removes_deleted_streams_and_logs_on_all_shards() {
+    fn a_restarted_server_removes_the_streams_and_logs_deleted_meanwhile_on_all_shards() {
         let mut cluster = with_streams([3; 3], 9, 3);
         cluster.kill(2, false);
         cluster.seconds(12);

@@ -703,7 +703,7 @@ mod tests {
     /// success, so the deletion continued.
     #[test]
     #[ignore = "long"]
-    fn a_stream_that_a_snapshot_lacks_is_kept_whichever_call_fails() {
+    fn a_stream_missing_from_a_snapshot_is_kept_whichever_disk_call_fails() {
         for denied in ["/js/A/streams/S/meta.inf", "/js/$SYS/.orphans"] {
             let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
             cluster.fill(0..10);
@@ -745,7 +745,7 @@ mod tests {
     /// streams as orphans.
     #[test]
     #[ignore = "long"]
-    fn streams_are_adopted_whichever_call_of_the_first_start_fails() {
+    fn streams_are_adopted_whichever_disk_call_fails_at_the_first_startup() {
         for call in 0..1_000 {
             let (mut cluster, host) = before_adoption(1);
             cluster.disk(host).plan_outage(call, false);
@@ -765,7 +765,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_behind_a_link_is_adopted() {
+    fn a_stream_behind_a_symbolic_link_is_adopted() {
         let (mut cluster, host) = before_adoption(1);
         cluster.disk(host).mount("/js/A/streams/S", true);
         (0..3).for_each(|server| cluster.start(server));
@@ -791,7 +791,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_conflict_is_a_problem_until_its_files_are_gone() {
+    fn a_conflict_is_reported_as_a_problem_until_its_files_are_removed() {
         let (mut cluster, host) = before_adoption(3);
         for _ in 0..2 {
             cluster.restart_all(false);
@@ -841,7 +841,7 @@ mod tests {
     /// Regression test: every copy became an orphan, and was deleted after a day.
     #[test]
     #[ignore = "long"]
-    fn the_streams_in_a_renamed_directory_of_an_account_stay_there() {
+    fn streams_in_a_renamed_account_directory_are_left_in_place() {
         for replicas in [1, 3] {
             let mut cluster = TestCluster::with_stream(json!({ "num_replicas": replicas }));
             cluster.fill(0..10);

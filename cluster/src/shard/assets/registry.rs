@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_comes_before_its_consumers_and_without_its_neighbours() {
+    fn a_streams_groups_list_the_stream_first_and_exclude_other_streams() {
         let mut registry = registry(&[
             ("A", "S", Some("c")),
             ("A", "S", None),
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_quorum_is_reported_at_intervals_by_a_server_that_can_tell() {
+    fn a_lost_quorum_is_reported_periodically_by_a_server_that_can_judge_the_quorum() {
         let (mut registry, now) = (registry(&[("A", "S", None)]), QUORUM_LOST_AFTER);
         assert_eq!(registry.take_lost_quorums(now, |_| true), []);
         registry.opened(GroupId::new(1), Time::ZERO);

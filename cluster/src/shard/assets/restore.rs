@@ -328,7 +328,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn consumers_are_restored_with_other_replicas_and_beyond_a_lowered_limit() {
+    fn consumers_are_restored_with_a_different_replica_count_and_despite_a_lowered_limit() {
         for (retention, from, to) in [("limits", 3, 1), ("interest", 3, 1), ("interest", 1, 3)] {
             let mut cluster =
                 TestCluster::with_stream(json!({ "retention": retention, "num_replicas": from }));
@@ -352,7 +352,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn an_interest_stream_that_is_restored_without_consumers_keeps_its_messages_for_them() {
+    fn an_interest_stream_restored_without_consumers_keeps_its_messages() {
         for replicas in [1, 3] {
             let mut cluster = TestCluster::with_stream(json!({ "num_replicas": replicas }));
             cluster.fill(0..4);
@@ -443,7 +443,7 @@ mod tests {
     /// sync, so the archive waited for a minute.
     #[test]
     #[ignore = "long"]
-    fn a_restore_goes_on_while_its_server_is_short_of_processor_time() {
+    fn a_restore_progresses_while_its_server_is_short_of_cpu_time() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let server = cluster.leader_of("S");
         let single = |name: &str| json!({ "name": name, "num_replicas": 1, "placement": { "tags": [format!("s{server}")] } });
@@ -527,7 +527,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_source_takes_each_message_of_a_restored_origin_once_and_a_mirror_ahead_says_so() {
+    fn a_source_copies_a_restored_origin_exactly_once_and_a_mirror_reports_being_ahead() {
         for (ahead, restarts) in [(0, false), (3, false), (3, true)] {
             let mut cluster = TestCluster::with_stream(json!({}));
             cluster.add_stream(json!({ "name": "ALL", "sources": [{ "name": "S" }] }));

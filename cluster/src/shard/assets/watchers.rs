@@ -294,7 +294,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_watcher_goes_on_where_it_was_whether_or_not_its_move_succeeds() {
+    fn a_watcher_resumes_at_its_position_whether_or_not_its_move_succeeds() {
         for moves in [true, false] {
             let mut cluster = TestCluster::with_stream(json!({}));
             cluster.add_consumer(json!({ "name": "w", "ack_policy": "none", "num_replicas": 1 }));
@@ -319,7 +319,7 @@ mod tests {
     /// client missed keys.
     #[test]
     #[ignore = "long"]
-    fn a_watcher_that_moves_amid_its_initial_values_gets_each_key_once() {
+    fn a_watcher_that_moves_during_its_initial_values_gets_each_key_once() {
         let mut cluster = TestCluster::with_stream(json!({ "max_msgs_per_subject": 5 }));
         cluster.leading("S");
         for key in ["s.a", "s.b", "s.c"] {

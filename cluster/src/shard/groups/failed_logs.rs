@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_that_stays_is_not_retried() {
+    fn a_permanent_failure_is_not_retried() {
         let (mut logs, id) = (FailedLogs::default(), GroupId::new(1));
         logs.give_up(id);
         assert!(logs.take_due(Time::MAX).is_empty() && logs.contains(id));

@@ -137,7 +137,7 @@ mod tests {
     use cluster_raft::types::{Index, LogWrite, Position};
 
     #[test]
-    fn an_opening_has_a_log_only_after_it_has_run() {
+    fn an_opening_job_yields_a_log_only_after_it_has_run() {
         let opening = || Opening::new(GroupId::new(1), log_options("g"), Timestamp::ZERO);
         assert_eq!(opening().finish().1.err(), Some(StoreError::Closed));
         let mut opening = opening();

@@ -315,7 +315,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn only_a_leader_takes_proposals_in_whichever_account() {
+    fn only_a_leader_subscribes_to_proposals_in_any_traffic_account() {
         let out = &mut Recorder::default();
         let mut transport = Transport::new(GroupId::new(1), "g".to_owned(), "SYS".into(), out);
         assert_eq!(out.subscriptions, ["SYS $NRG.V.g", "SYS $NRG.AE.g"]);

@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn only_committed_entries_are_handed_over_and_none_that_was_truncated() {
+    fn only_committed_entries_are_handed_over_and_truncated_entries_never_are() {
         let mut unapplied = with((1..=3).map(|index| entry(index, 1, 0)));
         unapplied.commit(Index(1));
         assert_eq!(taken(&mut unapplied), [(1, 1)]);
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_that_have_left_the_memory_are_read_again_and_come_first() {
+    fn entries_evicted_from_memory_are_read_back_and_handed_over_first() {
         let mut unapplied = with([entry(1, 1, 0), entry(2, 1, KEPT_BYTES), entry(3, 1, 0)]);
         unapplied.commit(Index(3));
         assert_eq!(taken(&mut unapplied), []);

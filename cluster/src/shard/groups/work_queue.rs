@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_is_opened_again_only_when_it_has_returned_and_its_directory_is_gone() {
+    fn a_log_is_reopened_only_after_its_job_has_ended_and_its_directory_is_removed() {
         let (mut queue, left, options) = (WorkQueue::default(), GroupId::new(1), log_options("g"));
         queue.remove_dir_when_returned(left, options.disk.clone(), options.dir.clone());
         queue.push_opening(Opening::new(GroupId::new(2), options, Timestamp::ZERO));
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_was_kept_is_opened_again_only_when_it_has_returned() {
+    fn a_kept_log_is_reopened_only_after_its_job_has_ended() {
         let (mut queue, left, options) = (WorkQueue::default(), GroupId::new(1), log_options("g"));
         queue.keep_dir_until_returned(left, options.dir.clone());
         queue.push_opening(Opening::new(GroupId::new(2), options, Timestamp::ZERO));
@@ -270,7 +270,7 @@ mod tests {
     /// Regression test: a consumer that was scaled down removed its log, and a job then wrote a
     /// snapshot into the log's directory.
     #[test]
-    fn a_log_that_was_kept_at_first_is_removed_only_when_it_has_returned() {
+    fn a_log_that_was_kept_at_first_is_removed_only_after_its_job_has_ended() {
         let (mut queue, left, options) = (WorkQueue::default(), GroupId::new(1), log_options("g"));
         queue.keep_dir_until_returned(left, options.dir.clone());
         queue.remove_dir(options.disk, options.dir);

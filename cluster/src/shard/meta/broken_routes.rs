@@ -130,7 +130,7 @@ mod tests {
     /// Regression test: a third of the watchers were placed where their clients could not reach
     /// them.
     #[test]
-    fn old_and_new_watchers_go_to_the_server_that_all_reach() {
+    fn old_and_new_watchers_go_to_the_server_that_all_servers_can_reach() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.hand_over("", 1);
         for n in 0..12 {
@@ -150,7 +150,7 @@ mod tests {
     /// restored.
     #[test]
     #[ignore = "long"]
-    fn an_ordered_consumer_that_leaves_a_broken_route_takes_its_pull_along() {
+    fn an_ordered_consumer_that_moves_off_a_broken_route_keeps_its_pull_request() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_consumer(json!({
             "name": "w", "ack_policy": "none", "num_replicas": 1,
@@ -173,7 +173,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn leaders_leave_a_server_that_one_without_a_replica_cannot_reach() {
+    fn leaders_move_off_a_server_that_a_server_without_a_replica_cannot_reach() {
         let mut cluster = TestCluster::new(4);
         cluster.add_stream(json!({}));
         cluster.add_consumer(json!({}));
@@ -225,7 +225,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn leaders_leave_a_server_that_one_without_jetstream_cannot_reach_unless_that_is_dead() {
+    fn leaders_move_off_a_server_that_a_running_server_without_jetstream_cannot_reach() {
         const PLAIN: usize = 3;
         let statistics = br#"{"server":{"name":"plain","id":"P","cluster":"C"}}"#;
         for is_alive in [true, false] {

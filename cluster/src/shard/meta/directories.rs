@@ -231,7 +231,7 @@ mod tests {
     /// messages formed a majority, so the messages were lost.
     #[test]
     #[ignore = "long"]
-    fn a_server_gives_up_on_a_directory_that_it_has_replaced() {
+    fn a_server_disables_jetstream_on_a_directory_that_it_has_since_replaced() {
         let (mut cluster, volume) = without_volume();
         cluster.take_down(1);
         cluster.fill(5..8);
@@ -248,7 +248,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_replaced_directory_is_accepted_without_its_record() {
+    fn a_replaced_directory_is_accepted_once_its_record_is_removed() {
         let (mut cluster, volume) = without_volume();
         volume.remove_file(&Path::new(LOGS).join("members.json")).expect("a record");
         cluster.swap_disk(0, volume);
@@ -292,7 +292,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_id_ends_with_its_meta_log() {
+    fn a_cluster_id_is_discarded_together_with_its_meta_log() {
         let mut cluster = TestCluster::new(3);
         cluster.seconds(3);
         let old = cluster_ids(&cluster)[0];

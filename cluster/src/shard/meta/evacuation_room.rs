@@ -112,7 +112,7 @@ mod tests {
     /// refused all publishes.
     #[test]
     #[ignore = "long"]
-    fn an_evacuated_stream_goes_where_it_fits_or_stays() {
+    fn an_evacuated_stream_moves_only_to_a_server_with_enough_space() {
         for replicas in [1, 3] {
             let mut cluster = TestCluster::new(5);
             cluster.add_stream(json!({ "num_replicas": replicas }));
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_that_does_not_report_its_size_is_evacuated_all_the_same() {
+    fn a_stream_that_does_not_report_its_size_is_still_evacuated() {
         let mut cluster = grown(2, 1);
         cluster.drop_messages(".size.", None);
         dismiss(&mut cluster, "SERVER.EVACUATE", 0);

@@ -286,7 +286,7 @@ mod tests {
     /// different assignments on its members, and no quorum when the route was removed.
     #[test]
     #[ignore = "long"]
-    fn two_clusters_of_one_name_stay_apart_when_a_route_joins_them() {
+    fn two_clusters_with_the_same_name_stay_separate_when_a_route_joins_them() {
         for (elections, compacts) in [(0, false), (1, false), (3, true)] {
             let mut cluster = TestCluster::with(
                 3,
@@ -406,7 +406,7 @@ mod tests {
     /// two logs were spliced.
     #[test]
     #[ignore = "long"]
-    fn a_volume_of_a_cluster_with_the_same_names_stops_only_its_own_server() {
+    fn a_volume_from_another_cluster_with_the_same_names_stops_only_its_own_server() {
         for (elections, restarts_all) in [(0, false), (4, false), (4, true)] {
             let profile = Profile { id_suffix: "x", ..Profile::default() };
             let mut other = TestCluster::of(vec![profile; 3], Settings::default(), 100);

@@ -335,7 +335,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_start_under_a_wrong_name_is_refused_whichever_call_fails() {
+    fn a_start_under_a_wrong_name_is_refused_whichever_disk_call_fails() {
         for call in 0..1_000 {
             let (mut cluster, host) = stopped(1);
             cluster.disk(host).plan_outage(call, false);
@@ -350,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_without_a_record_of_its_server_takes_any_name() {
+    fn a_directory_without_a_recorded_server_name_accepts_any_name() {
         let (mut cluster, host) = stopped(1);
         let path = Path::new(LOGS).join(NAMES_FILE);
         cluster.disk(host).remove_file(&path).expect("a record");
@@ -364,7 +364,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn the_system_account_changes_when_the_logs_are_moved() {
+    fn the_system_account_can_be_changed_if_the_logs_are_moved() {
         let (mut cluster, _) = stopped(3);
         let (old, new) = (Path::new("/js/OLD"), Path::new("/js/$SYS"));
         for server in 0..3 {
@@ -383,7 +383,7 @@ mod tests {
     /// continued to the last server.
     #[test]
     #[ignore = "long"]
-    fn no_server_takes_a_new_name_until_its_replicas_are_gone() {
+    fn a_server_cannot_be_renamed_while_it_has_replicas() {
         for storage in ["file", "memory"] {
             let mut cluster = TestCluster::with_stream(json!({ "storage": storage }));
             cluster.fill(0..10);

@@ -472,7 +472,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn infos_show_a_server_as_offline_while_it_is_away() {
+    fn infos_show_a_server_as_offline_while_it_is_down() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.fill(0..5);
         cluster.make_leader("S", 2);
@@ -507,7 +507,7 @@ mod tests {
     /// Regression test: the health check said "3 of 3 servers here, 2 needed".
     #[test]
     #[ignore = "long"]
-    fn a_member_without_jetstream_does_not_count_as_here() {
+    fn a_member_without_jetstream_is_not_counted_as_present() {
         let mut cluster = TestCluster::new(3);
         cluster.mute(&["_meta_"]);
         cluster.seconds(35);
@@ -555,7 +555,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn every_server_shows_those_of_a_lost_cluster_as_offline() {
+    fn every_server_shows_the_servers_of_a_lost_cluster_as_offline() {
         let mut cluster = TestCluster::super_cluster(&[3, 2]);
         cluster.make_meta_leader(0);
         [3, 4].into_iter().for_each(|server| cluster.kill(server, false));

@@ -605,7 +605,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cluster_goes_on_without_its_leader() {
+    fn the_cluster_keeps_working_after_losing_its_meta_leader() {
         let mut cluster = TestCluster::new(3);
         let leader = cluster.meta_leader().expect("a leader");
         let (other, third) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -627,7 +627,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn an_operation_behind_the_removal_of_a_peer_in_one_entry_is_applied() {
+    fn an_operation_that_follows_a_peer_removal_in_the_same_entry_is_applied() {
         use crate::entries::{consumer, stream};
         use cluster_raft::types::{Entry, EntryKind};
         let mut cluster = TestCluster::with_stream(json!({}));

@@ -371,7 +371,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_plan_waits_for_a_killed_meta_leader_and_outlives_a_power_cut() {
+    fn a_plan_waits_for_a_killed_meta_leader_and_survives_a_power_loss() {
         let mut cluster = grown(10, 2);
         assert_has!(cluster.call_as_system("META.BALANCE", Value::Null), { "total": 12 });
         let leader = cluster.meta_leader().expect("a leader");
@@ -418,7 +418,7 @@ mod tests {
     /// waited for it.
     #[test]
     #[ignore = "long"]
-    fn a_stream_without_a_leader_is_named_and_holds_up_no_other() {
+    fn a_stream_without_a_leader_is_reported_and_blocks_no_other_move() {
         for has_begun in [false, true] {
             let mut cluster = grown(3, 1);
             let votes = format!("$NRG.V.{}", cluster.assigned("T0").name);

@@ -431,7 +431,7 @@ mod tests {
     /// Regression test: the meta leader gave all consumers their new peers in one step.
     #[test]
     #[ignore = "long"]
-    fn consumers_get_their_peers_in_parts_and_from_the_next_meta_leader() {
+    fn consumers_are_remapped_in_batches_and_the_next_meta_leader_continues() {
         let mut cluster = crowded(1);
         cluster.shorten_turns();
         let moving = |cluster: &TestCluster| {
@@ -459,7 +459,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn consumers_follow_a_peer_that_returns_between_two_parts() {
+    fn consumers_follow_a_peer_that_returns_between_two_remapping_batches() {
         let mut cluster = TestCluster::new(4);
         cluster.add_stream(json!({}));
         (0..8).for_each(|n| {
@@ -482,7 +482,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_new_meta_leader_fills_a_replica_that_the_last_one_found_no_server_for() {
+    fn a_new_meta_leader_places_a_replica_that_its_predecessor_could_not_place() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_consumer(json!({}));
         cluster.make_meta_leader(0);

@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn only_errors_of_resources_send_a_stream_to_another_cluster() {
+    fn only_resource_errors_move_a_new_stream_to_another_cluster() {
         for (kind, lacks_room) in
             [(ErrorKind::StorageResourcesExceeded, true), (ErrorKind::StreamNotFound, false)]
         {

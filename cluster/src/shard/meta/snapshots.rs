@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn one_passed_threshold_is_enough() {
+    fn exceeding_one_threshold_triggers_a_snapshot() {
         let both = MetaCompaction { entries: 10, bytes: 100 };
         assert!(!both.is_due(10, 100) && both.is_due(11, 0) && both.is_due(0, 101));
         assert!(!MetaCompaction { bytes: 0, ..both }.is_due(10, 1_000));

@@ -59,7 +59,7 @@ mod tests {
     use crate::meta::nodes::{Node, peer_id};
 
     #[test]
-    fn a_time_from_the_future_is_old_unless_the_leader_may_have_given_it_since() {
+    fn a_future_creation_time_counts_as_old_unless_the_leaders_clock_may_have_shown_it() {
         let at = Timestamp::from_seconds;
         for (leader_origin, created, is_old) in [
             (None, 999, true),

@@ -133,7 +133,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_healthy_cluster_sends_no_status_and_a_dead_server_impairs_nobody() {
+    fn a_healthy_cluster_sends_no_status_and_a_dead_server_impairs_no_other_server() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let statuses = cluster.subscribe_as_system(0, super::SUBJECT);
         cluster.seconds(10);

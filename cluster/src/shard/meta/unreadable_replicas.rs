@@ -110,7 +110,7 @@ mod tests {
     /// stalled.
     #[test]
     #[ignore = "long"]
-    fn each_kind_of_consumer_with_one_replica_leaves_with_its_state() {
+    fn each_kind_of_unreplicated_consumer_moves_off_an_unreadable_replica_with_its_state() {
         let kinds = [
             ("ephemeral", json!({})),
             ("durable", json!({ "durable_name": "durable" })),
@@ -137,7 +137,7 @@ mod tests {
     /// Regression test: one bad block impaired its whole server, so that no server was left for a
     /// watcher.
     #[test]
-    fn a_bad_block_of_another_stream_neither_bars_a_watcher_nor_moves_it() {
+    fn a_bad_block_of_another_stream_neither_excludes_a_server_nor_moves_its_watchers() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_stream(json!({ "name": "T" }));
         cluster.fill(0..6);

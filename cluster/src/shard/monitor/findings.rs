@@ -165,7 +165,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_search_wakes_no_group_and_finds_what_an_offline_server_takes_away() {
+    fn a_search_for_problems_wakes_no_group_and_reports_the_effects_of_an_offline_server() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let (leader, follower) = (cluster.leading("S"), cluster.followers("S")[0]);
         // In the simulation only the meta leader notices that a server has gone.

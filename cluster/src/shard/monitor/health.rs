@@ -450,7 +450,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn health_is_checked_in_parts_and_misses_no_consumer() {
+    fn health_is_checked_in_batches_and_misses_no_consumer() {
         const MANY: usize = 530;
         let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
         let host = cluster.hosts("S")[0];

@@ -197,7 +197,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn usage_is_read_as_it_was_written_and_no_part_of_it_passes_for_more() {
+    fn usage_round_trips_and_truncation_is_rejected_unless_it_leaves_the_old_format() {
         let tier = |name: &str, storage| TierBytes { name: name.to_owned(), memory: 1, storage };
         let usage =
             LocalUsage { tiers: vec![tier("R1", 2), tier("R3", 3)], api_total: 4, api_errors: 5 };
@@ -212,7 +212,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn what_a_server_has_lost_in_a_restart_is_not_charged_whether_or_not_it_says_so() {
+    fn bytes_lost_in_a_restart_are_not_charged_whether_or_not_the_server_reports_them() {
         for says_so in [true, false] {
             let mut cluster = TestCluster::with_stream(json!({
                 "storage": "memory", "num_replicas": 1, "placement": { "tags": ["s2"] },

@@ -696,7 +696,7 @@ mod tests {
     /// A Go meta leader does not learn that a server is refilling a replica.
     #[test]
     #[ignore = "long"]
-    fn a_new_consumer_avoids_a_refill_or_else_lifts_its_rate() {
+    fn a_new_consumer_avoids_a_refilling_server_or_else_lifts_the_rate_limit() {
         for is_heard in [true, false] {
             let mut cluster = slow(3, 3);
             let followers = cluster.followers("S");
@@ -713,7 +713,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_refill_has_no_rate_while_a_consumer_of_its_server_waits() {
+    fn a_refill_is_not_rate_limited_while_a_consumer_on_its_server_waits() {
         let mut cluster = slow(3, 3);
         let follower = cluster.followers("S")[0];
         assert!(places_consumer_on(&mut cluster, follower));
@@ -774,7 +774,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn more_streams_than_may_catch_up_at_once_refill_a_server_that_is_restarted_meanwhile() {
+    fn a_server_is_refilled_with_more_streams_than_the_catch_up_limit_despite_a_restart() {
         let mut cluster = TestCluster::new(3);
         let names: Vec<String> = (0..40).map(|n| format!("T{n}")).collect();
         for name in &names {

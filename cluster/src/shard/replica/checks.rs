@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sweep_is_due_each_second_unless_the_last_one_is_not_over() {
+    fn a_sweep_is_due_each_second_unless_the_previous_sweep_is_unfinished() {
         let mut checks = CheckSchedule::default();
         assert_eq!(checks.take_due(ms(0)), Some(true));
         checks.begin_sweep(ids(&[]), ids(&[1]), ms(0));

@@ -103,7 +103,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn an_erased_message_leaves_all_files_with_the_next_snapshot() {
+    fn an_erased_message_is_removed_from_all_files_by_the_next_snapshot() {
         for (no_erase, stays) in [(true, true), (false, false)] {
             let mut cluster = TestCluster::with_stream(serde_json::json!({}));
             cluster.send_all(&[("s.a", "", "kept"), ("s.a", "", "hunter2"), ("s.a", "", "kept")]);
@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_in_memory_is_long_at_a_quarter_of_the_bytes() {
+    fn a_log_in_memory_is_compacted_at_a_quarter_of_the_byte_threshold() {
         let limits = Compaction { stream_entries: 10, stream_bytes: 400, ..Compaction::default() };
         assert!(!limits.is_stream_log_long(Some(9), 399, false));
         assert!(

@@ -231,7 +231,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_part_ends_with_the_leaders_hash_or_is_given_up_with_its_stream() {
+    fn a_part_ends_with_the_leaders_hash_or_its_stream_is_skipped() {
         let (group, last) = (GroupId::new(1), StreamSequence::new(5));
         let waiting = || DigestPass {
             group,

@@ -717,7 +717,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn groups_follow_the_setting_of_their_account_without_an_election() {
+    fn groups_follow_the_cluster_traffic_setting_without_an_election() {
         let mut cluster = with_consumer(Profile::default());
         let elections = |cluster: &TestCluster| cluster.log().matches("cluster new ").count();
         let before = elections(&cluster);
@@ -736,7 +736,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_member_that_cannot_follow_keeps_its_groups_in_the_system_account() {
+    fn a_member_without_cluster_traffic_support_keeps_its_groups_in_the_system_account() {
         let mut cluster = with_consumer(owning());
         assert_replicates_in(&mut cluster, "A", 0);
         for (round, flags, account) in [(1, 3, "$SYS"), (2, 7, "A")] {

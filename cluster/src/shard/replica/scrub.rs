@@ -116,7 +116,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn the_scrub_finds_damage_and_just_those_messages_are_fetched() {
+    fn the_scrub_finds_corruption_and_only_the_corrupt_messages_are_fetched() {
         let mut cluster = at_rest(json!({}));
         let advisories = cluster.subscribe(0, "$JS.EVENT.ADVISORY.STREAM.*.S");
         [0, 7, 19].into_iter().for_each(|number| damage(&cluster, 1, number));

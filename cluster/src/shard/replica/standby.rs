@@ -631,7 +631,7 @@ mod tests {
     }
 
     #[test]
-    fn the_prefix_of_a_stream_import_is_no_part_of_a_digest() {
+    fn the_prefix_of_a_stream_import_is_not_part_of_a_digest() {
         for (reply, shared) in [
             ("_INBOX.a.1", "_INBOX.a.1"),
             ("_R_.aB3xYz.7._INBOX.a.1", "_INBOX.a.1"),
@@ -660,7 +660,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_hand_over_that_fails_stores_no_publish_twice_and_leaves_no_subscription() {
+    fn a_failed_leadership_transfer_stores_no_publish_twice_and_leaves_no_subscription() {
         for loses_final_notice in [true, false] {
             let mut cluster = slow_cluster(1);
             let leader = cluster.leading("S");

@@ -314,7 +314,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_leader_takes_publishes_until_all_servers_have_replied_but_not_for_ever() {
+    fn a_leader_accepts_publishes_until_all_servers_reply_or_the_probe_times_out() {
         for (muted, waits) in [(&[][..], false), (&[super::PREFIX][..], true)] {
             let mut cluster = TestCluster::with_stream(json!({}));
             let leader = cluster.leader_of("S");
@@ -331,7 +331,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_publish_in_the_backlog_is_refused_after_a_hand_over_unless_the_successor_has_it_too() {
+    fn a_queued_publish_is_refused_after_a_transfer_unless_the_successor_also_has_it() {
         assert_eq!(replies_to_late_publish(&[]), [0; 0]);
         assert_eq!(replies_to_late_publish(&[0, 1, 2]), [10008]);
     }
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn the_publishes_that_a_leader_has_taken_are_stored_before_it_steps_down() {
+    fn publishes_that_a_leader_has_accepted_are_stored_before_it_steps_down() {
         let mut cluster = TestCluster::with_stream(json!({}));
         let leader = cluster.leader_of("S");
         cluster.transit().delay = Duration::from_millis(4);

@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reply_finds_its_request_in_its_own_inbox_only() {
+    fn a_reply_subject_maps_to_its_request_only_in_its_own_inbox() {
         let random = &mut Random::new(1);
         let [mut own, other] = [(); 2].map(|()| Inbox::new("R.".to_owned(), random));
         let ((first, _), (second, subject)) = (own.next(), own.next());

@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn the_reply_to_a_restore_outwaits_a_slow_route_but_not_for_ever() {
+    fn the_reply_to_a_restore_waits_for_a_slow_route_for_a_limited_time() {
         let chunks = Some("$JS.SNAPSHOT.RESTORE.");
         for (still_hidden, millis) in [(None, 200), (chunks, 2_000)] {
             let mut cluster = TestCluster::with_stream(json!({}));
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_waits_for_the_other_servers_but_not_for_ever() {
+    fn a_reply_waits_for_the_other_servers_for_a_limited_time() {
         for (muted, replies) in [(&[][..], [1, 0]), (&[super::PREFIX][..], [0, 1])] {
             let mut cluster = TestCluster::with_stream(json!({}));
             let inbox = cluster.subscribe(0, "reply");

@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_that_may_be_stale_is_neither_passed_on_nor_taken() {
+    fn a_request_that_may_be_stale_is_neither_passed_on_nor_accepted() {
         let [request, copy] = pair(0);
         let mut leader = leading(2);
         assert!(!leader.admit(&copy, PASSES_FOR));

@@ -364,7 +364,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn an_account_with_many_requests_drops_only_its_own() {
+    fn an_account_over_its_limit_drops_only_its_own_requests() {
         let mut relay = Relay::new(&Settings::default(), &mut Random::new(1));
         let (subject, reply) = (Bytes::from("$JS.API.INFO"), Bytes::from("r".repeat(4_000)));
         let request = Incoming { subject, reply, header: Bytes::new(), payload: Bytes::new() };

@@ -65,7 +65,7 @@ fn a_new_leader_redelivers_in_time_after_the_clocks_were_set() {
 /// and snapshots from the future.
 #[test]
 #[ignore = "long"]
-fn logs_and_snapshots_of_a_clock_that_was_ahead_delay_no_redelivery() {
+fn logs_and_snapshots_written_with_a_fast_clock_delay_no_redelivery() {
     for has_snapshot in [false, true] {
         let mut cluster = with_pending_messages(3);
         if has_snapshot {
@@ -98,7 +98,7 @@ fn a_start_with_a_clock_that_is_behind_delays_no_redelivery() {
 
 #[test]
 #[ignore = "long"]
-fn a_follower_whose_clock_is_past_the_age_keeps_its_messages() {
+fn a_follower_whose_clock_is_past_max_age_keeps_its_messages() {
     for storage in ["file", "memory"] {
         let mut cluster =
             TestCluster::with_stream(json!({ "storage": storage, "max_age": 3_600 * SECOND }));
@@ -121,7 +121,7 @@ fn restart_ahead(cluster: &mut TestCluster, server: usize, seconds: u64) {
 
 #[test]
 #[ignore = "long"]
-fn times_to_live_end_by_the_clock_of_the_leader() {
+fn message_ttls_expire_by_the_leaders_clock() {
     for storage in ["file", "memory"] {
         for metadata in [json!({}), json!({ "read_consistency": "strong" })] {
             let config = json!({ "storage": storage, "allow_msg_ttl": true, "metadata": metadata });
@@ -139,7 +139,7 @@ fn times_to_live_end_by_the_clock_of_the_leader() {
 
 #[test]
 #[ignore = "long"]
-fn a_last_message_from_a_go_server_does_not_let_a_follower_go_by_its_clock() {
+fn a_last_message_from_a_go_server_does_not_make_a_follower_expire_by_its_own_clock() {
     let mut cluster = TestCluster::with_stream(json!({ "max_age": 3_600 * SECOND }));
     restart_ahead(&mut cluster, 2, 7_200);
     let message = ReplicatedMessage {
@@ -154,7 +154,7 @@ fn a_last_message_from_a_go_server_does_not_let_a_follower_go_by_its_clock() {
 }
 
 #[test]
-fn a_follower_that_has_not_heard_of_times_to_live_ends_them_too() {
+fn a_follower_that_missed_the_update_enabling_ttls_still_expires_messages() {
     for storage in ["file", "memory"] {
         let mut cluster = TestCluster::with_stream(json!({ "storage": storage }));
         cluster.hand_over("", 0);
@@ -197,7 +197,7 @@ fn a_start_with_a_clock_that_is_behind_reports_an_emptied_stream() {
 
 #[test]
 #[ignore = "long"]
-fn time_stamps_from_the_future_are_a_problem_until_their_time() {
+fn future_timestamps_are_reported_as_a_problem_until_the_clock_reaches_them() {
     let is_reported = |cluster: &mut TestCluster| {
         (0..3).any(|server| cluster.findings(server).contains(&Kind::TimestampsAhead))
     };
@@ -244,7 +244,7 @@ fn a_consumer_in_memory_keeps_its_backlog_under_a_meta_leader_whose_clock_is_ahe
 
 #[test]
 #[ignore = "long"]
-fn a_consumer_that_loses_its_only_replica_starts_earlier_by_the_skew_of_the_clocks() {
+fn a_consumer_that_loses_its_only_replica_starts_earlier_by_the_clock_skew() {
     let mut cluster = with_meta_leader_ahead(json!({}));
     cluster.fill(0..2);
     cluster.seconds(10);

@@ -81,7 +81,7 @@ fn jobs_are_removed_and_confirmed_without_a_meta_leader() {
 }
 
 #[test]
-fn a_nak_is_confirmed_at_once_and_an_ack_also_by_a_purge() {
+fn a_nak_is_confirmed_immediately_and_a_purge_confirms_a_waiting_ack() {
     let mut cluster = queue();
     let ack = text(&cluster.fetch("c", 1)[0].reply);
     let confirmations = cluster.subscribe(1, "confirmed");
@@ -99,7 +99,7 @@ fn a_nak_is_confirmed_at_once_and_an_ack_also_by_a_purge() {
 /// Regression test: the confirmation waited until the other worker had finished the job too.
 #[test]
 #[ignore = "long"]
-fn a_worker_does_not_wait_for_the_one_that_has_taken_over_its_subject() {
+fn a_workers_confirmation_does_not_wait_for_the_worker_that_took_over_its_subject() {
     let mut cluster = queue();
     let ack = text(&cluster.fetch("c", 1)[0].reply);
     cluster.add_consumer(json!({ "ack_wait": 600 * SECOND, "filter_subject": "s.b" }));

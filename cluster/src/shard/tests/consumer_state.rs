@@ -61,7 +61,7 @@ fn entries_of_consumer(cluster: &mut TestCluster) -> u64 {
 
 #[test]
 #[ignore = "long"]
-fn acknowledgements_that_nobody_waits_for_share_an_entry() {
+fn unconfirmed_acknowledgements_share_one_log_entry() {
     for (retention, entries) in [("limits", 1), ("workqueue", 3)] {
         let mut cluster = TestCluster::with_stream(json!({ "retention": retention }));
         cluster.add_consumer(json!({ "ack_wait": 600 * SECOND }));
@@ -101,7 +101,7 @@ fn a_leader_that_steps_down_or_stops_first_proposes_the_acknowledgements_that_li
 
 #[test]
 #[ignore = "long"]
-fn the_floor_passes_messages_that_the_stream_has_dropped() {
+fn the_ack_floor_passes_messages_that_the_stream_has_dropped() {
     let mut cluster = TestCluster::with_stream(json!({ "max_msgs": 1, "max_age": 60 * SECOND }));
     cluster.add_consumer(json!({ "ack_wait": 600 * SECOND }));
     let mut messages = Vec::new();
@@ -191,7 +191,7 @@ fn messages_past_their_last_delivery_are_reported_once_and_forgotten_by_a_purge(
 
 #[test]
 #[ignore = "long"]
-fn each_leader_counts_anew_what_is_pending() {
+fn each_new_leader_recounts_the_pending_messages() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.send_all(&[("s.a", "", "0"), ("s.b", "", "1")]);
     for (filter, pending) in [("s.*", 2), ("s.b", 1)] {
@@ -223,7 +223,7 @@ fn an_acknowledgement_in_flight_at_a_change_of_leader_blocks_no_redelivery() {
 
 #[test]
 #[ignore = "long"]
-fn an_interest_stream_drops_what_all_consumers_have_acknowledged_also_on_a_replica_that_was_away() {
+fn an_interest_stream_drops_acknowledged_messages_also_on_a_replica_that_was_down() {
     let mut cluster = TestCluster::new(5);
     cluster.add_stream(json!({ "retention": "interest" }));
     let names = ["c", "d", "e"];
@@ -245,7 +245,7 @@ fn an_interest_stream_drops_what_all_consumers_have_acknowledged_also_on_a_repli
 }
 
 #[test]
-fn an_interest_stream_drops_what_a_narrower_filter_leaves_out() {
+fn an_interest_stream_drops_the_messages_that_a_narrowed_filter_excludes() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
     cluster.add_consumer(json!({ "filter_subject": "s.>" }));
     cluster.send_all(&[("s.0", "", "0"), ("s.1", "", "1"), ("s.2", "", "2")]);
@@ -255,7 +255,7 @@ fn an_interest_stream_drops_what_a_narrower_filter_leaves_out() {
 
 #[test]
 #[ignore = "long"]
-fn a_work_queue_drops_what_was_delivered_before_a_filter_was_narrowed() {
+fn a_work_queue_drops_jobs_that_were_delivered_before_a_filter_was_narrowed() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
     cluster.send_all(&[("s.a", "", "0"), ("s.b", "", "1")]);
     let inbox = cluster.subscribe(0, "deliver");
@@ -279,7 +279,7 @@ fn a_work_queue_drops_what_was_delivered_before_a_filter_was_narrowed() {
 /// review considered only the filters.
 #[test]
 #[ignore = "long"]
-fn a_job_outside_a_narrowed_filter_goes_even_if_the_next_leader_must_remove_it() {
+fn a_job_outside_a_narrowed_filter_is_removed_even_after_a_change_of_leader() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
     cluster.add_consumer(json!({ "filter_subject": "s.*" }));
     cluster.fill(0..2);
@@ -380,7 +380,7 @@ fn a_consumer_starts_at_its_sequence_on_every_replica() {
 
 #[test]
 #[ignore = "long"]
-fn a_stale_state_in_an_assignment_does_not_set_a_consumer_back() {
+fn a_stale_state_in_an_assignment_does_not_rewind_a_consumer() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({}));
     cluster.fill(0..15);
@@ -407,7 +407,7 @@ fn a_stale_state_in_an_assignment_does_not_set_a_consumer_back() {
 
 #[test]
 #[ignore = "long"]
-fn a_consumer_in_use_outlives_the_inactivity_that_its_followers_and_former_leader_see() {
+fn a_consumer_in_use_is_not_deleted_as_inactive_by_its_followers_or_former_leader() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.fill(0..4);
     cluster
@@ -434,7 +434,7 @@ fn pause(cluster: &mut TestCluster, seconds: u64) -> Value {
 
 #[test]
 #[ignore = "long"]
-fn a_pause_ends_on_time_whoever_leads_and_each_change_has_one_advisory() {
+fn a_pause_ends_on_time_under_any_leader_and_each_change_has_one_advisory() {
     let mut cluster = TestCluster::super_cluster(&[3, 1]);
     cluster.add_stream(json!({}));
     let advisories = cluster.subscribe(3, "$JS.EVENT.ADVISORY.CONSUMER.PAUSE.S.c");
@@ -464,7 +464,7 @@ fn a_pause_ends_on_time_whoever_leads_and_each_change_has_one_advisory() {
 
 #[test]
 #[ignore = "long"]
-fn a_paused_push_consumer_sends_heartbeats_and_takes_many_pauses_at_once() {
+fn a_paused_push_consumer_sends_heartbeats_and_accepts_many_concurrent_pauses() {
     let mut cluster = TestCluster::with_stream(json!({}));
     let inbox = cluster.subscribe(1, "deliver");
     cluster.add_consumer(json!({ "deliver_subject": "deliver", "idle_heartbeat": SECOND / 4 }));
@@ -484,7 +484,7 @@ fn a_paused_push_consumer_sends_heartbeats_and_takes_many_pauses_at_once() {
 
 #[test]
 #[ignore = "long"]
-fn a_late_acknowledgement_from_a_deleted_stream_does_not_move_the_consumer_of_its_successor() {
+fn a_late_acknowledgement_for_a_deleted_stream_does_not_affect_the_recreated_consumer() {
     let config = json!({ "retention": "workqueue", "storage": "memory" });
     let mut cluster = TestCluster::with_stream(config.clone());
     cluster.add_consumer(json!({}));
@@ -525,7 +525,7 @@ fn a_full_subject_of_a_work_queue_has_room_once_its_acknowledgement_is_confirmed
 
 #[test]
 #[ignore = "long"]
-fn a_durable_in_memory_gets_its_backlog_of_an_interest_stream_after_a_restart_of_all() {
+fn a_durable_in_memory_keeps_its_interest_stream_backlog_after_all_servers_restart() {
     for (replicas, policy) in [(1, "new"), (1, "last"), (3, "new"), (3, "last")] {
         let config = json!({ "num_replicas": replicas, "retention": "interest" });
         let mut cluster = TestCluster::with_stream(config);

@@ -55,7 +55,7 @@ fn each_message_is_delivered_and_acknowledged_wherever_the_client_is() {
 
 #[test]
 #[ignore = "long"]
-fn another_server_goes_on_where_the_leader_was() {
+fn a_new_consumer_leader_continues_where_the_old_leader_stopped() {
     let mut cluster = with_messages("limits", 8);
     let mut seen: Vec<String> = Vec::new();
     for _ in 0..4 {
@@ -82,7 +82,7 @@ fn another_server_goes_on_where_the_leader_was() {
 
 #[test]
 #[ignore = "long"]
-fn acknowledged_messages_of_a_work_queue_go_from_all_copies() {
+fn acknowledged_messages_of_a_work_queue_are_removed_from_all_replicas() {
     let mut cluster = with_messages("workqueue", 6);
     for _ in 0..4 {
         let (_, reply) = next(&mut cluster, 2).expect("a message");
@@ -114,7 +114,7 @@ fn push_consumers_deliver_to_clients_of_other_servers() {
 
 #[test]
 #[ignore = "long"]
-fn a_consumer_that_nobody_uses_goes_everywhere() {
+fn an_inactive_consumer_is_deleted_on_all_servers() {
     let mut cluster = with_messages("limits", 1);
     let requested = r#"{"stream_name":"S","config":{"name":"e","ack_policy":"explicit","inactive_threshold":2000000000}}"#;
     cluster.api(2, "CONSUMER.CREATE.S.e", requested);
@@ -125,7 +125,7 @@ fn a_consumer_that_nobody_uses_goes_everywhere() {
 
 #[test]
 #[ignore = "long"]
-fn a_consumer_rests_also_after_its_leader_is_gone() {
+fn a_consumer_stays_paused_after_a_change_of_leader() {
     let mut cluster = with_messages("limits", 3);
     let until = "2099-01-01T00:00:00Z";
     let paused = cluster.api(0, "CONSUMER.PAUSE.S.c", &format!(r#"{{"pause_until":"{until}"}}"#));

@@ -67,7 +67,7 @@ fn the_next_leader_of_a_consumer_has_the_same_info_and_repeats_nothing() {
 
 #[test]
 #[ignore = "long"]
-fn all_replicas_show_how_far_a_filtered_consumer_has_come() {
+fn all_replicas_show_the_position_of_a_filtered_consumer() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
     cluster.add_consumer(json!({ "filter_subject": "s.b" }));
     cluster.send("s.b", "", "wanted");
@@ -102,7 +102,7 @@ fn all_replicas_show_the_same_ack_floor_after_redeliveries() {
 
 #[test]
 #[ignore = "long"]
-fn an_acknowledgement_of_what_was_never_delivered_changes_nothing() {
+fn an_acknowledgement_of_an_undelivered_message_changes_nothing() {
     let with_v2 = |settings: &mut jetstream::shard::Settings| settings.ack_format = AckFormat::V2;
     for profile in [Profile::default(), Profile { configure: with_v2, ..Profile::default() }] {
         let mut cluster = TestCluster::three_of(profile);
@@ -140,7 +140,7 @@ fn an_acknowledgement_in_the_log_without_a_delivery_skips_no_message() {
 
 #[test]
 #[ignore = "long"]
-fn a_new_consumer_reports_where_it_starts_and_what_is_pending() {
+fn a_new_consumer_reports_its_start_position_and_pending_count() {
     let mut cluster = TestCluster::with_stream(json!({}));
     let start_at = |cluster: &mut TestCluster, name: &str, sequence: u64| {
         let config = json!({ "name": name, "deliver_policy": "by_start_sequence", "opt_start_seq": sequence });
@@ -190,7 +190,7 @@ fn expired_and_exhausted_messages_are_no_longer_pending() {
 
 #[test]
 #[ignore = "long"]
-fn a_raised_max_deliver_holds_for_the_next_message() {
+fn a_raised_max_deliver_applies_to_the_next_message() {
     let mut cluster = TestCluster::with_stream(json!({}));
     for max_deliver in [2, 3] {
         cluster.add_consumer(json!({ "max_deliver": max_deliver }));
@@ -205,7 +205,7 @@ fn a_raised_max_deliver_holds_for_the_next_message() {
 }
 
 #[test]
-fn the_delay_of_a_nak_holds_over_a_change_of_leader() {
+fn the_delay_of_a_nak_survives_a_change_of_leader() {
     let naks = [("-NAK 200ms", 200), ("-NAK 3s", 3_000), (r#"-NAK {"delay":50000000}"#, 50)];
     assert_nak_delays(json!({}), naks);
 }
@@ -219,7 +219,7 @@ fn the_delay_of_a_nak_grows_with_the_backoff_for_the_next_leader_too() {
 
 #[test]
 #[ignore = "long"]
-fn nak_backoff_holds_over_a_change_of_leader() {
+fn nak_backoff_survives_a_change_of_leader() {
     let config = json!({ "metadata": { "nak_backoff": "200ms,3s,5s" } });
     assert_nak_delays(config, [200, 3_000, 5_000].map(|delay| ("-NAK", delay)));
 }
@@ -289,7 +289,7 @@ fn the_times_of_the_last_delivery_and_acknowledgement_survive_a_change_of_leader
 
 #[test]
 #[ignore = "long"]
-fn an_ephemeral_push_consumer_lives_as_long_as_somebody_listens() {
+fn an_ephemeral_push_consumer_lives_as_long_as_it_has_a_subscriber() {
     let mut cluster = TestCluster::with_stream(json!({}));
     for (name, replicas) in [("unheard", 1), ("single", 1), ("replicated", 3)] {
         let config = json!({ "name": name, "deliver_subject": name, "num_replicas": replicas });
@@ -406,7 +406,7 @@ fn a_message_that_has_used_up_its_deliveries_stays_in_an_interest_stream() {
 
 #[test]
 #[ignore = "long"]
-fn a_stream_in_memory_and_its_consumer_have_the_same_state_on_a_server_that_was_away() {
+fn a_stream_in_memory_and_its_consumer_have_the_same_state_on_a_restarted_server() {
     let mut cluster =
         TestCluster::with_stream(json!({ "retention": "interest", "storage": "memory" }));
     cluster.add_consumer(json!({}));
@@ -445,7 +445,7 @@ fn a_replica_that_has_not_heard_of_a_consumer_keeps_its_messages() {
 
 #[test]
 #[ignore = "long"]
-fn a_filtered_consumer_of_a_work_queue_goes_on_after_a_restart() {
+fn a_filtered_consumer_of_a_work_queue_continues_after_a_restart() {
     let mut cluster =
         TestCluster::with_stream(json!({ "retention": "workqueue", "discard": "new" }));
     cluster.add_consumer(json!({ "filter_subject": "s.a" }));

@@ -22,7 +22,7 @@ fn counts(cluster: &TestCluster, server: usize) -> RepairCounts {
 }
 
 #[test]
-fn a_follower_that_lacks_a_message_in_a_later_part_says_so_once() {
+fn a_follower_that_lacks_a_message_in_a_later_part_reports_the_difference_once() {
     let mut cluster = comparing(json!({ "storage": "memory" }));
     let advisories = cluster.subscribe(0, "$JS.EVENT.ADVISORY.STREAM.REPLICA_DIVERGED.S");
     cluster.send_all(&[("s.a", "", "x".repeat(600_000).as_str()); 2]);

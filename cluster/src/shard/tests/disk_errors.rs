@@ -129,13 +129,13 @@ fn fail_each_call(replicas: usize) {
 
 #[test]
 #[ignore = "long"]
-fn each_call_fails_on_the_only_server_of_a_stream() {
+fn no_failed_disk_call_loses_data_on_the_only_server_of_a_stream() {
     fail_each_call(1);
 }
 
 #[test]
 #[ignore = "long"]
-fn each_call_fails_on_a_replica() {
+fn no_failed_disk_call_loses_data_on_a_replica() {
     fail_each_call(3);
 }
 
@@ -176,7 +176,7 @@ fn an_unreplicated_stream_with_damaged_metadata_can_be_deleted_and_created_again
 
 #[test]
 #[ignore = "long"]
-fn a_leader_does_not_take_a_damaged_message_for_absent() {
+fn a_leader_does_not_report_a_damaged_message_as_not_found() {
     let get = "$JS.API.STREAM.MSG.GET.S";
     let create = ("s.7", "Nats-Expected-Last-Subject-Sequence: 0", "again");
     for request in [(get, "", r#"{"last_by_subj":"s.7"}"#), (get, "", r#"{"seq":8}"#), create] {
@@ -194,7 +194,7 @@ fn a_leader_does_not_take_a_damaged_message_for_absent() {
 }
 
 #[test]
-fn a_file_that_the_journal_cannot_restore_calls_for_a_restart() {
+fn a_file_that_the_journal_cannot_restore_requires_a_restart() {
     let mut server = TestCluster::standalone();
     server.api(0, "STREAM.CREATE.S", r#"{"name":"S"}"#);
     server.ask(0, "S", "text");
@@ -211,7 +211,7 @@ fn a_file_that_the_journal_cannot_restore_calls_for_a_restart() {
 /// Regression test: the replica stalled until a restart.
 #[test]
 #[ignore = "long"]
-fn a_replica_that_could_not_read_a_replaced_message_ends_like_the_others() {
+fn a_replica_that_could_not_read_a_replaced_message_converges_with_the_others() {
     for (mut config, header) in [
         (json!({ "max_msgs_per_subject": 1 }), ""),
         (json!({ "max_msgs": 2 }), ""),

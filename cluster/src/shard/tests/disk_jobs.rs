@@ -17,7 +17,7 @@ fn in_batch(number: usize, last: usize, lines: &str) -> String {
 /// applied until then displaced old messages, and their number differed between replicas.
 #[test]
 #[ignore = "long"]
-fn messages_behind_a_rollup_find_the_room_that_it_makes() {
+fn messages_after_a_rollup_can_use_the_space_that_it_frees() {
     for (storage, is_batch) in [("file", false), ("memory", false), ("file", true)] {
         let mut cluster = TestCluster::with_stream(json!({
             "storage": storage, "max_msgs": 1_100, "allow_rollup_hdrs": true, "allow_atomic": true,
@@ -78,7 +78,7 @@ fn a_task_truncates_a_replica_for_its_replay() {
 
 #[test]
 #[ignore = "long"]
-fn a_large_batch_is_stored_in_parts_and_seen_as_a_whole() {
+fn a_large_batch_is_stored_in_parts_but_becomes_visible_atomically() {
     let mut cluster = TestCluster::with_stream(json!({ "allow_atomic": true }));
     let inbox = cluster.subscribe(0, "watch");
     cluster.add_consumer(json!({ "deliver_subject": "watch", "ack_policy": "none" }));

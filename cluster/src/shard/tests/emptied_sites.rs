@@ -117,7 +117,7 @@ fn an_emptied_site_gets_the_meta_log_from_the_other_servers() {
 
 #[test]
 #[ignore = "long"]
-fn a_majority_of_leafnodes_elects_nobody_while_the_hub_is_down() {
+fn a_majority_of_leafnodes_elects_no_leader_while_the_hub_is_down() {
     let (mut cluster, _) = in_use(Others::Leafnodes(4));
     (0..3).for_each(|server| cluster.kill(server, false));
     cluster.seconds(30);
@@ -153,7 +153,7 @@ fn members_ignore_the_leader_of_a_second_group_that_has_no_id_yet() {
 /// without a meta leader.
 #[test]
 #[ignore = "long"]
-fn an_emptied_site_gives_up_the_group_that_it_has_founded_before_its_links_came_up() {
+fn an_emptied_site_dissolves_the_group_that_it_formed_before_its_links_came_up() {
     for others in TOPOLOGIES {
         let (mut cluster, id) = in_use(others);
         found_second_group(&mut cluster);
@@ -217,7 +217,7 @@ fn two_groups(profiles: Vec<Profile>) -> TestCluster {
 
 #[test]
 #[ignore = "long"]
-fn a_new_site_joins_the_one_with_streams_or_else_the_one_with_the_higher_id() {
+fn of_two_new_meta_groups_the_one_with_streams_or_else_the_higher_id_survives() {
     for with_stream in [Some(0), Some(3), None] {
         let mut cluster = two_groups(profiles(Others::Gateway));
         let mut expected = id_of(&cluster, 0).max(id_of(&cluster, 3));

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 #[test]
 #[ignore = "long"]
-fn ids_count_once_over_changes_of_leader_catch_ups_and_a_scale_down() {
+fn duplicate_ids_are_detected_across_leader_changes_catch_ups_and_a_scale_down() {
     let mut cluster =
         TestCluster::with_stream(json!({ "duplicate_window": 3_600_000_000_000_i64 }));
     let twice = |cluster: &mut TestCluster, n: usize| {
@@ -43,7 +43,7 @@ fn ids_count_once_over_changes_of_leader_catch_ups_and_a_scale_down() {
 
 #[test]
 #[ignore = "long"]
-fn of_publishers_on_two_servers_that_expect_the_same_revision_one_wins() {
+fn only_one_of_two_publishers_that_expect_the_same_revision_succeeds() {
     for storage in ["file", "memory"] {
         let mut cluster = TestCluster::with_stream(json!({ "storage": storage }));
         cluster.transit().delay = Duration::from_millis(5);
@@ -64,7 +64,7 @@ fn of_publishers_on_two_servers_that_expect_the_same_revision_one_wins() {
 }
 
 #[test]
-fn a_transform_is_applied_once_and_before_expectations_however_a_message_is_published() {
+fn a_transform_is_applied_once_and_before_expectations_for_every_kind_of_publish() {
     let transform = json!({ "src": ">", "dest": "to.>" });
     let mut cluster = TestCluster::with_stream(
         json!({ "subject_transform": transform, "allow_atomic": true, "allow_batched": true }),
@@ -126,7 +126,7 @@ fn a_rollup_replaces_messages_on_a_full_subject_and_without_interest() {
 
 #[test]
 #[ignore = "long"]
-fn no_replica_shows_a_rollup_beside_the_messages_that_it_replaces() {
+fn no_replica_shows_a_rollup_together_with_the_messages_that_it_replaces() {
     let mut cluster =
         TestCluster::with_stream(json!({ "allow_rollup_hdrs": true, "allow_direct": true }));
     // This many messages are removed by another thread.
@@ -155,7 +155,7 @@ fn no_replica_shows_a_rollup_beside_the_messages_that_it_replaces() {
 
 #[test]
 #[ignore = "long"]
-fn a_fast_batch_counts_duplicates_and_outlives_a_commit_that_was_never_agreed_on() {
+fn a_fast_batch_counts_duplicates_and_survives_a_batch_commit_that_found_no_quorum() {
     let mut cluster = TestCluster::with_stream(json!({ "allow_batched": true }));
     let leader = cluster.leading("S");
     let inbox = cluster.subscribe(leader, "fast.>");
@@ -193,7 +193,7 @@ fn a_fast_batch_counts_duplicates_and_outlives_a_commit_that_was_never_agreed_on
 
 #[test]
 #[ignore = "long"]
-fn replicas_of_a_full_work_queue_agree_on_what_was_refused() {
+fn replicas_of_a_full_work_queue_agree_on_which_messages_were_refused() {
     for limit in [json!({ "max_msgs": 10 }), json!({ "max_bytes": 400 })] {
         let mut cluster = TestCluster::with_stream(super::script::merged(
             json!({ "retention": "workqueue", "discard": "new" }),

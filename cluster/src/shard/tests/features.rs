@@ -44,7 +44,7 @@ fn atomic_batches_are_stored_whole_or_not_at_all() {
 
 #[test]
 #[ignore = "long"]
-fn a_fast_batch_goes_on_with_the_next_leader() {
+fn a_fast_batch_continues_with_the_next_leader() {
     let mut cluster = TestCluster::with_stream(json!({ "allow_batched": true }));
     let inbox = cluster.subscribe(0, "fast.>");
     let send = |cluster: &mut TestCluster, place: usize, operation: u8| {
@@ -77,7 +77,7 @@ fn a_fast_batch_goes_on_with_the_next_leader() {
 }
 
 #[test]
-fn counters_count_what_is_in_flight() {
+fn counters_include_increments_in_flight() {
     let mut cluster = TestCluster::with_stream(json!({ "allow_msg_counter": true }));
     for round in 0..2 {
         let acks = cluster.send_all(&[
@@ -94,7 +94,7 @@ fn counters_count_what_is_in_flight() {
 
 #[test]
 #[ignore = "long"]
-fn limits_that_discard_new_messages_count_what_is_in_flight() {
+fn limits_that_discard_new_messages_include_messages_in_flight() {
     let mut cluster = TestCluster::with_stream(json!({
         "discard": "new", "max_msgs": 3, "max_msgs_per_subject": 1, "discard_new_per_subject": true,
     }));
@@ -128,7 +128,7 @@ fn refused_messages_leave_no_trace() {
 
 #[test]
 #[ignore = "long"]
-fn a_schedule_fires_once_whoever_leads() {
+fn a_schedule_fires_once_whichever_server_leads() {
     let mut cluster = TestCluster::with_stream(json!({ "allow_msg_schedules": true }));
     let at = cluster.now.saturating_add(Duration::from_secs(5));
     cluster.send(
@@ -235,7 +235,7 @@ fn only_the_leader_republishes() {
 
 #[test]
 #[ignore = "long"]
-fn an_interest_stream_keeps_only_what_a_consumer_takes() {
+fn an_interest_stream_keeps_only_messages_that_a_consumer_wants() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
     assert_eq!(cluster.send("s.a", "", "nobody")["seq"], 1);
     cluster.add_consumer(json!({ "filter_subjects": ["s.a", "s.b"] }));
@@ -267,7 +267,7 @@ fn an_interest_stream_keeps_only_what_a_consumer_takes() {
 /// consumer had taken the message.
 #[test]
 #[ignore = "long"]
-fn a_work_queue_keeps_what_no_consumer_has_acknowledged() {
+fn a_work_queue_keeps_messages_that_no_consumer_has_acknowledged() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
     cluster.add_consumer(json!({ "filter_subject": "s.a" }));
     cluster.send_all(&[("s.b", "", "other"), ("s.a", "", "done"), ("s.a", "", "open")]);
@@ -317,7 +317,7 @@ fn a_source_waits_for_room_in_a_full_stream() {
 
 #[test]
 #[ignore = "long"]
-fn the_next_leader_knows_what_is_pending_and_how_often_it_was_delivered() {
+fn the_next_leader_knows_the_pending_messages_and_their_delivery_counts() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.fill(0..2);
     cluster
@@ -339,7 +339,7 @@ fn the_next_leader_knows_what_is_pending_and_how_often_it_was_delivered() {
 
 #[test]
 #[ignore = "long"]
-fn a_reset_is_answered_once_and_outlives_its_leader() {
+fn a_reset_is_answered_once_and_survives_a_change_of_leader() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({}));
     cluster.fill(0..5);
@@ -352,7 +352,7 @@ fn a_reset_is_answered_once_and_outlives_its_leader() {
 }
 
 #[test]
-fn a_purge_clears_what_all_replicas_of_a_consumer_have_pending() {
+fn a_purge_clears_the_pending_messages_on_all_replicas_of_a_consumer() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({}));
     cluster.send_all(&[("s.a", "", "kept"), ("s.b", "", "purged"), ("s.b", "", "purged")]);
@@ -365,7 +365,7 @@ fn a_purge_clears_what_all_replicas_of_a_consumer_have_pending() {
 
 #[test]
 #[ignore = "long"]
-fn the_next_leader_pins_a_client_anew() {
+fn the_next_leader_pins_a_client_again() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({ "priority_policy": "pinned_client", "priority_groups": ["g"], "priority_timeout": 60 * SECOND }));
     cluster.fill(0..3);
@@ -383,7 +383,7 @@ fn the_next_leader_pins_a_client_anew() {
 
 #[test]
 #[ignore = "long"]
-fn a_consumer_with_one_replica_keeps_its_place_while_its_stream_refills() {
+fn a_consumer_with_one_replica_keeps_its_position_while_its_stream_refills() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({ "num_replicas": 1 }));
     cluster.fill(0..10);

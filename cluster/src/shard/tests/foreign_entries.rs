@@ -105,7 +105,7 @@ fn a_configuration_with_an_unknown_field_is_unsupported_and_kept() {
 }
 
 #[test]
-fn assets_from_before_api_levels_get_their_level_with_an_update_not_with_a_repeated_create() {
+fn assets_without_an_api_level_get_one_from_an_update_but_not_from_a_repeated_create() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({}));
     ["S", "S.c"]
@@ -217,7 +217,7 @@ fn committed_entries_with_a_date_or_sequence_out_of_range_are_applied() {
 
 #[test]
 #[ignore = "long"]
-fn an_empty_stream_without_sequences_left_gains_replicas() {
+fn an_empty_stream_that_has_exhausted_its_sequences_can_be_scaled_up() {
     use jetstream_api::types::MAX_SEQUENCE;
     for storage in ["file", "memory"] {
         let mut cluster =

@@ -86,7 +86,7 @@ fn every_full_replica_reports_that_its_stream_refuses_messages() {
 
 #[test]
 #[ignore = "long"]
-fn unreplicated_streams_leave_the_reserve_alone() {
+fn unreplicated_streams_do_not_use_the_disk_reserve() {
     let mut cluster = with_reserve();
     cluster.add_stream(json!({ "name": "ONE", "num_replicas": 1 }));
     cluster.add_stream(json!({ "name": "MEMORY", "storage": "memory" }));
@@ -101,7 +101,7 @@ fn unreplicated_streams_leave_the_reserve_alone() {
 
 #[test]
 #[ignore = "long"]
-fn mirrors_and_sources_copy_what_they_refused_on_full_disks() {
+fn mirrors_and_sources_later_copy_the_messages_that_they_refused_on_full_disks() {
     for replicas in [1, 3] {
         let mut cluster = with_reserve();
         cluster.add_stream(json!({ "name": "O", "storage": "memory", "subjects": ["o.*"] }));
@@ -241,7 +241,7 @@ fn publish_mebibytes(cluster: &mut TestCluster, subject: &str, mebibytes: usize)
 /// over a minute.
 #[test]
 #[ignore = "long"]
-fn a_stream_that_fits_a_small_disk_takes_messages_without_a_pause() {
+fn a_stream_that_fits_a_small_disk_accepts_messages_without_a_pause() {
     let mut cluster = with_small_disks(40 << 20);
     cluster.add_stream(json!({ "max_bytes": 20 << 20 }));
     publish_mebibytes(&mut cluster, "s.a", 45);

@@ -73,7 +73,7 @@ pub(crate) fn mixed_with_consumers(count: usize) -> TestCluster {
 
 #[test]
 #[ignore = "long"]
-fn a_lame_duck_leaves_its_consumers_to_a_go_server_only_if_there_is_no_other() {
+fn a_server_in_lame_duck_mode_transfers_consumers_to_a_go_server_only_as_a_last_resort() {
     let mut cluster = mixed_with_consumers(8);
     cluster.drain(0);
     assert_eq!(led_by(&cluster, 1, 8), 8);
@@ -96,7 +96,7 @@ fn balancing_hands_no_consumer_to_a_go_server() {
 /// After a 409 status, `fetch` of nats-py waits until its timeout.
 #[test]
 #[ignore = "long"]
-fn beside_a_go_server_a_pull_without_heartbeats_moves_to_either_successor() {
+fn in_a_mixed_cluster_a_pull_without_heartbeats_moves_to_a_successor_of_either_kind() {
     for successor in [1, 2] {
         let mut cluster = mixed_with_consumers(1);
         let inbox = cluster.pull_at(0, "c0", "worker", json!({ "batch": 2 }));
@@ -141,7 +141,7 @@ fn a_busy_worker_notices_nothing_of_a_change_of_replicas() {
 }
 
 #[test]
-fn frequent_pulls_share_their_lists() {
+fn frequent_pulls_are_batched_into_few_lists_for_the_followers() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({}));
     let lists = cluster.subscribe_as_system(0, "$JSC.PULLS.*");
@@ -157,7 +157,7 @@ fn frequent_pulls_share_their_lists() {
 /// arrived during that time.
 #[test]
 #[ignore = "long"]
-fn a_stop_waits_for_a_successor_but_only_briefly_and_if_there_can_be_one() {
+fn a_shutdown_waits_briefly_for_a_successor_and_only_if_one_can_be_elected() {
     let waits = |cluster: &TestCluster| {
         cluster.shards(0).iter().any(|shard| shard.is_handing_over(cluster.clock(0)))
     };

@@ -7,7 +7,7 @@ use serde_json::json;
 
 #[test]
 #[ignore = "long"]
-fn every_kind_of_consumer_goes_when_it_is_inactive() {
+fn every_kind_of_consumer_is_deleted_when_it_is_inactive() {
     for replicas in [1, 3] {
         let mut cluster =
             TestCluster::with_stream(json!({ "num_replicas": replicas, "retention": "interest" }));
@@ -35,7 +35,7 @@ fn every_kind_of_consumer_goes_when_it_is_inactive() {
 
 #[test]
 #[ignore = "long"]
-fn ephemeral_consumers_go_that_expired_while_there_was_no_meta_leader() {
+fn ephemeral_consumers_that_expired_without_a_meta_leader_are_deleted_later() {
     let mut cluster = TestCluster::with_stream(json!({}));
     for n in 0..9 {
         cluster.add_consumer(
@@ -68,7 +68,7 @@ fn a_lost_deletion_is_not_repeated_for_a_consumer_that_is_in_use_again() {
 }
 
 #[test]
-fn a_returning_server_does_not_delete_the_consumer_that_has_replaced_its_own() {
+fn a_returning_server_does_not_delete_a_newer_consumer_of_the_same_name() {
     let mut cluster = TestCluster::with_stream(json!({}));
     let config = |subject| json!({ "name": "e", "deliver_subject": subject, "mem_storage": true, "inactive_threshold": 2 * SECOND });
     cluster.add_consumer(config("old"));

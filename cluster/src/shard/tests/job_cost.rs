@@ -159,7 +159,7 @@ fn the_next_consumer_gets_no_acknowledged_job() {
 
 #[test]
 #[ignore = "long"]
-fn a_deferred_removal_outlives_its_leader() {
+fn a_deferred_removal_survives_the_loss_of_its_leader() {
     for is_killed in [false, true] {
         let Queue { mut cluster, .. } = Queue::steady(json!({}));
         if is_killed {

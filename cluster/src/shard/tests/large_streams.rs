@@ -46,7 +46,7 @@ fn a_stream_with_many_replicated_consumers_is_deleted_and_created_again() {
 
 #[test]
 #[ignore = "long"]
-fn an_account_with_many_groups_goes_and_comes_back() {
+fn an_account_with_many_groups_is_removed_and_added_again() {
     let mut cluster = crowded(3);
     for server in 0..3 {
         cluster.allowing_syncs(|cluster| {
@@ -69,7 +69,7 @@ fn an_account_with_many_groups_goes_and_comes_back() {
 
 #[test]
 #[ignore = "long"]
-fn tasks_lower_the_limits_of_a_large_stream_and_scale_it() {
+fn the_limits_of_a_large_stream_are_lowered_and_it_is_scaled_in_background_tasks() {
     let mut cluster = TestCluster::with_stream(json!({}));
     assert_eq!(cluster.send_all(&[("s.a", "", "x"); 1_200]).len(), 1_200);
     cluster.edit("S", json!({ "max_msgs": 1_100 }));
@@ -94,7 +94,7 @@ fn fill_backlog(cluster: &mut TestCluster) {
 
 #[test]
 #[ignore = "long"]
-fn tasks_start_consumers_that_search_a_large_stream() {
+fn consumers_that_must_search_a_large_stream_start_in_background_tasks() {
     const KEYS: usize = 3_000;
     let mut cluster = TestCluster::with_stream(json!({}));
     let keys: Vec<String> = (0..KEYS).map(|key| format!("s.{key}")).collect();
@@ -145,7 +145,7 @@ fn a_large_state_survives_elections_snapshots_and_restarts() {
 
 #[test]
 #[ignore = "long"]
-fn one_acknowledgement_of_all_releases_many_replicated_messages() {
+fn one_ack_all_removes_many_replicated_messages() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
     cluster.add_consumer(
         json!({ "filter_subject": "s.0", "max_ack_pending": -1, "ack_policy": "all" }),
@@ -161,7 +161,7 @@ fn one_acknowledgement_of_all_releases_many_replicated_messages() {
 
 #[test]
 #[ignore = "long"]
-fn the_answer_to_a_change_of_replicas_waits_for_the_count() {
+fn the_reply_to_a_change_of_replicas_waits_for_the_pending_count() {
     let mut cluster = TestCluster::with_stream(json!({}));
     fill_backlog(&mut cluster);
     cluster.add_consumer(json!({ "filter_subject": "s.1" }));
@@ -175,7 +175,7 @@ fn the_answer_to_a_change_of_replicas_waits_for_the_count() {
 /// Regression test: the acknowledgement was confirmed, but neither stored nor replicated.
 #[test]
 #[ignore = "long"]
-fn an_acknowledgement_of_all_counts_although_its_message_was_deleted() {
+fn an_ack_all_takes_effect_although_its_message_was_deleted() {
     for replicas in [1, 3] {
         let mut cluster = TestCluster::with_stream(json!({ "num_replicas": replicas }));
         cluster.add_consumer(json!({ "ack_policy": "all", "max_deliver": 5 }));

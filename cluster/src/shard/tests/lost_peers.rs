@@ -22,7 +22,7 @@ fn unreplicated() -> (TestCluster, usize) {
 /// still had all its replicas.
 #[test]
 #[ignore = "long"]
-fn a_single_replica_goes_on_when_its_new_peer_dies_during_the_copy() {
+fn a_single_replica_keeps_working_when_its_new_peer_dies_during_the_copy() {
     for (change, is_committed, end) in [
         ("move", false, "cancel"),
         ("move", true, "cancel"),
@@ -77,7 +77,7 @@ fn a_single_replica_goes_on_when_its_new_peer_dies_during_the_copy() {
 
 #[test]
 #[ignore = "long"]
-fn three_replicas_go_on_when_the_cluster_that_they_move_to_dies() {
+fn three_replicas_keep_working_when_the_cluster_that_they_move_to_dies() {
     let mut cluster = with_messages(TestCluster::super_cluster(&[4, 3]), placed_in("C0"));
     cluster.make_meta_leader(0);
     let origin = cluster.peers("S");

@@ -28,7 +28,7 @@ fn stored(cluster: &TestCluster, server: usize) -> u64 {
 
 #[test]
 #[ignore = "long"]
-fn a_replica_without_a_leader_lets_nothing_expire() {
+fn a_replica_without_a_leader_expires_no_message() {
     for (config, lines) in [
         (json!({ "max_age": 8 * SECOND }), ""),
         (json!({ "max_msgs_per_subject": 1 }), "Nats-TTL: 8s"),
@@ -48,7 +48,7 @@ fn a_replica_without_a_leader_lets_nothing_expire() {
 }
 
 #[test]
-fn a_restarted_replica_lets_nothing_expire() {
+fn a_restarted_replica_expires_no_message() {
     let mut cluster = TestCluster::with_stream(
         json!({ "max_age": 3 * SECOND, "subject_delete_marker_ttl": SECOND }),
     );
@@ -91,7 +91,7 @@ fn expiry_is_proposed_once_and_leaves_one_marker_however_slow_the_quorum_is() {
 
 #[test]
 #[ignore = "long"]
-fn the_next_leader_leaves_no_marker_on_a_subject_that_has_got_a_message() {
+fn the_next_leader_leaves_no_marker_on_a_subject_that_has_a_new_message() {
     with_markers(1, &json!({ "max_age": 4 * SECOND }), |cluster| {
         cluster.send("s.a", "", "0");
         cluster.send("s.a", "Nats-TTL: never", "1");
@@ -123,7 +123,7 @@ fn a_subject_gets_its_marker_only_when_its_last_message_expires() {
 
 #[test]
 #[ignore = "long"]
-fn the_life_of_markers_is_the_least_time_to_live_unless_a_subject_keeps_one_message() {
+fn the_marker_ttl_is_the_minimum_message_ttl_unless_subjects_keep_one_message() {
     for replicas in [1, 3] {
         for (per_subject, lifetime, seconds) in [(0, "Nats-TTL: 6\r", 6), (1, "Nats-TTL: 2s", 2)] {
             with_markers(
@@ -147,7 +147,7 @@ fn the_life_of_markers_is_the_least_time_to_live_unless_a_subject_keeps_one_mess
 
 #[test]
 #[ignore = "long"]
-fn a_shorter_age_expires_old_messages_at_once() {
+fn a_shorter_max_age_expires_old_messages_immediately() {
     with_markers(
         3_600,
         &json!({ "max_age": 3_600 * SECOND, "duplicate_window": SECOND }),
@@ -162,7 +162,7 @@ fn a_shorter_age_expires_old_messages_at_once() {
 
 #[test]
 #[ignore = "long"]
-fn a_refused_time_to_live_uses_up_neither_id_nor_sequence() {
+fn a_message_with_a_refused_ttl_uses_up_neither_its_id_nor_a_sequence() {
     for (allows, lifetimes, code) in
         [(false, ["10s", "10s"], 10166), (true, ["soon", "-10s"], 10165)]
     {
@@ -196,7 +196,7 @@ fn write_across_the_deadline(cluster: &mut TestCluster, lines: &str) {
 
 #[test]
 #[ignore = "long"]
-fn the_marker_of_an_old_value_spares_a_write_in_flight() {
+fn the_marker_of_an_expired_value_does_not_remove_a_write_in_flight() {
     for history in [1, 5] {
         with_markers(3, &json!({ "max_msgs_per_subject": history }), |cluster| {
             cluster.send("s.a", "Nats-TTL: 3s", "old");

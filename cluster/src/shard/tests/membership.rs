@@ -190,7 +190,7 @@ fn consumers_leave_a_departing_peer_and_otherwise_stay_where_they_are() {
 
 #[test]
 #[ignore = "long"]
-fn a_removed_peer_that_has_not_heard_of_it_does_not_rejoin_the_group() {
+fn a_peer_that_is_unaware_of_its_removal_does_not_rejoin_the_group() {
     let mut cluster = TestCluster::new(5);
     cluster.add_stream(json!({}));
     let (leader, leaving) = (cluster.leader("S"), cluster.follower("S"));

@@ -189,7 +189,7 @@ const DUE: &str = "Nats-Schedule-Target: s.target\r\nNats-Schedule: @at 1970-01-
 
 #[test]
 #[ignore = "long"]
-fn a_schedule_publishes_the_last_message_of_its_source_or_else_its_own() {
+fn a_schedule_publishes_the_last_message_of_its_source_or_else_its_own_payload() {
     with_schedules(|cluster| {
         for source in ["s.plan", "s.target", "s.*", "s.>", "elsewhere"] {
             assert_refused(
@@ -238,7 +238,7 @@ fn a_schedule_repeats_until_it_is_deleted() {
 
 #[test]
 #[ignore = "long"]
-fn a_refused_firing_is_tried_again() {
+fn a_scheduled_message_that_is_refused_is_retried() {
     let config = json!({ "allow_msg_schedules": true, "max_msg_size": 400 });
     on_each_kind_of_stream(config, |cluster| {
         let large = "x".repeat(390);
@@ -254,7 +254,7 @@ fn a_refused_firing_is_tried_again() {
 
 #[test]
 #[ignore = "long"]
-fn a_schedule_goes_on_after_firings_that_no_consumer_wants() {
+fn a_schedule_continues_after_publishing_messages_that_no_consumer_wants() {
     let config = json!({ "allow_msg_schedules": true, "retention": "interest" });
     on_each_kind_of_stream(config, |cluster| {
         cluster.add_consumer(json!({ "filter_subject": "s.plan" }));
@@ -285,7 +285,7 @@ fn a_schedule_that_falls_due_after_a_kill_fires_once() {
 
 #[test]
 #[ignore = "long"]
-fn a_publisher_can_cancel_a_schedule_and_nothing_else() {
+fn scheduler_headers_of_a_publisher_can_only_cancel_a_schedule() {
     let cancel =
         |scheduler: &str| format!("Nats-Schedule-Next: purge\r\nNats-Scheduler: {scheduler}");
     with_schedules(|cluster| {

@@ -68,7 +68,7 @@ fn an_old_peer_leaves_first_when_a_stream_scales_to_one_replica() {
 
 #[test]
 #[ignore = "long"]
-fn a_stream_with_a_quorum_of_old_peers_scales_to_one_replica_by_way_of_two() {
+fn a_stream_with_a_quorum_of_old_peers_scales_to_one_replica_via_two_replicas() {
     let mut cluster = filled(3);
     let new = (cluster.leader_of("S") + 1) % 3;
     claim_old_version(&mut cluster, &[(new + 1) % 3, (new + 2) % 3]);
@@ -265,7 +265,7 @@ fn a_consumer_that_a_go_server_has_restored_starts_with_the_state_in_its_assignm
 /// scales down.
 #[test]
 #[ignore = "long"]
-fn messages_above_the_ack_floor_come_again_if_the_assigned_state_lacks_the_pending_ones() {
+fn messages_above_the_ack_floor_are_redelivered_if_the_assigned_state_lacks_pending() {
     let mut cluster = assigned_with_state(1, |_| {
         json!({
             "delivered": { "consumer_seq": 6, "stream_seq": 6 },
@@ -279,7 +279,7 @@ fn messages_above_the_ack_floor_come_again_if_the_assigned_state_lacks_the_pendi
 /// tar backups lacked replicated consumers.
 #[test]
 #[ignore = "long"]
-fn a_backup_beside_old_servers_is_a_tar_file_with_its_consumers_and_is_restored_on_a_new_one() {
+fn with_old_servers_a_backup_is_a_tar_file_with_consumers_and_a_new_server_restores_it() {
     let mut cluster = filled(3);
     claim_old_version(&mut cluster, &[0, 1]);
     let (backup, chunks) = back_up(&mut cluster);
@@ -370,7 +370,7 @@ fn a_single_replica_leads_a_change_that_begins_with_an_outdated_scale_up() {
 /// while the consumer still needed them.
 #[test]
 #[ignore = "long"]
-fn a_peer_beside_an_old_one_is_not_unassigned_while_it_hosts_a_consumer() {
+fn in_a_group_with_an_old_server_a_peer_stays_assigned_while_it_hosts_a_consumer() {
     let mut cluster = filled(3);
     let leader = cluster.leader_of("S");
     let (stays, old) = ([leader, (leader + 1) % 3], (leader + 2) % 3);

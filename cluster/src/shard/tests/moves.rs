@@ -35,7 +35,7 @@ fn a_removed_peer_that_comes_back_stores_each_message_once() {
 
 #[test]
 #[ignore = "long"]
-fn a_dead_server_is_removed_by_its_id_and_all_groups_agree_on_its_successor() {
+fn a_dead_server_is_removed_by_its_id_and_all_groups_agree_on_its_replacement() {
     let mut cluster = with_messages(TestCluster::new(4), json!({}));
     let dead = cluster.followers("S")[0];
     let id = cluster.cluster_of(dead).own;
@@ -115,7 +115,7 @@ fn a_stream_avoids_and_leaves_servers_with_an_excluded_tag() {
 /// Old versions recorded no cluster in an assignment; a cluster may also have been renamed since.
 #[test]
 #[ignore = "long"]
-fn a_stream_scales_up_whose_assignment_names_no_cluster_and_moves_from_an_unknown_one() {
+fn a_stream_whose_assignment_names_no_known_cluster_can_scale_up_and_move() {
     for (cluster, moves) in [("", false), ("OLD", false), ("OLD", true)] {
         let mut servers = with_messages(TestCluster::new(3), json!({ "num_replicas": 1 }));
         let group = Group { cluster: cluster.to_owned(), ..servers.assigned("S") };

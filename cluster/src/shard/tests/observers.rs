@@ -63,7 +63,7 @@ fn a_dead_meta_leader_behind_a_gateway_is_replaced_at_once() {
 /// waited forever.
 #[test]
 #[ignore = "long"]
-fn a_move_asks_a_go_server_by_the_request_that_it_answers() {
+fn a_move_checks_a_go_server_with_a_request_that_go_servers_answer() {
     let stream = json!({ "num_replicas": 1, "placement": { "tags": ["s1"] } });
     let mut cluster = observed(with_go_server(), stream);
     cluster.fill(0..3);
@@ -99,7 +99,7 @@ fn followers_expire_messages_by_their_own_clocks_only_while_a_go_server_leads() 
 
 #[test]
 #[ignore = "long"]
-fn followers_answer_direct_gets_during_an_election_but_not_for_ever() {
+fn followers_answer_direct_gets_during_an_election_for_a_limited_time() {
     let mut cluster = TestCluster::with_stream(json!({ "allow_direct": true }));
     cluster.hand_over("S", 0);
     cluster.seconds(4);

@@ -149,7 +149,7 @@ fn the_reply_to_an_update_during_a_transfer_of_leadership_waits_for_the_new_limi
 
 /// Acknowledgements that arrive while a consumer moves are lost, as in any change of its leader.
 #[test]
-fn a_consumer_that_is_created_during_a_scale_down_starts_where_the_stream_stays() {
+fn a_consumer_created_during_a_scale_down_starts_on_a_peer_that_stays() {
     let mut cluster = TestCluster::with_stream(json!({}));
     let stays = format!("s{}", cluster.leading("S"));
     cluster.drop_messages("RECONCILE", None);
@@ -189,7 +189,7 @@ fn every_replica_reports_its_state_to_a_go_leader() {
 /// replied. The followers treated that commit as the sign that the client had its reply.
 #[test]
 #[ignore = "long"]
-fn a_creation_gets_its_reply_whenever_its_first_leader_hands_over() {
+fn a_creation_gets_its_reply_no_matter_when_its_first_leader_hands_over() {
     let mut unanswered = Vec::new();
     for retention in ["limits", "interest"] {
         let mut cluster = TestCluster::with_stream(json!({ "retention": retention }));

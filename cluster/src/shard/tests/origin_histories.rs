@@ -183,7 +183,7 @@ fn elections_and_restarts_repeat_nothing_and_stop_no_mirror() {
 /// A stream that has moved to a Go server has no record when our server takes that directory over.
 #[test]
 #[ignore = "long"]
-fn an_origin_without_its_record_repeats_nothing_and_stops_no_mirror() {
+fn an_origin_without_its_epoch_record_causes_no_duplicates_and_stops_no_mirror() {
     let mut cluster = with_copies(json!({ "num_replicas": 1 }));
     cluster.fill(0..3);
     cluster.seconds(3);
@@ -337,7 +337,7 @@ fn a_mirror_in_memory_passes_on_the_history_of_its_origin() {
 /// If `T` kept its position in `M`, it would skip 3 and 4.
 #[test]
 #[ignore = "long"]
-fn a_stream_that_refills_from_its_sources_begins_another_history() {
+fn a_stream_that_refills_from_its_sources_begins_a_new_history_for_its_copies() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_stream(json!({ "name": "M", "sources": [{ "name": "S" }], "storage": "memory" }));
     cluster.add_stream(json!({ "name": "T", "sources": [{ "name": "M" }] }));
@@ -444,7 +444,7 @@ fn a_replica_that_returns_to_an_empty_mirror_knows_the_epochs() {
 
 #[test]
 #[ignore = "long"]
-fn a_stopped_mirror_starts_over_once_it_may_and_a_replica_that_was_away_follows() {
+fn a_stopped_mirror_starts_over_once_allowed_and_a_replica_that_was_down_follows() {
     for (replicas, by_snapshot) in [(1, false), (3, false), (3, true)] {
         let mut cluster = TestCluster::with_stream(json!({ "storage": "memory" }));
         cluster.add_stream(

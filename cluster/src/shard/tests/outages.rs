@@ -23,7 +23,7 @@ fn leads_nowhere(cluster: &TestCluster) -> bool {
 
 #[test]
 #[ignore = "long"]
-fn groups_without_a_quorum_have_no_leader_and_the_api_says_so() {
+fn groups_without_a_quorum_have_no_leader_and_the_api_reports_it() {
     let mut cluster = TestCluster::new(3);
     let elections = cluster.subscribe(0, "$JS.EVENT.ADVISORY.*.LEADER_ELECTED.>");
     cluster.add_stream(json!({ "num_replicas": 2 }));
@@ -92,7 +92,7 @@ fn assets_whose_servers_are_all_offline_are_listed_as_missing_and_can_only_be_de
 }
 
 #[test]
-fn a_server_that_is_behind_with_the_assignments_does_not_deny_a_new_consumer() {
+fn a_server_with_outdated_assignments_does_not_report_a_new_consumer_as_missing() {
     let mut cluster =
         TestCluster::with_stream(json!({ "num_replicas": 1, "placement": { "tags": ["s1"] } }));
     cluster.make_meta_leader(2);
@@ -188,7 +188,7 @@ fn a_replica_that_catches_up_gets_deletions_and_message_ids() {
 
 #[test]
 #[ignore = "long"]
-fn a_replica_whose_messages_expired_while_it_was_away_keeps_the_sequence() {
+fn a_replica_whose_messages_expired_while_it_was_down_keeps_its_last_sequence() {
     let mut cluster = TestCluster::with_stream(json!({ "max_age": 3 * SECOND }));
     cluster.fill(0..10);
     for _ in 0..2 {
@@ -234,7 +234,7 @@ fn a_replica_that_missed_messages_does_not_lead_without_them() {
 
 #[test]
 #[ignore = "long"]
-fn five_servers_keep_a_message_while_one_disk_has_it() {
+fn five_replicas_keep_a_message_as_long_as_one_disk_has_it() {
     let mut cluster = TestCluster::new(5);
     cluster.add_stream(json!({ "num_replicas": 5 }));
     cluster.fill(0..1);
@@ -297,7 +297,7 @@ fn new_replicas_that_have_lost_their_files_wait_for_the_original_one() {
 
 #[test]
 #[ignore = "long"]
-fn replicas_that_have_both_lost_their_logs_go_on_from_their_messages() {
+fn two_replicas_that_have_both_lost_their_logs_continue_from_their_stores() {
     let mut cluster = TestCluster::new(2);
     cluster.add_stream(json!({ "num_replicas": 2 }));
     cluster.fill(0..10);

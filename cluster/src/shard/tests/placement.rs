@@ -5,7 +5,7 @@ use serde_json::json;
 use std::time::Duration;
 
 #[test]
-fn a_stream_is_made_on_one_server_and_found_from_all() {
+fn a_stream_is_created_on_one_server_and_reachable_through_all_servers() {
     let mut cluster = TestCluster::new(3);
     let made = cluster.api(0, "STREAM.CREATE.S", r#"{"name":"S","subjects":["s.>"]}"#);
     assert_eq!(made["did_create"], true);
@@ -26,7 +26,7 @@ fn a_stream_is_made_on_one_server_and_found_from_all() {
 }
 
 #[test]
-fn consumers_are_where_their_stream_is() {
+fn consumers_are_placed_on_the_server_of_their_stream() {
     let mut cluster = TestCluster::new(3);
     cluster.api(0, "STREAM.CREATE.S", r#"{"name":"S","subjects":["s"]}"#);
     for n in 0..3 {
@@ -57,7 +57,7 @@ fn consumers_are_where_their_stream_is() {
 /// The server that has the only copy was down.
 #[test]
 #[ignore = "long"]
-fn streams_are_there_again_after_a_crash_of_everything() {
+fn streams_are_recovered_after_all_servers_crash() {
     let mut cluster = TestCluster::new(3);
     for n in 0..6 {
         cluster.api(
@@ -87,7 +87,7 @@ fn streams_are_there_again_after_a_crash_of_everything() {
 }
 
 #[test]
-fn what_is_wrong_with_a_request_is_told_once() {
+fn an_invalid_request_gets_exactly_one_error_reply() {
     let mut cluster = TestCluster::new(3);
     cluster.api(0, "STREAM.CREATE.S", r#"{"name":"S","subjects":["s"]}"#);
     for (subject, body, code) in [

@@ -139,7 +139,7 @@ fn a_request_ends_once_although_two_leaders_have_held_it() {
 /// heartbeats.
 #[test]
 #[ignore = "long"]
-fn a_client_whose_own_server_has_led_is_told_after_its_reconnect_unless_it_pulls_again() {
+fn a_client_of_the_lost_leader_gets_a_status_after_its_reconnect_unless_it_pulls_again() {
     for pulls_again in [false, true] {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_consumer(json!({}));
@@ -184,7 +184,7 @@ fn a_request_whose_deliveries_are_slow_to_commit_is_served_once() {
 /// A Go server would answer the client's next request with "no responders".
 #[test]
 #[ignore = "long"]
-fn the_client_of_a_go_server_is_told_once_and_only_when_the_next_leader_listens() {
+fn the_client_of_a_go_server_gets_one_status_and_only_after_the_next_leader_subscribes() {
     for is_killed in [false, true] {
         let mut cluster = mixed();
         cluster.add_consumer(json!({}));
@@ -212,7 +212,7 @@ fn the_client_of_a_go_server_is_told_once_and_only_when_the_next_leader_listens(
 /// another server.
 #[test]
 #[ignore = "long"]
-fn a_consumer_whose_only_server_is_killed_delivers_nothing_again() {
+fn a_consumer_whose_only_server_is_killed_redelivers_nothing() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({
         "name": "mailer_1", "ack_policy": "none", "num_replicas": 1, "max_deliver": 1,

@@ -71,7 +71,7 @@ fn groups_wake_when_a_go_server_takes_the_place_of_a_member() {
 /// Guards against the bugs in CockroachDB issue 9446 and TiKV issue 6596.
 #[test]
 #[ignore = "long"]
-fn a_dead_member_keeps_nobody_awake_and_finds_its_leaders_when_it_restarts() {
+fn a_dead_member_keeps_no_group_awake_and_finds_its_leaders_when_it_restarts() {
     let mut cluster = idle(6);
     let killed = cluster.leading("S");
     cluster.kill(killed, false);
@@ -89,7 +89,7 @@ fn a_dead_member_keeps_nobody_awake_and_finds_its_leaders_when_it_restarts() {
 }
 
 #[test]
-fn a_leader_that_is_killed_right_after_it_has_woken_is_replaced_as_soon() {
+fn a_leader_that_is_killed_right_after_waking_is_replaced_within_two_seconds() {
     let mut cluster = idle(0);
     let leader = cluster.leading("S");
     cluster.seconds(5);
@@ -132,7 +132,7 @@ fn a_pull_does_not_wait_for_the_elections_of_other_unused_consumers() {
 /// Guards against the bug in CockroachDB issue 51894.
 #[test]
 #[ignore = "long"]
-fn a_short_silence_wakes_nothing_and_a_long_one_elects() {
+fn a_short_silence_wakes_no_group_and_a_long_silence_causes_an_election() {
     let mut cluster = idle(3);
     let leader = cluster.leading("S");
     cluster.drop_messages("$JSC.BEAT.", None);
@@ -206,7 +206,7 @@ pub(crate) fn led_by(cluster: &TestCluster, server: usize, consumers: usize) -> 
 /// In this case, the followers' last replies are newer than the last heartbeats of their shards.
 #[test]
 #[ignore = "long"]
-fn a_leader_that_is_cut_off_as_it_becomes_quiescent_does_not_lead_for_ever() {
+fn a_leader_that_is_cut_off_as_it_becomes_quiescent_eventually_steps_down() {
     let mut cluster = TestCluster::with_stream(json!({}));
     let leader = cluster.leading("S");
     while !cluster.raft_of(leader, "S").is_some_and(|raft| raft.is_quiescent()) {

@@ -24,7 +24,7 @@ fn a_stream_survives_a_power_loss_right_after_its_move() {
 /// for minutes.
 #[test]
 #[ignore = "long"]
-fn a_synced_replica_survives_a_power_loss_although_the_first_of_its_account_never_synced() {
+fn a_synced_replica_survives_a_power_loss_even_if_the_accounts_first_stream_never_synced() {
     for seed in 0..4 {
         let mut servers = TestCluster::with(3, Default::default(), seed << 16);
         servers.add_stream(json!({ "name": "FIRST" }));
@@ -58,7 +58,7 @@ const CREATIONS: [(&str, &str, &str); 2] = [
 /// leader had not answered yet.
 #[test]
 #[ignore = "long"]
-fn a_creation_is_answered_whenever_its_first_leader_falls() {
+fn a_creation_is_answered_no_matter_when_its_first_leader_fails() {
     for (asset, call, request) in CREATIONS {
         for rounds in 0.. {
             assert!(rounds < 20, "the first leader never answers {call}");

@@ -39,7 +39,7 @@ fn with_a_majority_of_full_disks_nothing_is_acknowledged_that_could_be_lost() {
 
 #[test]
 #[ignore = "long"]
-fn a_member_that_returns_after_a_week_takes_over_what_has_happened() {
+fn a_member_that_returns_after_a_week_catches_up_with_all_changes() {
     const DAY: i64 = 24 * 3_600;
     let mut cluster = TestCluster::with_stream(json!({ "max_age": (2 * DAY + 3_600) * SECOND }));
     cluster.add_consumer(json!({}));

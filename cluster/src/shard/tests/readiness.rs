@@ -174,7 +174,7 @@ fn a_narrower_filter_is_confirmed_when_an_interest_stream_has_removed_the_other_
 
 #[test]
 #[ignore = "long"]
-fn only_a_narrower_filter_waits_for_a_lagging_stream_leader_and_not_for_ever() {
+fn only_a_narrower_filter_waits_for_a_lagging_stream_leader_and_the_wait_is_limited() {
     for (filter, millis) in [("s.>", 100), ("s.b", 3_400)] {
         let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
         cluster.add_consumer(json!({ "filter_subject": "s.*" }));
@@ -232,7 +232,7 @@ fn a_restarted_server_is_healthy_only_when_its_peers_know_its_subscriptions() {
 
 #[test]
 #[ignore = "long"]
-fn no_peer_keeps_a_restarted_server_unhealthy() {
+fn a_down_silent_or_go_peer_does_not_keep_a_restarted_server_unhealthy() {
     for (peer, seconds) in [("down", 3), ("Go", 3), ("silent", 8)] {
         let mut profiles = vec![Profile::default(); 3];
         profiles[1].is_like_go = peer == "Go";

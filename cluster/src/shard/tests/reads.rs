@@ -34,7 +34,7 @@ const GET: [&str; 3] = ["$JS.API.DIRECT.GET.S.s.key", "", ""];
 
 #[test]
 #[ignore = "long"]
-fn a_follower_that_is_behind_waits_for_what_it_lacks() {
+fn a_strong_read_on_a_lagging_follower_waits_for_the_missing_entries() {
     for (consistency, is_stale) in [("eventual", true), ("strong", false)] {
         let mut cluster = TestCluster::with_stream(config(consistency));
         let (leader, behind) = (cluster.leading("S"), cluster.followers("S")[0]);
@@ -53,7 +53,7 @@ fn a_follower_that_is_behind_waits_for_what_it_lacks() {
 
 #[test]
 #[ignore = "long"]
-fn a_new_consumer_on_a_follower_that_is_behind_counts_all_that_was_acknowledged() {
+fn a_new_consumer_on_a_lagging_follower_counts_all_acknowledged_messages() {
     for (consistency, replicas, is_stale) in
         [("eventual", 1, true), ("strong", 1, false), ("strong", 3, false)]
     {
@@ -86,7 +86,7 @@ fn a_new_consumer_on_a_follower_that_is_behind_counts_all_that_was_acknowledged(
 
 #[test]
 #[ignore = "long"]
-fn a_leader_without_a_quorum_sends_errors_instead_of_what_it_has() {
+fn a_leader_without_a_quorum_answers_strong_reads_with_errors() {
     let message_get = ["$JS.API.STREAM.MSG.GET.S", "", r#"{"last_by_subj":"s.key"}"#];
     let update = ["s.key", "Nats-Expected-Last-Subject-Sequence: 7", ""];
     for (request, of_eventual, of_strong) in [
@@ -111,7 +111,7 @@ fn a_leader_without_a_quorum_sends_errors_instead_of_what_it_has() {
 }
 
 #[test]
-fn a_deposed_leader_does_not_refuse_a_publish_that_expects_the_true_state() {
+fn a_deposed_leader_does_not_refuse_a_publish_whose_expectation_is_correct() {
     let mut cluster = TestCluster::with_stream(config("strong"));
     let (old, other) = (cluster.leading("S"), cluster.followers("S")[0]);
     put(&mut cluster, old, "first");
@@ -134,7 +134,7 @@ fn a_deposed_leader_does_not_refuse_a_publish_that_expects_the_true_state() {
 /// Guards against the bug in etcd issue 9566.
 #[test]
 #[ignore = "long"]
-fn reads_share_a_round_wake_nothing_and_outlive_their_leader() {
+fn strong_reads_share_a_round_wake_no_group_and_survive_the_loss_of_the_leader() {
     let mut cluster = TestCluster::with_stream(config("strong"));
     let leader = cluster.leading("S");
     put(&mut cluster, leader, "value");
@@ -252,7 +252,7 @@ fn a_single_replica_shows_a_value_only_after_its_sync() {
 
 #[test]
 #[ignore = "long"]
-fn the_reply_to_switching_strong_reads_on_waits_until_the_followers_know() {
+fn the_reply_to_enabling_strong_reads_waits_until_the_followers_have_the_setting() {
     let mut cluster = TestCluster::with_stream(config("eventual"));
     let leader = cluster.leading("");
     cluster.hand_over("S", leader);

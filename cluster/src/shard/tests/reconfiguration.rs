@@ -87,7 +87,7 @@ fn scaling_keeps_the_leader_and_the_messages() {
 
 #[test]
 #[ignore = "long"]
-fn a_stream_goes_on_sourcing_while_it_is_scaled_from_and_to_one_replica() {
+fn a_stream_keeps_sourcing_while_it_is_scaled_from_and_to_one_replica() {
     let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
     cluster.add_stream(json!({ "name": "T", "num_replicas": 1, "sources": [{ "name": "S" }] }));
     cluster.fill(0..5);
@@ -137,7 +137,7 @@ fn a_single_replica_that_restarts_during_a_scale_up_keeps_its_messages() {
 
 #[test]
 #[ignore = "long"]
-fn a_scale_up_takes_messages_while_one_new_peer_has_not_heard_of_it() {
+fn a_stream_accepts_messages_while_one_new_peer_is_unaware_of_the_scale_up() {
     let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
     cluster.fill(0..1);
     let host = cluster.leader("S");
@@ -205,7 +205,7 @@ fn consumer_peers(cluster: &TestCluster, name: &str) -> usize {
 
 #[test]
 #[ignore = "long"]
-fn an_ephemeral_consumer_is_on_every_peer_just_while_retention_needs_it() {
+fn an_ephemeral_consumer_is_on_every_peer_only_while_the_retention_policy_needs_it() {
     let mut cluster = TestCluster::new(5);
     cluster.add_stream(json!({}));
     cluster.add_consumer(ephemeral());
@@ -235,7 +235,7 @@ fn an_ephemeral_consumer_is_on_every_peer_just_while_retention_needs_it() {
 
 #[test]
 #[ignore = "long"]
-fn a_scale_builds_on_a_change_under_way_but_a_move_does_not() {
+fn scaling_is_allowed_during_a_change_of_peers_but_a_move_is_not() {
     let mut cluster = TestCluster::new(5);
     cluster.add_stream(json!({}));
     cluster.add_consumer(ephemeral());
@@ -292,7 +292,7 @@ fn a_stream_moves_to_another_cluster_and_back_with_all_its_consumers() {
 
 #[test]
 #[ignore = "long"]
-fn publishers_and_a_mirror_go_on_while_a_stream_moves() {
+fn publishers_and_a_mirror_keep_working_while_a_stream_moves() {
     let mut cluster = two_clusters(3);
     cluster.add_stream(json!({ "name": "M", "num_replicas": 1, "mirror": { "name": "S" }, "placement": { "tags": ["C1"] } }));
     cluster.transit().delay = Duration::from_millis(2);
@@ -445,7 +445,7 @@ fn a_move_that_an_older_meta_leader_began_is_completed_or_cancelled() {
 /// A cancellation must return to the peers from before the move, not to the peers of both clusters.
 #[test]
 #[ignore = "long"]
-fn a_new_retention_during_an_older_move_records_the_peers_that_it_began_with() {
+fn a_new_retention_during_a_legacy_move_records_the_peers_from_before_the_move() {
     let mut cluster = two_clusters(1);
     let host = cluster.leader("S");
     cluster.take_down(host);
@@ -466,7 +466,7 @@ fn a_new_retention_during_an_older_move_records_the_peers_that_it_began_with() {
 
 #[test]
 #[ignore = "long"]
-fn an_older_move_whose_only_replica_is_down_can_be_cancelled_but_not_changed() {
+fn a_legacy_move_whose_only_replica_is_down_can_be_cancelled_but_not_changed() {
     let mut cluster = two_clusters(1);
     let host = cluster.leader("S");
     cluster.take_down(host);

@@ -61,7 +61,7 @@ fn a_server_that_cannot_write_keeps_its_term_vote_and_logs() {
 
 #[test]
 #[ignore = "long"]
-fn a_replica_that_cannot_follow_an_update_keeps_its_log_and_messages() {
+fn a_replica_that_cannot_apply_an_update_keeps_its_log_and_messages() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.fill(0..10);
     let (logs, good) = (
@@ -150,7 +150,7 @@ fn a_replica_that_lacks_messages_does_not_serve_as_leader() {
 /// Two servers are left. One is out of date, and the other has lost its store but keeps its logs.
 #[test]
 #[ignore = "long"]
-fn an_outdated_replica_never_wins_against_one_that_has_the_log() {
+fn an_outdated_replica_never_wins_an_election_against_a_replica_that_has_the_log() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({}));
     cluster.fill(0..1);

@@ -34,7 +34,7 @@ fn check_update(before: &Value, after: &Value, expected: &[String]) {
 
 #[test]
 #[ignore = "long"]
-fn raised_limits_bring_no_message_back() {
+fn raised_limits_do_not_restore_removed_messages_in_a_replay() {
     for limit in ["max_msgs", "max_msgs_per_subject"] {
         check_update(&json!({ limit: 3 }), &json!({ limit: 100 }), &numbers(7..15));
     }
@@ -42,14 +42,14 @@ fn raised_limits_bring_no_message_back() {
 
 #[test]
 #[ignore = "long"]
-fn a_raised_age_brings_no_message_back() {
+fn a_raised_max_age_does_not_restore_expired_messages_in_a_replay() {
     let age = |seconds: i64| json!({ "max_age": seconds * SECOND });
     check_update(&age(2), &age(3_600), &numbers(10..15));
 }
 
 #[test]
 #[ignore = "long"]
-fn a_replica_that_was_down_while_the_age_was_raised_keeps_its_messages() {
+fn a_replica_that_was_down_while_max_age_was_raised_keeps_its_messages() {
     let mut cluster = TestCluster::with_stream(json!({ "max_age": 30 * SECOND }));
     cluster.fill(0..10);
     cluster.stop(2);
@@ -62,7 +62,7 @@ fn a_replica_that_was_down_while_the_age_was_raised_keeps_its_messages() {
 
 #[test]
 #[ignore = "long"]
-fn a_replica_that_has_not_heard_of_a_raised_age_keeps_its_messages() {
+fn a_replica_that_is_unaware_of_a_raised_max_age_keeps_its_messages() {
     for (storage, fault) in [
         ("file", "cut off"),
         ("memory", "cut off"),
@@ -114,7 +114,7 @@ fn messages_expire_by_the_clock_of_the_leader_and_without_a_meta_leader() {
 }
 
 #[test]
-fn a_replica_that_has_not_heard_of_new_limits_and_a_new_transform_stores_the_same() {
+fn a_replica_that_is_unaware_of_new_limits_and_a_new_transform_stores_the_same_messages() {
     let mut cluster = TestCluster::with_stream(json!({ "max_msgs": 3 }));
     cluster.hand_over("", 0);
     cluster.hand_over("S", 0);
@@ -157,7 +157,7 @@ fn a_rollup_is_replayed_after_rollups_were_forbidden() {
 }
 
 #[test]
-fn a_raised_limit_brings_no_message_back_to_an_unreplicated_stream() {
+fn a_raised_limit_does_not_restore_removed_messages_of_an_unreplicated_stream() {
     let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1, "max_msgs": 3 }));
     cluster.fill(0..10);
     update(&mut cluster, json!({ "num_replicas": 1 }));

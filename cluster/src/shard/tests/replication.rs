@@ -32,7 +32,7 @@ fn stream_replicas(cluster: &mut TestCluster) -> Vec<(u64, u64)> {
 
 #[test]
 #[ignore = "long"]
-fn all_copies_get_what_is_published() {
+fn all_replicas_store_the_published_messages() {
     let mut cluster = with_stream();
     for n in 0..30 {
         let ack = cluster.ask(n % 3, "s.a", "hello").expect("an acknowledgement");
@@ -52,7 +52,7 @@ fn all_copies_get_what_is_published() {
 
 #[test]
 #[ignore = "long"]
-fn nothing_acknowledged_is_lost_with_the_leader() {
+fn no_acknowledged_message_is_lost_when_the_leader_fails() {
     let mut cluster = with_stream();
     let mut acknowledged = 0;
     for round in 0..4 {
@@ -72,7 +72,7 @@ fn nothing_acknowledged_is_lost_with_the_leader() {
 }
 
 #[test]
-fn publishers_may_expect_what_is_not_stored_yet() {
+fn publish_expectations_take_messages_in_flight_into_account() {
     let mut cluster = with_stream();
     let inbox = cluster.subscribe(0, "acks");
     let header = |sequence| format!("NATS/1.0\r\nNats-Expected-Last-Sequence: {sequence}\r\n\r\n");
@@ -102,7 +102,7 @@ fn publishers_may_expect_what_is_not_stored_yet() {
 
 #[test]
 #[ignore = "long"]
-fn mirrors_and_sources_have_copies_too() {
+fn mirrors_and_sources_can_be_replicated() {
     let mut cluster = with_stream();
     for n in 0..10 {
         cluster.ask(n % 3, "s.a", "hello").expect("an acknowledgement");
@@ -147,7 +147,7 @@ fn leaders_step_down_when_they_are_asked_to() {
 /// The messages that were published meanwhile are no longer in any log.
 #[test]
 #[ignore = "long"]
-fn a_server_that_was_away_for_long_gets_what_it_lacks() {
+fn a_server_that_was_down_for_long_catches_up_from_the_leaders_store() {
     for (storage, is_cut_off) in [("file", false), ("memory", false), ("file", true)] {
         let mut cluster = TestCluster::new(3);
         let config = json!({
@@ -189,7 +189,7 @@ fn a_server_that_was_away_for_long_gets_what_it_lacks() {
 
 #[test]
 #[ignore = "long"]
-fn copies_that_all_lost_their_power_have_everything_that_was_confirmed() {
+fn replicas_that_all_lose_power_keep_every_acknowledged_message() {
     let mut cluster = with_stream();
     for n in 0..40 {
         cluster.ask(n % 3, "s.a", "x").expect("an acknowledgement");

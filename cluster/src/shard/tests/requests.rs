@@ -48,7 +48,7 @@ fn stream_names_are_null_only_if_no_stream_matches() {
 }
 
 #[test]
-fn a_negative_offset_is_the_first_page() {
+fn a_negative_offset_returns_the_first_page() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({}));
     cluster.fill(0..1);
@@ -99,7 +99,7 @@ fn many_clients_that_create_the_same_asset_at_once_get_one_group() {
 }
 
 #[test]
-fn the_limit_of_replicated_assets_holds_for_requests_at_once() {
+fn the_limit_of_replicated_assets_holds_for_concurrent_requests() {
     let rules = Rules { max_ha_assets: 2, ..Rules::default() };
     let mut cluster = TestCluster::with(3, Settings { rules, ..Settings::default() }, 0);
     cluster.transit().delay = Duration::from_millis(5);
@@ -113,7 +113,7 @@ fn the_limit_of_replicated_assets_holds_for_requests_at_once() {
 
 #[test]
 #[ignore = "long"]
-fn a_new_stream_is_ready_without_an_election_timeout_and_answers_for_its_info_meanwhile() {
+fn a_new_stream_is_ready_without_an_election_timeout_and_answers_info_requests_meanwhile() {
     let mut cluster = TestCluster::new(3);
     cluster.transit().delay = Duration::from_millis(4);
     let (created, infos) = (cluster.subscribe(0, "created"), cluster.subscribe(1, "info"));

@@ -29,7 +29,7 @@ fn create(config: Value) -> (String, Value) {
 
 #[test]
 #[ignore = "long"]
-fn requests_in_flight_count_towards_the_numbers_of_streams_and_consumers() {
+fn requests_in_flight_count_towards_the_limits_on_streams_and_consumers() {
     let mut cluster =
         limited(AccountLimits { max_streams: 3, max_consumers: 2, ..AccountLimits::UNLIMITED });
     let same = create(json!({ "name": "S", "num_replicas": 3, "max_consumers": 1 }));
@@ -116,7 +116,7 @@ fn full_servers_refuse_messages() {
 
 #[test]
 #[ignore = "long"]
-fn a_stream_needs_room_on_the_servers_that_it_goes_to_not_on_the_meta_leader() {
+fn a_stream_needs_room_on_its_assigned_servers_but_not_on_the_meta_leader() {
     let mut profiles = Profile::clusters(&[2, 2]);
     for (profile, max) in profiles.iter_mut().zip([1_024, 1_024, 512, 512]) {
         (profile.max_memory, profile.max_store) = (max, max);

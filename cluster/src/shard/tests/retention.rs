@@ -39,7 +39,7 @@ fn exhaust(cluster: &mut TestCluster, config: Value) -> Vec<String> {
 
 #[test]
 #[ignore = "long"]
-fn a_late_acknowledgement_of_all_removes_the_exhausted_messages_up_to_it() {
+fn a_late_ack_all_removes_the_exhausted_messages_up_to_its_sequence() {
     for restarts in [false, true] {
         check("interest", &["2"], |cluster| {
             let acks = exhaust(cluster, json!({ "ack_policy": "all" }));
@@ -53,7 +53,7 @@ fn a_late_acknowledgement_of_all_removes_the_exhausted_messages_up_to_it() {
 
 #[test]
 #[ignore = "long"]
-fn the_deletion_of_a_message_acknowledges_no_exhausted_one_before_it() {
+fn deleting_a_message_does_not_acknowledge_earlier_exhausted_messages() {
     check("interest", &["0", "1"], |cluster| {
         exhaust(cluster, json!({ "ack_policy": "all" }));
         cluster.fill(3..4);
@@ -77,7 +77,7 @@ fn a_new_filter_releases_exhausted_messages_below_the_ack_floor() {
 
 #[test]
 #[ignore = "long"]
-fn last_per_subject_releases_the_messages_that_it_leaves_out() {
+fn last_per_subject_releases_the_messages_that_it_skips() {
     for policy in ["explicit", "all"] {
         check("interest", &["b", "2"], |cluster| {
             cluster.add_consumer(json!({}));
@@ -95,7 +95,7 @@ fn last_per_subject_releases_the_messages_that_it_leaves_out() {
 
 #[test]
 #[ignore = "long"]
-fn jobs_stay_that_were_passed_under_a_narrower_filter() {
+fn jobs_that_a_narrower_filter_skipped_stay_in_the_queue() {
     for goes_on in [false, true] {
         check("workqueue", &["skipped"], |cluster| {
             for (n, filter) in [(0, "s.*"), (1, "s.a")] {
@@ -117,7 +117,7 @@ fn jobs_stay_that_were_passed_under_a_narrower_filter() {
 
 #[test]
 #[ignore = "long"]
-fn jobs_stay_that_a_reset_skips_and_their_workers_do_not_wait() {
+fn jobs_that_a_reset_skips_stay_in_the_queue_and_their_workers_do_not_wait() {
     check("workqueue", &["0", "1"], |cluster| {
         cluster.add_consumer(json!({}));
         cluster.fill(0..3);
@@ -140,7 +140,7 @@ fn exhausted_jobs_stay_after_a_reset_to_the_ack_floor() {
 
 #[test]
 #[ignore = "long"]
-fn a_purge_of_the_new_filter_leaves_the_pending_jobs_of_the_former() {
+fn a_purge_of_the_new_filter_keeps_the_pending_jobs_of_the_former_filter() {
     check("workqueue", &["b"], |cluster| {
         cluster.add_consumer(json!({}));
         cluster.send("s.b", "", "b");
@@ -155,7 +155,7 @@ fn a_purge_of_the_new_filter_leaves_the_pending_jobs_of_the_former() {
 /// jobs as acknowledged.
 #[test]
 #[ignore = "long"]
-fn jobs_that_a_purge_made_a_consumer_forget_stay_when_their_filter_returns() {
+fn jobs_that_a_consumer_forgot_in_a_purge_stay_when_their_filter_is_restored() {
     for (max_deliver, seconds) in [(-1, 0), (1, 6)] {
         check("workqueue", &["0", "1", "2"], |cluster| {
             let config =

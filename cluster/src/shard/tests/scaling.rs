@@ -279,7 +279,7 @@ fn one_update_scales_a_stream_and_changes_its_subjects_and_sources() {
 
 #[test]
 #[ignore = "long"]
-fn messages_expire_on_time_on_replicas_that_came_later() {
+fn messages_expire_on_time_on_replicas_that_were_added_later() {
     for (storage, purged) in [("file", 0), ("memory", 0), ("file", 10), ("memory", 10)] {
         let mut cluster = TestCluster::with_stream(
             json!({ "num_replicas": 1, "storage": storage, "max_age": 20 * SECOND }),
@@ -297,7 +297,7 @@ fn messages_expire_on_time_on_replicas_that_came_later() {
 
 #[test]
 #[ignore = "long"]
-fn new_replicas_learn_from_a_snapshot_where_sources_go_on() {
+fn new_replicas_get_their_source_positions_from_a_snapshot() {
     let configure = |settings: &mut jetstream::shard::Settings| settings.snapshot_sources = true;
     let mut cluster = TestCluster::three_of(Profile { configure, ..Profile::default() });
     cluster.add_stream(json!({}));
@@ -317,7 +317,7 @@ fn new_replicas_learn_from_a_snapshot_where_sources_go_on() {
 
 /// Regression test: the position was dropped, and the source copied its messages again.
 #[test]
-fn a_source_that_is_added_goes_on_where_a_snapshot_has_said() {
+fn an_added_source_resumes_at_the_position_from_an_earlier_snapshot() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_stream(json!({ "name": "T" }));
     cluster.fill(0..10);

@@ -37,7 +37,7 @@ fn pull_requests_of_a_former_leader_end_with_a_status() {
 /// A server is restarted while it catches up.
 #[test]
 #[ignore = "long"]
-fn a_catch_up_goes_on_behind_what_it_has_stored() {
+fn a_restarted_catch_up_resumes_after_the_messages_that_it_has_stored() {
     let mut cluster = TestCluster::with_stream(json!({}));
     let away = (cluster.leader_of("S") + 1) % 3;
     cluster.kill(away, false);
@@ -135,7 +135,7 @@ fn a_replica_with_a_full_disk_hands_over_and_resumes() {
 /// Followers are restarted while publishers expect sequences and ids.
 #[test]
 #[ignore = "long"]
-fn a_follower_never_decides_otherwise_than_its_leader() {
+fn a_follower_accepts_and_rejects_the_same_messages_as_its_leader() {
     let mut cluster = TestCluster::with_stream(json!({ "max_msgs_per_subject": 1 }));
     for revision in 0..6 {
         let follower = (cluster.leader_of("S") + 1 + revision % 2) % 3;
@@ -203,7 +203,7 @@ fn only_current_replicas_answer_direct_gets() {
 /// Leaders of an interest or work-queue stream and of its consumer fail.
 #[test]
 #[ignore = "long"]
-fn acknowledged_messages_go_from_all_replicas_and_stay_away() {
+fn acknowledged_messages_are_removed_from_all_replicas_and_never_return() {
     for retention in ["interest", "workqueue"] {
         let mut cluster = TestCluster::with_stream(json!({ "retention": retention }));
         cluster.add_consumer(json!({}));
@@ -257,7 +257,7 @@ fn snapshots_bound_logs_and_idle_consumers_write_nothing() {
 /// A publish is repeated with the same id after a change of leader.
 #[test]
 #[ignore = "long"]
-fn only_what_is_stored_is_a_duplicate() {
+fn only_the_id_of_a_stored_message_makes_a_publish_a_duplicate() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
     cluster.add_consumer(json!({}));
     assert_eq!(cluster.send("s.a", "Nats-Msg-Id: stored", "0")["seq"], 1);
@@ -333,7 +333,7 @@ fn idle_groups_share_their_wake_ups_and_close_their_files() {
 /// Watchers lose their connections.
 #[test]
 #[ignore = "long"]
-fn consumers_without_clients_go_also_when_leaders_change() {
+fn consumers_without_clients_are_deleted_even_when_leaders_change() {
     let mut cluster = TestCluster::with_stream(json!({}));
     for n in 0..6 {
         let (name, subject) = (format!("w{n}"), format!("watch.{n}"));
@@ -374,7 +374,7 @@ fn publishers_get_429_when_the_queue_is_full() {
 /// The origin of a source is down for hours, and is then recreated.
 #[test]
 #[ignore = "long"]
-fn a_source_resumes_behind_its_last_message_and_restarts_with_a_new_origin() {
+fn a_source_resumes_after_its_last_message_and_restarts_with_a_new_origin() {
     let mut cluster = TestCluster::with_stream(json!({ "num_replicas": 1 }));
     cluster.add_stream(json!({ "name": "HUB", "sources": [{ "name": "S" }] }));
     cluster.fill(0..5);

@@ -92,13 +92,13 @@ fn assert_sent_once(source: Source, bandwidth: u64, streams: usize, messages: us
 
 #[test]
 #[ignore = "long"]
-fn logs_are_sent_once() {
+fn log_catch_ups_cross_a_slow_link_only_once() {
     assert_sent_once(Source::Logs, SLOW, 6, 400, MESSAGE_BYTES);
 }
 
 #[test]
 #[ignore = "long"]
-fn stores_are_sent_once() {
+fn store_catch_ups_cross_a_slow_link_only_once() {
     assert_sent_once(Source::Stores, SLOW, 6, 400, MESSAGE_BYTES);
 }
 
@@ -110,7 +110,7 @@ fn many_logs_and_stores_share_a_link() {
 
 #[test]
 #[ignore = "long"]
-fn a_faster_link_is_filled_too() {
+fn catch_ups_also_saturate_a_faster_link() {
     assert_sent_once(Source::Both, 10 * SLOW, 4, 1_000, MESSAGE_BYTES);
 }
 
@@ -123,7 +123,7 @@ fn large_messages_are_sent_once() {
 /// Each request waits for its turn so long that the replica repeats the request.
 #[test]
 #[ignore = "long"]
-fn a_long_queue_is_sent_once() {
+fn catch_ups_that_wait_in_a_long_queue_cross_the_link_only_once() {
     assert_sent_once(Source::Logs, SLOW, 120, 8, 100_000);
 }
 

@@ -18,7 +18,7 @@ fn consumer_names(cluster: &mut TestCluster) -> Vec<String> {
 
 #[test]
 #[ignore = "long"]
-fn every_retention_is_copied_with_a_provided_consumer_and_without() {
+fn origins_of_every_retention_are_copied_with_and_without_a_provided_consumer() {
     for (retention, replicas) in
         [("limits", 3), ("interest", 3), ("workqueue", 3), ("workqueue", 1)]
     {
@@ -77,7 +77,7 @@ fn an_interest_stream_keeps_messages_for_a_mirror_over_changes_of_leader() {
 /// to notice.
 #[test]
 #[ignore = "long"]
-fn a_copy_goes_on_at_once_when_the_leader_of_its_origin_steps_down() {
+fn a_copy_resumes_immediately_when_the_leader_of_its_origin_steps_down() {
     for config in both(json!({})) {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_stream(config);
@@ -106,7 +106,7 @@ fn a_source_starts_over_with_a_recreated_work_queue() {
 
 #[test]
 #[ignore = "long"]
-fn the_consumer_on_a_work_queue_goes_with_its_mirror_or_source() {
+fn the_consumer_on_a_work_queue_is_deleted_with_its_mirror_or_source() {
     for (config, removal) in
         both(json!({})).into_iter().zip([json!({ "mirror": null }), json!({ "sources": null })])
     {
@@ -141,7 +141,7 @@ fn the_consumers_on_a_work_queue_follow_the_sources_but_a_provided_one_stays() {
 
 #[test]
 #[ignore = "long"]
-fn a_copy_goes_on_through_changes_of_its_origins_retention() {
+fn a_copy_continues_through_changes_of_its_origins_retention() {
     for config in both(json!({})) {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_stream(config);
@@ -198,7 +198,7 @@ fn the_next_leader_of_a_work_queue_knows_what_a_removed_source_has_copied() {
 
 #[test]
 #[ignore = "long"]
-fn a_wider_filter_repeats_nothing_that_another_consumer_holds() {
+fn a_wider_source_filter_does_not_recopy_messages_that_another_consumer_retains() {
     for retention in ["interest", "workqueue"] {
         let mut cluster = TestCluster::with_stream(json!({ "retention": retention }));
         cluster.add_consumer(json!({}));
@@ -285,7 +285,7 @@ fn two_streams_source_each_others_subjects() {
 
 #[test]
 #[ignore = "long"]
-fn a_time_to_live_is_copied_and_counts_only_where_it_is_allowed() {
+fn a_message_ttl_is_copied_and_applies_only_in_streams_that_allow_ttls() {
     for allows in [true, false] {
         for config in both(json!({})) {
             let mut cluster = TestCluster::with_stream(json!({ "allow_msg_ttl": true }));
@@ -300,7 +300,7 @@ fn a_time_to_live_is_copied_and_counts_only_where_it_is_allowed() {
 
 #[test]
 #[ignore = "long"]
-fn a_source_waits_for_room_on_a_subject_and_passes_over_duplicates() {
+fn a_source_waits_for_room_on_a_subject_and_skips_duplicates() {
     let mut cluster = TestCluster::with_stream(json!({ "duplicate_window": SECOND / 10 }));
     cluster.add_stream(json!({
         "name": "T", "sources": [{ "name": "S" }], "storage": "memory", "duplicate_window": 100 * SECOND,
@@ -348,7 +348,7 @@ fn a_healthy_source_keeps_its_consumer_and_ignores_repeated_deliveries() {
 
 #[test]
 #[ignore = "long"]
-fn a_leader_that_goes_with_messages_in_flight_doubles_and_loses_none() {
+fn losing_a_leader_with_messages_in_flight_neither_duplicates_nor_loses_any() {
     for config in both(json!({ "filter_subject": "s.a" })) {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_stream(config);
@@ -370,7 +370,7 @@ fn a_leader_that_goes_with_messages_in_flight_doubles_and_loses_none() {
 
 #[test]
 #[ignore = "long"]
-fn a_mirror_takes_a_huge_gap_in_one_entry() {
+fn a_mirror_skips_a_huge_gap_with_one_entry() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_stream(json!({ "name": "T", "mirror": { "name": "S" } }));
     cluster.fill(0..1);
@@ -423,7 +423,7 @@ fn a_committed_request_is_refused_if_the_origin_cannot_search_for_its_start() {
 /// acknowledged before it lost them.
 #[test]
 #[ignore = "long"]
-fn a_copy_in_memory_gets_again_what_its_origin_still_has() {
+fn a_restarted_copy_in_memory_gets_the_messages_that_its_origin_still_has() {
     for (retention, replicas) in [("limits", 3), ("interest", 3), ("interest", 1), ("workqueue", 3)]
     {
         for config in both(json!({})) {

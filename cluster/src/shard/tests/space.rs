@@ -156,7 +156,7 @@ impl TestCluster {
 /// Regression test: a log that a snapshot had replaced stayed on the disk until the next snapshot.
 #[test]
 #[ignore = "long"]
-fn a_queue_at_rest_keeps_its_waiting_jobs_and_little_else() {
+fn an_idle_queue_uses_little_more_disk_space_than_its_waiting_jobs() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
     cluster.add_consumer(json!({ "filter_subject": "s.passes" }));
     cluster.send_large("s.stays", 2);

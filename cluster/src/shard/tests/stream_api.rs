@@ -53,7 +53,7 @@ fn streams_of_any_storage_and_size_are_created_read_and_deleted() {
 
 #[test]
 #[ignore = "long"]
-fn a_seal_stops_times_to_live_on_every_leader() {
+fn sealing_a_stream_stops_ttl_expiry_under_every_leader() {
     let mut cluster = TestCluster::with_stream(json!({ "allow_msg_ttl": true }));
     cluster.send("s.a", "Nats-TTL: 10s", "0");
     cluster.update("S", json!({ "sealed": true }));
@@ -210,7 +210,7 @@ fn a_backup_is_restored_with_other_subjects_storage_or_replicas() {
 
 #[test]
 #[ignore = "long"]
-fn purging_an_account_deletes_its_files_for_good() {
+fn purging_an_account_deletes_its_files_permanently() {
     let mut cluster = TestCluster::new(3);
     let directories = |cluster: &TestCluster| -> usize {
         let names = |server, dir| cluster.disk(server).list(Path::new(dir)).unwrap_or_default();

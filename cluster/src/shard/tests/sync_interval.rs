@@ -106,7 +106,7 @@ fn a_member_starts_as_damaged_only_if_it_may_have_lost_entries() {
 
 #[test]
 #[ignore = "long"]
-fn two_members_that_have_lost_an_entry_elect_nobody_without_the_one_that_has_it() {
+fn two_members_that_have_lost_an_entry_elect_no_leader_without_the_member_that_has_it() {
     let mut cluster = with_consumer("2m");
     cluster.fill(1..3);
     cluster.cut_off(2, true);
@@ -123,7 +123,7 @@ fn two_members_that_have_lost_an_entry_elect_nobody_without_the_one_that_has_it(
 
 #[test]
 #[ignore = "long"]
-fn after_a_power_loss_everywhere_the_replicas_agree_and_have_what_is_older_than_the_interval() {
+fn after_a_total_power_loss_replicas_agree_and_keep_messages_older_than_the_interval() {
     let mut cluster = with_consumer("20s");
     cluster.seconds(21);
     cluster.fill(1..5);
@@ -135,7 +135,7 @@ fn after_a_power_loss_everywhere_the_replicas_agree_and_have_what_is_older_than_
 
 #[test]
 #[ignore = "long"]
-fn damaged_members_that_start_one_after_the_other_elect_when_the_last_has_come() {
+fn damaged_members_that_start_one_by_one_elect_a_leader_when_the_last_has_started() {
     let mut cluster = with_consumer("2m");
     (0..3).for_each(|server| cluster.kill(server, true));
     [0, 1].into_iter().for_each(|server| cluster.start(server));
@@ -148,7 +148,7 @@ fn damaged_members_that_start_one_after_the_other_elect_when_the_last_has_come()
 
 #[test]
 #[ignore = "long"]
-fn a_killed_member_has_lost_nothing_and_votes_in_full() {
+fn a_killed_member_has_lost_nothing_and_its_vote_counts_fully() {
     let mut cluster = with_consumer("2m");
     let (leader, away) = (cluster.leading("S"), cluster.followers("S")[0]);
     cluster.stop(away);
@@ -229,7 +229,7 @@ fn lacks_keys(cluster: &TestCluster, server: usize) -> bool {
 
 #[test]
 #[ignore = "long"]
-fn a_second_crash_after_the_stores_were_cut_loses_no_key() {
+fn a_second_crash_after_the_stores_were_truncated_loses_no_key() {
     for (rounds, power) in [(0, false), (0, true), (1, true), (2, true), (4, true), (8, true)] {
         let mut cluster = with_overwritten_keys();
         cluster.run_until(|cluster| (0..3).any(|server| lacks_keys(cluster, server)));

@@ -38,7 +38,7 @@ fn stream(name: &str, replicas: usize, max_bytes: i64) -> Value {
 
 #[test]
 #[ignore = "long"]
-fn only_what_mqtt_needs_to_free_space_passes_the_limit() {
+fn only_messages_that_mqtt_needs_to_free_space_may_exceed_the_account_limit() {
     for replicas in [1, 3] {
         // No message fits.
         let mut cluster = limited(&[("R1", limits(20, -1, -1)), ("R3", limits(20, -1, -1))]);
@@ -60,7 +60,7 @@ fn only_what_mqtt_needs_to_free_space_passes_the_limit() {
 
 #[test]
 #[ignore = "long"]
-fn a_tier_holds_its_bytes_on_each_replica_and_all_agree_on_what_was_refused() {
+fn a_tier_limit_applies_per_replica_and_all_replicas_agree_on_the_refused_messages() {
     let body = "x".repeat(220);
     for (storage, replicas) in [("file", 1), ("file", 3), ("memory", 3)] {
         let mut cluster = limited(&[("R1", limits(1_100, -1, -1)), ("R3", limits(1_100, -1, -1))]);
@@ -105,7 +105,7 @@ fn flood(cluster: &mut TestCluster, subjects: &[&str], unit: usize) -> Vec<u64> 
 /// discarding old messages.
 #[test]
 #[ignore = "long"]
-fn streams_that_discard_old_messages_can_share_out_the_whole_quota() {
+fn streams_that_discard_old_messages_can_divide_the_whole_quota_among_them() {
     const MAX_BYTES: i64 = 200_000;
     for (storage, replicas) in [("file", 1), ("memory", 1), ("file", 3), ("memory", 3)] {
         for (scope, names) in
@@ -216,7 +216,7 @@ fn reservations_count_once_in_a_tier_and_for_each_replica_without_tiers() {
 }
 
 #[test]
-fn a_reservation_that_overflows_takes_all_of_the_account() {
+fn a_reservation_that_overflows_uses_the_accounts_whole_quota() {
     let limits = Some(AccountLimits { max_storage: i64::MAX, ..AccountLimits::UNLIMITED });
     let mut cluster =
         TestCluster::three_of(Profile { max_store: i64::MAX, limits, ..Profile::default() });

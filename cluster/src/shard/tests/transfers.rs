@@ -17,7 +17,7 @@ fn stream_replicas() -> [Value; 2] {
 /// them.
 #[test]
 #[ignore = "long"]
-fn a_copy_of_a_work_queue_misses_nothing_when_its_request_meets_an_election() {
+fn a_copy_of_a_work_queue_misses_nothing_when_its_request_coincides_with_an_election() {
     for config in stream_replicas() {
         let mut cluster = TestCluster::with_stream(json!({ "retention": "workqueue" }));
         cluster.add_stream(config);
@@ -288,7 +288,7 @@ fn a_start_beyond_the_end_of_the_stream_survives_a_backup() {
 /// Regression test: the removals that the leader had proposed or deferred were lost with its log.
 #[test]
 #[ignore = "long"]
-fn acknowledged_jobs_leave_a_work_queue_that_scales_down_or_moves() {
+fn acknowledged_jobs_are_removed_from_a_work_queue_that_scales_down_or_moves() {
     for replicas in [3, 1] {
         let config = json!({ "retention": "workqueue", "num_replicas": replicas });
         let mut cluster = TestCluster::with_stream(config);

@@ -196,7 +196,7 @@ fn every_replica_answers_direct_gets_after_a_scale_up() {
 
 #[test]
 #[ignore = "long"]
-fn an_interest_stream_is_emptied_by_consumers_that_acknowledge_nothing() {
+fn an_interest_stream_is_emptied_by_consumers_with_ack_policy_none() {
     let mut cluster = TestCluster::with_stream(json!({ "retention": "interest" }));
     let inbox = cluster.subscribe(0, "deliver");
     for (name, durable) in [("c", "c"), ("e", "")] {
@@ -309,7 +309,7 @@ fn pull_consumers_of_a_full_interest_stream_end_with_nothing_pending() {
 
 #[test]
 #[ignore = "long"]
-fn mirrors_pass_over_what_their_origin_has_dropped_or_let_expire() {
+fn mirrors_skip_the_messages_that_their_origin_has_dropped_or_expired() {
     let mut cluster = TestCluster::new(5);
     let origin = json!({ "num_replicas": 1, "max_consumers": 1, "max_msgs_per_subject": 1, "max_age": 30 * SECOND });
     cluster.add_stream(origin);
@@ -360,7 +360,7 @@ fn a_stream_collects_many_sources_and_mirrors_follow_across_clusters() {
 
 #[test]
 #[ignore = "long"]
-fn a_restored_stream_without_metadata_gets_none_that_is_stored() {
+fn a_stream_restored_without_metadata_gets_no_stored_metadata() {
     let mut cluster = TestCluster::with_stream(json!({}));
     let (mut backup, chunks) = back_up(&mut cluster);
     cluster.api(0, "STREAM.DELETE.S", "");
@@ -445,7 +445,7 @@ fn a_stream_larger_than_the_window_of_a_catch_up_moves_to_a_distant_cluster() {
 
 #[test]
 #[ignore = "long"]
-fn a_replica_catches_up_while_publishers_go_on_and_the_leader_stays() {
+fn a_replica_catches_up_while_publishers_continue_and_the_leader_stays() {
     let mut cluster = TestCluster::with_stream(json!({}));
     let (leader, away) = (cluster.leading("S"), cluster.followers("S")[0]);
     cluster.stop(away);
@@ -465,7 +465,7 @@ fn a_replica_catches_up_while_publishers_go_on_and_the_leader_stays() {
 
 #[test]
 #[ignore = "long"]
-fn copies_in_another_cluster_start_behind_a_purge_and_go_on_after_an_interruption() {
+fn copies_in_another_cluster_start_after_a_purge_and_resume_after_an_interruption() {
     let mut cluster = TestCluster::super_cluster(&[3, 3]);
     cluster.add_stream(json!({ "placement": { "cluster": "C0" } }));
     cluster.fill(0..10);
@@ -488,7 +488,7 @@ fn copies_in_another_cluster_start_behind_a_purge_and_go_on_after_an_interruptio
 
 #[test]
 #[ignore = "long"]
-fn a_consumer_counts_what_is_pending_on_many_subjects_after_acknowledgements_and_a_purge() {
+fn a_consumer_counts_pending_messages_on_many_subjects_after_acks_and_a_purge() {
     let mut cluster = TestCluster::with_stream(json!({}));
     cluster.add_consumer(json!({ "filter_subject": "s.*" }));
     flood(&mut cluster, 1_000, |n| format!("s.{n}"));

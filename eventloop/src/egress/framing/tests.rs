@@ -98,7 +98,7 @@ fn an_idle_connection_is_written_without_its_owner() {
 }
 
 #[test]
-fn the_owner_finishes_a_cut_frame_before_it_frames_the_queue() {
+fn the_owner_finishes_a_partly_written_frame_before_it_frames_the_queue() {
     let mut connection = Connection::new();
     let mut sent = Vec::new();
     for byte in (0..=u8::MAX).cycle() {
@@ -129,7 +129,7 @@ fn the_owner_finishes_a_cut_frame_before_it_frames_the_queue() {
 }
 
 #[test]
-fn the_close_frame_waits_for_a_direct_write_and_ends_them() {
+fn the_close_frame_waits_for_a_direct_write_and_disables_further_direct_writes() {
     let mut connection = Connection::new();
     // Another thread is in the middle of `write_framed`.
     connection.egress.queue.lock().writing = true;

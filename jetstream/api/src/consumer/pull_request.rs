@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plain_bodies_give_a_batch() {
+    fn non_json_bodies_set_only_the_batch_size() {
         for (body, batch) in
             [("", 1), ("  ", 1), ("10", 10), (" 7 ", 7), ("0", 0), ("-3", -3), ("x", 1), ("[5]", 1)]
         {
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn objects_give_every_field_in_any_case() {
+    fn json_field_names_are_case_insensitive() {
         let body = br#"{"Expires":5000000000,"batch":3,"max_bytes":9,"no_wait":true,
             "idle_heartbeat":1000000000,"group":"A","min_pending":1,"min_ack_pending":2,
             "id":"x","priority":4,"unknown":[1]}"#;

@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn every_group_of_four_digits_is_written_in_every_place() {
+    fn every_group_of_four_digits_is_formatted_correctly_at_every_position() {
         let mut out = BytesMut::new();
         for place in [1, 10_u64.pow(4), 10_u64.pow(8), 10_u64.pow(12), 10_u64.pow(15)] {
             for number in (0..10_000).flat_map(|group| [group * place, group * place + place - 1]) {
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn subjects_with_other_tokens_are_refused_and_odd_numbers_match_nothing() {
+    fn malformed_ack_subjects_are_refused_and_invalid_numbers_read_as_the_maximum() {
         for subject in
             ["", "$JS.ACK.S.C.1.2.3.4", "$JS.ACK.S.C.1.2.3.4.5.6", "$JS.NAK.S.C.1.2.3.4.5"]
         {

@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn relief_ends_a_problem_early_unless_another_failure_follows() {
+    fn relieve_ends_a_problem_early_unless_another_failure_follows() {
         for (fails_again, listed) in [(false, 0), (true, 1)] {
             let mut counters = Counters::default();
             counters.add(Failure::StreamLimit, 1);
@@ -265,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cause_has_only_the_fixed_text_of_an_error() {
+    fn the_cause_of_a_problem_omits_the_variable_parts_of_an_error() {
         for (error, end) in [
             (ErrorKind::StreamStoreFailed.with("/secret"), ": 1. Last error: 10077."),
             (ErrorKind::BadRequest.because("/secret"), ": 1. Last error: 10003, bad request."),

@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn first_field_of_a_whole_name_counts() {
+    fn the_first_field_with_the_exact_name_is_used() {
         let header =
             b"NATS/1.0\r\nX-Nats-Msg-Id: no\r\nNats-Msg-Id-X: no\r\nOther: Nats-Msg-Id: no\
             \r\nNats-Msg-Id:  yes\r\nNats-Msg-Id: late\r\nnats-ttl: 1\r\nNats-Rollup:\r\n\r\n";

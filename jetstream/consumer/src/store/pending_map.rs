@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shift_moves_the_times_before_it_and_no_others() {
+    fn shift_moves_only_the_times_that_were_inserted_before_it() {
         let mut map = PendingMap::from([(1.into(), at(100)), (2.into(), at(200))]);
         let copy = map.clone();
         map.shift(50);

@@ -124,7 +124,7 @@ fn messages_delivered_too_often_are_no_longer_pending() {
 }
 
 #[test]
-fn acknowledging_all_takes_everything_before() {
+fn ack_all_covers_all_earlier_messages() {
     for policy in [AckPolicy::All, AckPolicy::FlowControl] {
         let mut store = memory(policy);
         for sequence in 1..=10 {
@@ -141,7 +141,7 @@ fn acknowledging_all_takes_everything_before() {
 }
 
 #[test]
-fn redelivered_entry_goes_even_when_the_acknowledgement_fails() {
+fn redelivery_count_is_removed_even_when_the_acknowledgement_fails() {
     let mut store = memory(AckPolicy::Explicit);
     deliver(&mut store, 1, 1, 1).expect("valid");
     deliver(&mut store, 2, 2, 1).expect("valid");
@@ -153,7 +153,7 @@ fn redelivered_entry_goes_even_when_the_acknowledgement_fails() {
 }
 
 #[test]
-fn states_that_contradict_themselves_or_go_back_are_refused() {
+fn inconsistent_or_older_states_are_refused() {
     let mut store = memory(AckPolicy::Explicit);
     let at = |stream: u64| {
         let delivery = PendingDelivery { sequence: 1.into(), timestamp: NOW };
@@ -186,7 +186,7 @@ fn states_that_contradict_themselves_or_go_back_are_refused() {
 }
 
 #[test]
-fn starting_positions() {
+fn start_position_can_be_set_advanced_and_reset() {
     let mut store = memory(AckPolicy::Explicit);
     store.set_starting(10.into(), NOW).expect("memory");
     assert_eq!((state(&store).delivered, state(&store).ack_floor), (pair(0, 10), pair(0, 10)));
@@ -204,7 +204,7 @@ fn starting_positions() {
 }
 
 #[test]
-fn store_without_a_name_or_after_its_end_refuses() {
+fn nameless_or_closed_store_returns_errors() {
     let nameless = ConsumerStore::in_memory("", config(AckPolicy::None)).map(|_| ());
     assert_eq!(nameless, Err(StoreError::BadConsumerConfig));
     let mut store = memory(AckPolicy::None);
@@ -224,7 +224,7 @@ fn empty_state_is_eight_bytes() {
 }
 
 #[test]
-fn known_state_reads() {
+fn known_encoded_state_is_decoded() {
     let bytes =
         [22, 2, 1, 1, 3, 2, 1, 0x98, 0xf4, 0x8a, 0x8a, 0x0c, 1, 3, 0x86, 0xfa, 0x0a, 1, 0, 1];
     let state = codec::decode(&bytes).expect("an example of the specification");
@@ -275,7 +275,7 @@ fn given_up_message_at_the_floor_survives() {
 }
 
 #[test]
-fn broken_states_are_corrupt_but_a_cut_tail_of_redeliveries_is_not() {
+fn malformed_states_are_corrupt_but_truncated_redeliveries_are_tolerated() {
     let corrupt = Err(StoreError::CorruptState);
     for bytes in [
         &[][..],
@@ -300,7 +300,7 @@ fn broken_states_are_corrupt_but_a_cut_tail_of_redeliveries_is_not() {
 
 proptest! {
     #[test]
-    fn every_state_survives_in_whole_seconds(
+    fn every_state_round_trips_with_times_in_whole_seconds(
         floor in (0..=MAX_SEQUENCE, 0..=MAX_SEQUENCE),
         delivered in (0..=MAX_SEQUENCE, 0..=MAX_SEQUENCE),
         pending in prop::collection::btree_map(1..u64::MAX, (any::<u64>(), 0..4_000_000_000_i64), 0..20),
@@ -332,7 +332,7 @@ proptest! {
     }
 
     #[test]
-    fn acknowledging_everything_in_any_order_ends_at_what_was_delivered(
+    fn acknowledging_everything_in_any_order_moves_the_floor_to_the_last_delivery(
         mut order in Just((1..=30_u64).collect::<Vec<_>>()).prop_shuffle(),
         redelivered in prop::collection::vec(1..=30_u64, 0..10),
     ) {
@@ -429,7 +429,7 @@ fn meta_files_have_the_exact_contents() {
 }
 
 #[test]
-fn changes_are_written_when_due_and_found_again() {
+fn changes_are_written_when_due_and_recovered() {
     for encryption in [None, key("secret", Cipher::ChaCha), key("secret", Cipher::Aes)] {
         let files = TestFiles::new(encryption);
         let mut store = files.open().expect("new");
@@ -457,7 +457,7 @@ fn changes_are_written_when_due_and_found_again() {
 }
 
 #[test]
-fn positions_that_are_set_are_due_at_once() {
+fn explicitly_set_positions_are_due_for_writing_at_once() {
     let files = TestFiles::new(None);
     let mut store = files.open().expect("new");
     store.set_starting(22.into(), NOW).expect("written");
@@ -520,7 +520,7 @@ fn floor_stops_just_before_the_next_pending_message() {
 }
 
 #[test]
-fn redelivered_entry_that_a_failing_acknowledgement_drops_leaves_the_file_too() {
+fn redelivery_count_dropped_by_a_failed_acknowledgement_is_removed_from_the_file() {
     let files = TestFiles::new(None);
     let config = ConsumerConfig { max_deliver: 1, ..config(AckPolicy::Explicit) };
     let mut store = files.open_with(config.clone()).expect("new");
@@ -569,7 +569,7 @@ fn a_file_that_is_cut_short_is_an_error_only_after_the_first_sync() {
 }
 
 #[test]
-fn keys_are_changed_and_missing_ones_told() {
+fn encryption_keys_can_be_changed_and_a_missing_key_is_reported() {
     let mut files = TestFiles::new(None);
     files.open().expect("new").set_starting(22.into(), NOW).expect("written");
     let previous = EncryptionConfig::new("third", "$G", Cipher::Aes).with_previous_key("second");

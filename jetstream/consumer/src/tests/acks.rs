@@ -39,7 +39,7 @@ fn acknowledging_out_of_order_moves_the_floor_when_the_gap_closes() {
 }
 
 #[test]
-fn acknowledging_all_takes_everything_up_to_the_message() {
+fn ack_all_covers_everything_up_to_the_message() {
     let mut fixture = Fixture::new(pull(|config| config.ack_policy = AckPolicy::All));
     fixture.publish_many(5);
     fixture.pull("one", "3");
@@ -55,7 +55,7 @@ fn acknowledging_all_takes_everything_up_to_the_message() {
 }
 
 #[test]
-fn acknowledging_all_by_a_redelivery_leaves_later_messages_answerable() {
+fn later_messages_can_still_be_acknowledged_after_ack_all_of_a_redelivery() {
     let mut fixture = Fixture::new(push(|config| config.ack_policy = AckPolicy::All));
     fixture.publish_many(3);
     let [first, second, third] = [1, 2, 3].map(|sequence| fixture.last_of(sequence));
@@ -204,7 +204,7 @@ fn nak_delay_takes_a_message_off_the_redelivery_queue() {
 }
 
 #[test]
-fn nak_with_an_unreadable_delay_is_a_plain_one() {
+fn nak_with_a_malformed_delay_is_treated_as_a_plain_nak() {
     let mut fixture = explicit();
     fixture.publish_many(1);
     let first = fixture.take_got().remove(0);
@@ -215,7 +215,7 @@ fn nak_with_an_unreadable_delay_is_a_plain_one() {
 }
 
 #[test]
-fn nak_is_ignored_outside_of_what_is_pending() {
+fn nak_for_a_message_that_is_not_pending_is_ignored() {
     let mut fixture = explicit();
     fixture.publish_many(2);
     fixture.ack(1);
@@ -229,7 +229,7 @@ fn nak_is_ignored_outside_of_what_is_pending() {
 }
 
 #[test]
-fn nak_twice_delivers_again_once() {
+fn two_naks_cause_one_redelivery() {
     let mut fixture = Fixture::new(pull(|_| {}));
     fixture.publish_many(1);
     fixture.pull("r", "1");
@@ -267,7 +267,7 @@ fn progress_must_be_spelled_exactly() {
 }
 
 #[test]
-fn term_stops_redelivery_and_tells_why() {
+fn term_stops_redelivery_and_reports_its_reason() {
     for (payload, reason) in [("+TERM", ""), ("+TERM  poison pill ", "poison pill")] {
         let mut fixture = Fixture::new(push(|config| config.ack_wait = 100_000_000));
         fixture.publish_many(1);
@@ -324,7 +324,7 @@ fn late_acknowledgement_takes_a_message_off_the_redelivery_queue() {
 }
 
 #[test]
-fn samples_tell_how_long_acknowledging_took() {
+fn samples_report_the_time_until_the_acknowledgement() {
     let mut fixture = Fixture::new(push(|config| config.sample_freq = "100%".into()));
     fixture.publish_many(2);
     fixture.take_events();
@@ -351,7 +351,7 @@ fn sampled_time_is_positive_just_after_a_restart() {
 }
 
 #[test]
-fn samples_are_about_as_many_as_asked_for() {
+fn sampling_rate_is_about_the_configured_percentage() {
     let mut fixture = Fixture::new(push(|config| {
         config.sample_freq = "50".into();
         config.max_ack_pending = -1;
@@ -375,7 +375,7 @@ fn no_samples_unless_asked_for() {
 }
 
 #[test]
-fn last_activity_is_told() {
+fn info_reports_the_times_of_the_last_delivery_and_acknowledgement() {
     let mut fixture = explicit();
     let info = fixture.info();
     assert_eq!((info.delivered.last_active, info.ack_floor.last_active), (None, None));

@@ -33,7 +33,7 @@ pub(super) fn purge(fixture: &mut Fixture, subject: &str, below: u64, keep: u64)
 }
 
 #[test]
-fn raised_max_ack_pending_goes_on_at_once() {
+fn raising_max_ack_pending_resumes_delivery_at_once() {
     let mut fixture = Fixture::new(push(|config| config.max_ack_pending = 1));
     fixture.publish_many(3);
     assert_eq!(fixture.take_sequences(), [1]);
@@ -42,7 +42,7 @@ fn raised_max_ack_pending_goes_on_at_once() {
 }
 
 #[test]
-fn changed_filter_counts_anew_and_does_not_go_back() {
+fn changed_filter_recounts_pending_messages_and_does_not_rewind() {
     let mut fixture = Fixture::new(pull(|config| config.filter_subject = "a".to_owned()));
     for subject in ["a", "b", "a", "b", "b"] {
         fixture.publish(subject, "");
@@ -75,7 +75,7 @@ fn removed_filter_delivers_everything() {
 }
 
 #[test]
-fn changed_filter_asks_an_interest_stream_to_look_again() {
+fn changed_filter_makes_an_interest_stream_recheck_its_messages() {
     let store = memory(stream(|config| config.retention = RetentionPolicy::Interest));
     let mut fixture = Fixture::on(store, pull(|config| config.filter_subject = "a".to_owned()));
     fixture.publish("a", "");
@@ -85,7 +85,7 @@ fn changed_filter_asks_an_interest_stream_to_look_again() {
 }
 
 #[test]
-fn changed_deliver_subject_gets_what_is_pending_again() {
+fn pending_messages_are_redelivered_to_a_changed_deliver_subject() {
     let mut fixture = Fixture::new(push(|_| {}));
     fixture.publish_many(2);
     fixture.take_got();
@@ -99,7 +99,7 @@ fn changed_deliver_subject_gets_what_is_pending_again() {
 }
 
 #[test]
-fn changed_backoff_is_taken_over() {
+fn changed_backoff_takes_effect() {
     let mut fixture = Fixture::new(push(|config| config.ack_wait = 100_000_000));
     fixture.publish_many(1);
     update(&mut fixture, |config| {
@@ -119,7 +119,7 @@ fn changed_backoff_is_taken_over() {
 }
 
 #[test]
-fn what_cannot_change_leaves_everything_as_it_was() {
+fn update_of_an_immutable_field_is_refused_and_changes_nothing() {
     let mut fixture = Fixture::new(pull(|_| {}));
     let before = fixture.consumer.config().clone();
     let refused = update(&mut fixture, |config| {
@@ -157,7 +157,7 @@ fn reset_goes_back_to_the_floor() {
 }
 
 #[test]
-fn reset_goes_where_the_deliver_policy_allows() {
+fn reset_is_allowed_only_where_the_deliver_policy_permits() {
     let sequence = |n| format!(r#"{{"seq":{n}}}"#);
     let mut fixture = Fixture::new(push(|_| {}));
     fixture.publish_many(5);
@@ -199,7 +199,7 @@ fn reset_goes_where_the_deliver_policy_allows() {
 }
 
 #[test]
-fn reset_requests_are_checked() {
+fn invalid_reset_requests_are_refused() {
     let mut fixture = Fixture::new(push(|_| {}));
     let error = r#""err_code":10025,"description":"invalid JSON: json: cannot unmarshal string into Go struct field JSApiConsumerResetRequest.seq of type uint64"},"reset_seq":0}"#;
     assert!(reset(&mut fixture, r#"{"seq":"x"}"#).ends_with(error));
@@ -222,7 +222,7 @@ fn reset_keeps_requests_that_wait() {
 }
 
 #[test]
-fn purge_up_to_a_message_forgets_what_was_below() {
+fn purge_up_to_a_sequence_forgets_the_deliveries_below_it() {
     let mut fixture = Fixture::new(pull(|_| {}));
     fixture.publish_many(10);
     fixture.pull("r", "4");
@@ -239,7 +239,7 @@ fn purge_up_to_a_message_forgets_what_was_below() {
 }
 
 #[test]
-fn purge_of_the_consumers_subject_goes_on_behind_it() {
+fn consumer_continues_after_a_purge_of_its_subject() {
     let mut fixture = Fixture::new(pull(|config| config.filter_subject = "a".to_owned()));
     for subject in ["a", "b", "a", "a", "b"] {
         fixture.publish(subject, "");
@@ -311,7 +311,7 @@ fn purge_that_keeps_some_leaves_them_pending() {
 }
 
 #[test]
-fn many_removed_messages_are_counted_anew_and_not_awaited() {
+fn bulk_removal_recounts_messages_and_drops_their_pending_deliveries() {
     let mut fixture = Fixture::new(pull(|_| {}));
     fixture.publish_many(10);
     fixture.pull("r", "3");
@@ -365,7 +365,7 @@ fn sampling_may_be_switched_on() {
 }
 
 #[test]
-fn consumer_below_the_stream_goes_on_at_its_first_message() {
+fn consumer_behind_the_streams_first_message_continues_at_that_message() {
     let mut fixture = Fixture::new(push(|_| {}));
     fixture.publish_many(10);
     for sequence in 1..=10 {
@@ -453,7 +453,7 @@ fn last_per_subject_counts_all_that_it_delivers_after_a_purge() {
 /// Regression test: with policy `all`, followers were not told of a removed message that came after
 /// a pending message.
 #[test]
-fn committed_state_awaits_only_what_is_left_after_any_removal() {
+fn committed_state_awaits_only_the_remaining_messages_after_any_removal() {
     let cases = [(AckPolicy::All, true), (AckPolicy::All, false), (AckPolicy::Explicit, true)];
     for (policy, purges) in cases {
         for pattern in 0..16_u64 {

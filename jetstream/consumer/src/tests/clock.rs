@@ -25,7 +25,7 @@ fn both_ways(test: impl Fn(&dyn Fn(&mut Fixture))) {
 }
 
 #[test]
-fn requests_end_and_get_heartbeats_in_time() {
+fn requests_expire_and_get_heartbeats_on_time_after_a_clock_step() {
     both_ways(|step| {
         let mut fixture = Fixture::new(pull(|_| {}));
         fixture.pull("r", r#"{"batch":1,"expires":10000000000,"idle_heartbeat":3000000000}"#);
@@ -43,7 +43,7 @@ fn requests_end_and_get_heartbeats_in_time() {
 }
 
 #[test]
-fn messages_come_again_in_time() {
+fn messages_are_redelivered_on_time_after_a_clock_step() {
     both_ways(|step| {
         let mut fixture = Fixture::new(push(|config| config.ack_wait = 30_000_000_000));
         fixture.publish_many(1);
@@ -58,7 +58,7 @@ fn messages_come_again_in_time() {
 }
 
 #[test]
-fn push_consumers_send_heartbeats_in_time() {
+fn push_consumers_send_heartbeats_on_time_after_a_clock_step() {
     both_ways(|step| {
         let mut fixture = Fixture::new(push(|config| config.idle_heartbeat = 5_000_000_000));
         fixture.advance(Duration::from_secs(3));
@@ -70,7 +70,7 @@ fn push_consumers_send_heartbeats_in_time() {
 }
 
 #[test]
-fn consumers_that_nobody_uses_end_in_time() {
+fn inactive_consumers_expire_on_time_after_a_clock_step() {
     both_ways(|step| {
         let mut fixture = Fixture::new(pull(|config| config.inactive_threshold = 60_000_000_000));
         fixture.advance(Duration::from_secs(30));

@@ -89,7 +89,7 @@ fn term_is_confirmed_only_when_a_stream_has_the_dead_letter() {
 }
 
 #[test]
-fn orders_to_the_first_stream_do_not_reach_the_second() {
+fn nats_headers_for_the_original_stream_are_stripped_from_a_dead_letter() {
     let mut f = fixture(1);
     let header = "NATS/1.0\r\nNats-Rollup: all\r\nOwn: 1\r\nNats-Msg-Id: a\r\nNats-Dead-Letter-Stream: X\r\n\r\n";
     f.publish_with("foo", header.as_bytes(), "x");
@@ -120,7 +120,7 @@ fn a_restart_publishes_the_same_dead_letter_again() {
 }
 
 #[test]
-fn refused_dead_letters_are_paced_and_let_new_ones_pass() {
+fn refused_dead_letters_are_paced_and_do_not_block_new_ones() {
     let mut f = fixture(1);
     f.publish_many(300);
     f.pull("inbox", "300");
@@ -135,7 +135,7 @@ fn refused_dead_letters_are_paced_and_let_new_ones_pass() {
 }
 
 #[test]
-fn a_dead_letter_ends_with_its_message_or_the_setting() {
+fn dead_letter_is_dropped_when_its_message_is_settled_or_the_setting_is_removed() {
     let ends: [fn(&mut Fixture); 4] = [
         |f| f.ack(1),
         |f| f.remove(1),

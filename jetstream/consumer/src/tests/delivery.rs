@@ -142,7 +142,7 @@ fn consumer_without_matching_messages_stays_idle() {
 }
 
 #[test]
-fn headers_only_leaves_the_payload_out_and_tells_its_size() {
+fn headers_only_omits_the_payload_and_reports_its_size() {
     let mut fixture = Fixture::new(push(|config| config.headers_only = true));
     fixture.publish("foo", "12345");
     fixture.publish_with("foo", b"NATS/1.0\r\nA: b\r\n\r\n", "");
@@ -289,7 +289,7 @@ fn replays_at_its_pace(ack_policy: AckPolicy) {
 }
 
 #[test]
-fn replay_of_a_pull_consumer_waits_too() {
+fn replay_at_the_original_pace_also_delays_a_pull_consumer() {
     let mut store = memory(stream(|_| {}));
     for at in [0, 100] {
         let message = NewMessage { subject: b"foo", ..NewMessage::default() };
@@ -307,7 +307,7 @@ fn replay_of_a_pull_consumer_waits_too() {
 }
 
 #[test]
-fn deleted_messages_are_passed_over() {
+fn deleted_messages_are_skipped() {
     let mut fixture = Fixture::new(pull(|_| {}));
     for n in 0..5 {
         fixture.publish("foo", &n.to_string());
@@ -321,7 +321,7 @@ fn deleted_messages_are_passed_over() {
 }
 
 #[test]
-fn pushed_out_messages_are_not_pending() {
+fn messages_displaced_by_a_limit_are_not_pending() {
     let store = memory(stream(|config| config.max_msgs_per_subject = 1));
     let mut fixture = Fixture::on(store, pull(|_| {}));
     for _ in 0..10 {
@@ -333,7 +333,7 @@ fn pushed_out_messages_are_not_pending() {
 }
 
 #[test]
-fn last_per_subject_delivers_one_of_each_and_then_what_is_new() {
+fn last_per_subject_delivers_the_last_of_each_subject_and_then_new_messages() {
     let mut store = memory(stream(|_| {}));
     for subject in ["a.1", "a.2", "a.1", "b", "a.2", "a.3"] {
         let message = NewMessage { subject: subject.as_bytes(), ..NewMessage::default() };
@@ -374,7 +374,7 @@ fn multi_filter_consumer_of_many_wildcards_gets_each_message_once() {
 }
 
 #[test]
-fn idle_consumer_is_small_and_wants_nothing() {
+fn idle_consumer_is_small_and_has_no_work() {
     let mut fixture = Fixture::new(pull(|_| {}));
     fixture.deliver();
     assert_eq!(fixture.consumer.next_deadline(), None);
@@ -412,7 +412,7 @@ fn filters_that_look_alike_deliver_each_message_once() {
 }
 
 #[test]
-fn pull_consumer_may_go_without_acknowledgements() {
+fn pull_consumer_may_use_ack_policy_none() {
     let mut fixture = Fixture::new(pull(|config| config.ack_policy = AckPolicy::None));
     fixture.publish_many(3);
     fixture.pull("r", "2");
@@ -424,7 +424,7 @@ fn pull_consumer_may_go_without_acknowledgements() {
 }
 
 #[test]
-fn last_of_each_subject_counts_once_however_many_there_are() {
+fn last_per_subject_counts_each_subject_once_however_many_messages_it_has() {
     let mut store = memory(stream(|config| config.max_msgs_per_subject = 2));
     for subject in ["p.a", "p.b", "p.c", "c.a", "c.b", "c.c", "p.b", "p.c"] {
         let message = NewMessage { subject: subject.as_bytes(), ..NewMessage::default() };
@@ -445,7 +445,7 @@ fn last_of_each_subject_counts_once_however_many_there_are() {
 }
 
 #[test]
-fn last_of_each_subject_moves_the_floor_to_just_before_what_is_awaited() {
+fn last_per_subject_moves_the_floor_to_just_before_the_first_pending_message() {
     let mut store = memory(stream(|_| {}));
     for subject in ["e.1", "e.1", "d.1", "d.1", "d.1", "d.1", "d.1", "e.2", "e.2", "e.2", "o", "o"]
     {
@@ -468,7 +468,7 @@ fn last_of_each_subject_moves_the_floor_to_just_before_what_is_awaited() {
 }
 
 #[test]
-fn redeliveries_come_before_the_rest_of_the_last_messages() {
+fn redeliveries_precede_the_remaining_initial_messages_of_last_per_subject() {
     let mut store = memory(stream(|_| {}));
     for n in 0..20 {
         let subject = format!("foo.{n}");
@@ -499,7 +499,7 @@ fn redeliveries_come_before_the_rest_of_the_last_messages() {
 }
 
 #[test]
-fn positions_are_those_of_deliveries_not_of_what_was_passed_over() {
+fn positions_reflect_deliveries_and_not_skipped_messages() {
     let mut fixture = Fixture::new(pull(|config| config.filter_subject = "a".to_owned()));
     fixture.publish("a", "");
     fixture.publish("b", "");
@@ -511,7 +511,7 @@ fn positions_are_those_of_deliveries_not_of_what_was_passed_over() {
 }
 
 #[test]
-fn limits_of_the_stream_bound_what_is_pending() {
+fn stream_limits_bound_the_pending_count() {
     let store = memory(stream(|config| config.max_msgs = 100));
     let mut fixture = Fixture::on(store, pull(|_| {}));
     for _ in 0..1_000 {
@@ -523,7 +523,7 @@ fn limits_of_the_stream_bound_what_is_pending() {
 }
 
 #[test]
-fn message_that_is_gone_before_its_moment_leaves_no_deadline() {
+fn paced_message_that_is_removed_before_delivery_leaves_no_deadline() {
     let store = memory(stream(|config| config.max_msg_size = 100));
     let mut fixture = Fixture::on(store, push(|config| config.rate_limit_bps = 800));
     for _ in 0..3 {
@@ -565,7 +565,7 @@ fn consumer_that_has_caught_up_goes_straight_to_the_next_match() {
 }
 
 #[test]
-fn stream_that_tells_of_messages_late_is_followed_all_the_same() {
+fn late_notifications_of_stored_messages_cause_no_duplicate_delivery_or_count() {
     let mut fixture = Fixture::new(push(|_| {}));
     fixture.deliver();
     let message = NewMessage { subject: b"foo", ..NewMessage::default() };

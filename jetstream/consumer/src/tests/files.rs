@@ -52,7 +52,7 @@ fn close(mut fixture: Fixture) -> Timestamp {
 }
 
 #[test]
-fn restart_goes_on_where_it_stopped() {
+fn consumer_resumes_where_it_stopped_after_a_restart() {
     let disk = SimDisk::new(3);
     let mut fixture = open(&disk, START);
     fixture.publish_many(6);
@@ -92,7 +92,7 @@ fn state_is_written_soon_after_a_change() {
 }
 
 #[test]
-fn stream_that_lost_its_end_takes_the_consumer_back() {
+fn consumer_is_rolled_back_when_the_stream_has_lost_its_last_messages() {
     let disk = SimDisk::new(3);
     let mut fixture = open(&disk, START);
     fixture.publish_many(3);
@@ -122,7 +122,7 @@ fn stream_that_lost_its_end_takes_the_consumer_back() {
 }
 
 #[test]
-fn power_may_fail_after_any_operation() {
+fn consumer_recovers_from_a_power_loss_after_any_operation() {
     for stop in 0..40_u64 {
         let disk = SimDisk::new(stop);
         let mut fixture = open(&disk, START);

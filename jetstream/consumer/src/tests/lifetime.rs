@@ -13,7 +13,7 @@ fn ephemeral(config: &mut ConsumerConfig) {
 }
 
 #[test]
-fn ephemeral_lives_some_seconds_and_shows_five() {
+fn ephemeral_reports_a_threshold_of_five_seconds_and_expires_shortly_after_it() {
     let mut fixture = Fixture::new(pull(ephemeral));
     assert_eq!(fixture.consumer.config().inactive_threshold, 5 * SECOND);
     fixture.advance_millis(5_099);
@@ -28,7 +28,7 @@ fn ephemeral_lives_some_seconds_and_shows_five() {
 }
 
 #[test]
-fn durable_lives_for_ever_unless_it_says_otherwise() {
+fn durable_never_expires_without_an_inactive_threshold() {
     let mut fixture = Fixture::new(pull(|_| {}));
     assert_eq!(fixture.consumer.next_deadline(), None);
     fixture.advance_millis(1_000_000);
@@ -95,7 +95,7 @@ fn requests_that_wait_keep_a_pull_consumer_alive() {
 }
 
 #[test]
-fn requests_nobody_listens_for_do_not_keep_a_consumer_alive() {
+fn requests_without_reply_interest_do_not_keep_a_consumer_alive() {
     let mut fixture = Fixture::new(pull(|config| config.inactive_threshold = SECOND));
     fixture.pull("r", r#"{"batch":1,"expires":30000000000}"#);
     fixture.deaf.0.borrow_mut().insert(b"r".to_vec());
@@ -104,7 +104,7 @@ fn requests_nobody_listens_for_do_not_keep_a_consumer_alive() {
 }
 
 #[test]
-fn message_at_work_keeps_a_pull_consumer_alive() {
+fn unacknowledged_message_keeps_a_pull_consumer_alive() {
     let mut fixture = Fixture::new(pull(|config| {
         config.inactive_threshold = SECOND;
         config.ack_wait = 10 * SECOND;
@@ -135,7 +135,7 @@ fn changed_threshold_counts_from_the_change() {
 }
 
 #[test]
-fn creation_and_deletion_are_told() {
+fn creation_and_deletion_are_announced() {
     let mut fixture = Fixture::new(pull(|_| {}));
     assert_eq!(fixture.take_events(), [Event::Created]);
     fixture.pull("a", "1");
@@ -156,7 +156,7 @@ fn creation_and_deletion_are_told() {
 }
 
 #[test]
-fn shutdown_is_told_to_those_who_wait() {
+fn shutdown_is_reported_to_waiting_requests() {
     let mut fixture = Fixture::new(pull(|_| {}));
     fixture.pull("r", r#"{"batch":7,"max_bytes":500}"#);
     fixture.consumer.announce_shutdown();
@@ -166,7 +166,7 @@ fn shutdown_is_told_to_those_who_wait() {
 }
 
 #[test]
-fn paused_consumer_delivers_nothing_until_its_time_has_come() {
+fn paused_consumer_delivers_nothing_until_the_pause_ends() {
     let mut fixture = Fixture::new(push(|config| {
         config.ack_wait = 100_000_000;
         config.idle_heartbeat = SECOND;
@@ -223,7 +223,7 @@ fn pausing_needs_a_newer_api_level_and_keeps_utc() {
 }
 
 #[test]
-fn consumer_created_paused_tells_so_and_rests() {
+fn consumer_created_paused_reports_the_pause_and_delivers_nothing() {
     let until = START.saturating_add(Duration::from_secs(5)).to_date_time();
     let mut fixture = Fixture::new(push(|config| config.pause_until = Some(until)));
     assert_eq!(fixture.take_events(), [Event::Created, Event::Pause { paused: true, until }]);
@@ -248,7 +248,7 @@ fn pull_requests_wait_and_expire_during_a_pause() {
 }
 
 #[test]
-fn pause_in_the_past_does_not_rest() {
+fn pause_until_in_the_past_does_not_pause() {
     let until = START.saturating_sub(Duration::from_secs(5)).to_date_time();
     let mut fixture = Fixture::new(push(|config| config.pause_until = Some(until)));
     assert_eq!(fixture.take_events(), [Event::Created]);

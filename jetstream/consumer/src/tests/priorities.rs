@@ -63,7 +63,7 @@ fn overflow_serves_a_request_once_enough_is_unacknowledged() {
 }
 
 #[test]
-fn overflow_needs_only_one_of_both_limits() {
+fn overflow_serves_a_request_when_either_threshold_is_met() {
     let mut fixture = grouped(PriorityPolicy::Overflow);
     fixture.pull("over", r#"{"batch":1,"group":"A","min_pending":1,"min_ack_pending":99}"#);
     fixture.publish_many(1);
@@ -153,7 +153,7 @@ fn request_of_an_old_pin_ends_when_nobody_is_pinned() {
 }
 
 #[test]
-fn operator_unpins() {
+fn operator_can_unpin_the_pinned_client() {
     let mut fixture = grouped(PriorityPolicy::PinnedClient);
     fixture.pull("one", r#"{"batch":5,"group":"A"}"#);
     fixture.pull("two", r#"{"batch":5,"group":"A"}"#);
@@ -204,7 +204,7 @@ fn plain_request_is_served_unpinned_with_an_empty_id() {
 }
 
 #[test]
-fn standby_keeps_its_bytes_while_another_client_is_served() {
+fn standby_request_keeps_its_byte_budget_while_another_client_is_served() {
     let mut fixture = grouped(PriorityPolicy::PinnedClient);
     fixture.pull("one", r#"{"batch":100,"group":"A"}"#);
     fixture.pull("standby", r#"{"batch":100,"max_bytes":500,"group":"A"}"#);
@@ -218,7 +218,7 @@ fn standby_keeps_its_bytes_while_another_client_is_served() {
 }
 
 #[test]
-fn pin_outlives_interest_until_its_time_is_over() {
+fn pin_outlives_the_clients_interest_until_its_timeout() {
     let mut fixture = grouped(PriorityPolicy::PinnedClient);
     fixture.pull("one", r#"{"batch":3,"group":"A"}"#);
     fixture.pull(

@@ -24,7 +24,7 @@ fn requests_are_served_in_turn() {
 }
 
 #[test]
-fn bodies_give_the_batch() {
+fn request_body_determines_the_batch_size() {
     for (body, batch) in
         [("", 1), ("3", 3), (r#"{"batch":4}"#, 4), ("what", 1), ("0", 1), (r#"{}"#, 1), ("-5", 1)]
     {
@@ -44,7 +44,7 @@ fn request_without_reply_is_ignored() {
 }
 
 #[test]
-fn refusals_come_in_their_order() {
+fn request_limits_are_checked_in_order() {
     let limited = |config: &mut ConsumerConfig| {
         config.max_batch = 5;
         config.max_expires = 2_000_000_000;
@@ -87,7 +87,7 @@ fn request_without_expires_may_wait_longer_than_the_limit() {
 }
 
 #[test]
-fn push_consumer_and_newer_clients_are_told_so() {
+fn pull_is_refused_for_a_push_consumer_or_a_newer_api_level() {
     let mut fixture = Fixture::new(push(|_| {}));
     fixture.pull("r", "1");
     assert_eq!(fixture.take_statuses(), [status("r", "409 Consumer is push based")]);
@@ -98,7 +98,7 @@ fn push_consumer_and_newer_clients_are_told_so() {
 }
 
 #[test]
-fn request_ends_with_what_was_left_of_it() {
+fn ended_request_reports_its_remaining_counts() {
     let mut fixture = Fixture::new(pull(|_| {}));
     fixture.publish_many(1);
     fixture.pull("r", r#"{"batch":3,"max_bytes":1000,"expires":1000000000}"#);
@@ -124,7 +124,7 @@ fn no_wait_ends_at_once_without_messages() {
 }
 
 #[test]
-fn no_wait_gets_what_is_there() {
+fn no_wait_gets_the_available_messages() {
     let mut fixture = Fixture::new(pull(|_| {}));
     fixture.publish_many(3);
     fixture.pull("r", r#"{"batch":10,"no_wait":true}"#);
@@ -135,7 +135,7 @@ fn no_wait_gets_what_is_there() {
 }
 
 #[test]
-fn no_wait_is_refused_when_others_take_all_there_is() {
+fn no_wait_is_refused_when_waiting_requests_want_all_available_messages() {
     let mut fixture = Fixture::new(pull(|config| config.max_ack_pending = 1));
     fixture.publish_many(4);
     fixture.pull("a", "10");
@@ -171,7 +171,7 @@ fn no_wait_does_not_end_while_acknowledgements_are_missing() {
 }
 
 #[test]
-fn no_wait_counts_messages_that_are_due_again() {
+fn no_wait_counts_messages_that_are_due_for_redelivery() {
     let mut fixture = Fixture::new(pull(|config| config.ack_wait = 100_000_000));
     fixture.publish_many(1);
     fixture.pull("r", "1");
@@ -193,7 +193,7 @@ fn too_many_requests_are_refused_unless_they_watch_for_heartbeats() {
 }
 
 #[test]
-fn requests_nobody_listens_for_make_room() {
+fn requests_without_reply_interest_make_room_for_new_requests() {
     let mut fixture = Fixture::new(pull(|config| config.max_waiting = 2));
     fixture.pull("a", "1");
     fixture.pull("b", "1");
@@ -210,7 +210,7 @@ fn requests_nobody_listens_for_make_room() {
 }
 
 #[test]
-fn requests_nobody_listens_for_are_dropped_silently() {
+fn requests_without_reply_interest_are_dropped_silently() {
     let mut fixture = Fixture::new(pull(|_| {}));
     fixture.pull("gone", "1");
     fixture.pull("here", "1");
@@ -245,7 +245,7 @@ fn byte_budget_is_spent_message_by_message() {
 }
 
 #[test]
-fn batch_with_bytes_left_is_said_to_be_complete() {
+fn full_batch_with_bytes_left_gets_batch_completed() {
     let mut fixture = Fixture::new(pull(|_| {}));
     fixture.publish_many(3);
     fixture.pull("r", r#"{"batch":1,"max_bytes":1000}"#);
@@ -258,7 +258,7 @@ fn batch_with_bytes_left_is_said_to_be_complete() {
 }
 
 #[test]
-fn heartbeats_come_until_a_message_does() {
+fn heartbeats_are_sent_until_a_message_is_delivered() {
     let mut fixture = Fixture::new(pull(|_| {}));
     fixture.publish_many(1);
     fixture.pull("r", "1");
@@ -320,7 +320,7 @@ fn requests_end_each_at_its_own_time() {
 }
 
 #[test]
-fn many_requests_that_are_over_leave_nothing_behind() {
+fn many_expired_requests_leave_nothing_behind() {
     let mut fixture = Fixture::new(pull(|_| {}));
     for _ in 0..100 {
         fixture.pull("r", r#"{"batch":50000000,"expires":100000000}"#);
@@ -333,7 +333,7 @@ fn many_requests_that_are_over_leave_nothing_behind() {
 }
 
 #[test]
-fn only_request_that_may_wait_still_ends_in_time() {
+fn request_expires_on_time_when_max_waiting_is_one() {
     let mut fixture = Fixture::new(pull(|config| config.max_waiting = 1));
     fixture.pull("r", r#"{"batch":1,"expires":250000000}"#);
     fixture.advance_millis(250);
@@ -383,7 +383,7 @@ fn a_resent_request_replaces_only_the_requests_of_its_inbox_and_gets_a_heartbeat
 
 /// The Java client does not pull after a reconnect, and waited 85 s for missed heartbeats.
 #[test]
-fn a_request_goes_on_when_its_client_is_back_unless_the_client_replaces_it() {
+fn request_resumes_when_its_client_reconnects_unless_the_client_replaces_it() {
     for (away_millis, pulls_again, delivered) in
         [(2_000, false, 5), (2_000, true, 5), (61_000, false, 0)]
     {

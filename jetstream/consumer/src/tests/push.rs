@@ -104,7 +104,7 @@ fn a_new_leader_resends_to_an_mqtt_session_but_not_to_a_group() {
 }
 
 #[test]
-fn heartbeats_tell_the_last_delivery() {
+fn heartbeats_report_the_last_delivery() {
     let mut fixture = Fixture::new(push(|config| config.idle_heartbeat = SECOND));
     fixture.publish_many(2);
     fixture.advance_millis(999);
@@ -132,7 +132,7 @@ fn no_heartbeats_while_nobody_listens() {
 }
 
 #[test]
-fn flow_control_asks_at_half_of_the_window_and_stalls_at_all_of_it() {
+fn flow_control_is_requested_at_half_the_window_and_delivery_stalls_at_the_full_window() {
     let mut fixture = with_flow_control(|_| {});
     let payload = "x".repeat(256 << 10);
     for _ in 0..4 {
@@ -181,7 +181,7 @@ fn flow_control_subject_of_the_second_version_names_domain_and_account() {
 }
 
 #[test]
-fn acknowledgements_by_flow_control_take_all_up_to_the_told_message() {
+fn flow_control_reply_acknowledges_everything_up_to_the_named_message() {
     let mut fixture = with_flow_control(|config| {
         config.ack_policy = AckPolicy::FlowControl;
         config.max_ack_pending = 3;
@@ -198,7 +198,7 @@ fn acknowledgements_by_flow_control_take_all_up_to_the_told_message() {
 }
 
 #[test]
-fn acknowledgements_by_flow_control_are_asked_for_when_idle() {
+fn idle_consumer_requests_flow_control_to_get_acknowledgements() {
     let mut fixture = with_flow_control(|config| {
         config.ack_policy = AckPolicy::FlowControl;
         config.max_ack_pending = 100;

@@ -165,7 +165,7 @@ fn single_delivery_is_given_up_when_its_wait_ends() {
 }
 
 #[test]
-fn pull_consumer_gives_up_when_somebody_asks() {
+fn pull_consumer_gives_up_an_exhausted_message_at_the_next_request() {
     let mut fixture = Fixture::new(pull(|config| {
         config.ack_wait = WAIT;
         config.max_deliver = 2;
@@ -342,7 +342,7 @@ fn request_that_cannot_take_a_redelivery_leaves_it_first_in_line() {
 }
 
 #[test]
-fn shorter_wait_is_looked_at_soon() {
+fn shortened_ack_wait_takes_effect_soon() {
     let mut fixture = waiting(|config| config.ack_wait = 60_000_000_000);
     fixture.publish_many(1);
     fixture.take_got();
@@ -380,7 +380,7 @@ fn purge_of_the_stream_forgets_what_was_pending() {
 }
 
 #[test]
-fn as_many_backoffs_as_deliveries_are_all_waited_for() {
+fn every_backoff_is_applied_when_their_number_equals_max_deliver() {
     let mut fixture = waiting(|config| {
         config.backoff = vec![WAIT, 2 * WAIT, 3 * WAIT].into();
         config.max_deliver = 3;
@@ -478,7 +478,7 @@ fn expired_messages_count_as_acknowledged() {
 }
 
 #[test]
-fn every_round_of_an_ack_all_consumer_is_in_order() {
+fn ack_all_consumer_redelivers_in_order_in_every_round() {
     let mut fixture = waiting(|config| config.ack_policy = AckPolicy::All);
     fixture.publish_many(100);
     fixture.advance_millis(450);
@@ -487,7 +487,7 @@ fn every_round_of_an_ack_all_consumer_is_in_order() {
 }
 
 #[test]
-fn message_refused_ten_times_comes_ten_times() {
+fn message_is_redelivered_after_each_of_ten_naks() {
     let mut fixture = Fixture::new(pull(|_| {}));
     fixture.publish_many(1);
     for n in 1..=10 {
@@ -499,7 +499,7 @@ fn message_refused_ten_times_comes_ten_times() {
 }
 
 #[test]
-fn given_up_messages_are_reported_where_there_could_be_redeliveries() {
+fn given_up_messages_count_as_redelivered_unless_max_deliver_is_one() {
     let mut fixture = Fixture::new(pull(|config| {
         config.ack_wait = WAIT;
         config.max_deliver = 1;
@@ -522,7 +522,7 @@ fn given_up_messages_are_reported_where_there_could_be_redeliveries() {
 }
 
 #[test]
-fn pending_messages_are_not_looked_at_more_often_than_they_can_expire() {
+fn pending_messages_are_not_checked_more_often_than_they_can_expire() {
     let mut fixture = waiting(|config| {
         config.backoff = vec![WAIT / 2, 5 * WAIT, 20 * WAIT].into();
         config.max_deliver = 1_000;
@@ -541,7 +541,7 @@ fn pending_messages_are_not_looked_at_more_often_than_they_can_expire() {
 }
 
 #[test]
-fn message_after_a_purge_is_delivered_again() {
+fn message_stored_after_a_purge_is_still_redelivered() {
     let mut fixture = waiting(|_| {});
     fixture.publish("foo.a", "purged");
     fixture.deliver();
@@ -555,7 +555,7 @@ fn message_after_a_purge_is_delivered_again() {
 }
 
 #[test]
-fn refusing_the_only_delivery_gives_the_message_up() {
+fn nak_of_the_only_allowed_delivery_gives_the_message_up() {
     let mut fixture = Fixture::new(pull(|config| config.max_deliver = 1));
     fixture.publish_many(2);
     fixture.pull("r", "2");

@@ -20,7 +20,7 @@ fn needed(fixture: &Fixture, subject: &str, up_to: u64) -> Vec<u64> {
 }
 
 #[test]
-fn acknowledged_messages_are_told_one_by_one() {
+fn acknowledged_messages_are_released_one_by_one() {
     let mut fixture = retaining(RetentionPolicy::WorkQueue, push(|_| {}));
     fixture.publish_many(3);
     fixture.ack(2);
@@ -33,7 +33,7 @@ fn acknowledged_messages_are_told_one_by_one() {
 }
 
 #[test]
-fn streams_with_limits_are_not_told() {
+fn acknowledgements_are_not_reported_to_a_limits_stream() {
     let mut fixture = retaining(RetentionPolicy::Limits, push(|_| {}));
     fixture.publish_many(1);
     fixture.ack(1);
@@ -41,7 +41,7 @@ fn streams_with_limits_are_not_told() {
 }
 
 #[test]
-fn acknowledging_all_tells_what_was_pending_only() {
+fn ack_all_releases_only_the_pending_messages() {
     let config = push(|config| {
         config.ack_policy = AckPolicy::All;
         config.filter_subject = "a".to_owned();
@@ -61,7 +61,7 @@ fn acknowledging_all_tells_what_was_pending_only() {
 /// work queue, that removed jobs that were meant for another consumer, or that nobody had pulled
 /// yet.
 #[test]
-fn only_delivered_messages_are_told_whatever_an_acknowledgement_names() {
+fn only_delivered_messages_are_released_whatever_an_acknowledgement_names() {
     for ack_policy in [AckPolicy::Explicit, AckPolicy::All] {
         let config = push(|config| {
             config.ack_policy = ack_policy;
@@ -80,7 +80,7 @@ fn only_delivered_messages_are_told_whatever_an_acknowledgement_names() {
 }
 
 #[test]
-fn acknowledging_all_tells_what_was_given_up_before() {
+fn ack_all_releases_earlier_messages_that_were_given_up() {
     let config = push(|config| {
         config.ack_policy = AckPolicy::All;
         config.max_deliver = 1;
@@ -96,7 +96,7 @@ fn acknowledging_all_tells_what_was_given_up_before() {
 }
 
 #[test]
-fn without_acknowledgements_a_delivery_is_told() {
+fn with_ack_policy_none_a_delivery_releases_its_message() {
     let config = push(|config| config.ack_policy = AckPolicy::None);
     let mut fixture = retaining(RetentionPolicy::Interest, config);
     fixture.publish("foo", "");
@@ -125,7 +125,7 @@ fn given_up_messages_are_kept() {
 }
 
 #[test]
-fn reset_forward_tells_what_is_left_behind() {
+fn forward_reset_releases_the_skipped_messages() {
     let mut fixture = retaining(RetentionPolicy::Interest, pull(|_| {}));
     fixture.publish_many(4);
     let result = fixture.turn(|consumer, turn| consumer.reset(turn, Some(4.into())));

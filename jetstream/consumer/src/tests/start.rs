@@ -33,7 +33,7 @@ fn started(store: Box<dyn Store>, change: impl FnOnce(&mut ConsumerConfig)) -> (
 }
 
 #[test]
-fn every_policy_has_its_start() {
+fn each_deliver_policy_starts_at_the_expected_message() {
     let all = |_: &mut ConsumerConfig| {};
     assert_eq!(started(filled(), all), (2, vec![3, 4, 5, 6, 7]));
     let last = |config: &mut ConsumerConfig| config.deliver_policy = DeliverPolicy::Last;
@@ -115,7 +115,7 @@ fn start_sequence_ahead_of_an_empty_stream_is_waited_for() {
 }
 
 #[test]
-fn one_message_per_subject_makes_last_per_subject_an_ordinary_start() {
+fn last_per_subject_starts_normally_if_the_stream_keeps_one_message_per_subject() {
     let mut store = memory(stream(|config| config.max_msgs_per_subject = 1));
     for subject in ["a", "b", "a"] {
         let message = NewMessage { subject: subject.as_bytes(), ..NewMessage::default() };

@@ -43,7 +43,7 @@ fn only_delivered_messages_expire_and_giving_up_frees_the_subject() {
 }
 
 #[test]
-fn reading_ahead_ends_at_max_held_messages() {
+fn reading_ahead_stops_at_max_held_messages() {
     let mut f = fixture(1, "aaaab", |config| config.metadata.insert(MAX_HELD_MESSAGES, "2"));
     assert_eq!((f.take_sequences(), f.info().num_held), (vec![1], Some(2)));
     f.ack_again(1);

@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flipped_bit_is_damage_unless_it_costs_no_record() {
+    fn a_flipped_bit_counts_as_corruption_unless_no_record_is_lost() {
         let (content, ..) = segment(&[3, 40, 5]);
         assert_eq!(read(content.clone()), (3, true));
         for bit in 0..content.len() * 8 {
@@ -278,7 +278,7 @@ mod tests {
 
     /// Regression test: a corrupt header caused the loss of every later record of all streams.
     #[test]
-    fn a_bad_header_costs_no_record() {
+    fn a_corrupt_frame_header_loses_no_record() {
         let (content, last, _) = segment(&[3, 40, 5]);
         for header in [0, segment(&[3, 40]).1, last] {
             for (bytes, value) in [(0..1, 1), (4..8, 0), (8..16, 0), (0..16, 0), (0..16, 0x55)] {
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_behind_a_lost_one_count_only_if_no_client_can_have_forged_them() {
+    fn frames_after_a_lost_frame_are_used_only_if_no_client_can_have_forged_them() {
         let mut record = Vec::new();
         put_record(&mut record, (Kind::Put, 1, 0), Path::new("a"), b"x");
         for (number, expected) in [(9, 0), (FIRST_SECRET_NUMBER + 9, 1)] {
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn no_record_leads_out_of_the_store() {
+    fn a_record_with_a_path_outside_the_store_is_refused() {
         for path in ["../a", "/a", "a/../../b"] {
             let mut records = Vec::new();
             put_record(&mut records, (Kind::Put, 1, 0), Path::new(path), b"x");
@@ -332,7 +332,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_body_is_survived(records in prop::collection::vec(0..9u8, 0..80)) {
+        fn reading_an_arbitrary_body_does_not_panic(records in prop::collection::vec(0..9u8, 0..80)) {
             let _ = read_segment(&frame(&records, 0, 9).into(), 9, &mut Vec::new());
         }
     }

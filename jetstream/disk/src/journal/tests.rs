@@ -199,7 +199,7 @@ fn is_between(found: &Files, before: &Files, after: &Files) -> bool {
 
 /// Set `SEEDS=0..10000` to run more seeds.
 #[test]
-fn every_durable_change_survives_a_crash_at_any_call_also_of_checkpoint_and_replay() {
+fn every_durable_change_survives_a_crash_at_any_call_including_checkpoint_and_replay() {
     let seeds = jetstream_util::seeds::chosen((0..150).chain([6_201_801]));
     let mut restored = 0;
     for &seed in &seeds {
@@ -290,7 +290,7 @@ fn creations_appends_and_replacements_share_one_sync() {
 
 /// Regression test: deleting one of 200 new consumers synced all of them, and took seconds.
 #[test]
-fn a_sync_in_a_new_directory_leaves_other_creations_in_it_to_the_journal() {
+fn a_sync_in_a_new_directory_does_not_sync_the_other_creations_in_it() {
     let [few, many] = [2, 50].map(|count| {
         let (store, name) = (Store::new(1), |number| format!("S/obs/c{number}"));
         for name in std::iter::once("S".to_owned()).chain((0..count).map(name)) {
@@ -336,7 +336,7 @@ fn a_large_write_goes_only_to_its_own_file() {
 }
 
 #[test]
-fn on_a_full_disk_a_job_syncs_its_own_file_and_the_journal_returns_with_the_room() {
+fn on_a_full_disk_a_job_syncs_its_own_file_until_the_journal_has_space_again() {
     let (store, block) = Store::with_old_files();
     let job = store.append(&block, b", kept").expect("written");
     store.sim.fill_up();
@@ -352,7 +352,7 @@ fn on_a_full_disk_a_job_syncs_its_own_file_and_the_journal_returns_with_the_room
 /// Regression test: a standalone Go server mistook `.journal` for an account, and never became
 /// healthy.
 #[test]
-fn a_journal_in_the_old_place_is_replayed_unless_a_go_server_has_run_and_then_goes() {
+fn a_journal_at_the_old_path_is_replayed_unless_a_go_server_has_run_and_is_removed() {
     for has_go_run in [false, true] {
         let ((store, block), root) = (Store::with_old_files(), Path::new(ROOT));
         run(&store.append(&block, b", kept").expect("written")).expect("synced");
@@ -403,7 +403,7 @@ fn a_journal_is_not_replayed_over_what_a_go_server_has_written() {
 }
 
 #[test]
-fn bytes_are_not_appended_to_another_file() {
+fn replay_does_not_append_to_a_file_with_different_content() {
     let (store, block) = Store::with_old_files();
     run(&store.append(&block, b", more").expect("written")).expect("synced");
     write_new(&store.sim, &block, b"from an older backup").expect("written");
@@ -562,7 +562,7 @@ fn a_sync_does_not_cover_a_second_removal_that_came_after_its_start() {
 }
 
 #[test]
-fn shortages_of_space_and_descriptors_show_through_the_journal() {
+fn the_journaled_disk_reports_shortages_of_space_and_descriptors() {
     let (store, block) = Store::with_old_files();
     store.sim.set_reports_room(true);
     store.sim.set_capacity(Some(store.sim.used() + 100));

@@ -178,12 +178,12 @@ mod tests {
     }
 
     #[test]
-    fn all_who_arrive_during_a_sync_share_the_next() {
+    fn commits_that_arrive_during_a_sync_share_the_next_sync() {
         assert_eq!(commit_together(|syncs| (0..2).for_each(|_| _ = syncs.send(Ok(())))), 6);
     }
 
     #[test]
-    fn a_failed_sync_fails_all_who_share_it() {
+    fn a_failed_sync_fails_all_commits_that_share_it() {
         let fail_second = |syncs: SyncSender<_>| {
             let _ = syncs.send(Ok(()));
             let _ = syncs.send(Err(io::Error::other("failed")));

@@ -168,7 +168,7 @@ mod tests {
     use jetstream_util::work_counter;
 
     #[test]
-    fn an_account_that_leaves_takes_the_stream_whose_files_are_being_created() {
+    fn removing_an_account_also_removes_a_stream_whose_files_are_being_created() {
         let mut watched = Watched::new();
         watched.ask("STREAM.CREATE.S", r#"{"name":"S"}"#);
         watched.ask("STREAM.CREATE.S", r#"{"name":"S"}"#);
@@ -184,7 +184,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn an_account_goes_and_comes_back_in_short_turns() {
+    fn account_is_removed_and_recovered_in_short_turns() {
         let disk = Arc::new(SimDisk::new(1));
         let mut bench = crowded(&disk);
         for number in 0..100 {
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn promises_to_accounts_must_be_kept() {
+    fn account_is_refused_when_the_server_cannot_cover_its_limits() {
         let secrets: Secrets = Arc::new(|| Box::new(Counting(0)));
         let mut engine = Shard::new(settings(), Arc::new(SimDisk::new(1)), secrets, 7);
         let limits = AccountLimits { max_memory: 1 << 19, ..AccountLimits::UNLIMITED };

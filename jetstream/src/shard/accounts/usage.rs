@@ -516,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_are_exact_although_shards_seldom_write_what_they_share() {
+    fn limits_are_exact_although_shards_seldom_write_the_shared_counters() {
         let (bytes, storage) = (Bytes::for_shards(3), StorageType::File);
         let (mut total, mut shared_writes) = (0, 0);
         for step in 0..60_000 {
@@ -545,7 +545,7 @@ mod tests {
     }
 
     #[test]
-    fn an_allowance_ends_above_either_limit() {
+    fn allowance_is_bounded_above_both_the_account_and_the_server_limit() {
         let all = resources(&[(UNTIERED, limits(90))]);
         let allowance = Allowance { account_bytes: 10, server_bytes: 20 };
         all.server.used.add(StorageType::File, 1_020);
@@ -595,7 +595,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_is_exhausted_once_it_holds_more_than_it_may() {
+    fn server_is_exhausted_once_its_usage_exceeds_its_limit() {
         let resources = resources(&[]);
         resources.server.used.add(StorageType::Memory, 100);
         assert!(!resources.server_exhausted(StorageType::Memory));

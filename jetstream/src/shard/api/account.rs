@@ -249,7 +249,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn lists_and_account_info_are_those_of_a_server_with_one_shard() {
+    fn lists_and_account_info_are_the_same_with_one_shard_or_several() {
         let responses = |count| {
             let disk = Arc::new(SimDisk::new(1));
             let mut server = Server::with(count, disk, &settings(), AccountLimits::UNLIMITED);

@@ -356,7 +356,7 @@ mod tests {
     use crate::shard::tests::*;
 
     #[test]
-    fn create_and_update_mean_what_they_say() {
+    fn create_and_update_actions_are_checked_against_existing_consumers() {
         let mut bench = Bench::new();
         bench.create("S", r#","subjects":["one","two"]"#);
         let both = r#""durable_name":"d","ack_policy":"explicit","filter_subjects":["one","two"]"#;
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn unpinning_is_checked() {
+    fn invalid_unpin_requests_are_refused() {
         let mut bench = Bench::new();
         bench.create("S", "");
         bench.consumer("S", "c", r#","priority_groups":["A"],"priority_policy":"pinned_client","priority_timeout":10000000000"#);

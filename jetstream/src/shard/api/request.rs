@@ -355,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_count_and_are_told_to_who_listens() {
+    fn replies_are_counted_and_published_as_audit_advisories() {
         let mut bench = Bench::new();
         bench.world.listeners.push("$JS.EVENT.ADVISORY.>".to_owned());
         bench.create("S", "");

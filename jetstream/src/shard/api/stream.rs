@@ -268,7 +268,7 @@ mod tests {
     /// Clients that page through the subjects assume that the reply has the offset of their
     /// request.
     #[test]
-    fn a_page_of_subjects_behind_the_end_has_the_offset_asked_for() {
+    fn subjects_page_beyond_the_end_reports_the_requested_offset() {
         both(|server, storage| {
             server.stream(json!({"name": "TEST", "subjects": ["*"], "storage": storage}));
             server.publish("foo", "OK");
@@ -330,7 +330,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn purge_up_to_a_sequence_leaves_it_first_and_no_gap() {
+    fn purge_up_to_a_sequence_makes_it_the_first_and_leaves_no_gap() {
         both(|server, storage| {
             server.stream(json!({"name": "TEST", "subjects": ["test"], "storage": storage}));
             let body = "x".repeat(100);
@@ -348,7 +348,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn purge_up_to_a_gap_moves_on_to_what_follows_it() {
+    fn purge_up_to_a_gap_makes_the_message_after_the_gap_the_first() {
         both(|server, storage| {
             server.stream(json!({"name": "TEST", "subjects": ["film.*"], "storage": storage}));
             let body = "x".repeat(100);

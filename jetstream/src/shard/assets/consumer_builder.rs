@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_given_state_counts_only_for_a_store_without_one() {
+    fn given_state_is_used_only_if_the_store_has_no_state() {
         let mut bench = Bench::new();
         bench.create("S", "");
         (0..9).for_each(|_| drop(bench.request("S", "")));

@@ -381,7 +381,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_difference_of_the_subjects_changes() {
+    fn only_added_and_removed_subjects_change_subscriptions() {
         let subjects = |all: &str| all.split(' ').map(str::to_owned).collect();
         let mut subscriptions = Subscriptions::new(StreamId::new(1), StreamKey::new("A", "S"));
         subscriptions.subjects = subjects("a b c");

@@ -786,7 +786,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_made_meanwhile_keeps_its_place() {
+    fn restore_does_not_displace_a_stream_that_was_created_meanwhile() {
         let mut bench = Bench::new();
         bench.with_data();
         let (_, archive) = bench.snapshot("S", "");

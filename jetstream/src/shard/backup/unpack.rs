@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn old_archives_are_of_one_stream() {
+    fn tar_archive_cannot_be_restored_under_another_stream_name() {
         let disk = Arc::new(SimDisk::new(1));
         let mut bench = Bench::with_archives(disk.clone());
         bench.with_data();

@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_promised_to_one_account_is_refused_to_others_until_its_last_shard_drops_it() {
+    fn storage_promised_to_an_account_is_reserved_until_its_last_shard_drops_it() {
         let catalog = Catalog::new(&Settings::new("/store", 0, 100), 2);
         let shards = [0, 1].map(|index| ShardId { index, count: 2, first: 0 });
         for shard in shards {

@@ -368,7 +368,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn subjects_overlap_with_those_of_other_shards() {
+    fn subject_overlap_is_detected_across_shards() {
         let (mut server, [a, b, c]) = (Server::new(), names());
         assert_eq!(server.create(&a, r#","subjects":["x.*"]"#), 0);
         assert_eq!(server.create(&b, r#","subjects":["x.y"]"#), 10065);
@@ -398,7 +398,7 @@ mod tests {
     /// Each shard runs on its own thread. The assertions hold for every interleaving.
     #[test]
     #[ignore = "long"]
-    fn of_streams_that_race_for_one_subject_one_at_a_time_has_it() {
+    fn only_one_of_the_streams_that_race_for_a_subject_holds_it_at_a_time() {
         use std::sync::atomic::{AtomicUsize, Ordering};
         let mut server = Server::new();
         let (now, owners, created) = (server.now, AtomicUsize::new(0), AtomicUsize::new(0));

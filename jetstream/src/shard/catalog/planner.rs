@@ -500,7 +500,7 @@ mod tests {
     }
 
     #[test]
-    fn identical_streams_are_created_twice_and_others_refused() {
+    fn repeated_creation_succeeds_only_with_an_identical_configuration() {
         let mut bench = Bench::new();
         bench.create("S", r#","subjects":["a"]"#);
         assert_eq!(code(&bench.create("S", r#","subjects":["a"]"#)), 0);

@@ -64,7 +64,7 @@ mod tests {
     use CheckpointNeed::{Later, Now};
 
     #[test]
-    fn a_checkpoint_by_another_shard_starts_the_interval_anew() {
+    fn checkpoint_by_another_shard_restarts_the_interval() {
         let (mut timer, at) = (CheckpointTimer::default(), Timestamp::from_seconds);
         assert!(!timer.poll((Later, 1), at(0)));
         assert!(!timer.poll((Later, 2), at(20)));

@@ -512,7 +512,7 @@ mod tests {
     }
 
     #[test]
-    fn delayed_replies_are_bounded_and_leave_when_due() {
+    fn delayed_replies_are_bounded_and_sent_when_due() {
         let (mut replies, now) = (PendingReplies::default(), Timestamp::ZERO);
         let kept = (0..=MAX_DELAYED).filter(|_| replies.delay("A", &Bytes::new(), b"{}", now));
         assert_eq!(kept.count(), MAX_DELAYED);

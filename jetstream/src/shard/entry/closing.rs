@@ -157,7 +157,7 @@ mod tests {
     use crate::shard::tests::*;
 
     #[test]
-    fn a_server_stops_while_a_stream_is_lent_and_finds_it_again() {
+    fn stream_is_recovered_after_the_server_stops_while_its_store_is_leased() {
         let disk = Arc::new(SimDisk::new(1));
         let mut bench = Bench::on(disk.clone());
         bench.create("s", r#","subjects":["s.*"]"#);

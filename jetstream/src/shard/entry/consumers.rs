@@ -522,7 +522,7 @@ mod tests {
     }
 
     #[test]
-    fn deleted_consumer_ends_requests_and_stays_away() {
+    fn deleted_consumer_ends_its_requests_and_stays_deleted_after_a_restart() {
         let disk = Arc::new(SimDisk::new(1));
         let mut bench = Bench::on(disk.clone());
         bench.create("S", r#","subjects":["events.>"]"#);

@@ -494,7 +494,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn the_acknowledgements_of_one_sync_leave_in_short_turns_and_in_order() {
+    fn acknowledgements_of_one_sync_are_sent_in_short_turns_and_in_order() {
         let mut bench = with_unsent_acknowledgements();
         bench.publish_in("$G", "s", "stored", "", "x");
         bench.settle();

@@ -498,7 +498,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_be_removed_either_refuses_a_consumer_in_memory() {
+    fn memory_consumer_is_refused_if_the_file_can_be_neither_written_nor_removed() {
         let mut server = TestServer::new();
         server.stream(json!({"name": "S", "retention": "interest"}));
         server.consumer("S", durable("file", false));
@@ -509,7 +509,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_durable_to_return_leaves_the_backlog_of_the_other() {
+    fn first_recreated_durable_does_not_release_the_backlog_of_the_other() {
         for end in ["returns", "skips", "expires"] {
             let mut server = TestServer::new();
             server.stream(json!({"name": "S", "retention": "interest"}));
@@ -567,7 +567,7 @@ mod tests {
 
     /// Such a server leaves no `kept.db`, or the file from our last stop.
     #[test]
-    fn starts_after_the_crash_of_a_server_that_writes_no_record_remove_nothing() {
+    fn restarts_remove_nothing_after_the_crash_of_a_server_that_writes_no_kept_db() {
         for was_ours in [false, true] {
             let mut server = TestServer::new();
             server.stream(json!({"name": "S", "retention": "interest"}));
@@ -597,7 +597,7 @@ mod tests {
     }
 
     #[test]
-    fn a_start_finishes_the_deletion_of_a_consumer_and_leaves_the_kept_messages() {
+    fn startup_finishes_the_deletion_of_a_consumer_and_leaves_the_kept_messages() {
         let mut server = TestServer::new();
         server.stream(json!({"name": "S", "retention": "interest"}));
         server.consumer("S", json!({"name": "c", "ack_policy": "explicit", "mem_storage": true}));
@@ -614,7 +614,7 @@ mod tests {
     }
 
     #[test]
-    fn starts_after_a_server_that_writes_no_record_remove_nothing() {
+    fn restarts_remove_nothing_after_a_server_that_writes_no_kept_db_has_run() {
         let mut server = TestServer::new();
         server.stream(json!({"name": "S", "retention": "interest"}));
         server.consumer("S", durable("memory", true));
@@ -645,7 +645,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restore_and_the_next_start_keep_what_nobody_has_acknowledged() {
+    fn restore_and_the_next_startup_keep_unacknowledged_messages() {
         for (retention, options) in [("workqueue", ""), ("interest", r#","no_consumers":true"#)] {
             let mut bench = Bench::new();
             bench.create("S", &format!(r#","retention":"{retention}""#));

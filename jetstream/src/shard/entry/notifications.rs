@@ -119,7 +119,7 @@ mod tests {
     use jetstream_util::time::Timestamp;
 
     #[test]
-    fn a_removal_reaches_each_consumer_that_is_left_once() {
+    fn removal_is_reported_once_to_each_remaining_consumer() {
         let (mut set, mut notifications) = (ConsumerSet::default(), Notifications::default());
         for (id, name) in [(1, "a"), (2, "b"), (3, "c")] {
             set.insert(entry(id, name, false));

@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_that_cannot_be_loaded_holds_no_publish_back_for_good() {
+    fn unloadable_block_does_not_hold_back_a_publish_forever() {
         let mut watched = cold_stream(r#","max_msgs":100"#, |_| {});
         watched.disk.set_descriptors(Some(0));
         watched.under_lock(|watched| watched.bench.publish_in("$G", "S.7", "answer", "", "x"));
@@ -343,7 +343,7 @@ mod tests {
     /// waiting input was served.
     #[test]
     #[ignore = "long"]
-    fn a_reader_of_many_blocks_lets_publishers_and_other_consumers_go_between_them() {
+    fn publishers_and_other_consumers_are_served_between_the_blocks_of_a_long_read() {
         let readers = [
             ("CONSUMER.MSG.NEXT.S.slow", r#"{"batch":100,"no_wait":true}"#),
             ("DIRECT.GET.S", r#"{"seq":1,"batch":100,"next_by_subj":"*.*"}"#),
@@ -379,7 +379,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_search_that_finds_nothing_for_blocks_lets_a_publisher_go_between_them() {
+    fn publisher_is_served_between_the_blocks_of_a_long_search_without_matches() {
         let mut watched = cold_stream(r#","retention":"workqueue""#, |bench| {
             bench.consumer("S", "c", r#","filter_subject":"S.rare""#);
             bench.request("S.rare", "first");
@@ -412,7 +412,7 @@ mod tests {
     /// message, and the reply ended with 404.
     #[test]
     #[ignore = "long"]
-    fn the_last_messages_of_many_subjects_are_those_of_one_moment() {
+    fn multi_last_get_returns_the_messages_of_one_point_in_time() {
         let mut watched = cold_stream(r#","max_msgs_per_subject":1"#, |_| {});
         watched.ask("DIRECT.GET.S", r#"{"multi_last":["S.*"]}"#);
         watched.bench.publish_in("$G", "S.49", "stored", "", "x");

@@ -468,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_that_replaces_others_is_acknowledged_when_they_are_gone() {
+    fn rollup_is_acknowledged_only_after_the_replaced_messages_are_removed() {
         let (mut bench, job) = lease("STREAM.PURGE.s", r#"{"filter":"s.1"}"#);
         bench.end(&job);
         let header = "NATS/1.0\r\nNats-Rollup: sub\r\n\r\n";
@@ -484,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn consumers_go_on_when_their_stream_is_back() {
+    fn consumers_resume_when_the_leased_store_is_returned() {
         let (mut bench, job) = lease(
             "CONSUMER.CREATE.s.last",
             r#"{"stream_name":"s","config":{"name":"last","ack_policy":"explicit","deliver_policy":"last_per_subject","filter_subject":"s.*"}}"#,
@@ -505,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn an_account_is_purged_while_its_stream_is_lent() {
+    fn account_can_be_purged_while_a_store_is_leased() {
         let (mut bench, job) = lease("STREAM.PURGE.s", r#"{"filter":"s.7"}"#);
         bench.publish_in("$G", "s.7", "stored", "", "new");
         bench.engine.remove_account("$G", bench.now, &mut bench.world);
@@ -560,7 +560,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_is_lent_for_its_upkeep_when_somebody_does_it() {
+    fn store_is_leased_for_maintenance_only_when_a_thread_takes_the_job() {
         let mut bench = Bench::new();
         bench.create("s", r#","subjects":["s"],"max_age":60000000000"#);
         bench.publish_in("$G", "s", "", "", "old");

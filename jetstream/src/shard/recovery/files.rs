@@ -572,7 +572,7 @@ mod tests {
     /// and the stream was no longer found.
     #[test]
     #[ignore = "long"]
-    fn a_stream_is_there_whenever_its_update_is_cut_short() {
+    fn stream_is_recovered_wherever_its_update_is_interrupted() {
         let update = r#"{"name":"S","subjects":["s.*"],"description":"new"}"#;
         interrupt_everywhere("STREAM.UPDATE.S", update, |bench, response, context| {
             let info = bench.api("STREAM.INFO.S", "");
@@ -584,7 +584,7 @@ mod tests {
     }
 
     #[test]
-    fn stream_without_its_meta_files_is_told_of_and_found_when_created_again() {
+    fn stream_without_meta_files_is_reported_and_keeps_its_messages_when_recreated() {
         let mut server = TestServer::new();
         server.stream(json!({"name": "TEST", "subjects": ["foo"]}));
         server.publish_many("foo", 10);

@@ -383,7 +383,7 @@ mod tests {
     use std::path::Path;
 
     #[test]
-    fn what_an_interrupted_purge_has_left_is_removed_at_the_start() {
+    fn leftovers_of_an_interrupted_purge_are_removed_at_startup() {
         let disk = Arc::new(SimDisk::new(1));
         let store = settings().store_dir;
         for dir in [".purged/streams/s", ".purged.1", ".snapshot"] {
@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn the_target_of_an_accounts_link_is_no_account() {
+    fn target_of_an_account_link_is_not_listed_as_an_account() {
         let store = tempfile::tempdir().expect("a directory");
         for dir in ["former", "volume"] {
             jetstream_disk::RealDisk.create_dir_all(&store.path().join(dir)).expect("room");
@@ -460,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn staging_of_restores_is_no_stream() {
+    fn staging_directory_of_restores_is_not_listed_as_a_stream() {
         let mut server = TestServer::new();
         server.stream(json!({"name": "TEST"}));
         assert_eq!(server.engine.check_health("", "", ""), Ok(()));
@@ -508,7 +508,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_to_an_empty_directory_is_no_interrupted_creation() {
+    fn link_to_an_empty_directory_is_not_treated_as_an_interrupted_creation() {
         for linked in ["/js/$G/streams/T", "/js/$G/streams/S/obs/c"].map(Path::new) {
             let mut server = TestServer::new();
             server.stream(json!({"name": "S"}));

@@ -33,7 +33,7 @@ fn a_message_waits_until_its_stream_has_all_its_consumers() {
 
 #[test]
 #[ignore = "long"]
-fn streams_and_consumers_are_what_they_were() {
+fn streams_and_consumers_are_unchanged_after_a_restart() {
     let mut server = TestServer::new();
     let mut before = Vec::new();
     for s in 1..=5_u64 {
@@ -84,7 +84,7 @@ fn streams_and_consumers_are_what_they_were() {
 }
 
 #[test]
-fn what_expired_meanwhile_is_gone_and_publishing_goes_on() {
+fn messages_that_expired_during_downtime_are_removed_and_publishing_continues() {
     let mut server = TestServer::new();
     server.stream(json!({
         "name": "TEST", "max_age": 250_000_000, "duplicate_window": 250_000_000
@@ -112,7 +112,7 @@ fn messages_expire_when_they_would_have_without_the_restart() {
 }
 
 #[test]
-fn consumer_of_a_mirror_is_there_again() {
+fn consumer_of_a_mirror_is_recovered() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "S1", "subjects": ["foo", "bar", "baz"]}));
     server.stream(json!({"name": "M1", "mirror": {"name": "S1"}}));
@@ -130,7 +130,7 @@ fn consumer_of_a_mirror_is_there_again() {
 }
 
 #[test]
-fn encrypted_streams_go_on_after_each_restart() {
+fn encrypted_streams_keep_working_after_each_restart() {
     for cipher in [Cipher::ChaCha, Cipher::Aes] {
         let keys = Keys { current: "hazelnut".into(), previous: String::new(), cipher };
         let settings = Settings { keys: Some(keys), ..settings() };
@@ -148,7 +148,7 @@ fn encrypted_streams_go_on_after_each_restart() {
 }
 
 #[test]
-fn sealed_stream_is_there_again() {
+fn sealed_stream_is_recovered() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "foo"}));
     server.publish_many("foo", 100);
@@ -160,7 +160,7 @@ fn sealed_stream_is_there_again() {
 }
 
 #[test]
-fn work_queue_does_not_take_from_its_source_again() {
+fn work_queue_does_not_source_messages_again_after_a_restart() {
     let mut server = TestServer::new();
     for (name, subject) in [("C1", "foo.*"), ("C2", "bar.*")] {
         server.stream(json!({"name": name, "subjects": [subject]}));
@@ -197,7 +197,7 @@ fn work_queue_does_not_take_from_its_source_again() {
 
 #[test]
 #[ignore = "long"]
-fn another_cipher_or_key_takes_over_what_is_stored() {
+fn stored_data_is_converted_to_a_new_cipher_or_key() {
     let with = |current: &str, previous: &str, cipher: Cipher| {
         let keys = Keys { current: current.into(), previous: previous.into(), cipher };
         Settings { keys: Some(keys), ..settings() }
@@ -239,7 +239,7 @@ fn another_cipher_or_key_takes_over_what_is_stored() {
 }
 
 #[test]
-fn first_sequence_of_a_new_stream_is_there_again() {
+fn first_sequence_of_a_new_stream_survives_a_restart() {
     let mut server = TestServer::new();
     let created = server.stream(json!({"name": "TEST", "subjects": ["foo"], "first_seq": 10_000}));
     assert_eq!(created["state"]["first_seq"], 10_000);
@@ -293,7 +293,7 @@ fn compressed_and_encrypted_streams_take_new_keys() {
 
 /// Regression test: the state of such a consumer could not be read, and the consumer was deleted.
 #[test]
-fn consumers_that_start_behind_everything_are_there_again() {
+fn consumers_that_start_after_all_messages_are_recovered() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "S"}));
     for (name, start) in [("a", u64::MAX), ("b", 1 << 62)] {
@@ -309,7 +309,7 @@ fn consumers_that_start_behind_everything_are_there_again() {
 
 /// The Go server writes the year 1 as the creation time of some unnamed consumers.
 #[test]
-fn consumers_without_a_time_are_as_old_as_the_start() {
+fn consumers_without_a_creation_time_get_the_time_of_the_startup() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "TEST"}));
     server.consumer("TEST", json!({"durable_name": "C"}));
@@ -326,7 +326,7 @@ fn consumers_without_a_time_are_as_old_as_the_start() {
 /// Regression test: messages below a `first_seq` that was configured later were removed at the next
 /// startup.
 #[test]
-fn a_first_sequence_is_for_new_streams() {
+fn configured_first_sequence_applies_only_to_new_streams() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "S"}));
     server.publish_many("S", 2);
@@ -366,7 +366,7 @@ fn a_single_server_leaves_replicas_alone_while_it_has_the_state_of_a_cluster() {
 /// Regression test: the server was healthy and logged nothing, so the operator discarded the only
 /// key of these streams.
 #[test]
-fn a_rotation_that_misses_an_account_without_jetstream_says_so() {
+fn key_rotation_that_misses_an_account_without_jetstream_is_reported() {
     let disk = Arc::new(SimDisk::new(1));
     // The keys, whether the account has JetStream, and whether its stream is missed.
     for (current, previous, is_enabled, is_missed) in [

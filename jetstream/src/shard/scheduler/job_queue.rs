@@ -240,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn maintenance_waits_for_a_free_place() {
+    fn maintenance_waits_for_a_free_slot() {
         let mut queue = JobQueue::default();
         (0..MAX_MAINTENANCE).for_each(|_| queue.begin_maintenance());
         queue.push_maintenance(StreamId::new(7), Timestamp::ZERO);

@@ -427,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn totals_follow_the_queues_however_those_end() {
+    fn backlog_totals_stay_correct_however_a_queue_ends() {
         let (mut queue, backlog, _) = opened();
         queue.push_back(input("one"), &backlog);
         queue.push_back(input("three"), &backlog);
@@ -453,7 +453,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_waits_for_what_has_waited_for_the_last_one() {
+    fn reader_waits_for_the_input_that_waited_for_the_previous_reader() {
         let (mut queue, backlog, _) = opened();
         queue.push_back(input("1"), &backlog);
         queue.owe_turn();

@@ -53,7 +53,7 @@ pub(crate) fn noise(number: u64, len: usize) -> String {
 /// backup.
 #[test]
 #[ignore = "long"]
-fn what_changes_meanwhile_is_in_the_backup_as_it_was() {
+fn backup_has_the_original_messages_although_the_stream_changes_meanwhile() {
     for (storage, keys) in [("file", 100), ("file", 1_200), ("memory", 100), ("memory", 1_200)] {
         let disk = Arc::new(SimDisk::new(1));
         let mut bench = Bench::on(disk.clone());
@@ -114,7 +114,7 @@ fn several_backups_of_a_stream_can_be_taken_at_once() {
 }
 
 #[test]
-fn a_client_that_takes_its_time_cannot_fill_the_disk() {
+fn slow_backup_client_cannot_fill_the_disk() {
     let limits = AccountLimits { max_storage: 20_000, ..AccountLimits::UNLIMITED };
     let disk = Arc::new(SimDisk::new(1));
     let mut bench = Bench::with(disk.clone(), settings(), &[("$G", tiers(limits))]);
@@ -144,7 +144,7 @@ fn a_client_that_takes_its_time_cannot_fill_the_disk() {
 }
 
 #[test]
-fn backups_go_from_memory_to_files_and_back() {
+fn backups_can_be_restored_from_memory_to_files_and_back() {
     let mut bench = Bench::new();
     let consumer = r#","inactive_threshold":60000000000,"max_deliver":3"#;
     bench.create("S", r#","subjects":["s.*"],"storage":"memory""#);
@@ -219,7 +219,7 @@ fn sequences_without_messages_stay_used() {
 
 /// The Go server cannot restore its own backup in this case.
 #[test]
-fn a_first_sequence_that_was_configured_later_changes_nothing() {
+fn first_sequence_that_was_configured_later_does_not_affect_a_restore() {
     let mut bench = Bench::new();
     for storage in ["file", "memory"] {
         let config = format!(r#"{{"name":"S","storage":"{storage}","first_seq":50}}"#);
@@ -237,7 +237,7 @@ fn a_first_sequence_that_was_configured_later_changes_nothing() {
 }
 
 #[test]
-fn a_restored_stream_works_when_it_is_complete() {
+fn restored_stream_starts_working_only_when_the_restore_is_complete() {
     let mut bench = Bench::new();
     bench.create("S", r#","subjects":["in","out"],"allow_msg_schedules":true"#);
     let header =
@@ -364,7 +364,7 @@ fn a_refused_backup_leaves_nothing() {
 /// Regression test: when its last sequence was the largest number, a stream iterated over its
 /// messages forever, and listed every skipped sequence.
 #[test]
-fn the_last_sequences_there_are_do_no_harm() {
+fn largest_possible_sequences_do_no_harm() {
     let largest = jetstream_api::types::MAX_SEQUENCE;
     for storage in ["file", "memory"] {
         for last in [u64::MAX, u64::MAX - 1, u64::MAX >> 1, largest + 1, largest, largest - 1] {
@@ -432,7 +432,7 @@ fn skipping_almost_all_sequences_does_no_harm() {
 }
 
 #[test]
-fn a_backup_finds_room_or_is_refused() {
+fn restore_is_refused_unless_there_is_room_for_it() {
     let limit = 1 << 30;
     let limits =
         AccountLimits { max_storage: limit, max_memory: 2_000, ..AccountLimits::UNLIMITED };
@@ -495,7 +495,7 @@ fn the_blocks_of_a_sparse_backup_count_for_as_long_as_they_exist() {
 /// Regression test: the store did not learn of the corruption, so every backup failed until a
 /// client read that block.
 #[test]
-fn damage_that_a_backup_meets_counts_as_lost_and_the_next_backup_works() {
+fn damage_found_by_a_backup_counts_as_lost_and_the_next_backup_works() {
     for is_tar in [false, true] {
         let disk = Arc::new(SimDisk::new(1));
         let mut bench =

@@ -78,7 +78,7 @@ impl Bench {
 }
 
 #[test]
-fn push_consumers_of_a_stream_are_checked() {
+fn invalid_push_consumer_configurations_are_refused() {
     let mut bench = Bench::new();
     bench.create("W", r#","retention":"workqueue","subjects":["foo","bar"]"#);
     let mut code_of = |config: &str| code(&bench.consumer_action("W", "c", "", config));
@@ -127,7 +127,7 @@ fn names_and_descriptions_are_bounded() {
 }
 
 #[test]
-fn new_messages_nobody_took_before_a_restart_are_delivered_behind_it() {
+fn new_messages_undelivered_before_a_restart_are_delivered_after_it() {
     let disk = Arc::new(SimDisk::new(1));
     let mut bench = Bench::on(disk.clone());
     bench.create("S", "");
@@ -149,7 +149,7 @@ fn new_messages_nobody_took_before_a_restart_are_delivered_behind_it() {
 }
 
 #[test]
-fn given_up_messages_do_not_come_again_behind_a_restart() {
+fn given_up_messages_are_not_redelivered_after_a_restart() {
     let disk = Arc::new(SimDisk::new(1));
     let mut bench = Bench::on(disk.clone());
     bench.create("S", "");
@@ -285,7 +285,7 @@ fn messages_added_while_filters_are_served_keep_their_order() {
 }
 
 #[test]
-fn last_per_subject_is_found_behind_a_purge_of_other_subjects() {
+fn last_per_subject_is_found_after_a_purge_of_other_subjects() {
     let mut bench = Bench::new();
     bench.create("S", r#","subjects":["a1.>","a2.>"],"allow_rollup_hdrs":true"#);
     let prefix = "a".repeat(22);
@@ -373,7 +373,7 @@ fn durable_moved_to_another_listener_delivers_what_was_unacknowledged() {
 }
 
 #[test]
-fn pending_is_exact_while_others_store_between() {
+fn pending_count_is_exact_while_messages_of_other_subjects_are_interleaved() {
     let mut bench = Bench::new();
     bench.create("S", r#","subjects":["orders.*"]"#);
     bench.consumer(
@@ -422,7 +422,7 @@ fn deleted_and_delivered_messages_leave_pending_exact() {
 }
 
 #[test]
-fn metadata_comes_back_and_is_bounded() {
+fn metadata_is_returned_and_its_size_is_bounded() {
     let mut bench = Bench::new();
     let metadata = r#","metadata":{"key":"value","_nats_created_version":"2.9.11"}"#;
     let stream = bench.create("S", metadata)["config"]["metadata"].clone();
@@ -443,7 +443,7 @@ fn metadata_comes_back_and_is_bounded() {
 }
 
 #[test]
-fn filters_of_a_work_queue_that_cross_overlap() {
+fn work_queue_refuses_filters_that_overlap_through_crossed_wildcards() {
     let mut bench = Bench::new();
     bench.create("S", r#","retention":"workqueue","subjects":["foo.*.*"]"#);
     assert_eq!(code(&bench.consumer("S", "a", r#","filter_subject":"foo.bar.*""#)), 0);

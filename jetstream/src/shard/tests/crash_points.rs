@@ -115,7 +115,7 @@ fn a_consumer_whose_deletion_was_answered_does_not_come_back() {
 /// messages.
 #[test]
 #[ignore = "long"]
-fn a_message_for_a_durable_in_memory_is_there_if_it_was_acknowledged() {
+fn acknowledged_publish_for_a_durable_in_memory_survives_a_crash() {
     let publish = |bench: &mut Bench| {
         let durable = r#"{"stream_name":"I","config":{"durable_name":"m","ack_policy":"explicit","mem_storage":true}}"#;
         bench.publish_in("$G", "$JS.API.CONSUMER.CREATE.I.m", "created", "", durable);
@@ -150,7 +150,7 @@ fn a_message_whose_acknowledgement_was_confirmed_does_not_come_back() {
 
 #[test]
 #[ignore = "long"]
-fn a_stream_or_consumer_whose_creation_was_answered_is_there() {
+fn stream_or_consumer_whose_creation_was_answered_survives_a_crash() {
     let consumer = r#"{"stream_name":"S","config":{"durable_name":"new"}}"#;
     for (call, body, info) in [
         ("STREAM.CREATE.NEW", r#"{"name":"NEW"}"#, "STREAM.INFO.NEW"),
@@ -198,7 +198,7 @@ fn open_with_aes(disk: &Arc<SimDisk>, now: Timestamp) -> Result<u64, Box<dyn Err
 }
 
 #[test]
-fn streams_and_consumers_are_there_whenever_a_change_of_keys_is_cut_short() {
+fn streams_and_consumers_survive_an_interrupted_change_of_keys() {
     for from in [None, Some(Cipher::ChaCha)] {
         let accounts = [("$G", tiers(AccountLimits::UNLIMITED))];
         let mut server = TestServer::with(sealed_with(from), &accounts);

@@ -86,7 +86,7 @@ fn emptied_block_does_not_lift_the_limit() {
 
 #[test]
 #[ignore = "long"]
-fn cut_blocks_do_not_bring_acknowledged_messages_back() {
+fn truncated_blocks_do_not_bring_acknowledged_messages_back() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "TEST", "subjects": ["test"], "retention": "interest"}));
     server.consumer(
@@ -110,7 +110,7 @@ fn cut_blocks_do_not_bring_acknowledged_messages_back() {
 
 #[test]
 #[ignore = "long"]
-fn cut_blocks_of_a_purged_stream_do_not_move_its_numbering() {
+fn truncated_blocks_of_a_purged_stream_do_not_change_its_sequences() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "TEST", "subjects": ["test"], "retention": "interest"}));
     server.consumer("TEST", json!({"durable_name": "CONSUMER", "ack_policy": "explicit"}));
@@ -125,7 +125,7 @@ fn cut_blocks_of_a_purged_stream_do_not_move_its_numbering() {
 }
 
 #[test]
-fn messages_below_a_floor_found_at_the_start_are_removed() {
+fn messages_below_a_recovered_ack_floor_are_removed_at_startup() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "TEST", "subjects": ["foo"], "retention": "interest"}));
     server.consumer(
@@ -145,7 +145,7 @@ fn messages_below_a_floor_found_at_the_start_are_removed() {
 }
 
 #[test]
-fn nothing_of_an_encrypted_stream_is_readable() {
+fn files_of_an_encrypted_stream_contain_no_plaintext() {
     for cipher in [Cipher::ChaCha, Cipher::Aes] {
         let keys = Keys { current: "hazelnut".into(), previous: String::new(), cipher };
         let settings = Settings { keys: Some(keys), ..settings() };
@@ -214,7 +214,7 @@ fn encrypted_stream_needs_no_index_file() {
 }
 
 #[test]
-fn block_without_a_whole_message_is_no_message() {
+fn block_with_only_a_partial_message_is_recovered_as_empty() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "TEST", "subjects": ["foo"]}));
     assert_eq!(server.publish("foo", ""), 1);

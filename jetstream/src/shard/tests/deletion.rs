@@ -65,7 +65,7 @@ fn an_account_is_purged_in_short_turns() {
 /// messages were removed.
 #[test]
 #[ignore = "long"]
-fn what_nobody_needs_is_removed_in_short_turns_when_a_stream_is_opened() {
+fn unneeded_messages_are_removed_in_short_turns_when_a_stream_is_opened() {
     for (retention, messages, left) in
         [("interest", 30, 15), ("interest", 3_000, 1_995), ("workqueue", 3_000, 2_995)]
     {

@@ -14,7 +14,7 @@ fn check(messages: &[Message], subject: &str, first_body: u64, first_sequence: u
 }
 
 #[test]
-fn push_consumer_delivers_under_the_stream_s_subjects_from_where_it_starts() {
+fn push_consumer_delivers_from_its_start_under_the_original_subjects() {
     both(|server, storage| {
         server.stream(json!({"name": "TIDES", "subjects": ["tide.*"], "storage": storage}));
         server.publish_many("tide.high", 70);
@@ -68,7 +68,7 @@ fn interest_that_comes_later_starts_delivery_at_once() {
 }
 
 #[test]
-fn ephemeral_goes_some_time_after_its_listener() {
+fn ephemeral_is_deleted_some_time_after_its_subscriber_leaves() {
     both(|server, storage| {
         server.stream(json!({"name": "EP", "subjects": ["foo.*"], "storage": storage}));
         let inbox = server.subscribe("d");
@@ -86,7 +86,7 @@ fn ephemeral_goes_some_time_after_its_listener() {
 }
 
 #[test]
-fn pull_requests_get_what_is_there_and_wait_for_what_comes() {
+fn pull_requests_get_stored_messages_and_wait_for_new_ones() {
     both(|server, storage| {
         server.stream(json!({"name": "Q", "subjects": ["foo", "bar"], "storage": storage}));
         server.consumer("Q", json!({"durable_name": "WQ", "ack_policy": "explicit"}));
@@ -133,7 +133,7 @@ fn waiting_requests_are_counted_while_the_queue_wraps_around() {
 }
 
 #[test]
-fn batches_end_with_what_is_there_or_with_their_time() {
+fn pull_batches_end_with_the_available_messages_or_at_their_expiry() {
     both(|server, storage| {
         server.stream(json!({"name": "Q", "subjects": ["foo", "bar"], "storage": storage}));
         server.consumer("Q", json!({"durable_name": "W", "ack_policy": "explicit"}));
@@ -290,7 +290,7 @@ fn pending_in_acks_and_info_follows_every_removal() {
 
 #[test]
 #[ignore = "long"]
-fn what_is_delivered_moves_from_pending_to_unacknowledged() {
+fn delivered_messages_move_from_pending_to_unacknowledged() {
     both(|server, storage| {
         server.stream(json!({"name": "S", "subjects": ["foo", "bar", "baz"], "storage": storage}));
         for _ in 0..200 {
@@ -315,7 +315,7 @@ fn what_is_delivered_moves_from_pending_to_unacknowledged() {
 }
 
 #[test]
-fn acknowledgement_subjects_tell_what_is_stored() {
+fn acknowledgement_subjects_describe_the_stored_message() {
     both(|server, storage| {
         server.stream(json!({"name": "DC", "retention": "workqueue", "storage": storage}));
         for _ in 0..10 {
@@ -342,7 +342,7 @@ fn acknowledgement_subjects_tell_what_is_stored() {
 }
 
 #[test]
-fn unacknowledged_messages_come_again_to_who_asks_later() {
+fn unacknowledged_messages_are_redelivered_to_a_later_pull_request() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "CALLS", "subjects": ["call.*"], "storage": "memory"}));
     server.consumer(
@@ -364,7 +364,7 @@ fn unacknowledged_messages_come_again_to_who_asks_later() {
 }
 
 #[test]
-fn unacknowledged_messages_of_a_push_consumer_come_again_after_a_restart() {
+fn unacknowledged_messages_of_a_push_consumer_are_redelivered_after_a_restart() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "MYQ"}));
     server.publish_many("MYQ", 25);
@@ -388,7 +388,7 @@ fn unacknowledged_messages_of_a_push_consumer_come_again_after_a_restart() {
 /// A removal is reported only to the consumers whose filters match its subject, and to those that
 /// may have received the message under an earlier filter.
 #[test]
-fn what_was_delivered_by_an_earlier_filter_is_no_longer_pending_once_deleted() {
+fn message_delivered_under_an_earlier_filter_is_no_longer_pending_once_deleted() {
     both(|server, storage| {
         server.stream(json!({"name": "S", "subjects": ["foo.*"], "storage": storage}));
         let consumer = |filter: &str| json!({"durable_name": "C", "filter_subject": filter, "ack_policy": "explicit"});
@@ -411,7 +411,7 @@ fn what_was_delivered_by_an_earlier_filter_is_no_longer_pending_once_deleted() {
 }
 
 #[test]
-fn purge_takes_what_consumers_have_not_acknowledged() {
+fn purge_removes_unacknowledged_messages() {
     both(|server, storage| {
         server.stream(json!({"name": "DC", "storage": storage}));
         server.publish_many("DC", 100);
@@ -438,7 +438,7 @@ fn purge_takes_what_consumers_have_not_acknowledged() {
 }
 
 #[test]
-fn purge_takes_what_waits_for_redelivery() {
+fn purge_removes_messages_that_wait_for_redelivery() {
     both(|server, storage| {
         server.stream(json!({"name": "DC", "storage": storage}));
         server.publish_many("DC", 100);
@@ -558,7 +558,7 @@ fn requests_that_do_not_wait_keep_an_ephemeral_alive() {
 }
 
 #[test]
-fn readers_of_headers_and_of_everything_do_not_disturb_each_other() {
+fn headers_only_and_full_consumers_do_not_disturb_each_other() {
     both(|server, storage| {
         server.stream(json!({
             "name": "KV_bucket", "subjects": ["$KV.bucket.>"], "storage": storage,
@@ -693,7 +693,7 @@ fn last_values_of_keys_are_delivered_once_each_and_deletes_are_seen() {
 }
 
 #[test]
-fn purge_counts_what_was_delivered_twice_as_acknowledged() {
+fn purge_counts_redelivered_messages_as_acknowledged() {
     both(|server, storage| {
         server.stream(json!({"name": "TEST", "subjects": ["foo"], "storage": storage}));
         server.publish_many("foo", 100);
@@ -737,7 +737,7 @@ fn consumer_deleted_after_an_ack_leaves_nothing_behind() {
 }
 
 #[test]
-fn consumers_see_what_a_changed_subject_limit_leaves() {
+fn consumers_see_the_messages_that_remain_after_a_changed_subject_limit() {
     both(|server, storage| {
         server.stream(json!({
             "name": "TEST", "subjects": ["one.>"], "storage": storage, "max_msgs_per_subject": 5
@@ -761,7 +761,7 @@ fn consumers_see_what_a_changed_subject_limit_leaves() {
 }
 
 #[test]
-fn acknowledging_all_at_a_huge_first_sequence_ends() {
+fn ack_all_finishes_with_a_huge_first_sequence() {
     for retention in ["limits", "interest"] {
         both(|server, storage| {
             server.stream(json!({
@@ -795,7 +795,7 @@ fn acknowledging_all_at_a_huge_first_sequence_ends() {
 
 #[test]
 #[ignore = "long"]
-fn last_per_subject_goes_on_behind_the_end_it_found() {
+fn last_per_subject_continues_after_its_initial_messages() {
     both(|server, storage| {
         server.stream(json!({
             "name": "test", "subjects": ["foo.>", "bar.>"], "storage": storage,
@@ -835,7 +835,7 @@ fn last_per_subject_goes_on_behind_the_end_it_found() {
 }
 
 #[test]
-fn durable_from_the_last_message_numbers_deliveries_on_and_on() {
+fn durable_that_starts_at_the_last_message_has_consecutive_consumer_sequences() {
     both(|server, storage| {
         server.stream(json!({"name": "STEPS", "subjects": ["step.*"], "storage": storage}));
         let publish = |server: &mut TestServer| {
@@ -886,7 +886,7 @@ fn durable_from_the_last_message_numbers_deliveries_on_and_on() {
 
 #[test]
 #[ignore = "long"]
-fn many_who_pull_get_every_message_once() {
+fn many_pulling_clients_get_every_message_once() {
     let mut server = TestServer::new();
     let subjects = ["one", "two", "three", "four"];
     server.stream(json!({"name": "TEST", "subjects": subjects, "max_age": 90_000_000_000_u64}));
@@ -932,7 +932,7 @@ fn many_who_pull_get_every_message_once() {
 /// unacknowledged.
 #[test]
 #[ignore = "long"]
-fn replaced_messages_are_awaited_no_more() {
+fn replaced_messages_no_longer_count_as_unacknowledged() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "WORK", "subjects": ["work.*"], "max_msgs_per_subject": 1}));
     server.consumer(
@@ -971,7 +971,7 @@ fn replaced_messages_are_awaited_no_more() {
 }
 
 #[test]
-fn durable_that_moves_counts_the_deliveries_before() {
+fn durable_keeps_its_delivery_counts_when_its_deliver_subject_changes() {
     both(|server, storage| {
         server.stream(json!({
             "name": "S", "subjects": ["foo.>"], "storage": storage, "retention": "interest"
@@ -1026,7 +1026,7 @@ fn consumer_can_start_at_the_last_message_of_a_subject_that_has_none() {
 }
 
 #[test]
-fn acknowledging_steps_over_a_gap_at_once() {
+fn acknowledgement_skips_a_huge_sequence_gap_at_once() {
     both(|server, storage| {
         for retention in ["interest", "workqueue"] {
             let name = retention.to_uppercase();
@@ -1054,7 +1054,7 @@ fn acknowledging_steps_over_a_gap_at_once() {
 /// Regression test: a subscriber to all subjects of an account made all idle consumers deliver,
 /// although they had no real receiver.
 #[test]
-fn who_listens_to_everything_is_no_receiver() {
+fn subscriber_to_all_subjects_does_not_count_as_a_receiver() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "S"}));
     server.publish_many("S", 3);

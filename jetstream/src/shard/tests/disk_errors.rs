@@ -228,25 +228,25 @@ fn fail_each_call(is_encrypted: bool, is_killed: bool) {
 
 #[test]
 #[ignore = "long"]
-fn each_call_fails_after_a_stop() {
+fn failure_of_any_disk_call_after_a_stop_loses_nothing() {
     fail_each_call(false, false);
 }
 
 #[test]
 #[ignore = "long"]
-fn each_call_fails_after_a_kill() {
+fn failure_of_any_disk_call_after_a_kill_loses_nothing() {
     fail_each_call(false, true);
 }
 
 #[test]
 #[ignore = "long"]
-fn each_call_fails_with_encryption() {
+fn failure_of_any_disk_call_with_encryption_loses_nothing() {
     fail_each_call(true, true);
 }
 
 #[test]
 #[ignore = "long"]
-fn each_file_and_directory_is_unreadable_during_one_run() {
+fn file_or_directory_that_is_unreadable_for_one_run_loses_nothing() {
     let stored = prepared(false, false);
     let files = stored.file_paths();
     for path in files.iter().flat_map(|file| file.ancestors()).collect::<BTreeSet<_>>() {
@@ -270,7 +270,7 @@ fn each_file_and_directory_is_unreadable_during_one_run() {
 /// data is intact.
 #[test]
 #[ignore = "long"]
-fn each_file_is_damaged_during_one_run() {
+fn file_that_is_damaged_for_one_run_loses_only_its_own_content() {
     let stored = prepared(false, false);
     for path in stored.file_paths() {
         let disk = stored.fork(1);
@@ -433,7 +433,7 @@ fn deny_first_block(server: &mut TestServer) {
 /// Regression test: one failed read stopped the stream until a restart, and a rollup left the old
 /// value permanently.
 #[test]
-fn a_replaced_message_that_cannot_be_read_goes_later_and_the_stream_resumes() {
+fn unreadable_replaced_message_is_removed_later_and_the_stream_resumes() {
     let rollup = [("Nats-Rollup", "sub")];
     for (config, fields) in [
         (json!({"max_msgs_per_subject": 1}), &rollup[..0]),
@@ -459,7 +459,7 @@ fn a_replaced_message_that_cannot_be_read_goes_later_and_the_stream_resumes() {
 
 /// Regression test: the message was not removed, and the next consumer got it again.
 #[test]
-fn an_acknowledged_message_that_cannot_be_read_goes_later() {
+fn unreadable_acknowledged_message_is_removed_later() {
     for (retention, is_replaced) in [("interest", false), ("workqueue", false), ("workqueue", true)]
     {
         let mut server = with_two_blocks(json!({"retention": retention}));

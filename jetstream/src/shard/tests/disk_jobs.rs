@@ -351,7 +351,7 @@ fn snapshots_beyond_the_limit_are_refused_before_they_make_files() {
 }
 
 #[test]
-fn a_purge_of_the_account_takes_the_stream_whose_files_are_being_created() {
+fn account_purge_removes_a_stream_whose_files_are_being_created() {
     let disk = Arc::new(SimDisk::new(1));
     let accounts = [("$G", tiers(AccountLimits::UNLIMITED)), ("$SYS", None)];
     let mut bench = Bench::with(disk.clone(), settings(), &accounts);
@@ -624,7 +624,7 @@ fn unfinished_answers_to_gets_are_bounded_and_end_without_a_receiver() {
 /// queue, and one reader leased the store again.
 #[test]
 #[ignore = "long"]
-fn a_refused_replica_has_the_store_before_the_next_reader() {
+fn refused_replica_gets_the_store_before_the_next_reader() {
     let mut watched = cold_stream(r#","retention":"workqueue""#, |bench| {
         bench.consumer("S", "a", r#","filter_subject":"*.7""#);
         bench.consumer("S", "b", r#","filter_subject":"*.8""#);
@@ -717,7 +717,7 @@ fn a_task_finds_the_last_message_of_a_wildcard_for_a_traced_message() {
 }
 
 #[test]
-fn a_trace_is_told_when_its_stream_is_deleted_first() {
+fn trace_is_reported_when_its_stream_is_deleted_first() {
     let mut watched = Watched::new();
     watched.bench.create("S", "");
     watched.ask("STREAM.PURGE.S", "");

@@ -22,7 +22,7 @@ pub(crate) fn syncs(disk: &SimDisk) -> u64 {
 }
 
 #[test]
-fn requests_wait_for_the_disk_beside_the_engine() {
+fn requests_wait_for_the_disk_without_blocking_the_engine() {
     let update = r#"{"name":"S","subjects":["s.*"],"description":"new"}"#;
     let durable = |name: &str, rest: &str| {
         let config = format!(r#"{{"durable_name":"{name}","ack_policy":"explicit"{rest}}}"#);
@@ -83,7 +83,7 @@ fn requests_wait_for_the_disk_beside_the_engine() {
 }
 
 #[test]
-fn consumers_that_do_not_outlive_their_use_are_made_without_a_sync() {
+fn ephemeral_consumers_are_created_without_a_sync() {
     let disk = Arc::new(SimDisk::new(1));
     let mut bench = bench(&disk);
     let before = syncs(&disk);
@@ -98,7 +98,7 @@ fn consumers_that_do_not_outlive_their_use_are_made_without_a_sync() {
 }
 
 #[test]
-fn a_consumer_is_told_of_when_its_stream_is_durable() {
+fn consumer_creation_is_answered_only_when_its_stream_is_durable() {
     let disk = Arc::new(SimDisk::new(1));
     let mut bench = Bench::on(disk.clone());
     bench.publish_in("$G", "$JS.API.STREAM.CREATE.N", "stream", "", r#"{"name":"N"}"#);
@@ -136,7 +136,7 @@ fn deletions_of_consumers_share_a_sync() {
 /// Regression test: the account's directory was listed for each deleted stream.
 #[test]
 #[ignore = "long"]
-fn deleting_a_stream_takes_as_long_beside_many_as_beside_few() {
+fn cost_of_deleting_a_stream_does_not_grow_with_the_number_of_streams() {
     let steps_beside = |others: usize| {
         let mut bench = Bench::new();
         for number in 0..others {

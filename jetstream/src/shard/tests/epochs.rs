@@ -94,7 +94,7 @@ fn restarts_and_crashes_of_an_origin_repeat_nothing_and_stop_no_mirror() {
 
 #[test]
 #[ignore = "long"]
-fn a_crash_loop_that_outlasts_the_list_repeats_nothing_and_stops_no_mirror() {
+fn crash_loop_that_overflows_the_epoch_list_repeats_nothing_and_stops_no_mirror() {
     let mut server = with_copies(json!({}));
     let last = MAX_EPOCHS as u64 + 10;
     publish(&mut server, 0..3);
@@ -138,7 +138,7 @@ fn a_source_resumes_where_an_older_directory_ends_and_a_mirror_stops() {
 }
 
 #[test]
-fn a_mirror_that_is_not_past_an_older_directory_goes_on() {
+fn mirror_continues_if_it_is_not_past_the_end_of_an_older_origin_directory() {
     let mut server = with_copies(json!({}));
     publish(&mut server, 0..3);
     let older = copy_directory(&mut server, "O");
@@ -155,7 +155,7 @@ fn a_mirror_that_is_not_past_an_older_directory_goes_on() {
 
 /// The stored position of the source is 8 before and after the rewind.
 #[test]
-fn a_source_that_has_gone_back_knows_that_after_a_crash() {
+fn rewound_source_keeps_its_position_after_a_crash() {
     let mut server = with_copies(json!({}));
     publish(&mut server, 0..3);
     let older = copy_directory(&mut server, "O");
@@ -173,7 +173,7 @@ fn a_source_that_has_gone_back_knows_that_after_a_crash() {
 
 /// No stored message records the position from which the source is rewound.
 #[test]
-fn a_source_that_has_gone_back_from_a_dropped_message_knows_that_after_a_crash() {
+fn source_rewound_from_a_dropped_message_keeps_its_position_after_a_crash() {
     let mut server = TestServer::new();
     let origin = json!({"name": "O", "subjects": ["O", "unwanted"]});
     server.stream(origin.clone());
@@ -257,7 +257,7 @@ fn an_edited_source_takes_the_jobs_that_reuse_the_sequences_of_its_predecessor()
 
 #[test]
 #[ignore = "long"]
-fn a_damaged_list_repeats_nothing_and_stops_no_mirror() {
+fn damaged_epoch_list_repeats_nothing_and_stops_no_mirror() {
     for damaged in ["O", "S", "M"] {
         let mut server = with_copies(json!({}));
         for round in 0..2 {
@@ -278,7 +278,7 @@ fn a_damaged_list_repeats_nothing_and_stops_no_mirror() {
 }
 
 #[test]
-fn a_stream_writes_no_list_until_its_first_message_after_a_restart() {
+fn stream_writes_no_epoch_list_until_its_first_message_after_a_restart() {
     let mut server = TestServer::new();
     let has_list = |server: &TestServer| {
         files_of(server.disk(), "O").iter().any(|path| path.ends_with("epochs.db"))

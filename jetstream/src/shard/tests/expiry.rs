@@ -14,7 +14,7 @@ fn check(server: &mut TestServer, messages: u64, first: u64, last: u64) {
 }
 
 #[test]
-fn messages_go_when_their_time_is_over_across_restarts() {
+fn messages_expire_by_their_ttl_across_restarts() {
     both(|server, storage| {
         for way in ["run on", "restart", "without the wheel"] {
             server.stream(json!({
@@ -41,7 +41,7 @@ fn messages_go_when_their_time_is_over_across_restarts() {
 }
 
 #[test]
-fn message_that_never_expires_outlives_the_stream_s_age() {
+fn message_that_never_expires_outlives_max_age() {
     both(|server, storage| {
         server.stream(json!({
             "name": "TEST", "subjects": ["test"], "storage": storage, "allow_msg_ttl": true,
@@ -122,7 +122,7 @@ fn rollup_with_a_time_to_live_leaves_a_marker() {
 }
 
 #[test]
-fn mirror_takes_no_markers_of_its_own() {
+fn mirror_with_delete_markers_is_refused() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "Origin", "subjects": ["test"], "max_age": 1_000_000_000}));
     let refused = server.create(json!({
@@ -170,7 +170,7 @@ fn purge_marker_that_expires_leaves_no_marker() {
 }
 
 #[test]
-fn short_time_to_live_is_kept_among_long_ones() {
+fn message_with_a_short_ttl_expires_on_time_among_long_ttls() {
     both(|server, storage| {
         server.stream(json!({
             "name": "TEST", "subjects": ["foo"], "storage": storage, "allow_msg_ttl": true
@@ -209,7 +209,7 @@ fn has(server: &mut TestServer, subject: &str) -> bool {
 }
 
 #[test]
-fn early_schedule_is_kept_among_late_ones() {
+fn early_schedule_fires_on_time_among_late_schedules() {
     both(|server, storage| {
         scheduling(server, storage);
         let late = "@at 2023-11-14T23:13:20Z";
@@ -240,7 +240,7 @@ fn schedule_that_was_replaced_by_a_plain_message_does_not_fire() {
 }
 
 #[test]
-fn schedule_survives_what_another_one_delivers_to_its_subject() {
+fn schedule_survives_the_firing_of_another_schedule_on_its_subject() {
     both(|server, storage| {
         scheduling(server, storage);
         schedule(server, "foo.A", &at(500), "foo.B");

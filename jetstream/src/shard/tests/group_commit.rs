@@ -53,7 +53,7 @@ fn a_sync_under_way_holds_up_no_other_stream() {
 }
 
 #[test]
-fn what_is_published_during_a_sync_shares_the_next_one() {
+fn messages_published_during_a_sync_share_the_next_sync() {
     let mut bench = Bench::new();
     bench.create("S", "");
     bench.publish_in("$G", "S", "first", "", "x");
@@ -141,7 +141,7 @@ fn a_confirmed_acknowledgement_survives_a_power_loss() {
 }
 
 #[test]
-fn a_failed_sync_is_told_to_publishers() {
+fn failed_sync_is_reported_to_publishers() {
     let disk = Arc::new(SimDisk::new(1));
     let mut bench = Bench::on(disk.clone());
     bench.create("S", "");
@@ -158,7 +158,7 @@ fn a_failed_sync_is_told_to_publishers() {
 
 #[test]
 #[ignore = "long"]
-fn streams_that_several_threads_open_come_back() {
+fn streams_opened_by_several_threads_are_recovered() {
     let disk = Arc::new(SimDisk::new(1));
     let mut bench = Bench::on(disk.clone());
     for n in 0..40 {
@@ -198,7 +198,7 @@ fn streams_that_several_threads_open_come_back() {
 
 #[test]
 #[ignore = "long"]
-fn a_disk_that_does_not_keep_up_ends_the_intake() {
+fn slow_disk_makes_the_shard_stop_taking_input() {
     let mut bench = Bench::new();
     bench.create("S", "");
     bench.publish_in("$G", "S", "a", "", "x");

@@ -80,7 +80,7 @@ fn every_filter_of_a_request_has_the_same_limits() {
 /// Forty consumers with long filters once took 750 MB of an account that may store 64.
 #[test]
 #[ignore = "long"]
-fn the_consumers_of_a_limited_account_have_a_total_weight() {
+fn total_weight_of_the_consumers_of_a_limited_account_is_bounded() {
     let limits = AccountLimits { max_consumers: 100, ..AccountLimits::UNLIMITED };
     let deep: Vec<String> = (0..9).map(|n| format!("s.{n}{}", ".a".repeat(30_000))).collect();
     for filters in [deep, mixes(4, &"*.".repeat(1_000))] {
@@ -104,7 +104,7 @@ fn the_consumers_of_a_limited_account_have_a_total_weight() {
 /// The allowance of a turn once counted only subjects, regardless of the cost of matching them.
 #[test]
 #[ignore = "long"]
-fn searches_with_costly_filters_or_among_long_subjects_leave_the_turn() {
+fn searches_with_costly_filters_or_among_long_subjects_run_outside_the_turn() {
     let long = "s.".repeat(1_000) + "z";
     let cases = [
         ("a".to_owned(), json!({ "multi_last": mixes(8, "") })),
@@ -165,7 +165,7 @@ fn long_subjects_come_in_shorter_pages_that_all_have_the_same_limit() {
 
 /// The subjects of one stream once took 20 MB.
 #[test]
-fn the_subjects_of_a_stream_have_a_total_of_tokens_in_which_shared_ones_count_once() {
+fn total_tokens_of_a_streams_subjects_are_bounded_and_shared_tokens_count_once() {
     let mut bench = Bench::new();
     let long = "a.".repeat(1_000) + "a";
     let apart: Vec<String> = (0..70).map(|n| format!("{n}.{long}")).collect();

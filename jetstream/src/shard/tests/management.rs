@@ -71,7 +71,7 @@ fn account_information_is_given_whatever_the_request_carries() {
 }
 
 #[test]
-fn a_stream_and_its_consumers_live_through_the_whole_api() {
+fn stream_and_its_consumers_work_through_the_whole_api_lifecycle() {
     let mut server = TestServer::new();
     let info = server.api("INFO", "");
     assert_eq!(info["api"]["level"], jetstream_api::level::API_LEVEL);
@@ -386,7 +386,7 @@ fn usage_of_an_account_is_what_its_streams_hold() {
 }
 
 #[test]
-fn account_whose_tiers_do_not_fit_has_no_streams() {
+fn stream_is_refused_if_no_tier_of_its_account_applies() {
     let limits = AccountLimits { max_memory: 8192, max_storage: 9600, ..AccountLimits::UNLIMITED };
     for (tier, code_of) in [("nottheer", 10120), ("R1", 0)] {
         let tiers = Some(Tiers::from([(tier.to_owned(), limits)]));
@@ -405,7 +405,7 @@ fn account_whose_tiers_do_not_fit_has_no_streams() {
 /// Regression test: after a stream was configured for three replicas, its removed bytes were
 /// subtracted three times.
 #[test]
-fn streams_for_several_replicas_take_the_room_of_one_copy() {
+fn stream_configured_for_several_replicas_uses_the_space_of_one_copy() {
     let limits = AccountLimits::UNLIMITED;
     let tiered = Tiers::from([("R1".to_owned(), limits), ("R3".to_owned(), limits)]);
     for tiers in [tiers(limits), Some(tiered)] {
@@ -505,7 +505,7 @@ fn limits_of_server_and_account_are_defaults_and_bounds() {
 }
 
 #[test]
-fn stream_whose_files_cannot_be_made_is_refused_and_not_there() {
+fn stream_whose_files_cannot_be_created_is_refused_and_does_not_exist() {
     let mut server = TestServer::new();
     for call in 1..=6 {
         let at = server.disk().calls() + call;
@@ -545,7 +545,7 @@ fn subjects_of_one_stream_and_transforms_of_one_mirror_do_not_overlap() {
 }
 
 #[test]
-fn source_elsewhere_is_not_compared_with_the_stream_of_its_name_here() {
+fn external_source_is_not_compared_with_the_local_stream_of_the_same_name() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "stream", "subjects": ["hub"]}));
     for filter in ["leaf", "foo"] {
@@ -634,7 +634,7 @@ fn fewer_messages_per_subject_give_usage_back_and_keep_every_subject() {
 }
 
 #[test]
-fn streams_over_the_server_s_own_subjects_do_not_acknowledge() {
+fn streams_on_the_servers_own_subjects_require_no_ack() {
     let mut server = TestServer::new();
     let api = "subjects that overlap with jetstream api require no-ack to be true";
     let system = "subjects that overlap with system api require no-ack to be true";
@@ -660,7 +660,7 @@ fn streams_over_the_server_s_own_subjects_do_not_acknowledge() {
 }
 
 #[test]
-fn transforms_that_cannot_be_carried_out_are_named() {
+fn invalid_transforms_are_refused_with_a_specific_error() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "READINGS"}));
     let to = |source: &str, to: &str| json!({"src": source, "dest": to});
@@ -733,7 +733,7 @@ fn strict_servers_refuse_unknown_fields() {
 }
 
 #[test]
-fn server_that_holds_more_than_it_may_takes_nothing_more() {
+fn server_above_its_storage_limit_accepts_no_more_messages() {
     for storage in ["memory", "file"] {
         let settings = Settings { max_memory: 1000, max_store: 1000, ..settings() };
         let mut server = TestServer::with(settings, &[("$G", tiers(AccountLimits::UNLIMITED))]);
@@ -780,7 +780,7 @@ fn sources_are_checked_the_same_with_an_empty_external() {
 /// In the Go server, the time of the first restart replaced the creation time. A source of the
 /// stream then mistakes it for a different stream.
 #[test]
-fn a_stream_stays_as_old_as_it_is() {
+fn stream_keeps_its_creation_time_across_restarts_and_updates() {
     let mut server = TestServer::new();
     let created = server.stream(json!({"name": "S"}))["created"].clone();
     server.down(Duration::from_secs(100));

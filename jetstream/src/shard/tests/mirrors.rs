@@ -33,7 +33,7 @@ fn origin(server: &mut TestServer, stream: &str, sequence: u64) -> (String, u64)
 
 #[test]
 #[ignore = "long"]
-fn mirrors_start_where_they_are_told_to() {
+fn mirrors_start_at_their_configured_start() {
     both(|server, storage| {
         let refused = server.create(json!({
             "name": "M1", "subjects": ["red", "green", "blue"], "mirror": {"name": "S1"}
@@ -113,7 +113,7 @@ fn origins_are_asked_for_valid_subjects_only() {
 }
 
 #[test]
-fn mirror_takes_no_subjects_by_an_update_either() {
+fn update_cannot_add_subjects_to_a_mirror() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "ORIGINAL"}));
     server.stream(json!({"name": "MIRROR", "mirror": {"name": "ORIGINAL"}}));
@@ -154,7 +154,7 @@ fn consumers_of_mirrors_and_sources_filter_the_origin_s_subjects() {
 
 #[test]
 #[ignore = "long"]
-fn sources_are_collected_from_where_they_are_told_to_start() {
+fn sources_start_at_their_configured_start() {
     both(|server, storage| {
         let refused = server.create(json!({"name": "test", "sources": [{"name": ""}]}));
         assert_eq!(refused["error"]["description"], "sourced stream name is invalid");
@@ -211,7 +211,7 @@ fn sources_are_collected_from_where_they_are_told_to_start() {
 }
 
 #[test]
-fn old_source_headers_tell_where_to_go_on() {
+fn source_resumes_from_a_header_in_the_old_format() {
     let mut server = TestServer::new();
     let transform = json!({"src": "raw.*", "dest": "fine.{{Wildcard(1)}}"});
     server.stream(json!({"name": "MILL", "subjects": ["raw.*"], "subject_transform": transform}));
@@ -228,7 +228,7 @@ fn old_source_headers_tell_where_to_go_on() {
 
 #[test]
 #[ignore = "long"]
-fn full_work_queue_takes_from_its_source_as_room_comes() {
+fn full_work_queue_resumes_its_source_as_space_is_freed() {
     both(|server, storage| {
         server.stream(json!({"name": "test", "storage": storage}));
         server.stream(json!({
@@ -263,7 +263,7 @@ fn full_work_queue_takes_from_its_source_as_room_comes() {
 }
 
 #[test]
-fn stream_by_interest_follows_a_bucket() {
+fn interest_stream_can_source_a_key_value_bucket() {
     both(|server, storage| {
         server.stream(json!({
             "name": "KV_lights", "subjects": ["$KV.lights.>"], "storage": storage,
@@ -325,7 +325,7 @@ fn one_filter_is_part_of_the_subject_of_a_source_s_request() {
 }
 
 #[test]
-fn source_that_comes_back_goes_on_where_it_was() {
+fn source_that_is_added_again_resumes_at_its_position() {
     both(|server, storage| {
         server.stream(json!({"name": "SRC", "subjects": ["foo.*"], "storage": storage}));
         let sourcing = json!({"sources": [{"name": "SRC"}]});
@@ -355,7 +355,7 @@ fn source_that_comes_back_goes_on_where_it_was() {
 /// Regression test: if an origin had not yet reached the requested start, its mirrors and sources
 /// got the messages before that start.
 #[test]
-fn nothing_before_the_start_that_is_asked_for_is_taken() {
+fn messages_before_the_configured_start_are_not_copied() {
     let start = json!({"name": "ORIGIN", "opt_start_seq": 20});
     for (name, config, has_messages) in [
         ("SOURCING", json!({"sources": [start]}), true),
@@ -385,7 +385,7 @@ fn nothing_before_the_start_that_is_asked_for_is_taken() {
 }
 
 #[test]
-fn times_to_live_count_where_they_are_allowed() {
+fn copied_ttls_apply_only_in_streams_that_allow_them() {
     let origin = json!({"name": "Origin"});
     for follow in [json!({"sources": [origin]}), json!({"mirror": origin})] {
         both(|server, storage| {
@@ -458,7 +458,7 @@ fn body(server: &mut TestServer, stream: &str, sequence: u64) -> String {
 }
 
 #[test]
-fn counters_that_were_counting_before_are_added_as_a_whole() {
+fn added_source_contributes_the_whole_value_of_its_counters() {
     both(|server, storage| {
         let counter = |name: &str, subject: &str| {
             json!({
@@ -528,7 +528,7 @@ fn mirror_is_promoted_once_its_subjects_are_free() {
 }
 
 #[test]
-fn schedules_and_rollups_have_no_effect_on_who_follows() {
+fn schedules_and_rollups_have_no_effect_on_mirrors_and_sources() {
     both(|server, storage| {
         let origin = json!({"name": "O"});
         for (follow, expected) in
@@ -565,7 +565,7 @@ fn schedules_and_rollups_have_no_effect_on_who_follows() {
 }
 
 #[test]
-fn repeated_ids_of_the_origin_are_followed() {
+fn messages_with_repeated_ids_in_the_origin_are_copied() {
     both(|server, storage| {
         server.stream(json!({
             "name": "TEST", "subjects": ["foo"], "storage": storage,
@@ -623,7 +623,7 @@ fn source_without_a_window_takes_repeated_ids() {
 }
 
 #[test]
-fn full_subject_holds_its_source_up_and_repeated_ids_do_not() {
+fn full_subject_stalls_its_source_but_repeated_ids_do_not() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "A", "subjects": ["foo.*"], "duplicate_window": 100_000_000}));
     server.stream(json!({
@@ -756,7 +756,7 @@ fn start_time_is_found_in_a_mirror_with_gaps() {
 }
 
 #[test]
-fn forged_answers_to_a_source_s_request_are_told_and_asked_again() {
+fn forged_replies_to_a_sources_request_are_reported_and_the_request_is_retried() {
     for (reply, consumer) in [
         (r#"{"config":null}"#, json!(null)),
         (
@@ -791,7 +791,7 @@ fn forged_answers_to_a_source_s_request_are_told_and_asked_again() {
 }
 
 #[test]
-fn batches_are_followed_without_their_headers() {
+fn batches_are_copied_without_their_batch_headers() {
     for (option, refusal) in [("allow_atomic", 10198), ("allow_batched", 10209)] {
         let mut server = TestServer::new();
         server.stream(json!({"name": "TEST", "subjects": ["foo"], option: true}));
@@ -834,7 +834,7 @@ fn batches_are_followed_without_their_headers() {
 
 /// Regression test: a consumer with a wildcard found nothing in a block that had left the cache.
 #[test]
-fn consumer_of_a_mirror_finds_what_comes_after_a_long_rest() {
+fn consumer_of_a_mirror_finds_new_messages_after_a_long_idle_period() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "TEST", "subjects": ["foo.bar.*"]}));
     server.stream(json!({"name": "M", "mirror": {"name": "TEST"}}));

@@ -63,7 +63,7 @@ impl Bench {
 }
 
 #[test]
-fn a_stream_of_a_newer_level_is_shown_and_does_not_work() {
+fn stream_of_a_newer_api_level_is_listed_but_offline() {
     let (disk, mut bench) = stored(|disk| edit(disk, "/js/$G/streams/S", "S", level));
     let described = |response: &Value| response["error"]["description"].clone();
     let offline = format!("stream is offline: {REASON}");
@@ -100,7 +100,7 @@ fn a_stream_of_a_newer_level_is_shown_and_does_not_work() {
 }
 
 #[test]
-fn a_stream_that_does_not_work_can_be_deleted() {
+fn offline_stream_can_be_deleted() {
     let (disk, mut bench) = stored(|disk| edit(disk, "/js/$G/streams/S", "S", level));
     assert_eq!(code(&bench.api("STREAM.DELETE.S", "{\"a\":1}")), 10038);
     assert_eq!(bench.api("STREAM.DELETE.S", "")["success"], true);
@@ -110,7 +110,7 @@ fn a_stream_that_does_not_work_can_be_deleted() {
 }
 
 #[test]
-fn unknown_fields_keep_a_stream_from_working() {
+fn unknown_fields_keep_a_stream_offline() {
     let unknown = |meta: &mut Value| meta["new_field"] = json!(true);
     let (disk, mut bench) = stored(|disk| {
         edit(disk, "/js/$G/streams/S", "S", unknown);
@@ -148,7 +148,7 @@ fn a_consumer_of_a_newer_level_stops_its_stream() {
 }
 
 #[test]
-fn assets_stored_before_there_were_levels_get_theirs_with_an_update() {
+fn assets_stored_without_an_api_level_get_one_with_an_update() {
     let without = |meta: &mut Value| {
         meta.as_object_mut().expect("an object").remove("metadata").expect("it was there");
     };

@@ -588,13 +588,13 @@ fn check_costs(fields: &Value, consumers: &[Value], tables: &[&[Operation]]) {
 
 #[test]
 #[ignore = "long"]
-fn reads_and_sources_cost_what_they_return() {
+fn cost_of_reads_and_sources_depends_on_their_result() {
     check_costs(&json!({"allow_direct": true}), &[], &[READS, SOURCES]);
 }
 
 #[test]
 #[ignore = "long"]
-fn changes_cost_what_they_change() {
+fn cost_of_changes_depends_on_the_amount_changed() {
     let bucket =
         json!({"max_msgs_per_subject": 4, "allow_rollup_hdrs": true, "allow_atomic": true});
     check_costs(&bucket, &[], &[CHANGES]);
@@ -603,7 +603,7 @@ fn changes_cost_what_they_change() {
 /// Regression test: each purge made every consumer recount its messages.
 #[test]
 #[ignore = "long"]
-fn a_purge_beside_a_lagging_consumer_costs_what_it_removes() {
+fn cost_of_a_purge_with_a_lagging_consumer_depends_on_the_messages_removed() {
     fn purge(large: &mut Large, request: Value, purged: u64, undelivered: u64) {
         let pending = |it: &mut Large| {
             it.server.consumer_info("S", "c")["num_pending"].as_u64().expect("a number")
@@ -656,13 +656,13 @@ fn two_rollups_of_a_batch_leave_every_pending_count_right() {
 
 #[test]
 #[ignore = "long"]
-fn a_work_queue_costs_what_its_workers_take() {
+fn cost_of_a_work_queue_depends_on_the_jobs_consumed() {
     check_costs(&json!({"retention": "workqueue"}), &[], &[WORK_QUEUE]);
 }
 
 #[test]
 #[ignore = "long"]
-fn an_interest_stream_costs_what_its_consumers_take() {
+fn cost_of_an_interest_stream_depends_on_the_messages_consumed() {
     let all = json!({"durable_name": "all", "ack_policy": "explicit"});
     check_costs(&json!({"retention": "interest"}), &[all], &[INTEREST]);
 }

@@ -9,7 +9,7 @@ use serde_json::json;
 /// A provided consumer that is recreated with its stream delivers to the same subject again. Its
 /// messages used to be skipped and acknowledged.
 #[test]
-fn a_provided_consumer_that_counts_anew_loses_nothing() {
+fn recreated_provided_consumer_loses_no_messages() {
     let mut server = TestServer::new();
     let origin = |server: &mut TestServer| {
         server.stream(json!({"name": "O", "subjects": ["foo"], "retention": "workqueue"}));
@@ -59,7 +59,7 @@ fn origins(server: &mut TestServer, stream: &str) -> Vec<u64> {
 /// the new origin had reached the old origin's sequence.
 #[test]
 #[ignore = "long"]
-fn an_origin_that_is_made_anew_is_taken_from_its_start() {
+fn recreated_origin_is_sourced_from_its_beginning() {
     for retention in ["limits", "interest", "workqueue"] {
         for is_provided in [false, true] {
             let mut server = TestServer::new();
@@ -103,7 +103,7 @@ fn an_origin_that_is_made_anew_is_taken_from_its_start() {
 }
 
 #[test]
-fn the_start_that_is_asked_for_counts_for_an_origin_that_is_made_anew() {
+fn configured_start_applies_to_a_recreated_origin() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "O", "subjects": ["foo"]}));
     let start = json!({"name": "O", "opt_start_seq": 6});
@@ -122,7 +122,7 @@ fn the_start_that_is_asked_for_counts_for_an_origin_that_is_made_anew() {
 }
 
 #[test]
-fn a_stream_tells_who_sources_it_which_one_it_is() {
+fn origin_reports_its_identity_to_its_sources() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "O", "subjects": ["foo"]}));
     let created = server.info("O")["created"].as_str().expect("a time").to_owned();
@@ -243,7 +243,7 @@ fn positions_are_found_after_a_crash() {
 /// Regression test: clients could claim that a message came from a source, and so mislead the
 /// stream about its position in that source.
 #[test]
-fn only_sources_say_where_messages_come_from() {
+fn only_sources_may_set_the_stream_source_header() {
     let mut server = TestServer::new();
     server.stream(json!({
         "name": "S", "subjects": ["foo"], "allow_atomic": true, "allow_batched": true
@@ -288,7 +288,7 @@ fn a_source_starts_over_in_a_backup_of_the_go_server_also_after_a_power_loss() {
 /// Regression test: after a restart, the time of the stream's last message was used instead of the
 /// time of the source's last message.
 #[test]
-fn a_source_goes_back_once_in_a_restored_origin_whatever_else_its_stream_stores() {
+fn source_is_rewound_once_in_a_restored_origin_whatever_else_its_stream_stores() {
     for stop in [TestServer::restart, TestServer::crash] {
         let mut server = TestServer::new();
         server.stream(json!({"name": "S"}));

@@ -49,7 +49,7 @@ fn full_stream_that_discards_new_names_the_limit() {
 }
 
 #[test]
-fn full_stream_that_discards_old_goes_on() {
+fn full_stream_that_discards_old_keeps_accepting_messages() {
     both(|server, storage| {
         server.stream(json!({"name": "foo", "storage": storage, "max_msgs": 10}));
         server.publish_many("foo", 100);
@@ -94,7 +94,7 @@ fn limit_of_a_subject_drops_its_oldest_messages() {
 }
 
 #[test]
-fn state_tells_when_the_first_and_last_message_came() {
+fn state_reports_the_times_of_the_first_and_last_message() {
     both(|server, storage| {
         server.stream(json!({"name": "foo", "storage": storage}));
         let zero = "0001-01-01T00:00:00Z";
@@ -137,7 +137,7 @@ fn headers_are_stored_and_delivered_as_published() {
 }
 
 #[test]
-fn repeated_ids_are_known_by_window_across_restarts_and_purges() {
+fn duplicate_ids_are_detected_within_the_window_across_restarts_and_purges() {
     let mut server = TestServer::new();
     let hour = 3_600_000_000_000_u64;
     server.stream(json!({"name": "DeDupe", "subjects": ["foo.*"], "max_age": hour}));
@@ -231,7 +231,7 @@ fn subject_is_transformed_before_it_is_stored() {
 }
 
 #[test]
-fn subject_limit_of_few_keeps_exactly_so_many() {
+fn small_subject_limit_keeps_exactly_that_many_messages() {
     for keep in [1, 10] {
         both(|server, storage| {
             server.stream(json!({
@@ -270,7 +270,7 @@ fn full_stream_that_discards_new_still_replaces_on_full_subjects() {
 }
 
 #[test]
-fn what_the_republish_source_matches_is_published_again() {
+fn messages_that_match_the_republish_source_are_republished() {
     for (subjects, republish, published, listen, expected) in [
         (json!(["shop", "depot"]), json!({"src": "shop", "dest": "feed"}), "shop", "feed", "feed"),
         (json!(["shop", "depot"]), json!({"src": "shop", "dest": "feed"}), "depot", "feed", ""),
@@ -390,7 +390,7 @@ fn history_of_a_key_is_kept_across_deletes_and_ends_with_a_purge() {
 }
 
 #[test]
-fn counters_add_up_and_refuse_what_is_no_increment() {
+fn counters_add_up_and_refuse_messages_that_are_not_increments() {
     let mut server = TestServer::new();
     let config = json!({"name": "TEST", "subjects": ["foo"]});
     server.stream(config.clone());
@@ -454,7 +454,7 @@ fn counters_stay_within_payload_and_message_size() {
 }
 
 #[test]
-fn transform_is_republished_by_implication() {
+fn republish_without_a_source_uses_the_subject_transform() {
     let mut server = TestServer::new();
     let config = |subjects: &[&str]| {
         json!({

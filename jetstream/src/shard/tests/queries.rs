@@ -57,7 +57,7 @@ pub(crate) fn subjects(server: &mut TestServer, filter: &str) -> Value {
 }
 
 #[test]
-fn a_request_that_contradicts_itself_is_told_so_without_its_stream() {
+fn contradictory_get_is_refused_before_its_stream_is_looked_up() {
     let mut server = TestServer::new();
     let both_ways = json!({"seq": 1, "last_by_subj": "foo"});
     assert_eq!(code(&server.api("STREAM.MSG.GET.NONE", both_ways)), 10003);
@@ -65,7 +65,7 @@ fn a_request_that_contradicts_itself_is_told_so_without_its_stream() {
 }
 
 #[test]
-fn getting_a_message_is_not_told_to_anybody() {
+fn message_get_publishes_no_advisory() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "foo"}));
     server.publish_many("foo", 10);
@@ -75,7 +75,7 @@ fn getting_a_message_is_not_told_to_anybody() {
 }
 
 #[test]
-fn direct_gets_give_messages_with_their_origin_or_say_why_not() {
+fn direct_gets_return_messages_with_their_origin_or_an_error_status() {
     both(|server, storage| {
         server.stream(json!({
             "name": "DSMG", "subjects": ["foo", "bar", "baz"], "storage": storage,
@@ -206,7 +206,7 @@ fn a_message_get_returns_the_following_messages_of_its_subject_within_bounds() {
 
 #[test]
 #[ignore = "long"]
-fn batches_are_got_directly_with_what_is_left() {
+fn direct_get_batches_report_the_pending_count() {
     both(|server, storage| {
         server.stream(json!({"name": "TEST", "subjects": ["foo.*"], "storage": storage}));
         let three = |server: &mut TestServer| {
@@ -233,7 +233,7 @@ fn batches_are_got_directly_with_what_is_left() {
 }
 
 #[test]
-fn message_is_got_as_of_a_time() {
+fn message_can_be_fetched_by_time() {
     both(|server, storage| {
         server.stream(json!({
             "name": "TEST", "subjects": ["foo.*"], "storage": storage, "allow_direct": true
@@ -271,7 +271,7 @@ fn message_is_got_as_of_a_time() {
 }
 
 #[test]
-fn last_messages_of_several_subjects_are_got_directly() {
+fn direct_get_returns_the_last_messages_of_several_subjects() {
     both(|server, storage| {
         server.stream(json!({
             "name": "TEST", "subjects": ["foo.*"], "storage": storage, "allow_direct": true
@@ -305,7 +305,7 @@ fn last_messages_of_several_subjects_are_got_directly() {
 
 #[test]
 #[ignore = "long"]
-fn many_last_messages_are_got_in_pages() {
+fn direct_get_returns_many_last_messages_in_pages() {
     let settings = Settings { max_pending: 8 << 20, max_memory: 1 << 30, ..settings() };
     let mut server = TestServer::with(settings, &[("$G", tiers(AccountLimits::UNLIMITED))]);
     server.stream(json!({
@@ -342,7 +342,7 @@ fn many_last_messages_are_got_in_pages() {
 }
 
 #[test]
-fn last_message_before_a_time_is_got_directly() {
+fn direct_get_returns_the_last_message_before_a_time() {
     both(|server, storage| {
         server.stream(json!({
             "name": "TICKS", "subjects": ["clock"], "storage": storage, "allow_direct": true

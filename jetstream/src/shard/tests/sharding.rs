@@ -208,7 +208,7 @@ fn names_spread_evenly_and_requests_follow_their_stream() {
 /// a second time afterwards, and must then neither have lost its subjects nor count its reservation
 /// twice.
 #[test]
-fn an_update_keeps_what_it_was_granted_while_its_store_is_lent() {
+fn update_keeps_its_subjects_and_reservation_while_its_store_is_leased() {
     let settings = Settings { max_memory: 10 << 20, ..settings() };
     let disk = Arc::new(SimDisk::new(1));
     let mut server = Server::with(SHARDS, disk, &settings, AccountLimits::UNLIMITED);
@@ -260,7 +260,7 @@ fn sources_are_checked_against_streams_of_other_shards() {
 }
 
 #[test]
-fn streams_come_back_on_any_number_of_shards() {
+fn streams_are_recovered_with_any_number_of_shards() {
     let disk = Arc::new(SimDisk::new(1));
     // One shard's reservations at startup must not keep the next shard from admitting the account.
     let settings = Settings { max_store: 12_000, ..settings() };
@@ -316,7 +316,7 @@ fn snapshots_of_all_shards_count_against_their_account() {
 /// The stores of an account that was added by a reload or a login used to be opened under the locks
 /// of the shards.
 #[test]
-fn the_streams_of_an_account_that_comes_back_are_opened_beside_the_shards() {
+fn streams_of_a_returning_account_are_opened_outside_the_shard_locks() {
     let disk = Arc::new(SimDisk::new(1));
     let mut server = Server::with(SHARDS, disk.clone(), &settings(), AccountLimits::UNLIMITED);
     for name in names() {

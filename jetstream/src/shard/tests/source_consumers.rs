@@ -222,7 +222,7 @@ fn a_copy_misses_nothing_if_its_origin_restarts_right_after_a_change_to_interest
 /// together with its backlog.
 #[test]
 #[ignore = "long"]
-fn a_source_keeps_its_backlog_when_others_come_and_go() {
+fn source_keeps_its_backlog_when_other_sources_are_added_and_removed() {
     let own = json!({"name": "O", "filter_subject": "o.a"});
     let far = json!({"name": "O", "external": {"api": "$JS.far.API"}});
     let updates = [
@@ -258,7 +258,7 @@ fn a_source_keeps_its_backlog_when_others_come_and_go() {
 }
 
 #[test]
-fn copied_jobs_go_with_the_last_durable_that_has_held_them() {
+fn copied_jobs_are_removed_with_the_last_durable_that_has_held_them() {
     let mut server = with_origin("workqueue");
     ask_and_leave(&mut server);
     server.publish("o.b", "not copied");

@@ -35,7 +35,7 @@ fn the_system_account_purges_accounts() {
 }
 
 #[test]
-fn messages_beyond_what_may_wait_are_refused() {
+fn messages_beyond_the_queue_limits_are_refused() {
     for (messages, bytes) in [(2, 0), (0, 8)] {
         let settings =
             Settings { max_buffered_messages: messages, max_buffered_bytes: bytes, ..settings() };
@@ -146,7 +146,7 @@ fn a_full_volume_takes_small_messages_and_removals_over_restarts() {
 
 /// Regression test: messages that the operating system had not accepted were acknowledged.
 #[test]
-fn a_full_disk_is_told_to_publishers_who_wait_for_no_sync() {
+fn full_disk_is_reported_to_publishers_that_wait_for_no_sync() {
     let disk = Arc::new(SimDisk::new(1));
     let interval = std::time::Duration::from_secs(120);
     let settings = lazy_settings(interval);
@@ -163,7 +163,7 @@ fn a_full_disk_is_told_to_publishers_who_wait_for_no_sync() {
 /// Regression test: a stream that needed a new file while the process had no file descriptor left
 /// accepted no more messages until a restart.
 #[test]
-fn streams_go_on_when_there_are_descriptors_again() {
+fn streams_resume_when_file_descriptors_are_available_again() {
     for max in 0..4 {
         let disk = Arc::new(SimDisk::new(1));
         let mut bench = Bench::on(disk.clone());
@@ -214,7 +214,7 @@ fn more_streams_than_descriptors_are_served_together() {
 /// In files, the two highest bits of a sequence encode the kind of record. Messages with such
 /// sequences used to be acknowledged, and were gone after a restart.
 #[test]
-fn sequences_that_cannot_be_kept_are_refused() {
+fn sequences_too_large_for_a_record_are_refused() {
     const LAST: u64 = (1 << 62) - 1;
     let disk = Arc::new(SimDisk::new(1));
     let mut bench = Bench::on(disk.clone());
@@ -262,7 +262,7 @@ fn a_full_disk_stops_the_streams_that_write_to_it_only() {
 
 /// Regression test: streams that had found the disk full accepted nothing until a restart.
 #[test]
-fn streams_go_on_when_a_full_disk_has_room_again() {
+fn streams_resume_when_a_full_disk_has_room_again() {
     for ends in ["by itself", "by a purge"] {
         let disk = Arc::new(SimDisk::new(1));
         let mut bench = Bench::on(disk.clone());

@@ -173,7 +173,7 @@ fn an_index_that_is_newer_than_its_blocks_removes_no_key() {
 }
 
 #[test]
-fn no_count_of_an_index_is_believed() {
+fn counts_in_an_archived_index_are_not_trusted() {
     let span = (1 << 24) - 1;
     let blocks = (1..=2).map(|index: u32| IndexedBlock {
         index,

@@ -118,13 +118,13 @@ pub(crate) fn leftovers(disk: &SimDisk) -> usize {
 }
 
 #[test]
-fn a_restored_stream_is_the_one_of_the_snapshot() {
+fn restored_stream_matches_its_snapshot() {
     let disk = Arc::new(SimDisk::new(1));
     check_restored(disk.clone(), Bench::on(disk));
 }
 
 #[test]
-fn a_restored_stream_is_the_one_of_the_old_archive() {
+fn restored_stream_matches_its_tar_archive() {
     let disk = Arc::new(SimDisk::new(1));
     check_restored(disk.clone(), Bench::with_archives(disk));
 }
@@ -191,7 +191,7 @@ fn consumers_can_be_left_out_of_a_snapshot() {
 }
 
 #[test]
-fn archives_become_streams_in_memory_too() {
+fn tar_archives_can_be_restored_as_memory_streams() {
     let mut bench = Bench::with_archives(Arc::new(SimDisk::new(1)));
     bench.with_data();
     let mut before = bench.api("STREAM.INFO.S", r#"{"deleted_details":true}"#)["state"].clone();
@@ -293,7 +293,7 @@ fn a_snapshot_waits_for_a_subscription_of_its_own() {
 }
 
 #[test]
-fn snapshot_requests_are_checked() {
+fn invalid_snapshot_requests_are_refused() {
     let mut bench = Bench::with_archives(Arc::new(SimDisk::new(1)));
     bench.create("F", "");
     bench.create("M", r#","storage":"memory""#);

@@ -428,7 +428,7 @@ fn large_streams_take_short_turns() {
 /// expiring messages.
 #[test]
 #[ignore = "long"]
-fn upkeep_takes_short_turns() {
+fn store_maintenance_takes_short_turns() {
     const MAX_STEPS: u64 = 9_000;
     let mut bench = Bench::new();
     bench.create("o", r#","storage":"memory""#);
@@ -447,7 +447,7 @@ fn upkeep_takes_short_turns() {
 /// messages at once.
 #[test]
 #[ignore = "long"]
-fn what_nobody_needs_is_removed_in_short_turns() {
+fn unneeded_messages_are_removed_in_short_turns() {
     const MAX_STEPS: u64 = 30_000;
     let mut bench = Bench::new();
     let rest = r#","storage":"memory","retention":"interest""#;
@@ -507,7 +507,7 @@ fn batches_take_short_turns() {
 /// A publisher may expect a last sequence for a wildcard that matches many subjects.
 #[test]
 #[ignore = "long"]
-fn the_last_message_of_many_subjects_is_looked_for_beside_the_engine() {
+fn last_message_of_many_subjects_is_looked_up_in_a_job() {
     const MAX_STEPS: u64 = 9_000;
     let mut bench = Bench::new();
     sized(&mut bench, "s", "", 12_000, 6_000);
@@ -533,7 +533,7 @@ fn the_last_message_of_many_subjects_is_looked_for_beside_the_engine() {
 /// Consumers recount their pending messages after a change that they cannot track incrementally.
 #[test]
 #[ignore = "long"]
-fn consumers_are_counted_beside_the_engine() {
+fn pending_messages_are_recounted_in_a_job() {
     const MAX_STEPS: u64 = 20_000;
     let mut bench = Bench::new();
     sized(&mut bench, "s", r#","storage":"memory""#, 12_000, 6_000);

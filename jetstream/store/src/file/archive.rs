@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn archives_survive_in_pieces_of_any_size() {
+    fn archives_round_trip_in_pieces_of_any_size() {
         let (files, tar) = sample();
         assert_eq!(tar.len() % BLOCK, 0);
         for piece in [1, 100, 511, 512, 513, tar.len()] {
@@ -401,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn extended_lines_count_themselves() {
+    fn length_of_an_extended_header_line_includes_its_own_digits() {
         assert_eq!(extended_line("mtime", "1.5"), "13 mtime=1.5\n");
         for len in 80..120 {
             let line = extended_line("path", &"y".repeat(len));
@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn changed_headers_are_refused() {
+    fn corrupt_headers_are_refused() {
         let (_, tar) = sample();
         for at in 0..BLOCK {
             let mut bad = tar.clone();

@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_survive_compression() {
+    fn blocks_round_trip_through_compression() {
         for data in [text(8), text(9), text(3 << 20), noise(70_000), noise(2 << 20)] {
             let packed = compress_block(&data).unwrap();
             assert!(is_compressed(&packed));
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn metadata_errors_have_their_texts() {
+    fn invalid_compression_metadata_gives_the_expected_error_texts() {
         let overlong = b"cmp\x01\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff";
         let damage = decompress_block(overlong, 100).damage.unwrap();
         assert_eq!(damage.to_string(), "metadata incomplete");

@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn key_files_open_with_their_key_and_have_their_lengths() {
+    fn key_files_decrypt_with_their_key_and_have_the_expected_length() {
         for (cipher, len) in [(Cipher::ChaCha, 72), (Cipher::Aes, 64)] {
             let config = EncryptionConfig::new("walnut", "$G", cipher);
             let (key, file) = config.generate("ORDERS", &mut counting());
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn other_cipher_and_previous_key_open_and_ask_for_conversion() {
+    fn key_file_with_other_cipher_or_previous_key_opens_and_needs_conversion() {
         let old = EncryptionConfig::new("old", "$G", Cipher::Aes);
         let (key, file) = old.generate("ORDERS", &mut counting());
         let other_cipher = EncryptionConfig::new("old", "$G", Cipher::ChaCha);
@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn sealed_files_open_and_changed_ones_do_not() {
+    fn sealed_files_decrypt_unless_they_were_modified() {
         for cipher in [Cipher::ChaCha, Cipher::Aes] {
             let config = EncryptionConfig::new("walnut", "$G", cipher);
             let (key, _) = config.generate("ORDERS", &mut counting());

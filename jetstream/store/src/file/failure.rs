@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_lasting_failure_ends_all_retries_and_the_first_error_stays() {
+    fn permanent_failure_ends_all_retries_and_the_first_error_is_kept() {
         let (mut failure, full) = (Failure::default(), StoreError::NoSpace("full".to_owned()));
         assert!(failure.record(&full, true) && failure.can_retry());
         assert!(!failure.record(&StoreError::CorruptState, false));

@@ -338,7 +338,7 @@ mod tests {
     ];
 
     #[test]
-    fn every_length_in_one_and_two_pieces_sums_as_the_portable_hash() {
+    fn every_length_in_one_or_two_pieces_matches_the_portable_hash() {
         let head: [u8; 16] = std::array::from_fn(|at| at as u8 * 3 + 200);
         for len in 0..200 {
             let data = bytes(len, 1);
@@ -351,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn records_side_by_side_sum_as_each_by_itself() {
+    fn parallel_hashing_matches_hashing_each_record_alone() {
         let head: [u8; 16] = std::array::from_fn(|at| at as u8 * 7 + 1);
         let data: Vec<Vec<u8>> = (0..300).map(|len| bytes(len, len)).collect();
         for first in 0..130 {

@@ -608,7 +608,7 @@ mod tests {
     }
 
     #[test]
-    fn index_survives_and_agrees_with_itself() {
+    fn index_round_trips_and_passes_its_consistency_check() {
         let index = sample();
         index.check().unwrap();
         assert_eq!(IndexFile::decode(&index.encode()).unwrap(), index);
@@ -628,7 +628,7 @@ mod tests {
     }
 
     #[test]
-    fn cut_and_changed_files_are_refused() {
+    fn truncated_and_modified_index_files_are_refused() {
         let hash = NamedHash::new("S");
         let mut file = sample().encode();
         for cut in 0..file.len() {
@@ -645,7 +645,7 @@ mod tests {
     }
 
     #[test]
-    fn contradictions_are_noticed() {
+    fn inconsistent_index_fails_its_consistency_check() {
         type Break = fn(&mut IndexFile);
         let breaks: [Break; 7] = [
             |index| index.messages += 1,

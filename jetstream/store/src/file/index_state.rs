@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tail_is_kept_until_a_sync_that_began_after_its_file_was_gone() {
+    fn tail_checksum_is_kept_until_a_sync_that_started_after_its_file_was_removed() {
         let mut index = IndexState::default();
         for tail in [[1; 8], [2; 8]] {
             index.add_tail(tail);

@@ -580,7 +580,7 @@ mod tests {
     /// Regression test: about one record in tens of millions produces a carry that the hash once
     /// lost.
     #[test]
-    fn record_that_carries_between_halves_of_the_hash_sums_as_in_the_go_server() {
+    fn checksum_with_a_carry_between_hash_halves_matches_the_go_server() {
         let hash = NamedHash::for_block("S", 22);
         let record = NewRecord {
             seq: 1_046_160,
@@ -608,7 +608,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_is_noticed_except_where_the_format_cannot() {
+    fn every_flipped_bit_is_detected_except_in_unprotected_lengths() {
         let hash = NamedHash::for_block("TEST", 1);
         for header in [&b""[..], b"NATS/1.0\r\nA: b\r\n\r\n"] {
             let mut good = Vec::new();
@@ -642,7 +642,7 @@ mod tests {
     }
 
     #[test]
-    fn header_bit_without_a_header_is_no_record() {
+    fn record_with_header_bit_but_no_header_is_invalid() {
         let hash = NamedHash::for_block("TEST", 1);
         let mut record = Vec::new();
         NewRecord::skip(1, TS).encode(&mut record, &hash).unwrap();
@@ -713,7 +713,7 @@ mod tests {
     }
 
     #[test]
-    fn records_behind_damage_are_found() {
+    fn records_after_corruption_are_found() {
         let hash = NamedHash::for_block("TEST", 1);
         let mut data = Vec::new();
         for seq in 1..=3 {

@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn any_damaged_byte_costs_one_record_at_most() {
+    fn any_corrupt_byte_loses_at_most_one_record() {
         let hash = NamedHash::for_block("S", 1);
         let good = block(&hash, 1..=5);
         let len = good.len() / 5;
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn cut_blocks_keep_their_whole_records() {
+    fn truncated_blocks_keep_their_complete_records() {
         let hash = NamedHash::for_block("S", 1);
         let good = block(&hash, 1..=3);
         let len = good.len() / 3;

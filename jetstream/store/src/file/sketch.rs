@@ -118,7 +118,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sketch_passes_no_subject_that_matches() {
+    fn sketch_never_rules_out_a_matching_subject() {
         let tokens = ["a", "b", "", "orders", "*", ">", "x*"];
         let mut names = vec![String::new()];
         let mut all = Vec::new();
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn sketches_are_no_use_for_what_names_none_of_the_first_tokens() {
+    fn filter_without_a_literal_among_the_first_tokens_uses_no_sketches() {
         for filter in ["*.>", "*.*.*.*.e"] {
             assert!(Wanted::of(&SubjectFilter::new(filter)).is_none(), "{filter}");
         }

@@ -24,13 +24,13 @@ fn discard_new_refuses_but_followers_accept() {
 }
 
 #[test]
-fn bytes_limit_with_discard_new_refuses_and_keeps_what_it_has() {
-    conformance::bytes_limit_with_discard_new_refuses_and_keeps_what_it_has(&make);
+fn bytes_limit_with_discard_new_refuses_new_messages_and_keeps_stored_ones() {
+    conformance::bytes_limit_with_discard_new_refuses_new_messages_and_keeps_stored_ones(&make);
 }
 
 #[test]
-fn lower_limits_cost_no_message_where_new_ones_are_refused() {
-    conformance::lower_limits_cost_no_message_where_new_ones_are_refused(&make);
+fn lowering_limits_removes_no_message_with_discard_new() {
+    conformance::lowering_limits_removes_no_message_with_discard_new(&make);
 }
 
 #[test]
@@ -64,8 +64,8 @@ fn removing_everything_leaves_first_one_past_last() {
 }
 
 #[test]
-fn removal_effects_tell_what_went() {
-    conformance::removal_effects_tell_what_went(&make);
+fn removal_effects_report_the_removed_messages() {
+    conformance::removal_effects_report_the_removed_messages(&make);
 }
 
 #[test]
@@ -89,13 +89,13 @@ fn purge_of_a_subject_takes_only_its_messages() {
 }
 
 #[test]
-fn purge_keeps_the_newest_of_what_remains() {
-    conformance::purge_keeps_the_newest_of_what_remains(&make);
+fn purge_with_keep_retains_the_newest_remaining_messages() {
+    conformance::purge_with_keep_retains_the_newest_remaining_messages(&make);
 }
 
 #[test]
-fn purge_up_to_a_deleted_sequence() {
-    conformance::purge_up_to_a_deleted_sequence(&make);
+fn purge_up_to_a_deleted_sequence_removes_all_earlier_messages() {
+    conformance::purge_up_to_a_deleted_sequence_removes_all_earlier_messages(&make);
 }
 
 #[test]
@@ -129,8 +129,8 @@ fn truncate_to_zero_resets() {
 }
 
 #[test]
-fn truncate_to_a_removed_message() {
-    conformance::truncate_to_a_removed_message(&make);
+fn truncate_to_a_removed_message_keeps_its_sequence_as_the_last() {
+    conformance::truncate_to_a_removed_message_keeps_its_sequence_as_the_last(&make);
 }
 
 #[test]
@@ -144,8 +144,8 @@ fn skip_keeps_the_last_time_unless_there_is_none() {
 }
 
 #[test]
-fn skip_without_interest_dates_the_last_sequence() {
-    conformance::skip_without_interest_dates_the_last_sequence(&make);
+fn skip_without_interest_sets_the_last_time() {
+    conformance::skip_without_interest_sets_the_last_time(&make);
 }
 
 #[test]
@@ -154,8 +154,8 @@ fn next_message_of_a_union_of_filters() {
 }
 
 #[test]
-fn next_message_of_a_wildcard_behind_many_others() {
-    conformance::next_message_of_a_wildcard_behind_many_others(&make);
+fn next_message_of_a_wildcard_is_found_after_many_other_messages() {
+    conformance::next_message_of_a_wildcard_is_found_after_many_other_messages(&make);
 }
 
 #[test]
@@ -169,8 +169,8 @@ fn previous_message_by_filter() {
 }
 
 #[test]
-fn subject_ends_follow_every_removal() {
-    conformance::subject_ends_follow_every_removal(&make);
+fn first_and_last_sequence_of_a_subject_are_updated_by_every_removal() {
+    conformance::first_and_last_sequence_of_a_subject_are_updated_by_every_removal(&make);
 }
 
 #[test]
@@ -204,8 +204,8 @@ fn sequence_from_time_steps_over_deletes() {
 }
 
 #[test]
-fn a_sealed_store_ends_ttls_only_for_its_log() {
-    conformance::a_sealed_store_ends_ttls_only_for_its_log(&make);
+fn a_sealed_store_expires_ttls_only_when_its_log_says_so() {
+    conformance::a_sealed_store_expires_ttls_only_when_its_log_says_so(&make);
 }
 
 #[test]
@@ -214,8 +214,8 @@ fn message_ttl_removes_only_while_allowed() {
 }
 
 #[test]
-fn max_age_removes_and_never_stays() {
-    conformance::max_age_removes_and_never_stays(&make);
+fn max_age_removes_all_messages_except_those_with_ttl_never() {
+    conformance::max_age_removes_all_messages_except_those_with_ttl_never(&make);
 }
 
 #[test]
@@ -234,18 +234,18 @@ fn schedule_is_published_and_rearmed() {
 }
 
 #[test]
-fn replicated_state_tells_all_deletes() {
-    conformance::replicated_state_tells_all_deletes(&make);
+fn replicated_state_lists_all_deletes() {
+    conformance::replicated_state_lists_all_deletes(&make);
 }
 
 #[test]
-fn deletes_of_a_replica_are_followed() {
-    conformance::deletes_of_a_replica_are_followed(&make);
+fn deletes_from_another_replica_are_applied() {
+    conformance::deletes_from_another_replica_are_applied(&make);
 }
 
 #[test]
-fn closed_store_refuses() {
-    conformance::closed_store_refuses(&make);
+fn closed_store_refuses_calls() {
+    conformance::closed_store_refuses_calls(&make);
 }
 
 #[test]

@@ -28,7 +28,7 @@ fn other_storage_is_refused() {
 }
 
 #[test]
-fn message_is_accounted_with_sixteen_bytes_over_its_parts() {
+fn accounted_size_of_a_message_is_its_parts_plus_sixteen_bytes() {
     let mut bench = bench(conformance::config());
     let stored = bench.put_full("foo", "unit:litre", b"Hello World", MessageTtl::Unset);
     assert_eq!(stored.expect("stored").bytes, 3 + 10 + 11 + 16);
@@ -91,7 +91,7 @@ fn filtered_state_past_the_end_is_zero() {
 }
 
 #[test]
-fn totals_by_subject_and_none_for_an_empty_filter() {
+fn subject_totals_are_counted_and_an_empty_filter_matches_nothing() {
     let mut bench = bench(conformance::config());
     for number in 0..300 {
         bench.put(if number % 3 == 0 { "foo.a" } else { "bar.a" });
@@ -145,7 +145,7 @@ fn subject_that_cannot_be_indexed_is_stored_but_not_found_by_subject() {
 }
 
 #[test]
-fn gaps_of_any_length_cost_nothing_and_are_told_as_runs() {
+fn gaps_of_any_length_cost_nothing_and_are_reported_as_ranges() {
     let mut bench = bench(conformance::config());
     bench.put("foo");
     let count = 1 << 50;
@@ -178,7 +178,7 @@ fn first_replicated_message_that_is_old_expires_soon() {
 }
 
 #[test]
-fn a_pass_over_many_expired_messages_is_cut_and_continued() {
+fn many_expired_messages_are_removed_in_several_passes() {
     let mut bench = bench(StreamConfig { max_age: 1_000_000_000, ..conformance::config() });
     bench.put_many("foo", 25_000);
     let deadline = bench.store.next_deadline().expect("armed");
@@ -190,7 +190,7 @@ fn a_pass_over_many_expired_messages_is_cut_and_continued() {
 }
 
 #[test]
-fn a_pass_that_proposes_many_removals_is_cut_and_continued() {
+fn many_removals_are_proposed_in_several_passes() {
     let mut bench = bench(StreamConfig { max_age: 1_000_000_000, ..conformance::config() });
     bench.store.set_proposes_expiry(true);
     bench.put_many("foo", 10_500);

@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn a_day_that_never_comes_ends_the_search() {
+    fn pattern_with_an_impossible_date_has_no_next_time() {
         assert_eq!(next("0 0 0 30 feb *", "2024-01-01T00:00:00Z", &TimeZone::UTC), None);
         // A field of nothing but commas allows nothing.
         assert_eq!(next(", 0 0 * * *", "2024-01-01T00:00:00Z", &TimeZone::UTC), None);
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn clocks_of_the_zone_decide() {
+    fn patterns_match_the_local_time_of_the_zone() {
         let zone = TimeZone::get("America/New_York").expect("bundled");
         for (pattern, after, expected) in [
             ("0 0 9 * * *", "2024-01-15T00:00:00Z", "2024-01-15T14:00:00Z"),

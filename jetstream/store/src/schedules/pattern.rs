@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn at_fires_once_even_in_the_past() {
+    fn at_pattern_fires_once_even_if_its_time_is_in_the_past() {
         let now = "2024-01-01T00:00:00Z";
         assert_eq!(
             firing("Nats-Schedule: @at 2023-05-06T07:08:09Z", now, now),
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn every_starts_from_the_rounded_time_and_skips_what_was_missed() {
+    fn every_pattern_starts_from_the_rounded_time_and_skips_missed_times() {
         let every = "Nats-Schedule: @every 10s";
         for (from, now, next) in [
             ("2024-01-01T00:00:00.4Z", "2024-01-01T00:00:00.4Z", "2024-01-01T00:00:10Z"),
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn names_stand_for_cron_patterns() {
+    fn predefined_names_are_equivalent_to_cron_patterns() {
         let now = "2024-03-05T06:07:08Z";
         for (name, next) in [
             ("@yearly", "2025-01-01T00:00:00Z"),
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_without_a_pattern_are_no_schedule() {
+    fn header_without_a_pattern_is_not_a_schedule() {
         let now = "2024-01-01T00:00:00Z";
         assert_eq!(next_firing(b"", at(now), at(now)), Ok(None));
         assert_eq!(firing("A: b", now, now), Ok(None));

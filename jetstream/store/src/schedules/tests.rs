@@ -78,7 +78,7 @@ fn one_shot_is_published_once_and_asks_for_its_purge() {
 }
 
 #[test]
-fn repeating_schedule_is_rearmed_by_what_it_published() {
+fn repeating_schedule_is_rearmed_by_its_published_message() {
     let (mut schedules, mut messages) = Default::default();
     store(
         &mut schedules,
@@ -120,7 +120,7 @@ fn newer_message_of_the_subject_replaces_or_removes_the_schedule() {
 }
 
 #[test]
-fn source_gives_the_content_and_its_absence_the_schedules_own() {
+fn firing_copies_the_source_message_or_else_the_content_of_the_schedule() {
     let (mut schedules, mut messages): (Schedules, Messages) = Default::default();
     messages.put(1, "prices", "Unit: EUR\r\nNats-Msg-Id: y", "42");
     let fields = "Nats-Schedule: @at 1970-01-01T00:00:01Z\r\nNats-Schedule-Target: out\r\nNats-Schedule-Source: prices";
@@ -171,7 +171,7 @@ fn several_schedules_fire_by_ascending_sequence() {
 }
 
 #[test]
-fn deadline_is_no_sooner_than_a_quarter_second_and_never_moves_back() {
+fn deadline_is_no_sooner_than_a_quarter_second_and_is_never_postponed() {
     let (mut schedules, mut messages) = Default::default();
     let every = "Nats-Schedule: @at 1970-01-01T00:00:00Z\r\nNats-Schedule-Target: out";
     store(&mut schedules, &mut messages, 100, (1, "in", every));
@@ -182,7 +182,7 @@ fn deadline_is_no_sooner_than_a_quarter_second_and_never_moves_back() {
 }
 
 #[test]
-fn file_reads_back_and_broken_ones_say_why() {
+fn file_round_trips_and_corrupt_files_give_specific_errors() {
     let (mut schedules, mut messages) = Default::default();
     for sequence in 1..=3 {
         let subject = format!("in.{sequence}");
@@ -233,7 +233,7 @@ fn stored_schedules_with_long_patterns_fire_in_parts() {
 const EVERY_TEN: &str = "Nats-Schedule: @every 10s\r\nNats-Schedule-Target: out";
 
 #[test]
-fn refused_firing_is_tried_again_ever_later_and_behind_the_others() {
+fn refused_firing_is_retried_with_backoff_and_after_other_firings() {
     let (mut schedules, mut messages): (Schedules, Messages) = Default::default();
     store(&mut schedules, &mut messages, 0, (1, "refused", EVERY_TEN));
     let mut attempts = Vec::new();

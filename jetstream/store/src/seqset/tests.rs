@@ -96,7 +96,7 @@ fn clone_is_independent_and_equal() {
 }
 
 #[test]
-fn equality_goes_by_members_not_by_form() {
+fn equality_depends_on_members_not_on_representation() {
     let mut grown: SequenceSet = (0..20).collect();
     for sequence in 5..20 {
         grown.remove(sequence);
@@ -123,7 +123,7 @@ fn union_holds_every_member_once() {
 }
 
 #[test]
-fn ranges_cut_at_any_offset() {
+fn ranges_can_be_inserted_and_removed_at_any_offset() {
     let mut set = SequenceSet::new();
     set.insert_range(100..=10_000);
     set.insert_range(50..=200);
@@ -182,7 +182,7 @@ fn encoding_is_a_balanced_tree_in_pre_order() {
 }
 
 #[test]
-fn decoding_tells_its_length_and_allows_what_follows() {
+fn decoding_returns_the_consumed_length_and_allows_trailing_bytes() {
     let set: SequenceSet = (0..5000).step_by(7).collect();
     let mut bytes = encoded(&set);
     let len = bytes.len();
@@ -294,7 +294,7 @@ fn node_count_beyond_the_bytes_is_refused_in_both_versions() {
 
 #[test]
 #[ignore = "long"]
-fn millions_of_random_sequences_take_a_fraction_of_a_hash_set() {
+fn millions_of_random_sequences_use_a_fraction_of_the_memory_of_a_hash_set() {
     let mut set = SequenceSet::new();
     let mut mix = 42_u64;
     for _ in 0..5_000_000 {

@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns_that_make_no_sense_are_told_apart_from_other_replies() {
+    fn malformed_batch_replies_are_distinguished_from_other_replies() {
         for text in [
             "p.id.1.ok.1.5.$FI",
             "p.id.1.ok.1.x.$FI",

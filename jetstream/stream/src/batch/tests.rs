@@ -136,7 +136,7 @@ fn gap_or_unknown_end_drops_the_batch() {
 }
 
 #[test]
-fn abandoned_batch_is_told_in_both_accounts() {
+fn abandoned_batch_is_announced_in_both_accounts() {
     let mut bench = Bench::new(atomic());
     bench.publish_all("foo.a", &[(ID, "b"), (SEQUENCE, "1")], "", "");
     let message = |fields: &[(&str, &str)]| crate::Inbound {
@@ -331,7 +331,7 @@ fn expectation_on_one_subject_may_be_repeated() {
 }
 
 #[test]
-fn rollups_in_a_batch_come_first() {
+fn rollup_in_a_batch_must_precede_the_batch_messages_that_it_would_replace() {
     let rolling = || {
         let mut bench = Bench::new(StreamConfig { allow_rollup_hdrs: true, ..atomic() });
         bench.put("foo.a");
@@ -353,7 +353,7 @@ fn rollups_in_a_batch_come_first() {
 }
 
 #[test]
-fn full_stream_counts_the_batch_in() {
+fn stream_limits_count_the_earlier_messages_of_a_batch() {
     let full = |config: StreamConfig| {
         let mut bench = Bench::new(StreamConfig { discard: DiscardPolicy::New, ..config });
         bench.put("foo.a");
@@ -560,7 +560,7 @@ fn end(sequence: u64, count: u64) -> Vec<String> {
 }
 
 #[test]
-fn fast_batch_is_acknowledged_now_and_then() {
+fn fast_batch_is_acknowledged_at_intervals() {
     let mut bench = Bench::new(fast());
     assert_eq!(send(&mut bench, "b.2.fail.1.0", &[]), [ack(0, 2)]);
     assert_eq!(send(&mut bench, "b.2.fail.2.1", &[]), [ack(2, 2)]);
@@ -581,7 +581,7 @@ fn fast_batch_can_end_without_a_message() {
 }
 
 #[test]
-fn batch_beside_another_works_its_way_up() {
+fn fast_batch_beside_another_grows_its_ack_interval_gradually() {
     let mut bench = Bench::new(fast());
     send(&mut bench, "other.9.ok.1.0", &[]);
     assert_eq!(send(&mut bench, "b.5.ok.1.0", &[]), [ack(0, 1), ack(1, 2)]);
@@ -611,7 +611,7 @@ fn gap_is_reported_and_ends_batches_that_allow_none() {
 }
 
 #[test]
-fn ping_tells_how_far_the_batch_is() {
+fn ping_reports_the_progress_of_the_batch() {
     let gap = r#"{"type":"gap","last_seq":3,"seq":8}"#;
     let mut bench = Bench::new(fast());
     send(&mut bench, "b.2.ok.1.0", &[]);
@@ -628,7 +628,7 @@ fn ping_tells_how_far_the_batch_is() {
 }
 
 #[test]
-fn refused_message_is_told_and_ends_batches_that_allow_no_gap() {
+fn refused_message_is_reported_and_ends_batches_that_allow_no_gap() {
     let wrong = &[("Nats-Expected-Stream", "T")][..];
     let told = |number| {
         format!(
@@ -670,7 +670,7 @@ fn error_on_the_committing_message_still_ends_the_batch() {
 }
 
 #[test]
-fn batch_of_repetitions_that_fails_ends_with_sequence_zero() {
+fn failed_batch_of_duplicates_ends_with_sequence_zero() {
     let mut bench = Bench::new(fast());
     bench.put_with("foo.z", &[("Nats-Msg-Id", "x")], "");
     assert_eq!(send(&mut bench, "b.2.fail.1.0", &[("Nats-Msg-Id", "x")]), [ack(0, 2)]);
@@ -680,7 +680,7 @@ fn batch_of_repetitions_that_fails_ends_with_sequence_zero() {
 }
 
 #[test]
-fn every_message_of_a_batch_may_be_a_repetition() {
+fn every_message_of_a_batch_may_be_a_duplicate() {
     let id = [("Nats-Msg-Id", "x")];
     let mut bench = Bench::new(fast());
     bench.put_with("foo.z", &id, "");
@@ -697,7 +697,7 @@ fn every_message_of_a_batch_may_be_a_repetition() {
 }
 
 #[test]
-fn number_that_cannot_be_counted_on_from_is_refused() {
+fn batch_sequence_that_would_overflow_is_refused() {
     for operation in [2, 3] {
         let mut bench = Bench::new(fast());
         assert_eq!(send(&mut bench, "b.1.ok.1.0", &[]), [ack(0, 1), ack(1, 1)]);
@@ -742,7 +742,7 @@ fn repeated_ids_count_as_stored() {
 }
 
 #[test]
-fn fast_batch_is_refused_in_order() {
+fn fast_batch_errors_are_checked_in_order() {
     let mut bench = Bench::new(config(&["foo.*"]));
     is_error(&send(&mut bench, "b.9.x.1.0", &[])[0], ErrorKind::BatchPublishDisabled);
     let mut bench = Bench::new(fast());
@@ -762,7 +762,7 @@ fn fast_batch_is_refused_in_order() {
 }
 
 #[test]
-fn silent_fast_batch_is_forgotten_without_a_word() {
+fn silent_fast_batch_times_out_without_an_advisory() {
     let mut bench = Bench::new(fast());
     send(&mut bench, "b.9.ok.1.0", &[]);
     for number in 2..5 {
@@ -786,7 +786,7 @@ fn fast_batch_on_a_stream_without_acks_still_gets_flow_control() {
 }
 
 #[test]
-fn batched_message_for_nobody_is_counted() {
+fn batched_message_without_interest_is_counted() {
     let interest = jetstream_api::config::RetentionPolicy::Interest;
     let mut bench = Bench::new(StreamConfig { retention: interest, ..fast() });
     send(&mut bench, "b.9.ok.1.0", &[]);
@@ -799,7 +799,7 @@ proptest! {
     /// interleaving.
     #[test]
     #[ignore = "long"]
-    fn atomic_batches_are_whole_or_not_there(
+    fn atomic_batches_are_stored_whole_or_not_at_all(
         steps in prop::collection::vec((0_usize..3, 1_u64..5, 0_u8..4), 1..60),
     ) {
         let mut bench = Bench::new(atomic());
@@ -877,7 +877,7 @@ proptest! {
 }
 
 #[test]
-fn expectations_on_wildcards_hold_each_for_its_own_subjects() {
+fn each_wildcard_expectation_applies_to_its_own_subjects() {
     let mut bench = Bench::new(StreamConfig { allow_atomic: true, ..config(&["events.>"]) });
     let entities = ["x", "day.target", "entry", "day.old"];
     for entity in entities {
@@ -932,7 +932,7 @@ fn schedules_in_a_batch_are_checked_like_others() {
 }
 
 #[test]
-fn first_window_of_a_fast_batch_is_the_client_s_unless_others_are_open() {
+fn first_ack_interval_of_a_fast_batch_is_the_requested_one_unless_others_are_open() {
     let mut bench = Bench::new(fast());
     assert_eq!(send(&mut bench, "a.1000.ok.1.0", &[]), [ack(0, 500)]);
     assert_eq!(send(&mut bench, "b.1000.ok.1.0", &[])[0], ack(0, 1));

@@ -178,7 +178,7 @@ mod tests {
     use super::destination_filter;
 
     #[test]
-    fn the_scan_covers_what_functions_yield() {
+    fn scan_filter_covers_all_subjects_that_transform_functions_yield() {
         assert_eq!(destination_filter("p.$1.q"), b"p.*.q");
         assert_eq!(destination_filter("p.$1.{{partition(3, 1)}}.q"), b"p.*.>");
     }

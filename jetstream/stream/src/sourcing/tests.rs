@@ -202,7 +202,7 @@ fn filter_is_part_of_the_request_and_its_subject() {
 }
 
 #[test]
-fn prefixes_lead_to_another_account() {
+fn external_prefixes_route_requests_to_another_account() {
     let external = ExternalStream {
         api_prefix: "$JS.hub.API".to_owned(),
         deliver_prefix: "deliver".to_owned(),
@@ -280,7 +280,7 @@ fn empty_mirror_starts_where_its_origin_does() {
 }
 
 #[test]
-fn mirror_goes_on_after_its_last_message() {
+fn mirror_resumes_after_its_last_message() {
     let start = StreamSource { opt_start_seq: 50, ..origin("O") };
     let mut bench = Bench::new(mirror(start));
     let requested = request(&mut bench);
@@ -345,7 +345,7 @@ fn heartbeat_finds_lost_deliveries_and_keeps_the_link_alive() {
 }
 
 #[test]
-fn silent_origin_is_asked_anew() {
+fn silent_origin_is_asked_for_a_consumer_again() {
     let mut bench = Bench::new(sourcing(vec![origin("O")]));
     let requested = request(&mut bench);
     let on = connect(&mut bench, &requested, 0);
@@ -518,7 +518,7 @@ fn error_of_the_origin_is_shown_until_it_is_asked_again() {
 }
 
 #[test]
-fn answer_that_does_not_come_is_waited_for_half_a_minute() {
+fn missing_reply_times_out_after_thirty_seconds() {
     let mut bench = Bench::new(sourcing(vec![origin("O")]));
     let requested = request(&mut bench);
     assert!(requests(&mut bench, seconds(29)).is_empty());
@@ -599,7 +599,7 @@ fn provided_consumer_is_reset_and_must_use_flow_control() {
 /// Regression test: while the link waited up to two minutes for its next attempt, it did not notice
 /// that the consumer was back.
 #[test]
-fn provided_consumer_that_is_heard_of_is_asked_at_once() {
+fn provided_consumer_that_reappears_is_reset_at_once() {
     let consumer =
         StreamConsumerSource { name: "DUR".to_owned(), deliver_subject: "deliver.here".to_owned() };
     let durable = StreamSource { consumer: Some(consumer), ..origin("O") };
@@ -624,7 +624,7 @@ fn provided_consumer_that_is_heard_of_is_asked_at_once() {
 }
 
 #[test]
-fn mirror_that_has_caught_up_says_so_once() {
+fn mirror_reports_once_that_it_has_caught_up() {
     let mut bench = Bench::new(StreamConfig { mirror_direct: true, ..mirror(origin("O")) });
     let requested = request(&mut bench);
     let on = connect(&mut bench, &requested, 0);
@@ -660,7 +660,7 @@ fn stopped_mirror_answers_under_its_own_name_only_if_that_is_not_its_origins_nam
 }
 
 #[test]
-fn sourced_message_tells_where_it_is_from() {
+fn sourced_message_has_a_header_with_its_origin() {
     let mut bench = Bench::new(sourcing(vec![origin("O")]));
     let requested = request(&mut bench);
     let on = connect(&mut bench, &requested, 6);
@@ -713,7 +713,7 @@ fn messages_outside_the_filters_are_not_stored() {
 }
 
 #[test]
-fn source_names_its_consumer_by_all_it_has() {
+fn consumer_name_includes_the_filters_if_an_origin_is_used_twice() {
     let mut bench = Bench::new(sourcing(vec![origin("O")]));
     let id = short_hash("S $G");
     let config = request(&mut bench).config();
@@ -726,7 +726,7 @@ fn source_names_its_consumer_by_all_it_has() {
 }
 
 #[test]
-fn source_starts_where_it_is_told_to_or_at_the_last_local_time() {
+fn source_starts_at_its_configured_start_or_at_the_last_local_time() {
     let at = |text: &str| jetstream_util::time::DateTime::parse(text).expect("a time");
     let early = StreamSource { opt_start_time: Some(at("2020-01-01T00:00:00Z")), ..origin("O") };
     let by_sequence = StreamSource { opt_start_seq: 7, ..origin("O") };
@@ -770,7 +770,7 @@ fn full_stream_makes_its_source_wait() {
 }
 
 #[test]
-fn repeated_ids_of_sources_are_passed_over_within_a_window() {
+fn repeated_ids_of_sources_are_skipped_within_the_duplicate_window() {
     let with = |duplicate_window| {
         let mut bench =
             Bench::new(StreamConfig { duplicate_window, ..sourcing(vec![origin("O")]) });
@@ -811,7 +811,7 @@ fn sourced_counters_are_added_up_over_sources() {
 }
 
 #[test]
-fn sources_go_on_after_a_restart() {
+fn sources_resume_after_a_restart() {
     let sources =
         vec![filtered("A", "a"), transformed("B", "b.*", "x.$1"), origin("C"), origin("D")];
     let mut bench =
@@ -839,7 +839,7 @@ fn sources_go_on_after_a_restart() {
 }
 
 #[test]
-fn sources_come_and_go_with_the_configuration() {
+fn sources_are_added_and_removed_with_the_configuration() {
     let mut bench = Bench::new(sourcing(vec![origin("A"), origin("B")]));
     let requested = requests(&mut bench, Duration::from_millis(200));
     for request in &requested {
@@ -959,7 +959,7 @@ fn deleted_stream_has_its_consumers_deleted_but_not_provided_ones() {
 }
 
 #[test]
-fn mirror_out_of_step_starts_over() {
+fn mirror_retries_when_a_delivery_does_not_follow_its_last_message() {
     let mut bench = Bench::new(StreamConfig { max_msg_size: 1, ..mirror(origin("O")) });
     let requested = request(&mut bench);
     let on = connect(&mut bench, &requested, 0);
@@ -1131,7 +1131,7 @@ fn a_link_keeps_no_long_text_of_its_origin() {
 /// Regression test: the copy skipped the new messages of a restored work queue, and acknowledged
 /// them.
 #[test]
-fn a_durable_consumer_that_starts_again_is_asked_for_again() {
+fn durable_consumer_that_restarts_its_sequence_is_requested_again() {
     for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
         for sign in ["sequence", "count", "heartbeat"] {
             let (mut bench, asked) = asking_again(config.clone());
@@ -1188,7 +1188,7 @@ fn the_epochs_of_removed_sources_are_bounded_in_bytes() {
 }
 
 #[test]
-fn a_copy_goes_back_only_if_its_origin_has_used_its_sequences_again() {
+fn copy_is_rewound_only_if_its_origin_has_reused_its_sequences() {
     for config in [mirror(origin("O")), sourcing(vec![origin("O")])] {
         for (told, asks_for) in [
             // A restart, a replica that lags, and an origin that has forgotten the epoch.

@@ -58,7 +58,7 @@ fn payloads(response: &[(String, String)]) -> Vec<&str> {
 }
 
 #[test]
-fn single_message_tells_where_it_is_from() {
+fn single_message_has_headers_with_its_origin() {
     let mut bench = bench();
     assert_eq!(
         get(&mut bench, r#"{"seq":1}"#),
@@ -89,7 +89,7 @@ fn single_message_tells_where_it_is_from() {
 }
 
 #[test]
-fn requests_are_refused_in_order() {
+fn request_errors_are_checked_in_order() {
     let mut bench = bench();
     for (body, text) in [
         ("", "408 Empty Request"),
@@ -136,7 +136,7 @@ fn requests_are_refused_in_order() {
 }
 
 #[test]
-fn names_are_read_as_in_other_requests() {
+fn json_field_names_are_parsed_as_in_other_requests() {
     let mut bench = bench();
     for body in [r#"{"Seq":5}"#, r#"{"seq":1,"seq":5}"#, r#"{"seq":5,"x":[]}"#, r#" {"seq":5}"#] {
         assert_eq!(payloads(&get(&mut bench, body)), ["5"], "{body}");
@@ -144,7 +144,7 @@ fn names_are_read_as_in_other_requests() {
 }
 
 #[test]
-fn subject_form_gives_the_last_message_and_takes_little_else() {
+fn subject_form_returns_the_last_message_and_refuses_most_options() {
     let mut bench = bench();
     assert_eq!(payloads(&get_last(&mut bench, "foo.b", "")), ["5"]);
     assert_eq!(
@@ -195,7 +195,7 @@ fn batch_ends_when_its_bytes_are_used_up() {
 }
 
 #[test]
-fn batch_without_a_bound_ends_where_a_connection_could_not_take_more() {
+fn batch_without_max_bytes_ends_at_max_pending() {
     let context = StreamContext { max_pending: 12, ..StreamContext::default() };
     let mut bench = Bench::with(config(&["foo.*"]), context);
     for number in 0..5 {
@@ -244,7 +244,7 @@ fn last_messages_of_several_subjects_come_in_order() {
 }
 
 #[test]
-fn message_that_vanished_ends_the_answer() {
+fn message_removed_during_a_get_ends_the_reply() {
     let mut bench = bench();
     let body = br#"{"multi_last":["foo.*"]}"#;
     let mut response =
@@ -264,7 +264,7 @@ fn too_many_subjects_are_refused() {
 }
 
 #[test]
-fn api_request_for_a_message_has_rules_of_its_own() {
+fn api_message_get_validates_its_request_and_finds_the_message() {
     let mut bench = bench();
     let mut get = |body: &str| {
         let request: GetRequest = serde_json::from_str(body).expect("readable");

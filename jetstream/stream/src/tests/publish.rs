@@ -12,7 +12,7 @@ const LAST_OF_SUBJECT: &str = "Nats-Expected-Last-Subject-Sequence";
 const OTHER_SUBJECT: &str = "Nats-Expected-Last-Subject-Sequence-Subject";
 
 #[test]
-fn message_is_stored_answered_and_told_to_consumers() {
+fn message_is_stored_acknowledged_and_reported_to_consumers() {
     let mut bench = Bench::new(config(&["foo.*"]));
     let message = Inbound {
         subject: Bytes::from_static(b"foo.a"),
@@ -33,7 +33,7 @@ fn message_is_stored_answered_and_told_to_consumers() {
 }
 
 #[test]
-fn answers_wait_until_what_they_speak_of_is_durable() {
+fn replies_wait_until_their_messages_are_durable() {
     let mut bench = Bench::new(config(&["foo"]));
     let publish = |bench: &mut Bench, id: &str| {
         let message = Inbound {
@@ -158,7 +158,7 @@ fn ids_are_known_again_after_a_restart() {
 }
 
 #[test]
-fn ids_that_contain_other_ids_are_told_apart() {
+fn ids_that_contain_other_ids_are_distinguished() {
     let mut bench = Bench::new(config(&["foo"]));
     for (number, id) in (1..).zip(["1", "11", "111", "1 1", "Nats-Msg-Id"]) {
         assert_eq!(bench.put_with("foo", &[("X-Nats-Msg-Id", "1"), (ID, id)], ""), number);
@@ -204,7 +204,7 @@ fn expecting_no_message_works_again_after_a_delete() {
 }
 
 #[test]
-fn failed_expectation_wins_over_a_known_id() {
+fn failed_expectation_takes_precedence_over_a_duplicate_id() {
     let mut bench = Bench::new(config(&["foo"]));
     let fields = &[(ID, "a"), (LAST, "0")];
     bench.put_with("foo", fields, "");
@@ -212,7 +212,7 @@ fn failed_expectation_wins_over_a_known_id() {
 }
 
 #[test]
-fn last_message_id_is_that_of_the_message_before() {
+fn expected_last_message_id_refers_to_the_previous_message() {
     let mut bench = Bench::new(config(&["foo"]));
     let last = "Nats-Expected-Last-Msg-Id";
     bench.put_with("foo", &[(ID, "a")], "");
@@ -223,7 +223,7 @@ fn last_message_id_is_that_of_the_message_before() {
 }
 
 #[test]
-fn first_broken_rule_in_order_is_answered() {
+fn first_broken_rule_determines_the_error() {
     let plain = config(&["foo"]);
     let mut bench = Bench::new(StreamConfig { max_msg_size: 300, ..plain });
     // Each message breaks its rule and all those after it.
@@ -331,7 +331,7 @@ fn full_stream_refuses_new_messages_in_the_go_servers_order() {
 }
 
 #[test]
-fn a_subject_is_not_reported_full_of_a_message_whose_write_fails() {
+fn publish_gets_the_write_error_if_the_message_that_fills_its_subject_is_lost() {
     let mut bench = Bench::new(StreamConfig {
         discard: jetstream_api::config::DiscardPolicy::New,
         discard_new_per_subject: true,
@@ -375,7 +375,7 @@ impl Resources for Limited {
 }
 
 #[test]
-fn limits_of_server_and_account_are_asked_for_after_the_rules() {
+fn limits_of_server_and_account_are_checked_after_the_rules() {
     let limited =
         Arc::new(Limited { exhausted: AtomicBool::new(true), largest: AtomicU64::new(18) });
     let context = StreamContext { resources: limited.clone(), ..StreamContext::default() };
@@ -406,7 +406,7 @@ fn subject_is_transformed_before_anything_else() {
 }
 
 #[test]
-fn republished_message_tells_where_it_is_stored_and_comes_before_the_ack() {
+fn republished_message_has_its_stream_position_and_precedes_the_ack() {
     let republish = |headers_only| {
         Bench::new(StreamConfig {
             republish: Some(RePublish {
@@ -442,7 +442,7 @@ fn republished_message_tells_where_it_is_stored_and_comes_before_the_ack() {
 /// Regression test: a stream that captured the republished messages refused them, and nobody was
 /// told.
 #[test]
-fn republished_messages_have_no_conditions() {
+fn republished_messages_carry_no_expectation_or_batch_headers() {
     for fields in [
         &[("Nats-Expected-Stream", "S")][..],
         &[("Nats-Expected-Last-Sequence", "0")],
@@ -466,7 +466,7 @@ fn republished_messages_have_no_conditions() {
 }
 
 #[test]
-fn republish_to_something_that_is_no_subject_is_suppressed() {
+fn republish_to_an_invalid_subject_is_suppressed() {
     let mut bench = Bench::new(StreamConfig {
         republish: Some(RePublish {
             source: "one".to_owned(),
@@ -489,7 +489,7 @@ fn republish_to_something_that_is_no_subject_is_suppressed() {
 }
 
 #[test]
-fn a_republished_message_is_no_command() {
+fn republished_message_cannot_act_as_an_api_request_or_acknowledgement() {
     for destination in ["$JS.API.STREAM.DELETE.S", "$JS.ACK.S.c.1.1.1.1.0"] {
         let republish = RePublish {
             source: "one".to_owned(),
@@ -573,7 +573,7 @@ fn publishers_are_told_why_a_store_fails() {
 }
 
 #[test]
-fn time_to_live_needs_permission_and_sense() {
+fn ttl_must_be_allowed_and_valid() {
     let ttl = "Nats-TTL";
     let mut bench = Bench::new(config(&["foo"]));
     assert_eq!(bench.code("foo", &[(ttl, "1s")]), 10166);
@@ -593,7 +593,7 @@ fn time_to_live_needs_permission_and_sense() {
 }
 
 #[test]
-fn applying_at_a_place_needs_the_next_sequence() {
+fn applying_at_a_given_position_requires_the_next_sequence() {
     let mut bench = Bench::new(config(&["foo"]));
     let proposal = Proposal { subject: Bytes::from_static(b"foo"), ..Proposal::default() };
     let at = |number| StorePosition::At { sequence: sequence(number), timestamp: START };

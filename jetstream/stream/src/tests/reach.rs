@@ -67,7 +67,7 @@ fn an_import_schedules_only_on_what_it_covers() {
 }
 
 #[test]
-fn only_the_imports_that_matter_are_listed() {
+fn only_the_relevant_imports_are_listed() {
     let imports: Vec<String> = (0..1_000).map(|n| format!("s.{n}.*")).collect();
     let listed = |field: (&str, &str)| {
         let block = header(&[field]);

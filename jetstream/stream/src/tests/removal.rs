@@ -15,7 +15,7 @@ fn purge(subject: &str, below: u64, keep: u64) -> PurgeRequest {
 }
 
 #[test]
-fn purge_takes_what_it_names() {
+fn purge_removes_the_messages_that_it_selects() {
     for (request, purged, held) in [
         (purge("", 0, 0), 5, &[][..]),
         (purge(">", 3, 0), 2, &[3, 4, 5]),
@@ -35,7 +35,7 @@ fn purge_takes_what_it_names() {
 }
 
 #[test]
-fn purge_past_the_end_moves_the_numbering() {
+fn purge_past_the_end_advances_the_sequence() {
     let mut bench = bench();
     assert_eq!(bench.stream.purge(purge("", 100, 0), START), Ok(5));
     let state = bench.stream.state();
@@ -59,7 +59,7 @@ fn purge_is_refused_when_it_contradicts_itself_or_is_denied() {
 }
 
 #[test]
-fn deleted_message_is_told_to_consumers_and_gone() {
+fn deleted_message_is_removed_and_reported_to_consumers() {
     let mut bench = bench();
     bench.stream.delete_message(sequence(2), None, START).expect("there");
     assert_eq!(
@@ -85,7 +85,7 @@ fn deleting_can_be_denied() {
 }
 
 #[test]
-fn limits_evict_the_oldest_and_tell_of_it() {
+fn limits_evict_the_oldest_messages_and_report_the_removals() {
     let mut bench = Bench::new(StreamConfig { max_msgs: 2, ..config(&["foo"]) });
     for _ in 0..3 {
         bench.put("foo");
@@ -96,7 +96,7 @@ fn limits_evict_the_oldest_and_tell_of_it() {
 }
 
 #[test]
-fn deleted_stream_says_so_and_takes_nothing_any_more() {
+fn deleted_stream_announces_its_deletion_and_accepts_no_more_messages() {
     let mut bench = bench();
     bench.stream.start_delete(START).expect("open");
     let effects = bench.effects();

@@ -24,7 +24,7 @@ fn interest() -> Bench {
 }
 
 #[test]
-fn interest_stream_gives_out_sequences_for_what_nobody_takes() {
+fn interest_stream_assigns_sequences_to_messages_without_interest() {
     let mut bench = interest();
     assert_eq!(bench.ack("foo.a", &[("Nats-Msg-Id", "x")], ""), r#"{"stream":"S","seq":1}"#);
     bench.wait(seconds(1));
@@ -51,7 +51,7 @@ fn consumer_without_filter_takes_everything() {
 }
 
 #[test]
-fn message_goes_when_the_last_consumer_that_needs_it_acknowledges() {
+fn message_is_removed_when_the_last_consumer_that_needs_it_acknowledges() {
     let mut bench = interest();
     bench.interested_in(&["foo.*", "foo.a"]);
     bench.put("foo.a");

@@ -26,7 +26,7 @@ fn rollup_of_all_keeps_only_the_message() {
 }
 
 #[test]
-fn consumers_are_told_where_a_rollup_leaves_them() {
+fn consumers_are_told_where_to_continue_after_a_rollup() {
     let mut bench = bench();
     let message = Inbound {
         subject: Bytes::from_static(b"foo.a"),

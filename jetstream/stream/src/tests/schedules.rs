@@ -105,7 +105,7 @@ fn single_schedule_fires_once_and_is_gone() {
 }
 
 #[test]
-fn repeating_schedule_goes_on_until_it_is_ended() {
+fn repeating_schedule_fires_until_it_is_ended() {
     let mut bench = Bench::new(scheduled());
     bench.put_with("s.a", &[(SCHEDULE, "@every 10s"), (TARGET, "t.a")], "");
     bench.wait(seconds(25));
@@ -153,7 +153,7 @@ fn set_limit(stream: &mut Stream, limit: Limit) {
 }
 
 #[test]
-fn schedules_go_on_once_a_limit_is_lifted() {
+fn schedules_resume_once_a_limit_is_lifted() {
     for limit in [Limit::Server, Limit::Account, Limit::Disk, Limit::MessageSize] {
         let mut bench = Bench::new(scheduled());
         let once = format!("@at {}", START.saturating_add(seconds(5)));

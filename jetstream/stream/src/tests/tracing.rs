@@ -38,7 +38,7 @@ fn transformed() -> StreamConfig {
 }
 
 #[test]
-fn a_traced_message_is_stored_and_told_under_its_new_subject() {
+fn traced_message_is_stored_and_reported_under_its_transformed_subject() {
     let mut bench = Bench::new(transformed());
     let stored = Traced { subject: "bar".into(), ..Traced::default() };
     assert_eq!(trace(&mut bench, "foo", &[], "x", true), stored);
@@ -50,7 +50,7 @@ fn a_traced_message_is_stored_and_told_under_its_new_subject() {
 }
 
 #[test]
-fn a_rule_that_is_broken_is_told_and_answered_and_nothing_is_stored() {
+fn broken_rule_is_traced_and_answered_and_nothing_is_stored() {
     let mut bench = Bench::new(transformed());
     bench.ack("foo", &[("Nats-Msg-Id", "one")], "x");
     let long = "x".repeat(200);
@@ -83,7 +83,7 @@ fn a_rule_that_is_broken_is_told_and_answered_and_nothing_is_stored() {
 }
 
 #[test]
-fn a_message_no_consumer_wants_is_told_to_be_one() {
+fn trace_reports_that_no_consumer_wants_a_message() {
     let interest = StreamConfig {
         retention: jetstream_api::config::RetentionPolicy::Interest,
         ..config(&["foo"])
@@ -97,7 +97,7 @@ fn a_message_no_consumer_wants_is_told_to_be_one() {
 }
 
 #[test]
-fn the_servers_limits_count_for_what_is_only_traced_too() {
+fn server_limits_also_apply_to_trace_only_messages() {
     #[derive(Default)]
     struct Switch(AtomicBool);
     impl Resources for Switch {
@@ -120,7 +120,7 @@ fn the_servers_limits_count_for_what_is_only_traced_too() {
 }
 
 #[test]
-fn what_the_store_does_not_take_is_told_with_its_subject() {
+fn message_refused_by_the_store_is_traced_with_its_subject() {
     let full = StreamConfig {
         max_msgs: 1,
         discard: jetstream_api::config::DiscardPolicy::New,
@@ -133,7 +133,7 @@ fn what_the_store_does_not_take_is_told_with_its_subject() {
 }
 
 #[test]
-fn a_message_of_a_batch_that_is_only_traced_begins_none() {
+fn trace_only_message_does_not_start_a_batch() {
     let batches = StreamConfig { allow_atomic: true, ..config(&["foo"]) };
     let mut bench = Bench::new(batches);
     let fields = [("Nats-Batch-Id", "b"), ("Nats-Batch-Sequence", "1")];

@@ -18,7 +18,7 @@ fn lower_limits_are_enforced_at_once() {
 }
 
 #[test]
-fn update_is_told_to_who_listens() {
+fn update_publishes_an_advisory() {
     let context = StreamContext { domain: Some("hub".to_owned()), ..StreamContext::default() };
     let mut bench = Bench::with(config(&["foo"]), context);
     bench.update(config(&["bar"])).expect("allowed");
@@ -38,7 +38,7 @@ fn update_is_told_to_who_listens() {
 }
 
 #[test]
-fn changed_window_counts_for_ids_that_are_known() {
+fn changed_duplicate_window_applies_to_known_ids() {
     let window = |seconds: i64| StreamConfig {
         duplicate_window: seconds * 1_000_000_000,
         ..config(&["foo"])
@@ -76,7 +76,7 @@ fn republishing_and_transforming_change_with_the_configuration() {
 }
 
 #[test]
-fn allowing_time_to_live_counts_for_messages_that_are_stored() {
+fn enabling_ttls_applies_to_messages_that_are_already_stored() {
     let mut bench = Bench::new(config(&["foo"]));
     let sourced = Inbound {
         subject: Bytes::from_static(b"foo"),

@@ -510,7 +510,7 @@ mod tests {
     }
 
     #[test]
-    fn switches_are_as_the_flags_say_however_often_the_file_is_read() {
+    fn boolean_flags_override_the_file_on_every_load() {
         let directory = tempfile::tempdir().unwrap();
         let cluster = |no_advertise: &str| {
             format!("cluster {{ name: c, port: -1, no_advertise: {no_advertise} }}")

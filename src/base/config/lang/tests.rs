@@ -106,7 +106,7 @@ fn an_entry_needs_a_key_and_a_value() {
 }
 
 #[test]
-fn separators_and_comments_part_entries() {
+fn separators_and_comments_separate_entries() {
     for gap in [";", ", ", "\r", ";\n\n", " # x 0\n", " //\r\n", "\n\t# {\n// '\n"] {
         reads_everywhere(&format!("u 'x'{gap}v 0.5{gap}w no{gap}"), "u=<x> v=0.5 w=false");
     }
@@ -287,7 +287,7 @@ fn an_include_takes_a_path() {
 }
 
 #[test]
-fn what_is_opened_must_be_closed() {
+fn unclosed_delimiters_are_errors() {
     for (quote, style) in [('\'', "quoted"), ('"', "double quoted")] {
         let rest = format!("{quote}edge\nport 1\n");
         refuses(&rest, 3, "Unexpected EOF.");
@@ -346,7 +346,7 @@ fn nesting_is_bounded_across_includes_and_variables() {
 }
 
 #[test]
-fn oddities_mean_what_they_mean_to_the_go_server() {
+fn edge_cases_parse_as_in_the_go_server() {
     reads("v 1 /\nm {/w 2 / x [3 / 4 ]}", "v=1 m={w=2 x=[3 4]}");
     reads("outer { inner { v: } }", "inner={v={}}");
     reads("v 1\nm { w 2, x ['", "v=1");

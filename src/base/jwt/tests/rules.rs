@@ -61,7 +61,7 @@ fn every_list_of_a_template_is_filled() {
 }
 
 #[test]
-fn a_tag_that_is_there_does_not_make_up_for_one_that_is_not() {
+fn a_present_tag_does_not_compensate_for_a_missing_tag() {
     for deny in ["{{tag(absent)}}.{{tag(site)}}", "{{tag(site)}}.{{tag(absent)}}"] {
         let error = fill(lists(&[], &[deny]), SubjectLists::default()).unwrap_err();
         assert!(error.contains("generated invalid subject"), "{error}");
@@ -71,7 +71,7 @@ fn a_tag_that_is_there_does_not_make_up_for_one_that_is_not() {
 }
 
 #[test]
-fn operations_that_are_none_make_the_template_invalid_wherever_they_stand() {
+fn an_unknown_operation_anywhere_makes_the_template_invalid() {
     for subject in ["foo.{{x}}", "foo.{{unknown()}}", "{{tag(}}", "{{)}}", "{{ }}", "{{é()}}"] {
         for allowed in [false, true] {
             let list = if allowed { lists(&[subject], &[]) } else { lists(&[], &[subject]) };
@@ -87,7 +87,7 @@ fn operations_that_are_none_make_the_template_invalid_wherever_they_stand() {
 
 /// Regression test: such a user got `d.*.>`, which covers the subjects of all other users.
 #[test]
-fn a_user_whose_name_is_a_wildcard_gets_nothing_by_it() {
+fn a_wildcard_in_a_user_name_grants_no_access() {
     for name in ["*", ">", "a.*", "*.b", "a.>"] {
         let mut user = UserClaims::new("UKEY");
         user.base.name = name.to_owned();
@@ -165,7 +165,7 @@ fn time_range((start, end): &(&str, &str)) -> TimeRange {
 }
 
 #[test]
-fn the_time_that_is_left_ends_with_the_last_range_that_is_now() {
+fn the_remaining_time_ends_with_the_last_currently_active_range() {
     let at = |hour: i8, minute: i8| -> Timestamp {
         let day: Date = "2026-03-04".parse().unwrap();
         day.at(hour, minute, 0, 0).in_tz("UTC").unwrap().timestamp()

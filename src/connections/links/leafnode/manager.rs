@@ -467,7 +467,7 @@ mod tests {
     use nats_base::logging::Logger;
 
     #[test]
-    fn a_reload_that_ends_migration_has_the_last_word() {
+    fn a_reload_that_disables_migration_wins_over_a_concurrent_dial() {
         let with_remote = |jetstream_cluster_migrate| {
             let mut options = Options::default();
             let remote =

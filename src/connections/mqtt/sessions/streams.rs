@@ -211,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn streams_are_the_go_servers() {
+    fn stream_configurations_match_the_go_server() {
         let json = |name| serde_json::to_value(config(name, "hub.", 1)).unwrap();
         for (name, subject, retention, per_subject, discard) in [
             (SESSIONS, "$MQTT.sess.hub.>", "limits", 1, "old"),

@@ -366,7 +366,7 @@ impl World {
 }
 
 #[test]
-fn a_session_lasts_unless_it_is_clean() {
+fn a_session_outlives_its_connection_unless_it_is_clean() {
     let mut world = World::new();
     world.connect(1, "sub", false);
     assert!(!world.present().0);
@@ -393,7 +393,7 @@ fn a_session_lasts_unless_it_is_clean() {
 }
 
 #[test]
-fn a_clean_session_takes_its_consumers_with_it() {
+fn the_consumers_of_a_clean_session_are_deleted_when_it_ends() {
     let mut world = World::new();
     world.connect(1, "sub", true);
     world.subscribe(1, "sub", &[("foo", 2)]);
@@ -523,7 +523,7 @@ fn a_client_on_another_server_takes_the_session() {
 }
 
 #[test]
-fn a_session_with_consumers_is_resumed_after_its_former_server_has_yielded() {
+fn a_session_with_consumers_is_resumed_only_after_its_previous_server_released_it() {
     for (qos, clean, waits) in [(1, false, true), (0, false, false), (1, true, false)] {
         let mut world = World::new();
         world.connect(1, "sub", false);
@@ -596,7 +596,7 @@ fn unacknowledged_retained_messages_outlast_every_end_of_a_connection() {
 }
 
 #[test]
-fn retained_messages_come_in_parts_until_the_last() {
+fn retained_messages_are_sent_in_batches_and_the_last_batch_is_marked() {
     let mut world = World::new();
     world.connect(1, "sub", false);
     world.present();
@@ -658,7 +658,7 @@ fn the_oldest_of_too_many_removal_markers_is_deleted_early() {
 
 #[test]
 #[ignore = "long"]
-fn subscriptions_are_refused_one_by_one() {
+fn each_filter_of_a_subscribe_is_accepted_or_refused_individually() {
     let mut world = World::new();
     world.connect(1, "sub", false);
     // Shared subscriptions count too, and leave room for three consumers.
@@ -694,7 +694,7 @@ fn subscriptions_are_refused_one_by_one() {
 }
 
 #[test]
-fn failures_of_jetstream_are_told_and_the_next_client_tries_again() {
+fn jetstream_failures_are_reported_and_the_next_client_retries() {
     let mut world = World::new();
     world.streams.refuses = Some("STREAM.CREATE.$MQTT_out");
     world.connect(1, "a", false);
@@ -716,7 +716,7 @@ fn failures_of_jetstream_are_told_and_the_next_client_tries_again() {
 }
 
 #[test]
-fn late_answers_end_the_wait_and_thousands_wait_their_turn() {
+fn unanswered_requests_time_out_and_thousands_of_requests_are_queued() {
     let mut world = World::new();
     world.connect(0, "first", false);
     world.present();
@@ -805,7 +805,7 @@ fn requests_do_not_time_out_while_earlier_ones_are_answered() {
 }
 
 #[test]
-fn what_a_crash_left_behind_is_removed() {
+fn session_state_left_by_a_crash_is_removed() {
     let mut world = World::new();
     for (connection, client_id, clean) in [(1, "left", true), (2, "kept", false)] {
         world.connect(connection, client_id, clean);
@@ -841,7 +841,7 @@ fn retained_messages_that_are_not_allowed_any_more_are_removed() {
 }
 
 #[test]
-fn sessions_expire_and_wills_wait() {
+fn sessions_expire_and_wills_are_delayed() {
     let mut world = World::new();
     let connect = |start_clean| {
         let expiry = Some(10);
@@ -888,7 +888,7 @@ fn sessions_expire_and_wills_wait() {
 }
 
 #[test]
-fn what_older_servers_have_left_is_taken_over_before_clients_are_served() {
+fn data_of_older_servers_is_migrated_before_clients_are_served() {
     let mut world = World::new();
     let record = json!({"id": "sub", "subs": {"foo": 0}}).to_string();
     for (name, content) in [("$MQTT_sess_abc", &*record), ("$MQTT_sess_ivan", "no record")] {
@@ -999,7 +999,7 @@ fn a_connected_client_is_answered_when_the_streams_cannot_be_looked_up() {
 }
 
 #[test]
-fn a_client_that_comes_back_leaves_neither_timers_nor_a_charge() {
+fn a_client_that_reconnects_leaves_no_timers_and_no_memory_charge_behind() {
     let mut world = World::new();
     let expiry = Some(1_000_000);
     for connection in 1..4 {
@@ -1140,7 +1140,7 @@ fn sessions_expire_after_a_restart() {
 }
 
 #[test]
-fn a_connection_that_ends_leaves_the_record_of_its_successor_elsewhere_alone() {
+fn a_closing_connection_does_not_modify_the_record_of_its_successor_on_another_server() {
     for ends in [true, false] {
         let mut world = World::new();
         world.command(1, "v5", connect_for(10));
@@ -1220,7 +1220,7 @@ fn a_consumer_stays_if_there_is_any_doubt_about_its_session() {
 }
 
 #[test]
-fn sessions_end_when_their_member_of_the_cluster_stays_out_of_reach() {
+fn sessions_end_when_their_server_in_the_cluster_stays_unreachable() {
     for hosting in [Hosting::Cluster, Hosting::Elsewhere] {
         let mut world = World::new();
         world.replace_server(Settings { hosting, ..settings() });
@@ -1254,7 +1254,7 @@ fn sessions_end_when_their_member_of_the_cluster_stays_out_of_reach() {
 }
 
 #[test]
-fn a_disconnect_that_lifts_the_expiry_is_not_taken_for_a_lost_connection() {
+fn a_disconnect_that_removes_the_expiry_is_not_mistaken_for_a_lost_connection() {
     let mut world = World::new();
     world.command(1, "v5", connect_for(10));
     world.leave(1, "v5", Leave::default());
@@ -1264,7 +1264,7 @@ fn a_disconnect_that_lifts_the_expiry_is_not_taken_for_a_lost_connection() {
 }
 
 #[test]
-fn consumers_in_memory_are_back_before_any_client_can_publish() {
+fn memory_consumers_are_recreated_before_any_client_can_publish() {
     let consumers = ConsumerSettings { memory: true, ..settings().consumers };
     let mut world = World::new();
     world.sessions.set_consumers(consumers);
@@ -1319,7 +1319,7 @@ fn a_sweep_reads_one_message_at_a_time_and_waits_for_its_jobs() {
 /// Regression test: every job that loads a record passed the record's consumers and client id on to
 /// JetStream unchecked.
 #[test]
-fn no_job_acts_on_what_is_forged_in_a_record() {
+fn no_job_acts_on_forged_fields_of_a_record() {
     let hash = IdHash::of("sub");
     let name = format!("{hash}_D");
     let consumer = |name: &str| {
@@ -1429,7 +1429,7 @@ fn invalid_held_ids_do_not_lock_a_client_out() {
 }
 
 #[test]
-fn a_connect_that_loads_its_held_ids_gives_way_to_a_later_one_elsewhere() {
+fn a_connect_that_is_loading_held_ids_yields_to_a_later_connect_on_another_server() {
     let (mut world, _) = with_held_id();
     let session = IdHash::of("sub");
     let work = Work::Connect(Connect { client_id: "sub".into(), ..Connect::default() });
@@ -1446,7 +1446,7 @@ fn a_connect_that_loads_its_held_ids_gives_way_to_a_later_one_elsewhere() {
 }
 
 #[test]
-fn ack_floors_cover_only_messages_that_cannot_come_again() {
+fn ack_floors_cover_only_messages_that_cannot_be_redelivered() {
     let mut world = World::new();
     world.connect(1, "sub", false);
     world.streams.store("$MQTT.rmsgs.a", b"NATS/1.0\r\nNmqtt-RFlags:3\r\n\r\n", b"x");

@@ -95,7 +95,7 @@ fn messages(mut stream: Vec<u8>, deflate: bool) -> (Vec<u8>, Vec<usize>) {
 }
 
 #[test]
-fn messages_of_all_kinds_are_one_stream_however_they_are_read() {
+fn messages_of_all_kinds_form_one_byte_stream_regardless_of_read_sizes() {
     let long: Vec<u8> = (0..30_000_u32).map(|n| (n / 7) as u8).collect();
     let packed = deflated(&long);
     let stream = [
@@ -124,7 +124,7 @@ fn messages_of_all_kinds_are_one_stream_however_they_are_read() {
 }
 
 #[test]
-fn mistakes_are_told_of_behind_what_came_before() {
+fn protocol_errors_are_reported_after_the_preceding_bytes() {
     let table: [(Vec<u8>, u16, &str); 3] = [
         (from_client(FINAL | CONTINUATION, b""), 1002, "invalid continuation frame"),
         (
@@ -161,7 +161,7 @@ fn a_compressed_message_in_many_frames_has_a_limit_too() {
 }
 
 #[test]
-fn goodbyes_are_answered_once_and_nothing_follows() {
+fn a_close_frame_is_answered_once_and_nothing_is_sent_after_it() {
     let mut frames = frames(framing());
     let mut stream = from_client(FINAL | BINARY, b"PONG\r\n");
     stream.extend(from_client(FINAL | CLOSE, b"\x03\xe8bye"));
@@ -183,7 +183,7 @@ fn a_flood_of_pings_does_not_pile_up() {
 }
 
 #[test]
-fn clients_get_one_frame_a_flush_and_browsers_small_ones() {
+fn clients_get_one_frame_per_flush_and_browsers_get_small_frames() {
     let shared = Bytes::from(vec![b's'; 10_000]);
     let chunks = [
         Chunk::Owned(vec![b'a'; 3000]),
@@ -205,7 +205,7 @@ fn clients_get_one_frame_a_flush_and_browsers_small_ones() {
 }
 
 #[test]
-fn compressed_flushes_are_cut_for_browsers_but_for_safari() {
+fn compressed_flushes_are_split_into_frames_for_browsers_except_safari() {
     let mut state = 1_u64;
     let random: Vec<u8> = std::iter::repeat_with(|| {
         state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);

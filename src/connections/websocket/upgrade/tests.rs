@@ -32,7 +32,7 @@ fn accepted(rules: &Rules, changes: &[(&str, &str)]) -> Upgrade {
 }
 
 #[test]
-fn the_answer_is_that_of_the_standard() {
+fn the_upgrade_response_follows_rfc_6455() {
     let upgrade = accepted(&rules(|_| {}), &[("Connection", "keep-alive, upgrade")]);
     assert_eq!(
         String::from_utf8_lossy(&upgrade.response),
@@ -140,7 +140,7 @@ fn masking_may_be_left_out_by_agreement() {
 }
 
 #[test]
-fn browsers_are_known_by_their_name() {
+fn browsers_are_recognised_by_their_user_agent() {
     let framing = |agent| {
         let framing = accepted(&rules(|_| {}), &[("User-Agent", agent)]).framing;
         (framing.browser, framing.whole_when_compressed)
@@ -151,7 +151,7 @@ fn browsers_are_known_by_their_name() {
 }
 
 #[test]
-fn the_path_tells_the_protocol() {
+fn the_request_path_selects_the_protocol() {
     let rules = rules(|o| o.mqtt.port = Port::from(1883));
     let of = |line: &str| rules.validate(&request(line, &[])).unwrap();
     for path in ["GET /", "GET /leafnode/x", "GET /any?to=/mqtt"] {
@@ -166,7 +166,7 @@ fn the_path_tells_the_protocol() {
 }
 
 #[test]
-fn configured_headers_are_in_the_answer() {
+fn configured_headers_are_included_in_the_response() {
     let rules = rules(|o| {
         let headers = [("X-One".to_owned(), "1".to_owned()), ("X-Two".to_owned(), "2".to_owned())];
         o.websocket.headers = headers.into();
@@ -176,7 +176,7 @@ fn configured_headers_are_in_the_answer() {
 }
 
 #[test]
-fn a_proxy_tells_one_address_or_none() {
+fn x_forwarded_for_yields_a_single_valid_address_or_none() {
     let told = |value| accepted(&rules(|_| {}), &[("X-Forwarded-For", value)]).forwarded_for;
     assert_eq!(told("1.2.3.4"), "1.2.3.4".parse().ok());
     assert_eq!(told("::1"), "::1".parse().ok());

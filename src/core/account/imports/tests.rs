@@ -54,7 +54,7 @@ fn messages_of_a_stream_have_the_subject_of_the_import() {
 }
 
 #[test]
-fn subscriptions_have_a_shadow_where_the_stream_has_something_for_them() {
+fn subscriptions_get_a_shadow_only_if_the_imported_stream_can_match_them() {
     // subject, prefix, to, subscription in the importer, shadow in the exporter
     for (subject, prefix, to, here, there) in [
         ("foo", "", "", "foo", Some("foo")),

@@ -42,7 +42,7 @@ fn services(account: &Account) -> Vec<Arc<Subscription>> {
 }
 
 #[test]
-fn imports_that_stay_are_the_same_as_before_a_change() {
+fn unchanged_imports_are_reused_after_a_configuration_change() {
     let mut o = options();
     let accounts = Accounts::new(&o, 1).unwrap();
     let b = accounts.get("B").unwrap();
@@ -64,7 +64,7 @@ fn imports_that_stay_are_the_same_as_before_a_change() {
 }
 
 #[test]
-fn an_export_that_goes_takes_the_imports_with_it_and_one_that_comes_brings_them_back() {
+fn removing_an_export_removes_its_imports_and_adding_it_restores_them() {
     let o = options();
     let accounts = Accounts::new(&o, 1).unwrap();
     let b = accounts.get("B").unwrap();
@@ -89,7 +89,7 @@ fn an_export_that_goes_takes_the_imports_with_it_and_one_that_comes_brings_them_
 }
 
 #[test]
-fn accounts_come_and_go_with_the_configuration() {
+fn accounts_are_added_and_removed_with_the_configuration() {
     let mut o = Options { no_system_account: false, ..options() };
     let accounts = Accounts::new(&o, 1).unwrap();
     o.accounts.remove(1);
@@ -119,7 +119,7 @@ fn wrong(edit: impl FnOnce(&mut [AccountOptions])) -> Option<String> {
 }
 
 #[test]
-fn imports_that_make_no_sense_are_refused() {
+fn invalid_imports_are_rejected() {
     assert_eq!(wrong(|_| {}), None);
     let cycle = wrong(|a| {
         a[0].service_imports = vec![service("B", "q", "q")];
@@ -162,7 +162,7 @@ fn imports_that_make_no_sense_are_refused() {
 }
 
 #[test]
-fn terms_say_who_may_import() {
+fn export_terms_determine_which_accounts_may_import() {
     let terms = |accounts: &[&str], token_position, token_required| ExportAuth {
         accounts: accounts.iter().map(|&a| a.to_owned()).collect(),
         token_position,

@@ -57,7 +57,7 @@ fn publishing_follows_allow_then_deny() {
 }
 
 #[test]
-fn an_added_denial_acts_like_a_configured_one_on_its_copy_alone() {
+fn an_added_denial_acts_like_a_configured_denial_and_affects_only_that_copy() {
     let shared = publishing(None, &[]);
     let mut own = shared.clone();
     own.deny_publish("a");
@@ -149,7 +149,7 @@ fn subscribing_follows_allow_then_deny_with_queue_groups() {
 }
 
 #[test]
-fn wide_subscriptions_reach_into_denied_subjects() {
+fn wildcard_subscriptions_that_overlap_denied_subjects_are_detected() {
     // deny, subject, queue?, reached
     let table: &[(&[&str], &str, bool, bool)] = &[
         (&["foo.bar"], "foo.*", false, true),
@@ -194,7 +194,7 @@ fn messages_are_denied_by_subject_and_queue_group() {
 }
 
 #[test]
-fn entries_that_make_no_sense_are_named_and_left_out() {
+fn invalid_entries_are_reported_and_skipped() {
     let configured = Configured {
         publish: Some(rule(Some(&["a..b", "ok"]), &["c d", "e f g", "h."])),
         subscribe: Some(rule(Some(&["a b c", "fine"]), &["", "x y"])),
@@ -217,7 +217,7 @@ fn entries_that_make_no_sense_are_named_and_left_out() {
 }
 
 #[test]
-fn a_publish_denial_with_a_queue_group_denies_all_the_same() {
+fn a_publish_denial_with_a_queue_group_still_denies_the_subject() {
     let deny = rule(None, &["admin.ledger workers"]);
     let (p, errors) =
         Permissions::compile(&Configured { publish: Some(deny), ..Configured::default() });
@@ -229,7 +229,7 @@ fn a_publish_denial_with_a_queue_group_denies_all_the_same() {
 }
 
 #[test]
-fn entries_are_a_subject_and_perhaps_a_queue_group() {
+fn an_entry_splits_into_a_subject_and_an_optional_queue_group() {
     for (text, expected) in [
         ("foo", Some(("foo", None))),
         ("foo bar", Some(("foo", Some("bar")))),
@@ -253,7 +253,7 @@ fn an_empty_list_of_subscriptions_allows_everything() {
 
 /// Regression test: a leafnode could join queue groups that its user could not join as a client.
 #[test]
-fn a_leafnode_may_subscribe_to_and_get_what_a_client_may() {
+fn a_leafnode_has_the_same_subscribe_and_delivery_permissions_as_a_client() {
     let entries = [">", "w.>", "w.*", "w.a", "w.a mine", "w.* mine", "w.> v.*", "x mine"];
     let pairs = entries.iter().flat_map(|first| entries.map(|second| [*first, second]));
     for allow in pairs {

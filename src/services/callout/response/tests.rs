@@ -87,7 +87,7 @@ fn a_good_answer_names_the_account() {
 }
 
 #[test]
-fn answers_that_do_not_fit_are_refused_with_the_reason() {
+fn invalid_responses_are_refused_with_the_reason() {
     let case = Case::new();
     let other = KeyPair::new_user().public_key();
     let refused = |edit: &dyn Fn(&mut AuthorizationResponse, &mut UserClaims), text: &str| {
@@ -175,7 +175,7 @@ fn answers_that_do_not_fit_are_refused_with_the_reason() {
 }
 
 #[test]
-fn a_sealed_answer_is_opened() {
+fn an_encrypted_response_is_decrypted() {
     let case = Case::new();
     let body = case.response(&case.user()).encode(&case.service, NOW).unwrap();
     let issuer = case.service.public_key();
@@ -196,7 +196,7 @@ fn a_sealed_answer_is_opened() {
 }
 
 #[test]
-fn with_claims_the_account_or_a_key_of_it_answers() {
+fn in_operator_mode_the_account_or_its_signing_key_signs_the_response() {
     let case = Case::new();
     let me = case.service.public_key();
     let mut trust = Trust::default();
@@ -233,7 +233,7 @@ fn the_user_has_the_permissions_and_limits_of_its_token() {
 }
 
 #[test]
-fn with_claims_the_users_signer_must_be_one_of_the_accounts() {
+fn in_operator_mode_the_user_must_be_signed_by_a_key_of_the_account() {
     let case = Case::new();
     let account = Arc::new(Account::new("APP", AccountLimits::default(), false));
     account.set_trust(Trust::default());

@@ -103,7 +103,7 @@ impl Rig {
 
 /// Regression test: the acknowledgements of one sync blocked a shard for half a minute.
 #[test]
-fn costly_messages_leave_in_turns_and_in_order_while_other_accounts_go_on() {
+fn costly_messages_are_sent_in_order_over_several_passes_without_blocking_others() {
     let mut rig = Rig::new();
     rig.add_overlapping("a");
     rig.subscribe("a", ">");
@@ -143,7 +143,7 @@ fn cheap_calls_and_the_system_account_are_not_charged() {
 /// Regression test: a consumer info request matched the reply subjects of all waiting pull requests
 /// in one turn.
 #[test]
-fn beyond_the_budget_for_lookups_requests_are_kept_and_not_served() {
+fn requests_wait_once_the_lookup_budget_is_spent() {
     let mut rig = Rig::new();
     rig.add_overlapping("a");
     for _ in 0..2 {

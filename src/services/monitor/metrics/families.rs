@@ -231,14 +231,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_and_labels_are_made_fit() {
+    fn names_are_sanitised_and_labels_are_escaped() {
         assert_eq!(name_part("/varz"), "varz");
         assert_eq!(name_part("debug/vars"), "debug_vars");
         assert_eq!(labelled(&[("a", "b\"\\\nc"), ("d", "")]), "a=\"b\\\"\\\\\\nc\",d=\"\"");
     }
 
     #[test]
-    fn families_are_written_together_whatever_the_order_they_came_in() {
+    fn samples_of_a_family_are_grouped_regardless_of_insertion_order() {
         let families = || {
             let mut families = Families::new("nats");
             families.gauge("gnatsd", "b", "x=\"1\"", 5);
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn classes_of_histograms_end_at_short_numbers() {
+    fn histogram_bucket_bounds_are_short_numbers() {
         let mut families = Families::default();
         let snapshot = Snapshot { classes: vec![(1_000, 1), (4_000, 2)], count: 3, sum: 9_000 };
         families.histogram("a", "b", "x=\"1\"", &snapshot, 1e9);
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn the_format_is_the_one_that_is_preferred() {
+    fn the_accept_header_selects_the_format() {
         let scraper = "application/openmetrics-text;version=1.0.0;escaping=allow-utf-8;q=0.5,\
                        application/openmetrics-text;version=0.0.1;q=0.4,\
                        text/plain;version=0.0.4;q=0.2,*/*;q=0.1";

@@ -175,7 +175,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_gathering_runs_at_a_time_and_a_large_one_earns_a_long_pause() {
+    fn one_snapshot_is_gathered_at_a_time_and_the_pause_grows_with_its_size() {
         let (mut cache, start) = (Cache::default(), Instant::now());
         let at = |milliseconds| start + Duration::from_millis(milliseconds);
         assert!(cache.begin(at(0)));

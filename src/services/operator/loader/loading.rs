@@ -554,7 +554,7 @@ mod tests {
     }
 
     #[test]
-    fn accounts_come_behind_those_that_they_import_from() {
+    fn accounts_are_sorted_after_their_exporters() {
         assert_eq!(command(&[("A", "B"), ("B", "C"), ("C", "")]), "CBA");
         assert_eq!(command(&[("A", "CB"), ("C", ""), ("B", "C")]), "CBA");
         assert_eq!(command(&[("A", "BC"), ("B", ""), ("C", "D"), ("D", "B")]), "BDCA");

@@ -59,7 +59,7 @@ mod tests {
     /// Regression test: any client could make the server look up nonexistent accounts, and 32 such
     /// lookups blocked all others.
     #[test]
-    fn accounts_that_take_long_hold_up_no_others() {
+    fn slow_fetches_do_not_delay_other_accounts() {
         let (release, blocked) = mpsc::channel::<()>();
         let blocked = Mutex::new(blocked);
         let (done, results) = mpsc::channel();

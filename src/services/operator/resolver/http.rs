@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_leads_round_is_given_up_and_its_password_is_not_shown() {
+    fn a_redirect_loop_fails_without_revealing_the_password() {
         let round = "HTTP/1.1 302 Found\r\nLocation: /AX\r\nContent-Length: 0\r\n\r\n";
         let (here, thread) = reply_to_all(vec![round.to_owned(); 11]);
         let fetcher = Fetcher::new(&format!("http://u:secret@{here}/"), None).unwrap();
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_may_be_compressed() {
+    fn compressed_responses_are_decoded() {
         let compressed = |text: &[u8]| {
             let mut encoder =
                 flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_may_have_many_headers() {
+    fn responses_with_many_headers_are_accepted() {
         let many: String = (0..200).map(|n| format!("X-{n}: v\r\n")).collect();
         let text = format!("HTTP/1.1 200 OK\r\n{many}Content-Length: 5\r\n\r\ntoken");
         let (here, thread) = reply_to_all(vec![text]);
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn claims_are_what_the_server_answers() {
+    fn the_response_body_is_returned_as_the_claims() {
         for text in [
             "HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\ntoken",
             "HTTP/1.0 200 OK\r\n\r\ntoken",

@@ -228,7 +228,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chance_is_replaced_but_zeros_and_the_step_of_a_message_stay() {
+    fn nondeterministic_values_are_replaced_but_zeros_and_message_steps_are_kept() {
         let mut normaliser = Normaliser::new(Mode::Go, false, 12);
         normaliser.begin_step("2030-05-01T10:00:00Z");
         normaliser.begin_step("2030-05-01T10:00:00.25Z");

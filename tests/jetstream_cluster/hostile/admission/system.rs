@@ -18,7 +18,7 @@ const REPLIES: [(&str, u64); 9] = [
 ];
 
 #[test]
-fn a_cluster_takes_no_answer_for_a_message_of_its_members() {
+fn a_cluster_does_not_mistake_a_response_for_a_members_message() {
     let accounts = r#"system_account: SYS, accounts {
         SYS { users: [{ user: sys, password: p }
             { user: ping, password: p, permissions: { publish: "$SYS.REQ.SERVER.PING.*" } }] }

@@ -63,7 +63,7 @@ fn a_reply_to_a_device_counts_only_in_its_account_and_for_its_request() {
 
 #[test]
 #[ignore = "long"]
-fn forged_state_of_a_session_lends_nobody_the_rights_of_another() {
+fn forged_session_state_does_not_grant_another_users_permissions() {
     let mut servers = Servers::start();
     let mut private = servers.watch("A", &["private.>"]);
     let mut publisher = servers.device(0, &Hello::clean("publisher"));
@@ -108,7 +108,7 @@ fn forged_state_of_a_session_lends_nobody_the_rights_of_another() {
 }
 
 #[test]
-fn a_staged_message_needs_the_rights_of_its_author_and_of_who_releases_it() {
+fn a_staged_message_needs_the_permissions_of_its_author_and_its_releaser() {
     let mut servers = Servers::start();
     let mut subscriber = servers.watch("A", &["private.>", "ok.>"]);
     for (author, successor) in [("edge", "a"), ("a", "edge")] {

@@ -39,7 +39,7 @@ fn a_new_log_recovers_nothing() {
 }
 
 #[test]
-fn a_start_only_reads_an_idle_log_and_closes_it_without_a_call() {
+fn startup_only_reads_an_idle_log_and_closes_it_without_a_disk_call() {
     let disk = SimDisk::new(1);
     idle_log(&disk);
     disk.kill_process();
@@ -51,7 +51,7 @@ fn a_start_only_reads_an_idle_log_and_closes_it_without_a_call() {
 }
 
 #[test]
-fn a_closed_log_wakes_by_writing_its_entry_and_its_mark() {
+fn a_closed_log_resumes_with_few_disk_calls_to_write_its_entry_and_its_mark() {
     let disk = SimDisk::new(1);
     let mut log = idle_log(&disk);
     let (all, changes) = count(&disk, || {
@@ -119,7 +119,7 @@ fn a_first_snapshot_is_durable_although_reopening_after_a_failed_attempt_syncs_n
 }
 
 #[test]
-fn an_unused_log_with_the_index_file_of_another_server_closes_without_a_call() {
+fn an_unused_log_with_the_index_file_of_another_server_closes_without_a_disk_call() {
     let disk = SimDisk::new(1);
     idle_log(&disk);
     let created = at(0).to_date_time();

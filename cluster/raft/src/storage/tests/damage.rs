@@ -42,7 +42,7 @@ fn lacks_something(found: &Recovered, whole: &Recovered) -> bool {
 
 #[test]
 #[ignore = "long"]
-fn a_flipped_bit_anywhere_is_made_good_or_admitted() {
+fn a_flipped_bit_anywhere_is_repaired_or_reported_as_damage() {
     let disk = SimDisk::new(1);
     let whole = grown(&disk);
     assert!(is_sound(&whole));
@@ -84,7 +84,7 @@ fn a_flipped_bit_anywhere_is_made_good_or_admitted() {
 }
 
 #[test]
-fn a_missing_file_is_made_good_or_admitted() {
+fn a_missing_file_is_repaired_or_reported_as_damage() {
     let disk = SimDisk::new(1);
     let whole = grown(&disk);
     for path in files(&disk) {
@@ -98,7 +98,7 @@ fn a_missing_file_is_made_good_or_admitted() {
 }
 
 #[test]
-fn a_member_without_term_and_vote_says_how_far_its_log_had_come() {
+fn a_member_that_lost_its_term_and_vote_reports_how_far_its_log_had_reached() {
     let disk = SimDisk::new(1);
     grown(&disk);
     for name in ["tav.idx", "checked.idx", "msgs/1.blk"] {
@@ -111,7 +111,7 @@ fn a_member_without_term_and_vote_says_how_far_its_log_had_come() {
 
 /// Old Go servers wrote such snapshots.
 #[test]
-fn a_snapshot_of_nothing_is_removed_and_does_no_harm() {
+fn an_empty_snapshot_is_removed_and_does_no_harm() {
     let disk = SimDisk::new(1);
     let (mut log, _) = GroupLog::open(options(&disk, GROUP), at(0)).expect("opened");
     assert!(write(&mut log, &entries(3), at(0)));
@@ -124,7 +124,7 @@ fn a_snapshot_of_nothing_is_removed_and_does_no_harm() {
 }
 
 #[test]
-fn entries_behind_a_gap_after_the_snapshot_are_cut_off_and_that_is_damage() {
+fn entries_after_a_gap_that_follows_the_snapshot_are_removed_and_reported_as_damage() {
     let disk = SimDisk::new(1);
     let (mut log, _) = GroupLog::open(options(&disk, GROUP), at(0)).expect("opened");
     let leaders = snapshot(Position::new(1, 6));
@@ -151,7 +151,7 @@ fn entries_behind_a_gap_after_the_snapshot_are_cut_off_and_that_is_damage() {
 /// A compacted log cannot be used without its snapshot. The loss is detected even without a mark,
 /// as in a Go server's directory, and is recorded before the entries are removed.
 #[test]
-fn a_log_whose_snapshot_is_lost_is_damage_also_after_a_crash_while_it_is_opened() {
+fn a_lost_snapshot_is_reported_as_damage_even_after_a_crash_while_the_log_is_opened() {
     let disk = SimDisk::new(1);
     let (mut log, _) = GroupLog::open(options(&disk, GROUP), at(0)).expect("opened");
     let leaders = snapshot(Position::new(1, 6));
@@ -176,7 +176,7 @@ fn a_log_whose_snapshot_is_lost_is_damage_also_after_a_crash_while_it_is_opened(
 }
 
 #[test]
-fn an_empty_directory_of_a_known_member_is_damage() {
+fn an_empty_directory_of_a_known_member_is_reported_as_damage() {
     let disk = SimDisk::new(1);
     let known = LogOptions { was_member: true, ..options(&disk, GROUP) };
     let (_, found) = GroupLog::open(known, at(0)).expect("opened");
@@ -188,7 +188,7 @@ fn an_empty_directory_of_a_known_member_is_damage() {
 }
 
 #[test]
-fn a_later_term_by_a_go_server_beats_the_old_mark() {
+fn a_later_term_written_by_a_go_server_invalidates_the_old_mark() {
     let disk = SimDisk::new(1);
     grown(&disk);
     // The Go server truncated the log and continued in term 3. Our own files stay as they were.
@@ -232,7 +232,7 @@ fn the_mark_of_another_group_is_ignored() {
 }
 
 #[test]
-fn a_flipped_bit_in_the_only_entry_is_damage_without_a_mark() {
+fn a_flipped_bit_in_the_only_entry_is_detected_even_without_a_mark() {
     let (disk, block) = (SimDisk::new(1), dir(GROUP).join("msgs/1.blk"));
     let (mut log, _) = GroupLog::open(options(&disk, GROUP), at(0)).expect("opened");
     assert!(write(&mut log, &entries(1), at(0)));

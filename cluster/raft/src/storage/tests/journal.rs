@@ -84,7 +84,7 @@ fn many_groups_share_one_sync() {
 }
 
 #[test]
-fn a_new_log_takes_no_sync_and_the_votes_and_first_entries_of_all_take_two() {
+fn new_logs_need_no_sync_and_all_their_votes_and_first_entries_share_two_syncs() {
     let disk = SimDisk::new(1);
     let (server, _) = with_logs(&disk, &None, [GROUP]);
     let before = syncs(&disk);
@@ -149,7 +149,7 @@ fn the_mark_covers_the_journal_without_a_sync_of_the_log() {
 }
 
 #[test]
-fn a_group_that_cannot_be_opened_gets_its_entries_all_the_same() {
+fn the_journal_restores_the_entries_of_a_group_that_cannot_be_opened() {
     let disk = SimDisk::new(1);
     write_together(&mut with_logs(&disk, &None, NAMES).1, second_entry);
     disk.power_loss();
@@ -180,7 +180,7 @@ fn without_a_journal_each_log_syncs_its_own_files() {
 
 /// Regression test: a log that was reopened after a full disk lacked entries that it had confirmed.
 #[test]
-fn a_log_that_failed_for_a_full_disk_has_all_that_it_confirmed() {
+fn a_log_that_failed_on_a_full_disk_keeps_all_confirmed_entries() {
     let disk = SimDisk::new(1);
     let (server, mut logs) = with_logs(&disk, &None, NAMES);
     assert_eq!(write_together(&mut logs, second_entry), [true; 5]);
@@ -305,7 +305,7 @@ fn a_crash_at_any_call_loses_nothing_that_was_confirmed() {
 
 #[test]
 #[ignore = "long"]
-fn nor_does_one_with_encryption() {
+fn a_crash_at_any_call_loses_nothing_that_was_confirmed_with_encryption() {
     let keys = Keys { current: "key".into(), previous: String::new(), cipher: Cipher::ChaCha };
     crash_everywhere(Some(keys));
 }
@@ -379,19 +379,19 @@ fn flip_each_byte(in_journal: bool) {
 
 #[test]
 #[ignore = "long"]
-fn a_flipped_bit_in_the_log_is_damage_without_a_mark() {
+fn a_flipped_bit_in_the_log_is_detected_even_without_a_mark() {
     flip_each_byte(false);
 }
 
 #[test]
 #[ignore = "long"]
-fn a_flipped_bit_in_the_journal_is_damage_without_a_mark() {
+fn a_flipped_bit_in_the_journal_is_detected_even_without_a_mark() {
     flip_each_byte(true);
 }
 
 #[test]
 #[ignore = "long"]
-fn a_last_write_that_ends_early_or_in_zeros_is_no_damage() {
+fn a_last_write_that_ends_early_or_in_zeros_is_not_reported_as_damage() {
     for keys in with_and_without_keys() {
         for (in_journal, has_zeros) in [(false, false), (false, true), (true, false), (true, true)]
         {
@@ -441,7 +441,7 @@ fn offline_recovery_moves_the_journal_into_the_logs() {
 
 /// Regression test: the logs behind the link were skipped, and the damaged journal was discarded.
 #[test]
-fn logs_behind_a_broken_link_do_not_count_as_marked() {
+fn logs_behind_a_broken_symbolic_link_do_not_count_as_marked_damaged() {
     let disk = SimDisk::new(1);
     let server = start(&disk, &None).expect("a start");
     let account = server.store_dir.join("linked");

@@ -132,7 +132,7 @@ fn a_crash_at_any_call_leaves_a_prefix_of_the_writes() {
 
 #[test]
 #[ignore = "long"]
-fn so_does_one_of_an_encrypted_log() {
+fn a_crash_at_any_call_leaves_a_prefix_of_the_writes_of_an_encrypted_log() {
     let keys = Keys { current: "key".into(), previous: String::new(), cipher: Cipher::Aes };
     crash_everywhere(Some(keys));
 }
@@ -159,7 +159,7 @@ fn a_crash_while_a_log_is_opened_loses_nothing() {
 
 #[test]
 #[ignore = "long"]
-fn a_full_disk_fails_the_log_and_takes_nothing_that_was_confirmed() {
+fn a_full_disk_fails_the_log_and_loses_nothing_that_was_confirmed() {
     let whole = SimDisk::new(0);
     run(&whole, &|| options(&whole, GROUP));
     for room in (0..whole.used() + 400).step_by(7) {

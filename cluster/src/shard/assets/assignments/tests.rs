@@ -91,7 +91,7 @@ fn no_consumer_releases_messages_before_the_others_are_open() {
 
 #[test]
 #[ignore = "long"]
-fn a_server_learns_what_was_created_changed_deleted_and_recreated_meanwhile() {
+fn a_restarted_server_applies_the_creations_updates_and_deletions_that_it_missed() {
     for by_snapshot in [false, true] {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.add_stream(json!({ "name": "T", "subjects": ["t"] }));

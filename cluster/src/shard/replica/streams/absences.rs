@@ -645,7 +645,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn no_leader_passes_a_vanished_block_on() {
+    fn a_leader_never_replicates_the_loss_of_a_vanished_block() {
         for damaged in 0..2 {
             let mut cluster = filled(bucket());
             (0..3).for_each(|server| kill(&mut cluster, server));
@@ -679,7 +679,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_leader_serves_no_request_before_it_knows_what_it_lacks() {
+    fn a_leader_serves_no_request_until_it_knows_which_messages_it_lacks() {
         let mut cluster = filled(json!({}));
         for server in 0..3 {
             kill(&mut cluster, server);
@@ -718,7 +718,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn replaced_keys_are_no_damage_after_a_crash_of_all_servers() {
+    fn replaced_keys_are_not_reported_as_damage_after_all_servers_crash() {
         let mut cluster = filled(bucket());
         (0..3).for_each(|server| kill(&mut cluster, server));
         (0..2).for_each(|server| cluster.start(server));
@@ -734,7 +734,7 @@ mod tests {
     /// corruption.
     #[test]
     #[ignore = "long"]
-    fn a_restart_during_the_rebuild_of_a_busy_bucket_is_no_damage() {
+    fn a_restart_during_the_rebuild_of_a_busy_bucket_is_not_reported_as_damage() {
         let settings = Settings { max_catch_up_rate: 10_000, ..Settings::default() };
         let mut cluster = TestCluster::with(3, settings, 0);
         fill(&mut cluster, bucket());

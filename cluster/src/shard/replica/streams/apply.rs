@@ -667,7 +667,7 @@ mod tests {
     /// Regression test: the replica continued with the next entry, and kept the rolled-up messages
     /// permanently.
     #[test]
-    fn a_rollup_that_fails_for_a_while_is_repeated() {
+    fn a_rollup_that_fails_temporarily_is_retried() {
         let mut cluster = TestCluster::with_stream(
             json!({ "max_msgs_per_subject": 3, "allow_rollup_hdrs": true }),
         );
@@ -767,7 +767,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_gap_counts_only_behind_the_last_sequence() {
+    fn a_gap_applies_only_after_the_last_sequence() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.fill(0..1);
         for (first, count, last) in

@@ -736,7 +736,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_catch_up_that_ends_early_or_brings_garbage_is_asked_for_again() {
+    fn a_catch_up_that_ends_early_or_delivers_garbage_is_requested_again() {
         let (mut cluster, away) = catching_up();
         let requests = cluster.subscribe_as_system(away, "$JSC.SYNC.>");
         for response in [&b""[..], b"\x0e\x80", b"\x05{}"] {
@@ -779,7 +779,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_transfer_from_a_go_server_outlasts_a_pause_and_a_change_of_leader() {
+    fn a_transfer_from_a_go_server_survives_a_pause_and_a_change_of_leader() {
         let mut profiles = vec![Profile { is_like_go: true, ..Profile::default() }; 3];
         profiles[2].is_like_go = false;
         let mut cluster = TestCluster::of(profiles, Default::default(), 1);
@@ -850,7 +850,7 @@ mod tests {
     /// again.
     #[test]
     #[ignore = "long"]
-    fn a_catch_up_brings_the_ids_of_removed_messages() {
+    fn a_catch_up_transfers_the_ids_of_removed_messages() {
         // Several pages, in which the longer ids are digests.
         let headers: Vec<String> =
             (1..=150).map(|n| format!("Nats-Msg-Id: {}", "é".repeat(n))).collect();

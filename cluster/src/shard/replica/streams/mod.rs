@@ -668,7 +668,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn only_a_leader_serves_catch_ups_and_only_a_whole_store_serves_repairs() {
+    fn only_a_leader_serves_catch_ups_and_only_a_complete_store_serves_repairs() {
         let mut replica =
             StreamReplica { group: "G".into(), sync: "sync".into(), ..StreamReplica::default() };
         let serves = |it: &StreamReplica| (it.serves("sync", ""), it.serves(repair::PREFIX, "G"));
@@ -724,7 +724,7 @@ mod tests {
     /// it as the successor.
     #[test]
     #[ignore = "long"]
-    fn no_leader_is_spread_onto_a_server_with_failed_replicas() {
+    fn balancing_moves_no_leader_to_a_server_with_failed_replicas() {
         let names = ["K0", "K1", "K2", "K3", "K4", "K5"];
         let mut cluster = with_failed_followers(&names);
         for name in &names[3..] {
@@ -770,7 +770,7 @@ mod tests {
     /// Regression test: the leader accepted publishes without skipping sequences first, and its
     /// consumers missed those messages.
     #[test]
-    fn a_leader_that_must_skip_waits_for_its_busy_store() {
+    fn a_leader_that_must_skip_sequences_waits_for_its_busy_store() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.seconds(1);
         let server = cluster.elected("S").expect("a leader");

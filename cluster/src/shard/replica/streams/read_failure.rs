@@ -165,7 +165,7 @@ mod tests {
     /// stalled although two intact replicas existed.
     #[test]
     #[ignore = "long"]
-    fn whichever_reader_meets_an_unreadable_block_the_other_replicas_take_over() {
+    fn other_replicas_take_over_whichever_reader_finds_an_unreadable_block() {
         for reader in ["consumer", "get", "backup", "catch-up", "scrub"] {
             let mut cluster = with_unreadable_leader();
             match reader {
@@ -216,7 +216,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn hand_overs_become_rare_if_no_replica_can_read() {
+    fn leadership_transfers_back_off_if_no_replica_can_read() {
         let mut cluster = with_unreadable_leader();
         (1..3).for_each(|server| cluster.disk(server).deny(BLOCK));
         let before = elections(&cluster);

@@ -459,7 +459,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_consumer_does_not_pass_a_damaged_message() {
+    fn a_consumer_does_not_skip_a_damaged_message() {
         let mut cluster = at_rest(json!({}));
         cluster.add_consumer(json!({}));
         let leader = cluster.consumer_leader();
@@ -474,7 +474,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_damaged_leader_does_not_take_a_lost_key_for_a_missing_one() {
+    fn a_damaged_leader_does_not_report_a_lost_key_as_nonexistent() {
         let mut cluster = at_rest(json!({}));
         let leader = cluster.leader_of("S");
         damage(&cluster, leader, 5);
@@ -487,7 +487,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn replicas_mend_each_other_and_give_up_only_what_none_has() {
+    fn replicas_repair_each_other_and_give_up_only_messages_that_all_have_lost() {
         let mut cluster = at_rest(json!({}));
         for server in 0..3 {
             cluster.stop(server);
@@ -559,7 +559,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_change_of_peers_that_meets_damage_can_be_taken_back_or_interrupted() {
+    fn a_change_of_peers_that_finds_damage_can_be_reverted_or_interrupted() {
         for (moves, then) in [(true, "cancel"), (false, "update"), (true, "kill"), (false, "kill")]
         {
             let mut cluster = at_rest(json!({ "num_replicas": 1 }));
@@ -586,7 +586,7 @@ mod tests {
     /// the only copy.
     #[test]
     #[ignore = "long"]
-    fn a_peer_that_is_assigned_but_no_member_supplies_a_message() {
+    fn an_assigned_peer_that_is_not_a_member_supplies_a_lost_message() {
         let mut cluster = at_rest(json!({ "num_replicas": 2 }));
         let leader = cluster.leading("S");
         let other = cluster.peers("S").into_iter().find(|it| *it != leader).expect("a follower");
@@ -606,7 +606,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_peer_had_yet_to_fetch_counts_only_until_it_is_asked_again() {
+    fn a_peers_unfetched_range_counts_only_until_the_peer_is_asked_again() {
         let [fetching, other] = ["a", "b"].map(peer_id);
         let mut repair = Repair::default();
         repair.unfetched.insert(
@@ -665,7 +665,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_peer_that_catches_up_does_not_speak_for_one_that_is_down() {
+    fn a_reply_of_a_peer_in_catch_up_gives_up_no_message_while_another_peer_is_down() {
         let mut cluster = at_rest(json!({}));
         cluster.hand_over("S", 0);
         cluster.discard_log(Some("S"));
@@ -700,7 +700,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_missing_block_comes_back() {
+    fn a_missing_block_is_restored_from_peers() {
         let mut cluster = TestCluster::with_stream(json!({ "max_bytes": 100_000 }));
         let body = "x".repeat(1_000);
         assert_eq!(cluster.send_all(&vec![("s.a", "", body.as_str()); 90]).len(), 90);
@@ -719,7 +719,7 @@ mod tests {
     /// a reply.
     #[test]
     #[ignore = "long"]
-    fn a_long_repair_does_not_wait_for_a_follower_that_serves_none() {
+    fn a_long_repair_does_not_wait_for_a_follower_that_serves_no_repairs() {
         let mut cluster = TestCluster::with_stream(json!({}));
         cluster.ask(0, "s.a", "payload 00").expect("an acknowledgement");
         cluster.fill(0..4_100);

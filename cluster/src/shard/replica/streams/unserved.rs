@@ -255,7 +255,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn new_peers_go_on_with_the_longest_copy_and_wait_for_it_while_it_is_down() {
+    fn new_peers_continue_with_the_longest_copy_and_wait_while_its_server_is_down() {
         let mut cluster = slow(5, 1);
         let source = cluster.leading("S");
         cluster.begin_edit(json!({ "num_replicas": 3 }));
@@ -330,7 +330,7 @@ mod tests {
 
     #[test]
     #[ignore = "long"]
-    fn a_stream_whose_end_is_damaged_everywhere_reports_the_loss_and_goes_on() {
+    fn a_stream_whose_end_is_damaged_on_all_replicas_reports_the_loss_and_continues() {
         let mut cluster = with_torn_ends(0);
         (0..3).for_each(|server| cluster.start(server));
         cluster.seconds(40);

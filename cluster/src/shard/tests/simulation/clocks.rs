@@ -57,6 +57,6 @@ fn run(seed: u64, coverage: &mut Coverage) {
 }
 
 #[test]
-fn replicas_end_the_same_times_to_live_whatever_their_clocks_say() {
+fn replicas_expire_the_same_messages_although_their_clocks_differ() {
     super::run_seeds(0..4, run);
 }

@@ -56,7 +56,7 @@ fn assert_progress(cluster: &mut TestCluster) {
 }
 
 #[test]
-fn work_goes_on_while_the_disk_of_a_leader_hangs() {
+fn clients_make_progress_while_the_disk_of_a_leader_hangs() {
     run_seeds(0..6, |seed, _| {
         let mut cluster = prepare(seed);
         let until = cluster.now.saturating_add(Duration::from_secs(60));
@@ -74,7 +74,7 @@ fn work_goes_on_while_the_disk_of_a_leader_hangs() {
 }
 
 #[test]
-fn work_goes_on_at_every_server_while_one_route_is_broken() {
+fn clients_of_every_server_make_progress_while_one_route_is_broken() {
     run_seeds(0..6, |seed, _| {
         let mut cluster = prepare(seed);
         cluster.transit().cuts.insert((0, 2));
@@ -93,7 +93,7 @@ fn work_goes_on_at_every_server_while_one_route_is_broken() {
 }
 
 #[test]
-fn work_goes_on_at_every_server_while_one_connection_of_a_route_stalls() {
+fn clients_of_every_server_make_progress_while_one_connection_of_a_route_stalls() {
     run_seeds(0..6, |seed, _| {
         let mut cluster = prepare(seed);
         cluster.transit().stalls.insert(if seed % 2 == 1 { (0, 2) } else { (2, 0) });
@@ -121,7 +121,7 @@ fn slow_disks_and_disks_that_all_hang_cause_no_election() {
 
 #[test]
 #[ignore = "long"]
-fn a_member_that_hears_nobody_does_not_keep_the_leadership_moving() {
+fn a_member_that_receives_nothing_does_not_cause_endless_leadership_transfers() {
     let mut cluster = prepare(0);
     let before = terms(&cluster);
     cluster.drop_messages("$NRG.", Some(2));

@@ -169,7 +169,7 @@ fn run(seed: u64, coverage: &mut Coverage) {
 }
 
 #[test]
-fn a_power_cut_loses_the_interval_and_nothing_else() {
+fn a_power_cut_loses_only_messages_within_the_sync_interval() {
     let (count, coverage) = super::run_seeds((0..4).chain([6_100_013]), run);
     assert!(count < 4 || coverage[LOST] > 0);
 }

@@ -305,12 +305,12 @@ fn a_key_list_after_a_catch_up_has_every_key() {
 /// that an update had removed.
 #[test]
 #[ignore = "long"]
-fn seeds_with_a_failed_reset_and_with_two_lowered_limits_end_equal() {
+fn replicas_converge_in_the_seeds_with_a_failed_reset_and_with_two_lowered_limits() {
     assert!(run(2106, &mut Coverage::new()) && run(2361, &mut Coverage::new()));
 }
 
 #[test]
-fn replay_is_never_seen_and_gives_the_same_state() {
+fn replay_is_invisible_to_clients_and_results_in_the_same_state() {
     let seeds = jetstream_util::seeds::chosen(0..60);
     let mut coverage = Coverage::new();
     let failed: Vec<u64> =

@@ -73,7 +73,7 @@ fn defaults_fill_in_what_was_left_out() {
 }
 
 #[test]
-fn defaults_bring_back_what_is_out_of_range() {
+fn defaults_correct_out_of_range_values() {
     let config = applied(ConsumerConfig {
         max_deliver: -7,
         max_waiting: -1,
@@ -132,7 +132,7 @@ fn limits_of_server_account_and_stream_are_defaults_too() {
 }
 
 #[test]
-fn pedantic_clients_are_told_instead() {
+fn pedantic_mode_returns_an_error_instead_of_adjusting_a_value() {
     let limited = StreamConfig {
         consumer_limits: StreamConsumerLimits { inactive_threshold: 1, max_ack_pending: 1 },
         ..stream()
@@ -227,7 +227,7 @@ fn waits_and_deliveries_are_checked() {
 }
 
 #[test]
-fn acknowledging_by_flow_control_has_its_rules() {
+fn flow_control_ack_policy_is_validated() {
     let valid = applied(ConsumerConfig { ack_policy: AckPolicy::FlowControl, ..push() });
     let check = |change: fn(&mut ConsumerConfig)| {
         let mut config = valid.clone();
@@ -248,7 +248,7 @@ fn acknowledging_by_flow_control_has_its_rules() {
 }
 
 #[test]
-fn push_consumers_have_their_rules() {
+fn push_consumer_settings_are_validated() {
     let deliver = |subject: &str| ConsumerConfig { deliver_subject: subject.to_owned(), ..pull() };
     assert_eq!(code(deliver("a.*")), Some(10079));
     assert_eq!(code(deliver("a.>")), Some(10079));
@@ -265,7 +265,7 @@ fn push_consumers_have_their_rules() {
 }
 
 #[test]
-fn pull_consumers_have_their_rules() {
+fn pull_consumer_settings_are_validated() {
     assert_eq!(code(ConsumerConfig { rate_limit_bps: 8, ..pull() }), Some(10086));
     assert_eq!(code(ConsumerConfig { idle_heartbeat: SECOND, ..pull() }), Some(10088));
     assert_eq!(code(ConsumerConfig { flow_control: true, ..pull() }), Some(10089));
@@ -286,7 +286,7 @@ fn pull_consumers_have_their_rules() {
 }
 
 #[test]
-fn limits_of_server_account_and_stream_are_named() {
+fn errors_state_the_exceeded_server_account_or_stream_limit() {
     let config = ConsumerConfig {
         ack_policy: AckPolicy::Explicit,
         max_ack_pending: 100,
@@ -336,7 +336,7 @@ fn filters_must_be_subjects_that_do_not_cover_each_other() {
 }
 
 #[test]
-fn many_filters_are_compared_as_few_are() {
+fn overlaps_are_also_detected_among_many_filters() {
     let base: Vec<String> = (0..200).map(|n| format!("f.{n}.x")).collect();
     let with = |filter: &str| {
         let mut filter_subjects = base.clone();
@@ -454,7 +454,7 @@ fn names_metadata_and_groups_are_checked_last() {
 }
 
 #[test]
-fn updates_name_what_cannot_change() {
+fn update_errors_name_the_field_that_cannot_change() {
     let current = applied(ConsumerConfig { ack_policy: AckPolicy::Explicit, ..push() });
     let changed = |change: fn(&mut ConsumerConfig), is_bound| {
         let mut requested = current.clone();
@@ -506,7 +506,7 @@ fn updates_name_what_cannot_change() {
 }
 
 #[test]
-fn same_configuration_may_differ_in_versions() {
+fn configurations_that_differ_only_in_version_metadata_are_the_same() {
     let mut stored = applied(pull());
     stored.metadata.insert("_nats.req.level", "0");
     let mut requested = applied(pull());
@@ -581,7 +581,7 @@ fn work_queue_gives_each_message_to_one_consumer() {
 }
 
 #[test]
-fn durable_names_have_a_longest_length() {
+fn durable_names_have_a_maximum_length() {
     let name = "n".repeat(256);
     let config = ConsumerConfig { durable_name: name, ..ConsumerConfig::default() };
     let none = std::iter::empty::<(&str, &ConsumerConfig)>();
@@ -591,7 +591,7 @@ fn durable_names_have_a_longest_length() {
 }
 
 #[test]
-fn made_up_names_are_valid_and_differ() {
+fn generated_names_are_valid_and_distinct() {
     let names: Vec<String> = (0..100).map(admission::generated_name).collect();
     assert!(names.iter().all(|name| name.len() == 8 && is_valid_asset_name(name)));
     let different: std::collections::BTreeSet<&String> = names.iter().collect();
@@ -693,7 +693,7 @@ fn request_cannot_change_a_pause_or_where_a_source_started() {
 }
 
 #[test]
-fn an_earlier_start_moves_the_durable_of_a_source_back_unless_its_filters_change() {
+fn an_earlier_start_rewinds_the_durable_of_a_source_unless_its_filters_change() {
     let asked = |filter: &str, opt_start_seq: u64| ConsumerConfig {
         sourcing: true,
         filter_subject: filter.to_owned(),

@@ -205,7 +205,7 @@ fn a_request_without_heartbeats_stays_open_beside_requests_with_heartbeats() {
 }
 
 #[test]
-fn a_missing_heartbeat_causes_one_repetition_before_the_client_notices() {
+fn a_missing_heartbeat_causes_one_resend_before_the_client_notices() {
     let mut bench = Bench::new();
     bench.pull(&json!({ "batch": 1, "expires": 600 * SECOND, "idle_heartbeat": 10 * SECOND }));
     bench.now = Duration::from_secs(10);
@@ -264,7 +264,7 @@ fn a_request_finds_no_responder_unless_its_consumer_is_expected_to_return() {
 
 /// A Go leader does not drop replaced requests.
 #[test]
-fn a_request_waits_for_a_pending_repetition_so_that_it_is_sent_once() {
+fn a_request_waits_for_a_pending_resend_so_that_it_is_sent_once() {
     let mut bench = Bench::new();
     bench.pull(&continuous(2));
     assert_eq!(bench.status(LEADERSHIP_CHANGE, b""), StatusAction::Withhold);
@@ -312,7 +312,7 @@ fn the_statuses_of_a_go_server_end_requests() {
 }
 
 #[test]
-fn requests_that_cannot_be_followed_leave_all_statuses_to_the_client() {
+fn requests_that_cannot_be_tracked_leave_all_statuses_to_the_client() {
     let long = json!({ "batch": 1, "group": "g".repeat(MAX_REQUEST_BYTES) });
     for (subject, body, times) in [
         ("other", continuous(1), 1),
@@ -409,7 +409,7 @@ fn a_request_keeps_its_tag_after_a_refused_probe() {
 
 /// Regression test: the client got "no responders" or nothing instead of the status.
 #[test]
-fn a_withheld_status_reaches_the_client_once_if_the_repetition_fails() {
+fn a_withheld_status_reaches_the_client_once_if_the_resend_fails() {
     fn headers(effects: Vec<OwnerEffect>) -> Vec<String> {
         let header = |effect| match effect {
             OwnerEffect::Status { header, .. } => header,
@@ -451,7 +451,7 @@ fn a_withheld_status_reaches_the_client_once_if_the_repetition_fails() {
 }
 
 #[test]
-fn the_status_of_a_request_that_the_owner_has_not_followed_reaches_the_client() {
+fn the_status_of_an_untracked_request_reaches_the_client() {
     let mut bench = Bench::new();
     bench.pull(&json!(1));
     bench.deliver(1, 1);
@@ -476,7 +476,7 @@ fn a_request_that_the_owner_has_ended_gets_no_second_status() {
 /// Regression test: the stopping server accepted the resent request, and the client received
 /// nothing more.
 #[test]
-fn a_go_server_that_shuts_down_gets_no_request_again() {
+fn requests_are_not_resent_to_a_go_server_that_is_shutting_down() {
     let shutdown = status_with_counts("409 Server Shutdown", 4, 0);
     let mut bench = Bench::new();
     bench.pull(&json!(4));

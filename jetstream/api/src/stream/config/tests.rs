@@ -199,7 +199,7 @@ fn each_broken_rule_has_its_error() {
 }
 
 #[test]
-fn counter_streams_exclude_what_would_lose_counts() {
+fn counter_streams_refuse_settings_that_would_lose_counts() {
     let counter = StreamConfig { allow_msg_counter: true, ..named("S") };
     valid(&counter);
     for (config, text) in [
@@ -290,7 +290,7 @@ fn duplicate_window_follows_age_and_server_limit() {
 }
 
 #[test]
-fn delete_markers_and_schedules_turn_on_what_they_need() {
+fn delete_markers_and_schedules_enable_the_features_that_they_need() {
     let markers =
         StreamConfig { subject_delete_marker_ttl: 1_000_000_000, deny_purge: true, ..named("S") };
     let config = valid(&markers);
@@ -358,7 +358,7 @@ fn account_may_require_and_limit_max_bytes() {
 }
 
 #[test]
-fn stream_transform_names_its_fault() {
+fn invalid_stream_transform_gives_a_specific_error() {
     let with =
         |from, to| StreamConfig { subject_transform: Some(transform(from, to)), ..on(&["foo.*"]) };
     valid(&with("foo.*", "bar.$1"));
@@ -420,7 +420,7 @@ fn empty_placement_is_dropped() {
 }
 
 #[test]
-fn mirror_excludes_what_would_make_it_differ() {
+fn mirror_refuses_settings_that_would_make_it_differ_from_its_origin() {
     let plain = mirror(source("O"));
     let filtered = |source: StreamSource| StreamSource { filter_subject: "a".to_owned(), ..source };
     let transformed = |transforms: &[(&str, &str)]| StreamSource {
@@ -458,7 +458,7 @@ fn mirror_excludes_what_would_make_it_differ() {
 }
 
 #[test]
-fn mirror_inherits_direct_gets_of_an_origin_that_is_seen() {
+fn mirror_inherits_direct_gets_from_a_visible_origin() {
     let origin =
         |allow_direct, max_msg_size| StreamConfig { allow_direct, max_msg_size, ..named("O") };
     let streams = Streams::of([origin(true, 10)]);
@@ -526,7 +526,7 @@ fn sources_are_distinct_and_well_formed() {
 }
 
 #[test]
-fn external_prefixes_stay_clear_of_subjects_and_api() {
+fn external_prefixes_must_not_overlap_subjects_or_the_api() {
     let from = |api, deliver| {
         sourcing(vec![
             source("A"),
@@ -675,7 +675,7 @@ fn mirror_can_be_removed_but_not_changed() {
 }
 
 #[test]
-fn sealing_forces_what_keeps_the_stream_as_it_is() {
+fn sealing_forces_the_settings_that_make_the_stream_immutable() {
     let old = valid(&StreamConfig { max_age: 120_000_000_000, ..on(&["a"]) });
     let requested = StreamConfig { sealed: true, allow_rollup_hdrs: true, ..old.clone() };
     let new = check_update(&old, &requested, &ConfigContext::default()).expect("allowed");
@@ -691,7 +691,7 @@ fn omitted_fields_of_an_update_take_their_defaults() {
 }
 
 #[test]
-fn lowered_consumer_limits_name_the_consumers_above_them() {
+fn lowering_consumer_limits_fails_and_names_the_consumers_that_exceed_them() {
     let limits = |inactive_threshold, max_ack_pending| StreamConfig {
         consumer_limits: StreamConsumerLimits { inactive_threshold, max_ack_pending },
         ..named("S")

@@ -136,7 +136,7 @@ impl Disk for FailingDisk {
 
 /// Set `SEEDS=0..10000` to run more seeds.
 #[test]
-fn errors_of_one_directory_fail_no_other_and_lose_nothing() {
+fn errors_in_one_directory_fail_no_other_directory_and_lose_no_data() {
     let seeds = jetstream_util::seeds::chosen(0..300);
     let (mut held, mut unrestored) = (0, 0);
     for &seed in &seeds {
@@ -250,7 +250,7 @@ fn one_failed_sync_in_a_checkpoint_is_repaired_unnoticed() {
 }
 
 #[test]
-fn an_owner_learns_of_bytes_that_the_sync_of_a_checkpoint_has_lost() {
+fn an_owner_is_notified_of_bytes_lost_by_a_failed_checkpoint_sync() {
     let (disk, store, [block, _]) = with_two_blocks();
     let job = store.append(&block, b" lost").expect("written");
     disk.set(failing_syncs(&block, 1));
@@ -283,7 +283,7 @@ fn a_directory_that_cannot_be_deleted_does_not_fail_the_deletion_of_its_neighbou
 }
 
 #[test]
-fn what_replay_cannot_restore_is_out_of_reach_until_the_next_start() {
+fn a_path_that_replay_cannot_restore_is_inaccessible_until_the_next_startup() {
     let (disk, _, [block, other]) = with_two_blocks();
     disk.sim.drop_unsynced(&block);
     disk.sim.power_loss();
@@ -308,7 +308,7 @@ fn a_start_syncs_a_mounted_directory() {
 }
 
 #[test]
-fn a_lack_of_descriptors_fails_the_replay_and_not_one_path() {
+fn a_lack_of_descriptors_fails_the_whole_replay_instead_of_one_path() {
     let (store, block) = Store::with_old_files();
     run(&store.append(&block, b"more").expect("written")).expect("synced");
     let directory = &store.journal().directory;

@@ -51,7 +51,7 @@ fn work_queue_gives_each_subject_to_one_consumer() {
 
 #[test]
 #[ignore = "long"]
-fn interest_of_every_ack_policy_must_be_over_before_a_message_goes() {
+fn message_is_removed_only_when_consumers_of_every_ack_policy_are_done_with_it() {
     both(|server, storage| {
         server.stream(json!({"name": "DC", "storage": storage, "retention": "interest"}));
         server.publish_many("DC", 100);
@@ -118,7 +118,7 @@ fn filtered_consumers_need_only_what_they_match() {
 }
 
 #[test]
-fn what_no_filter_matches_is_not_kept_but_numbered() {
+fn message_that_matches_no_filter_gets_a_sequence_but_is_not_kept() {
     both(|server, storage| {
         server.stream(json!({
             "name": "DCWC", "subjects": ["foo.*"], "storage": storage, "retention": "interest"
@@ -186,7 +186,7 @@ fn durable_without_a_listener_keeps_messages_until_it_is_deleted() {
 }
 
 #[test]
-fn messages_wait_for_a_durable_that_listens_elsewhere_later() {
+fn messages_are_kept_for_a_durable_that_later_moves_to_another_deliver_subject() {
     both(|server, storage| {
         server.stream(json!({
             "name": "NEWS", "subjects": ["news.*"], "storage": storage,
@@ -233,7 +233,7 @@ fn messages_wait_for_a_durable_that_listens_elsewhere_later() {
 
 #[test]
 #[ignore = "long"]
-fn interest_stream_at_its_limit_goes_on() {
+fn interest_stream_keeps_working_at_its_limit() {
     both(|server, storage| {
         server.stream(json!({
             "name": "TEST", "subjects": ["foo.*"], "storage": storage, "max_msgs": 10,
@@ -275,7 +275,7 @@ fn second_consumer_with_a_filter_changes_nothing_for_the_first() {
 }
 
 #[test]
-fn narrowed_filter_lets_go_what_it_no_longer_matches() {
+fn narrowed_filter_releases_the_messages_that_it_no_longer_matches() {
     both(|server, storage| {
         server.stream(json!({
             "name": "GATES", "subjects": ["gate.>"], "storage": storage,
@@ -293,7 +293,7 @@ fn narrowed_filter_lets_go_what_it_no_longer_matches() {
 }
 
 #[test]
-fn several_filters_need_what_any_of_them_matches() {
+fn consumer_with_several_filters_needs_messages_that_match_any_of_them() {
     both(|server, storage| {
         server.stream(json!({
             "name": "GATES", "subjects": ["gate.>"], "storage": storage,
@@ -314,7 +314,7 @@ fn several_filters_need_what_any_of_them_matches() {
 }
 
 #[test]
-fn message_nobody_took_is_known_by_its_id() {
+fn message_without_interest_is_still_deduplicated_by_its_id() {
     both(|server, storage| {
         server.stream(json!({"name": "I", "storage": storage, "retention": "interest"}));
         for duplicate in [false, true] {
@@ -359,7 +359,7 @@ fn given_up_message_stays_in_an_interest_stream() {
 /// Regression test: messages on subjects without a consumer were removed at the next startup, up to
 /// the position of the consumers of other subjects.
 #[test]
-fn a_work_queue_keeps_what_waits_for_a_consumer_over_a_restart() {
+fn work_queue_keeps_jobs_without_a_consumer_across_a_restart() {
     let mut server = TestServer::new();
     server.stream(json!({"name": "TEST", "subjects": ["a", "b"], "retention": "workqueue"}));
     server.publish("b", "waits");
@@ -433,7 +433,7 @@ fn consumers_follow_a_changed_retention() {
 
 #[test]
 #[ignore = "long"]
-fn deleted_consumer_lets_go_of_many_messages() {
+fn deleting_a_consumer_releases_many_messages() {
     both(|server, storage| {
         server.stream(json!({
             "name": "TEST", "subjects": ["a", "b"], "storage": storage, "retention": "interest"
@@ -454,7 +454,7 @@ fn deleted_consumer_lets_go_of_many_messages() {
 }
 
 #[test]
-fn messages_nobody_takes_still_date_the_stream() {
+fn messages_without_interest_still_update_the_streams_last_timestamp() {
     both(|server, storage| {
         server.stream(json!({
             "name": "TEST", "subjects": ["foo"], "storage": storage, "retention": "interest"

@@ -38,7 +38,7 @@ fn empty_subject_header_and_payload_are_stored() {
 }
 
 #[test]
-fn never_used_store_starts_at_zero_and_purge_makes_it_one() {
+fn unused_store_has_first_sequence_zero_until_a_purge_sets_it_to_one() {
     let mut rig = Rig::new();
     assert_eq!(rig.shape(), (0, 0, 0));
     rig.reopen();
@@ -49,7 +49,7 @@ fn never_used_store_starts_at_zero_and_purge_makes_it_one() {
 }
 
 #[test]
-fn load_errors_tell_where_the_sequence_lies() {
+fn load_returns_none_for_absent_sequences_and_fails_on_a_closed_store() {
     let mut rig = Rig::new();
     rig.put_many("foo", 5);
     rig.remove(1);
@@ -102,7 +102,7 @@ fn message_over_32_mib_is_too_large_and_a_smaller_one_gets_its_own_block() {
 }
 
 #[test]
-fn blocks_roll_at_their_size_and_count_up() {
+fn blocks_roll_at_the_block_size_and_are_numbered_in_order() {
     let mut rig = Rig::small(400, |_| {});
     let per_block = 400 / stored_len(3, 0, 7);
     rig.put_many("foo", 5 * per_block as usize + 1);
@@ -137,7 +137,7 @@ fn one_sync_covers_everything_appended() {
 }
 
 #[test]
-fn new_stream_has_each_of_its_names_synced_once() {
+fn new_stream_syncs_each_of_its_files_and_directories_once() {
     let mut rig = Rig::new();
     rig.close_roughly();
     rig.disk.remove_dir_all(&Rig::dir()).unwrap();
@@ -219,7 +219,7 @@ fn trailing_skips_survive_with_and_without_index() {
 }
 
 #[test]
-fn only_skips_survive_a_lost_index() {
+fn store_with_only_skips_recovers_without_its_index() {
     let mut rig = Rig::new();
     let now = rig.time();
     rig.store().skip_many(seq(1), 5, now).unwrap();
@@ -243,7 +243,7 @@ fn skipping_very_many_takes_one_record_and_little_memory() {
 }
 
 #[test]
-fn skip_dates_only_when_nobody_was_interested() {
+fn only_a_skip_without_interest_sets_the_last_time() {
     let mut rig = Rig::new();
     rig.put("foo", "x");
     let stored_at = rig.now;
@@ -467,7 +467,7 @@ fn effects_account_for_every_change() {
 }
 
 #[test]
-fn what_is_appended_is_unsynced_until_the_next_sync() {
+fn appended_messages_are_unsynced_until_the_next_sync() {
     let mut rig = Rig::new();
     assert!(rig.store().has_unsynced(), "a new store is made durable by the next sync as well");
     rig.store().sync().unwrap();

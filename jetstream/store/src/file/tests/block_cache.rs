@@ -122,7 +122,7 @@ fn search_that_begins_in_a_removed_block_finds_what_follows() {
 }
 
 #[test]
-fn search_behind_the_last_match_loads_the_first_block_only() {
+fn search_after_the_last_match_loads_only_the_first_block() {
     let mut rig = Rig::small(128, |_| {});
     for _ in 0..2 {
         rig.put("bus.40.arr", "08:15");
@@ -290,7 +290,7 @@ fn single_records_are_read_without_their_blocks() {
 /// reloaded its block every few messages.
 #[test]
 #[ignore = "long"]
-fn readers_in_many_places_need_no_block_as_a_whole() {
+fn readers_at_many_positions_load_no_whole_block() {
     Rig::each(
         64 << 10,
         |_| {},
@@ -321,7 +321,7 @@ fn readers_in_many_places_need_no_block_as_a_whole() {
 }
 
 #[test]
-fn what_was_read_does_not_hide_what_took_its_place() {
+fn cached_reads_are_not_served_after_a_truncation_reuses_their_sequences() {
     let mut rig = Rig::small(64 << 10, |_| {});
     for number in 1..=300 {
         rig.put("foo", &format!("old {number}"));
@@ -343,7 +343,7 @@ fn what_was_read_does_not_hide_what_took_its_place() {
 }
 
 #[test]
-fn there_is_more_room_while_readers_come_back_for_what_had_to_go() {
+fn cache_grows_while_readers_reload_evicted_blocks() {
     let mut rig = Rig::small(10 << 10, |_| {});
     rig.cache_bytes = 40 << 10;
     for number in 0..1_000 {
@@ -369,7 +369,7 @@ fn there_is_more_room_while_readers_come_back_for_what_had_to_go() {
 }
 
 #[test]
-fn damage_met_while_reading_a_single_record_is_dealt_with() {
+fn corruption_found_by_a_single_record_read_marks_only_that_message_as_lost() {
     let mut rig = Rig::small(64 << 10, |_| {});
     rig.store().cache = BlockCache::new(1, DEFAULT_CACHE_EXPIRE);
     for number in 1..=400 {
@@ -412,7 +412,7 @@ fn blocks_are_found_however_unevenly_they_span_sequences() {
 
 #[test]
 #[ignore = "long"]
-fn pending_over_many_blocks_is_exact_and_leaves_none_in_memory_for_good() {
+fn pending_count_over_many_blocks_is_exact_and_keeps_no_block_loaded_permanently() {
     let mut rig = Rig::small(1024, |config| config.max_msgs_per_subject = 1);
     for number in 1..=500 {
         rig.put(&format!("foo.A.{number}"), "abc");

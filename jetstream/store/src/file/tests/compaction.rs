@@ -19,7 +19,7 @@ fn assert_recovers(rig: &mut Rig) {
 }
 
 #[test]
-fn compact_tells_how_many_went_and_leaves_one_block() {
+fn compact_returns_the_number_of_removed_messages_and_leaves_one_block() {
     Rig::each(
         512,
         |_| {},
@@ -38,7 +38,7 @@ fn compact_tells_how_many_went_and_leaves_one_block() {
 }
 
 #[test]
-fn compact_counts_only_what_was_there() {
+fn compact_does_not_count_messages_that_were_already_removed() {
     Rig::each(
         0,
         |_| {},
@@ -162,7 +162,7 @@ fn compaction_leaves_no_dead_bytes() {
 }
 
 #[test]
-fn compaction_keeps_deletes_in_the_middle_and_pulls_the_end_back() {
+fn compaction_keeps_interior_deletes_and_ends_the_block_at_its_last_message() {
     Rig::each(
         0,
         |_| {},
@@ -195,7 +195,7 @@ fn compaction_keeps_deletes_in_the_middle_and_pulls_the_end_back() {
 }
 
 #[test]
-fn removing_the_first_message_after_compaction_keeps_the_accounts() {
+fn removing_the_first_message_after_compaction_keeps_the_totals_correct() {
     Rig::each(
         1 << 20,
         |_| {},
@@ -253,7 +253,7 @@ fn compaction_changes_nothing_but_the_space_taken() {
 }
 
 #[test]
-fn empty_block_stays_for_its_tombstones_until_nobody_needs_them() {
+fn empty_block_is_kept_until_its_tombstones_are_no_longer_needed() {
     Rig::each(
         0,
         |_| {},
@@ -282,7 +282,7 @@ fn empty_block_stays_for_its_tombstones_until_nobody_needs_them() {
 }
 
 #[test]
-fn removing_nearly_everything_twice_and_then_the_rest() {
+fn removing_all_messages_in_stages_keeps_the_last_sequence_after_recovery() {
     for by_tombstone in [false, true] {
         Rig::each(
             330,
@@ -334,7 +334,7 @@ fn byte_limit_below_the_block_size_still_rolls_blocks() {
 }
 
 #[test]
-fn erase_keeps_the_tombstones_beside_it() {
+fn erase_keeps_the_tombstones_in_the_same_block() {
     Rig::each(
         0,
         |_| {},
@@ -358,7 +358,7 @@ fn erase_keeps_the_tombstones_beside_it() {
 }
 
 #[test]
-fn erase_of_the_last_message_of_a_block_keeps_its_tombstones_for_others() {
+fn erasing_the_last_message_of_a_block_keeps_its_tombstones_for_other_blocks() {
     Rig::each(
         0,
         |_| {},
@@ -387,7 +387,7 @@ fn erase_of_the_last_message_of_a_block_keeps_its_tombstones_for_others() {
 }
 
 #[test]
-fn erase_leaves_a_block_as_compressed_as_it_was() {
+fn erase_does_not_change_whether_a_block_is_compressed() {
     for in_last_block in [true, false] {
         Rig::each(
             0,
@@ -496,7 +496,7 @@ fn index_after_truncate_has_the_checksum_of_the_record_that_is_last() {
 }
 
 #[test]
-fn schedules_of_a_block_go_with_it() {
+fn removing_a_block_removes_its_schedules() {
     let mut rig = Rig::small(700, |config| {
         config.allow_msg_schedules = true;
         config.max_msgs = 10;
@@ -562,7 +562,7 @@ fn removals_in_a_large_block_are_compacted_with_the_next_tick() {
 
 #[test]
 #[ignore = "long"]
-fn blocks_of_tombstones_keep_to_the_block_size_and_go_when_nobody_needs_them() {
+fn tombstone_blocks_respect_the_block_size_and_are_removed_when_no_longer_needed() {
     Rig::each(
         256,
         |_| {},

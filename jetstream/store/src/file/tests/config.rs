@@ -6,7 +6,7 @@ use crate::file::record::NamedHash;
 use jetstream_api::config::{StorageType, StreamMeta};
 
 #[test]
-fn wrong_configurations_are_refused_with_their_texts() {
+fn invalid_configurations_are_refused_with_the_expected_error_texts() {
     let mut rig = Rig::new();
     let text = |rig: &mut Rig| rig.try_open().unwrap_err().to_string();
     rig.config.name = String::new();

@@ -66,7 +66,7 @@ fn pending_and_filtered_state_agree_with_a_recount() {
 /// Regression test: a subject whose messages were all before or all after the start was subtracted
 /// or added twice if another subject spanned the start.
 #[test]
-fn short_lived_subjects_are_counted_once_beside_lasting_ones() {
+fn short_lived_subjects_are_counted_once_among_long_lived_subjects() {
     let mut rig = Rig::small(700, |_| {});
     rig.put("other", "payload");
     for number in 2..=150 {
@@ -215,7 +215,7 @@ fn subject_totals_and_states_agree_with_a_recount() {
 }
 
 #[test]
-fn subject_is_told_for_a_sequence() {
+fn subject_for_sequence_returns_the_subject_of_the_message() {
     let mut rig = Rig::new();
     rig.put("foo.bar", "x");
     rig.put("baz", "x");

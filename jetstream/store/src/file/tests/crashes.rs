@@ -62,7 +62,7 @@ fn truncate_to_a_skipped_sequence_never_falls_below_it() {
 
 #[test]
 #[ignore = "long"]
-fn truncate_cut_short_brings_no_removed_message_back() {
+fn interrupted_truncate_brings_no_removed_message_back() {
     // The tombstones of 4 and 5 are in blocks that the truncation removes before it cuts the block
     // that holds those messages.
     crash_everywhere(
@@ -105,7 +105,7 @@ fn truncate_keeps_removals_whose_tombstones_fill_many_blocks() {
 }
 
 #[test]
-fn last_sequence_told_by_a_dropped_block_alone_is_told_again() {
+fn last_sequence_recorded_only_in_a_dropped_block_is_recorded_again() {
     let mut rig = Rig::small(250, |_| {});
     rig.put_many("foo", 8);
     for number in 1..=8 {
@@ -132,7 +132,7 @@ fn last_sequence_told_by_a_dropped_block_alone_is_told_again() {
 }
 
 #[test]
-fn displaced_message_of_a_dropped_block_stays_away_when_its_displacer_is_removed() {
+fn displaced_message_of_a_dropped_block_stays_removed_when_its_replacement_is_removed() {
     // The block with the older values was dropped, but its file remains until the next sync. The
     // tombstone of the message that displaced those values must not reach the disk before the file
     // is gone.

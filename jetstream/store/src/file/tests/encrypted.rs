@@ -190,7 +190,7 @@ fn erase_of_an_encrypted_message_is_a_removal() {
 }
 
 #[test]
-fn the_key_of_a_block_goes_with_its_last_message() {
+fn the_key_of_a_block_is_removed_with_its_last_message() {
     let mut rig = rig(Cipher::Aes, |_| {});
     for n in 0..101 {
         rig.put(&format!("x.{n}"), "a payload that fills blocks soon");
@@ -204,7 +204,7 @@ fn the_key_of_a_block_goes_with_its_last_message() {
 
 /// Regression test: every new block synced its key file in the middle of storing a message.
 #[test]
-fn upkeep_writes_the_key_of_the_next_block() {
+fn maintenance_writes_the_key_of_the_next_block() {
     for chance in 0..8 {
         let mut rig = Rig::small(250, |_| {});
         rig.close_roughly();

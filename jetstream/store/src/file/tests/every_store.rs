@@ -60,13 +60,15 @@ fn discard_new_refuses_but_followers_accept() {
 }
 
 #[test]
-fn bytes_limit_with_discard_new_refuses_and_keeps_what_it_has() {
-    on_every_form(conformance::bytes_limit_with_discard_new_refuses_and_keeps_what_it_has);
+fn bytes_limit_with_discard_new_refuses_new_messages_and_keeps_stored_ones() {
+    on_every_form(
+        conformance::bytes_limit_with_discard_new_refuses_new_messages_and_keeps_stored_ones,
+    );
 }
 
 #[test]
-fn lower_limits_cost_no_message_where_new_ones_are_refused() {
-    on_every_form(conformance::lower_limits_cost_no_message_where_new_ones_are_refused);
+fn lowering_limits_removes_no_message_with_discard_new() {
+    on_every_form(conformance::lowering_limits_removes_no_message_with_discard_new);
 }
 
 #[test]
@@ -101,8 +103,8 @@ fn removing_everything_leaves_first_one_past_last() {
 }
 
 #[test]
-fn removal_effects_tell_what_went() {
-    on_every_form(conformance::removal_effects_tell_what_went);
+fn removal_effects_report_the_removed_messages() {
+    on_every_form(conformance::removal_effects_report_the_removed_messages);
 }
 
 #[test]
@@ -126,13 +128,13 @@ fn purge_of_a_subject_takes_only_its_messages() {
 }
 
 #[test]
-fn purge_keeps_the_newest_of_what_remains() {
-    on_every_form(conformance::purge_keeps_the_newest_of_what_remains);
+fn purge_with_keep_retains_the_newest_remaining_messages() {
+    on_every_form(conformance::purge_with_keep_retains_the_newest_remaining_messages);
 }
 
 #[test]
-fn purge_up_to_a_deleted_sequence() {
-    on_every_form(conformance::purge_up_to_a_deleted_sequence);
+fn purge_up_to_a_deleted_sequence_removes_all_earlier_messages() {
+    on_every_form(conformance::purge_up_to_a_deleted_sequence_removes_all_earlier_messages);
 }
 
 #[test]
@@ -168,8 +170,8 @@ fn truncate_to_zero_resets() {
 }
 
 #[test]
-fn truncate_to_a_removed_message() {
-    on_every_form(conformance::truncate_to_a_removed_message);
+fn truncate_to_a_removed_message_keeps_its_sequence_as_the_last() {
+    on_every_form(conformance::truncate_to_a_removed_message_keeps_its_sequence_as_the_last);
 }
 
 #[test]
@@ -183,8 +185,8 @@ fn skip_keeps_the_last_time_unless_there_is_none() {
 }
 
 #[test]
-fn skip_without_interest_dates_the_last_sequence() {
-    on_every_form(conformance::skip_without_interest_dates_the_last_sequence);
+fn skip_without_interest_sets_the_last_time() {
+    on_every_form(conformance::skip_without_interest_sets_the_last_time);
 }
 
 #[test]
@@ -194,8 +196,8 @@ fn next_message_of_a_union_of_filters() {
 }
 
 #[test]
-fn next_message_of_a_wildcard_behind_many_others() {
-    on_every_form(conformance::next_message_of_a_wildcard_behind_many_others);
+fn next_message_of_a_wildcard_is_found_after_many_other_messages() {
+    on_every_form(conformance::next_message_of_a_wildcard_is_found_after_many_other_messages);
 }
 
 #[test]
@@ -209,8 +211,8 @@ fn previous_message_by_filter() {
 }
 
 #[test]
-fn subject_ends_follow_every_removal() {
-    on_every_form(conformance::subject_ends_follow_every_removal);
+fn first_and_last_sequence_of_a_subject_are_updated_by_every_removal() {
+    on_every_form(conformance::first_and_last_sequence_of_a_subject_are_updated_by_every_removal);
 }
 
 #[test]
@@ -245,8 +247,8 @@ fn sequence_from_time_steps_over_deletes() {
 }
 
 #[test]
-fn a_sealed_store_ends_ttls_only_for_its_log() {
-    on_every_form(conformance::a_sealed_store_ends_ttls_only_for_its_log);
+fn a_sealed_store_expires_ttls_only_when_its_log_says_so() {
+    on_every_form(conformance::a_sealed_store_expires_ttls_only_when_its_log_says_so);
 }
 
 #[test]
@@ -255,8 +257,8 @@ fn message_ttl_removes_only_while_allowed() {
 }
 
 #[test]
-fn max_age_removes_and_never_stays() {
-    on_every_form(conformance::max_age_removes_and_never_stays);
+fn max_age_removes_all_messages_except_those_with_ttl_never() {
+    on_every_form(conformance::max_age_removes_all_messages_except_those_with_ttl_never);
 }
 
 #[test]
@@ -276,18 +278,18 @@ fn schedule_is_published_and_rearmed() {
 
 #[test]
 #[ignore = "long"]
-fn replicated_state_tells_all_deletes() {
-    on_every_form(conformance::replicated_state_tells_all_deletes);
+fn replicated_state_lists_all_deletes() {
+    on_every_form(conformance::replicated_state_lists_all_deletes);
 }
 
 #[test]
-fn deletes_of_a_replica_are_followed() {
-    on_every_form(conformance::deletes_of_a_replica_are_followed);
+fn deletes_from_another_replica_are_applied() {
+    on_every_form(conformance::deletes_from_another_replica_are_applied);
 }
 
 #[test]
-fn closed_store_refuses() {
-    on_every_form(conformance::closed_store_refuses);
+fn closed_store_refuses_calls() {
+    on_every_form(conformance::closed_store_refuses_calls);
 }
 
 #[test]

@@ -13,7 +13,7 @@ fn open_with(rig: &mut Rig, index: &IndexFile) {
 }
 
 #[test]
-fn bytes_that_a_block_cannot_hold_are_not_counted() {
+fn indexed_bytes_that_a_block_cannot_hold_are_not_counted() {
     for compression in [StoreCompression::None, StoreCompression::S2] {
         for (position, extra) in [(0, 1), (0, 1 << 20), (0, 1 << 50), (1, 1 << 20)] {
             let mut rig = Rig::with(|config| config.compression = compression);
@@ -58,7 +58,7 @@ fn millions_of_messages_in_empty_blocks_are_neither_counted_nor_lost() {
 }
 
 #[test]
-fn messages_that_are_cut_off_a_block_are_reported_at_the_start() {
+fn messages_missing_from_a_truncated_block_are_reported_at_startup() {
     for (len, lost) in [(0, vec![1, 2, 4]), (40, vec![2, 4])] {
         let mut rig = Rig::small(160, |_| {});
         rig.put_many("foo", 6);

@@ -43,7 +43,7 @@ fn failed_sync_is_never_forgotten() {
 }
 
 #[test]
-fn full_disk_is_told_as_such_and_costs_nothing_durable() {
+fn full_disk_is_reported_as_no_space_and_loses_no_durable_message() {
     let mut rig = Rig::small(500, |_| {});
     rig.put_many("foo", 20);
     rig.store().sync().unwrap();
@@ -75,7 +75,7 @@ fn full_disk_is_told_as_such_and_costs_nothing_durable() {
 
 #[test]
 #[ignore = "long"]
-fn what_a_full_disk_refused_is_written_when_there_is_room() {
+fn write_that_failed_on_a_full_disk_succeeds_once_there_is_space() {
     let mut stops = 0;
     for room in (0..3000).step_by(70) {
         let mut rig = Rig::small(500, |config| config.max_msgs_per_subject = 8);
@@ -161,7 +161,7 @@ fn every_single_failing_call_leaves_a_store_that_opens() {
 /// Regression test: a store kept counting the messages of blocks that a failed truncation had
 /// removed.
 #[test]
-fn a_removal_that_fails_at_any_call_leaves_the_totals_true() {
+fn a_removal_that_fails_at_any_disk_call_leaves_the_totals_correct() {
     type Removal = fn(&mut FileStore, Timestamp) -> bool;
     let removals: [(&str, Removal); 6] = [
         ("reset", |store, now| store.truncate(seq(0), now).is_ok()),
@@ -195,7 +195,7 @@ fn a_removal_that_fails_at_any_call_leaves_the_totals_true() {
 }
 
 #[test]
-fn truncating_a_damaged_block_keeps_what_is_behind_the_damage() {
+fn truncating_a_corrupt_block_keeps_the_records_after_the_corruption() {
     let mut rig = Rig::new();
     rig.put_many("foo", 6);
     rig.store().sync().unwrap();
@@ -211,7 +211,7 @@ fn truncating_a_damaged_block_keeps_what_is_behind_the_damage() {
 }
 
 #[test]
-fn compacting_a_damaged_block_keeps_what_is_behind_the_damage() {
+fn compacting_a_corrupt_block_keeps_the_records_after_the_corruption() {
     let mut rig = Rig::small(400, |_| {});
     rig.put_many("foo", 20);
     rig.store().sync().unwrap();
@@ -232,7 +232,7 @@ fn compacting_a_damaged_block_keeps_what_is_behind_the_damage() {
 }
 
 #[test]
-fn message_that_is_refused_by_the_disk_is_in_no_account() {
+fn message_that_the_disk_refuses_is_not_counted_in_any_total() {
     Rig::each(
         30,
         |_| {},
@@ -249,7 +249,7 @@ fn message_that_is_refused_by_the_disk_is_in_no_account() {
 }
 
 #[test]
-fn directory_without_permission_is_told_as_such() {
+fn directory_without_permission_is_reported_as_permission_denied() {
     let mut rig = Rig::small(1024, |_| {});
     rig.put("ev.1", "first");
     rig.store().sync().unwrap();
@@ -260,7 +260,7 @@ fn directory_without_permission_is_told_as_such() {
 }
 
 #[test]
-fn index_that_may_not_be_written_is_told_and_the_blocks_tell_as_much() {
+fn unwritable_index_is_reported_and_the_state_is_recovered_from_the_blocks() {
     let mut rig = Rig::new();
     rig.put_many("ev.1", 10);
     rig.store().sync().unwrap();
@@ -300,7 +300,7 @@ fn a_purge_that_finds_damage_keeps_the_same_messages_as_without_it() {
 /// Regression test: while a volume was unavailable, its blocks counted as empty and their messages
 /// as lost.
 #[test]
-fn no_reader_takes_a_missing_directory_for_a_loss() {
+fn no_reader_treats_a_missing_directory_as_data_loss() {
     type Reader = fn(&mut FileStore) -> bool;
     let readers: [Reader; 6] = [
         |store| store.load(seq(2)).is_ok(),
@@ -327,7 +327,7 @@ fn no_reader_takes_a_missing_directory_for_a_loss() {
 }
 
 #[test]
-fn a_purge_that_a_failed_read_cuts_short_reports_what_it_has_removed() {
+fn a_purge_interrupted_by_a_failed_read_reports_the_messages_it_removed() {
     for subjects in [filter("foo"), SubjectFilter::All] {
         let mut rig = Rig::new();
         for _ in 0..3 {
@@ -376,7 +376,7 @@ fn a_purge_without_descriptors_changes_nothing_and_can_be_repeated() {
 
 /// Regression test: the purge was confirmed, although a restart could bring its messages back.
 #[test]
-fn a_purge_whose_job_waits_for_a_retry_does_not_count_as_kept() {
+fn a_purge_whose_job_waits_for_a_retry_does_not_count_as_persisted() {
     let mut rig = Rig::new();
     rig.put_many("foo", 3);
     rig.store().sync().unwrap();
@@ -403,7 +403,7 @@ fn a_purge_removes_a_directory_that_cannot_be_renamed() {
 }
 
 #[test]
-fn a_file_that_is_cut_under_an_open_store_changes_no_other_message() {
+fn truncating_a_file_of_an_open_store_affects_no_other_message() {
     for sound in [0, 4] {
         let mut rig = Rig::new();
         for number in 1..=10 {

@@ -59,7 +59,7 @@ fn removed(effect: &StoreEffect) -> u64 {
 
 #[test]
 #[ignore = "long"]
-fn purge_of_a_full_disk_cut_short_never_goes_back_behind_the_last_sequence() {
+fn interrupted_purge_on_a_full_disk_never_lowers_the_last_sequence() {
     for messages in [5, 14] {
         crash_everywhere(
             |rig| rig.put_many("foo", messages as usize),
@@ -107,7 +107,7 @@ fn emptied_store_frees_its_last_block_on_a_full_disk() {
 
 #[test]
 #[ignore = "long"]
-fn freeing_the_last_block_cut_short_keeps_the_last_sequence_and_revives_nothing() {
+fn crash_while_freeing_the_last_block_keeps_the_last_sequence_and_revives_no_message() {
     for messages in [1, 3] {
         crash_everywhere(
             |rig| empty_a_large_block(rig, "", messages),
@@ -248,7 +248,7 @@ fn messages_can_be_removed_from_a_full_disk() {
 
 #[test]
 #[ignore = "long"]
-fn removal_from_a_full_disk_cut_short_costs_no_other_message() {
+fn interrupted_removal_on_a_full_disk_loses_no_other_message() {
     crash_everywhere(
         |rig| {
             for subject in ["foo", "bar"].repeat(5) {
@@ -274,7 +274,7 @@ fn removal_from_a_full_disk_cut_short_costs_no_other_message() {
 /// Regression test: a partial message left by a full disk or a killed server was reported as
 /// corruption. The whole block was then rewritten to remove it, which is impossible on a full disk.
 #[test]
-fn part_of_a_record_at_the_end_is_cut_off_without_a_word() {
+fn partial_record_at_the_end_is_truncated_without_a_warning() {
     for kept in [1, 25, 4_000] {
         let mut rig = Rig::new();
         rig.put_many("foo", 3);

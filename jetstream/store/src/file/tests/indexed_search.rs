@@ -333,7 +333,7 @@ fn len_without_index(file: &[u8]) -> usize {
 
 #[test]
 #[ignore = "long"]
-fn a_search_has_missing_older_and_corrupt_indexes_written_again() {
+fn a_search_causes_missing_older_and_corrupt_indexes_to_be_rewritten() {
     type Edit = fn(&mut Vec<u8>);
     // The name of each case, and whether it is logged.
     let edits: [(&str, bool, Option<Edit>); 5] = [
@@ -384,7 +384,7 @@ fn a_search_has_missing_older_and_corrupt_indexes_written_again() {
 /// immediately, and a replay of twenty messages ended only when the whole stream was indexed.
 #[test]
 #[ignore = "long"]
-fn clients_get_the_store_between_two_indexes_however_slow_the_disk_is() {
+fn indexing_pauses_between_blocks_even_on_a_slow_disk() {
     let mut rig = spread().fork(1);
     for file in rig.files(SUMMARY_SUFFIX) {
         rig.disk.remove_file(&rig.file(&file)).unwrap();
@@ -415,7 +415,7 @@ fn an_index_does_not_hide_the_loss_of_a_shortened_block() {
 }
 
 #[test]
-fn directories_outlast_idle_time_and_go_with_their_blocks() {
+fn index_directories_stay_cached_when_idle_and_are_freed_with_their_blocks() {
     let mut rig = spread();
     let held = rig.store().index_bytes.total();
     assert!((4_000..4_600 * 3).contains(&held), "{held} bytes");

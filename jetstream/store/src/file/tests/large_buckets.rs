@@ -89,7 +89,7 @@ fn a_put_reads_only_around_the_value_that_it_displaces() {
 }
 
 #[test]
-fn a_damaged_oldest_value_costs_no_second_one() {
+fn a_corrupt_oldest_value_does_not_cause_a_second_value_to_be_removed() {
     let mut rig = bucket(0, |config| config.max_msgs_per_subject = 2);
     for (name, payload) in [("first", ""), ("key", "damaged"), ("key", "sound")] {
         rig.put(name, payload);
@@ -109,7 +109,7 @@ fn a_damaged_oldest_value_costs_no_second_one() {
 /// Regression test: recounting all subjects evicted the block, and the search continued with the
 /// next block.
 #[test]
-fn a_search_that_meets_damage_finds_the_sound_messages_of_that_block() {
+fn a_search_that_finds_corruption_returns_the_intact_messages_of_that_block() {
     for subjects in ["k.a", "k.*"] {
         let mut rig = bucket(0, |_| {});
         rig.put("other", "damaged");

@@ -52,7 +52,7 @@ fn remove_second_values(rig: &mut Rig) {
 /// test: each key had its own pass.
 #[test]
 #[ignore = "long"]
-fn the_last_values_up_to_a_sequence() {
+fn finding_the_last_values_up_to_a_sequence_reads_each_block_at_most_once() {
     for max in [100, KEYS, KEYS + 100] {
         let query = |rig: &mut Rig| {
             assert_eq!(lasts(rig, max), Vec::from_iter(max.saturating_sub(KEYS) + 1..=max));
@@ -90,7 +90,7 @@ fn a_search_ends_with_its_last_subject_or_at_too_many_results() {
 
 #[test]
 #[ignore = "long"]
-fn keys_whose_last_values_were_removed() {
+fn finding_keys_whose_last_values_were_removed_reads_each_block_at_most_once() {
     check_reads(remove_second_values, |rig| assert_eq!(lasts(rig, 0), Vec::from_iter(1..=KEYS)));
     check_reads(remove_second_values, |rig| {
         let pending = rig.store().num_pending(seq(101), &filter("key.*"), true).unwrap();
@@ -104,7 +104,7 @@ fn keys_whose_last_values_were_removed() {
 }
 
 #[test]
-fn a_lowered_history() {
+fn lowering_the_history_reads_each_block_at_most_once() {
     let mut rig = bucket();
     rig.unload();
     let (stored, _) = rig.store().utilization().unwrap();

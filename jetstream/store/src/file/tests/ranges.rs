@@ -56,7 +56,7 @@ fn gaps_between_blocks_are_ranges_and_deletes_within_are_sets() {
 }
 
 #[test]
-fn gaps_of_whole_blocks_grow_and_stay_apart() {
+fn adjacent_removed_blocks_merge_into_one_range_and_others_stay_separate() {
     let mut rig = Rig::small(256, |_| {});
     for _ in 0..20 {
         rig.put("foo", &"x".repeat(256));
@@ -140,7 +140,7 @@ fn ranges_of_a_replica_are_removed_at_the_start_the_end_and_over_whole_blocks() 
 }
 
 #[test]
-fn number_of_deletes_is_right_when_a_block_lost_its_first() {
+fn number_of_deletes_is_correct_after_the_first_message_of_a_block_is_removed() {
     Rig::each(
         4096,
         |_| {},
@@ -159,7 +159,7 @@ fn number_of_deletes_is_right_when_a_block_lost_its_first() {
 }
 
 #[test]
-fn truncate_to_a_sequence_whose_block_is_gone() {
+fn truncate_to_a_sequence_whose_block_is_gone_keeps_it_as_the_last_sequence() {
     Rig::each(
         0,
         |_| {},
@@ -182,7 +182,7 @@ fn truncate_to_a_sequence_whose_block_is_gone() {
 }
 
 #[test]
-fn messages_that_only_this_replica_has_removed_come_back_for_good() {
+fn messages_that_only_this_replica_has_removed_are_restored_permanently() {
     // The cases are a message of a block that stays, the messages of a block that is dropped, and
     // all messages.
     for removed in [&[1][..], &[4, 5, 6], &[1, 3, 4, 5, 6, 7, 8, 9]] {

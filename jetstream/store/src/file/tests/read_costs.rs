@@ -225,7 +225,7 @@ fn check_costs(compression: StoreCompression, cipher: Option<Cipher>, prepare: f
 
 #[test]
 #[ignore = "long"]
-fn reads_follow_the_result_in_a_stream_that_was_idle() {
+fn reads_are_proportional_to_the_result_in_a_stream_that_was_idle() {
     check_costs(StoreCompression::None, None, |rig| {
         rig.sum_up();
         rig.unload();
@@ -234,18 +234,18 @@ fn reads_follow_the_result_in_a_stream_that_was_idle() {
 
 #[test]
 #[ignore = "long"]
-fn reads_follow_the_result_after_a_crash() {
+fn reads_are_proportional_to_the_result_after_a_crash() {
     check_costs(StoreCompression::None, None, Rig::kill_after_sync);
 }
 
 #[test]
 #[ignore = "long"]
-fn reads_follow_the_result_in_an_encrypted_stream_after_a_restart() {
+fn reads_are_proportional_to_the_result_in_an_encrypted_stream_after_a_restart() {
     check_costs(StoreCompression::None, Some(Cipher::ChaCha), Rig::reopen);
 }
 
 #[test]
 #[ignore = "long"]
-fn reads_follow_the_result_in_a_compressed_stream_after_a_restart() {
+fn reads_are_proportional_to_the_result_in_a_compressed_stream_after_a_restart() {
     check_costs(StoreCompression::S2, None, Rig::reopen);
 }

@@ -71,7 +71,7 @@ fn any_damaged_byte_of_the_index_changes_nothing() {
 
 #[test]
 #[ignore = "long"]
-fn any_flipped_bit_of_a_block_costs_at_most_its_record() {
+fn any_flipped_bit_in_a_block_loses_at_most_its_record() {
     for with_index in [false, true] {
         let (rig, all) = sample(|_| {});
         for name in rig.files(".blk") {
@@ -143,7 +143,7 @@ fn copy_last(state: &StreamState) -> u64 {
 }
 
 #[test]
-fn records_behind_damage_stay_and_the_lost_ones_are_named() {
+fn records_after_corruption_are_kept_and_lost_sequences_are_reported() {
     let (mut rig, all) = sample(|_| {});
     let name = "2.blk";
     let record = stored_len(5, 0, 10) as usize;
@@ -175,7 +175,7 @@ fn records_behind_damage_stay_and_the_lost_ones_are_named() {
 }
 
 #[test]
-fn damage_found_while_running_is_lost_once_and_stepped_over() {
+fn corrupt_message_found_at_runtime_is_reported_once_and_then_skipped() {
     let (mut rig, all) = sample(|_| {});
     let record = stored_len(5, 0, 9) as usize;
     rig.disk.flip_bit(&rig.file("1.blk"), 3 * record + 25, 1);
@@ -211,7 +211,7 @@ fn snapshot_check_counts_damage() {
 
 #[test]
 #[ignore = "long"]
-fn cut_last_block_keeps_whole_records_and_the_last_sequence() {
+fn truncated_last_block_keeps_complete_records_and_the_last_sequence() {
     let (rig, all) = sample(|_| {});
     let name = rig
         .files(".blk")
@@ -280,7 +280,7 @@ fn missing_block_is_reported_with_its_sequences() {
 }
 
 #[test]
-fn dropped_blocks_are_not_taken_for_lost() {
+fn dropped_blocks_are_not_reported_as_lost() {
     let mut rig = Rig::small(250, |config| config.max_msgs = 5);
     rig.put_many("foo", 20);
     rig.reopen();
@@ -345,7 +345,7 @@ fn garbage_block_is_set_aside_not_destroyed() {
 }
 
 #[test]
-fn old_index_beside_newer_blocks_is_not_believed() {
+fn old_index_with_newer_blocks_is_not_trusted() {
     let (mut rig, _) = sample(|_| {});
     let old = rig.read_file("index.db");
     rig.open();
@@ -361,7 +361,7 @@ fn old_index_beside_newer_blocks_is_not_believed() {
 }
 
 #[test]
-fn files_of_other_names_are_left_out() {
+fn files_with_unexpected_names_are_ignored() {
     let (mut rig, all) = sample(|_| {});
     let block = rig.read_file("1.blk");
     for name in ["10.blk.tmp", "10.blk.backup", "x.blk", "-1.blk", "99999999999.blk", "7.new"] {
@@ -389,7 +389,7 @@ fn empty_and_missing_directories_give_an_empty_store() {
 }
 
 #[test]
-fn purge_cut_short_is_finished_or_undone() {
+fn interrupted_purge_is_finished_or_undone() {
     // Before the tombstone's block is in place the purge has not happened.
     let (mut rig, all) = sample(|_| {});
     let staging = Rig::dir().join("__new_msgs__");
@@ -426,7 +426,7 @@ fn purge_cut_short_is_finished_or_undone() {
 }
 
 #[test]
-fn compressed_blocks_are_read_and_damage_costs_no_other_block() {
+fn compressed_blocks_are_read_and_corruption_affects_no_other_block() {
     let mut rig = Rig::small(4000, |config| config.compression = StoreCompression::S2);
     for n in 0..300 {
         rig.put("foo", &format!("payload that compresses well, well, well {n}"));
@@ -507,7 +507,7 @@ fn random_bytes_in_every_file_do_no_harm() {
 
 /// No store writes such files. Regression test: the message reappeared at the second open.
 #[test]
-fn a_tombstone_in_front_of_its_message_removes_it_for_good() {
+fn a_tombstone_that_precedes_its_message_removes_it_permanently() {
     a_message_behind_a_block_with(&NewRecord::tombstone(1, 7));
 }
 
@@ -637,7 +637,7 @@ fn blocks_read_by_several_threads_make_the_same_store() {
 
 /// Regression test: blocks and keys that were only in the page cache counted as synced.
 #[test]
-fn what_an_open_has_found_survives_a_power_loss() {
+fn messages_recovered_at_open_survive_a_power_loss() {
     Rig::each(
         256,
         |_| {},

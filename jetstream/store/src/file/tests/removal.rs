@@ -16,7 +16,7 @@ fn purge(rig: &mut Rig, subject: &str, below: u64, keep: u64) -> u64 {
 }
 
 #[test]
-fn remove_tells_gone_from_never_there() {
+fn remove_distinguishes_a_removed_message_from_one_that_never_existed() {
     let mut rig = Rig::new();
     assert_eq!(rig.store().remove(seq(1)), Err(StoreError::Eof));
     rig.put_many("foo", 4);
@@ -129,7 +129,7 @@ fn erased_bytes_are_gone_from_the_file() {
 }
 
 #[test]
-fn purge_survives_in_every_way() {
+fn purge_survives_reopening_with_and_without_the_index() {
     let mut rig = Rig::small(250, |_| {});
     rig.put_many("foo", 20);
     assert_eq!(rig.store().purge().unwrap(), 20);
@@ -181,7 +181,7 @@ fn purge_by_subject_sequence_and_keep() {
 }
 
 #[test]
-fn purge_of_one_message_tells_its_filter() {
+fn purge_of_one_message_reports_the_filter_as_its_subject() {
     let mut rig = Rig::new();
     rig.put("foo.a", "x");
     rig.put("bar", "x");
@@ -196,7 +196,7 @@ fn purge_of_one_message_tells_its_filter() {
 }
 
 #[test]
-fn compact_drops_what_is_below() {
+fn compact_removes_the_messages_below_a_sequence() {
     let mut rig = Rig::small(250, |_| {});
     rig.put_many("foo", 40);
     rig.remove(25);
@@ -257,7 +257,7 @@ fn compact_of_a_large_head_gives_the_space_back() {
 }
 
 #[test]
-fn truncate_drops_what_is_above() {
+fn truncate_removes_the_messages_above_a_sequence() {
     for deleted in [None, Some(17), Some(5), Some(30)] {
         let mut rig = Rig::small(250, |_| {});
         rig.put_many("foo", 40);
@@ -281,7 +281,7 @@ fn truncate_drops_what_is_above() {
 }
 
 #[test]
-fn truncate_keeps_tombstones_written_behind_the_cut() {
+fn truncate_keeps_tombstones_written_after_the_truncation_point() {
     let mut rig = Rig::small(250, |_| {});
     rig.put_many("foo", 40);
     for number in [2, 3, 9] {
@@ -449,7 +449,7 @@ fn delete_removes_the_directory() {
 }
 
 #[test]
-fn delete_takes_files_of_others_along() {
+fn delete_also_removes_foreign_files_in_the_directory() {
     Rig::each(
         0,
         |_| {},

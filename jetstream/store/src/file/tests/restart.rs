@@ -19,7 +19,7 @@ fn purge(rig: &mut Rig, subject: &str) -> u64 {
 }
 
 #[test]
-fn stopped_store_refuses_and_opens_with_what_it_had() {
+fn stopped_store_refuses_calls_and_reopens_with_its_messages() {
     Rig::each(
         0,
         |_| {},
@@ -50,7 +50,7 @@ fn stopped_store_refuses_and_opens_with_what_it_had() {
 /// Regression test: a server with a thousand streams took many seconds to stop, because it waited
 /// for the disk three times for each stream in turn.
 #[test]
-fn stopping_waits_for_the_disk_in_the_job_alone() {
+fn stopping_waits_for_the_disk_only_in_its_job() {
     let mut rig = Rig::new();
     rig.put("foo", "Hello World");
     rig.store().sync().unwrap();
@@ -67,7 +67,7 @@ fn stopping_waits_for_the_disk_in_the_job_alone() {
 
 #[test]
 #[ignore = "long"]
-fn everything_expires_again_and_again_also_around_deletes() {
+fn all_messages_expire_repeatedly_even_with_deletes_between_them() {
     Rig::each(256, age(1), |rig| {
         for round in 0..2 {
             for _ in 0..500 {
@@ -87,7 +87,7 @@ fn everything_expires_again_and_again_also_around_deletes() {
 }
 
 #[test]
-fn first_message_behind_an_expired_block_is_dated_when_its_neighbour_was_removed() {
+fn first_message_after_an_expired_block_has_a_time_when_its_neighbour_was_removed() {
     Rig::each(256, age(1), |rig| {
         for _ in 0..7 {
             rig.put("foo", "ZZ");
@@ -231,7 +231,7 @@ fn skipping_many_needs_the_next_sequence_and_is_counted() {
 
 #[test]
 #[ignore = "long"]
-fn skip_behind_a_large_message_is_appended_not_written_over_it() {
+fn skip_after_a_large_message_is_appended_and_does_not_overwrite_it() {
     Rig::each(
         0,
         |_| {},
@@ -251,7 +251,7 @@ fn skip_behind_a_large_message_is_appended_not_written_over_it() {
 
 #[test]
 #[ignore = "long"]
-fn missing_blocks_at_the_start_the_end_and_between_are_named() {
+fn missing_first_middle_and_last_blocks_are_reported() {
     Rig::each(
         4096,
         |_| {},
@@ -285,7 +285,7 @@ fn missing_blocks_at_the_start_the_end_and_between_are_named() {
 }
 
 #[test]
-fn sequences_survive_the_loss_of_the_only_block_beside_the_index() {
+fn sequences_survive_the_loss_of_the_only_block_if_the_index_remains() {
     Rig::each(1024, age(2), |rig| {
         for _ in 0..100 {
             rig.put("foo", "Hello World");
@@ -302,7 +302,7 @@ fn sequences_survive_the_loss_of_the_only_block_beside_the_index() {
 }
 
 #[test]
-fn block_that_comes_back_beside_its_tombstone_is_removed_again() {
+fn block_that_reappears_despite_its_tombstone_is_removed_again() {
     let mut rig = Rig::new();
     rig.put("test", "");
     rig.store().flush().unwrap();
@@ -324,7 +324,7 @@ fn block_that_comes_back_beside_its_tombstone_is_removed_again() {
 
 #[test]
 #[ignore = "long"]
-fn index_from_before_a_purge_is_not_believed_after_it() {
+fn index_from_before_a_purge_is_not_trusted() {
     for keeps_first in [true, false] {
         Rig::each(
             1000,
@@ -378,7 +378,7 @@ fn purge_up_to_a_sequence_in_a_removed_tail_keeps_the_last_sequence() {
 }
 
 #[test]
-fn index_with_a_spoilt_subject_is_not_believed() {
+fn index_with_a_corrupt_subject_is_not_trusted() {
     let mut rig = Rig::new();
     rig.put("foo.bar", "ABC");
     rig.put("foo.baz", "XYZ");
@@ -423,7 +423,7 @@ fn block_of(numbers: &[u64]) -> Vec<u8> {
 }
 
 #[test]
-fn records_out_of_order_and_doubled_ones_are_passed_over() {
+fn out_of_order_and_duplicate_records_are_skipped() {
     for (numbers, live, deleted) in [
         (&[1, 3, 2, 4][..], &[1, 3, 4][..], &[2][..]),
         (&[1, 2, 2, 3], &[1, 2, 3], &[]),
@@ -472,7 +472,7 @@ fn counts_of_timed_messages_are_recovered() {
 }
 
 #[test]
-fn single_timed_message_expires_without_index_and_without_its_own_file() {
+fn message_with_ttl_expires_without_the_index_and_the_ttl_file() {
     Rig::each(
         0,
         |config| config.allow_msg_ttl = true,
@@ -492,7 +492,7 @@ fn single_timed_message_expires_without_index_and_without_its_own_file() {
 }
 
 #[test]
-fn expiry_file_that_covers_everything_is_not_added_to() {
+fn ttl_file_that_covers_all_messages_avoids_a_rescan() {
     let mut rig = Rig::with(|config| config.allow_msg_ttl = true);
     rig.put_with("test", "NATS/1.0\r\nNats-TTL: 120\r\n\r\n", "");
     let wheel = |rig: &mut Rig| rig.store().expiry.ttls.as_ref().unwrap().len();
@@ -505,7 +505,7 @@ fn expiry_file_that_covers_everything_is_not_added_to() {
 }
 
 #[test]
-fn encrypted_stream_emptied_by_age_goes_on() {
+fn encrypted_stream_emptied_by_max_age_accepts_new_messages() {
     Rig::each(0, age(1), |rig| {
         for round in 0..2 {
             for _ in 0..5 {
@@ -531,7 +531,7 @@ fn encrypted_stream_emptied_by_age_goes_on() {
 
 #[test]
 #[ignore = "long"]
-fn purge_of_an_encrypted_stream_cut_short_between_key_and_block_is_undone() {
+fn purge_of_an_encrypted_stream_interrupted_between_key_and_block_is_undone() {
     Rig::each(
         4 << 10,
         |_| {},
@@ -573,7 +573,7 @@ fn purge_of_an_encrypted_stream_cut_short_between_key_and_block_is_undone() {
 }
 
 #[test]
-fn files_of_older_servers_and_strangers_leave_the_index_alone() {
+fn legacy_and_foreign_files_do_not_invalidate_the_index() {
     let mut rig = Rig::small(200, |_| {});
     rig.put_many("foo", 20);
     let (state, all) = (rig.state(), rig.all());
@@ -637,7 +637,7 @@ fn both_limits_of_a_stream_that_discards_new_messages_hold() {
 }
 
 #[test]
-fn last_sequences_below_a_maximum() {
+fn multi_last_sequences_respects_the_maximum_sequence() {
     let mut rig = Rig::small(256, |_| {});
     for group in ["eu", "us"] {
         for _ in 0..40 {
@@ -672,7 +672,7 @@ fn last_sequences_below_a_maximum() {
 }
 
 #[test]
-fn state_of_everything_follows_deletes_and_purge() {
+fn unfiltered_state_reflects_deletes_and_purge() {
     Rig::each(
         1024,
         |_| {},
@@ -705,7 +705,7 @@ fn state_of_everything_follows_deletes_and_purge() {
 /// An old index still matches the last record of its last block, although a limit has removed the
 /// preceding block and a new block has been added.
 #[test]
-fn old_index_that_fits_its_last_block_is_not_believed() {
+fn outdated_index_that_matches_its_last_block_is_not_trusted() {
     let mut rig = Rig::small(256, |config| config.max_msgs_per_subject = 1);
     let put = |rig: &mut Rig, last: u64| {
         (1..=last).for_each(|n| {
@@ -731,7 +731,7 @@ fn old_index_that_fits_its_last_block_is_not_believed() {
 }
 
 #[test]
-fn message_of_a_missing_block_is_not_there_and_the_others_are() {
+fn missing_block_loses_only_its_own_messages() {
     Rig::each(
         0,
         |_| {},

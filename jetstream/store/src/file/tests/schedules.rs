@@ -105,7 +105,7 @@ fn a_cancelled_schedule_that_the_file_lists_does_not_fire() {
 /// Regression test: the file was ignored but not removed, and the next recovery assumed that it
 /// covered the new messages.
 #[test]
-fn a_file_from_before_the_loss_of_the_end_hides_no_later_schedule() {
+fn schedule_file_from_before_the_loss_of_the_tail_hides_no_later_schedule() {
     let mut rig = scheduling();
     rig.put("other", "stays");
     let ahead = schedules(&mut rig).encode(4);
@@ -120,7 +120,7 @@ fn a_file_from_before_the_loss_of_the_end_hides_no_later_schedule() {
 }
 
 #[test]
-fn a_truncation_takes_the_schedules_of_its_messages() {
+fn a_truncation_removes_the_schedules_of_its_messages() {
     let mut rig = scheduling();
     rig.put_with("stays", HOURLY, "");
     rig.put_with("goes", HOURLY, "");

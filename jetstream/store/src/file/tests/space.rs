@@ -71,7 +71,7 @@ impl Rig {
 /// next block.
 #[test]
 #[ignore = "long"]
-fn jobs_that_pass_behind_waiting_ones_leave_nothing() {
+fn finished_jobs_after_waiting_jobs_leave_no_disk_usage_behind() {
     Rig::each(
         2_000,
         |_| {},
@@ -91,7 +91,7 @@ fn jobs_that_pass_behind_waiting_ones_leave_nothing() {
 
 #[test]
 #[ignore = "long"]
-fn a_directory_that_has_grown_shrinks_after_a_start() {
+fn space_of_removed_messages_is_reclaimed_after_a_restart() {
     for restart in [Rig::reopen, Rig::lose_index] {
         let mut rig = Rig::small(2_000, |_| {});
         rig.put_many("stays", 35);

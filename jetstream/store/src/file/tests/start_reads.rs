@@ -59,7 +59,7 @@ fn restart(rig: &mut Rig) {
 
 #[test]
 #[ignore = "long"]
-fn a_bucket_with_scattered_overwrites() {
+fn startup_of_a_bucket_with_scattered_overwrites_reads_summaries_instead_of_blocks() {
     // With a byte limit, the replaced values have tombstones.
     for (history, max_bytes) in [(1_u64, -1), (3, -1), (1, 1 << 30)] {
         let check = |rig: &mut Rig| {
@@ -76,7 +76,7 @@ fn a_bucket_with_scattered_overwrites() {
 
 #[test]
 #[ignore = "long"]
-fn a_stream_with_ttls() {
+fn startup_of_a_stream_with_ttls_reads_summaries_instead_of_blocks() {
     let check = |rig: &mut Rig| {
         fill(rig, 2, |number| format!("Nats-TTL: {}h", 1 + number / 4 % 2));
         restart(rig);
@@ -88,7 +88,7 @@ fn a_stream_with_ttls() {
 
 #[test]
 #[ignore = "long"]
-fn a_stream_with_schedules() {
+fn startup_of_a_stream_with_schedules_reads_summaries_instead_of_blocks() {
     let mut rig = Rig::small(BLOCK_BYTES, |config| config.allow_msg_schedules = true);
     fill(&mut rig, MESSAGES, |number| match number % 8 {
         0 => "Nats-Schedule: @yearly\r\nNats-Schedule-Time-Zone: Asia/Tokyo".to_owned(),
@@ -109,7 +109,7 @@ fn sourced() -> Rig {
 
 #[test]
 #[ignore = "long"]
-fn a_stream_with_sources() {
+fn startup_of_a_stream_with_sources_reads_summaries_instead_of_blocks() {
     let mut rig = sourced();
     assert!(rig.remove(100));
     restart(&mut rig);
@@ -117,7 +117,7 @@ fn a_stream_with_sources() {
 }
 
 #[test]
-fn the_search_for_a_source_passes_the_blocks_without_it() {
+fn the_search_for_a_source_skips_blocks_without_its_messages() {
     let mut rig = sourced();
     restart(&mut rig);
     let is_wanted = |header: &[u8]| memchr::memmem::find(header, b": B ").is_some();
@@ -130,7 +130,7 @@ fn the_search_for_a_source_passes_the_blocks_without_it() {
 }
 
 #[test]
-fn a_stream_that_has_aged_meanwhile() {
+fn startup_with_expired_messages_reads_summaries_instead_of_blocks() {
     let mut rig = Rig::small(BLOCK_BYTES, |config| config.max_age = 60 * SECOND);
     fill(&mut rig, 2, |number| if number == 99 { "Nats-TTL: never".into() } else { plain(number) });
     restart_after(&mut rig, 60.0);
@@ -139,7 +139,7 @@ fn a_stream_that_has_aged_meanwhile() {
 
 #[test]
 #[ignore = "long"]
-fn a_queue_with_scattered_acknowledgements_and_what_follows_its_start() {
+fn startup_and_first_operations_of_a_queue_with_scattered_acks_read_few_blocks() {
     let check = |rig: &mut Rig| {
         rig.cache_bytes = 100_000;
         fill(rig, 2, plain);
@@ -178,7 +178,7 @@ fn a_queue_with_scattered_acknowledgements_and_what_follows_its_start() {
 
 #[test]
 #[ignore = "long"]
-fn the_metadata_of_all_messages() {
+fn metadata_of_all_messages_is_read_from_summaries() {
     let check = |rig: &mut Rig| {
         fill(rig, 2, plain);
         for number in (1..=MESSAGES).step_by(3) {

@@ -161,7 +161,7 @@ fn neither_a_start_nor_a_truncation_reads_the_closed_blocks() {
 }
 
 #[test]
-fn a_partial_purge_reads_no_block_that_goes_as_a_whole() {
+fn a_partial_purge_reads_no_block_that_it_removes_entirely() {
     let mut rig = Rig::small(10_000, |_| {});
     for number in 0..100 {
         rig.put(["odd", "even"][number % 2], &"x".repeat(2_400));
@@ -181,7 +181,7 @@ fn a_partial_purge_reads_no_block_that_goes_as_a_whole() {
 }
 
 #[test]
-fn a_block_is_summed_up_from_memory_once_its_sync_has_ended() {
+fn a_block_is_summarised_from_memory_once_its_sync_has_ended() {
     let mut rig = filled();
     rig.put_many("foo", 4);
     rig.tick_after(0.2);
@@ -197,7 +197,7 @@ fn a_block_is_summed_up_from_memory_once_its_sync_has_ended() {
 }
 
 #[test]
-fn blocks_of_another_server_are_summed_up_slowly_once_the_stream_changes() {
+fn blocks_of_another_server_are_summarised_gradually_once_the_stream_changes() {
     let mut rig = filled();
     for name in rig.files(".fss") {
         rig.disk.remove_file(&rig.file(&name)).unwrap();
@@ -346,7 +346,7 @@ fn no_mutated_summary_makes_a_store_fail_or_serve_what_was_not_stored() {
 }
 
 #[test]
-fn summaries_show_no_erased_or_encrypted_subject_and_go_with_their_blocks() {
+fn summaries_reveal_no_erased_or_encrypted_subject_and_are_removed_with_their_blocks() {
     let check = |rig: &mut Rig| {
         fill(rig);
         assert_eq!(rig.any_file_has("subject.07"), rig.encryption.is_none());
@@ -366,7 +366,7 @@ fn summaries_show_no_erased_or_encrypted_subject_and_go_with_their_blocks() {
 /// Regression test: the loaded block kept the record, and the next erasure wrote the record to the
 /// file again.
 #[test]
-fn a_message_that_a_full_disk_had_erased_in_place_stays_away() {
+fn a_message_erased_in_place_on_a_full_disk_does_not_reappear() {
     for erases_another in [false, true] {
         let mut rig = filled();
         rig.disk.fill_up();
@@ -383,7 +383,7 @@ fn a_message_that_a_full_disk_had_erased_in_place_stays_away() {
 }
 
 #[test]
-fn damage_behind_a_summary_is_found_by_a_read_and_stays_known() {
+fn corruption_in_a_summarised_block_is_found_by_a_read_and_remembered() {
     let mut rig = filled();
     rig.remove(17);
     for name in ["2.blk", "4.blk"] {
@@ -421,7 +421,7 @@ fn a_summary_without_its_block_is_a_loss() {
 }
 
 #[test]
-fn only_blocks_with_ids_are_named_for_the_duplicate_window() {
+fn only_blocks_with_message_ids_are_listed_for_the_duplicate_window() {
     let mut rig = filled();
     assert_eq!(rig.put_with("foo", WITH_ID, "x"), 49);
     rig.put_many("foo", 20);
@@ -449,7 +449,7 @@ fn with_tombstone() -> Rig {
 
 #[test]
 #[ignore = "long"]
-fn a_replica_knows_what_a_shortened_or_missing_block_had_after_any_crash_in_its_recovery() {
+fn replica_remembers_losses_of_a_truncated_or_missing_block_after_a_crash_in_recovery() {
     let mut origin = with_tombstone();
     origin.config.num_replicas = 3;
     for (kept, first_lost) in [(None, 46), (Some(0), 46), (Some(50), 47)] {
@@ -615,7 +615,7 @@ fn a_summary_that_could_not_be_written_is_tried_again() {
 
 #[test]
 #[ignore = "long"]
-fn summaries_leave_a_nearly_full_disk_to_messages() {
+fn summaries_are_removed_when_the_disk_is_nearly_full() {
     let mut rig = Rig::small(1_200_000, |_| {});
     rig.summaries_from = 0;
     rig.reopen();
@@ -647,7 +647,7 @@ fn summaries_leave_a_nearly_full_disk_to_messages() {
 }
 
 #[test]
-fn damage_that_is_met_in_summing_up_a_block_is_a_loss() {
+fn corruption_found_while_summarising_a_block_is_reported_as_a_loss() {
     let mut rig = filled();
     rig.put_many("foo", 4);
     rig.unload();

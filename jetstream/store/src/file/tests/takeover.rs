@@ -29,7 +29,7 @@ fn bucket_of_go(block_size: u64) -> Rig {
 }
 
 #[test]
-fn a_key_that_is_removed_after_a_takeover_stays_away_after_a_kill() {
+fn a_key_that_is_removed_after_a_takeover_stays_removed_after_a_kill() {
     for block_size in [0, 80] {
         let mut rig = bucket_of_go(block_size);
         rig.open();
@@ -73,7 +73,7 @@ fn an_outdated_index_removes_messages_only_from_blocks_that_continue_it() {
 
 /// After a kill, a Go server enforces the stream's limits before the limit per subject.
 #[test]
-fn a_killed_store_has_the_same_messages_in_any_order_of_its_limits() {
+fn a_killed_store_has_the_same_messages_whichever_limit_is_enforced_first() {
     for limits in [(10, -1), (-1, 400), (10, 400)] {
         for is_replica in [false, true] {
             let mut rig = Rig::with(|config| {

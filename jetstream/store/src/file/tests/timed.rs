@@ -6,7 +6,7 @@ use crate::age::{AgeRule, Expired};
 const SECOND: i64 = 1_000_000_000;
 
 #[test]
-fn messages_expire_by_age_and_the_deadline_says_when() {
+fn messages_expire_by_age_at_the_reported_deadline() {
     let mut rig = Rig::small(250, |config| config.max_age = 10 * SECOND);
     rig.put_many("foo", 10);
     rig.wait(5.0);
@@ -47,7 +47,7 @@ fn messages_expire_while_the_store_is_closed() {
 }
 
 #[test]
-fn never_outlives_max_age_also_over_a_restart() {
+fn message_with_ttl_never_outlives_max_age_even_across_a_restart() {
     let mut rig = Rig::with(|config| {
         config.max_age = SECOND;
         config.allow_msg_ttl = true;
@@ -107,7 +107,7 @@ fn time_to_live_is_recovered_without_its_file_and_from_a_damaged_one() {
 }
 
 #[test]
-fn enabling_time_to_live_takes_up_stored_headers_and_disabling_drops_them() {
+fn enabling_ttls_applies_stored_ttl_headers_and_disabling_drops_the_timers() {
     let mut rig = Rig::new();
     rig.put_with("foo", "NATS/1.0\r\nNats-TTL: 1s\r\n\r\n", "x");
     rig.tick_after(2.0);
@@ -169,7 +169,7 @@ fn last_message_of_a_subject_becomes_a_marker() {
 }
 
 #[test]
-fn a_proposal_that_went_with_its_block_causes_no_marker_over_a_newer_value() {
+fn a_proposed_message_removed_with_its_block_causes_no_marker_over_a_newer_value() {
     let mut rig = Rig::with(|config| {
         config.max_age = 10 * SECOND;
         config.subject_delete_marker_ttl = 60 * SECOND;
@@ -240,7 +240,7 @@ fn schedules_fire_and_are_recovered() {
 }
 
 #[test]
-fn idle_blocks_leave_memory_and_come_back() {
+fn idle_blocks_are_unloaded_and_reloaded_on_demand() {
     let mut rig = Rig::small(300, |_| {});
     rig.put_many("foo", 50);
     rig.store().sync().unwrap();
@@ -272,7 +272,7 @@ fn index_is_written_in_time_and_trusted_after_a_kill() {
 /// Regression test: blocks that a limit or a purge removed entirely left their TTLs in the timer
 /// wheel until the TTLs expired.
 #[test]
-fn blocks_that_are_dropped_take_their_times_to_live_along() {
+fn dropping_a_block_removes_its_ttl_timers() {
     let mut rig = Rig::small(400, |config| config.allow_msg_ttl = true);
     let entries = |rig: &mut Rig| rig.store().expiry.ttls.as_ref().map_or(0, |wheel| wheel.len());
     for _ in 0..40 {
@@ -323,7 +323,7 @@ fn a_message_inherits_no_time_to_live_from_a_truncated_one() {
 }
 
 #[test]
-fn a_new_leader_proposes_the_times_to_live_that_it_has_ended_on_its_own() {
+fn a_new_leader_proposes_the_ttl_expiries_that_it_has_already_applied_locally() {
     let mut rig = Rig::with(|config| config.allow_msg_ttl = true);
     rig.put_with("foo", "NATS/1.0\r\nNats-TTL: 1s\r\n\r\n", "1");
     rig.tick_after(2.0);

@@ -77,7 +77,7 @@ mod tests {
     use ::sublist::subject::subjects_collide;
 
     #[test]
-    fn finds_what_comparing_with_each_finds() {
+    fn the_index_agrees_with_a_linear_search() {
         let tokens = ["a", "b", "*", ">"];
         let mut all: Vec<String> = tokens.map(str::to_owned).to_vec();
         for _ in 0..2 {

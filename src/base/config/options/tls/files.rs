@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn switched_files_are_named() {
+    fn swapped_certificate_and_key_files_are_reported() {
         let certificate = block_types(pem("CERTIFICATE").as_bytes());
         let key = block_types(pem("PRIVATE KEY").as_bytes());
         assert_eq!((check_chain(&certificate), check_key(&key)), (Ok(()), Ok(())));

@@ -56,7 +56,7 @@ fn sorted(subjects: &[&Subject]) -> Vec<String> {
 }
 
 #[test]
-fn claims_are_written_and_read_under_names_of_accounts_only() {
+fn claims_are_stored_and_loaded_only_under_account_keys() {
     let dir = tempfile::tempdir().unwrap();
     let accounts = [(); 4].map(|()| Subject::new());
     let tokens = accounts.each_ref().map(|a| a.token(NOW, 0));
@@ -93,7 +93,7 @@ fn a_directory_that_cannot_be_made_is_an_error() {
 }
 
 #[test]
-fn a_full_cache_drops_what_was_used_longest_ago_again_and_again() {
+fn a_full_cache_repeatedly_evicts_the_least_recently_used_claims() {
     let dir = tempfile::tempdir().unwrap();
     let mut cache = directory(dir.path(), true, |o| o.limit = 2);
     let accounts: Vec<Subject> = (0..12).map(|_| Subject::new()).collect();
@@ -135,7 +135,7 @@ fn loading_and_updating_keep_claims_in_a_full_cache() {
 }
 
 #[test]
-fn a_full_directory_takes_more_when_something_has_ended() {
+fn a_full_directory_accepts_new_claims_after_others_expire() {
     let dir = tempfile::tempdir().unwrap();
     let mut full = directory(dir.path(), false, |o| o.limit = 2);
     let [one, two, three] = [(); 3].map(|()| Subject::new());
@@ -170,7 +170,7 @@ fn a_full_directory_keeps_the_file_of_an_expired_account_with_jetstream() {
 }
 
 #[test]
-fn claims_end_when_the_latest_of_them_say() {
+fn the_latest_claims_determine_the_expiry_time() {
     let dir = tempfile::tempdir().unwrap();
     let mut d = directory(dir.path(), false, |o| o.limit = 10);
     let (stays, a) = (Subject::new(), Subject::new());
@@ -197,7 +197,7 @@ fn claims_end_when_the_latest_of_them_say() {
 }
 
 #[test]
-fn whatever_uses_cached_claims_renews_their_time() {
+fn any_use_of_cached_claims_renews_their_ttl() {
     type Use = fn(&mut Directory, &Subject, &str, i64);
     let load: Use = |d, a, token, now| assert_eq!(d.load(&a.id, now).as_deref(), Some(token));
     let store: Use = |d, a, token, now| assert_eq!(d.save(&a.id, token, now), Ok(false));
@@ -219,7 +219,7 @@ fn whatever_uses_cached_claims_renews_their_time() {
 }
 
 #[test]
-fn nothing_is_deleted_where_that_is_not_configured() {
+fn deletion_is_refused_unless_it_is_enabled() {
     let dir = tempfile::tempdir().unwrap();
     let mut d = directory(dir.path(), false, |_| {});
     let a = Subject::new();
@@ -232,7 +232,7 @@ fn nothing_is_deleted_where_that_is_not_configured() {
 }
 
 #[test]
-fn claims_walk_through_a_row_of_directories() {
+fn claims_propagate_through_a_chain_of_directories() {
     let dirs = [(); 4].map(|()| tempfile::tempdir().unwrap());
     let mut row = dirs.each_ref().map(|dir| directory(dir.path(), false, |_| {}));
     for round in 1..4 {
@@ -256,7 +256,7 @@ fn claims_walk_through_a_row_of_directories() {
 }
 
 #[test]
-fn a_directory_that_is_read_again_has_what_lies_there() {
+fn rereading_a_directory_indexes_its_current_files() {
     let dir = tempfile::tempdir().unwrap();
     let mut d = directory(dir.path(), false, |_| {});
     let accounts = [(); 5].map(|()| Subject::new());

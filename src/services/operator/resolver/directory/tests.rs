@@ -36,7 +36,7 @@ fn options(dir: &Path) -> DirectoryResolver {
 }
 
 #[test]
-fn what_is_saved_is_there_after_a_restart() {
+fn saved_claims_survive_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let o = options(&dir.path().join("deep/jwt"));
     let a = KeyPair::new_account();
@@ -57,7 +57,7 @@ fn what_is_saved_is_there_after_a_restart() {
 
 /// `nsc`, `rsync` and mounted volumes add claims while the server runs.
 #[test]
-fn what_others_put_there_is_found_when_it_is_asked_for() {
+fn externally_added_files_are_found_on_lookup() {
     let dir = tempfile::tempdir().unwrap();
     let a = KeyPair::new_account();
     let key = a.public_key();
@@ -91,7 +91,7 @@ fn newer_claims_replace_older_ones_and_not_the_other_way_round() {
 }
 
 #[test]
-fn a_full_directory_refuses_and_a_full_cache_drops_what_was_not_used() {
+fn a_full_directory_rejects_claims_and_a_full_cache_evicts_unused_ones() {
     let accounts = [(); 3].map(|()| KeyPair::new_account());
     let keys = accounts.each_ref().map(KeyPair::public_key);
     for cache in [false, true] {
@@ -115,7 +115,7 @@ fn a_full_directory_refuses_and_a_full_cache_drops_what_was_not_used() {
 }
 
 #[test]
-fn claims_go_when_they_end_and_cached_ones_when_they_are_not_used() {
+fn claims_are_removed_on_expiry_and_cached_claims_when_unused() {
     let a = KeyPair::new_account();
     let key = a.public_key();
     let dir = tempfile::tempdir().unwrap();
@@ -139,7 +139,7 @@ fn claims_go_when_they_end_and_cached_ones_when_they_are_not_used() {
 }
 
 #[test]
-fn deleting_does_what_is_configured() {
+fn deletion_follows_the_configured_mode() {
     let a = KeyPair::new_account();
     let key = a.public_key();
     for (delete, left) in [(DeleteMode::Rename, Some("deleted")), (DeleteMode::Hard, None)] {
@@ -160,7 +160,7 @@ fn deleting_does_what_is_configured() {
 }
 
 #[test]
-fn directories_come_to_have_the_same_claims() {
+fn merging_makes_directories_converge() {
     let accounts = [(); 3].map(|()| KeyPair::new_account());
     let (one, two) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let mut one = open(&options(one.path()), false).unwrap();
@@ -186,7 +186,7 @@ fn directories_come_to_have_the_same_claims() {
 }
 
 #[test]
-fn files_that_others_changed_are_found_when_it_is_read_again() {
+fn externally_changed_files_are_detected_on_reread() {
     let dir = tempfile::tempdir().unwrap();
     let a = KeyPair::new_account();
     let key = a.public_key();
@@ -206,7 +206,7 @@ fn files_that_others_changed_are_found_when_it_is_read_again() {
 /// Regression test: `$SYS.REQ.CLAIMS.UPDATE` with a path as the claims' subject wrote a file
 /// outside the directory, for example over the operator's JWT.
 #[test]
-fn names_that_are_no_accounts_never_become_paths() {
+fn invalid_account_names_are_never_used_as_paths() {
     let parent = tempfile::tempdir().unwrap();
     let dir = parent.path().join("jwt");
     let mut directory = open(&options(&dir), false).unwrap();
@@ -249,7 +249,7 @@ fn only_claims_of_a_trusted_operator_are_kept() {
 }
 
 #[test]
-fn what_is_saved_or_deleted_survives_a_power_loss() {
+fn saves_and_deletions_survive_a_power_loss() {
     let (a, b) = (KeyPair::new_account(), KeyPair::new_account());
     let keys = [a.public_key(), b.public_key()];
     for (seed, delete) in (0..20).zip([DeleteMode::Rename, DeleteMode::Hard].into_iter().cycle()) {
