@@ -66,8 +66,11 @@ fn the_images_have_pinned_bases_and_the_user_that_the_helm_values_expect() {
 
 #[test]
 fn packages_and_images_have_the_console() {
-    for file in ["packaging/build", "packaging/docker/Dockerfile"] {
-        assert!(read(file).contains("cargo build --locked --release --features console"), "{file}");
+    for (file, profile) in
+        [("packaging/build", "--profile dist"), ("packaging/docker/Dockerfile", "--release")]
+    {
+        let command = format!("cargo build --locked {profile} --features console");
+        assert!(read(file).contains(&command), "{file}");
     }
     assert!(read(".dockerignore").lines().any(|line| line == "!console"));
 }
