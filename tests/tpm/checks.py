@@ -61,6 +61,11 @@ class Tpm:
         self.stop()
         self._start()
 
+    def lose_power(self):
+        self.process.kill()
+        self.process.wait()
+        self._start()
+
     def run(self, *command):
         return subprocess.run(command, env=self.environment, check=True, stdout=subprocess.PIPE).stdout
 
@@ -169,6 +174,27 @@ class Checks(unittest.TestCase):
         self.configure()
         self.assert_refused("locked after too many wrong passwords")
         self.tpm.run("tpm2_dictionarylockout", "--clear-lockout")
+        self.assert_has_message()
+
+    def test_power_losses_lock_the_tpm_too(self):
+        self.tpm.run("tpm2_dictionarylockout", "--setup-parameters", "--max-tries=1", "--recovery-time=1000", "--lockout-recovery-time=1000")
+        self.store_message()
+        self.tpm.lose_power()
+        self.assert_refused("or power losses")
+        self.tpm.run("tpm2_dictionarylockout", "--clear-lockout")
+        self.assert_has_message()
+
+    def test_the_keys_file_of_another_store_leaves_the_streams_intact(self):
+        self.store_message()
+        own, self.keys_file = self.keys_file, self.dir / "keys/other.json"
+        self.configure(store="other")
+        self.store_message()
+        self.configure()
+        with self.running() as server:
+            server.wait_for_log("unable to recover keys")
+            self.assertIn("error", request(server, "$JS.API.STREAM.CREATE.S", '{"name":"S"}'))
+        self.keys_file = own
+        self.configure()
         self.assert_has_message()
 
     def test_a_changed_pcr_is_refused_until_it_is_restored(self):

@@ -56,7 +56,7 @@ pub(in crate::server) enum Error {
     #[error("the TPM refuses to unseal the key: `encryption_password` is wrong")]
     WrongPassword,
     #[error(
-        "the TPM is locked after too many wrong passwords; wait, or run \
+        "the TPM is locked after too many wrong passwords or power losses; wait, or run \
          `tpm2_dictionarylockout --clear-lockout`"
     )]
     Lockout,

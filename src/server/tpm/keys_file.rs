@@ -77,6 +77,20 @@ impl SealedKey {
     }
 }
 
+/// Makes an existing keys file durable, with the directories that lead to it.
+pub(super) fn sync(path: &Path) -> Result<(), Error> {
+    use io::ErrorKind::{InvalidInput, PermissionDenied, ReadOnlyFilesystem};
+    let failed = |error| Error::Io { action: "sync the TPM keys file", path: path.into(), error };
+    for name in std::path::absolute(path).map_err(failed)?.ancestors() {
+        match File::open(name).and_then(|file| file.sync_all()) {
+            // No server has written to such a place.
+            Err(e) if matches!(e.kind(), InvalidInput | PermissionDenied | ReadOnlyFilesystem) => {}
+            synced => synced.map_err(failed)?,
+        }
+    }
+    Ok(())
+}
+
 fn create_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let path = std::path::absolute(path)?;
     let new_names = path.ancestors().take_while(|name| !name.exists()).count();

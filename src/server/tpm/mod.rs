@@ -82,8 +82,16 @@ pub(super) fn unseal_or_create_key<'a>(
         return Ok(Cow::Borrowed(options));
     }
 
-    let key = match find_sealed_key(options)? {
-        Some(sealed) => device::unseal(tpm, &sealed)?,
+    let sealed = find_sealed_key(options)?;
+    log_notice!(log, "Asking the TPM for the encryption key");
+    let key = match sealed {
+        Some(sealed) => {
+            // A first startup that was killed may have left the file only in the page cache.
+            if !has_data(&store_dir(options))? {
+                keys_file::sync(Path::new(&tpm.keys_file))?;
+            }
+            device::unseal(tpm, &sealed)?
+        }
         None => {
             let key = create_key(tpm)?;
             log_notice!(log, "Sealed a new encryption key in {:?}; back it up", tpm.keys_file);
