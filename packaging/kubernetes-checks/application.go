@@ -141,7 +141,8 @@ func traffic(js jetstream.JetStream) {
 		took := time.Since(began)
 		longest = max(longest, took)
 		if took > 3*time.Second {
-			log.Printf("a publish took %v", took.Round(100*time.Millisecond))
+			log.Printf("a publish took %v; the client is connected to %s",
+				took.Round(100*time.Millisecond), js.Conn().ConnectedServerName())
 		}
 		fmt.Println(last)
 		time.Sleep(100 * time.Millisecond)
