@@ -26,6 +26,7 @@ use jetstream_store::RandomSource;
 use jetstream_util::time::Timestamp;
 
 /// The same allocator as in the server.
+#[cfg(target_os = "linux")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
