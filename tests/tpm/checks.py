@@ -223,6 +223,10 @@ class Checks(unittest.TestCase):
         saved = self.keys_file.rename(self.dir / "saved")
         self.assert_refused("is missing, and the store directory")
         self.assertEqual(self.command("-t")[0], 1)
+        # With the accounts directly in `store_dir`, startup would move them into the store.
+        self.configure(store="store/jetstream")
+        self.assert_refused("is missing, and the store directory")
+        self.configure()
         saved.rename(self.keys_file)
         self.assert_has_message()
 

@@ -17,8 +17,8 @@ use nats_base::config::options::jetstream::TpmOptions;
 use nats_base::logging::Logger;
 use nats_services::jetstream::inspection::store_dir;
 use std::borrow::Cow;
-use std::io;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 /// A TPM accepts no password that is longer than the digest of the key's name, SHA-256.
 const MAX_PASSWORD_BYTES: usize = 32;
@@ -87,7 +87,7 @@ pub(super) fn unseal_or_create_key<'a>(
     let key = match sealed {
         Some(sealed) => {
             // A first startup that was killed may have left the file only in the page cache.
-            if !has_data(&store_dir(options))? {
+            if !has_entries(&store_dir(options))? {
                 keys_file::sync(Path::new(&tpm.keys_file))?;
             }
             device::unseal(tpm, &sealed)?
@@ -128,15 +128,33 @@ fn find_sealed_key(options: &Options) -> Result<Option<SealedKey>, Error> {
     }
 
     let sealed = SealedKey::read(Path::new(&tpm.keys_file))?;
-    let dir = store_dir(options);
-    if sealed.is_none() && has_data(&dir)? {
+    if sealed.is_none()
+        && let Some(dir) = find_data(options)?
+    {
         return Err(Error::MissingKeysFile { file: PathBuf::from(&tpm.keys_file), dir });
     }
     Ok(sealed)
 }
 
-/// Whether the store directory has any entry besides the one that a new file system has.
-fn has_data(dir: &Path) -> Result<bool, Error> {
+/// Returns a directory with data that startup would open.
+fn find_data(options: &Options) -> Result<Option<PathBuf>, Error> {
+    let dir = store_dir(options);
+    if has_entries(&dir)? {
+        return Ok(Some(dir));
+    }
+
+    // Startup moves accounts from beside an empty store directory into it. The other neighbours
+    // may be files, or belong to other users, so a listing that fails is no error.
+    let entries = |dir: &Path| fs::read_dir(dir).into_iter().flatten().flatten();
+    let has_streams = |account: &Path| {
+        entries(&account.join("streams")).any(|stream| stream.path().join("meta.inf").exists())
+    };
+    let parent = dir.parent().filter(|parent| entries(parent).any(|it| has_streams(&it.path())));
+    Ok(parent.map(Path::to_owned))
+}
+
+/// Whether a directory has any entry besides the one that a new file system has.
+fn has_entries(dir: &Path) -> Result<bool, Error> {
     use jetstream_disk::{Disk, RealDisk};
     let entries = RealDisk.list_if_exists(dir);
     let entries =
