@@ -5,10 +5,11 @@
 //! every message of the last complete point has been read back.
 
 use crate::error::Result;
-use crate::join;
 use crate::output::Output;
 use crate::repository::Repository;
+use crate::repository::directory::TEMPORARY_PREFIX;
 use crate::repository::names::{Chain, Kind, stream_folder};
+use crate::{is_unique_id, join};
 use jetstream_util::time::Timestamp;
 use std::time::Duration;
 
@@ -79,11 +80,18 @@ fn remove_chain(repository: &Repository, chain: &Chain, before: Timestamp) -> Re
 
     // A killed run may have left a temporary file among the points.
     for folder in [chain.points_folder(), chain.data_folder()] {
-        for name in storage.list(&folder, "", usize::MAX)? {
+        for name in storage.list(&folder, "", usize::MAX)?.iter().filter(|name| is_own(name)) {
             storage.delete(&format!("{folder}/{name}"))?;
         }
         storage.finish_deleting(&folder)?;
     }
     storage.finish_deleting(&chain.folder)?;
     Ok(true)
+}
+
+/// Whether `save` gives this name to a segment, a list, fingerprints or a temporary file. The folder
+/// may have other files, or be a link to another directory.
+fn is_own(name: &str) -> bool {
+    let id = name.strip_suffix(".fingerprints").unwrap_or(name);
+    is_unique_id(id) || name.starts_with(TEMPORARY_PREFIX)
 }

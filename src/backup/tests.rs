@@ -65,7 +65,7 @@ impl Source for World {
         let mut file = temporary_file()?;
         file.write_all(&writer.output).expect("written");
         let config = [("name".to_owned(), json!("S"))].into_iter().collect();
-        Ok(Snapshot { config, time, file, bytes: writer.output.len() as u64 })
+        Ok(Snapshot { config, time, file, bytes: writer.output.len() as u64, consumer_error: None })
     }
 
     fn consumer_names(&mut self, _: &str) -> Result<BTreeSet<String>> {
@@ -341,6 +341,38 @@ fn a_point_that_is_added_while_its_chain_is_pruned_keeps_its_segments() {
         world.prune(&pruning, 0).expect("pruned");
         world.check_points();
     }
+}
+
+#[test]
+fn after_a_run_the_latest_point_is_the_stream_even_if_an_older_chain_had_the_latest_point() {
+    for kind in Kind::ALL {
+        let world = World::with_messages(2);
+        let old = world.save(FULL).name;
+        let new = world.save(FULL).name;
+
+        // A concurrent run has continued the old chain, which may be damaged.
+        let time = new.time.saturating_add(Duration::from_millis(1));
+        let late = PointName::new(&old.chain, time, 2, kind).expect("a name");
+        world.repository().write(&late.object, b"").expect("written");
+
+        let saved = world.save(INCREMENTAL);
+        assert_eq!(world.points().into_iter().max_by_key(|it| it.time), Some(saved.name));
+        assert!(!saved.begins_chain && world.save(INCREMENTAL).is_unchanged);
+    }
+}
+
+#[test]
+fn pruning_deletes_only_its_own_objects() {
+    let world = World::with_messages(2);
+    let old = world.save(FULL).name.chain;
+    world.save(FULL);
+    let foreign = [old.part("notes.txt"), format!("{}/@eaDir", old.points_folder())];
+    for name in foreign.iter().cloned().chain([old.part(".tmpAbC123")]) {
+        world.0.borrow_mut().objects.insert(name, Vec::new());
+    }
+    assert_eq!(world.prune(&world.repository(), 0).expect("pruned"), 1);
+    let state = world.0.borrow();
+    assert!(state.objects.keys().filter(|name| name.starts_with(&old.folder)).eq(&foreign));
 }
 
 #[test]

@@ -61,13 +61,22 @@ pub(crate) fn private_directory() -> Result<tempfile::TempDir> {
 }
 
 /// The configuration for one server with little memory, without the settings by which time adds or
-/// removes messages.
+/// removes messages, or by which the stream would store the trial's own requests and advisories.
 fn trial_config(point: &Point) -> Map<String, Value> {
     let mut config = point.config.clone();
     let timed = ["max_age", "allow_msg_ttl", "subject_delete_marker_ttl", "allow_msg_schedules"];
     config.retain(|key, _| key != "placement" && !timed.contains(&key.as_str()));
     config.insert("num_replicas".into(), json!(1));
-    config.insert("storage".into(), json!("file"));
+    if config.insert("storage".into(), json!("file")) == Some(json!("memory")) {
+        // A message takes more bytes in a file.
+        config.remove("max_bytes");
+    }
+
+    let subjects = config.get("subjects").and_then(Value::as_array).into_iter().flatten();
+    let mut first_tokens = subjects.filter_map(|subject| subject.as_str()?.split('.').next());
+    if first_tokens.any(|token| matches!(token, "$JS" | "$SYS" | "_INBOX" | "*" | ">")) {
+        config.retain(|key, _| !matches!(&**key, "subjects" | "subject_transform" | "republish"));
+    }
     config
 }
 

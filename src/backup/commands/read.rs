@@ -284,7 +284,10 @@ fn choose_in(
         let name = repository.last_point(&chains, choice.at, kinds)?;
         let name = name.ok_or_else(|| Error::Refused(advice.into()))?;
         if last.kind == Kind::Incomplete {
-            let text = format!("the points after {} are incomplete, and are not used", name.time);
+            let text = format!(
+                "the points after {} are incomplete, and only --allow-incomplete uses them",
+                name.time
+            );
             cx.output.warn(label, text);
         }
         name

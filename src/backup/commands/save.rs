@@ -76,8 +76,15 @@ fn all_streams(cx: &Context<'_>, wanted: &SaveArguments) -> Result<Status> {
         storage_failures = if is_storage { storage_failures + 1 } else { 0 };
         status = status.and(match saved {
             Ok(status) => status,
-            // The stream was deleted during this run.
-            Err(error) if selects_all && error.is_stream_not_found() => Status::Success,
+            // The stream was deleted during this run. A leader that lacks an assigned stream sends
+            // the same error.
+            Err(error)
+                if selects_all
+                    && error.is_stream_not_found()
+                    && client.stream_names().is_ok_and(|names| !names.contains(stream)) =>
+            {
+                Status::Success
+            }
             Err(error) if storage_failures == MAX_STORAGE_FAILURES => return Err(error),
             Err(error) => cx.output.failed(stream, error),
         });

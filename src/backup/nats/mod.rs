@@ -27,6 +27,10 @@ const CHUNK_BYTES: u64 = 128 << 10;
 const MAX_NAMES: usize = 1_000_000;
 /// The errors with status 503 that a repetition does not cure: JetStream is not enabled.
 const NOT_ENABLED: [u64; 2] = [10039, 10076];
+/// The error of a stream whose servers are all down.
+const STREAM_OFFLINE: u64 = 10118;
+/// How often a snapshot may fail because of a consumer, before the consumers are left out.
+const CONSUMER_ATTEMPTS: u32 = 3;
 
 enum Target {
     Remote(Box<ServerArguments>),
@@ -39,6 +43,11 @@ struct Session {
     inbox: String,
     chunk_bytes: u64,
     last_id: u64,
+}
+
+struct SnapshotRequest<'a> {
+    position: Option<&'a str>,
+    no_consumers: bool,
 }
 
 pub(crate) struct Client {
@@ -131,6 +140,35 @@ impl Client {
         }
     }
 
+    fn snapshot_with_retries(
+        &mut self,
+        stream: &str,
+        request: &SnapshotRequest<'_>,
+        output: &Output,
+    ) -> Result<Snapshot> {
+        let subject = format!("{}.STREAM.SNAPSHOT.{stream}", self.api_prefix);
+        let info = format!("{}.STREAM.INFO.{stream}", self.api_prefix);
+        let timeout = self.timeout;
+        let mut is_repeated = false;
+        self.with_retries(&mut |session, wait| {
+            // A Go cluster ignores the snapshot request of an offline stream, which would delay the
+            // other streams by the whole timeout.
+            if std::mem::replace(&mut is_repeated, true)
+                && let Err(offline @ Error::Api { code: STREAM_OFFLINE, .. }) =
+                    response(&session.request(&info, b"", wait)?)
+            {
+                return Err(offline);
+            }
+            output.begin(stream, "receiving");
+            match session.receive_snapshot(&subject, request, wait, timeout, output) {
+                Err(Error::Unavailable(text)) if blames_consumer(&text) => {
+                    Err(Error::Refused(text))
+                }
+                result => result,
+            }
+        })
+    }
+
     fn names(&mut self, call: &str, field: &str) -> Result<BTreeSet<String>> {
         let mut names = BTreeSet::new();
         let mut offset = 0;
@@ -202,15 +240,20 @@ impl Source for Client {
         position: Option<&str>,
         output: &Output,
     ) -> Result<Snapshot> {
-        let subject = format!("{}.STREAM.SNAPSHOT.{stream}", self.api_prefix);
-        // Any value makes our server report its position.
-        let mut header = Vec::new();
-        headers::append(&mut header, headers::BACKUP_AFTER, position.unwrap_or("none"));
-        let timeout = self.timeout;
-        self.with_retries(&mut |session, wait| {
-            output.begin(stream, "receiving");
-            session.receive_snapshot(&subject, &header, wait, timeout, output)
-        })
+        // A server refuses the snapshot while any consumer's server is down. The messages are then
+        // saved without the consumers.
+        let mut consumer_error = None;
+        let mut failures = 0;
+        loop {
+            let request = SnapshotRequest { position, no_consumers: consumer_error.is_some() };
+            match self.snapshot_with_retries(stream, &request, output) {
+                Err(error) if !request.no_consumers && blames_consumer(&error.to_string()) => {
+                    failures += 1;
+                    consumer_error = (failures == CONSUMER_ATTEMPTS).then(|| error.to_string());
+                }
+                result => return result.map(|taken| Snapshot { consumer_error, ..taken }),
+            }
+        }
     }
 
     fn consumer_names(&mut self, stream: &str) -> Result<BTreeSet<String>> {
@@ -241,7 +284,7 @@ impl Session {
     fn receive_snapshot(
         &mut self,
         subject: &str,
-        header: &[u8],
+        request: &SnapshotRequest<'_>,
         reply_wait: Duration,
         chunk_wait: Duration,
         output: &Output,
@@ -250,8 +293,15 @@ impl Session {
         let reply = self.next_reply_subject();
         let (id, chunks) = (self.last_id, format!("{reply}.chunks"));
         self.connection.send(format!("SUB {chunks} {id}\r\n").as_bytes())?;
-        let request = json!({"deliver_subject": chunks, "chunk_size": self.chunk_bytes});
-        self.connection.publish(subject, &reply, header, request.to_string().as_bytes())?;
+        // Any value makes our server report its position.
+        let mut header = Vec::new();
+        headers::append(&mut header, headers::BACKUP_AFTER, request.position.unwrap_or("none"));
+        let body = json!({
+            "deliver_subject": chunks,
+            "chunk_size": self.chunk_bytes,
+            "no_consumers": request.no_consumers,
+        });
+        self.connection.publish(subject, &reply, &header, body.to_string().as_bytes())?;
 
         // In a cluster, chunks can overtake the reply.
         let mut started = None;
@@ -286,7 +336,7 @@ impl Session {
 
         self.connection.send(format!("UNSUB {id}\r\n").as_bytes())?;
         let (Value::Object(config), time) = started? else { return Err(not_a_response()) };
-        Ok(Snapshot { config, time, file, bytes })
+        Ok(Snapshot { config, time, file, bytes, consumer_error: None })
     }
 
     fn send_backup(
@@ -317,6 +367,12 @@ impl Session {
             output.advance(chunk.len());
         }
     }
+}
+
+/// Whether a snapshot has failed because a consumer did not report its state. Neither this server nor
+/// the Go server has an error code for that failure.
+fn blames_consumer(error: &str) -> bool {
+    ["the state of consumer", "failed to get consumer state"].iter().any(|it| error.contains(it))
 }
 
 fn status(message: &Message) -> Option<u16> {

@@ -7,6 +7,9 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+/// The start of the name of a file that is still being written.
+pub(crate) const TEMPORARY_PREFIX: &str = ".tmp";
+
 pub(crate) struct Directory(pub PathBuf);
 
 impl Directory {
@@ -85,7 +88,7 @@ fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let path = std::path::absolute(path)?;
     let dir = path.parent().ok_or(ErrorKind::InvalidInput)?;
     create_durably(dir)?;
-    let mut file = tempfile::NamedTempFile::new_in(dir)?;
+    let mut file = tempfile::NamedTempFile::with_prefix_in(TEMPORARY_PREFIX, dir)?;
     file.write_all(bytes)?;
     file.as_file().sync_all()?;
     file.persist(&path)?;

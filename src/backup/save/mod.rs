@@ -34,6 +34,8 @@ pub(crate) struct Snapshot {
     pub time: Timestamp,
     pub file: File,
     pub bytes: u64,
+    /// Why the snapshot was requested without consumers.
+    pub consumer_error: Option<String>,
 }
 
 /// The server whose streams are saved.
@@ -80,15 +82,12 @@ pub(crate) struct Saver<'a> {
 impl Saver<'_> {
     pub(crate) fn save(&self, source: &mut dyn Source) -> Result<Saved> {
         let chains = self.repository.chains(&stream_folder(self.stream))?;
-        let mut newest = None;
+        let mut last_points = Vec::new();
         for chain in chains.chunks(1) {
-            newest = self.repository.last_point(chain, None, &Kind::ALL)?;
-            if newest.is_some() {
-                break;
-            }
+            last_points.extend(self.repository.last_point(chain, None, &Kind::ALL)?);
         }
-        let previous = newest.as_ref().map(|name| name.time);
-        let base = self.read_base(newest)?;
+        let previous = last_points.iter().map(|name| name.time).max();
+        let base = self.read_base(last_points.into_iter().next())?;
 
         let first = self.add_point(source, base, previous)?;
         if first.defect.is_none() || !first.begins_chain {
@@ -135,7 +134,10 @@ impl Saver<'_> {
 
             self.output.begin(self.stream, "comparing");
             let survey = Survey::of(&snapshot.file, base.as_ref(), self.repository, self.output)?;
-            let defect = self.find_defect(&survey, consumers_before, source)?;
+            let defect = match &snapshot.consumer_error {
+                Some(error) => Some(format!("it has no consumers, because of this error: {error}")),
+                None => self.find_defect(&survey, consumers_before, source)?,
+            };
             let adds_up = survey.live.count() == survey.head.state.messages;
             if survey.is_partial && !(survey.continues_base && adds_up) {
                 if base.take().is_none() {
@@ -144,7 +146,9 @@ impl Saver<'_> {
                 continue;
             }
             let is_cheap = attempts < MAX_ATTEMPTS && received_bytes < CHEAP_BYTES;
-            if defect.is_none() || (attempts >= MIN_ATTEMPTS && !is_cheap) {
+            let is_last =
+                snapshot.consumer_error.is_some() || (attempts >= MIN_ATTEMPTS && !is_cheap);
+            if defect.is_none() || is_last {
                 break (snapshot, survey, defect);
             }
         };
@@ -168,7 +172,9 @@ impl Saver<'_> {
             return Err(survey::unreadable("it belongs to another stream".into()));
         }
 
-        let is_unchanged = base.as_ref().is_some_and(|base| base.point == point);
+        // A concurrent run may have added a later point to an older chain, which a restore would use.
+        let is_unchanged =
+            base.as_ref().is_some_and(|it| it.point == point && Some(it.name.time) == previous);
         if !is_unchanged {
             for name in repaired_consumers {
                 let text = format!(

@@ -427,6 +427,13 @@ fn a_rehearsal_passes_and_changes_nothing() {
         create(&mut client, "TIMED", timed);
         create(&mut client, "SEALED", json!({}));
         create(&mut client, "EMPTY", json!({"first_seq": 100, "storage": "memory"}));
+        // A message takes more of `max_bytes` in a file than in memory.
+        create(&mut client, "FULL", json!({"storage": "memory", "max_bytes": 200}));
+        (0..20).for_each(|_| _ = client.publish("FULL.a", "1"));
+        let events = "$JS.EVENT.ADVISORY.>";
+        let republish = json!({"src": events, "dest": "copy.>"});
+        client
+            .create_stream(json!({"name": "EVENTS", "subjects": [events], "republish": republish}));
         client.create_stream(json!({"name": "MIRROR", "mirror": {"name": "TIMED"}}));
         client.create_stream(json!({"name": "SOURCED", "sources": [{"name": "SEALED"}]}));
         client.create_consumer("TIMED", json!({"name": "push", "deliver_subject": "nobody"}));
@@ -439,10 +446,48 @@ fn a_rehearsal_passes_and_changes_nothing() {
 
         let seen = observe(&mut client, "JOBS");
         let rows = work.run(0, &format!("rehearse -s {}", urls(&server)));
-        assert_eq!(rows.last(), Some(&json!({"verdict": "passed", "streams": 6, "passed": 6})));
+        assert_eq!(rows.last(), Some(&json!({"verdict": "passed", "streams": 8, "passed": 8})));
         assert_eq!(observe(&mut client, "JOBS"), seen);
         assert_eq!(work.0.path().read_dir().expect("listed").count(), 0);
     }
+}
+
+#[test]
+#[ignore = "long"]
+fn the_messages_are_saved_while_the_server_of_a_consumer_is_down() {
+    let (work, mut cluster) = (Work::new(), Cluster::start(3));
+    let mut client = cluster.client(0);
+    create(&mut client, "S", json!({"num_replicas": 3}));
+    work.save(&cluster, "");
+    client.publish("S.a", "1");
+    let config = json!({"durable_name": "single", "ack_policy": "explicit", "num_replicas": 1});
+    client.create_consumer("S", config);
+    let info = client.api_ok("CONSUMER.INFO.S.single", Value::Null);
+    let host = cluster.nodes.iter().position(|it| info["cluster"]["leader"] == it.name.as_str());
+    let host = host.expect("a host");
+    cluster.make_leader("S", (host + 1) % 3);
+    cluster.stop(host);
+
+    let rows = work.run(3, &format!("save --to repo -s {}", urls(&cluster)));
+    assert_contains(&rows[0], json!({"status": "incomplete", "messages": 1}));
+    assert!(rows[0]["error"].as_str().is_some_and(|it| it.contains("single")), "{rows:?}");
+
+    let target = start_single(None);
+    work.restore(3, &target, " --allow-incomplete --replicas 1");
+    target.client(0).wait_for_messages("S", 1);
+}
+
+#[test]
+fn a_listed_stream_that_is_not_found_fails_the_run() {
+    let mapping = r#"A { mappings { "$JS.API.STREAM.SNAPSHOT.S": "$JS.API.STREAM.SNAPSHOT.X" },"#;
+    let layout =
+        Layout { accounts: Layout::of(1).accounts.replace("A {", mapping), ..Layout::of(1) };
+    let (work, mut server) = (Work::new(), Cluster::plan(layout));
+    server.nodes[0].is_clustered = false;
+    server.launch(0);
+    create(&mut server.client(0), "S", json!({}));
+    let rows = work.run(1, &format!("save --to repo -s {}", urls(&server)));
+    assert_contains(&rows[0], json!({"stream": "S", "status": "failed"}));
 }
 
 #[test]
