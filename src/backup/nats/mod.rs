@@ -27,6 +27,8 @@ const CHUNK_BYTES: u64 = 128 << 10;
 const MAX_NAMES: usize = 1_000_000;
 /// The errors with status 503 that a repetition does not cure: JetStream is not enabled.
 const NOT_ENABLED: [u64; 2] = [10039, 10076];
+/// The error of a restore whose stream exists.
+const NAME_IN_USE: u64 = 10130;
 /// The error of a stream whose servers are all down.
 const STREAM_OFFLINE: u64 = 10118;
 /// How often a snapshot may fail because of a consumer, before the consumers are left out.
@@ -122,10 +124,12 @@ impl Client {
             .attempt(&mut |it| response(&it.request(&subject, request.as_bytes(), timeout)?))?;
         let subject = started["deliver_subject"].as_str().unwrap_or_default();
         self.attempt(&mut |session| session.send_backup(subject, backup, timeout, output)).map_err(
-            |error| {
-                Error::Refused(format!(
+            |error| match error {
+                // Somebody else has created the stream meanwhile, so it is no remnant of this restore.
+                Error::Api { code: NAME_IN_USE, .. } => error,
+                _ => Error::Refused(format!(
                     "{error}; if the stream exists now, delete it before you try again"
-                ))
+                )),
             },
         )
     }
