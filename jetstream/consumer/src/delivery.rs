@@ -184,7 +184,7 @@ impl Consumer {
 
     /// Whether any client could receive a message now.
     pub(super) fn can_deliver(&self) -> bool {
-        if self.pause_deadline.is_some() {
+        if self.is_paused {
             return false;
         }
         match &self.mode {

@@ -238,8 +238,8 @@ pub struct Consumer {
     /// Other unfinished work on all pending messages.
     passes: ThinVec<Pass>,
     inactivity: inactivity::InactivityTimer,
-    /// When the pause ends.
-    pause_deadline: Option<Timestamp>,
+    /// Whether deliveries wait for the configuration's `pause_until`.
+    is_paused: bool,
     /// The next message is not durable yet.
     awaits_commit: bool,
     reading: Reading,
@@ -341,7 +341,7 @@ impl Consumer {
             removal_cursor: StreamSequence::ZERO,
             passes: ThinVec::new(),
             inactivity: Default::default(),
-            pause_deadline: None,
+            is_paused: false,
             awaits_commit: false,
             reading: Reading::Quick,
             confirmations: Confirmations::default(),
@@ -441,7 +441,7 @@ impl Consumer {
             let last = turn.store.fast_state().last_seq;
             self.pacing.get_or_insert_default().replay_until(last);
         }
-        self.set_pause_deadline(turn.now);
+        self.apply_pause(turn.now);
         if self.config().is_push() {
             self.set_active(active, turn.now);
         } else {
@@ -513,7 +513,7 @@ impl Consumer {
             self.has_passes().then_some(Timestamp::ZERO),
             self.inactivity.deadline(),
             self.reading.deadline(),
-            self.pause_deadline,
+            self.pause_deadline(),
             self.pacing.as_ref().and_then(|pacing| pacing.deadline()),
             self.dead_letters.as_ref().and_then(|letters| letters.deadline()),
             self.store.next_deadline(),
@@ -532,8 +532,8 @@ impl Consumer {
             return;
         }
 
-        if is_due(self.pause_deadline) {
-            self.pause_deadline = None;
+        if is_due(self.pause_deadline()) {
+            self.is_paused = false;
             self.advise(Event::pause(self.config(), now), now);
             self.ready = true;
         }

@@ -4,6 +4,7 @@ use super::advisory::{Event, is_after};
 use super::inactivity::InactivityTimer;
 use super::pending_scan::{MAX_CHECKED_PER_TURN, Pass};
 use super::pull::ended;
+use super::update::pause_of;
 use super::{Consumer, ConsumerEffect, Mode, Turn};
 use jetstream_api::types::StreamSequence;
 use jetstream_disk::DiskJob;
@@ -123,13 +124,16 @@ impl Consumer {
         has_requests.then(|| turn.now.saturating_add(threshold))
     }
 
-    /// Sets the deadline at which a pause ends.
-    pub(super) fn set_pause_deadline(&mut self, now: Timestamp) {
-        let until = self.config().pause_until.filter(|until| is_after(*until, now));
-        if self.pause_deadline.is_some() && until.is_none() {
-            self.ready = true;
-        }
-        self.pause_deadline = until.map(|until| until.to_timestamp());
+    /// Starts or ends the pause, according to the configuration.
+    pub(super) fn apply_pause(&mut self, now: Timestamp) {
+        let is_paused = self.pause_remaining(now).is_some();
+        self.ready |= self.is_paused && !is_paused;
+        self.is_paused = is_paused;
+    }
+
+    /// When the current pause ends.
+    pub(super) fn pause_deadline(&self) -> Option<Timestamp> {
+        self.is_paused.then(|| pause_of(self.config()))
     }
 
     /// The remaining pause; `None` if not paused.

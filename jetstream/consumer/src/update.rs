@@ -145,7 +145,7 @@ impl Consumer {
             }
         }
         if pause_of(&old) != pause_of(&new) {
-            self.set_pause_deadline(now);
+            self.apply_pause(now);
             self.advise(Event::pause(&new, now), now);
         }
 
@@ -187,6 +187,6 @@ impl Consumer {
     }
 }
 
-fn pause_of(config: &ConsumerConfig) -> Timestamp {
+pub(super) fn pause_of(config: &ConsumerConfig) -> Timestamp {
     config.pause_until.map(|until| until.to_timestamp()).unwrap_or_default()
 }
