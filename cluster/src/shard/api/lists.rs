@@ -380,19 +380,20 @@ pub(crate) fn info_requested(
         }
     } else if let Some(mut json) = info_of(&asset, assets, cx) {
         if message.payload == remote_consumers::REQUEST {
-            json = with_stream_end(&json, &asset, cx).unwrap_or(json);
+            json = with_backup_fields(&json, &asset, cx).unwrap_or(json);
         }
         cx.send_response(&message.reply, &json);
     }
 }
 
-/// Adds the `stream_end` field, which a backup needs, to a consumer's info. Returns `None` for a
-/// stream.
-fn with_stream_end(info: &[u8], asset: &Asset, cx: &ClusterContext<'_>) -> Option<Vec<u8>> {
+/// Adds the fields that a backup needs to a consumer's info. Returns `None` for a stream.
+fn with_backup_fields(info: &[u8], asset: &Asset, cx: &ClusterContext<'_>) -> Option<Vec<u8>> {
     let stream = cx.engine.hosted(&asset.account, &asset.stream)?;
     let id = cx.engine.hosted_consumer(stream, asset.consumer.as_deref()?)?;
-    let field = format!(",\"stream_end\":{}}}", cx.engine.consumer(id)?.stream_end());
-    Some([info.strip_suffix(b"}")?, field.as_bytes()].concat())
+    let consumer = cx.engine.consumer(id)?;
+    let state = Value::from(consumer.encode_for_backup(remote_consumers::MAX_ENTRIES, cx.now));
+    let fields = format!(",\"stream_end\":{},\"encoded_state\":{state}}}", consumer.stream_end());
+    Some([info.strip_suffix(b"}")?, fields.as_bytes()].concat())
 }
 
 fn end_list(list: PendingList, cx: &mut ClusterContext<'_>) {

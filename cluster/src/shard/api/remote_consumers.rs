@@ -1,14 +1,15 @@
 //! Fetches the consumer states that a backup needs and that the stream's leader does not have.
 //!
-//! The stream's leader requests each consumer's info from the consumer's leader; Go servers answer
-//! this request too. An info does not say which messages are pending, so a consumer with pending
-//! messages is backed up at its ack floor.
+//! The stream's leader requests each consumer's info from the consumer's leader. Our servers add the
+//! consumer's state, unless the state is large. The info of a Go server or of version 0.3 does not say
+//! which messages are pending, so such a consumer with pending messages is backed up at its ack floor.
 
 use crate::meta::assignment::ConsumerAssignment;
 use jetstream::backup::ConsumerBackup;
 use jetstream::shard::{ClientId, Host};
 use jetstream_api::message::Outgoing;
 use jetstream_api::types::{SequencePair, StreamSequence};
+use jetstream_consumer::store::codec;
 use jetstream_consumer::store::state::ConsumerState;
 use jetstream_util::time::Time;
 use serde::Deserialize;
@@ -18,8 +19,11 @@ use std::collections::BTreeMap;
 const REPEAT_INTERVAL: Time = Time::from_millis(250);
 /// The maximum number of unanswered requests for one backup.
 const MAX_REQUESTS: usize = 512;
-/// The request body, which asks our servers to add [`ConsumerState::stream_end`] to the info. A Go
-/// server ignores the body.
+/// The most [entries](ConsumerState::entries) of a state in a reply, which is twice the default
+/// `max_ack_pending`. The replies share their route with RAFT messages.
+pub(super) const MAX_ENTRIES: usize = 2_000;
+/// The request body, which asks our servers to add [`ConsumerState::stream_end`] and the state to the
+/// info. A Go server ignores the body.
 pub(super) const REQUEST: &[u8] = br#"{"stream_end":true}"#;
 
 /// The consumer states that one backup has fetched.
@@ -40,6 +44,19 @@ struct Info {
     num_ack_pending: u64,
     #[serde(default)]
     stream_end: StreamSequence,
+    encoded_state: Option<Vec<u8>>,
+}
+
+impl Info {
+    /// Returns `None` if the encoded state is corrupt.
+    fn state(&self) -> Option<ConsumerState> {
+        if let Some(encoded) = &self.encoded_state {
+            return codec::decode(encoded).ok();
+        }
+        let Info { delivered, ack_floor, stream_end, .. } = *self;
+        let delivered = if self.num_ack_pending == 0 { delivered } else { ack_floor };
+        Some(ConsumerState { delivered, ack_floor, stream_end, ..ConsumerState::default() })
+    }
 }
 
 impl RemoteConsumers {
@@ -57,13 +74,10 @@ impl RemoteConsumers {
     /// Records the consumer state in a reply, if the reply belongs to this backup.
     pub(crate) fn received(&mut self, subject: &str, json: &[u8]) {
         if subject == self.inbox
-            && let Ok(Info { name, delivered, ack_floor, num_ack_pending, stream_end }) =
-                serde_json::from_slice(json)
+            && let Ok(info) = serde_json::from_slice::<Info>(json)
+            && let Some(state) = info.state()
         {
-            let delivered = if num_ack_pending == 0 { delivered } else { ack_floor };
-            let state =
-                ConsumerState { delivered, ack_floor, stream_end, ..ConsumerState::default() };
-            self.states.insert(name, state);
+            self.states.insert(info.name, state);
             self.open_requests = self.open_requests.saturating_sub(1);
         }
     }
@@ -106,7 +120,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_consumer_with_pending_messages_is_backed_up_at_its_ack_floor() {
+    fn without_its_state_a_consumer_with_pending_messages_is_backed_up_at_its_ack_floor() {
         let mut remote = RemoteConsumers::new("inbox".to_owned());
         for (subject, name, pending) in
             [("inbox", "idle", 0), ("inbox", "busy", 1), ("other", "x", 0)]

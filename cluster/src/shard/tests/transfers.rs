@@ -225,6 +225,8 @@ fn a_backup_has_the_consumers_of_other_servers_or_fails() {
         cluster.seconds(3);
         assert_eq!(cluster.api(0, "CONSUMER.NAMES.S", "")["total"], 9);
         for n in 0..9 {
+            let info = cluster.api(0, &format!("CONSUMER.INFO.S.c{n}"), "");
+            assert_eq!(info["num_ack_pending"], 1, "c{n}");
             assert_eq!(cluster.consume(&format!("c{n}"), 10), numbers(n + 1..10));
         }
         assert_refused(&refused, 10064, "consumer \"c");

@@ -214,6 +214,13 @@ impl ConsumerEntry {
         self.consumer.store().last_state().stream_end
     }
 
+    /// Encodes the state that a backup would save. Returns `None` if the state has more than
+    /// `max_entries` [entries](ConsumerState::entries).
+    pub fn encode_for_backup(&self, max_entries: usize, now: Timestamp) -> Option<Vec<u8>> {
+        let state = self.consumer.committed_state().unwrap_or(self.consumer.store().last_state());
+        (state.entries() <= max_entries).then(|| codec::encode(state, now))
+    }
+
     /// The pull requests that wait, or whose messages wait for a commit.
     pub fn open_requests(&self) -> Vec<OpenPull> {
         let mut replies = self.consumer.waiting_requests();
