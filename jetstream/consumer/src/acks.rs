@@ -58,7 +58,7 @@ impl Consumer {
     /// Handles an acknowledgement of any kind. `subject` is the message's reply subject; `reply` is
     /// where the client wants a confirmation, or empty. `payload` excludes headers.
     pub fn ack(&mut self, turn: &mut Turn<'_>, subject: &[u8], reply: &[u8], payload: &[u8]) {
-        if self.closed {
+        if self.is_closed() {
             return;
         }
         if self.config().inactive_threshold > 0 {

@@ -390,7 +390,10 @@ impl Consumer {
 
     /// Handles a message that has arrived on the subject of [`ConsumerEffect::DeadLetterReplies`].
     pub fn dead_letter_replied(&mut self, turn: &mut Turn<'_>, subject: &[u8], payload: &[u8]) {
-        let Some(letters) = self.dead_letters.as_mut().filter(|_| !self.closed) else { return };
+        if self.is_closed() {
+            return;
+        }
+        let Some(letters) = &mut self.dead_letters else { return };
         let number = subject.strip_prefix(letters.reply_prefix.as_bytes());
         let number = number.and_then(|digits| std::str::from_utf8(digits).ok()?.parse().ok());
         let Some(sequence) = number.map(StreamSequence::new) else { return };

@@ -245,9 +245,7 @@ pub struct Consumer {
     reading: Reading,
     confirmations: Confirmations,
     effects: VecDeque<ConsumerEffect>,
-    closed: bool,
-    /// See [`Consumer::set_moved`].
-    has_moved: bool,
+    phase: lifetime::Phase,
     /// The committed state, if the consumer is replicated.
     committed: Option<Box<CommittedState>>,
     charges: Option<Box<charges::Charges>>,
@@ -346,8 +344,7 @@ impl Consumer {
             reading: Reading::Quick,
             confirmations: Confirmations::default(),
             effects: VecDeque::new(),
-            closed: false,
-            has_moved: false,
+            phase: lifetime::Phase::Running,
             committed: None,
             charges: None,
             store: new.store,
@@ -476,7 +473,7 @@ impl Consumer {
 
     /// Whether [`Consumer::deliver`] may have something to do.
     pub fn is_ready(&self) -> bool {
-        self.ready && !self.closed && !self.is_asleep()
+        self.ready && !self.is_closed() && !self.is_asleep()
     }
 
     /// Whether the last [`Consumer::deliver`] stopped at a message that is not durable yet. Call it
@@ -497,7 +494,7 @@ impl Consumer {
 
     /// Returns the time at which [`Consumer::tick`] is next due, if any.
     pub fn next_deadline(&self) -> Option<Timestamp> {
-        if self.closed || self.is_asleep() {
+        if self.is_closed() || self.is_asleep() {
             return None;
         }
         let of_mode = match &self.mode {
@@ -528,7 +525,7 @@ impl Consumer {
     pub fn tick(&mut self, turn: &mut Turn<'_>) {
         let now = turn.now;
         let is_due = |deadline: Option<Timestamp>| deadline.is_some_and(|at| at <= now);
-        if self.closed || self.is_asleep() {
+        if self.is_closed() || self.is_asleep() {
             return;
         }
 
@@ -583,7 +580,7 @@ impl Consumer {
         durable: Option<StreamSequence>,
         now: Timestamp,
     ) -> Option<Arc<DiskJob>> {
-        if self.closed {
+        if self.is_closed() {
             return None;
         }
         let job = self.store.start_write(durable, now)?;
@@ -609,7 +606,7 @@ impl Consumer {
 
     /// Whether a client waits for the state to be written, and no write is under way.
     pub fn wants_write(&self) -> bool {
-        self.confirmations.is_waiting() && !self.store.is_writing() && !self.closed
+        self.confirmations.is_waiting() && !self.store.is_writing() && !self.is_closed()
     }
 
     /// Takes the reply subjects of all acknowledgements that wait for a write. The caller must write

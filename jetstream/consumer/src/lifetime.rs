@@ -23,6 +23,16 @@ const JITTER_MILLIS: u64 = 900;
 /// happened.
 const DELETION_RETRY: Duration = Duration::from_secs(30);
 
+/// Where a consumer is in its life on this server. The phases follow each other in this order.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Phase {
+    Running,
+    /// Still running, but about to continue on other servers. See [`Consumer::set_moved`].
+    Moved,
+    /// Stopped or deleted.
+    Closed,
+}
+
 impl Consumer {
     /// Computes how long the consumer may stay unused before it is deleted.
     pub(super) fn set_inactive_threshold(&mut self) {
@@ -152,7 +162,7 @@ impl Consumer {
     /// Ends the pull requests because the server is shutting down. A replicated consumer continues
     /// elsewhere, so its requests are left alone.
     pub fn announce_shutdown(&mut self) {
-        if !self.is_replica() && self.config().num_replicas <= 1 && !self.closed {
+        if !self.is_replica() && self.config().num_replicas <= 1 && !self.is_closed() {
             self.end_all_requests(|request| ended(request, "409 Server Shutdown"));
         }
     }
@@ -162,20 +172,22 @@ impl Consumer {
     /// # Errors
     /// The write failed; the consumer is stopped regardless.
     pub fn stop(&mut self, now: Timestamp) -> StoreResult<()> {
-        self.closed = true;
+        self.phase = Phase::Closed;
         self.store.stop(now)
     }
 
     /// The asynchronous form of [`Consumer::stop`]. Returns a job for any remaining write.
     pub fn start_stop(&mut self, now: Timestamp) -> Option<Arc<DiskJob>> {
-        self.closed = true;
+        self.phase = Phase::Closed;
         self.store.start_stop(now)
     }
 
     /// Records that the consumer continues on other servers. When it is deleted here, its clients
     /// are told of a change of leader, after which they pull again.
     pub fn set_moved(&mut self) {
-        self.has_moved = true;
+        if self.phase == Phase::Running {
+            self.phase = Phase::Moved;
+        }
     }
 
     /// Deletes the consumer and its state.
@@ -196,20 +208,19 @@ impl Consumer {
     /// Closes the consumer, and tells its clients that it is deleted. Returns `false` if it was
     /// already closed.
     fn announce_deletion(&mut self, now: Timestamp) -> bool {
-        if std::mem::replace(&mut self.closed, true) {
-            return false;
-        }
-        if self.has_moved {
-            self.interrupt_requests(now);
-        } else {
-            self.advise(Event::Deleted, now);
-            self.end_all_requests(|_| "NATS/1.0 409 Consumer Deleted\r\n\r\n".to_owned());
+        match std::mem::replace(&mut self.phase, Phase::Closed) {
+            Phase::Closed => return false,
+            Phase::Moved => self.interrupt_requests(now),
+            Phase::Running => {
+                self.advise(Event::Deleted, now);
+                self.end_all_requests(|_| "NATS/1.0 409 Consumer Deleted\r\n\r\n".to_owned());
+            }
         }
         true
     }
 
     /// Whether the consumer was stopped or deleted.
     pub fn is_closed(&self) -> bool {
-        self.closed
+        self.phase == Phase::Closed
     }
 }

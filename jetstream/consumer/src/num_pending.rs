@@ -172,12 +172,13 @@ impl Consumer {
     /// Whether the driver must run [`Consumer::wanted_count`] or [`Consumer::take_indexing`] before
     /// anything else happens to the consumer or its stream.
     pub fn needs_task(&self) -> bool {
-        (self.is_count_stale || self.index_state == IndexState::Wanted) && !self.closed
+        (self.is_count_stale || self.index_state == IndexState::Wanted) && !self.is_closed()
     }
 
     /// The count that the driver should run, if any.
     pub fn wanted_count(&self) -> Option<Count> {
-        (self.is_count_stale && !self.closed).then(|| self.count_from(self.progress.next_stream))
+        (self.is_count_stale && !self.is_closed())
+            .then(|| self.count_from(self.progress.next_stream))
     }
 
     /// Applies the result of [`Consumer::wanted_count`], unless the consumer now needs a different

@@ -57,7 +57,7 @@ impl Consumer {
     /// Handles a pull request or `+NXT`. The messages are sent to `reply`. A request without a
     /// reply subject is ignored.
     pub fn pull(&mut self, turn: &mut Turn<'_>, reply: &[u8], header: &[u8], body: &[u8]) {
-        if reply.is_empty() || self.closed {
+        if reply.is_empty() || self.is_closed() {
             return;
         }
         if let Err(refusal) = self.take_request(turn, reply, header, body) {

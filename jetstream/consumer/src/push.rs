@@ -15,12 +15,12 @@ const FLOW_CONTROL_NAME_LEN: usize = 4;
 impl Consumer {
     /// Whether anybody listens on the deliver subject.
     pub fn is_active(&self) -> bool {
-        !self.closed && matches!(&self.mode, Mode::Push(push) if push.active)
+        !self.is_closed() && matches!(&self.mode, Mode::Push(push) if push.active)
     }
 
     /// Records whether the deliver subject has interest, in the deliver group if there is one.
     pub fn interest_changed(&mut self, active: bool, now: Timestamp) {
-        if self.closed {
+        if self.is_closed() {
             return;
         }
         if self.must_resend(active) {
@@ -121,9 +121,12 @@ impl Consumer {
     /// Handles a message on the consumer's flow control subject. Only the reply to the latest
     /// request counts.
     pub fn flow_control_reply(&mut self, turn: &mut Turn<'_>, subject: &[u8], header: &[u8]) {
+        if self.is_closed() {
+            return;
+        }
         let Mode::Push(push) = &mut self.mode else { return };
         let Some(flow) = &mut push.flow else { return };
-        if self.closed || !flow.replied(subject) {
+        if !flow.replied(subject) {
             return;
         }
         self.ready = true;
@@ -147,8 +150,8 @@ impl Consumer {
     /// have interest; otherwise the request would get the same message forever.
     pub fn delivery_failed(&mut self, turn: &mut Turn<'_>, stream: StreamSequence, to: &[u8]) {
         self.drop_requests(to, turn);
-        if self.closed || !self.progress.pending.contains_key(&stream) {
-            if self.config().is_push() && !self.closed {
+        if self.is_closed() || !self.progress.pending.contains_key(&stream) {
+            if self.config().is_push() && !self.is_closed() {
                 let active = turn.interest.has_interest(to);
                 self.set_active(active, turn.now);
             }

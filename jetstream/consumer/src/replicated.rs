@@ -282,7 +282,7 @@ impl Consumer {
 
     /// Whether the consumer is closed or a follower.
     pub(super) fn is_silent(&self) -> bool {
-        self.closed || self.is_asleep()
+        self.is_closed() || self.is_asleep()
     }
 
     /// The committed state, once there is one.

@@ -32,7 +32,7 @@ impl Consumer {
         turn: &mut Turn<'_>,
         mut requested: ConsumerConfig,
     ) -> Result<(), ApiError> {
-        if self.closed {
+        if self.is_closed() {
             return Err(ErrorKind::ConsumerDoesNotExist.into());
         }
         let deliver_subject = self.config().deliver_subject.as_bytes();
