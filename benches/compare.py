@@ -256,10 +256,17 @@ def results(options, groups, jobs, idle, other, sync):
         runs=options.runs,
         tables="\n\n".join(table(*group) for group in groups),
         jobs="\n".join(row.markdown() for row in jobs),
+        draw=section_of_draw(),
         connections=IDLE_CONNECTIONS,
         started=started,
         each=each,
     )
+
+
+def section_of_draw():
+    """Returns the section of RESULTS.md that draw/run has written, which this script keeps."""
+    heading = (HERE / "draw/section.template").read_text().splitlines()[0]
+    return heading + (HERE / "RESULTS.md").read_text().split(f"\n{heading}", 1)[1].split("\n## ", 1)[0]
 
 
 def output(command):

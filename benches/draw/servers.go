@@ -1,0 +1,105 @@
+package main
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"strings"
+	"time"
+
+	"golang.org/x/sys/unix"
+	"rig"
+)
+
+// setup is the part of a workload that needs other server processes. Workloads with equal setups share their servers.
+type setup struct {
+	durability               durability
+	isClustered, isEncrypted bool
+}
+
+func (w workload) setup() setup {
+	return setup{w.durability, w.placement != singleServer, w.storage == encrypted}
+}
+
+var syncSettings = map[durability]string{synced: "sync_interval: always", interval: `sync_interval: "2m"`, defaults: ""}
+
+// servers is a single server or a cluster of one binary.
+type servers struct {
+	rig.Cluster
+	setup setup
+}
+
+func startServers(binary string, wanted setup) (*servers, error) {
+	directory, err := os.MkdirTemp("", "nats-draw-")
+	if err != nil {
+		return nil, err
+	}
+	s := &servers{rig.Cluster{Directory: directory}, wanted}
+	if err := s.start(binary); err != nil {
+		return nil, errors.Join(fmt.Errorf("%s does not start; see %s", binary, directory), err, s.Close())
+	}
+	return s, nil
+}
+
+func (s *servers) start(binary string) error {
+	addresses := make([]string, 1)
+	if s.setup.isClustered {
+		addresses = make([]string, 3)
+	}
+	var routes []string
+	for at := range addresses {
+		n, err := s.Add(fmt.Sprint("n", at), binary)
+		if err := errors.Join(err, s.Reserve(&addresses[at])); err != nil {
+			return err
+		}
+		n.JetStream = syncSettings[s.setup.durability]
+		if s.setup.isEncrypted {
+			n.JetStream += "\nkey: not-a-secret"
+		}
+		routes = append(routes, fmt.Sprintf(`"nats://%s"`, addresses[at]))
+	}
+	// The proxies of Cluster.Mesh would add their own time to every replicated write.
+	if s.setup.isClustered {
+		for at, n := range s.Nodes {
+			n.Settings = fmt.Sprintf("cluster { name: C, listen: %q, routes: [%s] }\n", addresses[at], strings.Join(routes, ", "))
+		}
+	}
+	return s.Start()
+}
+
+func (s *servers) remove() error { return errors.Join(s.Close(), os.RemoveAll(s.Directory)) }
+
+// usage is what all servers of a workload have used so far.
+type usage struct {
+	cpu time.Duration
+	// The pages of files that the servers have dirtied, in bytes.
+	diskBytes int64
+	// Calls of write(2) and its variants, for files and sockets. Linux does not count send(2).
+	writeCalls int64
+}
+
+func (s *servers) usage() (sum usage, err error) {
+	for _, n := range s.Nodes {
+		pid, _ := n.Pid()
+		// This is the clock of clock_getcpuclockid(3). The figures in /proc count only ticks of 10 ms.
+		var clock unix.Timespec
+		if err := unix.ClockGettime(int32(^pid<<3|2), &clock); err != nil {
+			return sum, fmt.Errorf("the CPU time of %s: %w", n.Name, err)
+		}
+		sum.cpu += time.Duration(clock.Nano())
+
+		counts, err := os.ReadFile(fmt.Sprintf("/proc/%d/io", pid))
+		if err != nil {
+			return sum, err
+		}
+		for name, total := range map[string]*int64{"write_bytes": &sum.diskBytes, "syscw": &sum.writeCalls} {
+			var count int64
+			_, rest, _ := strings.Cut(string(counts), "\n"+name+":")
+			if _, err := fmt.Sscan(rest, &count); err != nil {
+				return sum, fmt.Errorf("%s of %s: %w", name, n.Name, err)
+			}
+			*total += count
+		}
+	}
+	return sum, nil
+}
