@@ -156,22 +156,21 @@ func (t *trial) checkOutcome(count int) error {
 		err = errors.Join(err, expect("the number of messages", info.State.Msgs, t.before.Msgs-uint64(removed)))
 	}
 	if t.operation.kind == consumes {
-		err = errors.Join(err, t.checkPending())
+		err = errors.Join(err, t.checkUnfinished(t.supply-count))
 	}
 	return errors.Join(err, t.checkReaders(info.State.LastSeq))
 }
 
-// checkPending succeeds if only the standing messages are unacknowledged.
-func (t *trial) checkPending() error {
+// checkUnfinished succeeds if the worker has so many messages left, pending or undelivered, beside the standing messages.
+func (t *trial) checkUnfinished(wanted int) error {
 	info, err := t.admin.consumer.Info(background)
 	if err != nil {
 		return err
 	}
-	wanted := 0
 	if t.hasPending() {
-		wanted = t.scale
+		wanted += t.scale
 	}
-	return expect("the number of pending messages", info.NumAckPending, wanted)
+	return expect("the number of unfinished messages", info.NumAckPending+int(info.NumPending), wanted)
 }
 
 // checkReaders succeeds if the watchers and the mirror have the stream's last message.
@@ -394,7 +393,7 @@ func (t *trial) leaveMessagesPending() error {
 	if err != nil {
 		return err
 	}
-	return eventually(t.checkPending)
+	return eventually(func() error { return t.checkUnfinished(0) })
 }
 
 func (t *trial) startWatchers() error {
