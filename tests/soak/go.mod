@@ -3,7 +3,14 @@ module soak
 go 1.26.0
 
 require (
+	github.com/eclipse/paho.mqtt.golang v1.5.2
 	github.com/nats-io/nats.go v1.55.0
+)
+
+require (
+	github.com/gorilla/websocket v1.5.3 // indirect
+	golang.org/x/net v0.58.0 // indirect
+	golang.org/x/sync v0.19.0 // indirect
 )
 
 require (

@@ -1,6 +1,8 @@
 // Runs applications on the official Go, JavaScript, Python and Java clients against real servers, does to the servers
 // what operators and accidents do, and reports what the applications felt.
 //
+// With --churn it checks instead that nothing grows with use; see churn.go.
+//
 // Order and counts are judged; times are only reported. A run goes on after a finding.
 package main
 
@@ -25,18 +27,19 @@ import (
 )
 
 var (
-	binaries   = flag.String("servers", "", "the binaries of n0 to n3 and the leafnode, with commas; a shorter list repeats")
-	processors = flag.String("processors", "0", "how many processors each server sees, as a list like --servers; 0 is the real number")
-	upgrade    = flag.String("upgrade", "", "the binary with which a server returns after it has stopped; the others get it after the events")
-	urls       = flag.String("urls", "", "run only the workloads, against this cluster: nats://[user:password@]host:port, with commas")
-	directory  = flag.String("directory", "", "where the report and the servers' files go")
-	events     = flag.String("events", "", "what happens, in this order: step-down or, by default, "+strings.Join(scenarioNames(), ","))
-	duration   = flag.Duration("duration", 0, "repeat the events for so long; SIGINT and SIGTERM end a run early, with its report")
-	every      = flag.Duration("every", 0, "the least time from one of --events to the next")
-	interval   = flag.Duration("interval", 500*time.Millisecond, "the rest between two operations of a workload")
-	patience   = flag.Duration("patience", 100*time.Second, "how long the workloads may take to catch up after an event")
-	quick      = flag.Bool("quick", false, "keep the readers that take up to 90 s to recover off the victim of a fault or an upgrade")
-	roaming    = flag.Bool("roaming", false, "connect the clients and the leafnode to the victims, not to n0")
+	binaries     = flag.String("servers", "", "the binaries of n0 to n3 and the leafnode, with commas; a shorter list repeats")
+	processors   = flag.String("processors", "0", "how many processors each server sees, as a list like --servers; 0 is the real number")
+	upgrade      = flag.String("upgrade", "", "the binary with which a server returns after it has stopped; the others get it after the events")
+	urls         = flag.String("urls", "", "run only the workloads, against this cluster: nats://[user:password@]host:port, with commas")
+	directory    = flag.String("directory", "", "where the report and the servers' files go")
+	events       = flag.String("events", "", "what happens, in this order: step-down or, by default, "+strings.Join(scenarioNames(), ","))
+	duration     = flag.Duration("duration", 0, "repeat the events for so long; SIGINT and SIGTERM end a run early, with its report")
+	every        = flag.Duration("every", 0, "the least time from one of --events to the next")
+	interval     = flag.Duration("interval", 500*time.Millisecond, "the rest between two operations of a workload")
+	patience     = flag.Duration("patience", 100*time.Second, "how long the workloads may take to catch up after an event")
+	quick        = flag.Bool("quick", false, "keep the readers that take up to 90 s to recover off the victim of a fault or an upgrade")
+	roaming      = flag.Bool("roaming", false, "connect the clients and the leafnode to the victims, not to n0")
+	churnServers = flag.Int("churn", 0, "instead of applications and events, create and discard things for --duration, on 1 or 3 servers")
 )
 
 // soak is one run. With --urls it has no servers of its own.
@@ -75,6 +78,9 @@ func main() {
 	if flag.NArg() > 0 || *interval < time.Millisecond {
 		log.Fatal("there are only options, and --interval is at least 1ms")
 	}
+	if !slices.Contains([]int{0, 1, 3}, *churnServers) {
+		log.Fatal("--churn takes 1 or 3")
+	}
 	if err := emptyDirectory(); err != nil {
 		log.Fatal(err)
 	}
@@ -83,11 +89,17 @@ func main() {
 	s.ledger.tracks = map[string]*track{}
 	s.ledger.log = must(os.Create(filepath.Join(*directory, "errors.log")))
 	s.resources.samples = map[string][]sample{}
-	err := s.start()
-	if err == nil {
-		err = s.run()
+	if *churnServers > 0 {
+		s.resources.warmUp = churnWarmUp
+		s.note("the run", s.runChurn())
+	} else {
+		s.resources.warmUp = 2 * maxAge
+		err := s.start()
+		if err == nil {
+			err = s.run()
+		}
+		s.note("the run", err)
 	}
-	s.note("the run", err)
 	s.finish()
 	if len(s.report.Findings) > 0 {
 		os.Exit(1)
@@ -133,7 +145,7 @@ func (s *soak) start() (err error) {
 		if err := s.startServers(); err != nil {
 			return err
 		}
-		go s.resources.follow(s.cluster.Nodes, must(os.Create(filepath.Join(*directory, "samples.csv"))))
+		go s.resources.follow(background, s.cluster.Nodes, must(os.Create(filepath.Join(*directory, "samples.csv"))))
 		names = append(names, "mqtt")
 		s.system = connect("nats://sys:p@" + s.hub[0].ClientAddress)
 		s.assets.js = must(jetstream.New(connect(urlsOf(s.hub[0]))))

@@ -1,6 +1,8 @@
 package main
 
 import (
+	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
@@ -22,7 +24,7 @@ const sampleInterval = 10 * time.Second
 var resourceKinds = [...]struct {
 	name  string
 	slack float64
-}{{"memory (MiB)", 2}, {"descriptors", 8}, {"threads", 4}, {"disk (MiB)", 8}}
+}{{"memory (MiB)", 2}, {"descriptors", 8}, {"threads", 4}, {"disk (MiB)", 8}, {"heap (MiB)", 2}}
 
 type sample [len(resourceKinds)]float64
 
@@ -30,20 +32,22 @@ type sample [len(resourceKinds)]float64
 type resources struct {
 	lock    sync.Mutex
 	samples map[string][]sample
+	// A verdict needs a first third of at least this length.
+	warmUp time.Duration
 }
 
-// follow takes samples for as long as the program runs, and writes each at once.
-func (r *resources) follow(nodes []*rig.Node, csv io.Writer) {
-	fmt.Fprintln(csv, "seconds,server,pid,memory_mib,descriptors,threads,disk_mib")
-	for began := time.Now(); ; time.Sleep(sampleInterval) {
+// follow takes samples until the context ends, and writes each at once.
+func (r *resources) follow(ctx context.Context, nodes []*rig.Node, csv io.Writer) {
+	fmt.Fprintln(csv, "seconds,server,pid,memory_mib,descriptors,threads,disk_mib,heap_mib")
+	for began := time.Now(); ctx.Err() == nil; time.Sleep(sampleInterval) {
 		for _, n := range nodes {
 			pid, runs := n.Pid()
 			if !runs {
 				continue
 			}
 			// A server may end, and a directory go, while it is measured.
-			if s, err := takeSample(pid, n.Store); err == nil {
-				fmt.Fprintf(csv, "%.0f,%s,%d,%.1f,%.0f,%.0f,%.1f\n", time.Since(began).Seconds(), n.Name, pid, s[0], s[1], s[2], s[3])
+			if s, err := takeSample(pid, n); err == nil {
+				fmt.Fprintf(csv, "%.0f,%s,%d,%.1f,%.0f,%.0f,%.1f,%.1f\n", time.Since(began).Seconds(), n.Name, pid, s[0], s[1], s[2], s[3], s[4])
 				r.lock.Lock()
 				r.samples[n.Name] = append(r.samples[n.Name], s)
 				r.lock.Unlock()
@@ -52,7 +56,7 @@ func (r *resources) follow(nodes []*rig.Node, csv io.Writer) {
 	}
 }
 
-func takeSample(pid int, store string) (sample, error) {
+func takeSample(pid int, n *rig.Node) (sample, error) {
 	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", pid))
 	field := func(name string) (value float64) {
 		_, rest, _ := strings.Cut(string(status), "\n"+name+":")
@@ -63,7 +67,7 @@ func takeSample(pid int, store string) (sample, error) {
 	descriptors, listError := os.ReadDir(fmt.Sprintf("/proc/%d/fd", pid))
 
 	var sectors int64
-	walkError := filepath.Walk(store, func(_ string, info fs.FileInfo, err error) error {
+	walkError := filepath.Walk(n.Store, func(_ string, info fs.FileInfo, err error) error {
 		if err == nil {
 			sectors += info.Sys().(*syscall.Stat_t).Blocks
 		} else if errors.Is(err, fs.ErrNotExist) {
@@ -71,7 +75,11 @@ func takeSample(pid int, store string) (sample, error) {
 		}
 		return err
 	})
-	return sample{memory, float64(len(descriptors)), threads, float64(sectors) / 2048}, errors.Join(err, listError, walkError)
+
+	var variables struct{ Memstats struct{ HeapAlloc float64 } }
+	page, pageError := n.Monitor("/debug/vars")
+	err = errors.Join(err, listError, walkError, pageError, json.Unmarshal(page, &variables))
+	return sample{memory, float64(len(descriptors)), threads, float64(sectors) / 2048, variables.Memstats.HeapAlloc / (1 << 20)}, err
 }
 
 // trend is the median of one resource of one server in each third of the run. The first third is for warming up.
@@ -82,7 +90,10 @@ type trend struct {
 	Verdict          string
 }
 
-const grows = "grows"
+const (
+	grows    = "grows"
+	tooShort = "too short to tell"
+)
 
 func (r *resources) trends(server string) (trends []trend) {
 	r.lock.Lock()
@@ -102,8 +113,8 @@ func (r *resources) trends(server string) (trends []trend) {
 			t.Thirds[third] = values[len(values)/2]
 			t.Peak = max(t.Peak, slices.Max(values))
 		}
-		if time.Duration(len(samples)/3)*sampleInterval < 2*maxAge {
-			t.Verdict = "too short to tell"
+		if time.Duration(len(samples)/3)*sampleInterval < r.warmUp {
+			t.Verdict = tooShort
 		} else if t.Thirds[2]-t.Thirds[1] > max(t.Thirds[1]/10, resource.slack) {
 			t.Verdict = grows
 		}
