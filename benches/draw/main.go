@@ -11,6 +11,7 @@ import (
 	"fmt"
 	"log"
 	"os"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -22,7 +23,7 @@ var (
 	seed              = flag.Uint64("seed", uint64(time.Now().Unix()), "the seed of the draw; the default is the time")
 	count             = flag.Uint64("count", 200, "how many workloads to draw")
 	duration          = flag.Duration("duration", 700*time.Millisecond, "how long each server runs a workload, unless the stored messages are used up earlier")
-	only              = flag.String("only", "", "run only the workloads whose description contains this text")
+	only              = flag.String("only", "", "run only the workloads whose description matches this regular expression")
 	namedDurabilities = flag.String("durability", "synced,interval", "the settings for named workloads: synced, interval or defaults, with commas")
 	page              = flag.String("write", "", "replace the section of the draw in this page, usually benches/RESULTS.md")
 	build             = flag.String("build", "", "how that section names this server's build; the default is the output of --version")
@@ -60,15 +61,15 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	isDraw := flag.NArg() == 1
-	if *page != "" && (!isDraw || *only != "") {
+	isWholeDraw := flag.NArg() == 1 && *only == ""
+	if *page != "" && !isWholeDraw {
 		log.Fatal("--write needs a whole draw")
 	}
 
 	fmt.Printf("seed %d; each pair of figures is this server's and the other's, for one operation\n", *seed)
 	results := runAll(workloads, flag.Arg(0))
 	hasFailed := slices.ContainsFunc(results, func(r result) bool { return r.ourError != nil })
-	if isDraw {
+	if isWholeDraw {
 		if err := report(results, flag.Arg(0)); err != nil {
 			log.Fatal(err)
 		}
@@ -108,7 +109,11 @@ func choose(arguments []string) (chosen []workload, err error) {
 			chosen = append(chosen, w)
 		}
 	}
-	chosen = slices.DeleteFunc(chosen, func(w workload) bool { return !strings.Contains(w.String(), *only) })
+	wanted, err := regexp.Compile(*only)
+	if err != nil {
+		return nil, err
+	}
+	chosen = slices.DeleteFunc(chosen, func(w workload) bool { return !wanted.MatchString(w.String()) })
 	if len(chosen) == 0 {
 		return nil, errors.New("no workload is chosen")
 	}

@@ -78,6 +78,20 @@ type usage struct {
 	writeCalls int64
 }
 
+// usageAtRest first gives the servers up to 300 ms to finish the background work that the preparation has caused.
+func (s *servers) usageAtRest() (usage, error) {
+	const pause = 20 * time.Millisecond
+	latest, err := s.usage()
+	for attempt := 0; attempt < 15 && err == nil; attempt++ {
+		time.Sleep(pause)
+		earlier := latest
+		if latest, err = s.usage(); latest.cpu-earlier.cpu < pause/10 {
+			break
+		}
+	}
+	return latest, err
+}
+
 func (s *servers) usage() (sum usage, err error) {
 	for _, n := range s.Nodes {
 		pid, _ := n.Pid()

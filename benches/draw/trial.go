@@ -95,7 +95,7 @@ func runTrial(w workload, s *servers) (measurement, error) {
 }
 
 func (t *trial) measure(clients []*client) (measurement, error) {
-	before, err := t.servers.usage()
+	before, err := t.servers.usageAtRest()
 	if err != nil {
 		return measurement{}, err
 	}
