@@ -824,6 +824,7 @@ impl Loaded {
     pub(super) fn visit_subjects(&mut self, mut visit: impl FnMut(&[u8], u64)) {
         let (index, places) = self.index();
         for (subject, count) in index.subjects(&places) {
+            work_counter::count(1);
             visit(subject, count);
         }
     }

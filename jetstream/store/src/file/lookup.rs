@@ -19,6 +19,7 @@ use crate::read_budget::{COST_OF_VISIT, ReadMeter};
 use crate::{Lookup, Search};
 use jetstream_api::types::StreamSequence;
 use jetstream_util::time::Timestamp;
+use jetstream_util::work_counter;
 
 /// The maximum number of subjects looked up one by one in a block's index; for more, the records
 /// are scanned.
@@ -794,8 +795,8 @@ pub(super) fn visit_matches(
     });
 }
 
-/// Returns the first match in a loaded block at or after `start`. Scans the records in order,
-/// unless the block has few subjects.
+/// Returns the first match in a loaded block at or after `start`. Scans the records in order. If the
+/// block has few subjects, the index takes over once the scan has cost as much as the index would.
 fn next_in_block(
     block: &mut Block,
     filter: &SubjectFilter,
@@ -808,9 +809,19 @@ fn next_in_block(
         // A reader repeats this lookup for each message, whereas a scan continues where it stopped.
         let cost = filter.cost_of(distinct);
         if distinct * 4 < block.messages && cost <= MAX_REQUESTED as u64 {
+            let start = start.max(block.first.seq);
+            let end = start.saturating_add(distinct).min(block.last.seq.saturating_add(1));
+            let is_match = |seq: &u64| {
+                work_counter::count(1);
+                loaded.subject_of(*seq).is_some_and(|subject| meter.matches(filter, subject))
+            };
+            let near = (start..end).find(is_match);
+            if near.is_some() || end > block.last.seq {
+                return near;
+            }
+
             meter.spend(cost * COST_OF_VISIT / 4).ok()?;
             let mut names: Vec<Box<[u8]>> = Vec::new();
-            let loaded = block.loaded.as_mut()?;
             loaded.visit_subjects(|subject, _| {
                 if meter.matches(filter, subject) {
                     names.push(subject.into());

@@ -114,3 +114,34 @@ fn lowering_the_history_reads_each_block_at_most_once() {
     assert!(read < stored + BLOCK_BYTES, "{read} of {stored} bytes");
     assert_eq!(rig.shape(), (KEYS, KEYS + 1, 2 * KEYS));
 }
+
+/// Regression test: once a block had an index, a reader with a wildcard looked up every subject of
+/// the block for each message, even if the next message matched.
+#[test]
+#[ignore = "long"]
+fn the_work_of_a_replay_does_not_grow_with_the_subjects_of_an_indexed_block() {
+    const MESSAGES: u64 = 1_000;
+    for subjects in [10, 200] {
+        let mut rig = Rig::small(1 << 20, |_| {});
+        for number in 0..MESSAGES {
+            rig.put(&format!("key.{}.{}", number % 10, number % subjects), "value");
+        }
+        // Repeated searches build the index.
+        for _ in 0..4 {
+            rig.store().load_next(&filter("key.*.none"), seq(1)).unwrap();
+            rig.store().load_previous(&filter("key.0.0"), seq(MESSAGES)).unwrap();
+        }
+        assert!(rig.store().blocks[0].loaded.as_ref().unwrap().deserves_index());
+
+        for (which, stride) in [("key.>", 1), ("key.9.*", 10)] {
+            let which = filter(which);
+            let (steps, ()) = jetstream_util::work_counter::of(|| {
+                for start in (1..=MESSAGES).step_by(stride) {
+                    let found = rig.store().load_next(&which, seq(start)).unwrap();
+                    assert_eq!(found.sequence(), seq(start + stride as u64 - 1));
+                }
+            });
+            assert!(steps <= 10 * MESSAGES, "{which:?}, {subjects} subjects: {steps} steps");
+        }
+    }
+}
