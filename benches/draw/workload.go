@@ -115,7 +115,9 @@ func draw(seed, number uint64) workload {
 // isPossible rejects what servers refuse, and the workloads whose result could not be checked.
 func (w workload) isPossible() bool {
 	hasReaders := w.standing == watchers || w.standing == mirror
-	if w.retention == jetstream.WorkQueuePolicy && (w.operation.addsConsumers || hasReaders) {
+	// An ordered consumer has one replica and sends no acknowledgements.
+	refusesOrdered := w.retention == jetstream.WorkQueuePolicy || w.retention == jetstream.InterestPolicy && w.placement == threeReplicas
+	if refusesOrdered && (w.operation.addsConsumers || hasReaders) {
 		return false
 	}
 	if w.standing == mirror && w.retention != jetstream.LimitsPolicy {
