@@ -85,6 +85,11 @@ impl TestCluster {
         }
     }
 
+    /// Drops the messages that wait for their delivery, except the first `kept`.
+    pub(crate) fn drop_queued_after(&mut self, kept: usize) {
+        self.router.queue.truncate(kept);
+    }
+
     /// The subjects that a server subscribes to, sorted; `of_system` chooses the account.
     pub(crate) fn subjects_of(&self, server: usize, of_system: bool) -> Vec<String> {
         let own = self.router.subscriptions.iter().filter(|found| {

@@ -1,6 +1,7 @@
 //! Tests of whole clusters that run in one thread.
 
 pub(crate) mod balancing;
+mod batches;
 mod case_of_names;
 mod clocks;
 mod confirmed_jobs;

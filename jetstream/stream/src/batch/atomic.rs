@@ -75,6 +75,8 @@ impl Abandoned {
 struct AtomicBatch {
     /// The batch sequence of the last message.
     last: u64,
+    /// The batch sequence at which [`Stream::any_staged`] begins.
+    search_from: u64,
     deadline: Timestamp,
     store: Box<dyn Store>,
     /// The bytes of `store`.
@@ -182,6 +184,11 @@ impl AtomicBatches {
         self.open.len()
     }
 
+    /// Returns the number of a batch's staged messages, and their bytes.
+    pub(crate) fn size_of(&self, id: &[u8]) -> (u64, u64) {
+        self.open.get(id).map_or((0, 0), |batch| (batch.last, batch.store.fast_state().bytes))
+    }
+
     /// Drops a batch and its staged messages.
     fn remove(&mut self, id: &[u8]) {
         if let Some(batch) = self.open.remove(id) {
@@ -266,6 +273,27 @@ impl Stream {
             }
             Err(error) => self.refuse(&message.reply, error),
         }
+    }
+
+    /// Whether `matches` holds for the subject and header of any staged message of a batch. An
+    /// unreadable message counts as a match.
+    ///
+    /// The search begins at the previous match, because a commit that waits repeats the search
+    /// whenever another message arrives.
+    pub(crate) fn any_staged(
+        &mut self,
+        id: &[u8],
+        matches: impl Fn(&mut Stream, &[u8], &[u8]) -> bool,
+    ) -> bool {
+        let Some(batch) = self.atomic.open.get(id) else { return false };
+        let mut sequences = (batch.search_from..=batch.last).chain(1..batch.search_from);
+        sequences.any(|sequence| {
+            work_counter::count(1);
+            let Some(batch) = self.atomic.open.get_mut(id) else { return false };
+            batch.search_from = sequence;
+            let Ok(Some(message)) = batch.store.load(sequence.into()) else { return true };
+            matches(self, message.subject(), message.header())
+        })
     }
 
     /// The checks common to all messages of atomic and fast batches.
@@ -431,7 +459,8 @@ impl Stream {
         // Copy the id, so that it does not keep the read buffer alive.
         let id = Bytes::copy_from_slice(id);
         let charge = self.context.memory.charge(Use::Batches);
-        self.atomic.open.insert(id, AtomicBatch { last: 0, deadline, store, charge, _permit });
+        let batch = AtomicBatch { last: 0, search_from: 1, deadline, store, charge, _permit };
+        self.atomic.open.insert(id, batch);
         self.atomic.deadline = Some(self.atomic.deadline.map_or(deadline, |d| d.min(deadline)));
         Ok(())
     }

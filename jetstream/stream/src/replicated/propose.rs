@@ -39,6 +39,8 @@ const WINDOW_BYTES: u64 = 16 << 20;
 const MAX_DRAINED_PER_TURN: usize = 4_096;
 /// The memory overhead of a waiting message, in bytes.
 const OVERHEAD: u64 = 200;
+/// An estimate of the most bytes that a transform, a source or a counter adds to a message.
+const MAX_ADDED_BYTES: u64 = 1_024;
 /// Removals in flight at which a review of the stream's retention pauses.
 const MAX_REMOVALS: usize = 4_096;
 /// The number of deferred removals that are proposed without waiting for the next message.
@@ -74,6 +76,10 @@ impl Queued {
     fn size(&self) -> u64 {
         let Inbound { subject, reply, header, payload, .. } = &self.message;
         (subject.len() + reply.len() + header.len() + payload.len()) as u64 + OVERHEAD
+    }
+
+    fn max_stored_size(&self) -> u64 {
+        self.size() + MAX_ADDED_BYTES
     }
 }
 
@@ -445,23 +451,36 @@ impl Stream {
             return true;
         }
 
-        let may_change_subject = self.transform.is_some() || queued.link.is_some();
-        let has_rollups = leader.rollups > 0;
-        if self.config.discard == DiscardPolicy::New {
-            let counts_subjects = self.config.discard_new_per_subject;
-            if self.is_nearly_full(leader, queued)
-                || (counts_subjects && (may_change_subject || self.is_in_flight(&message.subject)))
-            {
-                return true;
-            }
+        let fields = PublishHeaders::parse(&message.header);
+        if queued.link.is_none()
+            && let Some(id) = given(fields.batch_commit).and(given(fields.batch_id))
+        {
+            return self.batch_must_wait(id, queued);
         }
 
-        if message.header.is_empty() {
-            return false;
+        let may_change_subject = self.transform.is_some() || queued.link.is_some();
+        (self.config.discard == DiscardPolicy::New
+            && self.is_nearly_full(leader, 1, queued.max_stored_size()))
+            || self.depends_on_in_flight(&message.subject, &fields, may_change_subject)
+    }
+
+    /// Whether a message's check reads a subject or an id that a message in flight may change.
+    fn depends_on_in_flight(
+        &mut self,
+        subject: &[u8],
+        fields: &PublishHeaders<'_>,
+        may_change_subject: bool,
+    ) -> bool {
+        if self.config.discard == DiscardPolicy::New
+            && self.config.discard_new_per_subject
+            && (may_change_subject || self.is_in_flight(subject))
+        {
+            return true;
         }
-        let fields = PublishHeaders::parse(&message.header);
+
         if given(fields.expected_last_subject_sequence).is_some() {
-            let subject = given(fields.expected_subject).unwrap_or(&message.subject);
+            let subject = given(fields.expected_subject).unwrap_or(subject);
+            let has_rollups = self.leader().is_some_and(|leader| leader.rollups > 0);
             if may_change_subject || has_rollups || self.is_in_flight(subject) {
                 return true;
             }
@@ -471,8 +490,38 @@ impl Stream {
         given(fields.message_id).is_some_and(is_repeated)
             || given(fields.expected_last_message_id).is_some()
             || given(fields.scheduler).is_some()
-            // The messages of an atomic batch are checked together when its last one comes.
-            || given(fields.batch_commit).is_some()
+    }
+
+    /// Whether the check of an atomic batch depends on the messages in flight. All messages of the
+    /// batch are checked when its `commit` is admitted.
+    fn batch_must_wait(&mut self, id: &[u8], commit: &Queued) -> bool {
+        let Some(leader) = self.leader() else { return false };
+        let (staged, staged_bytes) = self.atomic.size_of(id);
+        let bytes = staged_bytes + staged * (OVERHEAD + MAX_ADDED_BYTES) + commit.max_stored_size();
+        let is_nearly_full = self.is_nearly_full(leader, staged + 1, bytes);
+        if (is_nearly_full && self.config.discard == DiscardPolicy::New)
+            || self.check_quota(bytes, leader.bytes_in_flight, leader.charge.others()).is_err()
+        {
+            return true;
+        }
+
+        // A message in flight may displace or roll up the messages of other subjects.
+        let may_remove_others = is_nearly_full || leader.rollups > 0;
+        let reads_every_subject =
+            self.config.allow_msg_counter || self.config.discard_new_per_subject;
+        if may_remove_others && reads_every_subject {
+            return true;
+        }
+
+        let member_must_wait = |stream: &mut Stream, subject: &[u8], header: &[u8]| {
+            let fields = PublishHeaders::parse(header);
+            given(fields.expected_last_sequence).is_some()
+                || (may_remove_others && given(fields.expected_last_subject_sequence).is_some())
+                || stream.leader().is_some_and(|leader| leader.removes_expected(header))
+                || stream.depends_on_in_flight(subject, &fields, stream.transform.is_some())
+        };
+        member_must_wait(self, &commit.message.subject, &commit.message.header)
+            || self.any_staged(id, member_must_wait)
     }
 
     /// Whether a message might be refused because of the messages whose removal was deferred.
@@ -483,7 +532,8 @@ impl Stream {
 
         let config = &self.config;
         let may_be_discarded = config.discard == DiscardPolicy::New
-            && (config.discard_new_per_subject || self.is_nearly_full(leader, queued));
+            && (config.discard_new_per_subject
+                || self.is_nearly_full(leader, 1, queued.max_stored_size()));
 
         let (own, of_others) = (leader.bytes_in_flight, leader.charge.others());
         let lacks_room = self.context.resources.server_exhausted(config.storage)
@@ -501,14 +551,13 @@ impl Stream {
         leader.is_some_and(|it| subject_has_wildcard(subject) || it.subject(subject).is_some())
     }
 
-    /// Whether the message and those in flight may reach the limits of a stream that discards new
-    /// messages.
-    fn is_nearly_full(&self, leader: &Leader, queued: &Queued) -> bool {
+    /// Whether the proposals in flight and so many further messages and bytes may exceed the
+    /// stream's limits.
+    fn is_nearly_full(&self, leader: &Leader, messages: u64, bytes: u64) -> bool {
         let state = self.store.fast_state();
-        let messages = state.messages + leader.in_flight.len() as u64;
-        // A transform, a source or a counter may make the message somewhat longer.
-        let bytes = state.bytes + leader.bytes_in_flight + queued.size() + 1024;
-        limit(self.config.max_msgs).is_some_and(|max| messages >= max)
+        let messages = state.messages + leader.in_flight.len() as u64 + messages;
+        let bytes = state.bytes + leader.bytes_in_flight + bytes;
+        limit(self.config.max_msgs).is_some_and(|max| messages > max)
             || limit(self.config.max_bytes).is_some_and(|max| bytes > max)
     }
 
