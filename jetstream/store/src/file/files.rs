@@ -170,13 +170,32 @@ pub(super) fn read_block(
     key: Option<&AssetKey>,
     hash: &NamedHash,
 ) -> io::Result<BlockContent> {
+    read_block_into(Vec::new(), disk, path, key, hash)
+}
+
+/// Like [`read_block`], but reuses the memory of `data`. The page faults of a new buffer cost
+/// several times as much as the read.
+pub(super) fn read_block_into(
+    mut data: Vec<u8>,
+    disk: &dyn Disk,
+    path: &Path,
+    key: Option<&AssetKey>,
+    hash: &NamedHash,
+) -> io::Result<BlockContent> {
     let file = open_block(disk, path)?;
     let len = file.len()?;
     if len > MAX_BLOCK_CONTENT {
         let text = StoreError::BlockSizeExceeded.to_string();
         return Err(io::Error::new(io::ErrorKind::InvalidData, text));
     }
-    let mut data = vec![0; len as usize];
+
+    let len = len as usize;
+    if data.is_empty() {
+        data = vec![0; len];
+    } else {
+        data.reserve_exact(len.saturating_sub(data.len()));
+        data.resize(len, 0);
+    }
     let got = read_full_at(file.as_ref(), &mut data, 0)?;
     data.truncate(got);
     if let Some(key) = key {

@@ -21,7 +21,7 @@ use super::block::{Block, Mark};
 use super::block_index::BlockIndex;
 use super::block_scan::{BlockScan, Findings, Tombstone};
 use super::encryption::AssetKey;
-use super::files::{SUMMARY_SUFFIX, disk_error, numbers_of, read_block};
+use super::files::{SUMMARY_SUFFIX, disk_error, numbers_of, read_block_into};
 use super::index_db::IndexedSubjects;
 use super::lookup::LOADED_DISCOUNT;
 use super::message_table::MessageTable;
@@ -474,6 +474,7 @@ impl FileStore {
             *pause = BacklogPause::Until(self.now.saturating_add(BACKLOG_PAUSE_NANOS));
         }
 
+        let mut buffer = Vec::new();
         for _ in 0..BLOCKS_PER_TICK {
             let due = self.next_summary().filter(|(due, _)| *due <= self.now);
             let Some((_, position)) = due.filter(|_| self.failed.is_none()) else { return };
@@ -487,7 +488,7 @@ impl FileStore {
             // The last free disk space is reserved for messages.
             if !self.has_room_for_summaries() {
                 self.maintenance.summaries.postponed.insert(index);
-            } else if let Err(error) = self.write_summary(position) {
+            } else if let Err(error) = self.write_summary(position, &mut buffer) {
                 self.maintenance.summaries.postponed.insert(index);
                 self.warn(format!("Could not write the summary of block {index}: {error}"));
             }
@@ -499,7 +500,7 @@ impl FileStore {
         }
     }
 
-    fn write_summary(&mut self, position: usize) -> io::Result<()> {
+    fn write_summary(&mut self, position: usize, buffer: &mut Vec<u8>) -> io::Result<()> {
         let block = &self.blocks[position];
         let number = block.index;
         let path = self.paths.block(number);
@@ -514,7 +515,7 @@ impl FileStore {
         }
 
         let file_len = self.disk.metadata(&path)?.len;
-        let Some((file, index)) = self.sum_up(position, file_len)? else { return Ok(()) };
+        let Some((file, index)) = self.sum_up(position, file_len, buffer)? else { return Ok(()) };
 
         // Even a write that fails may leave the file.
         self.maintenance.summaries.on_disk.insert(number);
@@ -529,20 +530,22 @@ impl FileStore {
     }
 
     /// Scans a closed block, in memory if it is loaded, for [`Summary::file_of`]. Returns `None`
-    /// unless the block is ordinary.
+    /// unless the block is ordinary. `buffer` passes the memory of one read on to the next call.
     fn sum_up(
         &mut self,
         position: usize,
         file_len: u64,
+        buffer: &mut Vec<u8>,
     ) -> io::Result<Option<(Vec<u8>, Option<BlockIndex>)>> {
         let block = &self.blocks[position];
-        let (pieces, is_compressed): (Vec<Bytes>, bool) = match &block.loaded {
+        let (mut pieces, is_compressed): (Vec<Bytes>, bool) = match &block.loaded {
             Some(loaded) if block.is_loaded() => {
                 (loaded.segments_from(0).map(|(_, bytes)| bytes.clone()).collect(), block.packed)
             }
             _ => {
                 let path = self.paths.block(block.index);
-                let content = read_block(&*self.disk, &path, block.key.as_ref(), &block.hash)
+                let (buffer, key) = (std::mem::take(buffer), block.key.as_ref());
+                let content = read_block_into(buffer, &*self.disk, &path, key, &block.hash)
                     .inspect_err(|_| self.maintenance.suspects.report(block.index))?;
                 if content.damage.is_some() {
                     self.maintenance.suspects.report(block.index);
@@ -573,7 +576,13 @@ impl FileStore {
         scan.block.raw_len = pieces.iter().map(|piece| piece.len() as u64).sum();
         scan.block.last_checksum = last_checksum;
         scan.block.sealed = is_compressed;
-        Ok(Summary::file_of(scan, findings, file_len, self.random.as_mut()))
+        let file = Summary::file_of(scan, findings, file_len, self.random.as_mut());
+
+        // The pieces of a loaded block are shared with the block.
+        if let Some(Ok(read)) = pieces.pop().map(Bytes::try_into_mut) {
+            *buffer = read.into();
+        }
+        Ok(file)
     }
 
     /// Returns the sequence range, up to `start`, of the last block that may have a message from a
