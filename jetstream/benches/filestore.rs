@@ -5,10 +5,11 @@
 
 use criterion::{BatchSize, Criterion, Throughput, criterion_main};
 use jetstream_api::config::{AckPolicy, ConsumerConfig, StorageType, StreamConfig};
+use jetstream_api::guarantees::Commit;
 use jetstream_api::types::StreamSequence;
 use jetstream_consumer::store::ConsumerStore;
 use jetstream_consumer::store::files::ConsumerDirectory;
-use jetstream_disk::{Durability, RealDisk};
+use jetstream_disk::RealDisk;
 use jetstream_store::deletes::DeleteBlock;
 use jetstream_store::file::record::{NamedHash, NewRecord, RecordKind};
 use jetstream_store::file::{FileStore, FileStoreOptions};
@@ -371,8 +372,8 @@ fn making_consumers(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("consumer");
     group.sample_size(10);
     let mut number = 0;
-    for durability in [Durability::Synced, Durability::Lazy] {
-        group.bench_function(format!("create_and_stop/{durability:?}"), |bencher| {
+    for (label, commit) in [("Synced", Commit::Durable), ("Lazy", Commit::Lazy(Duration::MAX))] {
+        group.bench_function(format!("create_and_stop/{label}"), |bencher| {
             bencher.iter(|| {
                 number += 1;
                 let name = format!("obs22_{number}");
@@ -380,7 +381,7 @@ fn making_consumers(criterion: &mut Criterion) {
                     disk: Arc::new(RealDisk),
                     path: scratch.path().to_owned(),
                     stream: "S".to_owned(),
-                    durability,
+                    commit,
                     encryption: None,
                     random: Box::new(|buffer| buffer.fill(0)),
                 };

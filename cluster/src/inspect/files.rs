@@ -5,6 +5,7 @@
 
 use super::{Findings, Inspector, StreamPlace};
 use cluster_raft::storage::{LOGS_DIR, check_file};
+use jetstream_consumer::store::change_log;
 use jetstream_disk::{Disk, SideFile, staging_path};
 use jetstream_store::file::audit::Verdict;
 use std::collections::BTreeMap;
@@ -131,6 +132,9 @@ fn check(disk: &dyn Disk, owner: Owner<'_>, dir: &Path, path: &Path) -> io::Resu
             // Decrypting the file authenticates it.
             let is_sealed = disk.try_exists(&path.with_file_name("meta.key"))?;
             if is_sealed { Verdict::Intact } else { Verdict::NO_CHECKSUM }
+        }
+        (Owner::Stream(_), ["obs", _, file]) if change_log::FILES.contains(file) => {
+            change_log::check(&disk.read(path)?)
         }
 
         (Owner::Stream(name) | Owner::Log(name), ["msgs", "index.db"]) => {

@@ -45,6 +45,11 @@ impl Confirmations {
         confirmed
     }
 
+    /// Whether no confirmation waits.
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_none()
+    }
+
     /// Whether confirmations wait for a write that has not begun.
     pub(super) fn is_waiting(&self) -> bool {
         self.0.as_ref().is_some_and(|held| !held.later.is_empty())

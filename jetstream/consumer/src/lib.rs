@@ -12,7 +12,8 @@
 //! 3. calls [`Consumer::deliver`] while [`Consumer::is_ready`], giving each consumer of a stream a
 //!    budget in turn;
 //! 4. calls [`Consumer::tick`] once [`Consumer::next_deadline`] has passed, then
-//!    [`Consumer::start_write`], and [`Consumer::end_write`] once the write job has run;
+//!    [`Consumer::start_write`], and [`Consumer::end_write`] once the write job has run; and calls
+//!    [`Consumer::start_write`] and [`Consumer::confirm_without_sync`] if [`Consumer::wants_write`];
 //! 5. drains [`Consumer::poll_effect`] after every one of these calls.
 //!
 //! A [`Turn`] supplies the external state: the stream's store, the time, and subscription interest.
@@ -352,6 +353,13 @@ impl Consumer {
             charges: None,
             store: new.store,
         };
+        if consumer.store.has_lost_changes() {
+            consumer.warn(format!(
+                "JetStream consumer '{}' has corrupt or missing records of its latest changes, and \
+                 may deliver acknowledged messages again",
+                consumer.label()
+            ));
+        }
         if new.asleep {
             consumer.replicate(None, true)?;
             return Ok(consumer);
@@ -586,9 +594,24 @@ impl Consumer {
         if self.closed {
             return None;
         }
-        let job = self.store.start_write(durable, now)?;
+        let job = self.store.start_write(durable, self.confirmations.is_waiting(), now)?;
         self.confirmations.start_write();
         Some(job)
+    }
+
+    /// With a `sync_interval`, writes the latest changes to the log, and confirms the
+    /// acknowledgements that have waited. For `durable`, see [`ConsumerStore::start_write`].
+    pub fn confirm_without_sync(&mut self, durable: Option<StreamSequence>, now: Timestamp) {
+        if self.confirms_without_sync() && self.store.write_without_sync(durable, now) {
+            for subject in self.take_confirmations() {
+                self.send_confirmation(subject);
+            }
+        }
+    }
+
+    /// Whether [`Consumer::confirm_without_sync`] has something to do.
+    pub fn confirms_without_sync(&self) -> bool {
+        !self.confirmations.is_empty() && self.store.can_write_without_sync()
     }
 
     /// Makes the next write of the state due at once.
@@ -607,9 +630,11 @@ impl Consumer {
         self.store.set_directory(directory);
     }
 
-    /// Whether a client waits for the state to be written, and no write is under way.
+    /// Whether a client waits for the state to be written, and need not wait for a write that is
+    /// under way.
     pub fn wants_write(&self) -> bool {
-        self.confirmations.is_waiting() && !self.store.is_writing() && !self.closed
+        let can_start = !self.store.is_writing() || self.store.can_write_without_sync();
+        self.confirmations.is_waiting() && can_start && !self.closed
     }
 
     /// Takes the reply subjects of all acknowledgements that wait for a write. The caller must write
@@ -636,7 +661,7 @@ impl Consumer {
 
         // A failed write is retried at the usual time.
         if self.confirmations.is_waiting() && written.is_ok() {
-            self.store.hurry();
+            self.hurry_for_confirmation();
         }
 
         if let Err(error) = &written {
@@ -748,9 +773,16 @@ impl Consumer {
         let subject = Bytes::copy_from_slice(reply);
         if self.store.is_in_files() && !self.store.is_written() {
             self.confirmations.hold(subject);
-            self.store.hurry();
+            self.hurry_for_confirmation();
         } else {
             self.send_confirmation(subject);
+        }
+    }
+
+    /// Makes a write due at once, unless [`Consumer::confirm_without_sync`] needs no job.
+    fn hurry_for_confirmation(&mut self) {
+        if !self.store.can_write_without_sync() {
+            self.store.hurry();
         }
     }
 

@@ -4,6 +4,7 @@
 
 use super::backup::restore::Restoring;
 use super::backup::snapshot::Snapshot;
+use super::commit::group_commit::confirm_without_sync;
 use super::entry::retention::retry_failed;
 use super::scheduler::job::Outcome;
 use super::scheduler::run_queue::Runnable;
@@ -239,11 +240,15 @@ impl Shard {
         for (dir, vacated) in vacated {
             self.context(now, out).sync_vacated(dir, vacated);
         }
-        for id in hurried {
+        for &id in &hurried {
             self.with_stream(id, now, out, |it, cx| it.write_consumer(id, cx));
         }
         for id in dirty {
             self.with_stream(id, now, out, StreamEntry::start_commit);
+        }
+        // The streams have now written the removals of the acknowledged messages.
+        for id in hurried {
+            self.with_stream(id, now, out, |it, cx| confirm_without_sync(it, id, cx));
         }
         super::memory::evict(self, now, out);
     }

@@ -14,8 +14,9 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Replays the journal into the files, syncs them, removes the journal, and verifies the RAFT logs
-/// and the streams. Adds what it did to `report`. It may be interrupted and repeated.
+/// Replays the journal into the files, syncs them, removes the journal, brings each consumer's
+/// `o.dat` up to date, and verifies the RAFT logs and the streams. Adds what it did to `report`. It
+/// may be interrupted and repeated.
 ///
 /// # Errors
 /// The directory is missing, in use or not writable, the key is wrong, anything is damaged, or a Go
@@ -48,6 +49,7 @@ pub fn recover_store(options: &Options, report: &mut Vec<String>) -> Result<(), 
         )));
     }
 
+    let unmerged = merge_consumer_logs(&dir, options, report).map_err(|error| failed(&error))?;
     let Verified { findings, skipping, ahead } =
         verify_streams(&dir, options).map_err(|error| failed(&error))?;
     report.extend(findings.damages().map(ToString::to_string));
@@ -56,6 +58,11 @@ pub fn recover_store(options: &Options, report: &mut Vec<String>) -> Result<(), 
             &"streams are damaged, and a Go server may lose more of them; run this server until \
               its peers have repaired them, or save what is left with `nats-server store export`",
         ));
+    }
+
+    if !unmerged.is_empty() {
+        let errors = unmerged.join("; ");
+        return Err(failed(&format!("a Go server would miss changes of consumers: {errors}")));
     }
 
     if !skipping.is_empty() {
@@ -77,6 +84,34 @@ pub fn recover_store(options: &Options, report: &mut Vec<String>) -> Result<(), 
 
     report.push(format!("{dir:?} is ready for a Go server"));
     Ok(())
+}
+
+/// Moves the consumers' latest changes into `o.dat`, because a Go server does not read their logs.
+/// Returns the errors of the consumers for which that has failed.
+fn merge_consumer_logs(
+    dir: &Path,
+    options: &Options,
+    report: &mut Vec<String>,
+) -> io::Result<Vec<String>> {
+    let mut errors = Vec::new();
+    // The verification reports these findings, and the streams that cannot be listed.
+    let inspector = inspect(dir, options, Entries::All, &mut Findings::default())?;
+    for place in inspector.streams().filter(|place| place.set_aside.is_none()) {
+        let Ok(files) = inspector.files(place) else { continue };
+        let Ok(names) = files.consumer_names() else { continue };
+        // No server opens a consumer whose creation or deletion was cut short.
+        for name in names.iter().filter(|name| matches!(files.consumer_meta(name), Ok(Some(_)))) {
+            match files.merge_consumer_log(Arc::new(RealDisk), name) {
+                Ok(true) => {}
+                Ok(false) => report.push(format!(
+                    "{place} > {name} has lost its latest changes, and may deliver acknowledged \
+                     messages again"
+                )),
+                Err(error) => errors.push(format!("{place} > {name}: {error}")),
+            }
+        }
+    }
+    Ok(errors)
 }
 
 /// The result of [`verify_streams`].

@@ -90,6 +90,35 @@ fn a_job_takes_three_entries_and_at_most_two_commit_notices() {
     }
 }
 
+/// The confirmation needs both entries: the acknowledgement, and then the removal that only a
+/// committed acknowledgement allows.
+#[test]
+#[ignore = "long"]
+fn a_confirmed_ack_takes_two_entries_and_no_other_sync() {
+    const JOBS: u64 = 20;
+    for (metadata, syncs_of_an_ack) in [(json!({}), 2), (json!({ "sync_interval": "2m" }), 0)] {
+        let mut queue = Queue::steady(json!({ "metadata": metadata }));
+        queue.run_job("confirmed");
+        let confirmations = queue.cluster.subscribe(1, "confirmed");
+        (0..JOBS).for_each(|_| queue.cluster.publish(0, "s.a", "", "", "job"));
+        queue.cluster.run_for(Duration::from_millis(10));
+
+        let entries = |queue: &Queue| queue.committed(0, "S") + queue.committed(1, "S.c");
+        let syncs = |queue: &Queue| {
+            let counts = [0, 1, 2].map(|server| queue.cluster.disk(server).sync_counts());
+            counts.map(|it| it.files + it.directories)
+        };
+        let (entries_before, syncs_before) = (entries(&queue), syncs(&queue));
+        for job in queue.cluster.take(queue.worker) {
+            queue.cluster.publish(1, &text(&job.reply), "confirmed", "", "+ACK");
+            queue.cluster.run_for(Duration::from_millis(10));
+            assert_eq!(queue.cluster.take(confirmations).len(), 1);
+        }
+        assert_eq!(entries(&queue) - entries_before, 2 * JOBS, "{metadata}");
+        assert_eq!(syncs(&queue), syncs_before.map(|it| it + syncs_of_an_ack * JOBS), "{metadata}");
+    }
+}
+
 #[test]
 #[ignore = "long"]
 fn the_last_removal_and_commit_notice_follow_when_the_flow_ends() {

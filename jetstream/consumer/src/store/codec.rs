@@ -9,6 +9,7 @@
 //! uvarint redelivered | for each: uvarint stream - floor | uvarint count
 //! if there is a stream end (our extension): u8 1 | uvarint stream end
 //! if there is a run (our extension): u8 2 | uvarint first | uvarint digest of the filters
+//! only in `o.dat` (our extension): u8 3 | uvarint version in the log of changes
 //! ```
 //! Differences wrap, so that an entry below the floor survives. Times keep whole seconds. Version
 //! 1 had no consumer sequence, added to the base, and counted delivered from the floor.
@@ -27,6 +28,8 @@ const VERSION: u8 = 2;
 /// The tag of our extension. It follows the last entry, where the Go server and version 0.1 stop
 /// reading.
 const STREAM_END: u8 = 1;
+/// The tag of the state's version in the [log](super::change_log). Other servers drop it.
+const LOG_VERSION: u8 = 3;
 const SECOND: i64 = 1_000_000_000;
 
 /// The encoded state. `now` becomes the base of the times.
@@ -69,18 +72,34 @@ pub fn encode(state: &ConsumerState, now: Timestamp) -> Vec<u8> {
     out
 }
 
+/// Like [`encode`], for an `o.dat` that is this `version` in the [log](super::change_log).
+pub(super) fn encode_file(state: &ConsumerState, version: u64, now: Timestamp) -> Vec<u8> {
+    let mut out = encode(state, now);
+    out.push(LOG_VERSION);
+    put_uvarint(&mut out, version);
+    out
+}
+
 /// Reads an encoded state.
 ///
 /// # Errors
 /// [`StoreError::UnsupportedVersion`]; [`StoreError::CorruptState`] for any other invalid input.
 /// Truncated redelivery entries are omitted without an error.
 pub fn decode(bytes: &[u8]) -> StoreResult<ConsumerState> {
+    decode_file(bytes).map(|(state, _)| state)
+}
+
+/// Like [`decode`], and also returns the version that [`encode_file`] has added.
+pub(super) fn decode_file(bytes: &[u8]) -> StoreResult<(ConsumerState, Option<u64>)> {
     let [MAGIC, version, input @ ..] = bytes else { return Err(StoreError::CorruptState) };
     if !(1..=VERSION).contains(version) {
         return Err(StoreError::UnsupportedVersion(*version));
     }
     work_counter::count(input.len());
-    decode_fields(input, *version).ok_or(StoreError::CorruptState)
+    let input = &mut &*input;
+    let state = decode_fields(input, *version).ok_or(StoreError::CorruptState)?;
+    let log_version = input.strip_prefix(&[LOG_VERSION]).and_then(|mut it| take_uvarint(&mut it));
+    Ok((state, log_version.filter(|version| *version <= MAX_SEQUENCE)))
 }
 
 /// Returns the earliest time at which a state can have been encoded, by the clock of its writer.
@@ -96,8 +115,7 @@ pub fn encoded_at(bytes: &[u8]) -> Option<Timestamp> {
     Some(Timestamp::from_seconds(take_varint(input)?.saturating_sub(1)))
 }
 
-fn decode_fields(mut input: &[u8], version: u8) -> Option<ConsumerState> {
-    let input = &mut input;
+fn decode_fields(input: &mut &[u8], version: u8) -> Option<ConsumerState> {
     let [floor_consumer, floor_stream, mut consumer, mut stream] =
         [take_uvarint(input)?, take_uvarint(input)?, take_uvarint(input)?, take_uvarint(input)?];
     if version == 1 {
@@ -152,6 +170,6 @@ fn decode_fields(mut input: &[u8], version: u8) -> Option<ConsumerState> {
         state.stream_end = end.into();
         *input = rest;
     }
-    state.run = DeliveryRun::decode(input);
+    state.run = DeliveryRun::take(input);
     Some(state)
 }

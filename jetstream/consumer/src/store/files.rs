@@ -1,7 +1,8 @@
-//! The directory of a consumer: `meta.inf`, `meta.sum`, `meta.key` and `o.dat`.
+//! The directory of a consumer: `meta.inf`, `meta.sum`, `meta.key`, `o.dat`, and the
+//! [log](super::change_log) of the changes that `o.dat` lacks.
 //!
-//! Every file is replaced as a whole. With encryption, `meta.inf` and `o.dat` are encrypted with
-//! the consumer's seed, which is stored encrypted in `meta.key`.
+//! Every file except the log is replaced as a whole. With encryption, `meta.inf`, `o.dat` and the
+//! log's records are encrypted with the consumer's seed, which is stored encrypted in `meta.key`.
 //!
 //! Opening a new consumer does not wait for the disk: its files are created, and
 //! [`ConsumerFiles::job`] syncs them. An ephemeral consumer's files need not be durable before the
@@ -10,10 +11,13 @@
 //! Invariant: `meta.sum` is empty until the other files are durable. This distinguishes files that
 //! a power loss has torn from corrupt files. A Go server only requires that `meta.sum` exists.
 
+use super::change_log::{self, ChangeLog};
 use super::codec;
 use super::state::ConsumerState;
 use jetstream_api::config::{ConsumerConfig, ConsumerMeta};
 use jetstream_api::gojson;
+use jetstream_api::guarantees::Commit;
+use jetstream_api::types::StreamSequence;
 use jetstream_disk::{Disk, DiskJob, Durability, SharedDisk};
 use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::file::disk_error;
@@ -24,6 +28,7 @@ use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 const META: &str = "meta.inf";
 const META_SUM: &str = "meta.sum";
@@ -33,6 +38,11 @@ const STATE: &str = "o.dat";
 const STATE_SIDE: &str = "o.dat.new";
 /// The approximate size of a pending or redelivered message in an encoded state.
 const BYTES_PER_MESSAGE: u64 = 8;
+/// While changes go to the log, `o.dat` follows them after a second for so many of its bytes, within
+/// these limits. Only a Go server that takes over after a crash notices the delay.
+const STATE_BYTES_PER_SECOND: u64 = 32 << 10;
+const MIN_STATE_DELAY: Duration = Duration::from_secs(1);
+const MAX_STATE_DELAY: Duration = Duration::from_secs(30);
 
 /// Fills a buffer with randomness.
 pub type RandomSource = Box<dyn Fn(&mut [u8]) + Send + Sync>;
@@ -46,12 +56,21 @@ pub struct ConsumerDirectory {
     pub path: PathBuf,
     /// The stream's name.
     pub stream: String,
-    /// Whether files must survive a power loss before a write returns.
-    pub durability: Durability,
+    /// When changes must survive a power loss.
+    pub commit: Commit,
     /// The operator's keys, if files are to be encrypted.
     pub encryption: Option<EncryptionConfig>,
     /// Where nonces and seeds come from.
     pub random: RandomSource,
+}
+
+impl ConsumerDirectory {
+    fn durability(&self) -> Durability {
+        match self.commit {
+            Commit::Durable => Durability::Synced,
+            Commit::Lazy(_) => Durability::Lazy,
+        }
+    }
 }
 
 impl fmt::Debug for ConsumerDirectory {
@@ -74,6 +93,9 @@ pub struct ConsumerFiles {
     pub(super) under_way: Option<Arc<DiskJob>>,
     /// Whether the opening has replaced files that were torn before their first sync.
     pub(super) was_torn: bool,
+    /// Whether the opening has found that records of the log are corrupt or missing.
+    pub(super) has_lost_changes: bool,
+    pub(super) log: ChangeLog,
 }
 
 /// The writes that the next job performs first.
@@ -103,17 +125,7 @@ impl ConsumerFiles {
         created: DateTime,
         config: &ConsumerConfig,
     ) -> StoreResult<(Self, Option<ConsumerState>)> {
-        let mut files = ConsumerFiles {
-            directory,
-            name: name.into(),
-            created,
-            key: None,
-            first: None,
-            written: None,
-            under_way: None,
-            was_torn: false,
-        };
-
+        let mut files = ConsumerFiles::new(directory, name, created);
         let is_new = !files.exists(META)?;
         let is_empty = is_new && !files.exists(STATE)?;
         if is_new {
@@ -136,16 +148,38 @@ impl ConsumerFiles {
         opened.map(|state| (files, state))
     }
 
-    fn is_synced(&self) -> bool {
-        self.directory.durability == Durability::Synced
+    fn new(directory: Arc<ConsumerDirectory>, name: &str, created: DateTime) -> ConsumerFiles {
+        ConsumerFiles {
+            directory,
+            name: name.into(),
+            created,
+            key: None,
+            first: None,
+            written: None,
+            under_way: None,
+            was_torn: false,
+            has_lost_changes: false,
+            log: ChangeLog::new(),
+        }
+    }
+
+    /// Whether a confirmation must wait for a sync.
+    pub(super) fn is_synced(&self) -> bool {
+        self.directory.commit == Commit::Durable
     }
 
     pub(super) fn set_directory(&mut self, directory: Arc<ConsumerDirectory>) {
+        if directory.commit < self.directory.commit {
+            // A synced record must not depend on earlier writes that are not durable.
+            self.log.require_state();
+            self.log.state_due = self.log.state_due.map(|_| Timestamp::ZERO);
+        }
         self.directory = directory;
     }
 
     /// Makes the files of a new consumer.
     fn create(&mut self, config: &ConsumerConfig) -> StoreResult<()> {
+        self.remove_log()?;
         self.first.get_or_insert_default().is_fresh = true;
         jetstream_disk::write_new(self.directory.disk.as_ref(), &self.path().join(META_SUM), &[])
             .map_err(|error| self.error(META_SUM, &error))?;
@@ -212,6 +246,7 @@ impl ConsumerFiles {
                 | StoreError::Other(_),
             ) => {
                 self.was_torn = true;
+                self.log = ChangeLog::new();
                 self.write_new(STATE, &[])?;
                 self.create(config).map(|()| None)
             }
@@ -225,15 +260,58 @@ impl ConsumerFiles {
         is_new: bool,
     ) -> StoreResult<Option<ConsumerState>> {
         let rewrite = self.open_key()?;
-        let plain = self.read_state()?;
-        let state = plain.as_deref().map(codec::decode).transpose()?;
-        self.written = plain.as_deref().and_then(codec::encoded_at);
+        let state = self.read_state_and_log()?;
         if rewrite {
+            let plain = state.as_ref().map(|state| self.encode_as_read(state));
             self.change_key(config, plain)?;
+            self.remove_log()?;
         } else if is_new {
             self.write_meta(config)?;
         }
         Ok(state)
+    }
+
+    /// Reads `o.dat`, and applies the log. Returns `None` if neither has a state.
+    fn read_state_and_log(&mut self) -> StoreResult<Option<ConsumerState>> {
+        let plain = self.read_state()?;
+        let (mut state, version) = match plain.as_deref().map(codec::decode_file).transpose()? {
+            Some((state, version)) => (Some(state), version),
+            None => (None, Some(0)),
+        };
+
+        let [first, second] = change_log::FILES.map(|file| self.read(file));
+        let key = self.key.as_deref();
+        let (log, replayed) = ChangeLog::replay(&mut state, version, &[first?, second?], key);
+        self.log = log;
+        self.has_lost_changes = replayed.has_lost;
+        self.written = replayed.encoded_at.or_else(|| codec::encoded_at(plain.as_deref()?));
+        if state.is_none() && self.log.has_files() {
+            // No `o.dat` can be written that would make the records void.
+            self.remove_log()?;
+            self.log = ChangeLog::new();
+        }
+        Ok(state)
+    }
+
+    /// Encodes the state that was read as the next version, which the caller must write at once.
+    fn encode_as_read(&mut self, state: &ConsumerState) -> Vec<u8> {
+        let version = self.log.begin_state(state);
+        self.log.end_write(true);
+        // This undoes the margin of `codec::encoded_at`.
+        let base = self.written.map(|written| written.saturating_add(Duration::from_secs(1)));
+        codec::encode_file(state, version, base.unwrap_or(Timestamp::ZERO))
+    }
+
+    /// Durably removes the log's files, if there are any.
+    fn remove_log(&mut self) -> StoreResult<()> {
+        self.log.take_obsolete(true);
+        let (disk, dir) = (self.directory.disk.as_ref(), self.path());
+        for file in change_log::FILES {
+            jetstream_disk::remove_file_if_exists(disk, &dir.join(file))
+                .and_then(|existed| if existed { disk.sync_dir(&dir) } else { Ok(()) })
+                .map_err(|error| self.error(file, &error))?;
+        }
+        Ok(())
     }
 
     /// Writes all files under a new key. The state goes to a side file first: key and state cannot
@@ -357,8 +435,11 @@ impl ConsumerFiles {
     ) -> StoreResult<bool> {
         let is_fresh = self.first.as_ref().is_some_and(|first| first.is_fresh);
         if is_fresh {
-            let bytes = self.seal(codec::encode(state, now));
-            self.write_new(STATE, &bytes)?;
+            let version = self.log.begin_state(state);
+            let bytes = self.seal(codec::encode_file(state, version, now));
+            let written = self.write_new(STATE, &bytes);
+            self.log.end_write(written.is_ok());
+            written?;
         }
         Ok(is_fresh)
     }
@@ -374,21 +455,89 @@ impl ConsumerFiles {
         self.first.as_ref().is_some_and(|first| first.is_awaited)
     }
 
+    /// Whether other files than `o.dat` and the log wait for the next job.
+    pub(super) fn has_first_writes(&self) -> bool {
+        self.first.is_some()
+    }
+
+    /// Writes the changes that have resulted in `state` to the log, without a sync. Returns `false`
+    /// if a [job](ConsumerFiles::job) must write the state instead. That job also reports a lasting
+    /// error of the disk.
+    pub(super) fn append(
+        &mut self,
+        state: &ConsumerState,
+        durable: Option<StreamSequence>,
+        now: Timestamp,
+    ) -> bool {
+        let Some((from, changes)) = self.log.take_changes() else { return false };
+        let Some(plain) = changes.encode(state, durable, now) else { return false };
+        if let Some(first) = &mut self.first {
+            // The record depends on `o.dat`, which therefore must not be written in place again.
+            first.is_fresh = false;
+        }
+        let (body, dir) = (self.seal(plain), self.path());
+        if self.log.append((&self.directory.disk, &dir), (from, &body), state).is_err() {
+            return false;
+        }
+
+        let due = now.saturating_add(self.state_delay(state));
+        self.log.state_due = Some(self.log.state_due.map_or(due, |known| known.min(due)));
+        true
+    }
+
+    /// Returns how long `o.dat` may lack a record that is written now.
+    fn state_delay(&self, state: &ConsumerState) -> Duration {
+        let bytes = estimated_len(state);
+        let delay = Duration::from_secs(bytes / STATE_BYTES_PER_SECOND);
+        let delay = delay.clamp(MIN_STATE_DELAY, MAX_STATE_DELAY);
+        match self.directory.commit {
+            _ if self.log.is_long(bytes) => Duration::ZERO,
+            Commit::Durable => delay,
+            // The log is never synced, so `o.dat` keeps the promise of the interval.
+            Commit::Lazy(interval) => delay.min(interval.max(super::WRITE_INTERVAL)),
+        }
+    }
+
+    /// Returns the job that makes the log durable.
+    pub(super) fn log_job(&mut self) -> DiskJob {
+        let dir = self.path();
+        self.log.sync_job(&self.directory.disk, &dir)
+    }
+
     /// Returns the job for all queued writes, including `state` if there is a new state. The job
-    /// encodes the state, which can take long.
-    pub(super) fn job(&mut self, state: Option<ConsumerState>, now: Timestamp) -> DiskJob {
+    /// encodes the state, which can take long. The `is_final` job leaves no log.
+    pub(super) fn job(
+        &mut self,
+        state: Option<&ConsumerState>,
+        durable: Option<StreamSequence>,
+        is_final: bool,
+        now: Timestamp,
+    ) -> DiskJob {
         let mut job = self.first.take().map(|first| self.first_job(*first)).unwrap_or_default();
+        let (disk, dir) = (self.directory.disk.clone(), self.path());
 
         if let Some(state) = state {
+            let version = self.log.begin_state(state);
+            let (delivered, ack_floor) = state.positions_through(durable);
+            let state = ConsumerState { delivered, ack_floor, ..state.clone() };
             let key = self.key.clone();
             let directory = self.directory.clone();
-            let len = BYTES_PER_MESSAGE * (state.pending.len() + state.redelivered.len()) as u64;
-            let content = move || match (codec::encode(&state, now), &key) {
+            let len = estimated_len(&state);
+            let content = move || match (codec::encode_file(&state, version, now), &key) {
                 (plain, Some(key)) => key.seal(&plain, &mut |bytes| (directory.random)(bytes)),
                 (plain, None) => plain,
             };
-            let ConsumerDirectory { disk, durability, .. } = &*self.directory;
-            job.replace_with(disk.clone(), self.path().join(STATE), len, content, *durability);
+            let durability = self.directory.durability();
+            job.replace_with(disk.clone(), dir.join(STATE), len, content, durability);
+        }
+
+        if state.is_some() || is_final {
+            let obsolete = self.log.take_obsolete(is_final);
+            obsolete.iter().for_each(|file| job.remove_file(disk.clone(), dir.join(file)));
+            if !obsolete.is_empty() && !is_final {
+                // Otherwise the journal would sync this when the shard creates the file again.
+                job.sync_dir(disk, dir);
+            }
         }
         job
     }
@@ -452,8 +601,10 @@ impl ConsumerFiles {
     }
 
     fn replace(&self, file: &str, bytes: &[u8]) -> StoreResult<()> {
-        let ConsumerDirectory { disk, durability, .. } = &*self.directory;
-        disk.write_atomic(&self.path().join(file), bytes, *durability)
+        let durability = self.directory.durability();
+        self.directory
+            .disk
+            .write_atomic(&self.path().join(file), bytes, durability)
             .map_err(|error| self.error(file, &error))
     }
 
@@ -467,6 +618,32 @@ impl ConsumerFiles {
             _ => StoreError::Io(text),
         }
     }
+}
+
+/// Returns the approximate length of a state's `o.dat`.
+fn estimated_len(state: &ConsumerState) -> u64 {
+    BYTES_PER_MESSAGE * state.entries() as u64
+}
+
+/// Moves the changes in the log of a stopped consumer into `o.dat`, where a Go server finds them.
+/// Changes no key. Returns `false` if records were corrupt or missing.
+///
+/// # Errors
+/// The files cannot be read, decoded or written.
+pub fn merge_log(directory: Arc<ConsumerDirectory>, name: &str) -> StoreResult<bool> {
+    let mut files = ConsumerFiles::new(directory, name, Timestamp::ZERO.to_date_time());
+    let [first, second] = change_log::FILES;
+    if !files.exists(first)? && !files.exists(second)? {
+        return Ok(true);
+    }
+
+    files.open_key()?;
+    if let Some(state) = files.read_state_and_log()? {
+        let plain = files.encode_as_read(&state);
+        files.write_state(&plain)?;
+    }
+    files.remove_log()?;
+    Ok(!files.has_lost_changes)
 }
 
 /// Returns whether the consumer in `dir` has yet to complete its first sync.

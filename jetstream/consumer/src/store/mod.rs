@@ -1,8 +1,8 @@
 //! A consumer's persistent state: delivered sequences, ack floor and pending messages.
 //!
 //! [`state`] holds the rules, [`codec`] the form of `o.dat` and of snapshots,
-//! [`files`] the consumer's directory. [`ConsumerStore`] ties them together for its driver, the
-//! consumer: it has no clock and no thread.
+//! [`change_log`] the changes that `o.dat` lacks, and [`files`] the consumer's directory.
+//! [`ConsumerStore`] ties them together for its driver, the consumer: it has no clock and no thread.
 //!
 //! With files, changes are written by [`ConsumerStore::start_write`], which is due at
 //! [`ConsumerStore::next_deadline`]: at once after the first change, then no sooner than a tenth
@@ -10,7 +10,12 @@
 //! [`ConsumerStore::reset`], [`ConsumerStore::force_update`]), a new configuration and a new
 //! durable consumer are due at once, and their API responses wait for
 //! [`ConsumerStore::is_written`].
+//!
+//! A write appends the changes to the log if a confirmation waits for it, or if the state is large.
+//! `o.dat` then follows later.
 
+pub mod change_log;
+mod changes;
 pub mod codec;
 pub mod files;
 pub(crate) mod paged_map;
@@ -34,6 +39,9 @@ use std::time::Duration;
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 /// See [`ConsumerStore::linger`].
 const LINGER: Duration = Duration::from_millis(10);
+/// A state with up to this many entries is written to `o.dat` directly, unless a confirmation
+/// waits. Most consumers thus never have a log.
+const SMALL_STATE: usize = 1_024;
 
 /// The store of one consumer.
 #[derive(Debug)]
@@ -42,7 +50,7 @@ pub struct ConsumerStore {
     state: ConsumerState,
     /// Where the state is kept; `None` for a consumer in memory.
     files: Option<Box<ConsumerFiles>>,
-    /// Whether the state differs from what was written.
+    /// Whether the state differs from what was written to `o.dat` or the log.
     dirty: bool,
     /// Whether the state was set explicitly or read from the files.
     was_set: bool,
@@ -108,10 +116,21 @@ impl ConsumerStore {
         if self.closed { Err(StoreError::Closed) } else { Ok(()) }
     }
 
-    /// Records whether the state changed, and passes a result through.
-    fn changed<T>(&mut self, changed: bool, result: T) -> T {
-        self.dirty |= changed && self.files.is_some();
-        result
+    /// Records a change of the state, if there `is_change`. Apart from the entries of `message`, the
+    /// change may only have removed the lowest pending or redelivered entries.
+    fn changed(&mut self, is_change: bool, message: Option<StreamSequence>) {
+        if is_change && let Some(files) = &mut self.files {
+            self.dirty = true;
+            files.log.note(&self.state, message);
+        }
+    }
+
+    /// Records a change that may have affected any entry.
+    fn replaced(&mut self) {
+        if let Some(files) = &mut self.files {
+            self.dirty = true;
+            files.log.require_state();
+        }
     }
 
     /// The state.
@@ -143,6 +162,12 @@ impl ConsumerStore {
         self.files.as_ref().is_some_and(|files| files.was_torn)
     }
 
+    /// Whether the opening has found that records of the log are corrupt or missing. The state is
+    /// then the state before those records.
+    pub fn has_lost_changes(&self) -> bool {
+        self.files.as_ref().is_some_and(|files| files.has_lost_changes)
+    }
+
     /// Sets the consumer's start position, and makes a write due immediately.
     ///
     /// # Errors
@@ -156,7 +181,7 @@ impl ConsumerStore {
     /// Moves the start forward; nothing happens when it is not ahead.
     pub fn update_starting(&mut self, sequence: StreamSequence) {
         let changed = self.state.update_starting(self.config.ack_policy, sequence);
-        self.changed(changed, ());
+        self.changed(changed, None);
     }
 
     /// Clears the state and restarts at `sequence`, and makes a write due immediately.
@@ -182,7 +207,7 @@ impl ConsumerStore {
     /// Sets [`ConsumerState::stream_end`].
     pub(super) fn set_stream_end(&mut self, end: StreamSequence) {
         self.state.stream_end = end;
-        self.changed(true, ());
+        self.changed(true, None);
     }
 
     /// The state's run of deliveries.
@@ -193,7 +218,7 @@ impl ConsumerStore {
     /// Begins or ends a run of deliveries.
     pub(super) fn set_run(&mut self, run: Option<DeliveryRun>) {
         let former = std::mem::replace(&mut self.state.run, run);
-        self.changed(former != run, ());
+        self.changed(former != run, None);
     }
 
     /// Records the `count`th delivery of a message, which happened at `timestamp`.
@@ -210,7 +235,8 @@ impl ConsumerStore {
         self.check_open()?;
         let changed =
             self.state.update_delivered(&self.config, consumer, stream, count, timestamp)?;
-        self.changed(changed, Ok(()))
+        self.changed(changed, Some(stream));
+        Ok(())
     }
 
     /// Like [`ConsumerStore::update_delivered`] for a `count` beyond the leader's `max_deliver`.
@@ -227,7 +253,8 @@ impl ConsumerStore {
         if changed {
             self.state.pending.remove(&stream);
         }
-        self.changed(changed, Ok(()))
+        self.changed(changed, Some(stream));
+        Ok(())
     }
 
     /// Records the acknowledgement of a message.
@@ -242,7 +269,8 @@ impl ConsumerStore {
     ) -> StoreResult<()> {
         self.check_open()?;
         let (changed, result) = self.state.update_acks(self.config.ack_policy, consumer, stream);
-        self.changed(changed, result)
+        self.changed(changed, Some(stream));
+        result
     }
 
     /// Forgets a message that is gone from the stream, and returns its delivery if it was pending.
@@ -250,7 +278,8 @@ impl ConsumerStore {
     pub fn remove_pending(&mut self, stream: StreamSequence) -> Option<PendingDelivery> {
         let removed = self.state.pending.remove(&stream);
         let was_redelivered = self.state.redelivered.remove(&stream).is_some();
-        self.changed(removed.is_some() || was_redelivered, removed)
+        self.changed(removed.is_some() || was_redelivered, Some(stream));
+        removed
     }
 
     /// Forgets an unacknowledged message that the stream may still have. The run then begins after
@@ -265,28 +294,34 @@ impl ConsumerStore {
     /// floor.
     pub fn advance(&mut self, delivered: SequencePair, floor: SequencePair) {
         self.state.advance(delivered, floor);
-        self.changed(true, ());
+        self.changed(true, None);
     }
 
     /// Moves the times of the pending messages by `nanos`.
     pub fn shift_pending(&mut self, nanos: i64) {
         self.state.pending.shift(nanos);
-        self.changed(!self.state.pending.is_empty(), ());
+        if !self.state.pending.is_empty() {
+            self.replaced();
+        }
     }
 
     /// If the clock is behind the clock that wrote the state that was just read, shifts the state's
     /// times back by the difference. This causes no write, because the times in the file may be the
     /// correct ones.
     pub fn convert_stored_times(&mut self, now: Timestamp) {
-        if let Some(written) = self.files.as_mut().and_then(|files| files.written.take()) {
-            self.state.pending.shift(offset_from(written, now));
+        let Some(files) = &mut self.files else { return };
+        let offset = files.written.take().map_or(0, |written| offset_from(written, now));
+        if offset != 0 {
+            self.state.pending.shift(offset);
+            // A record must not mix the times of two clocks.
+            files.log.require_state();
         }
     }
 
     /// Forgets the redeliveries of messages below `sequence`; 0 forgets none.
     pub fn remove_redelivered_below(&mut self, sequence: StreamSequence) {
         let changed = self.state.remove_redelivered_below(sequence);
-        self.changed(changed, ());
+        self.changed(changed, None);
     }
 
     /// Adopts a state that is not older than the current state, except for its
@@ -302,7 +337,8 @@ impl ConsumerStore {
         }
         self.state.record_move(state.delivered.stream);
         self.state = ConsumerState { stream_end: self.state.stream_end, ..state };
-        self.changed(true, Ok(()))
+        self.replaced();
+        Ok(())
     }
 
     /// Adopts a state, even an older state, and makes a write due immediately.
@@ -338,14 +374,35 @@ impl ConsumerStore {
     }
 
     /// Returns the time at which [`ConsumerStore::start_write`] is next due. Returns `None` if
-    /// nothing has changed, or while a write is in progress.
+    /// `o.dat` is current, or while a write is in progress.
     pub fn next_deadline(&self) -> Option<Timestamp> {
-        (self.has_changes() && !self.closed && !self.is_writing()).then_some(self.write_from)
+        if self.closed || self.is_writing() {
+            None
+        } else if self.has_changes() {
+            Some(self.write_from)
+        } else {
+            self.state_due().map(|due| due.max(self.write_from))
+        }
+    }
+
+    /// Returns when `o.dat` is to be written, if it lacks changes that the log has.
+    fn state_due(&self) -> Option<Timestamp> {
+        self.files.as_ref()?.log.state_due
+    }
+
+    fn is_state_due(&self, now: Timestamp) -> bool {
+        self.state_due().is_some_and(|due| due <= now)
+    }
+
+    /// Whether a write would start at `now` if it were [hurried](ConsumerStore::hurry).
+    pub fn can_hurry(&self, now: Timestamp) -> bool {
+        self.next_deadline().is_some() && (self.has_changes() || self.is_state_due(now))
     }
 
     /// Shifts the time of the next write after a step of the wall clock.
     pub fn clock_stepped(&mut self, step: ClockStep) {
         step.shift([&mut self.write_from]);
+        step.shift(self.files.as_mut().and_then(|files| files.log.state_due.as_mut()));
     }
 
     /// Whether the state is kept in files.
@@ -398,33 +455,87 @@ impl ConsumerStore {
     /// Delays the write for an upcoming delivery slightly. An acknowledgement that follows
     /// immediately then does not have to wait for that write before its own write.
     pub fn linger(&mut self, now: Timestamp) {
-        if !self.dirty && !self.is_hurried() {
+        if !self.dirty && !self.is_hurried() && !self.is_state_due(now) {
             self.postpone(now.saturating_add(LINGER));
         }
     }
 
     /// Starts to write the state if that is due. Run the job on any thread, then call
     /// [`ConsumerStore::end_write`]. `durable` is the stream's last durable sequence, if a crash
-    /// could lose later messages.
+    /// could lose later messages. `is_awaited` means that a confirmation waits for the write.
+    ///
+    /// With a `sync_interval`, a write to the log is complete without a job.
     pub fn start_write(
         &mut self,
         durable: Option<StreamSequence>,
+        is_awaited: bool,
         now: Timestamp,
     ) -> Option<Arc<DiskJob>> {
         if self.next_deadline().is_none_or(|deadline| deadline > now) {
             return None;
         }
-        let mut state = self.dirty.then(|| self.state.clone());
-        if let Some((state, durable)) = state.as_mut().zip(durable) {
-            state.undo_skips_after(durable);
-        }
-
-        let job = Arc::new(self.files.as_mut()?.job(state, now));
+        // With a `sync_interval`, the log has no job, but the reply to an API request waits for one.
+        let is_requested = self.is_hurried() && !self.files.as_ref()?.is_synced();
         self.write_from = now.saturating_add(WRITE_INTERVAL);
-        self.was_set |= self.dirty;
-        self.dirty = false;
+
+        let is_large = self.state.entries() > SMALL_STATE;
+        let prefers_log = is_awaited || is_large || self.state_due().is_some();
+        let needs_job = is_requested || self.files.as_ref()?.has_first_writes();
+        let appends = self.dirty && prefers_log && !needs_job && !self.is_state_due(now);
+        let job = if appends && self.append(durable, now) {
+            self.files.as_mut().filter(|files| files.is_synced())?.log_job()
+        } else {
+            self.state_job(durable, false, now)?
+        };
+
+        let job = Arc::new(job);
         self.replace_write(Some(job.clone()));
         Some(job)
+    }
+
+    /// Writes the changes to the log. Returns `false` if `o.dat` must be written instead.
+    fn append(&mut self, durable: Option<StreamSequence>, now: Timestamp) -> bool {
+        let Some(files) = &mut self.files else { return false };
+        self.dirty = !files.append(&self.state, durable, now);
+        self.was_set |= !self.dirty;
+        !self.dirty
+    }
+
+    /// Returns the job that writes the queued files, and `o.dat` unless it is current.
+    fn state_job(
+        &mut self,
+        durable: Option<StreamSequence>,
+        is_final: bool,
+        now: Timestamp,
+    ) -> Option<DiskJob> {
+        let is_outdated = std::mem::take(&mut self.dirty) || self.state_due().is_some();
+        self.was_set |= is_outdated;
+        let state = is_outdated.then_some(&self.state);
+        Some(self.files.as_mut()?.job(state, durable, is_final, now))
+    }
+
+    /// Whether [`ConsumerStore::write_without_sync`] is expected to succeed.
+    pub(super) fn can_write_without_sync(&self) -> bool {
+        let can_append = |files: &ConsumerFiles| !files.is_synced() && files.log.can_append();
+        !self.closed && self.files.as_deref().is_some_and(can_append)
+    }
+
+    /// With a `sync_interval`, writes the changes to the log at once, even while a job writes
+    /// `o.dat`. Returns whether all changes of the state now survive a crash of the process.
+    pub(super) fn write_without_sync(
+        &mut self,
+        durable: Option<StreamSequence>,
+        now: Timestamp,
+    ) -> bool {
+        if !self.can_write_without_sync() {
+            return false;
+        }
+        let is_saving = self.files.as_ref().is_some_and(|files| files.log.is_saving());
+        let is_written = !(self.dirty || is_saving) || self.append(durable, now);
+        if !is_written {
+            self.hurry();
+        }
+        is_written
     }
 
     /// Ends a write whose job was run. Nothing happens when none is under way.
@@ -433,7 +544,10 @@ impl ConsumerStore {
     /// The write failed; the state remains dirty.
     pub fn end_write(&mut self) -> StoreResult<()> {
         let Some(job) = self.replace_write(None) else { return Ok(()) };
-        let (Err(failure), Some(files)) = (job.run(), &mut self.files) else { return Ok(()) };
+        let Some(files) = &mut self.files else { return Ok(()) };
+        let written = job.run();
+        files.log.end_write(written.is_ok());
+        let Err(failure) = written else { return Ok(()) };
         self.dirty = true;
         // The failed job may have included the configuration.
         files.change_meta(&self.config)?;
@@ -446,13 +560,14 @@ impl ConsumerStore {
         self.write_from = Timestamp::ZERO;
         // The state is no longer the one that was read.
         files.written = None;
+        files.log.require_state();
         let is_written = files.write_first_state(&self.state, now)?;
         self.dirty = !is_written;
         self.was_set |= is_written;
         Ok(())
     }
 
-    /// Writes any unwritten changes, and closes the store. Repeated calls do nothing.
+    /// Brings `o.dat` up to date, removes the log, and closes the store. Repeated calls do nothing.
     ///
     /// # Errors
     /// The write failed; the store is closed regardless.
@@ -469,11 +584,11 @@ impl ConsumerStore {
         }
         // If that write has failed, its changes are written again now.
         let _ = self.end_write();
-        self.hurry();
-        let job = self.start_write(None, now);
         self.closed = true;
-        self.replace_write(None);
-        job
+        if !self.has_changes() && !self.files.as_ref()?.log.has_files() {
+            return None;
+        }
+        self.state_job(None, true, now).map(Arc::new)
     }
 
     /// Closes the store and removes its directory.

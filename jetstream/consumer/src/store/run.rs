@@ -10,7 +10,7 @@ use jetstream_api::types::StreamSequence;
 use jetstream_store::file::record::NamedHash;
 use jetstream_util::varint::{put_uvarint, take_uvarint};
 
-/// Begins an encoded run. Another extension of `o.dat` uses 1.
+/// Begins an encoded run. Other extensions of `o.dat` use 1 and 3.
 const TAG: u8 = 2;
 
 /// From `first` up to its position, a consumer has delivered every job that its filters match, and
@@ -33,10 +33,15 @@ impl DeliveryRun {
     }
 
     /// Reads the run that `bytes` begin with, if any.
-    pub fn decode(bytes: &[u8]) -> Option<DeliveryRun> {
-        let mut rest = bytes.strip_prefix(&[TAG])?;
-        let first = StreamSequence::new(take_uvarint(&mut rest)?);
-        Some(DeliveryRun { first, filters: take_uvarint(&mut rest)? })
+    pub fn decode(mut bytes: &[u8]) -> Option<DeliveryRun> {
+        DeliveryRun::take(&mut bytes)
+    }
+
+    /// Like [`DeliveryRun::decode`], and advances `input` past the run.
+    pub(super) fn take(input: &mut &[u8]) -> Option<DeliveryRun> {
+        *input = input.strip_prefix(&[TAG])?;
+        let first = StreamSequence::new(take_uvarint(input)?);
+        Some(DeliveryRun { first, filters: take_uvarint(input)? })
     }
 }
 

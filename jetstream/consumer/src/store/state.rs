@@ -111,16 +111,23 @@ impl ConsumerState {
         self.pending.take_below(&self.ack_floor.stream.next());
     }
 
-    /// Undoes the skips beyond the stream's `durable` sequence. A filter or a purge moves a
-    /// consumer past unsynced messages, and recovery would report those messages as delivered and
-    /// lost.
-    pub(super) fn undo_skips_after(&mut self, durable: StreamSequence) {
+    /// Returns the last delivery and the floor to store, without the skips beyond the stream's
+    /// `durable` sequence. A filter or a purge moves a consumer past unsynced messages, and
+    /// recovery would report those messages as delivered and lost.
+    pub(super) fn positions_through(
+        &self,
+        durable: Option<StreamSequence>,
+    ) -> (SequencePair, SequencePair) {
+        let (mut delivered, mut floor) = (self.delivered, self.ack_floor);
         // Without a delivery, the position is the consumer's start, which may lie ahead.
-        let has_delivery = !self.delivered.consumer.is_zero();
-        if has_delivery && self.pending.range(durable.next()..).next().is_none() {
-            self.delivered.stream = self.delivered.stream.min(durable);
-            self.ack_floor.stream = self.ack_floor.stream.min(durable);
+        if let Some(durable) = durable
+            && !delivered.consumer.is_zero()
+            && self.pending.range(durable.next()..).next().is_none()
+        {
+            delivered.stream = delivered.stream.min(durable);
+            floor.stream = floor.stream.min(durable);
         }
+        (delivered, floor)
     }
 
     /// Returns the number of entries. The time to encode the state is proportional to it.

@@ -1,6 +1,7 @@
 use super::state::PendingDelivery;
 use super::*;
 use jetstream_api::config::AckPolicy;
+use jetstream_api::guarantees::Commit;
 use jetstream_api::types::MAX_SEQUENCE;
 use jetstream_api::types::SequencePair;
 use jetstream_disk::{Disk, Durability, Fault, SharedDisk, SimDisk};
@@ -10,11 +11,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
+mod log;
+
 impl ConsumerStore {
     /// Writes the state if it is due.
     fn tick(&mut self, now: Timestamp) -> StoreResult<()> {
         self.check_open()?;
-        if self.start_write(None, now).is_some() { self.end_write() } else { Ok(()) }
+        if self.start_write(None, false, now).is_some() { self.end_write() } else { Ok(()) }
     }
 }
 
@@ -364,6 +367,7 @@ proptest! {
 struct TestFiles {
     disk: SimDisk,
     encryption: Option<EncryptionConfig>,
+    commit: Commit,
 }
 
 impl TestFiles {
@@ -371,7 +375,7 @@ impl TestFiles {
         let disk = SimDisk::new(7);
         disk.create_dir_all(Path::new("/streams/TEST/obs")).expect("empty disk");
         disk.sync_all();
-        TestFiles { disk, encryption }
+        TestFiles { disk, encryption, commit: Commit::Durable }
     }
 
     fn open(&self) -> StoreResult<ConsumerStore> {
@@ -379,12 +383,17 @@ impl TestFiles {
     }
 
     fn open_with(&self, config: ConsumerConfig) -> StoreResult<ConsumerStore> {
+        let created = DateTime::parse("2022-03-07T23:59:11.834611Z").expect("valid");
+        ConsumerStore::in_files(self.directory(), "tap", created, config)
+    }
+
+    fn directory(&self) -> Arc<ConsumerDirectory> {
         let next = AtomicU8::new(0);
-        let directory = ConsumerDirectory {
+        Arc::new(ConsumerDirectory {
             disk: Arc::new(self.disk.clone()) as SharedDisk,
             path: Path::new(DIR).parent().expect("`obs`").to_owned(),
             stream: "TEST".to_owned(),
-            durability: Durability::Synced,
+            commit: self.commit,
             encryption: self.encryption.clone(),
             random: Box::new(move |buffer| {
                 buffer.iter_mut().for_each(|byte| {
@@ -392,9 +401,7 @@ impl TestFiles {
                     next.store(*byte, Ordering::Relaxed);
                 });
             }),
-        };
-        let created = DateTime::parse("2022-03-07T23:59:11.834611Z").expect("valid");
-        ConsumerStore::in_files(Arc::new(directory), "tap", created, config)
+        })
     }
 
     fn read(&self, file: &str) -> Vec<u8> {

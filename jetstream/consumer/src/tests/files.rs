@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::store::files::ConsumerDirectory;
+use jetstream_api::guarantees::Commit;
 use jetstream_disk::{Durability, SimDisk};
 use jetstream_store::RandomSource;
 use jetstream_store::file::{FileStore, FileStoreOptions};
@@ -31,7 +32,7 @@ fn open(disk: &SimDisk, now: Timestamp) -> Fixture {
         disk: Arc::new(disk.clone()),
         path: path.join("obs"),
         stream: STREAM.to_owned(),
-        durability: Durability::Synced,
+        commit: Commit::Durable,
         encryption: None,
         random: Box::new(|buffer| buffer.fill(7)),
     };

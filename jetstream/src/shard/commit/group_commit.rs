@@ -21,6 +21,7 @@ use jetstream_api::guarantees::Commit;
 use jetstream_api::types::StreamSequence;
 use jetstream_disk::DiskJob;
 use jetstream_store::Store;
+use jetstream_stream::Stream;
 use jetstream_util::clock::ClockStep;
 use jetstream_util::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
@@ -261,7 +262,7 @@ impl StreamEntry {
 
         for id in self.sync.deferred_writes.take() {
             if let Some(entry) = self.consumers.get_mut(id)
-                && entry.consumer.store().next_deadline().is_some()
+                && entry.consumer.store().can_hurry(cx.now)
             {
                 entry.consumer.hurry();
                 self.write_consumer(id, cx);
@@ -477,18 +478,39 @@ impl StreamEntry {
 
     /// Starts writing a consumer's state, if that is due.
     pub(crate) fn write_consumer(&mut self, id: ConsumerId, cx: &mut ShardContext<'_>) {
-        let committed = self.stream.committed_sequence();
-        let has_unsynced = !self.stream.is_replicated() && committed < self.stream.last_sequence();
-        let durable = has_unsynced.then_some(committed);
+        let Some(entry) = self.consumers.get_mut(id) else { return };
+        if entry.consumer.store().next_deadline().is_none_or(|deadline| deadline > cx.now) {
+            return;
+        }
 
-        if let Some(entry) = self.consumers.get_mut(id)
-            && let is_awaited = entry.consumer.store().is_hurried()
-            && let Some(disk) = entry.consumer.start_write(durable, cx.now)
-        {
-            self.sync.flush_order.before_state(&mut self.stream);
+        self.sync.flush_order.before_state(&mut self.stream);
+        let is_awaited = entry.consumer.store().is_hurried();
+        if let Some(disk) = entry.consumer.start_write(last_durable(&self.stream), cx.now) {
             cx.jobs.push("", Job::flush(AssetId::Consumer(id), disk, is_awaited));
         }
     }
+}
+
+/// With a `sync_interval`, writes a consumer's changes and confirms its acknowledgements. Like the
+/// stream's own writes, that needs no job.
+pub(crate) fn confirm_without_sync(
+    entry: &mut StreamEntry,
+    id: ConsumerId,
+    cx: &mut ShardContext<'_>,
+) {
+    if let Some(found) = entry.consumers.get_mut(id)
+        && found.consumer.confirms_without_sync()
+    {
+        entry.sync.flush_order.before_state(&mut entry.stream);
+        found.consumer.confirm_without_sync(last_durable(&entry.stream), cx.now);
+        entry.pump_consumer(id, cx);
+    }
+}
+
+/// Returns a stream's last durable sequence, if a crash could lose later messages.
+fn last_durable(stream: &Stream) -> Option<StreamSequence> {
+    let committed = stream.committed_sequence();
+    (!stream.is_replicated() && committed < stream.last_sequence()).then_some(committed)
 }
 
 #[cfg(test)]

@@ -9,10 +9,9 @@ use crate::shard::Settings;
 use crate::shard::assets::offline;
 use crate::shard::assets::offline::StoredConsumer;
 use jetstream_api::config::{ConsumerConfig, ConsumerMeta, StorageType, StreamConfig, StreamMeta};
-use jetstream_api::guarantees::Commit;
 use jetstream_consumer::store::ConsumerStore;
 use jetstream_consumer::store::files::ConsumerDirectory;
-use jetstream_disk::{Durability, SharedDisk, shown_path, staging_path};
+use jetstream_disk::{SharedDisk, shown_path, staging_path};
 use jetstream_store::Store;
 use jetstream_store::age::AgeRule;
 use jetstream_store::error::{StoreError, StoreResult};
@@ -290,10 +289,7 @@ impl Files {
             disk: self.disk.clone(),
             path: paths::consumers(dir),
             stream: stream.name.clone(),
-            durability: match self.settings.guarantees.of_stream(stream).commit {
-                Commit::Durable => Durability::Synced,
-                Commit::Lazy(_) => Durability::Lazy,
-            },
+            commit: self.settings.guarantees.of_stream(stream).commit,
             encryption: self.settings.encryption(account),
             random: Box::new(move |bytes| secrets().fill(bytes)),
         })

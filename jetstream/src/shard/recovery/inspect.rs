@@ -1,13 +1,15 @@
 //! The files of one stream, opened as at startup, but without a shard (docs/store.md).
 //!
-//! Invariant: all writes go to an overlay, and no message expires.
+//! Invariant: all writes go to an overlay, except those of [`StreamFiles::merge_consumer_log`], and
+//! no message expires.
 
 use super::files::{Files, Unusable, name_of, open_consumer, repaired};
 use crate::shard::assets::staging::FileStaging;
 use crate::shard::{SavedTail, Settings};
 use jetstream_api::config::{ConsumerMeta, StorageType, StreamConfig, StreamMeta};
+use jetstream_consumer::store::files::merge_log;
 use jetstream_consumer::store::state::ConsumerState;
-use jetstream_disk::{Disk, OverlayDisk, remove_dir_if_exists};
+use jetstream_disk::{Disk, OverlayDisk, SharedDisk, remove_dir_if_exists};
 use jetstream_store::Store;
 use jetstream_store::error::StoreResult;
 use jetstream_store::file::audit::BlockAudit;
@@ -170,6 +172,18 @@ impl StreamFiles {
         let directory = self.files.consumer_directory(&self.account, &stream);
         let config = meta.config.clone();
         open_consumer(&directory, StorageType::File, name, meta.created, config)?.state().cloned()
+    }
+
+    /// Moves the changes in a consumer's log into its `o.dat`, on `disk` instead of the overlay.
+    /// Returns `false` if records were corrupt or missing.
+    ///
+    /// # Errors
+    /// The consumer's files cannot be read, decoded or written.
+    pub fn merge_consumer_log(&self, disk: SharedDisk, name: &str) -> StoreResult<bool> {
+        let settings = Settings::clone(self.files.settings());
+        let files = Files::new(settings, disk, self.files.secrets().clone());
+        let stream = StreamConfig { name: self.name.clone(), ..StreamConfig::default() };
+        merge_log(files.consumer_directory(&self.account, &stream), name)
     }
 }
 

@@ -148,6 +148,35 @@ fn a_message_whose_acknowledgement_was_confirmed_does_not_come_back() {
     });
 }
 
+/// The stream has limits, so only the consumer's own files record the acknowledgements: first a new
+/// log, then an existing log, then a log beside a newer `o.dat`.
+#[test]
+#[ignore = "long"]
+fn confirmed_acks_survive_a_crash_and_no_other_message_is_skipped() {
+    let acknowledge = |bench: &mut Bench| {
+        bench.request_in("$G", "$JS.API.CONSUMER.MSG.NEXT.S.c", "", "2");
+        let acks = bench.world.sent.iter().map(|(_, reply, ..)| reply.clone());
+        let acks: Vec<String> = acks.filter(|to| to.starts_with("$JS.ACK.S.")).collect();
+        for (ack, reply, body, pause) in [
+            (&acks[0], "first", "+WPI", 0),
+            (&acks[0], "second", "+WPI", 1),
+            (&acks[1], "answer", "+ACK", 0),
+        ] {
+            bench.publish_in("$G", ack, reply, "", body);
+            bench.settle();
+            bench.after(pause);
+        }
+    };
+    interrupt("acknowledgements", acknowledge, |bench, response, context| {
+        bench.after(40);
+        let again = r#"{"batch":2,"no_wait":true}"#;
+        bench.request_in("$G", "$JS.API.CONSUMER.MSG.NEXT.S.c", "", again);
+        let is_delivery = |reply: &&String| reply.starts_with("$JS.ACK.S.");
+        let count = bench.world.sent.iter().map(|(_, reply, ..)| reply).filter(is_delivery).count();
+        assert!(count == 1 || (count == 2 && response.is_none()), "{context}: {count}");
+    });
+}
+
 #[test]
 #[ignore = "long"]
 fn stream_or_consumer_whose_creation_was_answered_survives_a_crash() {

@@ -92,6 +92,112 @@ fn a_fetch_and_a_confirmed_ack_on_a_work_queue_take_one_sync() {
     assert_eq!(bench.api("CONSUMER.INFO.Q.c", "")["ack_floor"]["stream_seq"], 2);
 }
 
+/// Returns a work queue with the `metadata` whose consumer has `waiting` unacknowledged jobs.
+fn with_waiting_jobs(waiting: usize, metadata: &str) -> (Bench, SimDisk) {
+    let disk = SimDisk::new(1);
+    let mut bench = Bench::on(journaled(&disk));
+    bench.create("Q", &format!(r#","subjects":["q"],"retention":"workqueue"{metadata}"#));
+    bench.consumer("Q", "c", r#","max_ack_pending":-1,"ack_wait":3600000000000"#);
+    (0..waiting).for_each(|_| bench.publish_in("$G", "q", "", "", "job"));
+    let batch = waiting.to_string();
+    assert_eq!(bench.request_in("$G", "$JS.API.CONSUMER.MSG.NEXT.Q.c", "", &batch).len(), waiting);
+    bench.after(5);
+    (bench, disk)
+}
+
+/// Publishes and fetches a job, and returns the subject that acknowledges the job.
+fn next_job(bench: &mut Bench) -> String {
+    bench.request("q", "job");
+    assert_eq!(bench.request_in("$G", "$JS.API.CONSUMER.MSG.NEXT.Q.c", "", "1").len(), 1);
+    let mut replies = bench.world.sent.iter().map(|(_, reply, ..)| reply);
+    replies.rfind(|to| to.starts_with("$JS.ACK.Q.")).expect("a delivery").clone()
+}
+
+const WITH_INTERVAL: &str = r#","metadata":{"sync_interval":"2m"}"#;
+
+/// Regression test: each confirmed acknowledgement replaced `o.dat`, with all pending messages.
+#[test]
+#[ignore = "long"]
+fn the_cost_of_a_confirmed_ack_does_not_grow_with_the_pending_messages() {
+    const JOBS: u64 = 100;
+    for (metadata, syncs_of_a_job) in [("", 2), (WITH_INTERVAL, 0)] {
+        let [few, many] = [200, 5_000].map(|waiting| {
+            let (mut bench, disk) = with_waiting_jobs(waiting, metadata);
+            let run_job = |bench: &mut Bench| {
+                let ack = next_job(bench);
+                bench.request(&ack, "+ACK");
+                pass_millis(bench, 5);
+            };
+            // The journal grows in steps, so both runs begin with a new segment.
+            bench
+                .engine
+                .files
+                .disk()
+                .journal()
+                .expect("open")
+                .checkpoint()
+                .expect("the disk works");
+            run_job(&mut bench);
+
+            let before = disk.bytes_written();
+            let (work, syncs) = jetstream_util::work_counter::of(|| {
+                syncs_of(&mut bench, &disk, |bench| (0..JOBS).for_each(|_| run_job(bench)))
+            });
+            assert!(syncs <= JOBS * syncs_of_a_job + 1, "{metadata}, {waiting}: {syncs} syncs");
+            [disk.bytes_written() - before, work]
+        });
+        for (few, many) in few.into_iter().zip(many) {
+            assert!(many <= few + few / 10, "{metadata}: {few} and {many}");
+        }
+    }
+}
+
+#[test]
+fn with_a_sync_interval_a_confirmed_ack_waits_for_no_job_and_survives_a_kill() {
+    let (mut bench, disk) = with_waiting_jobs(3, WITH_INTERVAL);
+    let acks = [(); 3].map(|()| next_job(&mut bench));
+
+    // The disk hangs from here on, also in a write of `o.dat`.
+    let before = disk.sync_counts();
+    for (number, ack) in acks.iter().enumerate() {
+        bench.now = bench.now.saturating_add(Duration::from_millis(200));
+        bench.engine.tick(bench.now, &mut bench.world);
+        bench.publish_in("$G", ack, "confirmed", "", "+ACK");
+        bench.engine.start_commit(bench.now, &mut bench.world);
+        assert_eq!(bench.got("confirmed").len(), number + 1);
+    }
+    let after = disk.sync_counts();
+    assert_eq!((after.files, after.directories), (before.files, before.directories));
+    assert!(bench.engine.has_jobs());
+
+    let mut bench = Bench::on(journaled(&disk.fork(1)));
+    assert_eq!(bench.api("STREAM.INFO.Q", "")["state"]["messages"], 3);
+    let info = bench.api("CONSUMER.INFO.Q.c", "");
+    assert_eq!(info["num_ack_pending"], 3, "{info}");
+    assert_eq!(info["delivered"]["stream_seq"], 6, "{info}");
+}
+
+/// A Go server reads only `o.dat`. With a `sync_interval`, that file also bounds what a power loss
+/// can undo.
+#[test]
+fn the_state_file_follows_a_steady_flow_of_confirmed_acks_within_a_second() {
+    for metadata in ["", WITH_INTERVAL] {
+        let (mut bench, disk) = with_waiting_jobs(1, metadata);
+        let stored = || {
+            let file = disk.read(Path::new("/js/$G/streams/Q/obs/c/o.dat")).expect("a state");
+            jetstream_consumer::store::codec::decode(&file).expect("sound").delivered.stream.get()
+        };
+        for _ in 0..140 {
+            let ack = next_job(&mut bench);
+            bench.request(&ack, "+ACK");
+            pass_millis(&mut bench, 8);
+        }
+        assert!(stored() > 100, "{metadata}: {}", stored());
+        bench.after(2);
+        assert_eq!(stored(), 141, "{metadata}");
+    }
+}
+
 fn pass_millis(bench: &mut Bench, millis: u64) {
     bench.now = bench.now.saturating_add(std::time::Duration::from_millis(millis));
     bench.after(0);
