@@ -137,6 +137,8 @@ pub enum Access<'a> {
     Remove(StreamSequence),
     /// Removing this expired message: [`Store::prepare_removal`], and then [`Access::Remove`].
     Expire(StreamSequence),
+    /// This purge. It is never cached unless it removes only a few messages of one subject.
+    Purge(PurgeRequest),
     /// Skipping this many sequences.
     Skip(u64),
     /// Making the messages up to this sequence durable.
@@ -161,6 +163,7 @@ impl Access<'_> {
             Access::Metadata(sequence) => Access::Metadata(sequence),
             Access::Remove(sequence) => Access::Remove(sequence),
             Access::Expire(sequence) => Access::Expire(sequence),
+            Access::Purge(request) => Access::Purge(request),
             Access::Skip(count) => Access::Skip(count),
             Access::Sync(sequence) => Access::Sync(sequence),
             Access::Publish { subject, bytes, last_of } => {
@@ -584,7 +587,7 @@ pub trait Store: Send {
     fn removal_waits(&self) -> bool;
 
     /// Does the disk work that must precede a removal, so that another thread can wait for the
-    /// disk. The preparation is valid until a limit displaces the next message.
+    /// disk. The preparation is valid at least until a limit displaces the next message.
     fn prepare_removal(&mut self) -> StoreResult<()>;
 
     /// Like [`Store::remove`], and overwrites the message's bytes.

@@ -135,3 +135,5 @@ pub(crate) fn raises_any(old: &StreamConfig, new: &StreamConfig) -> bool {
 
 /// The message count from which a stream is large: purges and wildcard lookups may be slow.
 pub const LARGE: u64 = 1_000;
+/// The maximum number of messages that a rollup removes from a [`LARGE`] stream without a job.
+pub(crate) const MAX_PURGED_QUICKLY: u64 = 128;

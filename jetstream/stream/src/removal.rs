@@ -9,7 +9,7 @@ use jetstream_api::types::StreamSequence;
 use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::limits::LARGE;
-use jetstream_store::{PurgeRequest, Store, StoreEffect};
+use jetstream_store::{Access, PurgeRequest, Store, StoreEffect};
 use jetstream_util::time::Timestamp;
 
 /// The result of purging a store.
@@ -26,12 +26,12 @@ pub struct PurgedStore {
 }
 
 impl PurgedStore {
-    /// Purges a store. If this empties a file store, it also waits for the store's new directory,
+    /// Purges a store. If this replaces the directory of a file store, it also waits for that,
     /// so that the next access does not have to wait.
     pub fn of(store: &mut dyn Store, request: &PurgeRequest) -> PurgedStore {
         save_purged_ahead(store, request);
         let purged = PurgedStore::without_sync(store, request);
-        if request.filter.is_all() && store.fast_state().messages == 0 {
+        if store.has_unfinished_purge() && store.fast_state().messages == 0 {
             // The store remembers any error.
             let _ = store.sync();
         }
@@ -88,6 +88,11 @@ impl Stream {
             return Err(ErrorKind::StreamMsgDeleteFailed.with("message delete not permitted"));
         }
         Ok(())
+    }
+
+    /// See [`Store::removal_waits`].
+    pub fn removal_waits(&self) -> bool {
+        self.store.peek(|store| store.removal_waits())
     }
 
     /// Completes a client's delete with the store's result.
@@ -220,9 +225,17 @@ impl Stream {
     /// purge is deferred, and the new message is not committed until it is done.
     pub(super) fn replace(&mut self, request: PurgeRequest) -> StoreResult<()> {
         let is_empty_after = request.filter.is_all() && request.keep == 0;
-        let waits = self.store.peek(|store| store.removal_waits())
-            || (is_empty_after && self.config.storage == StorageType::File);
-        if !waits && self.store.fast_state().messages < LARGE {
+        let waits =
+            self.removal_waits() || (is_empty_after && self.config.storage == StorageType::File);
+        let is_small = !waits && self.store.fast_state().messages < LARGE;
+        if !is_small && let SubjectFilter::Literal(subject) = &request.filter {
+            let totals = self.store.with(|store| store.subjects_totals(subject))?;
+            if totals.iter().all(|(_, messages)| *messages <= request.keep) {
+                return Ok(());
+            }
+        }
+
+        if is_small || self.store.with(|store| store.is_cached(&Access::Purge(request.clone()))) {
             match self.purge_store(request.clone()) {
                 // A deferred purge is repeated until it succeeds.
                 Err(StoreError::ReadFailed(_)) => {}
@@ -230,17 +243,10 @@ impl Stream {
             }
         }
 
-        let mut is_only = false;
-        if let SubjectFilter::Literal(subject) = &request.filter {
-            let totals = self.store.with(|store| store.subjects_totals(subject))?;
-            is_only = totals.iter().all(|(_, messages)| *messages <= request.keep);
-        }
-        if !is_only {
-            // Messages stored in the meantime must stay, so bound the purge by sequence.
-            let last = self.last_sequence;
-            let below = if request.keep == 0 { last.next() } else { last };
-            self.rollups.push_back(PurgeRequest { below, keep: 0, ..request });
-        }
+        // Messages stored in the meantime must stay, so bound the purge by sequence.
+        let last = self.last_sequence;
+        let below = if request.keep == 0 { last.next() } else { last };
+        self.rollups.push_back(PurgeRequest { below, keep: 0, ..request });
         Ok(())
     }
 

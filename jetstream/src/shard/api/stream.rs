@@ -137,7 +137,7 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
             true => store.remove(sequence),
             false => store.erase(sequence, &mut *random),
         };
-        let cost = if body.no_erase { entry.cost_of_change() } else { entry.cost_of_erasure() };
+        let cost = if body.no_erase { entry.cost_of_removal() } else { entry.cost_of_erasure() };
         request.on_store(entry, cost, remove, cx, move |entry, request, removed, cx| {
             let deleted =
                 entry.write_stream(cx, |it, cx| it.stream.end_delete(sequence, removed, cx.now));

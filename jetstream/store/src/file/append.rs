@@ -88,6 +88,7 @@ impl FileStore {
             Timestamp::from_nanos(self.now),
         );
 
+        let had_unrecorded = self.displacements.has_unrecorded;
         // If the subject had only one message, no search is needed.
         let enforced = if replaced && held.messages > 1 {
             self.remove_oldest_of(message.subject).map(drop)
@@ -96,9 +97,9 @@ impl FileStore {
         };
         let enforced = enforced.and_then(|()| self.enforce_stream_limits());
         self.defer_if_unreadable(enforced)?;
-        if !self.maintenance.displaced.is_empty() && self.records_displacements() {
+        if self.displacements.has_unrecorded && !self.maintenance.displaced.is_empty() {
             // The message is stored regardless. A later call reports the write error.
-            let _ = self.record_displacements();
+            let _ = self.record_displacements(had_unrecorded);
         }
         self.tidy()?;
 

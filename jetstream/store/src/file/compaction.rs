@@ -8,7 +8,7 @@ use super::FileStore;
 use super::block::{Block, Loaded, Mark};
 use super::purge::each_record;
 use super::reclaimer::{Scope, Tombstones};
-use super::record::{NewRecord, RecordKind};
+use super::record::{DEPENDENT_TIME, NewRecord, RecordKind};
 use crate::error::{StoreError, StoreResult};
 use jetstream_util::work_counter;
 
@@ -203,7 +203,11 @@ impl FileStore {
                         return;
                     }
                     *tombstones.entry(target.index).or_default() += 1;
-                    let tombstone = NewRecord::tombstone(raw.seq, raw.timestamp);
+                    // The message on which the tombstone depended is durable now. Corruption of the
+                    // record that precedes the tombstone in the new file must not void it.
+                    let is_dependent = raw.timestamp == DEPENDENT_TIME;
+                    let time = if is_dependent { target.last.timestamp } else { raw.timestamp };
+                    let tombstone = NewRecord::tombstone(raw.seq, time);
                     tombstone.encode(&mut kept.content, &block.hash);
                     keeps_last |= raw.seq == last.seq;
                 }

@@ -302,7 +302,7 @@ impl FileStore {
                 continue;
             }
             match self.expiry.age.decide(seq) {
-                Aged::Remove => _ = self.remove_one(seq, Removal::Limit)?,
+                Aged::Remove => _ = self.remove_one(seq, Removal::Age)?,
                 Aged::SkipThrough(last) => {
                     is_at_cursor = false;
                     start = last + 1;
@@ -337,7 +337,7 @@ impl FileStore {
             start = seq + 1;
             match self.time_and_ttl(seq, position) {
                 Ok((_, MessageTtl::Never)) => {}
-                Ok(_) => _ = self.remove_one(seq, Removal::Limit)?,
+                Ok(_) => _ = self.remove_one(seq, Removal::Age)?,
                 Err(error) if error.is_io() => return Err(error),
                 // Reading a damaged message already accounts for it as lost.
                 Err(_) => {}

@@ -49,6 +49,13 @@ pub(super) struct SpaceReserve {
     until: i64,
 }
 
+impl SpaceReserve {
+    /// Whether the disk had ample room for the last message.
+    pub(super) fn is_ample(self) -> bool {
+        self.until != 0
+    }
+}
+
 /// A [`RandomSource`] that leaves the bytes unchanged instead of overwriting them.
 pub(super) struct Unchanged;
 

@@ -1,8 +1,10 @@
 //! Limits by count and size.
 //!
-//! A removal by a limit writes no tombstone, because opening the store enforces the limits again.
-//! The limits then remove the same messages only if nothing has made room in the meantime, so any
-//! operation that makes room writes the tombstones.
+//! A removal by a limit needs no tombstone, because opening the store enforces the limits again.
+//! The limits then remove the same messages only if nothing has made room in the meantime, so the
+//! tombstones must be durable before any operation that makes room. A tombstone that directly
+//! follows the displacing message becomes durable with that message, whereas a later tombstone
+//! needs a sync before and after it. [`Displacements`] chooses between the two.
 //!
 //! Invariant: if a failed read has postponed removals, no new message and no requested removal is
 //! processed before them. Otherwise the limits would remove different messages than on a replica
@@ -21,6 +23,38 @@ use jetstream_api::config::DiscardPolicy;
 /// The maximum number of messages that a lowered limit removes one by one; more are removed in one
 /// scan.
 const MAX_REMOVED_SINGLY: u64 = 1_000;
+
+/// Whether displaced messages get their tombstones at once.
+///
+/// They do until `max_spare` have been written without a requested removal. A stream that only
+/// stores therefore soon writes none, and a removal syncs only after that many displacements.
+#[derive(Debug)]
+pub(super) struct Displacements {
+    /// See [`FileStoreOptions::max_spare_tombstones`](super::FileStoreOptions).
+    pub max_spare: u64,
+    /// How many more displaced messages get their tombstones at once.
+    spare_left: u64,
+    /// After a crash, only the limits would remove some displaced message again.
+    pub has_unrecorded: bool,
+}
+
+impl Displacements {
+    pub(super) fn new(max_spare: u64) -> Displacements {
+        Displacements { max_spare, spare_left: max_spare, has_unrecorded: false }
+    }
+
+    /// Records that no displaced message lacks a tombstone, and renews the spare tombstones.
+    pub(super) fn renew(&mut self) {
+        *self = Displacements::new(self.max_spare);
+    }
+
+    /// Takes `count` spare tombstones. Returns `false` if too few are left.
+    fn take_spare(&mut self, count: u64) -> bool {
+        let left = self.spare_left.checked_sub(count);
+        self.spare_left = left.unwrap_or(0);
+        left.is_some()
+    }
+}
 
 impl FileStore {
     /// Checks a message against the limits of a stream that discards new messages. Returns `true`
@@ -54,7 +88,7 @@ impl FileStore {
         is_over(self.totals.messages, limits.messages) || is_over(self.totals.bytes, limits.bytes)
     }
 
-    /// Returns whether displaced messages get their tombstones immediately.
+    /// Returns whether displaced messages must get their tombstones immediately.
     ///
     /// With both a byte limit and a per-subject limit, a message that replaces a larger message
     /// makes room, so recovery could not tell which messages `max_bytes` had removed. With both a
@@ -65,16 +99,35 @@ impl FileStore {
         (messages > 0 || bytes > 0) && per_subject > 0
     }
 
-    /// Writes tombstones for the messages that the last message has displaced, without syncing that
-    /// message first. On a replica this is safe, because the log has the message. In an
-    /// unreplicated store, a power loss may lose the message, and must then invalidate the
-    /// tombstones.
-    pub(super) fn record_displacements(&mut self) -> StoreResult<()> {
+    /// Writes tombstones for the messages that the last message has displaced, if they are required
+    /// or spare a later removal its syncs. `had_unrecorded` is [`Displacements::has_unrecorded`]
+    /// before that message.
+    pub(super) fn record_displacements(&mut self, had_unrecorded: bool) -> StoreResult<()> {
+        if self.records_displacements() || (!had_unrecorded && self.takes_spare_tombstones()) {
+            let time = self.depend_on_last_message();
+            self.append_tombstones_of_displaced(time)?;
+            self.displacements.has_unrecorded = had_unrecorded;
+        }
+        Ok(())
+    }
+
+    /// Takes a spare tombstone for each displaced message, unless the disk is nearly full.
+    fn takes_spare_tombstones(&mut self) -> bool {
+        let blocks = self.maintenance.displaced.iter().filter_map(|it| self.position_of_block(*it));
+        let count = blocks.map(|position| self.blocks[position].displaced.len()).sum();
+        self.room.is_ample() && self.displacements.take_spare(count)
+    }
+
+    /// Prepares for tombstones of messages that the last message replaces, without syncing that
+    /// message first. A power loss may lose the message, and must then invalidate the tombstones.
+    /// Returns the timestamp that has this effect, or `None` on a replica, whose log has the
+    /// message.
+    pub(super) fn depend_on_last_message(&mut self) -> Option<i64> {
         if self.lost.expects_repair {
-            return self.append_tombstones_of_displaced(None).map(drop);
+            return None;
         }
         self.syncs.record_displacement(self.totals.last.seq);
-        self.append_tombstones_of_displaced(Some(DEPENDENT_TIME)).map(drop)
+        Some(DEPENDENT_TIME)
     }
 
     /// Handles the result of enforcing the limits after a change. A failed read does not undo the

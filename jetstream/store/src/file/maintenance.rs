@@ -151,7 +151,7 @@ impl FileStore {
         if self.effects.iter().any(|effect| matches!(effect, StoreEffect::ProposeRemoval { .. })) {
             // The stream removes these expired messages next, on a thread that must not wait for
             // the disk.
-            self.bury_displaced()?;
+            self.prepare_request()?;
         }
 
         if self.maintenance.trash {

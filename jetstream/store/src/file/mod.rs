@@ -133,6 +133,8 @@ pub const DEFAULT_CACHE_EXPIRE: Duration = Duration::from_secs(10);
 /// The default for `summaries_from`. A stream with fewer blocks is quick to read, and its blocks
 /// are usually removed soon.
 const DEFAULT_SUMMARIES_FROM: usize = 8;
+/// The default for `max_spare_tombstones`: 300 kB, which take about as long to write as a sync.
+const DEFAULT_SPARE_TOMBSTONES: u64 = 10_000;
 /// Buffered bytes at which the store writes to the file without waiting for a flush.
 const FLUSH_THRESHOLD: u64 = 256 << 10;
 /// The cost that a quick read is charged for a lookup in a block's index.
@@ -163,6 +165,9 @@ pub struct FileStoreOptions {
     /// Closed blocks get summaries while the store has at least this many blocks. Recovery need not
     /// scan a block that has a summary.
     pub summaries_from: usize,
+    /// How many tombstones the store writes only to spare a removal its syncs: for displaced
+    /// messages after each requested removal, or for the messages of a purge.
+    pub max_spare_tombstones: u64,
     /// How many directories above `dir` may exist without being durable. The first sync makes these
     /// directories durable.
     pub unsynced_parents: usize,
@@ -217,6 +222,7 @@ impl FileStoreOptions {
             random,
             parallel_for: in_turn(),
             summaries_from: DEFAULT_SUMMARIES_FROM,
+            max_spare_tombstones: DEFAULT_SPARE_TOMBSTONES,
         }
     }
 }
@@ -307,6 +313,7 @@ pub struct FileStore {
     failed: failure::Failure,
     /// The error of [`StoreEffect::LimitsOverdue`].
     overdue_limits: Option<StoreError>,
+    displacements: limits::Displacements,
     /// Sequences removed since the failure that are not yet erased in place.
     unmarked: BTreeSet<u64>,
     /// The number of sequences in `unmarked` that the last attempt could not erase. The next

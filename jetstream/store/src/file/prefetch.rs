@@ -20,13 +20,14 @@ impl FileStore {
                 self.load_for_request(seq.get())
             }
             Access::Expire(seq) => {
-                if self.has_displaced() {
+                if self.displacements.has_unrecorded {
                     self.meter.spend_slowly(0)?;
                     self.removable()?;
                     self.bury_displaced()?;
                 }
                 self.load_for(&Access::Remove(*seq))
             }
+            Access::Purge(request) => self.search_for_purge(request),
             Access::Sync(seq) if seq.get() <= self.syncs.durable() => Ok(()),
             Access::Skip(count) if !self.must_sync_before_skip(*count) => Ok(()),
             Access::Sync(_) | Access::Skip(_) => {
@@ -65,7 +66,7 @@ impl FileStore {
     }
 
     /// Writes the key of the next block, if a record of that length would start the block.
-    fn prepare_key(&mut self, bytes: u64) -> StoreResult<()> {
+    pub(super) fn prepare_key(&mut self, bytes: u64) -> StoreResult<()> {
         if let Some(index) = self.missing_key()
             && self.failed.is_none()
             && !self.last_block_takes(bytes)

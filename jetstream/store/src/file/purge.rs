@@ -10,14 +10,16 @@ use super::files::{disk_error, read_block, replace_block};
 use super::index_db::{IndexedSubject, IndexedSubjects};
 use super::index_search::Prepared;
 use super::lookup::{Candidate, MAX_REQUESTED, sublist_indexes, visit_matches};
+use super::point_read::COST_OF_SEEK;
 use super::reclaimer::{Reclaimer, URGENT_BYTES};
-use super::record::{NamedHash, RawRecord, RecordKind};
+use super::record::{EMPTY_RECORD_LEN, NamedHash, RawRecord, RecordKind};
 use super::remove::{LAST_BLOCK_IS_BOUND, Removal};
 use super::scan::{ScanItem, scan_verified};
 use super::{FileStore, Totals};
 use crate::deletes::DeleteBlock;
 use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;
+use crate::limits::MAX_PURGED_QUICKLY;
 use crate::{PurgeRequest, StoreEffect};
 use jetstream_api::config::StoreCompression;
 use jetstream_api::types::MAX_SEQUENCE;
@@ -129,6 +131,7 @@ impl FileStore {
         self.index.mark_stale();
         self.clear_failure();
         self.overdue_limits = None;
+        self.displacements.renew();
         self.report_many(messages, bytes);
 
         if is_full {
@@ -226,7 +229,7 @@ impl FileStore {
                 return self.compact_to(below);
             }
             if request.keep == 0 {
-                return self.purge_to(None);
+                return self.purge_all();
             }
         }
 
@@ -256,6 +259,7 @@ impl FileStore {
             _ => None,
         };
         let search = (&request.filter, candidates.as_deref());
+        let why = self.removal_for(request, wanted);
 
         let (mut messages, mut bytes) = (0u64, 0u64);
         let mut last_removed = 0u64;
@@ -284,7 +288,7 @@ impl FileStore {
                     break 'blocks;
                 }
 
-                let taken = self.take_out(seq, Removal::Request);
+                let taken = self.take_out(seq, why);
                 if let Some(removed) = taken.inspect_err(|_| self.report_many(messages, bytes))? {
                     messages += 1;
                     bytes += removed.bytes;
@@ -315,6 +319,117 @@ impl FileStore {
         }
         self.tidy()?;
         Ok(messages)
+    }
+
+    /// Chooses how a purge removes up to `count` messages. A purge that keeps the newest messages,
+    /// as a rollup does, must not outlast them in a power loss.
+    fn removal_for(&mut self, request: &PurgeRequest, count: u64) -> Removal {
+        let keeps_newest = request.keep > 0 || request.below.get() == self.totals.last.seq;
+        // On a full disk, only a tombstone that depends on nothing can be replaced by an erasure.
+        if !keeps_newest || !self.room.is_ample() || self.failed.is_some() {
+            return Removal::Request;
+        }
+        if count <= MAX_PURGED_SINGLY {
+            return Removal::Replacement;
+        }
+        // Dependent tombstones must fit into the last block. The store remembers any error.
+        if !self.lost.expects_repair && self.syncs.durable() < self.totals.last.seq {
+            let _ = self.sync_now();
+        }
+        Removal::Request
+    }
+
+    /// Does the searches of a purge of few messages of one subject, and makes a quick read give up
+    /// for any other purge.
+    pub(super) fn search_for_purge(&mut self, request: &PurgeRequest) -> StoreResult<()> {
+        let filter = &request.filter;
+        if !matches!(filter, SubjectFilter::Literal(_)) {
+            return self.meter.spend_slowly(0);
+        }
+        let Matches { total, blocks, .. } = self.matches(filter);
+        let mut left = total.map_or(u64::MAX, |total| total.saturating_sub(request.keep));
+        if left > MAX_PURGED_QUICKLY || self.displacements.has_unrecorded || self.failed.is_some() {
+            return self.meter.spend_slowly(0);
+        }
+        self.prepare_key(left * EMPTY_RECORD_LEN as u64)?;
+
+        let mut position = self.blocks.partition_point(|block| block.index < *blocks.start());
+        while left > 0 && self.blocks.get(position).is_some_and(|it| blocks.contains(&it.index)) {
+            self.pay_for_index(position)?;
+            let found = self.matches_in_block(position, (filter, None), 0, left)?.len() as u64;
+            if self.blocks[position].loaded.is_none() {
+                self.meter.spend(found * COST_OF_SEEK)?;
+            }
+            left -= found;
+            position += 1;
+        }
+
+        // Consumers are told the first match that remains.
+        if let Some(last) = self.position_of_block(*blocks.end()) {
+            self.pay_for_index(last)?;
+            self.prepare_search(last, filter, None)?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether to write a tombstone for each message below `seq`. Otherwise a purge unlinks
+    /// or replaces files, and needs syncs even to survive a crash of the process.
+    fn purges_singly(&self, seq: u64) -> bool {
+        let (mut messages, mut bytes) = (0, 0);
+        for block in self.blocks.iter().take_while(|block| block.first.seq < seq) {
+            messages += block.messages - block.live_from(seq);
+            if block.last.seq < seq {
+                bytes += block.bytes;
+            }
+        }
+        messages < self.displacements.max_spare.min(MAX_PURGED_SINGLY)
+            && bytes <= URGENT_BYTES
+            && self.failed.is_none()
+            && self.overdue_limits.is_none()
+            && self.unreadable.is_none()
+            && self.has_ample_room()
+    }
+
+    /// Removes the messages below `seq` with a tombstone for each.
+    fn purge_singly(&mut self, seq: u64, why: Removal) -> StoreResult<u64> {
+        let (mut messages, mut bytes) = (0, 0);
+        let mut next = 0;
+        let removed = loop {
+            let mut blocks = self.blocks.range(self.position_at_or_after(next)..);
+            let Some(found) = blocks.find_map(|it| it.next_live(next)).filter(|it| *it < seq)
+            else {
+                break Ok(());
+            };
+            next = found + 1;
+            match self.take_out(found, why) {
+                Ok(Some(removed)) => {
+                    messages += 1;
+                    bytes += removed.bytes;
+                }
+                Ok(None) => {}
+                Err(error) => break Err(error),
+            }
+        };
+        self.report_many(messages, bytes);
+        removed.and_then(|()| self.tidy()).map(|()| messages)
+    }
+
+    /// Removes all messages.
+    pub(super) fn purge_all(&mut self) -> StoreResult<u64> {
+        self.check_open()?;
+        let end = self.totals.last.seq + 1;
+        if self.totals.messages == 0
+            || self.displacements.has_unrecorded
+            || !self.purges_singly(end)
+        {
+            return self.purge_to(None);
+        }
+        let held = self.totals.messages;
+        if self.purge_singly(end, Removal::Request).is_err() {
+            // Replacing the directory needs to read no block.
+            self.purge_to(None)?;
+        }
+        Ok(held)
     }
 
     /// The sequence of the message that has `count` messages before it.
@@ -419,6 +534,9 @@ impl FileStore {
         if seq > MAX_SEQUENCE + 1 {
             return Err(StoreError::SequencesExhausted);
         }
+        if seq == self.totals.last.seq + 1 {
+            return self.purge_all();
+        }
         if seq > self.totals.last.seq {
             return self.purge_to(Some(seq));
         }
@@ -426,7 +544,13 @@ impl FileStore {
             return Ok(0);
         }
 
-        self.bury_displaced()?;
+        if self.purges_singly(seq) {
+            let keeps_only_last = seq == self.totals.last.seq && self.room.is_ample();
+            let why = if keeps_only_last { Removal::Replacement } else { Removal::Request };
+            return self.purge_singly(seq, why);
+        }
+
+        self.prepare_request()?;
         let (mut messages, mut bytes) = (0, 0);
         let mut position = 0;
         while let Some(block) = self.blocks.get(position)
@@ -891,6 +1015,7 @@ impl FileStore {
         self.sync_names()?;
 
         self.maintenance.forget_all_blocks(0);
+        self.displacements.renew();
         self.reclaimer = Reclaimer::default();
         self.totals = Totals::default();
         self.totals.last.timestamp = 0;
@@ -950,7 +1075,7 @@ impl FileStore {
             let goes = inside(&self.blocks[position]) && !self.has_needed_tombstones(position);
             if goes {
                 if messages == 0 {
-                    self.bury_displaced()?;
+                    self.prepare_request()?;
                 }
                 let emptied = self.empty_block(position, Removal::Request);
                 let (gone, size) = emptied.inspect_err(|_| self.report_many(messages, bytes))?;

@@ -37,7 +37,7 @@ pub const CHECKSUM_LEN: usize = 8;
 /// Length of a record with neither subject, header nor payload: skips and tombstones.
 pub const EMPTY_RECORD_LEN: usize = FIXED_LEN + CHECKSUM_LEN;
 /// The timestamp that marks a *dependent* tombstone. Such a tombstone follows, in the same block,
-/// the message that displaced the tombstone's target. The tombstone is void if that message is
+/// the message that replaced the tombstone's target. The tombstone is void if that message is
 /// corrupt.
 pub(super) const DEPENDENT_TIME: i64 = 1;
 /// The longest record that is stored or accepted when reading, in bytes.

@@ -15,6 +15,7 @@ use super::compression;
 use super::encryption::EncryptionError;
 use super::files::{MAX_BLOCK_CONTENT, Paths, disk_error, numbered, numbers_of};
 use super::index_db::{IndexError, IndexFile};
+use super::limits::Displacements;
 use super::maintenance::Maintenance;
 use super::rebuild::BlockKey;
 use super::record::NamedHash;
@@ -118,6 +119,8 @@ impl FileStore {
             0 => meta::block_size_for(&config, 0, options.encryption.is_some()),
             size => size,
         };
+        // A log is compacted to free its files, and its snapshot replaces any tombstone.
+        let max_spare_tombstones = if options.is_log { 0 } else { options.max_spare_tombstones };
         Ok(FileStore {
             paths: Paths::new(&options.dir),
             name_hash: NamedHash::new(&config.name),
@@ -147,6 +150,7 @@ impl FileStore {
             consumers: 0,
             failed: Default::default(),
             overdue_limits: None,
+            displacements: Displacements::new(max_spare_tombstones),
             unmarked: BTreeSet::new(),
             unmarkable: 0,
             room: Default::default(),

@@ -27,11 +27,23 @@ pub(super) const LAST_BLOCK_IS_BOUND: u64 = u64::MAX;
 pub(super) enum Removal {
     /// An explicit request. A tombstone records the removal.
     Request,
+    /// A request that is void without the last message, such as a rollup. While that message is not
+    /// durable, the tombstone depends on it.
+    Replacement,
     /// A limit displaced the message. Recovery derives the removal from the newer messages, so a
-    /// tombstone is written only before one of the newer messages is removed too.
+    /// tombstone is needed only before one of the newer messages is removed too.
     Limit,
+    /// The message has reached `max_age`. Recovery derives the removal from the time, so a
+    /// tombstone is needed only before `max_age` changes.
+    Age,
     /// Recovery found a tombstone for the message.
     Replay,
+}
+
+impl Removal {
+    fn is_requested(self) -> bool {
+        matches!(self, Removal::Request | Removal::Replacement)
+    }
 }
 
 /// The subject and size of a removed message.
@@ -225,8 +237,8 @@ impl FileStore {
             return Ok(None);
         }
 
-        if why == Removal::Request {
-            self.bury_displaced()?;
+        if why.is_requested() {
+            self.prepare_request()?;
         }
 
         let Some((removed, timestamp, ttl)) = self.read_for_removal(seq, why)? else {
@@ -235,9 +247,12 @@ impl FileStore {
         let Some(position) = self.position_of(seq) else { return Ok(None) };
         let len = removed.bytes;
 
-        if why == Removal::Request {
+        if why.is_requested() {
+            let is_dependent =
+                why == Removal::Replacement && self.syncs.durable() < self.totals.last.seq;
+            let time = if is_dependent { self.depend_on_last_message() } else { None };
             // If this rolls the block, the new one is appended, so `position` stays valid.
-            match self.append_tombstone(seq, timestamp) {
+            match self.append_tombstone(seq, time.unwrap_or(timestamp)) {
                 Err(error) if error.is_passing() => {
                     if !self.erase_records(&BTreeSet::from([seq]), &mut Unchanged)? {
                         return Err(error);
@@ -253,7 +268,8 @@ impl FileStore {
         let is_last = position + 1 == self.blocks.len();
         let block = &mut self.blocks[position];
         block.forget_slot(seq);
-        if why == Removal::Limit {
+        self.displacements.has_unrecorded |= why == Removal::Limit;
+        if matches!(why, Removal::Limit | Removal::Age) {
             if block.displaced.is_empty() {
                 self.maintenance.displaced.insert(block.index);
             }
@@ -304,7 +320,7 @@ impl FileStore {
             return Ok(Some((removed, outline.timestamp, outline.ttl())));
         }
 
-        let cold = if why != Removal::Request && self.is_worth_loading_to_remove(position, seq) {
+        let cold = if !why.is_requested() && self.is_worth_loading_to_remove(position, seq) {
             None
         } else {
             self.read_cold(position, seq)
@@ -400,6 +416,7 @@ impl FileStore {
                 next = block.next_live(seq + 1);
             }
             self.maintenance.displaced.insert(index);
+            self.displacements.has_unrecorded = true;
         }
 
         block.set_empty();
@@ -462,22 +479,34 @@ impl FileStore {
         Ok(())
     }
 
-    /// Whether a block file may hold displaced messages without tombstones.
-    pub(super) fn has_displaced(&self) -> bool {
-        !self.maintenance.displaced.is_empty() || self.syncs.has_dropped_displaced()
+    /// Must precede any requested removal: once the newer messages are gone, recovery could not
+    /// derive what they have displaced. Syncs only if [`Store::removal_waits`](crate::Store).
+    pub(super) fn prepare_request(&mut self) -> StoreResult<()> {
+        if self.displacements.has_unrecorded {
+            return self.bury_displaced();
+        }
+        self.displacements.renew();
+        Ok(())
     }
 
-    /// Writes tombstones for messages that limits displaced and that are still in block files. Must
-    /// precede any requested removal: once the newer messages are gone, recovery could not derive
-    /// the displacement.
+    /// Durably writes the missing tombstones of the displaced and expired messages that are still
+    /// in block files.
     pub(super) fn bury_displaced(&mut self) -> StoreResult<()> {
-        if self.has_displaced() {
+        let is_unlink_unsynced = self.displacements.has_unrecorded
+            && self.syncs.has_unsynced_names()
+            && self.failed.is_none();
+        if !self.maintenance.displaced.is_empty()
+            || self.syncs.has_dropped_displaced()
+            || is_unlink_unsynced
+        {
             // A crash must not keep the tombstones but lose the messages that caused the
             // displacement. Nor may it bring back the files of dropped blocks, whose displaced
             // messages get no tombstones.
             self.sync_now()?;
         }
-        if self.append_tombstones_of_displaced(None)? {
+        let has_appended = self.append_tombstones_of_displaced(None)?;
+        self.displacements.renew();
+        if has_appended {
             // Nor may a crash lose these tombstones but keep later writes, which may remove the
             // displacing messages: disks do not guarantee write order.
             self.sync_now()?;
@@ -499,6 +528,9 @@ impl FileStore {
             let displaced = std::mem::take(&mut block.displaced);
             let timestamp = time.unwrap_or(block.last.timestamp);
             for seq in displaced.iter() {
+                // Recovery takes the stream's last time from any record of its last sequence.
+                let last = self.totals.last;
+                let timestamp = if seq == last.seq { last.timestamp } else { timestamp };
                 self.append_tombstone(seq, timestamp)?;
                 has_any = true;
             }

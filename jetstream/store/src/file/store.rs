@@ -298,12 +298,12 @@ impl Store for FileStore {
     }
 
     fn removal_waits(&self) -> bool {
-        self.has_displaced()
+        self.displacements.has_unrecorded
     }
 
     fn prepare_removal(&mut self) -> StoreResult<()> {
         self.removable()?;
-        self.bury_displaced()
+        self.prepare_request()
     }
 
     fn erase(
@@ -315,7 +315,7 @@ impl Store for FileStore {
     }
 
     fn purge(&mut self) -> StoreResult<u64> {
-        self.purge_to(None)
+        self.purge_all()
     }
 
     fn purge_matching(&mut self, request: &PurgeRequest) -> StoreResult<u64> {
@@ -403,6 +403,10 @@ impl Store for FileStore {
             // Recovery could not derive these removals from the new limits, which leave room for
             // the removed messages.
             self.bury_displaced()?;
+            // The new limits must not be durable before the tombstones that were written earlier.
+            if self.failed.is_none() && self.syncs.durable() < self.totals.last.seq {
+                self.sync_now()?;
+            }
         }
 
         self.add_sources(&config.sources)?;

@@ -5,7 +5,7 @@
 //!
 //! Invariants:
 //! * At most one sync is in progress. Blocks that are dropped meanwhile wait for the next sync.
-//! * A sync unlinks files only after it has synced all appended data. It unlinks the index file
+//! * A sync unlinks files only after it has synced the blocks that remain. It unlinks the index file
 //!   first, then the blocks in the order in which they were dropped.
 //! * A block with displaced messages is never unlinked before its sync to free disk space.
 
@@ -17,7 +17,7 @@ use std::sync::Arc;
 use super::block::Block;
 use super::files::Paths;
 use super::index_state::IndexState;
-use jetstream_disk::{DiskFile, DiskJob, SharedDisk};
+use jetstream_disk::{DiskJob, SharedDisk};
 
 /// The entries of the message directory that are not durable.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -79,8 +79,8 @@ pub(super) struct SyncOrder {
     names: Names,
     /// Files to unlink once everything appended is durable.
     dropped: Vec<PathBuf>,
-    /// The files in `dropped` that have unsynced bytes.
-    dropped_unsynced: Vec<(Option<Arc<dyn DiskFile>>, PathBuf)>,
+    /// A file in `dropped` has unsynced bytes.
+    dropped_unsynced: bool,
     /// A dropped block that is not unlinked yet holds displaced messages without tombstones.
     dropped_displaced: bool,
     /// A file in `dropped` holds purged messages without tombstones.
@@ -174,9 +174,7 @@ impl SyncOrder {
     pub(super) fn drop_block(&mut self, block: Block, paths: &Paths) {
         assert!(block.is_empty(), "block {} has messages", block.index);
         self.dropped_displaced |= !block.displaced.is_empty();
-        if block.is_unsynced() {
-            self.dropped_unsynced.push((block.file, paths.block(block.index)));
-        }
+        self.dropped_unsynced |= block.is_unsynced();
         self.drop_files_of(block.index, paths);
     }
 
@@ -220,15 +218,14 @@ impl SyncOrder {
     pub(super) fn take_early(&mut self) -> Vec<PathBuf> {
         assert!(self.can_unlink_early(), "the displacing messages must be durable first");
         assert!(self.under_way.is_none(), "blocks that were dropped earlier go first");
-        // An unlinked file keeps its space until it is closed.
-        self.dropped_unsynced.clear();
+        self.dropped_unsynced = false;
         std::mem::take(&mut self.dropped)
     }
 
     /// Returns the dropped files of a RAFT log, whose snapshot has durably replaced them.
     pub(super) fn take_compacted(&mut self) -> Vec<PathBuf> {
         assert!(self.under_way.is_none(), "blocks that were dropped earlier go first");
-        self.dropped_unsynced.clear();
+        self.dropped_unsynced = false;
         std::mem::take(&mut self.dropped)
     }
 
@@ -241,14 +238,14 @@ impl SyncOrder {
     /// Forgets the dropped files, which a purge removes by itself.
     pub(super) fn forget_dropped(&mut self) {
         self.dropped.clear();
-        self.dropped_unsynced.clear();
+        self.dropped_unsynced = false;
     }
 
     /// Forgets all blocks, which a purge or a reset removes by itself.
     pub(super) fn forget_all_blocks(&mut self) {
         self.unsynced.clear();
         self.dropped.clear();
-        self.dropped_unsynced.clear();
+        self.dropped_unsynced = false;
         self.dropped_displaced = false;
         self.last_displacing = 0;
     }
@@ -290,14 +287,6 @@ impl SyncOrder {
             job.mark_refill();
         }
 
-        for (file, path) in std::mem::take(&mut self.dropped_unsynced) {
-            // A crash may bring the file back, and a torn file would look like data loss.
-            match file {
-                Some(file) => job.sync_file(file, path),
-                None => job.sync_named(disk.clone(), path),
-            }
-        }
-
         let covers_directory = self.names == Names::Changed;
         match std::mem::take(&mut self.names) {
             Names::Synced => {}
@@ -334,6 +323,10 @@ impl SyncOrder {
         }
         for path in std::mem::take(&mut self.dropped) {
             job.remove_file(disk.clone(), path);
+        }
+        if std::mem::take(&mut self.dropped_unsynced) {
+            // Such a file was never synced. If a crash brought it back, it would look damaged.
+            job.sync_dir(disk.clone(), paths.msgs.clone());
         }
 
         let job = Arc::new(job);

@@ -23,7 +23,7 @@ use crate::epochs::EpochRecord;
 use crate::error::{StoreError, StoreResult};
 use crate::filter::SubjectFilter;
 use crate::frozen::{Frozen, FrozenMessages};
-use crate::limits::{Admission, Held, limit};
+use crate::limits::{Admission, Held, MAX_PURGED_QUICKLY, limit};
 use crate::markers::MarkerProposals;
 use crate::message::{MessageMetadata, StoredMessage};
 use crate::read_budget::ReadMeter;
@@ -955,8 +955,11 @@ impl Store for MemoryStore {
         Ok(())
     }
 
-    fn is_cached(&mut self, _access: &Access<'_>) -> bool {
-        true
+    fn is_cached(&mut self, access: &Access<'_>) -> bool {
+        let Access::Purge(request) = access else { return true };
+        let SubjectFilter::Literal(subject) = &request.filter else { return false };
+        let is_few = |held: u64| held.saturating_sub(request.keep) <= MAX_PURGED_QUICKLY;
+        self.subjects.find(subject).is_some_and(|state| is_few(state.messages))
     }
 
     fn prefetch(&mut self, _access: &Access<'_>) {}

@@ -20,6 +20,7 @@ mod ranges;
 mod read_costs;
 mod recovery;
 mod removal;
+mod removal_costs;
 mod restart;
 mod schedules;
 mod sources;
@@ -92,6 +93,8 @@ pub(super) struct Rig {
     /// See [`budget_for`].
     pub cache_bytes: usize,
     pub summaries_from: usize,
+    /// 0 unless a test asks for more, so that a few messages reach the code for many.
+    pub max_spare_tombstones: u64,
     pub encryption: Option<EncryptionConfig>,
     pub now: i64,
     pub store: Option<FileStore>,
@@ -119,6 +122,7 @@ impl Rig {
             block_size: 0,
             cache_bytes: super::cache::MAX_WHOLE_BYTES,
             summaries_from: super::DEFAULT_SUMMARIES_FROM,
+            max_spare_tombstones: 0,
             encryption: None,
             now: 1_700_000_000_000_000_000,
             store: None,
@@ -205,6 +209,7 @@ impl Rig {
         options.block_size = self.block_size;
         options.memory = budget_for(self.cache_bytes);
         options.summaries_from = self.summaries_from;
+        options.max_spare_tombstones = self.max_spare_tombstones;
         options.encryption = self.encryption.clone();
         options
     }

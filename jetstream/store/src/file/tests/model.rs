@@ -463,6 +463,10 @@ fn rig_for(seed: u64) -> Rig {
     rig.block_size = 150 + random.below(600);
     rig.cache_bytes = if random.below(2) == 0 { 1 } else { 1 << 20 };
     rig.summaries_from = 0;
+    // The seeds that once failed had no spare tombstones.
+    if ![&FOUND[..], &FOUND_BESIDE_SYNCS, &FOUND_WITH_JOURNAL].concat().contains(&seed) {
+        rig.max_spare_tombstones = [0, 4, 1_000][seed as usize % 3];
+    }
     rig.encryption = match random.below(4) {
         0 => Some(EncryptionConfig::new("key", "$G", Cipher::ChaCha)),
         1 => Some(EncryptionConfig::new("key", "$G", Cipher::Aes)),

@@ -1,0 +1,152 @@
+//! A removal of a few messages costs no sync of its own, and is still safe in a power loss.
+
+use super::*;
+use crate::{Access, PurgeRequest};
+
+/// Returns an empty store that writes up to `spare` tombstones to avoid a sync.
+pub(super) fn rig_with_spare(spare: u64, size: u64, edit: impl FnOnce(&mut StreamConfig)) -> Rig {
+    let mut rig = Rig::small(size, edit);
+    rig.max_spare_tombstones = spare;
+    rig.reopen();
+    rig
+}
+
+pub(super) fn syncs_of(rig: &mut Rig, work: impl FnOnce(&mut Rig)) -> u64 {
+    let count = |rig: &Rig| rig.disk.sync_counts().files + rig.disk.sync_counts().directories;
+    let before = count(rig);
+    work(rig);
+    count(rig) - before
+}
+
+fn purge(rig: &mut Rig, subject: &str, below: u64, keep: u64) -> u64 {
+    let request = PurgeRequest { filter: filter(subject), below: seq(below), keep };
+    rig.store().purge_matching(&request).unwrap()
+}
+
+const LIMITS: [fn(&mut StreamConfig); 5] = [
+    |_| {},
+    |config| config.max_msgs_per_subject = 3,
+    |config| config.max_msgs = 9,
+    |config| config.max_bytes = 400,
+    |config| (config.max_bytes, config.max_msgs_per_subject) = (400, 3),
+];
+
+#[test]
+fn removing_a_few_messages_needs_only_a_write_to_survive_a_kill() {
+    let removals: [fn(&mut Rig); 5] = [
+        |rig| assert!(rig.remove(29)),
+        |rig| assert!(purge(rig, "s.0", 0, 1) > 0),
+        |rig| assert!(purge(rig, ">", 29, 0) > 0),
+        |rig| assert!(purge(rig, ">", 0, 2) > 0),
+        |rig| assert!(rig.store().purge().unwrap() > 0),
+    ];
+    for (limit, edit) in LIMITS.into_iter().enumerate() {
+        for (kind, removal) in removals.into_iter().enumerate() {
+            let mut rig = rig_with_spare(100, 250, edit);
+            let syncs = syncs_of(&mut rig, |rig| {
+                (0..30).for_each(|n| _ = rig.put(&format!("s.{}", n % 3), "value"));
+                removal(rig);
+                assert!(!rig.store().has_unfinished_purge());
+                rig.store().flush().unwrap();
+            });
+            assert_eq!(syncs, 0, "limit {limit}, removal {kind}");
+
+            let expected = (rig.sequences(), rig.shape());
+            rig.close_roughly();
+            rig.open();
+            assert_eq!((rig.sequences(), rig.shape()), expected, "limit {limit}, removal {kind}");
+        }
+    }
+}
+
+#[test]
+fn expired_messages_add_no_sync_to_a_removal() {
+    let mut rig = rig_with_spare(0, 0, |config| config.max_age = 10_000_000_000);
+    rig.put_many("old", 3);
+    rig.wait(8.0);
+    rig.put_many("new", 2);
+    rig.tick_after(3.0);
+    assert_eq!(syncs_of(&mut rig, |rig| assert!(rig.remove(4))), 0);
+    rig.kill_after_sync();
+    assert_eq!(rig.sequences(), [5]);
+}
+
+#[test]
+fn a_stream_without_removals_stops_writing_tombstones_until_the_next_removal() {
+    let mut rig = rig_with_spare(10, 0, |config| config.max_msgs = 5);
+    let bytes_of = |rig: &mut Rig, count| {
+        let before = rig.store().utilization().unwrap().0;
+        rig.put_many("foo", count);
+        rig.store().utilization().unwrap().0 - before
+    };
+    assert_eq!(bytes_of(&mut rig, 50), 50 * 40 + 10 * 30);
+    assert!(rig.store().removal_waits());
+    assert!(syncs_of(&mut rig, |rig| assert!(rig.remove(50))) > 0);
+
+    let syncs = syncs_of(&mut rig, |rig| {
+        for round in 1..=5 {
+            assert_eq!(bytes_of(rig, 10), 10 * 40 + 9 * 30);
+            assert!(rig.remove(50 + 10 * round));
+        }
+    });
+    assert_eq!(syncs, 0);
+    rig.kill_after_sync();
+    assert_eq!(rig.sequences(), [96, 97, 98, 99]);
+}
+
+/// Each record is a write of its own, so that a power loss may keep any of them.
+#[test]
+fn a_power_loss_neither_brings_back_a_displaced_value_nor_leaves_a_key_without_one() {
+    for chance in 0..100 {
+        let mut rig = Rig::with(|config| config.max_msgs_per_subject = 3);
+        rig.close_roughly();
+        (rig.disk, rig.max_spare_tombstones) = (SimDisk::new(chance), 100);
+        rig.block_size = [0, 250][chance as usize % 2];
+        rig.open();
+        rig.put_many("key", 5);
+        rig.store().sync().unwrap();
+
+        rig.put("key", "marker");
+        rig.store().flush().unwrap();
+        assert_eq!(purge(&mut rig, "key", 0, 1), 2);
+        rig.store().flush().unwrap();
+        rig.put("other", "value");
+        rig.store().flush().unwrap();
+        rig.close_roughly();
+        rig.disk.power_loss();
+        rig.open();
+
+        let found = Vec::from_iter(rig.sequences().into_iter().filter(|number| *number < 7));
+        let has_marker = found.contains(&6) && found[0] > 3;
+        assert!(has_marker || found == [3, 4, 5], "chance {chance}: {found:?}");
+    }
+}
+
+#[test]
+fn a_rollup_is_quick_if_it_removes_few_messages() {
+    let mut rig = Rig::new();
+    rig.put_many("many", 200);
+    rig.put_many("few", 3);
+    let rollup =
+        |subject| Access::Purge(PurgeRequest { filter: filter(subject), below: seq(0), keep: 1 });
+    assert!(rig.store().is_cached(&rollup("few")));
+    assert!(!rig.store().is_cached(&rollup("many")) && !rig.store().is_cached(&rollup("*")));
+    rig.reopen();
+    rig.unload();
+    assert!(!rig.store().is_cached(&rollup("few")), "the block must be loaded");
+}
+
+#[test]
+fn purged_blocks_are_not_synced() {
+    let [few, many] = [20, 200].map(|count| {
+        let mut rig = Rig::small(250, |_| {});
+        rig.put_many("foo", count);
+        rig.roll();
+        rig.put("foo", "stays");
+        syncs_of(&mut rig, |rig| {
+            assert_eq!(purge(rig, ">", count as u64 + 1, 0), count as u64);
+            rig.store().sync().unwrap();
+        })
+    });
+    assert_eq!(few, many);
+}
