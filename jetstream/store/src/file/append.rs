@@ -9,6 +9,7 @@ use std::sync::Arc;
 use super::block::{Block, Mark};
 use super::encryption::AssetKey;
 use super::files::disk_error;
+use super::meta::MIN_BLOCK_SIZE;
 use super::record::{DEPENDENT_TIME, NewRecord, RecordKind, stored_len};
 use super::{FLUSH_THRESHOLD, FileStore, SubjectInfo};
 use crate::error::{StoreError, StoreResult};
@@ -27,6 +28,10 @@ const MAX_SKIPS_IN_BLOCK: u64 = 64 << 10;
 const MAX_DISORDER_NANOS: i64 = 1_000_000_000;
 /// How often a store that is being written checks that its open file has not been unlinked.
 const LINK_CHECK_NANOS: u64 = 1_000_000_000;
+/// A small block that fills up in less time is followed by a larger block.
+const BUSY_FILL_NANOS: u64 = 1_000_000_000;
+/// The size up to which the smallest blocks grow.
+const MAX_ADAPTED_BLOCK_SIZE: u64 = 32 * MIN_BLOCK_SIZE;
 
 /// The state of a subject before a message was stored.
 #[derive(Debug, Clone, Copy, Default)]
@@ -312,7 +317,22 @@ impl FileStore {
 
     /// Starts a new last block if a record of `len` bytes does not fit into the current last block.
     pub(super) fn roll_if_full(&mut self, len: u64) -> StoreResult<()> {
-        if self.last_block_takes(len) { Ok(()) } else { self.roll() }
+        if !self.last_block_takes(len) {
+            self.roll()?;
+            self.adapt_block_size();
+        }
+        Ok(())
+    }
+
+    /// Adapts the size of the smallest blocks to the stream's traffic. Replacing a block costs
+    /// several syncs, so a busy stream with a small `max_bytes` gets larger blocks, whereas a quiet
+    /// one keeps little garbage on the disk.
+    fn adapt_block_size(&mut self) {
+        let Some(filled_at) = &mut self.filled_at else { return };
+        let is_busy = self.now.abs_diff(std::mem::replace(filled_at, self.now)) < BUSY_FILL_NANOS;
+        let has_dropped = self.blocks.front().is_some_and(|first| first.index > 1);
+        let size = if is_busy && has_dropped { self.block_size * 2 } else { self.block_size / 2 };
+        self.block_size = size.clamp(MIN_BLOCK_SIZE, MAX_ADAPTED_BLOCK_SIZE);
     }
 
     /// Starts a new last block if the clock was set back. A search by time assumes that a block's

@@ -11,7 +11,7 @@ use jetstream_disk::{
 };
 use std::path::PathBuf;
 
-const MIN_BLOCK_SIZE: u64 = 32_000;
+pub(super) const MIN_BLOCK_SIZE: u64 = 32_000;
 const MEDIUM_BLOCK_SIZE: u64 = 4 << 20;
 const ENCRYPTED_BLOCK_SIZE: u64 = 2 << 20;
 const DEFAULT_MAX_PAYLOAD: u64 = 1 << 20;

@@ -283,6 +283,8 @@ pub struct FileStore {
     /// The stream's own key, when it is encrypted.
     key: Option<AssetKey>,
     block_size: u64,
+    /// When a block last became full, if [the block size adapts](FileStore::adapt_block_size).
+    filled_at: Option<i64>,
     /// How blocks are compressed. A configuration change applies only to blocks rolled after the
     /// next open.
     compression: StoreCompression,

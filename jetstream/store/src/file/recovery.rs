@@ -137,6 +137,7 @@ impl FileStore {
             is_log: options.is_log,
             key: None,
             block_size,
+            filled_at: (block_size == meta::MIN_BLOCK_SIZE).then_some(now.nanos()),
             cache: BlockCache::within(options.memory, options.cache_expire, options.is_log),
             meter: ReadMeter::default(),
             last_position: Default::default(),

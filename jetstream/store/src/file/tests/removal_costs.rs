@@ -150,3 +150,21 @@ fn purged_blocks_are_not_synced() {
     });
     assert_eq!(few, many);
 }
+
+#[test]
+fn the_blocks_of_a_small_stream_are_large_only_while_it_is_busy() {
+    let mut rig = Rig::with(|config| config.max_bytes = 10_000);
+    let payload = "x".repeat(4_000);
+    let mut blocks_for = |count, pause| {
+        let before = rig.store().maintenance.next_block_index;
+        for _ in 0..count {
+            rig.wait(pause);
+            rig.put("foo", &payload);
+        }
+        rig.store().maintenance.next_block_index - before
+    };
+    assert!(blocks_for(70, 1.0) >= 9);
+    assert!(blocks_for(700, 0.0) <= 7);
+    blocks_for(500, 1.0);
+    assert!(blocks_for(70, 1.0) >= 9);
+}
