@@ -530,6 +530,7 @@ impl FileStore {
                 let Some(seq) = self.blocks[position].listed_from(0).next() else {
                     return Ok(None);
                 };
+                self.unpack_for_removal(position, seq)?;
                 if self.confirms_subject(position, seq, subject) {
                     return Ok(Some(seq));
                 }

@@ -96,9 +96,35 @@ impl FileStore {
     /// Prepares a removal by a limit. Admitting the new message may need the block too.
     fn load_for_removal(&mut self, seq: u64) -> StoreResult<()> {
         let Some(position) = self.position_of(seq) else { return Ok(()) };
-        if !self.removes_cold(position, seq) {
+        if self.blocks[position].packed {
+            self.unpack_for_removal(position, seq)?;
+        } else if !self.removes_cold(position, seq) {
             self.load_block(position)?;
         }
+        Ok(())
+    }
+
+    /// Prepares the removal of a message from a compressed block, which cannot be read in pieces.
+    /// The block's table serves all its removals. Without a table, a window serves the next ones,
+    /// even if the block is evicted.
+    pub(super) fn unpack_for_removal(&mut self, position: usize, seq: u64) -> StoreResult<()> {
+        let block = &mut self.blocks[position];
+        if !block.packed {
+            return Ok(());
+        }
+        if block.is_loaded() || block.table.is_some() {
+            self.cache.record_read(block, self.now);
+            return Ok(());
+        }
+        // Removing a block's first message also needs the timestamp of the next message.
+        let next = block.next_live(seq + 1).filter(|_| block.first.seq == seq);
+        let mut needed = [Some(seq), next].into_iter().flatten();
+        if needed.all(|seq| self.cache.find(block.index, seq, self.now).is_some()) {
+            return Ok(());
+        }
+
+        self.load_outlines_for_removal(position)?;
+        self.keep_unpacked_window(position, seq);
         Ok(())
     }
 
@@ -107,12 +133,19 @@ impl FileStore {
     /// subject.
     fn load_for_request(&mut self, seq: u64) -> StoreResult<()> {
         let Some(position) = self.position_of(seq) else { return Ok(()) };
-        let had_table = self.blocks[position].table.is_some();
-        if had_table || !self.removes_cold(position, seq) {
-            self.load_outlines(position)?;
+        if self.blocks[position].packed {
+            self.unpack_for_removal(position, seq)?;
+        } else if self.blocks[position].table.is_some() || !self.removes_cold(position, seq) {
+            self.load_outlines_for_removal(position)?;
         }
+        Ok(())
+    }
 
-        // Consumers in many different blocks must not keep evicting each other's tables.
+    fn load_outlines_for_removal(&mut self, position: usize) -> StoreResult<()> {
+        let had_table = self.blocks[position].table.is_some();
+        self.load_outlines(position)?;
+
+        // Removals in many different blocks must not keep evicting each other's tables.
         let block = &mut self.blocks[position];
         if !had_table && block.table.is_some() {
             self.cache.record_miss(block, self.now);
@@ -133,6 +166,7 @@ impl FileStore {
     /// message is usually followed by the removal of the next messages. Under memory pressure,
     /// however, an eviction round would evict the block before then.
     pub(super) fn is_worth_loading_to_remove(&self, position: usize, seq: u64) -> bool {
-        self.blocks[position].first.seq == seq && !self.cache.is_under_pressure()
+        let block = &self.blocks[position];
+        block.first.seq == seq && !block.packed && !self.cache.is_under_pressure()
     }
 }

@@ -313,6 +313,10 @@ impl FileStore {
         seq: u64,
         why: Removal,
     ) -> StoreResult<Option<(RemovedMessage, i64, MessageTtl)>> {
+        if let Some(position) = self.position_of(seq) {
+            self.unpack_for_removal(position, seq)?;
+        }
+        // Loading the block may have found the message damaged.
         let Some(position) = self.position_of(seq) else { return Ok(None) };
         if let Some(outline) = self.blocks[position].listed(seq) {
             let subject = Bytes::copy_from_slice(outline.subject);

@@ -168,3 +168,49 @@ fn the_blocks_of_a_small_stream_are_large_only_while_it_is_busy() {
     blocks_for(500, 1.0);
     assert!(blocks_for(70, 1.0) >= 9);
 }
+
+#[test]
+#[ignore = "long"]
+fn a_compressed_block_is_not_read_again_for_each_removal() {
+    type Limit = fn(&mut StreamConfig);
+    let by_count: Limit = |config| config.max_msgs = 600;
+    let by_subject: Limit = |config| config.max_msgs_per_subject = 1;
+    let cases = [(by_count, usize::MAX), (by_count, 0), (by_subject, 0), (|_| {}, usize::MAX)];
+    for (case, (limit, summaries_from)) in cases.into_iter().enumerate() {
+        let mut rig = Rig::small(1 << 20, |config| {
+            config.compression = StoreCompression::S2;
+            limit(config);
+        });
+        (rig.summaries_from, rig.cache_bytes) = (summaries_from, 1 << 20);
+        rig.reopen();
+        let mut random = TestRandom(1);
+        let payload = String::from_iter((0..500).map(|_| format!("{:08x}", random.next() as u32)));
+        (0..600).for_each(|n| _ = rig.put(&format!("key.{n}"), &payload));
+        rig.maintenance();
+        assert!(rig.store().blocks[0].packed && rig.store().blocks[1].packed);
+        let block_bytes = rig.read_file("1.blk").len() as u64;
+
+        let before = rig.disk.bytes_read();
+        for n in 0..100 {
+            let memory = rig.store().cache.budget().clone();
+            let mut of_others = memory.charge(crate::memory_budget::Purpose::Blocks);
+            of_others.set(memory.limit());
+            memory.begin_round(rig.time());
+            drop(of_others);
+            rig.store().release_to(600_000, None);
+
+            if case == 3 {
+                rig.store().prefetch(&Access::Remove(seq(n + 1)));
+                assert!(rig.remove(n + 1));
+            } else {
+                let subject = format!("key.{}", n * 37 % 500);
+                let (subject_bytes, last_of) = (subject.as_bytes().into(), None);
+                let access = Access::Publish { subject: subject_bytes, bytes: 40, last_of };
+                rig.store().prefetch(&access);
+                rig.put(&subject, "new");
+            }
+        }
+        let read = rig.disk.bytes_read() - before;
+        assert!(read <= 3 * block_bytes, "case {case}: {read} bytes, blocks of {block_bytes}");
+    }
+}
