@@ -238,13 +238,13 @@ impl Journal {
     }
 
     /// A faster [`Journal::checkpoint`], for a client that waits until the bytes that it has
-    /// overwritten are gone from all segments.
+    /// overwritten are gone from all segments. Returns whether all earlier records are gone too.
     ///
     /// # Errors
     /// The journal's own files cannot be changed. Failures of other files do not matter, because a
     /// checkpoint never holds void records.
-    pub fn scrub(&self) -> io::Result<()> {
-        self.checkpoint_with(MAX_AWAITED_SYNCS).map(drop)
+    pub fn scrub(&self) -> io::Result<bool> {
+        self.checkpoint_with(MAX_AWAITED_SYNCS).map(|errors| errors.is_empty())
     }
 
     /// Runs a checkpoint, and returns the paths that could not be synced.

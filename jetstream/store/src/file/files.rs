@@ -1,5 +1,6 @@
 //! The files of a store directory: names, reading and replacing message blocks.
 
+use std::borrow::Cow;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -217,14 +218,15 @@ pub(super) fn open_content(data: Vec<u8>, hash: &NamedHash) -> BlockContent {
 
 /// Replaces a whole block file. The new content is durable before it is renamed to the block's
 /// name. The rename becomes durable with the next sync of the directory.
-pub(super) fn replace_block(
+pub(super) fn replace_block<'a>(
     disk: &dyn Disk,
     path: &Path,
     key: Option<&AssetKey>,
-    mut content: Vec<u8>,
+    content: impl Into<Cow<'a, [u8]>>,
 ) -> io::Result<()> {
+    let mut content = content.into();
     if let Some(key) = key {
-        key.apply_keystream(&mut content, 0);
+        key.apply_keystream(content.to_mut(), 0);
     }
     disk.write_atomic(path, &content, Durability::Lazy)
 }

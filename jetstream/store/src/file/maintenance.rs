@@ -50,6 +50,8 @@ pub(super) struct Maintenance {
     pub compress: BTreeSet<u32>,
     /// Blocks that may hold displaced messages without tombstones.
     pub displaced: BTreeSet<u32>,
+    /// The journal has no copy of a message up to this sequence.
+    pub scrubbed_through: u64,
     /// A purge left a directory behind.
     pub trash: bool,
     /// The number for the next block if the store has no blocks.

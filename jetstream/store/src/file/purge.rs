@@ -647,6 +647,8 @@ impl FileStore {
         self.writable()?;
         self.settle_sync()?;
         self.give_up_lost(seq.saturating_add(1), u64::MAX);
+        // Other messages will get the later sequences.
+        self.maintenance.scrubbed_through = self.maintenance.scrubbed_through.min(seq);
         if seq == 0 {
             self.save_sources_for_truncation(seq)?;
             return self.reset(now);

@@ -1,6 +1,7 @@
 //! Removing single messages and whole blocks from the store's totals and indexes, and dropping
 //! emptied blocks.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
@@ -142,10 +143,20 @@ impl FileStore {
         self.tidy()?;
         self.expiry.saves_schedules = true;
         self.sync_now()?;
-        // The journal may have the message too.
-        let scrubbed = self.disk.journal().map_or(Ok(()), Journal::scrub);
-        scrubbed.map_err(|error| disk_error("sync", &self.paths.msgs, &error))?;
+        self.scrub_journal(seq)?;
         Ok(true)
+    }
+
+    /// Removes any copy of a message from the journal. All messages must be durable. This takes a
+    /// checkpoint of the whole server, which then also serves the other messages stored so far.
+    fn scrub_journal(&mut self, seq: u64) -> StoreResult<()> {
+        if seq > self.maintenance.scrubbed_through {
+            let scrubbed = self.disk.journal().map_or(Ok(true), Journal::scrub);
+            if scrubbed.map_err(|error| disk_error("sync", &self.paths.msgs, &error))? {
+                self.maintenance.scrubbed_through = self.totals.last.seq;
+            }
+        }
+        Ok(())
     }
 
     fn overwrite(
@@ -167,12 +178,26 @@ impl FileStore {
         if !erase_in_place(record, len, seq, &block.hash, &mut |bytes| random.fill(bytes)) {
             return Ok(());
         }
-        self.rewrite_block(position, content, !is_last)
+        // The erased record keeps its sequence.
+        self.replace_content(position, content, !is_last)
     }
 
     /// Replaces a block's records with `content`, which must hold the same live messages. The block
     /// must have no pending writes.
     pub(super) fn rewrite_block(
+        &mut self,
+        position: usize,
+        content: Vec<u8>,
+        may_compress: bool,
+    ) -> StoreResult<()> {
+        let highest_seq = highest(&content, &self.blocks[position].hash);
+        self.replace_content(position, content, may_compress)?;
+        self.blocks[position].highest_seq = highest_seq;
+        Ok(())
+    }
+
+    /// Like [`FileStore::rewrite_block`], for `content` with the same highest sequence.
+    fn replace_content(
         &mut self,
         position: usize,
         content: Vec<u8>,
@@ -188,10 +213,10 @@ impl FileStore {
         let block = &self.blocks[position];
         debug_assert_eq!(block.pending(), 0);
         let stored = if compress {
-            compression::compress_block(&content)
-                .map_err(|error| StoreError::Other(error.to_string()))?
+            let packed = compression::compress_block(&content);
+            Cow::Owned(packed.map_err(|error| StoreError::Other(error.to_string()))?)
         } else {
-            content.clone()
+            Cow::Borrowed(content.as_slice())
         };
 
         let replaced = replace_block(self.disk.as_ref(), &path, block.key.as_ref(), stored);
@@ -209,7 +234,6 @@ impl FileStore {
         block.packed = compress;
         block.set_written(&content);
         let content = Bytes::from(content);
-        block.highest_seq = highest(&content, &block.hash);
         block.loaded = Some(super::block::Loaded::whole(content));
         let missing = block.index_loaded();
         if let Some(missing) = missing {

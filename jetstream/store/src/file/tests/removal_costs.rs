@@ -214,3 +214,38 @@ fn a_compressed_block_is_not_read_again_for_each_removal() {
         assert!(read <= 3 * block_bytes, "case {case}: {read} bytes, blocks of {block_bytes}");
     }
 }
+
+#[test]
+fn one_checkpoint_serves_the_erasures_of_all_earlier_messages() {
+    let mut rig = Rig::new();
+    rig.has_journal = true;
+    rig.reopen();
+    let store_secrets = |rig: &mut Rig, numbers: std::ops::RangeInclusive<u64>| {
+        for number in numbers {
+            rig.put("foo", &format!("secret {number}"));
+            rig.store().sync().unwrap();
+        }
+    };
+    let erase = |rig: &mut Rig, number: u64| {
+        let syncs = syncs_of(rig, |rig| {
+            assert!(rig.store().erase(seq(number), &mut TestRandom(1)).unwrap());
+        });
+        let secret = format!("secret {number}");
+        for path in rig.disk.file_paths() {
+            let content = rig.disk.read(&path).unwrap();
+            assert!(memchr::memmem::find(&content, secret.as_bytes()).is_none(), "{path:?}");
+        }
+        syncs
+    };
+
+    store_secrets(&mut rig, 1..=5);
+    erase(&mut rig, 1);
+    assert!(erase(&mut rig, 2) <= 2);
+    store_secrets(&mut rig, 6..=6);
+    erase(&mut rig, 6);
+
+    let now = rig.time();
+    rig.store().truncate(seq(3), now).unwrap();
+    store_secrets(&mut rig, 4..=4);
+    erase(&mut rig, 4);
+}
