@@ -90,11 +90,6 @@ impl Stream {
         Ok(())
     }
 
-    /// See [`Store::removal_waits`].
-    pub fn removal_waits(&self) -> bool {
-        self.store.peek(|store| store.removal_waits())
-    }
-
     /// Completes a client's delete with the store's result.
     ///
     /// # Errors
@@ -225,8 +220,8 @@ impl Stream {
     /// purge is deferred, and the new message is not committed until it is done.
     pub(super) fn replace(&mut self, request: PurgeRequest) -> StoreResult<()> {
         let is_empty_after = request.filter.is_all() && request.keep == 0;
-        let waits =
-            self.removal_waits() || (is_empty_after && self.config.storage == StorageType::File);
+        let waits = self.store.peek(|store| store.removal_waits())
+            || (is_empty_after && self.config.storage == StorageType::File);
         let is_small = !waits && self.store.fast_state().messages < LARGE;
         if !is_small && let SubjectFilter::Literal(subject) = &request.filter {
             let totals = self.store.with(|store| store.subjects_totals(subject))?;

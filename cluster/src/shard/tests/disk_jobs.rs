@@ -20,10 +20,10 @@ fn in_batch(number: usize, last: usize, lines: &str) -> String {
 fn messages_after_a_rollup_can_use_the_space_that_it_frees() {
     for (storage, is_batch) in [("file", false), ("memory", false), ("file", true)] {
         let mut cluster = TestCluster::with_stream(json!({
-            "storage": storage, "max_msgs": 1_100, "allow_rollup_hdrs": true, "allow_atomic": true,
+            "storage": storage, "max_msgs": 1_200, "allow_rollup_hdrs": true, "allow_atomic": true,
         }));
         cluster.fill(0..1_000);
-        cluster.send_all(&[("s.key", "", "old"); 100]);
+        cluster.send_all(&[("s.key", "", "old"); 200]);
         let lines = |number, lines: &str| match is_batch {
             true => in_batch(number, 21, &format!("\r\n{lines}")),
             false => lines.to_owned(),
@@ -33,17 +33,36 @@ fn messages_after_a_rollup_can_use_the_space_that_it_frees() {
         let mut messages = vec![("s.key", &*rollup, "new")];
         messages.extend(rest.iter().map(|lines| ("s.a", &**lines, "behind")));
         assert!(cluster.send_all(&messages).iter().all(|response| error_code(response) == 0));
-        assert_eq!(cluster.extent("S"), [1_020, 2, 1_121], "{storage}, in a batch: {is_batch}");
+        assert_eq!(cluster.extent("S"), [1_020, 2, 1_221], "{storage}, in a batch: {is_batch}");
     }
 }
 
 #[test]
-fn a_rollup_of_a_small_bucket_at_its_limit_syncs_in_a_task() {
+fn a_rollup_of_a_small_bucket_at_its_limit_does_not_sync_in_a_turn() {
     let mut cluster =
         TestCluster::with_stream(json!({ "max_msgs_per_subject": 3, "allow_rollup_hdrs": true }));
     cluster.fill(0..5);
     assert_has!(cluster.send("s.a", "Nats-Rollup: sub", "new"), { "seq": 6 });
     assert_eq!((cluster.content("S"), cluster.syncs_in_steps), (vec!["new".to_owned()], 0));
+}
+
+/// A job for each rollup would make the last acknowledgement wait for all those jobs in turn.
+#[test]
+#[ignore = "long"]
+fn replicas_apply_small_rollups_of_a_large_stream_without_jobs() {
+    const JOB_TIME: Duration = Duration::from_millis(20);
+    let mut cluster = TestCluster::with_stream(json!({ "allow_rollup_hdrs": true }));
+    cluster.fill(0..1_100);
+    let leader = cluster.leader_of("S");
+    cluster.transit().job_time = [0, 1, 2].map(|server| (server, JOB_TIME)).into();
+    let inbox = cluster.subscribe(leader, "answer");
+    for _ in 0..100 {
+        cluster.publish(leader, "s.key", "answer", &header("Nats-Rollup: sub"), "new");
+    }
+    cluster.run_for(20 * JOB_TIME);
+    assert_eq!(cluster.take(inbox).len(), 100);
+    cluster.transit().job_time.clear();
+    assert_eq!(cluster.extent("S"), [1_101, 1, 1_200]);
 }
 
 /// Replay finds a displaced message missing, and stores everything from there on again.

@@ -248,9 +248,9 @@ impl StreamEntry {
 
     /// Returns the cost of removing one message. It grows with the stream only if the removal must
     /// first record the messages that limits have displaced.
-    pub(crate) fn cost_of_removal(&self) -> Cost {
-        if self.stream.removal_waits() {
-            self.cost_by_size()
+    pub(crate) fn cost_of_removal(&mut self) -> Cost {
+        if self.stream.store().free().is_none_or(|store| store.removal_waits()) {
+            self.cost_of_change()
         } else if self.stream.config().storage == StorageType::File {
             Cost::Waits
         } else {
@@ -483,14 +483,16 @@ mod tests {
     fn rollup_is_acknowledged_only_after_the_replaced_messages_are_removed() {
         let (mut bench, job) = lease("STREAM.PURGE.s", r#"{"filter":"s.1"}"#);
         bench.end(&job);
+        (0..200).for_each(|_| bench.publish_in("$G", "s.2", "", "", "x"));
+        bench.settle();
         let header = "NATS/1.0\r\nNats-Rollup: sub\r\n\r\n";
         bench.publish_in("$G", "s.2", "rolled", header, "new");
         bench.publish_in("$G", "s.2", "later", "", "newer");
         let job = take_job(&mut bench).expect("the others are removed by a task");
         assert!(bench.sent_to("rolled").is_empty());
         bench.end(&job);
-        assert_eq!(bench.sent_to("rolled"), [r#"{"stream":"s","seq":1201}"#]);
-        assert_eq!(bench.sent_to("later"), [r#"{"stream":"s","seq":1202}"#]);
+        assert_eq!(bench.sent_to("rolled"), [r#"{"stream":"s","seq":1401}"#]);
+        assert_eq!(bench.sent_to("later"), [r#"{"stream":"s","seq":1402}"#]);
         let info = bench.api("STREAM.INFO.s", r#"{"subjects_filter":"s.2"}"#);
         assert_eq!(info["state"]["subjects"]["s.2"], 2, "what came after it stays");
     }

@@ -288,7 +288,8 @@ fn a_block_that_the_index_does_not_list_is_set_aside() {
     server.publish("foo", "old");
     let first = Path::new(DIR).join("msgs/1.blk");
     let block = server.disk().read(&first).expect("a block");
-    server.purge("TEST", "");
+    // A purge beyond the end replaces the block, however few messages it removes.
+    server.purge("TEST", json!({"seq": 5}));
     server.publish("foo", "new");
 
     server.down_while(|disk| write(disk, "msgs/1.blk", &block));

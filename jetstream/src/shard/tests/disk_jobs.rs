@@ -130,14 +130,14 @@ fn a_stream_has_one_sync_job_although_its_interval_ends() {
 #[test]
 fn a_job_unlinks_the_files_of_dropped_blocks() {
     let mut watched = Watched::new();
-    // The low limit gives the stream its smallest blocks, and each message fills one.
+    // The low limit gives the stream its smallest blocks, which grow once the first is dropped.
     watched.bench.create("S", r#","max_bytes":100000"#);
     let payload = "x".repeat(20_000);
     for _ in 0..30 {
         watched.bench.publish_in("$G", "S", "", "", &payload);
     }
     let blocks = |disk: &SimDisk| disk.list("/js/$G/streams/S/msgs".as_ref()).expect("files").len();
-    assert!(blocks(&watched.disk) >= 30);
+    assert!(blocks(&watched.disk) >= 8);
     let work = watched.under_lock(|_| {});
     assert!(work.calls < 5, "{work:?}");
     assert!(blocks(&watched.disk) < 7);
@@ -145,7 +145,7 @@ fn a_job_unlinks_the_files_of_dropped_blocks() {
 
 #[test]
 fn a_confirmed_purge_survives_a_crash_although_the_stream_has_a_sync_interval() {
-    let requests = [("", 0), (r#"{"seq":4}"#, 4), (r#"{"seq":5}"#, 3), (r#"{"keep":1}"#, 1)];
+    let requests = [("", 0), (r#"{"seq":4}"#, 4), (r#"{"seq":20}"#, 0), (r#"{"keep":1}"#, 1)];
     for (request, left) in requests {
         let mut watched = Watched::with(lazy_settings(Duration::from_secs(120)));
         // Three messages fill a block.

@@ -139,6 +139,95 @@ fn the_last_job_of_a_flow_is_durable_after_a_confirmation_or_a_pause() {
     }
 }
 
+const ROLLUP: &str = "NATS/1.0\r\nNats-Rollup: sub\r\n\r\n";
+
+#[test]
+#[ignore = "long"]
+fn a_small_removal_takes_one_sync_and_none_with_a_sync_interval() {
+    let removals = [
+        ("s.0", ROLLUP, "marker"),
+        ("$JS.API.STREAM.MSG.DELETE.S", "", r#"{"seq":29,"no_erase":true}"#),
+        ("$JS.API.STREAM.PURGE.S", "", r#"{"filter":"s.0"}"#),
+        ("$JS.API.STREAM.PURGE.S", "", r#"{"seq":29}"#),
+        ("$JS.API.STREAM.PURGE.S", "", r#"{"keep":1}"#),
+        ("$JS.API.STREAM.PURGE.S", "", ""),
+    ];
+    for (interval, expected) in [("always", 1), ("2m", 0)] {
+        for limit in [r#""max_msgs_per_subject":3"#, r#""max_msgs":9"#, r#""max_bytes":400"#] {
+            for (subject, header, body) in removals {
+                let context = format!("{interval}, {limit}, {subject} {body}");
+                let (mut bench, disk) = with_queue();
+                let config = format!(
+                    r#","subjects":["s.*"],"allow_rollup_hdrs":true,{limit},
+                    "metadata":{{"sync_interval":"{interval}"}}"#
+                );
+                bench.create("S", &config);
+                (0..30).for_each(|n| _ = bench.request(&format!("s.{}", n % 3), "value"));
+                let state = |bench: &mut Bench| bench.api("STREAM.INFO.S", "")["state"].clone();
+                let before = state(&mut bench)["messages"].as_u64();
+
+                let remove =
+                    |bench: &mut Bench| bench.publish_in("$G", subject, "done", header, body);
+                assert_eq!(syncs_of(&mut bench, &disk, remove), expected, "{context}");
+                assert_eq!(bench.got("done").len(), 1, "{context}");
+                let after = state(&mut bench)["messages"].as_u64();
+                assert!(after < before, "{context}");
+
+                drop(bench);
+                if expected == 0 {
+                    disk.kill_process()
+                } else {
+                    disk.power_loss()
+                }
+                let mut bench = Bench::on(journaled(&disk));
+                assert_eq!(state(&mut bench)["messages"].as_u64(), after, "{context}");
+            }
+        }
+    }
+}
+
+#[test]
+#[ignore = "long"]
+fn rollups_in_a_large_stream_take_no_job_and_share_one_sync() {
+    for (storage, limit) in [("file", -1), ("file", 2), ("memory", -1)] {
+        let (mut bench, disk) = with_queue();
+        let config = format!(
+            r#","subjects":["s.*"],"allow_rollup_hdrs":true,"storage":"{storage}",
+            "max_msgs_per_subject":{limit}"#
+        );
+        bench.create("S", &config);
+        (0..1_800).for_each(|n| bench.publish_in("$G", &format!("s.{}", n % 600), "", "", "x"));
+        bench.settle();
+
+        let roll_up = |bench: &mut Bench| {
+            (0..50).for_each(|n| bench.publish_in("$G", &format!("s.{n}"), "acks", ROLLUP, "x"));
+            assert!(bench.engine.next_job().is_none(), "{storage}, {limit}");
+        };
+        assert_eq!(syncs_of(&mut bench, &disk, roll_up), u64::from(storage == "file"));
+        assert_eq!(bench.got("acks").len(), 50);
+        let info = bench.api("STREAM.INFO.S", r#"{"subjects_filter":"s.49"}"#);
+        assert_eq!(info["state"]["subjects"]["s.49"], 1);
+    }
+}
+
+#[test]
+fn removing_a_job_from_a_queue_at_its_limit_adds_no_sync() {
+    let (mut bench, disk) = with_queue();
+    bench.api(
+        "STREAM.UPDATE.Q",
+        r#"{"name":"Q","subjects":["q"],"retention":"workqueue","max_msgs":3}"#,
+    );
+    (0..5).for_each(|_| _ = bench.request("q", "job"));
+    let work = |bench: &mut Bench| {
+        assert_eq!(bench.request_in("$G", "$JS.API.CONSUMER.MSG.NEXT.Q.c", "", "1").len(), 1);
+        let mut replies = bench.world.sent.iter().map(|(_, reply, ..)| reply.clone());
+        let ack = replies.rfind(|to| to.starts_with("$JS.ACK.Q.")).expect("a delivery");
+        bench.publish_in("$G", &ack, "confirmed", "", "+ACK");
+    };
+    assert_eq!(syncs_of(&mut bench, &disk, work), 1);
+    assert_eq!(after_power_loss(bench, &disk).api("STREAM.INFO.Q", "")["state"]["messages"], 2);
+}
+
 fn journal_has(disk: &SimDisk, text: &str) -> bool {
     let dir = settings().store_dir.join(JOURNAL_DIR);
     let read = |name: &Path| disk.read(&dir.join(name)).expect("listed");

@@ -332,11 +332,17 @@ impl FileStore {
         if count <= MAX_PURGED_SINGLY {
             return Removal::Replacement;
         }
-        // Dependent tombstones must fit into the last block. The store remembers any error.
-        if !self.lost.expects_repair && self.syncs.durable() < self.totals.last.seq {
+        self.sync_displacing();
+        Removal::Request
+    }
+
+    /// Syncs the newest messages of a stream at its limits, before a purge that keeps them and has
+    /// too many tombstones for the last block, where they could depend on those messages.
+    fn sync_displacing(&mut self) {
+        if self.syncs.has_unsynced_displacement() {
+            // The store remembers any error. Continue, because the purge may free the missing space.
             let _ = self.sync_now();
         }
-        Removal::Request
     }
 
     /// Does the searches of a purge of few messages of one subject, and makes a quick read give up
@@ -551,6 +557,7 @@ impl FileStore {
         }
 
         self.prepare_request()?;
+        self.sync_displacing();
         let (mut messages, mut bytes) = (0, 0);
         let mut position = 0;
         while let Some(block) = self.blocks.get(position)

@@ -209,9 +209,14 @@ impl SyncOrder {
         self.last_displacing = seq;
     }
 
+    /// Whether a message that is followed by dependent tombstones is not durable yet.
+    pub(super) fn has_unsynced_displacement(&self) -> bool {
+        self.last_displacing > self.durable
+    }
+
     /// Returns whether there are dropped blocks that may be unlinked before their sync.
     pub(super) fn can_unlink_early(&self) -> bool {
-        self.has_dropped() && !self.dropped_displaced && self.last_displacing <= self.durable
+        self.has_dropped() && !self.dropped_displaced && !self.has_unsynced_displacement()
     }
 
     /// Returns the dropped files for the caller to unlink at once, to make room.

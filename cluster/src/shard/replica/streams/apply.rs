@@ -669,9 +669,11 @@ mod tests {
     #[test]
     fn a_rollup_that_fails_temporarily_is_retried() {
         let mut cluster = TestCluster::with_stream(
-            json!({ "max_msgs_per_subject": 3, "allow_rollup_hdrs": true }),
+            json!({ "max_msgs_per_subject": 5, "allow_rollup_hdrs": true }),
         );
         cluster.fill(0..5);
+        // What a lowered limit removes has no tombstones, so the roll-up must sync in a job.
+        cluster.edit("S", json!({ "max_msgs_per_subject": 3 }));
         let (leader, follower) = (cluster.leader_of("S"), cluster.followers("S")[0]);
         let id = cluster.running(follower).engine().hosted("A", "S").expect("a replica");
         cluster.transit().job_time = [(follower, Duration::from_millis(50))].into();

@@ -250,11 +250,14 @@ fn check_recovered(rig: &mut Rig, history: &History, context: &str) -> Model {
             // since.
             continue;
         }
-        let newer = found.iter().filter(|(n, _)| *n > number);
+        // The tombstone that follows a displacing message may have outlasted an earlier message
+        // with its tombstone. An older message then fills the place of this one.
+        let was_gone = |model: &Model| model.last <= last && !model.messages.contains_key(number);
+        let has_tombstone = rig.max_spare_tombstones > 0 && history.states.iter().any(was_gone);
+        let newer = found.iter().filter(|(n, _)| *n > number || has_tombstone);
         let of_subject = newer.clone().filter(|(_, (s, _))| *s == message.0).count() as i64;
         // A smaller value may have made room since, and tombstones may have outlasted some of the
         // newer messages, so the recovered totals prove nothing.
-        let was_gone = |model: &Model| model.last <= last && !model.messages.contains_key(number);
         let may_have_room = config.max_bytes > 0 || rig.store().records_displacements();
         let displaced = (may_have_room && history.states.iter().any(was_gone))
             || (config.max_msgs > 0 && newer.count() as i64 >= config.max_msgs)
