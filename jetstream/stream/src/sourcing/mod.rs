@@ -14,6 +14,8 @@ mod origin_gets;
 mod recovery;
 mod request;
 mod setup;
+#[cfg(test)]
+mod simulation;
 mod source;
 mod succession;
 #[cfg(test)]
