@@ -285,7 +285,7 @@ impl Stream {
         // A stream that refuses messages drops the links to its origins itself, so the origins are
         // not at fault.
         if !cannot_write && !self.incidents.has_refusal() {
-            findings.extend(self.origin_findings());
+            findings.extend(self.sourcing.findings());
         }
 
         let names = [self.account(), self.config.name.as_str(), ""];

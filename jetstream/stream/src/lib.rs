@@ -700,10 +700,7 @@ impl Stream {
     pub fn start_delete(&mut self, now: Timestamp) -> StoreResult<Option<Arc<DiskJob>>> {
         if self.leads() {
             self.advise(Action::Delete, now);
-            // An interest stream must keep its messages for the mirror's successor.
-            if !self.is_starting_over(now) {
-                self.delete_sourcing_consumers();
-            }
+            self.delete_sourcing_consumers(now);
         }
 
         self.lookup = None;
@@ -727,7 +724,7 @@ impl Stream {
             self.last_sequence,
             state.last_seq
         );
-        self.sourcing.check_invariants();
+        self.sourcing.check_invariants(self.leads(), self.trouble().is_some());
         self.check_leader_invariants();
         // The store's check visits every message, and this one runs after every entry of a shard.
         if state.messages <= 16

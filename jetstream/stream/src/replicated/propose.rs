@@ -440,7 +440,7 @@ impl Stream {
         }
 
         let message = &queued.message;
-        if queued.link.is_some_and(|link| !self.is_delivery(link, message)) {
+        if queued.link.is_some_and(|link| !self.sourcing.is_delivery(link, message)) {
             // A reply to flow control acknowledges all earlier deliveries to the origin.
             return true;
         }
@@ -594,7 +594,10 @@ impl Stream {
     /// Returns the earliest timestamp that this leader gives a new message. A mirror assigns no
     /// timestamps.
     pub(crate) fn timestamp_floor(&self) -> Option<Timestamp> {
-        self.leader().filter(|_| self.config.mirror.is_none()).map(|leader| leader.latest)
+        if self.config.mirror.is_some() {
+            return None;
+        }
+        self.leader().map(|leader| leader.latest)
     }
 
     /// Returns the timestamp for the next message. It is never earlier than the previous timestamp,

@@ -95,9 +95,9 @@ pub(super) fn source_header(
     if identity.is_empty() { value } else { format!("{value} {identity}") }
 }
 
-/// Which source a stored message is from.
+/// The source that the header of a stored message names.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum StoredFrom {
+pub(super) enum SourceName {
     /// The source with this index name.
     Source(String),
     /// Any source with an origin of this name: written before sources had filters.
@@ -106,7 +106,7 @@ pub(super) enum StoredFrom {
 
 /// Parses the value of `Nats-Stream-Source`, in its current form or one of two older forms. Returns
 /// the source and the message's position in its origin.
-pub(super) fn read_source_header(value: &[u8]) -> Option<(StoredFrom, SourcePosition)> {
+pub(super) fn read_source_header(value: &[u8]) -> Option<(SourceName, SourcePosition)> {
     let at = |sequence, identity: &str| SourcePosition {
         sequence,
         identity: identity.to_owned(),
@@ -115,17 +115,17 @@ pub(super) fn read_source_header(value: &[u8]) -> Option<(StoredFrom, SourcePosi
     if value.starts_with(b"$JS.ACK.") {
         let delivery = Delivery::of_reply(value)?;
         let origin = String::from_utf8_lossy(delivery.stream).into_owned();
-        return Some((StoredFrom::Origin(origin), at(delivery.stream_sequence, "")));
+        return Some((SourceName::Origin(origin), at(delivery.stream_sequence, "")));
     }
     let fields: SmallVec<[Cow<'_, str>; 6]> =
         source_fields(value).map(String::from_utf8_lossy).collect();
     match fields.as_slice() {
         [origin, sequence] => {
             let sequence = number(sequence.as_bytes())?;
-            Some((StoredFrom::Origin(origin.to_string()), at(sequence, "")))
+            Some((SourceName::Origin(origin.to_string()), at(sequence, "")))
         }
         [origin, sequence, filters, destinations, rest @ ..] => {
-            let source = StoredFrom::Source(format!("{origin} {filters} {destinations}"));
+            let source = SourceName::Source(format!("{origin} {filters} {destinations}"));
             let identity = usable_identity(rest.get(1).map(|identity| identity.as_bytes()));
             let identity = String::from_utf8_lossy(identity);
             Some((source, at(number(sequence.as_bytes())?, &identity)))
@@ -178,7 +178,7 @@ mod tests {
         };
         let value = source_header("O:hash a.*\x0cb > x", 42, b"a.1", "");
         assert_eq!(value, "O:hash 42 a.*\x0cb > x a.1");
-        let from = || StoredFrom::Source("O a.* >".to_owned());
+        let from = || SourceName::Source("O a.* >".to_owned());
         let value = source_header("O a.* >", 42, b"a.1", "");
         assert_eq!(value, "O 42 a.* > a.1");
         assert_eq!(read_source_header(value.as_bytes()), Some((from(), at(42, ""))));
@@ -187,9 +187,9 @@ mod tests {
         assert_eq!(read_source_header(value.as_bytes()), Some((from(), at(42, "b8CXINeR"))));
         let name = "O a.* p.{{partition(3, 1)}}";
         let value = source_header(name, 42, b"a.1", "id");
-        let spaced = StoredFrom::Source(name.to_owned());
+        let spaced = SourceName::Source(name.to_owned());
         assert_eq!(read_source_header(value.as_bytes()), Some((spaced, at(42, "id"))));
-        let origin = || StoredFrom::Origin("O".to_owned());
+        let origin = || SourceName::Origin("O".to_owned());
         assert_eq!(read_source_header(b"O 7"), Some((origin(), at(7, ""))));
         assert_eq!(read_source_header(b"$JS.ACK.O.C.1.7.5.1.3"), Some((origin(), at(7, ""))));
         for damaged in [&b""[..], b"O", b"O x", b"O 7 >", b"O x > >", b"$JS.ACK.O"] {

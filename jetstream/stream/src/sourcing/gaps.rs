@@ -7,8 +7,6 @@
 //! Invariant: a link counts a sequence at most once, and counts none before the copy's starting
 //! position.
 
-use super::request::Kind;
-use crate::Stream;
 use crate::epochs::OriginHistory;
 use jetstream_api::config::{ConsumerConfig, StreamConfig};
 use jetstream_api::types::StreamState;
@@ -27,7 +25,48 @@ pub(super) struct Gaps {
     gapless_after: Option<u64>,
 }
 
+/// How far a copy has got when its origin replies.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum CopyPosition {
+    /// The copy has reached this sequence of the origin.
+    After(u64),
+    /// The copy is new, and begins with the origin's first message.
+    Beginning,
+    /// The copy begins at a configured start, or has lost its position.
+    Unknown,
+}
+
+impl CopyPosition {
+    /// Returns the position of a copy that has reached `copied`, which is 0 for a new copy.
+    pub(super) fn new(copied: u64, has_start: bool) -> Self {
+        match copied {
+            0 if has_start => CopyPosition::Unknown,
+            0 => CopyPosition::Beginning,
+            _ => CopyPosition::After(copied),
+        }
+    }
+}
+
 impl Gaps {
+    /// Records a reply of the origin, and returns the number of messages that are missing between
+    /// the copy's position and the origin's first message.
+    pub(super) fn restart(&mut self, copy: CopyPosition, origin: Option<&OriginHistory>) -> u64 {
+        let Some(origin) = origin.filter(|origin| origin.gapless_after.is_some()) else {
+            *self = Gaps::default();
+            return 0;
+        };
+
+        let removed = origin.first.saturating_sub(1);
+        let position = match copy {
+            CopyPosition::After(copied) => self.settled.max(Some(copied)),
+            CopyPosition::Beginning => self.settled.or(Some(removed)),
+            CopyPosition::Unknown => self.settled,
+        };
+        self.settled = position.map(|position| position.max(removed));
+        self.gapless_after = origin.gapless_after;
+        position.map_or(0, |position| removed.saturating_sub(position))
+    }
+
     /// Records a delivery, and returns the number of messages that are missing before it.
     #[inline]
     pub(super) fn delivered(&mut self, sequence: u64) -> u64 {
@@ -35,6 +74,11 @@ impl Gaps {
         let settled = self.settled.unwrap_or(sequence);
         self.settled = Some(settled.max(sequence));
         sequence.saturating_sub(settled.max(gapless_after)).saturating_sub(1)
+    }
+
+    pub(super) fn check_invariants(&self) {
+        let is_counting = self.gapless_after.is_some();
+        assert!(is_counting || self.settled.is_none(), "gaps are counted where they are normal");
     }
 }
 
@@ -71,42 +115,6 @@ fn reads_everything(reader: &ConsumerConfig, origin: &StreamConfig) -> bool {
         && origin.subject_transform.is_none()
         && origin.subjects.len().saturating_mul(filters().count()) <= MAX_COMPARISONS
         && origin.subjects.iter().all(is_covered)
-}
-
-impl Stream {
-    /// Counts the messages between a link's position and the first message of the origin that has
-    /// just replied.
-    pub(super) fn count_gap_at_start(&mut self, number: usize, origin: Option<&OriginHistory>) {
-        let (last, has_messages) = (self.expected_last(), self.store.fast_state().messages > 0);
-        let Some(link) = self.sourcing.link_mut(number) else { return };
-        let Some(origin) = origin.filter(|origin| origin.gapless_after.is_some()) else {
-            link.gaps = Gaps::default();
-            return;
-        };
-
-        // A copy skips to its configured start on purpose.
-        let source = &link.source;
-        let has_start = source.opt_start_seq > 0
-            || source.opt_start_time.is_some()
-            || source.consumer.is_some();
-        let copied = match link.kind {
-            Kind::Mirror if has_messages || !has_start => last,
-            Kind::Source if link.predecessors.is_empty() && !link.is_position_lost => link.taken,
-            Kind::Mirror | Kind::Source => 0,
-        };
-        let position = link.gaps.settled.max((copied > 0).then_some(copied));
-
-        let removed = origin.first.saturating_sub(1);
-        let settled = match position {
-            Some(position) => {
-                self.incidents.not_copied(&source.name, removed.saturating_sub(position));
-                Some(position.max(removed))
-            }
-            None if has_start || link.is_position_lost => None,
-            None => Some(removed),
-        };
-        link.gaps = Gaps { settled, gapless_after: origin.gapless_after };
-    }
 }
 
 #[cfg(test)]

@@ -1,469 +1,304 @@
 //! The connection to one origin: asking for a consumer, and following what it delivers.
 //!
-//! A link is idle, waits for the time of its next attempt, waits for the reply to a request, or
-//! receives. Whatever goes wrong leads back to waiting for the next attempt.
+//! A link is in one [`Phase`], which owns the link's subscription:
+//!
+//! ```text
+//! (new) --> Recovering
+//!   |           | position found
+//!   |           v          due            reply              refusal
+//!   +------> Waiting ---------> Asking ---------> Receiving ---------> Draining
+//!             ^   ^               |                   |                   |
+//!             |   +---------------+-------------------+-------------------+
+//!           Idle      error reply, silence, lost delivery, end of draining
+//! ```
+//!
+//! | Phase | The timer | A message |
+//! |---|---|---|
+//! | `Recovering` | repeats the search for the position | (no subscription) |
+//! | `Waiting` | sends the request | shows that a provided consumer is back, and ends the backoff |
+//! | `Asking` | repeats the request, or gives up | is the reply: see [`setup`] |
+//! | `Receiving` | gives up a silent consumer | is a delivery or a heartbeat: see [`receiving`] |
+//! | `Draining` | gives up the consumer | counts only if it is flow control or a heartbeat |
+//! | `Idle` | (none) | (no subscription) |
+//!
+//! A link becomes `Idle` instead of asking or receiving while the stream has a write error. A link
+//! that is `Waiting` or `Asking` returns to `Receiving` if its [`SilentConsumer`] delivers again.
+//!
+//! Invariants:
+//! * Only a link that is `Waiting` or `Asking` has a silent consumer, which is never durable.
+//! * A link has a timer unless it is `Idle`.
+//! * A mirror with a conflict has no consumer, and neither has a source whose recreated origin has
+//!   not been compared with the former origin.
 
-use super::delivery::Delivery;
+mod backoff;
+mod config;
+mod consumer;
+mod liveness;
+mod pending_request;
+mod receiving;
+mod setup;
+mod status;
+
+pub(super) use backoff::MAX_BACKOFF;
+pub(super) use config::LinkConfig;
+pub(super) use pending_request::REPEAT_INTERVAL;
+pub(super) use receiving::{NextMessage, StoreOutcome};
+pub(super) use setup::{ConsumerOffer, EpochUpdate};
+
+use super::context::LinkContext;
 use super::gaps::Gaps;
-use super::request::{Kind, MAX_TEXT_BYTES};
-use crate::message::SubscriptionId;
+use super::info::StreamSourceInfo;
+use super::mirror::MirrorState;
+use super::origin_gets::MirrorCondition;
+use super::recovery::recover_positions;
+use super::request::Kind;
+use super::source::SourceState;
+use crate::message::{Inbound, StreamEffect, SubscriptionId};
+use crate::outbox::Outbox;
+use backoff::{Backoff, JITTER};
 use bytes::Bytes;
-use jetstream_api::config::{ConsumerConfig, StreamSource};
-use jetstream_api::error::{ApiError, ErrorKind};
-use jetstream_api::stream::source_names::index_name;
-use jetstream_store::former_sources::Predecessor;
-use jetstream_store::source_positions::SourcePosition;
+use consumer::{ConsumerRecord, OriginConsumer};
+use jetstream_api::config::StreamSource;
+use jetstream_api::error::ApiError;
+use jetstream_api::problem::{self, Finding};
+use jetstream_store::source_positions::{SourcePosition, SourcePositions};
 use jetstream_util::clock::ClockStep;
-use jetstream_util::text::shortened;
 use jetstream_util::time::Timestamp;
+use liveness::Liveness;
+use pending_request::PendingRequest;
+use status::Status;
 use std::time::Duration;
-use sublist::subject::{Tokenized, is_valid_literal_subject};
-use sublist::transform::SubjectTransform;
 
-/// How long the reply to a request for a consumer may take. The next attempt follows at once.
-pub(super) const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the reply to a request that resets an existing consumer may take.
-pub(super) const RESET_TIMEOUT: Duration = Duration::from_secs(5);
-/// The interval at which an unanswered request for a consumer is repeated. A request that is lost
-/// in an election, or while the origin is unreachable, causes no error.
-pub(super) const REPEAT_INTERVAL: Duration = Duration::from_secs(3);
-/// After this much silence the consumer is requested again: three heartbeats are missing.
-const STALLED_AFTER: Duration = Duration::from_millis(3_500);
-/// The silence that is tolerated after a stall, until the link has caught up. The time doubles with
-/// each further stall at the same message, which may be a large message on a slow connection.
-const STALLED_AGAIN_AFTER: Duration = Duration::from_secs(10);
-/// The longest silence that is tolerated.
-const MAX_SILENCE: Duration = Duration::from_secs(120);
-/// How long an origin may ask for the same flow control reply before that is reported.
-const FLOW_STALLED_AFTER: Duration = Duration::from_secs(3);
-/// The minimum time between two requests.
-const MIN_INTERVAL: Duration = Duration::from_secs(2);
-/// How much longer the wait for the next attempt gets with each failure.
-const BACKOFF: Duration = Duration::from_secs(10);
-pub(super) const MAX_BACKOFF: Duration = Duration::from_secs(120);
-/// Each attempt is delayed by this much, plus a random part of it, to spread the requests of many
-/// streams.
-pub(super) const JITTER: Duration = Duration::from_millis(100);
+/// The connection to a mirror's origin or to a source.
+#[derive(Debug)]
+pub(super) struct Link {
+    config: LinkConfig,
+    role: Role,
+    phase: Phase,
+    silent: Option<SilentConsumer>,
+    /// The last sequence of the origin that was processed.
+    origin_sequence: u64,
+    /// The stream had used no sequence when the link began, so no delivery can be a duplicate.
+    began_empty: bool,
+    last_consumer: ConsumerRecord,
+    gaps: Gaps,
+    backoff: Backoff,
+    liveness: Liveness,
+    status: Status,
+}
 
-/// What a link is doing.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Phase {
-    /// The link has not been started, or has been stopped.
+/// The state that only a mirror or only a source has.
+#[derive(Debug)]
+enum Role {
+    Mirror(MirrorState),
+    Source(SourceState),
+}
+
+/// What a link is doing; see the module documentation.
+#[derive(Debug, Default)]
+enum Phase {
+    /// The link does nothing until the stream can store messages again. A link also passes through
+    /// this phase between two other phases.
+    #[default]
     Idle,
-    /// Waiting until the next request is due.
+    /// The search for a source's position has failed, and must be repeated before the origin is
+    /// asked.
+    Recovering { until: Timestamp },
+    /// The link waits until its next request is due.
     Waiting {
         until: Timestamp,
         /// A subscription that detects the return of a provided consumer that did not answer.
         probe: Option<SubscriptionId>,
     },
-    /// Waiting for a reply.
-    Asking {
-        responses: SubscriptionId,
-        /// The subject of `responses`.
-        reply: Bytes,
-        until: Timestamp,
-        /// The time between two repetitions of the request.
-        interval: Duration,
-        /// The requested configuration, or `None` if the request resets an existing consumer.
-        requested: Option<Box<ConsumerConfig>>,
-        /// The deliver subjects that repetitions have replaced in `requested`.
-        replaced: Vec<String>,
-        level: Level,
-    },
-    /// Receiving deliveries.
-    Receiving {
-        deliveries: SubscriptionId,
-        /// A new request would reset this consumer, instead of creating a second one.
-        is_durable: bool,
-        /// The stream has refused a delivery. Until this time, the link only waits for flow control
-        /// in order to acknowledge the earlier deliveries.
-        drains_until: Option<Timestamp>,
-    },
+    /// The link waits for the reply to its request.
+    Asking(PendingRequest),
+    /// The link copies the deliveries of a consumer.
+    Receiving(OriginConsumer),
+    /// The stream has refused a delivery of a durable consumer. The link drops further deliveries,
+    /// and waits for flow control in order to acknowledge the earlier deliveries.
+    Draining { consumer: OriginConsumer, until: Timestamp },
 }
 
 /// A consumer that has stopped delivering, kept while a new consumer is being requested. On a slow
 /// connection, its next delivery arrives before the reply, and the link then continues with this
 /// consumer.
-#[derive(Clone, Debug)]
-pub(super) struct SilentConsumer {
-    pub(super) deliveries: SubscriptionId,
-    name: Bytes,
+#[derive(Debug)]
+struct SilentConsumer {
+    consumer: OriginConsumer,
+    /// The link's `origin_sequence` when the consumer fell silent.
     origin_sequence: u64,
 }
 
-/// The API level that a request requires of the origin's server. An older server refuses, and is
-/// asked again with a lower level.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Level {
-    /// The server supports stream identities, which reveal a recreated origin.
-    Identity,
-    /// The server supports consumers for mirrors and sources.
-    Sourcing,
-    /// No API level is required.
-    Any,
+/// A change that a link needs its stream to make.
+pub(super) enum Task {
+    /// The origin has replied. The stream must record the `epochs`, and then pass the `offer` to
+    /// [`Link::connect`].
+    Follow { epochs: Option<Box<EpochUpdate>>, offer: Option<Box<ConsumerOffer>> },
+    /// The origin has delivered its next message. The stream must call [`Link::advance`], store the
+    /// result, and call [`Link::finish_copy`].
+    Copy(NextMessage),
 }
 
-/// The connection to a mirror's origin or to a source.
-#[derive(Clone, Debug)]
-pub(super) struct Link {
-    pub(super) kind: Kind,
-    pub(super) source: StreamSource,
-    /// See [`index_name`].
-    pub(super) index_name: String,
-    /// The subject transforms in the order of the configuration, except those that change nothing.
-    transforms: Vec<SubjectTransform>,
-    pub(super) phase: Phase,
-    /// The name of the consumer that delivers, or empty if there is none yet.
-    pub(super) consumer: Bytes,
-    /// The last sequence of the origin that was processed.
-    pub(super) origin_sequence: u64,
-    /// The last source sequence that was accepted, for stream info; 0 before the first.
-    pub(super) taken: u64,
-    /// Where a source starts next: the sequence to ask for.
-    pub(super) next_sequence: u64,
-    /// The origin's stream identity; empty while unknown.
-    pub(super) identity: String,
-    /// The position in the former origin. Set from the origin's recreation until the new origin
-    /// provides a consumer.
-    pub(super) former: Option<u64>,
-    /// The removed sources that may already have stored messages of this source.
-    pub(super) predecessors: Vec<Predecessor>,
-    /// After this sequence, the origin's messages differ from those that the predecessors have
-    /// stored.
-    pub(super) predecessors_end: Option<u64>,
-    /// When the origin stored the message of `taken`, if this link has received it.
-    pub(super) taken_time: Option<Timestamp>,
-    /// The sequence that this stream has used or proposed for the last message of the source.
-    pub(super) proposed_through: u64,
-    /// Messages of this source may have been stored and removed without a record of its position.
-    pub(super) is_position_lost: bool,
-    /// The stream had used no sequence when the link began, so no delivery can be a duplicate.
-    pub(super) began_empty: bool,
-    /// The search for the position has failed, and must be repeated before the origin is asked.
-    pub(super) is_position_unread: bool,
-    /// The origin's sequence at the last stall, and the silence that is tolerated since; see
-    /// [`STALLED_AGAIN_AFTER`].
-    stall: Option<(u64, Duration)>,
-    pub(super) silent: Option<SilentConsumer>,
-    /// The flow control reply that the origin is waiting for, and since when.
-    unanswered: Option<(Bytes, Timestamp)>,
-    /// The reason why a mirror differs from its origin.
-    pub(super) divergence: Option<ApiError>,
-    /// The first of the origin's sequences at which a mirror holds a different message. While this
-    /// is set, the mirror accepts no deliveries.
-    pub(super) conflict: Option<u64>,
-    /// The origin has reported its newest epoch. A Go server does not report epochs.
-    pub(super) knows_history: bool,
-    /// The origin's sequence after which the consumer has started; 0 if unknown.
-    pub(super) consumer_start: u64,
-    pub(super) gaps: Gaps,
-    /// The last delivery of the consumer.
-    pub(super) delivered: u64,
-    /// How many messages the origin has that are not here yet.
-    pub(super) lag: u64,
-    /// When the origin's consumer was last heard of.
-    pub(super) last_seen: Option<Timestamp>,
-    last_request: Option<Timestamp>,
-    failures: u32,
-    pub(super) error: Option<ApiError>,
-    /// The reason why the origin's next message is not stored. Unlike `error`, it is not cleared by
-    /// a new request.
-    pub(super) refusal: Option<ApiError>,
-    /// Whether a mirror has come close enough to its origin to answer its direct gets.
-    pub(super) has_caught_up: bool,
-    /// Whether the origin has confirmed a consumer since the link began or was renamed.
-    pub(super) has_consumer: bool,
-    /// The ack floor of the link's last consumer, if that consumer was durable.
-    pub(super) ack_floor: Option<u64>,
+impl Phase {
+    fn subscription(&self) -> Option<SubscriptionId> {
+        match self {
+            Phase::Idle | Phase::Recovering { .. } => None,
+            Phase::Waiting { probe, .. } => *probe,
+            Phase::Asking(request) => Some(request.subscription()),
+            Phase::Receiving(consumer) | Phase::Draining { consumer, .. } => {
+                Some(consumer.subscription())
+            }
+        }
+    }
+
+    fn consumer(&self) -> Option<&OriginConsumer> {
+        match self {
+            Phase::Receiving(consumer) | Phase::Draining { consumer, .. } => Some(consumer),
+            _ => None,
+        }
+    }
+
+    fn consumer_mut(&mut self) -> Option<&mut OriginConsumer> {
+        match self {
+            Phase::Receiving(consumer) | Phase::Draining { consumer, .. } => Some(consumer),
+            _ => None,
+        }
+    }
+
+    fn is_draining(&self) -> bool {
+        matches!(self, Phase::Draining { .. })
+    }
 }
 
 impl Link {
-    pub(super) fn new(kind: Kind, source: &StreamSource) -> Self {
-        let transforms = source
-            .subject_transforms
-            .iter()
-            .filter_map(|config| {
-                let (from, to) = (config.source.as_bytes(), config.destination.as_bytes());
-                SubjectTransform::new(from, to).ok().flatten()
-            })
-            .collect();
+    /// Creates a link. The caller must then call [`Link::begin`].
+    pub(super) fn new(kind: Kind, source: &StreamSource, began_empty: bool) -> Self {
         Link {
-            kind,
-            source: source.clone(),
-            index_name: index_name(source),
-            transforms,
+            config: LinkConfig::new(source),
+            role: match kind {
+                Kind::Mirror => Role::Mirror(MirrorState::default()),
+                Kind::Source => Role::Source(SourceState::default()),
+            },
             phase: Phase::Idle,
-            consumer: Bytes::new(),
-            origin_sequence: 0,
-            taken: 0,
-            next_sequence: 1,
-            identity: String::new(),
-            former: None,
-            predecessors: Vec::new(),
-            predecessors_end: None,
-            taken_time: None,
-            proposed_through: 0,
-            is_position_lost: false,
-            began_empty: false,
-            is_position_unread: false,
-            stall: None,
             silent: None,
-            unanswered: None,
-            divergence: None,
-            conflict: None,
-            knows_history: false,
-            consumer_start: 0,
+            origin_sequence: 0,
+            began_empty,
+            last_consumer: ConsumerRecord::default(),
             gaps: Gaps::default(),
-            delivered: 0,
-            lag: 0,
-            last_seen: None,
-            last_request: None,
-            failures: 0,
-            error: None,
-            refusal: None,
-            has_caught_up: false,
-            has_consumer: false,
-            ack_floor: None,
+            backoff: Backoff::default(),
+            liveness: Liveness::default(),
+            status: Status::default(),
         }
     }
 
-    /// Adopts an updated start position, which applies if the origin is recreated.
-    pub(super) fn with_start_of(mut self, source: &StreamSource) -> Self {
-        self.source.opt_start_seq = source.opt_start_seq;
-        self.source.opt_start_time = source.opt_start_time;
-        self
-    }
-
-    /// The subject under which a message of the origin is stored.
-    pub(super) fn transformed(&self, subject: &Bytes, mut random: impl FnMut() -> u32) -> Bytes {
-        // Only the transform from `>` to `>` takes an invalid subject, and it changes nothing.
-        if self.transforms.is_empty() || !is_valid_literal_subject(subject) {
-            return subject.clone();
+    /// Schedules the first request, or another search if a read error has hidden the position.
+    pub(super) fn begin(&mut self, is_position_known: bool, cx: &mut LinkContext<'_>) {
+        if !is_position_known {
+            self.backoff.record_failure(None);
         }
-        let tokenized = Tokenized::new(subject);
-        self.transforms
-            .iter()
-            .filter(|transform| tokenized.is_subset_of(transform.source()))
-            .find_map(|transform| transform.match_subject(subject, &mut random).ok())
-            .map_or_else(|| subject.clone(), Bytes::from)
-    }
-
-    /// Whether the requested consumer can deliver this subject. The responder to the request
-    /// chooses the deliver subject, and could choose the deliver subject of another user's
-    /// consumer.
-    pub(super) fn expects(&self, subject: &[u8]) -> bool {
-        let source = &self.source;
-        let is_unfiltered =
-            source.filter_subject.is_empty() && source.subject_transforms.is_empty();
-        // A provided consumer has filters of its own.
-        if is_unfiltered || source.consumer.is_some() {
-            return true;
-        }
-
-        let tokenized = Tokenized::new(subject);
-        let takes = |filter: &str| tokenized.is_subset_of(filter.as_bytes());
-        takes(&source.filter_subject)
-|| source.subject_transforms.iter().any(|it| it.source.is_empty() || takes(&it.source))
-// Stores differ in which filters match such a subject.
-|| !is_valid_literal_subject(subject)
-    }
-
-    /// Whether the link receives from a durable consumer, which takes its acknowledgements.
-    pub(super) fn is_durable(&self) -> bool {
-        matches!(self.phase, Phase::Receiving { is_durable: true, .. })
-    }
-
-    /// After a refusal, waits for flow control until the next request is allowed. A request resets
-    /// a durable consumer to its ack floor, so a stream that is always nearly full would otherwise
-    /// never release any messages at its origin.
-    pub(super) fn start_draining(&mut self, now: Timestamp) {
-        let owes_ack = self.delivered > 0 && self.ack_floor != Some(self.origin_sequence);
-        let next_request = self.last_request.map(|last| last.saturating_add(MIN_INTERVAL));
-        if let Phase::Receiving { is_durable: true, drains_until, .. } = &mut self.phase {
-            *drains_until = next_request.filter(|next| owes_ack && now < *next);
-        }
-    }
-
-    /// Whether the link drops deliveries; see [`Link::start_draining`].
-    pub(super) fn is_draining(&self) -> bool {
-        matches!(self.phase, Phase::Receiving { drains_until: Some(_), .. })
-    }
-
-    /// Whether a first delivery shows that the durable consumer has restarted its sequence. The
-    /// consumer may then belong to another stream, with the same name and subject, and only a new
-    /// request can determine that.
-    pub(super) fn counts_anew(&self, delivery: &Delivery<'_>) -> bool {
-        self.is_durable()
-            && (delivery.consumer_sequence <= self.delivered
-                || delivery.stream_sequence <= self.consumer_start)
-    }
-
-    /// Whether a source has already processed this message. Returns `false` if in doubt: a
-    /// duplicate is better than the acknowledgement of a message that was never stored.
-    pub(super) fn has_seen(&self, delivery: &Delivery<'_>) -> bool {
-        let may_be_other = || {
-            !self.knows_history
-                && self.is_durable()
-                && self.taken_time.is_some_and(|time| time < delivery.timestamp)
+        let until = self.end_attempt(cx);
+        self.phase = if is_position_known {
+            Phase::Waiting { until, probe: None }
+        } else {
+            Phase::Recovering { until }
         };
-        delivery.stream_sequence <= self.origin_sequence && !may_be_other()
     }
 
-    /// Whether a removed source has stored this message. A durable consumer tracks this itself, and
-    /// its origin would remove a message that is skipped by mistake.
-    pub(super) fn was_copied_before(&self, delivery: &Delivery<'_>, subject: &[u8]) -> bool {
-        let sequence = delivery.stream_sequence;
-        let has_copied = |former: &Predecessor| {
-            former.covers(sequence, subject) && former.position.identity == self.identity
+    /// Drops all subscriptions of the link.
+    pub(super) fn stop(&mut self, outbox: &mut Outbox) {
+        self.disconnect(outbox);
+        self.drop_silent(outbox);
+    }
+
+    /// Disconnects the link and schedules its next attempt.
+    pub(super) fn retry(&mut self, cx: &mut LinkContext<'_>) {
+        let is_recovering = matches!(self.phase, Phase::Recovering { .. });
+        let until = self.end_attempt(cx);
+        self.phase = if is_recovering {
+            Phase::Recovering { until }
+        } else {
+            Phase::Waiting { until, probe: None }
         };
-        self.predecessors.iter().any(has_copied)
-            && self.predecessors_end.is_none_or(|end| sequence <= end)
-            && !self.is_durable()
     }
 
-    /// Waits for the next attempt; `jitter` is shorter than [`JITTER`].
-    pub(super) fn wait(&mut self, jitter: Duration, now: Timestamp) {
-        let since = self.last_request.map(|last| now.saturating_since(last));
-        let throttle = since.map_or(Duration::ZERO, |since| MIN_INTERVAL.saturating_sub(since));
-        let backoff = BACKOFF.saturating_mul(self.failures).min(MAX_BACKOFF);
-        let until = now.saturating_add(throttle + backoff + JITTER + jitter);
-        self.phase = Phase::Waiting { until, probe: None };
+    /// Like [`Link::retry`], but earlier failures do not delay the attempt.
+    pub(super) fn retry_without_backoff(&mut self, cx: &mut LinkContext<'_>) {
+        self.backoff.reset();
+        self.retry(cx);
     }
 
-    /// Resumes after this position in the origin.
-    pub(super) fn resume_after(&mut self, position: SourcePosition) {
-        self.origin_sequence = position.sequence;
-        self.taken = position.sequence;
-        self.next_sequence = position.sequence.saturating_add(1);
-        self.identity = position.identity;
-        self.is_position_lost = false;
-        self.gaps = Gaps::default();
+    /// Records that an attempt has failed with this error, and schedules the next attempt.
+    pub(super) fn fail(&mut self, error: ApiError, cx: &mut LinkContext<'_>) {
+        self.backoff.record_failure(Some(&error));
+        self.status.set_error(error);
+        self.retry(cx);
     }
 
-    /// Restarts from the beginning, because the origin was recreated.
-    pub(super) fn start_anew(&mut self) {
-        self.former.get_or_insert(self.taken);
-        self.resume_after(SourcePosition::default());
-        self.delivered = 0;
-    }
-
-    /// Records that the consumer was silent for too long. The caller must ask for another one.
-    pub(super) fn stalled(&mut self) {
-        let origin_sequence = self.origin_sequence;
-        let silence = match self.stall {
-            Some((at, silence)) if at == origin_sequence => (silence * 2).min(MAX_SILENCE),
-            _ => STALLED_AGAIN_AFTER,
-        };
-        self.stall = Some((origin_sequence, silence));
-        self.next_sequence = origin_sequence.saturating_add(1);
-
-        if let Phase::Receiving { deliveries, is_durable: false, .. } = self.phase {
-            let name = self.consumer.clone();
-            self.silent = Some(SilentConsumer { deliveries, name, origin_sequence });
-            self.phase = Phase::Idle;
+    /// Schedules the request that the link has skipped during a write error, if any.
+    pub(super) fn wake_if_idle(&mut self, now: Timestamp) {
+        if self.is_idle() {
+            let until = self.backoff.next_attempt(Duration::ZERO, now);
+            self.phase = Phase::Waiting { until, probe: None };
         }
     }
 
-    /// Continues with the silent consumer. The caller must have dropped the other subscription.
-    pub(super) fn revive(&mut self, now: Timestamp) {
-        let Some(SilentConsumer { deliveries, name, origin_sequence }) = self.silent.take() else {
-            return;
-        };
-        self.phase = Phase::Receiving { deliveries, is_durable: false, drains_until: None };
-        self.consumer = name;
+    /// Continues with the silent consumer. A consumer that was requested in the meantime gets no
+    /// subscriber, and expires.
+    pub(super) fn revive(&mut self, outbox: &mut Outbox, now: Timestamp) {
+        let Some(SilentConsumer { consumer, origin_sequence }) = self.silent.take() else { return };
+        self.disconnect(outbox);
+        self.phase = Phase::Receiving(consumer);
         self.origin_sequence = origin_sequence;
-        self.last_seen = Some(now);
-        self.stall = None;
+        self.liveness.record_contact(now);
+        self.liveness.end_stall();
     }
 
-    /// Records a heartbeat, with the flow control reply that it asks for. Returns whether it has
-    /// just become clear that the replies do not reach the origin.
-    pub(super) fn heartbeat(&mut self, wanted: Option<&Bytes>, now: Timestamp) -> bool {
-        self.stall = None;
-        match &self.unanswered {
-            Some((reply, since)) if Some(reply) == wanted => {
-                if now.saturating_since(*since) < FLOW_STALLED_AFTER {
-                    return false;
-                }
-                let earlier = self.error.replace(ErrorKind::SourceFlowControlStalled.into());
-                earlier.is_none()
+    /// Makes the link request its consumer under a new name.
+    pub(super) fn ask_for_successor(&mut self, cx: &mut LinkContext<'_>) {
+        if self.phase.consumer().is_some_and(|consumer| !consumer.is_durable()) {
+            // A direct consumer is never requested by name again, so its name does not matter.
+            return;
+        }
+
+        if let Role::Source(source) = &mut self.role {
+            source.prepare_successor(self.last_consumer.ack_floor().is_some());
+        }
+        self.last_consumer.rename();
+        self.retry(cx);
+    }
+
+    /// Runs the link's timer, which must be due.
+    pub(super) fn tick(&mut self, cx: &mut LinkContext<'_>) {
+        match &self.phase {
+            Phase::Idle => {}
+            Phase::Recovering { .. } => {
+                let unread = recover_positions(std::slice::from_mut(self), vec![0], cx);
+                self.begin(unread.is_empty(), cx);
             }
-            _ => {
-                self.unanswered = wanted.map(|reply| (reply.clone(), now));
-                self.error = None;
-                false
+            Phase::Waiting { .. } => self.ask(cx),
+            Phase::Asking(request) if !request.has_expired(cx.now) => self.repeat_request(cx),
+            Phase::Asking(request) if !request.is_reset() => self.ask(cx),
+            Phase::Asking(_) => {
+                self.backoff.record_failure(None);
+                self.wait_with_probe(cx);
             }
+            Phase::Receiving(_) => self.give_up_silent_consumer(cx),
+            Phase::Draining { .. } => self.retry(cx),
         }
     }
 
-    /// Records that a request is being made.
-    pub(super) fn record_request(&mut self, now: Timestamp) {
-        self.last_request = Some(now);
-        self.error = None;
-    }
-
-    /// Records that an attempt failed.
-    pub(super) fn failed(&mut self, error: Option<ApiError>) {
-        // An origin that is only unavailable may be back at any moment.
-        let outages =
-            [ErrorKind::ClusterNotAvail, ErrorKind::StreamOffline, ErrorKind::ConsumerOffline];
-        let is_outage =
-            error.as_ref().is_some_and(|error| outages.iter().any(|kind| error.is(*kind)));
-        self.failures = if is_outage { 0 } else { self.failures.saturating_add(1) };
-        if error.is_some() {
-            self.error = error;
-        }
-    }
-
-    /// Records that the stream has refused the message at `origin_sequence`.
-    pub(super) fn record_refusal(&mut self, error: &ApiError) {
-        let kind = match self.kind {
-            Kind::Mirror => ErrorKind::MirrorConsumerSetupFailed,
-            Kind::Source => ErrorKind::SourceConsumerSetupFailed,
-        };
-        let sequence = self.origin_sequence;
-        // The error may quote a header.
-        let error = shortened(&error.to_string(), MAX_TEXT_BYTES);
-        self.refusal = Some(kind.with(format!("cannot store message {sequence}: {error}")));
-    }
-
-    /// The reason why the link is stalled, if known.
-    pub(super) fn obstacle(&self) -> Option<&ApiError> {
-        self.error.as_ref().or(self.refusal.as_ref())
-    }
-
-    /// Resets the backoff, because the next request must not wait.
-    pub(super) fn reset_backoff(&mut self) {
-        self.failures = 0;
-    }
-
-    /// Records that a consumer delivers to us from now on.
-    pub(super) fn connected(
-        &mut self,
-        deliveries: SubscriptionId,
-        name: &str,
-        is_durable: bool,
-        now: Timestamp,
-    ) {
-        let is_durable = is_durable || self.source.consumer.is_some();
-        self.phase = Phase::Receiving { deliveries, is_durable, drains_until: None };
-        self.unanswered = None;
-        self.consumer = Bytes::copy_from_slice(name.as_bytes());
-        self.delivered = 0;
-        self.last_seen = Some(now);
-        self.failures = 0;
-        self.error = None;
-    }
-
-    /// Shifts the link's times after a step of the wall clock.
-    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
-        step.shift(self.last_seen.iter_mut().chain(&mut self.last_request));
-        step.shift(self.unanswered.iter_mut().map(|(_, since)| since));
-        match &mut self.phase {
-            Phase::Waiting { until, .. }
-            | Phase::Asking { until, .. }
-            | Phase::Receiving { drains_until: Some(until), .. } => step.shift([until]),
-            Phase::Idle | Phase::Receiving { .. } => {}
+    /// Handles a message on the link's subscription, and returns what the stream must do for it.
+    pub(super) fn received(&mut self, message: &Inbound, cx: &mut LinkContext<'_>) -> Option<Task> {
+        match self.phase {
+            Phase::Idle | Phase::Recovering { .. } => None,
+            Phase::Waiting { .. } => {
+                self.retry_without_backoff(cx);
+                None
+            }
+            Phase::Asking(_) => self.replied(message, cx),
+            Phase::Receiving(_) | Phase::Draining { .. } => {
+                self.delivered(message, cx).map(Task::Copy)
+            }
         }
     }
 
@@ -471,62 +306,285 @@ impl Link {
     pub(super) fn deadline(&self) -> Option<Timestamp> {
         match &self.phase {
             Phase::Idle => None,
-            Phase::Asking { until, interval, requested: Some(_), .. } => {
-                self.last_request.map(|sent| sent.saturating_add(*interval).min(*until))
-            }
-            Phase::Waiting { until, .. }
-            | Phase::Asking { until, .. }
-            | Phase::Receiving { drains_until: Some(until), .. } => Some(*until),
-            Phase::Receiving { .. } => {
-                let silence = self.stall.map_or(STALLED_AFTER, |(_, silence)| silence);
-                self.last_seen.map(|last_seen| last_seen.saturating_add(silence))
+            Phase::Recovering { until }
+            | Phase::Waiting { until, .. }
+            | Phase::Draining { until, .. } => Some(*until),
+            Phase::Asking(request) => Some(request.deadline(self.backoff.last_request()?)),
+            Phase::Receiving(_) => self.liveness.deadline(),
+        }
+    }
+
+    /// Shifts the link's times after a step of the wall clock.
+    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
+        self.backoff.clock_stepped(step);
+        self.liveness.clock_stepped(step);
+        if let Some(silent) = &mut self.silent {
+            silent.consumer.clock_stepped(step);
+        }
+        match &mut self.phase {
+            Phase::Idle => {}
+            Phase::Recovering { until } | Phase::Waiting { until, .. } => step.shift([until]),
+            Phase::Asking(request) => request.clock_stepped(step),
+            Phase::Receiving(consumer) => consumer.clock_stepped(step),
+            Phase::Draining { consumer, until } => {
+                consumer.clock_stepped(step);
+                step.shift([until]);
             }
         }
     }
 
-    /// The subscription the link has.
+    pub(super) fn config(&self) -> &LinkConfig {
+        &self.config
+    }
+
+    pub(super) fn kind(&self) -> Kind {
+        match self.role {
+            Role::Mirror(_) => Kind::Mirror,
+            Role::Source(_) => Kind::Source,
+        }
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        matches!(self.phase, Phase::Idle)
+    }
+
+    /// Returns the subscription of the current phase.
     pub(super) fn subscription(&self) -> Option<SubscriptionId> {
-        match self.phase {
-            Phase::Asking { responses, .. } => Some(responses),
-            Phase::Receiving { deliveries, .. } => Some(deliveries),
-            Phase::Waiting { probe, .. } => probe,
-            Phase::Idle => None,
+        self.phase.subscription()
+    }
+
+    pub(super) fn silent_subscription(&self) -> Option<SubscriptionId> {
+        self.silent.as_ref().map(|silent| silent.consumer.subscription())
+    }
+
+    /// Whether `id` is the subscription for the deliveries of the link's current consumer.
+    pub(super) fn receives_on(&self, id: SubscriptionId) -> bool {
+        self.phase.consumer().is_some_and(|consumer| consumer.subscription() == id)
+    }
+
+    /// Whether the link creates its own consumer, and the origin has not confirmed that consumer
+    /// under its current name.
+    pub(super) fn lacks_consumer(&self) -> bool {
+        !self.last_consumer.is_confirmed() && !self.config.has_provided_consumer()
+    }
+
+    /// Whether this link can continue as the link of `source`, which has this index name. A source
+    /// that has copied nothing follows a change of its start, and needs a new link for that.
+    pub(super) fn can_serve(&self, source: &StreamSource, index_name: &str) -> bool {
+        let Role::Source(state) = &self.role else { return false };
+        self.config.index_name() == index_name
+            && (state.last_copied() > 0 || self.config.has_start_of(source))
+    }
+
+    /// Adopts an updated start position, which applies if the origin is recreated.
+    pub(super) fn with_start_of(mut self, source: &StreamSource) -> Self {
+        self.config.adopt_start(source);
+        self
+    }
+
+    /// Reads what the store has recorded about a source, except the source's position.
+    pub(super) fn load_history(&mut self, known: &SourcePositions) {
+        if let Role::Source(source) = &mut self.role {
+            source.load_history(&self.config, known);
         }
     }
 
-    /// Records a delivery, and how many messages follow it.
-    pub(super) fn set_pending(&mut self, pending: u64) {
-        self.lag = pending.saturating_sub(1);
-        self.error = None;
-        if pending == 0 {
-            self.stall = None;
+    /// Resumes a source after this position in its origin.
+    pub(super) fn resume_after(&mut self, position: SourcePosition) {
+        if let Role::Source(source) = &mut self.role {
+            source.resume_after(position);
+            self.follow_source_position();
         }
+    }
+
+    /// Whether the link is that of a mirror that differs from its origin.
+    pub(super) fn has_diverged(&self) -> bool {
+        self.divergence().is_some()
+    }
+
+    /// Whether the link is that of a mirror that has come close enough to its origin to answer the
+    /// origin's direct gets.
+    pub(super) fn has_caught_up(&self) -> bool {
+        matches!(&self.role, Role::Mirror(mirror) if mirror.has_caught_up())
+    }
+
+    /// Returns whether a mirror's messages are fit for the direct gets of its origin.
+    pub(super) fn mirror_condition(&self, is_replicated: bool) -> MirrorCondition {
+        let lags = self.status.has_refusal() || (is_replicated && self.is_backfilling());
+        match self.role {
+            Role::Mirror(_) if self.has_diverged() => MirrorCondition::Stopped,
+            Role::Mirror(_) if lags => MirrorCondition::Lagging,
+            Role::Mirror(_) | Role::Source(_) => MirrorCondition::Following,
+        }
+    }
+
+    /// Returns the status for API responses.
+    pub(super) fn info(&self, now: Timestamp) -> StreamSourceInfo {
+        let source = self.config.source();
+        let silence = self.liveness.silence(now);
+        StreamSourceInfo {
+            name: source.name.clone(),
+            external: source.external.clone(),
+            lag: self.status.lag(),
+            seq: match &self.role {
+                Role::Source(state) if state.last_copied() > 0 => Some(state.last_copied()),
+                Role::Source(_) | Role::Mirror(_) => None,
+            },
+            active: silence.map_or(-1, |it| i64::try_from(it.as_nanos()).unwrap_or(i64::MAX)),
+            error: self.status.obstacle().or(self.divergence()).cloned(),
+            filter_subject: source.filter_subject.clone(),
+            subject_transforms: source.subject_transforms.to_vec(),
+        }
+    }
+
+    /// Returns the link's problem, if it has one.
+    pub(super) fn finding(&self) -> Option<Finding> {
+        let origin = &self.config.source().name;
+        let unreachable = |why: &str| {
+            let cause = format!("It receives nothing from {origin}: {why}.");
+            Finding::new(problem::Kind::OriginUnreachable, cause)
+        };
+        let finding = match (&self.phase, self.status.obstacle(), self.divergence()) {
+            (Phase::Idle, ..) | (Phase::Receiving(_) | Phase::Draining { .. }, None, None) => {
+                return None;
+            }
+            (_, Some(error), _) => unreachable(&error.description),
+            (_, None, Some(divergence)) => {
+                let cause = format!("It differs from {origin}: {}.", divergence.description);
+                Finding::new(problem::Kind::MirrorDiverged, cause)
+            }
+            (Phase::Recovering { .. } | Phase::Waiting { .. } | Phase::Asking(_), None, None) => {
+                unreachable("no reply")
+            }
+        };
+        Some(finding.with_item(origin))
+    }
+
+    /// Panics if an invariant of the link or of one of its parts does not hold.
+    pub(super) fn check_invariants(&self) {
+        let name = self.config.index_name();
+        let is_provided = self.config.has_provided_consumer();
+        assert_eq!(self.deadline().is_none(), self.is_idle(), "the timer of {name}");
+        match &self.phase {
+            Phase::Idle | Phase::Receiving(_) => {}
+            Phase::Recovering { .. } => assert_eq!(self.kind(), Kind::Source, "{name} recovers"),
+            Phase::Waiting { probe, .. } => {
+                assert!(probe.is_none() || is_provided, "{name} probes its own consumer");
+            }
+            Phase::Asking(request) => {
+                assert_eq!(request.is_reset(), is_provided, "the request of {name}");
+            }
+            Phase::Draining { consumer, .. } => {
+                assert!(consumer.is_durable(), "{name} drains a direct consumer");
+            }
+        }
+
+        let silent = self.silent.as_ref().map(|silent| &silent.consumer);
+        if let Some(consumer) = silent {
+            let seeks_consumer = matches!(self.phase, Phase::Waiting { .. } | Phase::Asking(_));
+            assert!(seeks_consumer && !consumer.is_durable(), "the silent consumer of {name}");
+        }
+        let consumer = self.phase.consumer().or(silent);
+        if let Some(consumer) = consumer {
+            consumer.check_invariants();
+        }
+
+        match &self.role {
+            Role::Mirror(mirror) => mirror.check_invariants(consumer.is_some()),
+            Role::Source(source) => {
+                source.check_invariants(self.origin_sequence, consumer.is_some())
+            }
+        }
+        self.gaps.check_invariants();
+        self.liveness.check_invariants();
+    }
+
+    fn divergence(&self) -> Option<&ApiError> {
+        match &self.role {
+            Role::Mirror(mirror) => mirror.divergence(),
+            Role::Source(_) => None,
+        }
+    }
+
+    /// Whether a new mirror is still far behind, which its followers cannot see.
+    fn is_backfilling(&self) -> bool {
+        let Role::Mirror(mirror) = &self.role else { return false };
+        self.began_empty && mirror.is_far_behind(self.status.lag())
+    }
+
+    /// Continues at the position of a source that has been moved.
+    fn follow_source_position(&mut self) {
+        if let Role::Source(source) = &self.role {
+            self.origin_sequence = source.last_copied();
+            self.gaps = Gaps::default();
+        }
+    }
+
+    /// Drops the subscription of the current phase, and makes the link idle.
+    fn disconnect(&mut self, outbox: &mut Outbox) {
+        if let Some(id) = std::mem::take(&mut self.phase).subscription() {
+            outbox.push(StreamEffect::Unsubscribe { id });
+        }
+    }
+
+    fn drop_silent(&mut self, outbox: &mut Outbox) {
+        if let Some(silent) = self.silent.take() {
+            outbox.push(StreamEffect::Unsubscribe { id: silent.consumer.subscription() });
+        }
+    }
+
+    /// Disconnects the link, and returns the time of its next attempt.
+    fn end_attempt(&mut self, cx: &mut LinkContext<'_>) -> Timestamp {
+        self.disconnect(cx.outbox);
+        self.backoff.next_attempt(cx.random.duration(JITTER), cx.now)
+    }
+
+    /// Schedules a request for the messages after `origin_sequence`.
+    fn retry_from_position(&mut self, cx: &mut LinkContext<'_>) {
+        if let Role::Source(source) = &mut self.role {
+            source.ask_from(self.origin_sequence.saturating_add(1));
+        }
+        self.retry(cx);
+    }
+
+    /// Schedules a request for another consumer, because the current consumer has been silent for
+    /// too long. A direct consumer keeps its subscription as a [`SilentConsumer`].
+    fn give_up_silent_consumer(&mut self, cx: &mut LinkContext<'_>) {
+        let origin_sequence = self.origin_sequence;
+        self.liveness.record_stall(origin_sequence);
+        match std::mem::take(&mut self.phase) {
+            Phase::Receiving(consumer) if !consumer.is_durable() => {
+                self.silent = Some(SilentConsumer { consumer, origin_sequence });
+            }
+            phase => self.phase = phase,
+        }
+        self.retry_from_position(cx);
+    }
+
+    /// Schedules the next attempt, and subscribes to the deliver subject of a provided consumer that
+    /// did not answer, to notice its return before that attempt.
+    fn wait_with_probe(&mut self, cx: &mut LinkContext<'_>) {
+        let until = self.end_attempt(cx);
+        let mut probe = None;
+        if let Some(consumer) = &self.config.source().consumer {
+            let id = cx.subscriptions.next_id();
+            let subject = Bytes::copy_from_slice(consumer.deliver_subject.as_bytes());
+            cx.outbox.push(StreamEffect::Subscribe { id, subject });
+            probe = Some(id);
+        }
+        self.phase = Phase::Waiting { until, probe };
     }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
+impl Link {
+    pub(super) fn is_waiting(&self) -> bool {
+        matches!(self.phase, Phase::Waiting { .. })
+    }
 
-    #[test]
-    fn attempts_are_spaced_and_back_off() {
-        let now = Timestamp::from_seconds(1000);
-        let mut link = Link::new(Kind::Source, &StreamSource::default());
-        let waits = |link: &mut Link, now: Timestamp| {
-            link.wait(Duration::from_millis(50), now);
-            let until = link.deadline().expect("waiting");
-            until.saturating_since(now).as_millis()
-        };
-        assert_eq!(waits(&mut link, now), 150);
-        link.record_request(now);
-        assert_eq!(waits(&mut link, now), 2150);
-        assert_eq!(waits(&mut link, now.saturating_add(Duration::from_secs(1))), 1150);
-        assert_eq!(waits(&mut link, now.saturating_add(Duration::from_secs(9))), 150);
-        link.failed(None);
-        assert_eq!(waits(&mut link, now), 12_150);
-        for _ in 0..50 {
-            link.failed(None);
-        }
-        assert_eq!(waits(&mut link, now), 122_150);
+    /// Returns the sequence that a source would ask for.
+    pub(super) fn next_sequence(&self) -> Option<u64> {
+        let Role::Source(source) = &self.role else { return None };
+        Some(source.next_sequence())
     }
 }

@@ -1,134 +1,167 @@
-//! Deliveries of a mirror's origin.
+//! The state that only a mirror has: whether it agrees with its origin, and has caught up.
+//!
+//! Invariant: a mirror with a conflict reports a divergence, and accepts no deliveries.
 
+use super::comparison::{epochs_of, last_shared};
+use super::context::LinkContext;
 use super::delivery::Delivery;
-use super::origin_gets::is_backfilling;
-use crate::Stream;
-use crate::apply::StorePosition;
-use crate::message::{Inbound, Origin, Published, StreamEffect};
-use bytes::Bytes;
-use jetstream_api::headers;
-use jetstream_api::types::StreamSequence;
-use jetstream_store::Access;
+use super::request::Start;
+use crate::epochs::OriginHistory;
+use jetstream_api::config::StreamSource;
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::types::{StreamSequence, StreamState};
+use jetstream_store::epochs::Epochs;
 use jetstream_store::error::StoreResult;
+use jetstream_store::filter::SubjectFilter;
+use jetstream_store::lease::StoreSlot;
+use jetstream_util::clock::ClockStep;
 use jetstream_util::time::Timestamp;
+use std::time::Duration;
 
 /// A mirror that is fewer than this many messages behind may answer direct gets for its origin.
 const CAUGHT_UP: u64 = 10;
+/// A new mirror that lacks fewer messages than this catches up long before a withdrawal would
+/// expire.
+const LONG_BACKFILL: u64 = 1_000;
+/// How long a meta leader may take to replace a mirror. A later deletion is attributed to a client.
+const START_OVER_WAIT: Duration = Duration::from_secs(5);
 
-impl Stream {
-    /// Handles a message of the mirrored stream. The message keeps its sequence and timestamp.
-    pub(super) fn mirror_delivered(&mut self, number: usize, message: Inbound, now: Timestamp) {
-        let Some(link) = self.sourcing.link_mut(number) else { return };
-        let Some(delivery) = Delivery::of_reply(&message.reply) else { return };
-        if link.consumer != delivery.consumer || delivery.deliveries > 1 {
-            return;
-        }
-        if link.counts_anew(&delivery) {
-            return self.retry(number, now);
-        }
-        if link.is_draining() {
-            return;
-        }
+/// The part of a link that is specific to a mirror.
+#[derive(Debug, Default)]
+pub(super) struct MirrorState {
+    /// The reason why the mirror differs from its origin.
+    divergence: Option<ApiError>,
+    /// The first of the origin's sequences at which the mirror holds a different message, according
+    /// to their epochs.
+    conflict: Option<u64>,
+    /// Whether the mirror has come close enough to its origin to answer the origin's direct gets.
+    has_caught_up: bool,
+}
 
-        let lag = link.lag;
-        let origin_sequence = link.origin_sequence;
-        let delivered = link.delivered;
-        if delivery.stream_sequence <= origin_sequence {
-            if delivery.consumer_sequence == delivered.saturating_add(1) {
-                link.delivered = delivery.consumer_sequence;
-            }
-            return self.check_repeated(number, &delivery, now);
-        }
-        if delivery.stream_sequence > origin_sequence.saturating_add(1) {
-            if delivery.consumer_sequence != delivered.saturating_add(1) {
-                // Deliveries got lost.
-                return self.retry(number, now);
-            }
-            // The origin no longer has the messages in between.
-            let last = StreamSequence::new(delivery.stream_sequence).previous();
-            if self.skip_to(last, now).is_err() {
-                return self.retry(number, now);
-            }
-        }
+/// The result of comparing the epochs of a mirror with the epochs of its origin.
+pub(super) enum MirrorVerdict {
+    /// The origin has not yet received the messages that would decide the comparison.
+    Undecided,
+    /// The mirror may follow the origin, and must record these epochs.
+    Follows(Epochs),
+    /// The mirror holds messages that differ from the origin's messages.
+    Conflicts(ApiError),
+}
 
-        let Some(link) = self.sourcing.link_mut(number) else { return };
-        link.delivered = delivery.consumer_sequence;
-        link.origin_sequence = delivery.stream_sequence;
-        link.set_pending(delivery.pending);
-        self.incidents.not_copied(&link.source.name, link.gaps.delivered(delivery.stream_sequence));
-        if self.config.mirror_direct && !link.has_caught_up && delivery.pending < CAUGHT_UP {
-            link.has_caught_up = true;
-            self.outbox.push(StreamEffect::OriginGetsChanged);
-        } else if self.config.mirror_direct && is_backfilling(link) {
-            self.review_withdrawal(now);
+impl MirrorState {
+    /// Returns where the next consumer of a mirror with this `state` must start.
+    pub(super) fn start(&self, source: &StreamSource, state: &StreamState) -> Start {
+        // An existing mirror resumes; a configured start applies only to a new mirror.
+        if state.messages == 0 && state.first_seq.is_zero() {
+            return Start::configured(source);
         }
+        // An interest stream must keep what a mirror cannot store.
+        Start::Sequence(self.conflict.unwrap_or(state.last_seq.next().get()))
+    }
 
-        let Some(link) = self.sourcing.link(number) else { return };
-        let random = &mut self.random;
-        let inbound = Inbound {
-            subject: link.transformed(&message.subject, || random.bits()),
-            reply: Bytes::new(),
-            header: headers::without_conditions(&message.header),
-            payload: message.payload,
-            from: Origin::Mirror,
-        };
-        let place = StorePosition::At {
-            sequence: StreamSequence::new(delivery.stream_sequence),
-            timestamp: delivery.timestamp,
-        };
+    /// Compares the mirror with the origin that has replied, and records whether they conflict.
+    pub(super) fn follow_history(
+        &mut self,
+        origin: Option<&OriginHistory>,
+        cx: &LinkContext<'_>,
+    ) -> MirrorVerdict {
+        // A mirror that waits for its configured start has copied nothing.
+        let configured = cx.config.mirror.as_ref().map_or(0, |it| it.opt_start_seq);
+        let copied = cx.epochs.copied_through(cx.expected_last);
+        let last = if copied < configured { 0 } else { copied };
+        let own = &cx.epochs.record().own;
+        let Some(shared) = last_shared(own, last, origin) else { return MirrorVerdict::Undecided };
 
-        match self.store_delivered(number, inbound, place, now) {
-            Published::Refused(error) => {
-                self.warn(format!(
-                    "Error processing inbound mirror message for '{}' > '{}': {error}",
-                    self.context.account, self.config.name
-                ));
-                // Flow control must not acknowledge the message, and no later gap may cover it.
-                if let Some(link) = self.sourcing.link_mut(number) {
-                    link.delivered = delivered;
-                    link.origin_sequence = origin_sequence;
-                    link.start_draining(now);
-                }
-            }
-            Published::OutOfSequence => {
-                let last = self.expected_last();
-                if let Some(link) = self.sourcing.link_mut(number) {
-                    link.lag = lag;
-                    link.delivered = delivered;
-                    link.origin_sequence =
-                        if delivery.stream_sequence <= last { last } else { origin_sequence };
-                }
-                self.retry(number, now);
-            }
-            Published::Failed(_) => self.disconnect(number),
-            _ => {}
+        if shared >= last {
+            self.conflict = None;
+            return MirrorVerdict::Follows(own.continued_by(last, &epochs_of(origin)));
+        }
+        self.conflict = Some(shared + 1);
+        if origin.is_some_and(|it| it.restored_through == Some(shared)) {
+            MirrorVerdict::Conflicts(restored_to(shared))
+        } else {
+            MirrorVerdict::Conflicts(other_messages(shared + 1))
         }
     }
 
-    /// Returns the store access by which an unreplicated mirror skips to the delivery with this
-    /// reply subject.
-    pub fn skip_before(&self, reply: &[u8]) -> Option<Access<'static>> {
-        if self.config.mirror.is_none() || self.is_replicated() {
-            return None;
-        }
-        let next = self.last_sequence.next().get();
-        let count = Delivery::of_reply(reply)?.stream_sequence.saturating_sub(next);
-        (count > 0).then_some(Access::Skip(count))
+    pub(super) fn has_conflict(&self) -> bool {
+        self.conflict.is_some()
     }
 
-    /// Uses up all sequences up to `last` without messages.
-    pub(crate) fn skip_to(&mut self, last: StreamSequence, now: Timestamp) -> StoreResult<()> {
-        let count = last.get().saturating_sub(self.last_sequence.get());
-        if count == 0 {
-            return Ok(());
-        }
-        if self.is_replicated() {
-            self.propose_gap(last);
-            return Ok(());
-        }
-        self.store.with(|store| store.skip_many(self.last_sequence.next(), count, now))?;
-        self.drain_store();
-        self.last_sequence = last;
-        Ok(())
+    pub(super) fn divergence(&self) -> Option<&ApiError> {
+        self.divergence.as_ref()
     }
+
+    pub(super) fn set_divergence(&mut self, divergence: Option<ApiError>) {
+        self.divergence = divergence;
+    }
+
+    /// Records how many messages follow a delivery. Returns whether the mirror has just caught up
+    /// for the first time.
+    pub(super) fn record_pending(&mut self, pending: u64) -> bool {
+        let catches_up = !self.has_caught_up && pending < CAUGHT_UP;
+        self.has_caught_up |= catches_up;
+        catches_up
+    }
+
+    pub(super) fn has_caught_up(&self) -> bool {
+        self.has_caught_up
+    }
+
+    /// Whether a mirror with this `lag` has never caught up, and will not catch up soon.
+    pub(super) fn is_far_behind(&self, lag: u64) -> bool {
+        !self.has_caught_up && lag >= LONG_BACKFILL
+    }
+
+    pub(super) fn check_invariants(&self, has_consumer: bool) {
+        if self.has_conflict() {
+            assert!(self.divergence.is_some(), "a mirror does not report its conflict");
+            assert!(!has_consumer, "a mirror with a conflict accepts deliveries");
+        }
+    }
+}
+
+/// The last time that a mirror has asked to be deleted and created again.
+#[derive(Debug, Default)]
+pub(super) struct StartOverRequest(Option<Timestamp>);
+
+impl StartOverRequest {
+    pub(super) fn record(&mut self, now: Timestamp) {
+        self.0 = Some(now);
+    }
+
+    /// Whether a deletion of the stream at `now` is the result of the request.
+    pub(super) fn is_pending(&self, now: Timestamp) -> bool {
+        self.0.is_some_and(|requested| now.saturating_since(requested) < START_OVER_WAIT)
+    }
+
+    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
+        step.shift(&mut self.0);
+    }
+}
+
+/// Whether a mirror's store holds a different message at the sequence of a delivery.
+pub(super) fn holds_other_message(
+    delivery: &Delivery<'_>,
+    store: &mut StoreSlot,
+) -> StoreResult<bool> {
+    if delivery.timestamp <= store.fast_state().last_time {
+        return Ok(false);
+    }
+    let sequence = StreamSequence::new(delivery.stream_sequence);
+    let own = store.with(|store| store.load_next(&SubjectFilter::All, sequence))?.found();
+    Ok(own.is_some_and(|own| own.sequence() == sequence && own.timestamp() != delivery.timestamp))
+}
+
+/// Returns the divergence of a mirror whose messages differ from `sequence` on.
+pub(super) fn other_messages(sequence: u64) -> ApiError {
+    ErrorKind::MirrorConsumerSetupFailed.with(format!(
+        "the origin has begun again at sequence {sequence}, and the mirror has other messages from there on"
+    ))
+}
+
+fn restored_to(sequence: u64) -> ApiError {
+    ErrorKind::MirrorConsumerSetupFailed.with(format!(
+        "the origin was restored to sequence {sequence}, and the mirror has other messages after that"
+    ))
 }

@@ -14,10 +14,10 @@
 //!
 //! The shard also keeps a mirror from answering under an ambiguous name (`catalog/get_names.rs`).
 
-use super::link::Link;
-use crate::Stream;
 use crate::message::StreamEffect;
+use crate::outbox::Outbox;
 use jetstream_api::config::{RetentionPolicy, StreamConfig};
+use jetstream_util::clock::ClockStep;
 use jetstream_util::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -27,9 +27,7 @@ use sublist::subject::is_valid_subject;
 const RENEWED_AFTER: Duration = Duration::from_secs(3);
 /// How long a withdrawal lasts. That covers an election, and the next leader's first request.
 const WITHDRAWN_FOR: Duration = Duration::from_secs(15);
-/// A new mirror that lacks fewer messages than this catches up long before a withdrawal would
-/// expire.
-const LONG_BACKFILL: u64 = 1_000;
+const _: () = assert!(RENEWED_AFTER.as_secs() < WITHDRAWN_FOR.as_secs());
 /// The most filters of a mirror that get a subscription.
 const MAX_FILTERS: usize = 16;
 /// The longest filter that gets a subscription.
@@ -51,6 +49,105 @@ pub struct Withdrawal {
 impl Withdrawal {
     /// Its subject in the system account. Go servers do not subscribe to it.
     pub const SUBJECT: &str = "$JSC.WITHDRAW";
+
+    pub(super) fn into_advisory(self) -> StreamEffect {
+        let json = serde_json::json!(self).to_string().into_bytes();
+        StreamEffect::SystemAdvisory { subject: Withdrawal::SUBJECT.to_owned(), json }
+    }
+}
+
+/// Whether a mirror's messages are fit for the direct gets of its origin, as its leader knows.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum MirrorCondition {
+    /// Nothing is known to be wrong.
+    Following,
+    /// The mirror refuses the origin's next message, or is new and far behind.
+    Lagging,
+    /// The mirror differs from its origin.
+    Stopped,
+}
+
+/// The withdrawal of one replica from the direct gets of its origin.
+#[derive(Debug, Default)]
+pub(super) struct OriginGets {
+    absence: Option<Absence>,
+    /// When the leader renews its withdrawal. Invariant: set only during an absence.
+    next_renewal: Option<Timestamp>,
+}
+
+/// The effect of the last [`Withdrawal`].
+#[derive(Clone, Copy, Debug)]
+struct Absence {
+    until: Timestamp,
+    /// See [`Withdrawal::is_stopped`].
+    is_stopped: bool,
+}
+
+impl OriginGets {
+    /// Returns the origin whose direct gets a mirror answers once it has caught up, and the filters
+    /// for the subjects that it answers.
+    pub(super) fn served_origin<'a>(
+        &self,
+        config: &'a StreamConfig,
+    ) -> Option<(&'a str, Vec<&'a str>)> {
+        if self.absence.is_some() {
+            return None;
+        }
+        Some((origin_of(config)?, complete_filters(config)))
+    }
+
+    /// Whether a stream answers direct gets under its own name.
+    pub(super) fn serves_own_name(&self, config: &StreamConfig) -> bool {
+        let is_stopped = self.absence.is_some_and(|absence| absence.is_stopped);
+        let stands_for_origin = origin_of(config) == Some(&config.name);
+        config.allow_direct && !(is_stopped && stands_for_origin)
+    }
+
+    /// Stops answering the origin's direct gets for a while.
+    pub(super) fn withdraw(&mut self, is_stopped: bool, outbox: &mut Outbox, now: Timestamp) {
+        let until = now.saturating_add(WITHDRAWN_FOR);
+        let earlier = self.absence.replace(Absence { until, is_stopped });
+        if earlier.is_none_or(|earlier| earlier.is_stopped != is_stopped) {
+            outbox.push(StreamEffect::OriginGetsChanged);
+        }
+    }
+
+    /// Begins, renews or ends a withdrawal, as far as that is due. Returns whether the withdrawal
+    /// was begun or renewed, in which case a leader must tell its followers.
+    pub(super) fn review(
+        &mut self,
+        condition: MirrorCondition,
+        config: &StreamConfig,
+        outbox: &mut Outbox,
+        now: Timestamp,
+    ) -> bool {
+        self.next_renewal = self.next_renewal.filter(|at| *at > now);
+        let is_unfit = condition != MirrorCondition::Following && origin_of(config).is_some();
+        if is_unfit && self.next_renewal.is_none() {
+            self.next_renewal = Some(now.saturating_add(RENEWED_AFTER));
+            self.withdraw(condition == MirrorCondition::Stopped, outbox, now);
+            return true;
+        }
+
+        if self.absence.take_if(|absence| absence.until <= now).is_some() {
+            outbox.push(StreamEffect::OriginGetsChanged);
+        }
+        false
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Timestamp> {
+        self.absence.map(|absence| absence.until).into_iter().chain(self.next_renewal).min()
+    }
+
+    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
+        step.shift(self.absence.iter_mut().map(|absence| &mut absence.until));
+        step.shift(&mut self.next_renewal);
+    }
+
+    pub(super) fn check_invariants(&self) {
+        let is_renewing = self.next_renewal.is_some();
+        assert!(!is_renewing || self.absence.is_some(), "a withdrawal ends before its renewal");
+    }
 }
 
 /// The stream whose direct gets a mirror is configured to answer.
@@ -78,62 +175,4 @@ fn complete_filters(config: &StreamConfig) -> Vec<&str> {
         .filter(|filter| filter.len() <= MAX_FILTER_BYTES && is_valid_subject(filter.as_bytes()))
         .take(MAX_FILTERS)
         .collect()
-}
-
-/// Whether a new mirror is still far behind, which its followers cannot see.
-pub(super) fn is_backfilling(link: &Link) -> bool {
-    !link.has_caught_up && link.began_empty && link.lag >= LONG_BACKFILL
-}
-
-impl Stream {
-    /// Returns the origin whose direct gets this replica answers while it is current, and the
-    /// filters for the subjects that it answers.
-    pub fn served_origin(&self) -> Option<(&str, Vec<&str>)> {
-        // A follower does not know how far the mirror lags.
-        let has_caught_up =
-            !self.leads() || self.sourcing.mirror().is_some_and(|link| link.has_caught_up);
-        let serves = has_caught_up && self.sourcing.withdrawn_until.is_none();
-        let origin = origin_of(&self.config).filter(|_| serves)?;
-        Some((origin, complete_filters(&self.config)))
-    }
-
-    /// Whether this replica answers direct gets under its own name while it is current.
-    pub fn serves_own_name(&self) -> bool {
-        let is_stopped = self.sourcing.is_stopped && self.sourcing.withdrawn_until.is_some();
-        let stands_for_origin = origin_of(&self.config) == Some(&self.config.name);
-        self.config.allow_direct && !(is_stopped && stands_for_origin)
-    }
-
-    /// Stops answering the origin's direct gets for a while; see [`Withdrawal::is_stopped`].
-    pub fn withdraw(&mut self, is_stopped: bool, now: Timestamp) {
-        let was_stopped = std::mem::replace(&mut self.sourcing.is_stopped, is_stopped);
-        let earlier = self.sourcing.withdrawn_until.replace(now.saturating_add(WITHDRAWN_FOR));
-        if earlier.is_none() || was_stopped != is_stopped {
-            self.outbox.push(StreamEffect::OriginGetsChanged);
-        }
-    }
-
-    /// Begins, renews or ends a withdrawal, as far as that is due.
-    pub(super) fn review_withdrawal(&mut self, now: Timestamp) {
-        self.sourcing.next_withdrawal = self.sourcing.next_withdrawal.filter(|at| *at > now);
-        let link = origin_of(&self.config).and_then(|_| self.sourcing.mirror());
-        let is_stopped = link.is_some_and(|it| it.divergence.is_some());
-        let lags = |it: &Link| it.refusal.is_some() || (is_backfilling(it) && self.is_replicated());
-        let is_wrong = is_stopped || link.is_some_and(lags);
-
-        if is_wrong && self.sourcing.next_withdrawal.is_none() {
-            self.sourcing.next_withdrawal = Some(now.saturating_add(RENEWED_AFTER));
-            self.withdraw(is_stopped, now);
-            if self.is_replicated() {
-                let account = self.context.account.clone();
-                let withdrawal =
-                    Withdrawal { account, stream: self.config.name.clone(), is_stopped };
-                let json = serde_json::json!(withdrawal).to_string().into_bytes();
-                let subject = Withdrawal::SUBJECT.to_owned();
-                self.outbox.push(StreamEffect::SystemAdvisory { subject, json });
-            }
-        } else if self.sourcing.withdrawn_until.take_if(|until| *until <= now).is_some() {
-            self.outbox.push(StreamEffect::OriginGetsChanged);
-        }
-    }
 }

@@ -2,14 +2,18 @@
 
 use crate::StreamContext;
 use bytes::Bytes;
-use jetstream_api::config::{AckPolicy, ConsumerConfig, ExternalStream, StreamSource};
-use jetstream_api::error::ApiError;
+use jetstream_api::config::{
+    AckPolicy, ConsumerConfig, DeliverPolicy, ExternalStream, StreamConfig, StreamSource,
+};
+use jetstream_api::error::{ApiError, ErrorKind};
 use jetstream_api::gojson;
 use jetstream_api::stream::config::MAX_NAME_LEN;
+use jetstream_api::stream::source_names;
 use jetstream_api::types::MAX_SEQUENCE;
 use jetstream_util::base62::{digit, short_hash};
 use jetstream_util::random::Random;
 use jetstream_util::text::shortened;
+use jetstream_util::time::DateTime;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use sublist::subject::{MAX_SUBJECT_BYTES, is_valid_publish_subject};
@@ -32,8 +36,16 @@ pub(super) enum Kind {
 }
 
 impl Kind {
+    /// The error of a link that cannot follow its origin.
+    pub(super) fn setup_error(self) -> ErrorKind {
+        match self {
+            Kind::Mirror => ErrorKind::MirrorConsumerSetupFailed,
+            Kind::Source => ErrorKind::SourceConsumerSetupFailed,
+        }
+    }
+
     /// The prefix of the consumer's name.
-    pub(super) fn name_prefix(self) -> &'static str {
+    fn name_prefix(self) -> &'static str {
         match self {
             Kind::Mirror => "JS_MIRROR_",
             Kind::Source => "JS_SRC_",
@@ -56,6 +68,60 @@ impl Kind {
     }
 }
 
+/// The first message that a consumer must deliver.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Start {
+    First,
+    Sequence(u64),
+    Time(DateTime),
+}
+
+impl Start {
+    /// Returns the start of a mirror or source that has copied nothing.
+    pub(super) fn configured(source: &StreamSource) -> Start {
+        if source.opt_start_seq > 0 {
+            return Start::Sequence(source.opt_start_seq);
+        }
+        source.opt_start_time.map_or(Start::First, Start::Time)
+    }
+
+    pub(super) fn apply_to(self, config: &mut ConsumerConfig) {
+        match self {
+            Start::First => {}
+            Start::Sequence(sequence) => {
+                config.deliver_policy = DeliverPolicy::ByStartSequence;
+                config.opt_start_seq = sequence;
+            }
+            Start::Time(time) => {
+                config.deliver_policy = DeliverPolicy::ByStartTime;
+                config.opt_start_time = Some(time);
+            }
+        }
+    }
+}
+
+/// Returns the mirror or the sources of a stream, in the order of the configuration.
+pub(super) fn origins(config: &StreamConfig) -> impl Iterator<Item = (Kind, &StreamSource)> {
+    let mirror = config.mirror.iter().map(|source| (Kind::Mirror, source));
+    mirror.chain(config.sources.iter().map(|source| (Kind::Source, source)))
+}
+
+/// Returns the name of the consumer that a stream with `config` creates at the origin of `source`.
+pub(super) fn consumer_name(
+    kind: Kind,
+    source: &StreamSource,
+    config: &StreamConfig,
+    context: &StreamContext,
+) -> String {
+    let (stream, account) = (&config.name, &context.account);
+    let domain = context.domain.as_deref();
+    let hash = match kind {
+        Kind::Mirror => source_names::mirror_hash(stream, account, domain),
+        Kind::Source => source_names::source_hash(stream, account, domain, source, &config.sources),
+    };
+    format!("{}{hash}", kind.name_prefix())
+}
+
 /// Applies the API prefix of another account or domain to a subject.
 fn behind(external: Option<&ExternalStream>, subject: String) -> String {
     match external {
@@ -75,26 +141,16 @@ pub(super) fn deliver_subject(kind: Kind, source: &StreamSource, random: &mut Ra
     }
 }
 
-/// Returns the prefix of the reply subject of a request for a consumer: `$JSC.R`, or in version 2
-/// `$JSC.R.<origin's domain or _>.<account hash>.<origin>.<consumer>`.
+/// Returns the prefix of the reply subject of a request about a consumer: `$JSC.R`, or in
+/// version 2 `$JSC.R.<origin's domain or _>.<account hash>.<origin>.<consumer>`.
 pub(super) fn reply_prefix(
     source: &StreamSource,
-    requested: Option<&ConsumerConfig>,
+    consumer: &str,
     context: &StreamContext,
 ) -> String {
-    let consumer = requested.map(|it| &it.name).or(source.consumer.as_ref().map(|it| &it.name));
-    reply_prefix_for(source, consumer.map(String::as_str), context)
-}
-
-/// The [`reply_prefix`] of a request about the consumer of this name.
-pub(super) fn reply_prefix_for(
-    source: &StreamSource,
-    consumer: Option<&str>,
-    context: &StreamContext,
-) -> String {
-    let Some(consumer) = consumer.filter(|_| context.api_reply_v2) else {
+    if !context.api_reply_v2 {
         return "$JSC.R".to_owned();
-    };
+    }
     let domain = source.external.as_ref().and_then(|it| it.api_prefix.split('.').nth(1));
     let domain = domain.filter(|domain| !domain.is_empty()).unwrap_or("_");
     format!("$JSC.R.{domain}.{}.{}.{consumer}", short_hash(&context.account), source.name)
@@ -195,7 +251,7 @@ pub(super) struct CreateResponse {
     pub(super) error: Option<ApiError>,
     pub(super) name: String,
     pub(super) config: Option<ConsumerConfig>,
-    pub(super) delivered: Delivered,
+    pub(super) delivered: DeliveredSequences,
 }
 
 impl CreateResponse {
@@ -217,15 +273,15 @@ impl CreateResponse {
     }
 }
 
-/// What a consumer delivered so far.
+/// The sequences of a consumer's last delivery.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Delivered {
+pub(super) struct DeliveredSequences {
     consumer_seq: u64,
     stream_seq: u64,
 }
 
-impl Delivered {
+impl DeliveredSequences {
     /// The sequence after which the consumer starts, so that a copy may skip to it. 0 if the
     /// consumer was not reset: it has then delivered messages that the copy may never have stored.
     pub(super) fn start(self) -> u64 {

@@ -1,12 +1,16 @@
 use super::*;
+use crate::message::{Outbound, StreamEffect};
 use crate::tests::{Bench, START, config, header, seconds, sequence};
 use crate::{Published, StreamContext};
+use bytes::Bytes;
 use jetstream_api::config::{
     DiscardPolicy, ExternalStream, StreamConsumerSource, StreamSource, SubjectTransformConfig,
 };
 use jetstream_api::error::ErrorKind;
+use jetstream_api::headers;
 use jetstream_store::StoreEffect;
 use jetstream_store::error::StoreError;
+use jetstream_store::source_positions::SourcePosition;
 use jetstream_util::base62::short_hash;
 use std::time::Duration;
 
@@ -130,7 +134,7 @@ fn deliver(
 }
 
 fn is_waiting(bench: &Bench) -> bool {
-    bench.stream.sourcing.links.iter().all(|link| matches!(link.phase, Phase::Waiting { .. }))
+    bench.stream.sourcing.links.iter().all(Link::is_waiting)
 }
 
 #[test]
@@ -834,7 +838,7 @@ fn sources_resume_after_a_restart() {
     let now = bench.now;
     bench.stream.start(now);
     let next: Vec<u64> =
-        bench.stream.sourcing.links.iter().map(|link| link.next_sequence).collect();
+        bench.stream.sourcing.links.iter().filter_map(Link::next_sequence).collect();
     assert_eq!(next, [6, 13, 4, 1]);
 }
 
@@ -1308,12 +1312,13 @@ fn a_leader_keeps_the_position_of_its_source_after_a_failed_read() {
         bench.stream.replicate(Default::default(), START);
         bench.stream.set_leads(true, START);
         // As after two deliveries that are proposed, and not yet committed.
-        bench.stream.sourcing.links[0].taken = 2;
+        let position = SourcePosition { sequence: 2, ..SourcePosition::default() };
+        bench.stream.sourcing.links[0].resume_after(position);
 
         let error = StoreError::ReadFailed("1.blk".to_owned());
         if stops {
             bench.stream.store_failed(error);
-            bench.stream.ask(0, START);
+            bench.stream.with_links(START, |links, cx| links[0].ask(cx));
         } else {
             bench.stream.take_store_effect(StoreEffect::LimitsOverdue(error));
         }

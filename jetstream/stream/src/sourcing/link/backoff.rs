@@ -1,0 +1,89 @@
+//! When a link may send its next request.
+
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_util::clock::ClockStep;
+use jetstream_util::time::Timestamp;
+use std::time::Duration;
+
+/// The minimum time between two requests.
+const MIN_INTERVAL: Duration = Duration::from_secs(2);
+/// How much longer the wait for the next attempt gets with each failure.
+const BACKOFF: Duration = Duration::from_secs(10);
+pub(in crate::sourcing) const MAX_BACKOFF: Duration = Duration::from_secs(120);
+/// Each attempt is delayed by this much, plus a random part of it, to spread the requests of many
+/// streams.
+pub(super) const JITTER: Duration = Duration::from_millis(100);
+
+/// The recent attempts of a link, which delay its next attempt.
+#[derive(Debug, Default)]
+pub(super) struct Backoff {
+    last_request: Option<Timestamp>,
+    /// The number of consecutive attempts that have failed.
+    failures: u32,
+}
+
+impl Backoff {
+    /// Returns the time of the next attempt; `jitter` is shorter than [`JITTER`].
+    pub(super) fn next_attempt(&self, jitter: Duration, now: Timestamp) -> Timestamp {
+        let since = self.last_request.map(|last| now.saturating_since(last));
+        let throttle = since.map_or(Duration::ZERO, |since| MIN_INTERVAL.saturating_sub(since));
+        let backoff = BACKOFF.saturating_mul(self.failures).min(MAX_BACKOFF);
+        now.saturating_add(throttle + backoff + JITTER + jitter)
+    }
+
+    pub(super) fn last_request(&self) -> Option<Timestamp> {
+        self.last_request
+    }
+
+    /// Returns the time before which no request may follow the last request.
+    pub(super) fn throttled_until(&self) -> Option<Timestamp> {
+        self.last_request.map(|last| last.saturating_add(MIN_INTERVAL))
+    }
+
+    pub(super) fn record_request(&mut self, now: Timestamp) {
+        self.last_request = Some(now);
+    }
+
+    /// Records that an attempt has failed, with the error if there is one.
+    pub(super) fn record_failure(&mut self, error: Option<&ApiError>) {
+        // An origin that is only unavailable may be back at any moment.
+        let outages =
+            [ErrorKind::ClusterNotAvail, ErrorKind::StreamOffline, ErrorKind::ConsumerOffline];
+        let is_outage = error.is_some_and(|error| outages.iter().any(|kind| error.is(*kind)));
+        self.failures = if is_outage { 0 } else { self.failures.saturating_add(1) };
+    }
+
+    /// Forgets the failures, so that they do not delay the next attempt.
+    pub(super) fn reset(&mut self) {
+        self.failures = 0;
+    }
+
+    pub(super) fn clock_stepped(&mut self, step: ClockStep) {
+        step.shift(&mut self.last_request);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn attempts_are_spaced_and_back_off() {
+        let now = Timestamp::from_seconds(1000);
+        let mut backoff = Backoff::default();
+        let waits = |backoff: &Backoff, now: Timestamp| {
+            backoff.next_attempt(Duration::from_millis(50), now).saturating_since(now).as_millis()
+        };
+        assert_eq!(waits(&backoff, now), 150);
+        backoff.record_request(now);
+        assert_eq!(waits(&backoff, now), 2150);
+        assert_eq!(waits(&backoff, now.saturating_add(Duration::from_secs(1))), 1150);
+        assert_eq!(waits(&backoff, now.saturating_add(Duration::from_secs(9))), 150);
+        backoff.record_failure(None);
+        assert_eq!(waits(&backoff, now), 12_150);
+        for _ in 0..50 {
+            backoff.record_failure(None);
+        }
+        assert_eq!(waits(&backoff, now), 122_150);
+    }
+}
