@@ -3,7 +3,7 @@
 use super::ack::Tail;
 use super::batch::FastReply;
 use super::check::{PostStoreActions, Proposal};
-use super::message::{Inbound, Origin, Outbound, Published, StreamEffect};
+use super::message::{Outbound, Published, StreamEffect};
 use super::outbox::OnFailure;
 use super::{Stream, counter, rules};
 use bytes::Bytes;
@@ -15,7 +15,6 @@ use jetstream_api::stream::publish_headers::{PublishHeaders, Rollup, given, numb
 use jetstream_api::types::{MessageTtl, StreamSequence};
 use jetstream_store::error::StoreError;
 use jetstream_store::filter::SubjectFilter;
-use jetstream_store::schedules::MIN_INTERVAL;
 use jetstream_store::{DiscardNewCheck, NewMessage, PurgeRequest, StoreEffect};
 use jetstream_util::time::Timestamp;
 
@@ -268,25 +267,7 @@ impl Stream {
             return Ok(());
         }
 
-        let mut ended = Vec::new();
-        let mut last_time = None;
-        for sequence in (1..=self.last_sequence.get()).rev().map(StreamSequence::new) {
-            let loaded = self.store.with(|store| store.load_unless_lost(sequence))?;
-            let Some(message) = loaded else { break };
-            let fields = PublishHeaders::parse(message.header());
-            let time = message.timestamp();
-            let is_recent = *last_time.get_or_insert(time) < time.saturating_add(MIN_INTERVAL);
-            let filter = PostStoreActions::of(&fields).ended_schedule.map(SubjectFilter::new);
-            if let Some(filter) = filter
-                && let Some(schedule) = self.store.with(|store| store.load_last(&filter))?
-                && schedule.sequence() < sequence
-            {
-                ended.push(filter);
-            } else if !is_recent || given(fields.scheduler).is_none() {
-                break;
-            }
-        }
-
+        let ended = crate::timed::ended_schedules(&mut self.store, self.last_sequence)?;
         // Remove the oldest schedule first, so that the search finds the rest after another crash.
         for filter in ended.into_iter().rev() {
             self.replace(PurgeRequest { filter, below: StreamSequence::ZERO, keep: 0 })?;
@@ -549,12 +530,9 @@ impl Stream {
             StoreEffect::Listed(_) => {}
             StoreEffect::Usage { bytes } => self.outbox.add_usage(bytes),
             StoreEffect::ProposeExpiry(expired) => self.propose_expiry(expired),
-            StoreEffect::ProposeRemoval { sequence } => self.expired.push_back(sequence),
+            StoreEffect::ProposeRemoval { sequence } => self.timers.push_expired(sequence),
             StoreEffect::Publish { subject, header, payload, cause } => {
-                let from = if cause.is_schedule { Origin::Schedule } else { Origin::Marker };
-                let reply = Bytes::new();
-                let message = Inbound { subject, reply, header, payload, from };
-                self.internal.push_back((message, cause));
+                self.timers.push_message(subject, header, payload, cause);
             }
             StoreEffect::Unreadable { messages, first, last } => {
                 self.record_unreadable(messages, first, last);

@@ -93,7 +93,7 @@ use jetstream_api::working_memory::WorkingMemory;
 use jetstream_disk::DiskJob;
 use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::lease::{StoreLease, StoreRef, StoreSlot};
-use jetstream_store::{Cause, PurgeRequest, Store};
+use jetstream_store::{PurgeRequest, Store};
 use jetstream_util::clock::ClockStep;
 use jetstream_util::flow::Flow;
 use jetstream_util::random::Random;
@@ -107,6 +107,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use steps::Lookup;
 use sublist::transform::SubjectTransform;
+use timed::TimerQueue;
 use tracing::Tracing;
 use write_failure::WriteFailure;
 
@@ -146,10 +147,7 @@ pub struct Stream {
     failed_rollups: Vec<PurgeRequest>,
     /// Bytes of messages removed since the stream was opened.
     removed_bytes: u64,
-    /// Messages that expired, which the store left for the stream to remove.
-    expired: VecDeque<StreamSequence>,
-    /// Messages the store wants published: markers and scheduled ones.
-    internal: VecDeque<(Inbound, Cause)>,
+    timers: TimerQueue,
     /// Independent of `lookup`: a message of a batch may need a block after its lookup.
     loading: steps::Loading,
     /// Set from [`Stream::start_traced`] until its outcome is taken.
@@ -209,8 +207,7 @@ impl Stream {
             rollups: VecDeque::new(),
             failed_rollups: Vec::new(),
             removed_bytes: 0,
-            expired: VecDeque::new(),
-            internal: VecDeque::new(),
+            timers: TimerQueue::default(),
             loading: steps::Loading::No,
             tracing: None,
             lookup: None,
@@ -705,8 +702,7 @@ impl Stream {
 
         self.lookup = None;
         self.loading = steps::Loading::No;
-        self.expired.clear();
-        self.internal.clear();
+        self.timers.clear();
         self.atomic.clear();
         self.fast.clear();
         self.stop_sourcing();
@@ -725,6 +721,7 @@ impl Stream {
             state.last_seq
         );
         self.sourcing.check_invariants(self.leads(), self.trouble().is_some());
+        self.timers.check_invariants();
         self.check_leader_invariants();
         // The store's check visits every message, and this one runs after every entry of a shard.
         if state.messages <= 16

@@ -64,8 +64,7 @@ impl Stream {
         self.has_suspended()
             || self.atomic.is_committing()
             || self.is_applying()
-            || !self.expired.is_empty()
-            || !self.internal.is_empty()
+            || !self.timers.is_empty()
             || !matches!(self.loading, Loading::No)
             || self.has_unblocked_queue()
     }
@@ -231,12 +230,12 @@ impl Stream {
         // Nothing may come between the messages of a batch.
         let mut left = if self.atomic.is_storing() { 0 } else { MAX_SETTLED_PER_TURN };
         while left > 0
-            && let Some(sequence) = self.expired.pop_front()
+            && let Some(sequence) = self.timers.pop_expired()
         {
             if self.replica.is_some() {
                 self.propose_removal(sequence);
             } else if self.must_load(Some(Access::Expire(sequence))) {
-                self.expired.push_front(sequence);
+                self.timers.put_back_expired(sequence);
                 left = 0;
                 break;
             } else if let Err(error) = self.store.with(|store| store.remove(sequence)) {
@@ -249,7 +248,7 @@ impl Stream {
 
         while left > 0
             && (self.replica.is_some() || self.outbox.unreported_usage() < MAX_UNREPORTED_BYTES)
-            && let Some((message, cause)) = self.internal.pop_front()
+            && let Some((message, cause)) = self.timers.pop_message()
         {
             if self.replica.is_some() {
                 // A follower drops the message, and receives it through the leader's log.
@@ -259,7 +258,7 @@ impl Stream {
                 &message.header,
                 &message.payload,
             )) {
-                self.internal.push_front((message, cause));
+                self.timers.put_back_message(message, cause);
                 break;
             } else {
                 self.publish_timed(message, &cause, now);

@@ -8,14 +8,21 @@
 //!
 //! Invariant: a store asks only once for a scheduled message, so it must be told of every outcome.
 
+mod timer_queue;
+
+pub(super) use timer_queue::TimerQueue;
+
+use super::check::PostStoreActions;
 use super::{Inbound, Published, Stream};
 use bytes::Bytes;
-use jetstream_api::error::{ApiError, ErrorKind};
 use jetstream_api::headers;
+use jetstream_api::stream::publish_headers::{PublishHeaders, given};
+use jetstream_api::types::StreamSequence;
 use jetstream_store::Cause;
-use jetstream_store::error::{StoreError, StoreResult};
+use jetstream_store::error::StoreResult;
 use jetstream_store::filter::SubjectFilter;
-use jetstream_store::schedules::{ScheduleEvent, ends_schedule};
+use jetstream_store::lease::StoreSlot;
+use jetstream_store::schedules::{MIN_INTERVAL, ScheduleEvent};
 use jetstream_util::time::Timestamp;
 
 impl Stream {
@@ -26,11 +33,30 @@ impl Stream {
         cause: &Cause,
         now: Timestamp,
     ) -> Published {
-        let published = self.publish_if_cause_holds(message, cause, now);
-        if cause.is_schedule && published.sequence().is_none() && published != Published::Staged {
-            let event = ScheduleEvent::Refused(cause.sequence);
-            self.store.notify(move |store| store.record_schedule_event(event, now));
-        }
+        // A replica on a Go server transforms a marker's subject again. That replica would keep the
+        // expired message, and remove the messages of another subject.
+        let has_go_member = self.replica_status().has_go_member;
+        let misplaces_marker = || match &self.transform {
+            Some(transform) if has_go_member => transform
+                .match_subject(&cause.subject, || self.random.bits())
+                .is_ok_and(|subject| subject != cause.subject),
+            _ => false,
+        };
+
+        let last = self.last_sequence;
+        let published =
+            match self.timers.check_cause(cause, &mut self.store, last, misplaces_marker) {
+                Ok(true) => self.publish_single(message, now),
+                Ok(false) => Published::Handled,
+                Err(error) => {
+                    self.warn(format!(
+                    "JetStream stream '{} > {}' postpones a marker or a scheduled message: {error}",
+                    self.context.account, self.config.name
+                ));
+                    Published::Handled
+                }
+            };
+        self.timers.record_outcome(cause, &published, &mut self.store, now);
         published
     }
 
@@ -41,80 +67,31 @@ impl Stream {
             self.store.notify(move |store| store.record_schedule_event(event, now));
         }
     }
-
-    fn publish_if_cause_holds(
-        &mut self,
-        message: Inbound,
-        cause: &Cause,
-        now: Timestamp,
-    ) -> Published {
-        if self.store.with(|store| store.next_sequence_from(cause.sequence)) != Some(cause.sequence)
-        {
-            return Published::Handled;
-        }
-        if !cause.is_schedule && self.would_misplace_marker(cause) {
-            self.expired.push_back(cause.sequence);
-            return Published::Handled;
-        }
-
-        match self.has_successor(cause) {
-            Ok(false) => {
-                let published = self.publish_single(message, now);
-                if !cause.is_schedule
-                    && matches!(&published, Published::Refused(error) if is_limit(error))
-                {
-                    // Freeing space must not require space, so the message expires without a
-                    // marker.
-                    self.expired.push_back(cause.sequence);
-                }
-                return published;
-            }
-            Ok(true) if cause.is_schedule => {}
-            // The message has expired regardless.
-            Ok(true) => self.expired.push_back(cause.sequence),
-            Err(error) => {
-                self.warn(format!(
-                    "JetStream stream '{} > {}' postpones a marker or a scheduled message: {error}",
-                    self.context.account, self.config.name
-                ));
-            }
-        }
-        Published::Handled
-    }
-
-    /// Whether a replica on a Go server would transform the marker's subject again. It would keep
-    /// the expired message, and remove those of another subject.
-    fn would_misplace_marker(&mut self, cause: &Cause) -> bool {
-        self.replica_status().has_go_member
-            && self.transformed(cause.subject.clone()) != cause.subject
-    }
-
-    /// Whether the subject of `cause` has got a message since the timer ran.
-    fn has_successor(&mut self, cause: &Cause) -> StoreResult<bool> {
-        let filter = SubjectFilter::new(&cause.subject);
-        let mut seen = cause.seen;
-        while seen < self.last_sequence
-            && let Some(next) =
-                self.store.with(|store| store.load_next(&filter, seen.next()))?.found()
-        {
-            if !cause.is_schedule || ends_schedule(next.header()) {
-                return Ok(true);
-            }
-            seen = next.sequence();
-        }
-        Ok(false)
-    }
 }
 
-/// Whether a limit of the stream, the account or the server has refused a message. After other
-/// refusals, such as a fault of the disk, the store asks for its marker again.
-fn is_limit(error: &ApiError) -> bool {
-    let kinds = [
-        ErrorKind::AccountResourcesExceeded,
-        ErrorKind::InsufficientResources,
-        ErrorKind::StreamMessageExceedsMaximum,
-    ];
-    let of_store = [StoreError::MaxBytes, StoreError::MaxMessages];
-    kinds.into_iter().any(|kind| error.is(kind))
-        || of_store.into_iter().any(|limit| *error == ErrorKind::StreamStoreFailed.with(limit))
+/// Returns the subjects of the schedules that the messages up to `last` have ended, and that are
+/// still stored. The schedule that was ended last comes first.
+pub(super) fn ended_schedules(
+    store: &mut StoreSlot,
+    last: StreamSequence,
+) -> StoreResult<Vec<SubjectFilter>> {
+    let mut ended = Vec::new();
+    let mut last_time = None;
+    for sequence in (1..=last.get()).rev().map(StreamSequence::new) {
+        let loaded = store.with(|store| store.load_unless_lost(sequence))?;
+        let Some(message) = loaded else { break };
+        let fields = PublishHeaders::parse(message.header());
+        let time = message.timestamp();
+        let is_recent = *last_time.get_or_insert(time) < time.saturating_add(MIN_INTERVAL);
+        let filter = PostStoreActions::of(&fields).ended_schedule.map(SubjectFilter::new);
+        if let Some(filter) = filter
+            && let Some(schedule) = store.with(|store| store.load_last(&filter))?
+            && schedule.sequence() < sequence
+        {
+            ended.push(filter);
+        } else if !is_recent || given(fields.scheduler).is_none() {
+            break;
+        }
+    }
+    Ok(ended)
 }

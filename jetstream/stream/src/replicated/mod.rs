@@ -257,7 +257,7 @@ impl Stream {
     /// leadership or a log ends.
     fn take_over_timers(&mut self) {
         self.choose_expiry();
-        self.internal.clear();
+        self.timers.clear_messages();
         self.store.notify(|store| store.reset_proposals());
     }
 
