@@ -36,6 +36,11 @@ const NAMES: [(&str, Mode); 8] = [
     ("s2_best", Mode::Best),
 ];
 
+/// A peer has announced an unknown compression mode. The text is sent to the peer.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("unsupported route compression mode \"{0}\"")]
+pub struct UnknownModeError(String);
+
 impl Mode {
     /// The name in INFO and in monitoring.
     #[must_use]
@@ -59,8 +64,8 @@ impl Mode {
     /// of [`Mode::Auto`] must still be resolved to a level.
     ///
     /// # Errors
-    /// The peer has announced an unknown mode. The error is the text to send to the peer.
-    pub fn negotiate(self, announced: &str) -> Result<Mode, String> {
+    /// The peer has announced an unknown mode.
+    pub fn negotiate(self, announced: &str) -> Result<Mode, UnknownModeError> {
         if !self.compresses() {
             let silent = announced.is_empty() || self == Mode::NotSupported;
             return Ok(if silent { Mode::NotSupported } else { Mode::Off });
@@ -70,7 +75,7 @@ impl Mode {
         }
 
         let Some(theirs) = Mode::named(announced) else {
-            return Err(format!("unsupported route compression mode \"{announced}\""));
+            return Err(UnknownModeError(announced.to_owned()));
         };
         Ok(match (theirs, self) {
             (Mode::NotSupported | Mode::Off, _) => theirs,

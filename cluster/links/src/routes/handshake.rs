@@ -221,8 +221,8 @@ impl Routes {
         let Some(connection) = connection else { return true };
         let mode = match self.settings.compression.negotiate(&info.compression) {
             Ok(mode) => mode,
-            Err(text) => {
-                self.fail(id, text, Reason::ProtocolViolation);
+            Err(error) => {
+                self.fail(id, error.to_string(), Reason::ProtocolViolation);
                 return false;
             }
         };

@@ -45,7 +45,9 @@ impl Leaf {
                 self.send_info(io, &own);
             }
             Ok(_) => {}
-            Err(text) => self.link_state.refuse(io, &text, ClosedState::ProtocolViolation),
+            Err(error) => {
+                self.link_state.refuse(io, &error.to_string(), ClosedState::ProtocolViolation)
+            }
         }
     }
 
