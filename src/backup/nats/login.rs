@@ -121,8 +121,9 @@ fn start_tls(
         ca_file: options.tlsca.clone().unwrap_or_default(),
         ..TlsOptions::default()
     };
-    tls.read_files(&ProcessEnvironment).map_err(Error::Refused)?;
-    let config = nats_base::tls::client::config(Some(&tls)).map_err(Error::Refused)?;
+    tls.read_files(&ProcessEnvironment).map_err(|error| Error::Refused(error.to_string()))?;
+    let config = nats_base::tls::client::config(Some(&tls))
+        .map_err(|error| Error::Refused(error.to_string()))?;
     let failed = |error: &dyn std::fmt::Display| Error::Refused(format!("TLS: {error}"));
     let name = ServerName::try_from(url.hostname().to_owned()).map_err(|it| failed(&it))?;
     let mut session = ClientConnection::new(config, name).map_err(|it| failed(&it))?;

@@ -68,8 +68,13 @@ impl S3 {
         let tls = if bucket.base_url().scheme() == "https" {
             let ca_file = variable("AWS_CA_BUNDLE").unwrap_or_default();
             let mut options = TlsOptions { ca_file, ..TlsOptions::default() };
-            options.read_files(&ProcessEnvironment).map_err(Error::Refused)?;
-            Some(nats_base::tls::client::config(Some(&options)).map_err(Error::Refused)?)
+            options
+                .read_files(&ProcessEnvironment)
+                .map_err(|error| Error::Refused(error.to_string()))?;
+            Some(
+                nats_base::tls::client::config(Some(&options))
+                    .map_err(|error| Error::Refused(error.to_string()))?,
+            )
         } else {
             None
         };

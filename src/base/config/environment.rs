@@ -56,16 +56,26 @@ impl Environment for ProcessEnvironment {
     }
 }
 
-/// Reads a file, with the error text operators know: `open <path>: no such file or directory`.
+/// A file cannot be read. The text is the one that operators know, for example
+/// `open <path>: no such file or directory`.
+#[derive(Debug, thiserror::Error)]
+#[error("{} {path}: {}", failed_action(.source), system_error(.source))]
+pub struct ReadError {
+    path: String,
+    source: io::Error,
+}
+
+fn failed_action(error: &io::Error) -> &'static str {
+    // A directory can be opened; only reading it fails.
+    if error.kind() == io::ErrorKind::IsADirectory { "read" } else { "open" }
+}
+
+/// Reads a file.
 ///
 /// # Errors
-/// That text.
-pub fn read(environment: &dyn Environment, path: &str) -> Result<Vec<u8>, String> {
-    environment.read_file(path).map_err(|error| {
-        // A directory can be opened; only reading it fails.
-        let action = if error.kind() == io::ErrorKind::IsADirectory { "read" } else { "open" };
-        format!("{action} {path}: {}", system_error(&error))
-    })
+/// The file cannot be opened or read.
+pub fn read(environment: &dyn Environment, path: &str) -> Result<Vec<u8>, ReadError> {
+    environment.read_file(path).map_err(|source| ReadError { path: path.to_owned(), source })
 }
 
 #[cfg(test)]
@@ -76,12 +86,10 @@ mod tests {
     fn failures_to_read_name_action_path_and_reason() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().to_str().unwrap();
-        assert_eq!(read(&ProcessEnvironment, path), Err(format!("read {path}: is a directory")));
+        let error = |path| read(&ProcessEnvironment, path).unwrap_err().to_string();
+        assert_eq!(error(path), format!("read {path}: is a directory"));
         let missing = format!("{path}/missing");
-        assert_eq!(
-            read(&ProcessEnvironment, &missing),
-            Err(format!("open {missing}: no such file or directory"))
-        );
+        assert_eq!(error(&missing), format!("open {missing}: no such file or directory"));
         assert_eq!(ProcessEnvironment.is_writable_directory(path), Some(true));
         assert_eq!(ProcessEnvironment.is_writable_directory(&missing), None);
         ProcessEnvironment.create_directory(&format!("{missing}/deeper")).unwrap();

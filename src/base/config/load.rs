@@ -81,7 +81,7 @@ pub(super) fn table_or<'v>(value: &'v Value, expected: &str) -> Result<&'v Table
 
 /// A duration in its textual form only.
 pub(super) fn duration_text(value: &Value) -> Result<Result<SignedDuration, String>, Diagnostic> {
-    Ok(text::parse_duration(&string(value)?))
+    Ok(text::parse_duration(&string(value)?).map_err(|error| error.to_string()))
 }
 
 /// The port or address of a listener: a port, or `host:port`.
@@ -143,7 +143,7 @@ pub(super) fn seconds(value: &Value) -> Result<f64, SecondsError> {
         #[expect(clippy::cast_precision_loss)]
         Kind::String(_) => text::parse_duration(&value.as_text().unwrap_or_default())
             .map(|duration| duration.as_nanos() as f64 / 1e9)
-            .map_err(SecondsError::Malformed),
+            .map_err(|error| SecondsError::Malformed(error.to_string())),
         _ => Err(SecondsError::WrongType),
     }
 }

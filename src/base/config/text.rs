@@ -3,7 +3,7 @@
 //!
 //! Operators' tools match on these texts, so they are spelled here once and tested by table.
 
-use parser::compat::duration::{self, GoDuration};
+use parser::compat::duration::{self, DurationError, GoDuration};
 pub use parser::compat::quote::quote;
 use parser::compat::quote::write_escaped_char;
 use std::fmt;
@@ -90,9 +90,9 @@ pub fn duration(d: Duration) -> String {
 /// `ms`, `us`, `µs`, `ns`), or a plain `0`.
 ///
 /// # Errors
-/// The text of the error, beginning with `time: `.
-pub fn parse_duration(text: &str) -> Result<SignedDuration, String> {
-    duration::parse(text.as_bytes()).map(SignedDuration).map_err(|error| error.to_string())
+/// The text is not a duration, or the duration is too long.
+pub fn parse_duration(text: &str) -> Result<SignedDuration, DurationError<'_>> {
+    duration::parse(text.as_bytes()).map(SignedDuration)
 }
 
 /// Converts floating point seconds to a duration. Negative values become zero, and values that are
@@ -130,7 +130,7 @@ pub fn float(value: f64) -> String {
 ///
 /// # Errors
 /// `strconv.<function>: parsing "<text>": invalid syntax` or `… value out of range`.
-pub fn parse_integer(function: &str, text: &str) -> Result<i64, String> {
+pub(crate) fn parse_integer(function: &str, text: &str) -> Result<i64, String> {
     let digits = text.strip_prefix(['-', '+']).unwrap_or(text);
     let reason = if digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_digit()) {
         "invalid syntax"
@@ -279,7 +279,7 @@ mod tests {
             ("1d", r#"time: unknown unit "d" in duration "1d""#),
             ("1é", r#"time: unknown unit "\xc3\xa9" in duration "1\xc3\xa9""#),
         ] {
-            assert_eq!(parse_duration(text), Err(error.to_owned()), "{text}");
+            assert_eq!(parse_duration(text).unwrap_err().to_string(), error, "{text}");
         }
     }
 

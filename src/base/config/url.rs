@@ -49,17 +49,54 @@ enum Part {
     Fragment,
 }
 
+/// A text that is not a valid URL.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("parse {}: {fault}", quote(.text))]
+pub struct UrlError {
+    text: String,
+    fault: UrlFault,
+}
+
+/// What is wrong with a URL, in the Go server's wording.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum UrlFault {
+    #[error("empty url")]
+    Empty,
+    #[error("net/url: invalid control character in URL")]
+    ControlCharacter,
+    #[error("missing protocol scheme")]
+    MissingScheme,
+    #[error("invalid URI for request")]
+    NotAbsolute,
+    #[error("first path segment in URL cannot contain colon")]
+    ColonInFirstSegment,
+    #[error("net/url: invalid userinfo")]
+    UserInfo,
+    #[error("invalid port {} after host", quote(.0))]
+    Port(String),
+    #[error("missing ']' in host")]
+    UnclosedBracket,
+    #[error("invalid IP-literal")]
+    IpLiteral,
+    #[error("invalid host: ParseAddr({}): {}", quote(.0), address_error(.0))]
+    Ipv6Address(String),
+    #[error("invalid character {} in host name", quote(&.0.to_string()))]
+    HostCharacter(char),
+    #[error("invalid URL escape {}", quote(.0))]
+    Escape(String),
+}
+
 impl Url {
     /// Parses a URL.
     ///
     /// # Errors
-    /// The full text of the error: `parse "<text>": <reason>`.
-    pub fn parse(text: &str) -> Result<Url, String> {
+    /// The text is not a URL.
+    pub fn parse(text: &str) -> Result<Url, UrlError> {
         let (body, fragment) = text.split_once('#').unwrap_or((text, ""));
         let mut url = Url::parse_body(body, false)
-            .map_err(|reason| format!("parse {}: {reason}", quote(body)))?;
+            .map_err(|fault| UrlError { text: body.to_owned(), fault })?;
         unescape(fragment, Part::Fragment)
-            .map_err(|reason| format!("parse {}: {reason}", quote(text)))?;
+            .map_err(|fault| UrlError { text: text.to_owned(), fault })?;
         fragment.clone_into(&mut url.fragment);
         Ok(url)
     }
@@ -68,17 +105,17 @@ impl Url {
     /// path, no fragment.
     ///
     /// # Errors
-    /// The full text of the error: `parse "<text>": <reason>`.
-    pub fn parse_request(text: &str) -> Result<Url, String> {
-        Url::parse_body(text, true).map_err(|reason| format!("parse {}: {reason}", quote(text)))
+    /// The text is not such a URL.
+    pub fn parse_request(text: &str) -> Result<Url, UrlError> {
+        Url::parse_body(text, true).map_err(|fault| UrlError { text: text.to_owned(), fault })
     }
 
-    fn parse_body(text: &str, request: bool) -> Result<Url, String> {
+    fn parse_body(text: &str, request: bool) -> Result<Url, UrlFault> {
         if text.bytes().any(|b| b < 0x20 || b == 0x7f) {
-            return Err("net/url: invalid control character in URL".to_owned());
+            return Err(UrlFault::ControlCharacter);
         }
         if text.is_empty() && request {
-            return Err("empty url".to_owned());
+            return Err(UrlFault::Empty);
         }
 
         let mut url = Url::default();
@@ -101,10 +138,10 @@ impl Url {
                 return Ok(url);
             }
             if request {
-                return Err("invalid URI for request".to_owned());
+                return Err(UrlFault::NotAbsolute);
             }
             if rest.split('/').next().is_some_and(|segment| segment.contains(':')) {
-                return Err("first path segment in URL cannot contain colon".to_owned());
+                return Err(UrlFault::ColonInFirstSegment);
             }
         }
 
@@ -294,12 +331,12 @@ pub fn split_host_port(text: &str) -> Result<(&str, &str), AddressError> {
 }
 
 /// Splits `scheme:rest`; without a scheme the whole text is the rest.
-pub(crate) fn split_scheme(text: &str) -> Result<(&str, &str), String> {
+pub(crate) fn split_scheme(text: &str) -> Result<(&str, &str), UrlFault> {
     for (i, c) in text.char_indices() {
         match c {
             'a'..='z' | 'A'..='Z' => {}
             '0'..='9' | '+' | '-' | '.' if i > 0 => {}
-            ':' if i == 0 => return Err("missing protocol scheme".to_owned()),
+            ':' if i == 0 => return Err(UrlFault::MissingScheme),
             ':' => return Ok((text.get(..i).unwrap_or(""), text.get(i + 1..).unwrap_or(""))),
             _ => break,
         }
@@ -307,14 +344,14 @@ pub(crate) fn split_scheme(text: &str) -> Result<(&str, &str), String> {
     Ok(("", text))
 }
 
-fn parse_authority(authority: &str) -> Result<(Option<UserInfo>, String), String> {
+fn parse_authority(authority: &str) -> Result<(Option<UserInfo>, String), UrlFault> {
     let Some((user, host)) = authority.rsplit_once('@') else {
         return Ok((None, parse_host(authority)?));
     };
     let host = parse_host(host)?;
     let valid = |b: u8| b.is_ascii_alphanumeric() || b"-._:~!$&'()*+,;=%@".contains(&b);
     if !user.bytes().all(valid) {
-        return Err("net/url: invalid userinfo".to_owned());
+        return Err(UrlFault::UserInfo);
     }
     let (name, password) = match user.split_once(':') {
         Some((name, password)) => (name, Some(password)),
@@ -328,13 +365,13 @@ fn parse_authority(authority: &str) -> Result<(Option<UserInfo>, String), String
     Ok((Some(UserInfo { name, password }), host))
 }
 
-fn parse_host(host: &str) -> Result<String, String> {
-    let bad_port = |port: &str| Err(format!("invalid port {} after host", quote(port)));
+fn parse_host(host: &str) -> Result<String, UrlFault> {
+    let bad_port = |port: &str| Err(UrlFault::Port(port.to_owned()));
     match host.rfind('[') {
         Some(0) => {
             let inner = host.get(1..).unwrap_or("");
             let Some((name, port)) = inner.rsplit_once(']') else {
-                return Err("missing ']' in host".to_owned());
+                return Err(UrlFault::UnclosedBracket);
             };
             if !is_optional_port(port) {
                 return bad_port(port);
@@ -352,16 +389,11 @@ fn parse_host(host: &str) -> Result<String, String> {
             let empty_zone = name.ends_with('%');
             return match address.parse::<Ipv6Addr>() {
                 Ok(_) if !empty_zone => Ok(format!("[{name}]{port}")),
-                _ if address.parse::<IpAddr>().is_ok() && !empty_zone => {
-                    Err("invalid IP-literal".to_owned())
-                }
-                _ => {
-                    let reason = address_error(&name);
-                    Err(format!("invalid host: ParseAddr({}): {reason}", quote(&name)))
-                }
+                _ if address.parse::<IpAddr>().is_ok() && !empty_zone => Err(UrlFault::IpLiteral),
+                _ => Err(UrlFault::Ipv6Address(name)),
             };
         }
-        Some(_) => return Err("invalid IP-literal".to_owned()),
+        Some(_) => return Err(UrlFault::IpLiteral),
         None => {}
     }
 
@@ -424,7 +456,7 @@ fn as_escaped(text: &str, part: Part) -> String {
     out
 }
 
-fn unescape(text: &str, part: Part) -> Result<String, String> {
+fn unescape(text: &str, part: Part) -> Result<String, UrlFault> {
     let hex = |byte: Option<&u8>| byte.and_then(|&b| char::from(b).to_digit(16));
     let bytes = text.as_bytes();
     let host = part == Part::Host || part == Part::Zone;
@@ -433,8 +465,7 @@ fn unescape(text: &str, part: Part) -> Result<String, String> {
     while let Some(&byte) = bytes.get(at) {
         if byte != b'%' {
             if host && byte < 0x80 && must_escape(byte, part) {
-                let bad = quote(&char::from(byte).to_string());
-                return Err(format!("invalid character {bad} in host name"));
+                return Err(UrlFault::HostCharacter(char::from(byte)));
             }
             out.push(byte);
             at += 1;
@@ -442,10 +473,7 @@ fn unescape(text: &str, part: Part) -> Result<String, String> {
         }
 
         let escape = bytes.get(at..bytes.len().min(at + 3)).unwrap_or_default();
-        let refuse = || {
-            let escape = quote(&String::from_utf8_lossy(escape));
-            Err(format!("invalid URL escape {escape}"))
-        };
+        let refuse = || Err(UrlFault::Escape(String::from_utf8_lossy(escape).into_owned()));
         let (Some(high), Some(low)) = (hex(escape.get(1)), hex(escape.get(2))) else {
             return refuse();
         };
@@ -523,10 +551,12 @@ mod tests {
             ("nats://a b@h", "net/url: invalid userinfo"),
             ("nats://h\u{1}", "net/url: invalid control character in URL"),
         ] {
-            assert_eq!(Url::parse(text), Err(format!("parse {}: {reason}", quote(text))), "{text}");
+            let error = Url::parse(text).unwrap_err().to_string();
+            assert_eq!(error, format!("parse {}: {reason}", quote(text)), "{text}");
         }
-        assert_eq!(Url::parse_request("").unwrap_err(), "parse \"\": empty url");
-        assert_eq!(Url::parse_request("h").unwrap_err(), "parse \"h\": invalid URI for request");
+        let error = |text| Url::parse_request(text).unwrap_err().to_string();
+        assert_eq!(error(""), "parse \"\": empty url");
+        assert_eq!(error("h"), "parse \"h\": invalid URI for request");
     }
 
     #[test]

@@ -27,7 +27,8 @@ const DEFAULT_RTT_THRESHOLDS: [SignedDuration; 3] = [
 ];
 
 /// An inconsistency between options.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{text}")]
 pub struct Finding {
     /// The keys that may be the cause, in the format of
     /// [`KeyPositions::find`](super::report::KeyPositions::find).
@@ -67,9 +68,12 @@ const CHECKS: [(&str, Check); 15] = [
 /// Validates the options, and normalises those that can be written in several ways.
 ///
 /// # Errors
-/// The text of the first failure.
-pub fn validate(options: &mut Options, claims: &dyn ClaimsDecoder) -> Result<(), String> {
-    CHECKS.iter().try_for_each(|(_, check)| check(options, claims))
+/// Returns the first failure.
+pub fn validate(options: &mut Options, claims: &dyn ClaimsDecoder) -> Result<(), Finding> {
+    for (about, check) in CHECKS {
+        check(options, claims).map_err(|text| Finding { about, text })?;
+    }
+    Ok(())
 }
 
 /// Runs all checks of [`validate`], and returns the first failure of each.

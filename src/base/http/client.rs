@@ -7,6 +7,7 @@
 use super::body::{Body, BodyError};
 use super::head::{Headers, head_len};
 use crate::config::url::Url;
+use crate::config::url::UrlError;
 use crate::listen::host_port;
 use crate::lookup::lookup;
 use crate::process::errno::error_text;
@@ -56,9 +57,12 @@ pub struct Response {
 /// The reason why a request failed.
 #[derive(Debug, thiserror::Error)]
 pub enum HttpError {
-    /// The address cannot be parsed or used.
-    #[error("{0}")]
-    Address(String),
+    /// The address is not a URL.
+    #[error(transparent)]
+    Url(#[from] UrlError),
+    /// The scheme of the address is neither `http` nor `https`.
+    #[error("unsupported protocol scheme \"{0}\"")]
+    Scheme(String),
     /// The caller does not allow this address.
     #[error("address {0:?} is not secure")]
     NotSecure(String),
@@ -189,12 +193,12 @@ fn send_to(
     deadline: Instant,
     tls: Option<&Arc<ClientConfig>>,
 ) -> Result<Response, HttpError> {
-    let url = Url::parse(address).map_err(HttpError::Address)?;
+    let url = Url::parse(address)?;
     let tls = match url.scheme.as_str() {
         "http" => None,
         "https" => Some(tls.ok_or_else(|| io::Error::other("no root certificates for https"))?),
         other => {
-            return Err(HttpError::Address(format!("unsupported protocol scheme \"{other}\"")));
+            return Err(HttpError::Scheme(other.to_owned()));
         }
     };
     let host = url.hostname();

@@ -1,5 +1,6 @@
 //! The claims of accounts.
 
+use super::EncodeError;
 use super::check::{self, Issues};
 use super::import_export::{Export, Import, validate_exports, validate_imports};
 use super::json::Object;
@@ -362,9 +363,9 @@ impl AccountClaims {
     ///
     /// # Errors
     /// The subject is not an account key, or the key cannot sign.
-    pub fn encode(&self, key: &KeyPair, now: i64) -> Result<String, String> {
+    pub fn encode(&self, key: &KeyPair, now: i64) -> Result<String, EncodeError> {
         if !nkey::is_public(KeyType::Account, &self.base.subject) {
-            return Err("expected subject to be account public key".to_owned());
+            return Err(EncodeError::WrongSubject("account public key"));
         }
         encode_as(&self.base, &self.account, ClaimsKind::Account, key, now)
     }

@@ -1,5 +1,6 @@
 //! The requests and responses between a server and an authorization service.
 
+use super::EncodeError;
 use super::check::Issues;
 use super::json::Object;
 use super::{Base, ClaimsKind, DecodeError, encode_as};
@@ -187,7 +188,7 @@ impl AuthorizationRequest {
     ///
     /// # Errors
     /// The key cannot sign.
-    pub fn encode(&self, key: &KeyPair, now: i64) -> Result<String, String> {
+    pub fn encode(&self, key: &KeyPair, now: i64) -> Result<String, EncodeError> {
         encode_as(&self.base, self, ClaimsKind::AuthorizationRequest, key, now)
     }
 }
@@ -251,7 +252,7 @@ impl AuthorizationResponse {
     ///
     /// # Errors
     /// The key cannot sign.
-    pub fn encode(&self, key: &KeyPair, now: i64) -> Result<String, String> {
+    pub fn encode(&self, key: &KeyPair, now: i64) -> Result<String, EncodeError> {
         encode_as(&self.base, self, ClaimsKind::AuthorizationResponse, key, now)
     }
 }

@@ -1,5 +1,6 @@
 //! Exports and imports in account claims, and activations, which permit importing a private export.
 
+use super::EncodeError;
 use super::check::{self, Issues};
 use super::json::Object;
 use super::overlaps::overlaps;
@@ -542,9 +543,9 @@ impl ActivationClaims {
     ///
     /// # Errors
     /// The subject is not an account key, or the key cannot sign.
-    pub fn encode(&self, key: &KeyPair, now: i64) -> Result<String, String> {
+    pub fn encode(&self, key: &KeyPair, now: i64) -> Result<String, EncodeError> {
         if !nkey::is_public(KeyType::Account, &self.base.subject) {
-            return Err("expected subject to be an account".to_owned());
+            return Err(EncodeError::WrongSubject("an account"));
         }
         encode_as(&self.base, self, ClaimsKind::Activation, key, now)
     }

@@ -23,7 +23,7 @@ pub use account::AccountClaims;
 pub use authorization::{AuthorizationRequest, AuthorizationResponse};
 pub use check::{Issue, IssueLevel, Issues};
 pub use import_export::{ActivationClaims, ExportKind};
-pub use token::{DecodeError, MAX_TOKEN_BYTES, encode};
+pub use token::{DecodeError, EncodeError, MAX_TOKEN_BYTES, encode};
 pub use user::{UserClaims, UserPermissions};
 pub use verified::VerifiedClaims;
 
@@ -201,7 +201,7 @@ impl OperatorClaims {
     ///
     /// # Errors
     /// See [`encode`].
-    pub fn encode(&self, key: &nkeys::KeyPair, now: i64) -> Result<String, String> {
+    pub fn encode(&self, key: &nkeys::KeyPair, now: i64) -> Result<String, EncodeError> {
         encode_as(&self.base, &self.nats(), ClaimsKind::Operator, key, now)
     }
 
@@ -225,7 +225,7 @@ fn encode_as<T: Serialize>(
     kind: ClaimsKind,
     key: &nkeys::KeyPair,
     now: i64,
-) -> Result<String, String> {
+) -> Result<String, EncodeError> {
     encode(base, &Nats::new(own, kind), key, now)
 }
 

@@ -22,16 +22,46 @@ pub struct AccountSpec<'a> {
     pub tags: &'a [String],
 }
 
+/// The reason why a template cannot be filled in for a user.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TemplateError {
+    /// A placeholder names an operation that does not exist.
+    #[error("template operation in {}: {} is not defined", quote(.subject), quote(.operation))]
+    UnknownOperation {
+        /// The subject in the template.
+        subject: String,
+        /// The text of the placeholder.
+        operation: String,
+    },
+    /// A denied subject needs a tag that is missing, so it would deny nothing.
+    #[error("generated invalid subject {}: {} is not defined", quote(.subject), quote(.tag))]
+    MissingTag {
+        /// The subject in the template.
+        subject: String,
+        /// The name of the tag.
+        tag: String,
+    },
+    /// A denied subject is invalid once it is filled in, so it would deny nothing.
+    #[error("generated invalid subject")]
+    InvalidDenial,
+    /// A list would have too many subjects.
+    #[error("template expansion exceeds limit: {MAX_SUBJECTS}")]
+    TooManySubjects,
+    /// A list would take too many bytes.
+    #[error("template expansion exceeds limit: {MAX_BYTES} bytes")]
+    TooLarge,
+}
+
 /// Fills the placeholders of a template for a user.
 ///
 /// # Errors
-/// The text for the log: an operation is unknown, a denial would deny nothing, or there would be
-/// too many subjects or bytes.
+/// An operation is unknown, a denial would deny nothing, or there would be too many subjects or
+/// bytes.
 pub fn expand(
     template: &UserPermissions,
     user: &UserClaims,
     account: AccountSpec<'_>,
-) -> Result<UserPermissions, String> {
+) -> Result<UserPermissions, TemplateError> {
     let mut expanded = template.clone();
     let permissions = &mut expanded.permissions;
     for lists in [&mut permissions.subscribe, &mut permissions.publish] {
@@ -44,7 +74,7 @@ fn expand_lists(
     lists: &mut SubjectLists,
     user: &UserClaims,
     account: AccountSpec<'_>,
-) -> Result<(), String> {
+) -> Result<(), TemplateError> {
     let had_allow = lists.allow.as_ref().is_some_and(|allow| !allow.is_empty());
     if let Some(allow) = &mut lists.allow {
         *allow = expand_list(allow, false, user, account)?;
@@ -81,9 +111,8 @@ fn split_placeholder(text: &str) -> Option<(&str, &str, &str)> {
 struct Budget(usize);
 
 impl Budget {
-    fn spend(&mut self, bytes: usize) -> Result<(), String> {
-        let too_large = || format!("template expansion exceeds limit: {MAX_BYTES} bytes");
-        self.0 = self.0.checked_sub(bytes).ok_or_else(too_large)?;
+    fn spend(&mut self, bytes: usize) -> Result<(), TemplateError> {
+        self.0 = self.0.checked_sub(bytes).ok_or(TemplateError::TooLarge)?;
         Ok(())
     }
 }
@@ -101,7 +130,7 @@ fn values(
     user: &UserClaims,
     account: AccountSpec<'_>,
     budget: &mut Budget,
-) -> Result<Values, String> {
+) -> Result<Values, TemplateError> {
     let operation = placeholder.trim();
 
     for (name, value) in [
@@ -130,8 +159,10 @@ fn values(
         return Ok(Values::Tag(name.to_owned(), found.collect()));
     }
 
-    let (subject, operation) = (quote(subject), quote(operation));
-    Err(format!("template operation in {subject}: {operation} is not defined"))
+    Err(TemplateError::UnknownOperation {
+        subject: subject.to_owned(),
+        operation: operation.to_owned(),
+    })
 }
 
 fn expand_list(
@@ -139,7 +170,7 @@ fn expand_list(
     denies: bool,
     user: &UserClaims,
     account: AccountSpec<'_>,
-) -> Result<Vec<String>, String> {
+) -> Result<Vec<String>, TemplateError> {
     if list.iter().all(|subject| split_placeholder(subject).is_none()) {
         return Ok(list.to_vec());
     }
@@ -149,13 +180,13 @@ fn expand_list(
     for subject in list {
         let variants = expand_subject(subject, denies, user, account, &mut budget)?;
         if expanded.len() + variants.len() > MAX_SUBJECTS {
-            return Err(too_many());
+            return Err(TemplateError::TooManySubjects);
         }
         for variant in variants {
             if is_valid_subject(variant.as_bytes()) {
                 expanded.push(variant);
             } else if denies {
-                return Err("generated invalid subject".to_owned());
+                return Err(TemplateError::InvalidDenial);
             }
         }
     }
@@ -170,7 +201,7 @@ fn expand_subject(
     user: &UserClaims,
     account: AccountSpec<'_>,
     budget: &mut Budget,
-) -> Result<Vec<String>, String> {
+) -> Result<Vec<String>, TemplateError> {
     // For each placeholder: its values, and the combinations of them with all earlier ones.
     let mut known: BTreeMap<&str, (Vec<String>, usize)> = BTreeMap::new();
     let mut parts = Vec::new();
@@ -184,15 +215,14 @@ fn expand_subject(
         let mut fillings = match values(subject, placeholder, user, account, budget)? {
             Values::One(value) => vec![value],
             Values::Tag(_, found) if !found.is_empty() => found,
-            Values::Tag(name, _) if denies => {
-                let (subject, name) = (quote(subject), quote(&name));
-                return Err(format!("generated invalid subject {subject}: {name} is not defined"));
+            Values::Tag(tag, _) if denies => {
+                return Err(TemplateError::MissingTag { subject: subject.to_owned(), tag });
             }
             Values::Tag(..) => vec![UNFIT.to_owned()],
         };
         count = count.saturating_mul(fillings.len());
         if count > MAX_SUBJECTS {
-            return Err(too_many());
+            return Err(TemplateError::TooManySubjects);
         }
         for value in &mut fillings {
             budget.spend(value.len())?;
@@ -217,8 +247,4 @@ fn expand_subject(
         }
     }
     Ok(variants.into_iter().map(|variant| variant + rest).collect())
-}
-
-fn too_many() -> String {
-    format!("template expansion exceeds limit: {MAX_SUBJECTS}")
 }

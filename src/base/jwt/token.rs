@@ -112,6 +112,23 @@ pub(super) struct Token<'a, T> {
     pub nats: &'a T,
 }
 
+/// The reason why claims cannot be signed.
+#[derive(Debug, thiserror::Error)]
+pub enum EncodeError {
+    /// The claims have no subject.
+    #[error("subject is not set")]
+    NoSubject,
+    /// The subject is not the kind of key that the claims require. Holds the name of that kind.
+    #[error("expected subject to be {0}")]
+    WrongSubject(&'static str),
+    /// The claims cannot be written as JSON.
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    /// The key cannot sign.
+    #[error(transparent)]
+    Sign(#[from] nkeys::error::Error),
+}
+
 /// Signs claims: the issuer becomes the key, the time `now` (seconds since the epoch) that of
 /// issue, and the id is made from the base claims.
 ///
@@ -122,24 +139,24 @@ pub fn encode(
     nats: &impl Serialize,
     key: &KeyPair,
     now: i64,
-) -> Result<String, String> {
+) -> Result<String, EncodeError> {
     if base.subject.is_empty() {
-        return Err("subject is not set".to_owned());
+        return Err(EncodeError::NoSubject);
     }
 
     let mut base = base.clone();
     base.issuer = key.public_key();
     base.issued_at = now;
     base.id = String::new();
-    let json = json_write::to_vec(&base).map_err(|e| e.to_string())?;
+    let json = json_write::to_vec(&base)?;
     base.id = BASE32_NOPAD.encode(&Sha512_256::digest(&json));
 
-    let json = json_write::to_vec(&Token { base: &base, nats }).map_err(|e| e.to_string())?;
+    let json = json_write::to_vec(&Token { base: &base, nats })?;
     let mut token = BASE64URL_NOPAD.encode(HEADER.as_bytes());
     token.push('.');
     BASE64URL_NOPAD.encode_append(&json, &mut token);
 
-    let signature = key.sign(token.as_bytes()).map_err(|e| e.to_string())?;
+    let signature = key.sign(token.as_bytes())?;
     token.push('.');
     BASE64URL_NOPAD.encode_append(&signature, &mut token);
     Ok(token)

@@ -1,5 +1,6 @@
 //! The claims of users, and what they may do.
 
+use super::EncodeError;
 use super::check::{self, Issues};
 use super::json::Object;
 use super::{Base, ClaimsKind, DecodeError, encode_as, tags};
@@ -306,9 +307,9 @@ impl UserClaims {
     ///
     /// # Errors
     /// The subject is not a user key, or the key cannot sign.
-    pub fn encode(&self, key: &KeyPair, now: i64) -> Result<String, String> {
+    pub fn encode(&self, key: &KeyPair, now: i64) -> Result<String, EncodeError> {
         if !nkey::is_public(KeyType::User, &self.base.subject) {
-            return Err("expected subject to be user public key".to_owned());
+            return Err(EncodeError::WrongSubject("user public key"));
         }
         encode_as(&self.base, self, ClaimsKind::User, key, now)
     }

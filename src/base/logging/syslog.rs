@@ -98,7 +98,8 @@ impl RemoteAddress {
 /// Splits `scheme:rest`; without a scheme the whole text is the rest.
 fn split_scheme(url: &str) -> Result<(String, &str), String> {
     let failed = |reason: &str| format!("parse {}: {reason}", quoted(url));
-    let (scheme, rest) = config::url::split_scheme(url).map_err(|reason| failed(&reason))?;
+    let (scheme, rest) =
+        config::url::split_scheme(url).map_err(|fault| failed(&fault.to_string()))?;
     // Without a scheme the text is a path, whose first segment may hold no colon.
     if scheme.is_empty() && url.split('/').next().is_some_and(|segment| segment.contains(':')) {
         return Err(failed("first path segment in URL cannot contain colon"));

@@ -15,6 +15,7 @@ use super::response::{Response, Status};
 use crate::config::options::ocsp::{OcspMode, OcspOptions};
 use crate::logging::Logger;
 use crate::process::errno::error_text;
+use crate::tls::TrustError;
 use crate::tls::trust::{Purpose, Rejection, TrustStore};
 use data_encoding::HEXLOWER;
 use eventloop::rustls::sign::CertifiedKey;
@@ -120,20 +121,60 @@ struct Watch {
     wanted: bool,
 }
 
+/// The reason why a certificate has no OCSP staple although it needs one.
+#[derive(Debug, thiserror::Error)]
+pub enum StapleError {
+    /// The certificate cannot be parsed.
+    #[error("error parsing certificate: x509: malformed certificate")]
+    MalformedCertificate,
+    /// The directory for status files cannot be created.
+    #[error("could not create OCSP storage directory - {}", error_text(.0))]
+    CreateDirectory(#[source] std::io::Error),
+    /// The path of the directory for status files is inaccessible, or is a file.
+    #[error("OCSP storage directory is not a directory")]
+    NotADirectory,
+    /// No certificate authority is trusted.
+    #[error(transparent)]
+    Trust(#[from] TrustError),
+    /// The certificate's issuer is neither in its chain nor trusted.
+    #[error("no issuers found")]
+    NoIssuer,
+    /// The chain to a trusted issuer is invalid.
+    #[error("no issuers found: {0}")]
+    InvalidChain(#[source] Rejection),
+    /// The issuer with this subject is not a certificate authority.
+    #[error("{0} invalid ca basic constraints: is not ca")]
+    IssuerIsNoCa(String),
+    /// Neither the status file nor a responder has a valid status.
+    #[error("bad OCSP status update for certificate at '{cert_file}': {reason}")]
+    NoStatus {
+        /// The path of the certificate.
+        cert_file: String,
+        /// Why the request to the responders failed.
+        reason: String,
+    },
+    /// The server must not run with the status of the certificate.
+    #[error("found existing OCSP status for certificate at '{cert_file}': {}", .status.name())]
+    BadStatus {
+        /// The path of the certificate.
+        cert_file: String,
+        /// The status, which is not good.
+        status: Status,
+    },
+}
+
 impl Staple {
     /// Creates the staple with its first status, or returns `None` if the options do not staple
     /// this certificate.
     ///
     /// # Errors
-    /// Returns a message for the operator if there is no status, or the server must not run with
-    /// the status.
-    pub fn make(from: &StapleConfig<'_>) -> Result<Option<Arc<Staple>>, String> {
+    /// There is no status, or the server must not run with the status.
+    pub fn make(from: &StapleConfig<'_>) -> Result<Option<Arc<Staple>>, StapleError> {
         let at = from.cert_file;
         // As in the Go server, a malformed certificate further up the chain does not fail the start.
         let parsed: Vec<Certificate> =
             from.certified.cert.iter().map_while(|der| Certificate::parse(der)).collect();
-        let leaf =
-            parsed.first().ok_or("error parsing certificate: x509: malformed certificate")?;
+        let leaf = parsed.first().ok_or(StapleError::MalformedCertificate)?;
 
         let policy = Policy::of(from.options, leaf.must_staple);
         match policy {
@@ -170,12 +211,11 @@ impl Staple {
 
         let status = staple
             .status()
-            .map_err(|e| format!("bad OCSP status update for certificate at '{at}': {e}"))?
+            .map_err(|reason| StapleError::NoStatus { cert_file: at.to_owned(), reason })?
             .response
             .status;
         if status != Status::Good && staple.stops_server {
-            let status = status.name();
-            return Err(format!("found existing OCSP status for certificate at '{at}': {status}"));
+            return Err(StapleError::BadStatus { cert_file: at.to_owned(), status });
         }
         Ok(Some(staple))
     }
@@ -403,24 +443,21 @@ fn check_time(response: &Response, now: Timestamp) -> Result<(), String> {
     Ok(())
 }
 
-fn prepare_directory(store_dir: &str) -> Result<PathBuf, String> {
+fn prepare_directory(store_dir: &str) -> Result<PathBuf, StapleError> {
     let directory = Path::new(store_dir).join(DIRECTORY);
     match std::fs::metadata(&directory) {
         Ok(found) if found.is_dir() => {}
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
-            std::fs::create_dir_all(&directory).map_err(|e| {
-                format!("could not create OCSP storage directory - {}", error_text(&e))
-            })?;
+            std::fs::create_dir_all(&directory).map_err(StapleError::CreateDirectory)?;
         }
-        _ => return Err("OCSP storage directory is not a directory".to_owned()),
+        _ => return Err(StapleError::NotADirectory),
     }
     Ok(directory)
 }
 
 /// Returns the issuer of the first certificate. If the chain has a second certificate, that must be
 /// the issuer. Otherwise the issuer is looked up among the block's CAs, or the system's.
-fn issuer_of(chain: &[Certificate], ca: Option<&[u8]>) -> Result<Certificate, String> {
-    const NONE: &str = "no issuers found";
+fn issuer_of(chain: &[Certificate], ca: Option<&[u8]>) -> Result<Certificate, StapleError> {
     let found = match chain {
         [leaf, issuer, ..] => leaf.check_signed_by(issuer).is_ok().then(|| issuer.clone()),
         _ => {
@@ -428,16 +465,15 @@ fn issuer_of(chain: &[Certificate], ca: Option<&[u8]>) -> Result<Certificate, St
             let now = Timestamp::now().as_second();
             let chains = match trust.verify(chain, Purpose::Any, now) {
                 Ok(chains) => chains,
-                Err(Rejection::UnknownAuthority) => return Err(NONE.to_owned()),
-                Err(rejection) => return Err(format!("{NONE}: {rejection}")),
+                Err(Rejection::UnknownAuthority) => return Err(StapleError::NoIssuer),
+                Err(rejection) => return Err(StapleError::InvalidChain(rejection)),
             };
             chains.first().and_then(|chain| chain.get(1)).map(|issuer| Certificate::clone(issuer))
         }
     };
-    let issuer = found.ok_or(NONE)?;
+    let issuer = found.ok_or(StapleError::NoIssuer)?;
     if !issuer.is_ca {
-        let name = &issuer.subject_text;
-        return Err(format!("{name} invalid ca basic constraints: is not ca"));
+        return Err(StapleError::IssuerIsNoCa(issuer.subject_text));
     }
     Ok(issuer)
 }
@@ -500,14 +536,17 @@ mod tests {
         let own = std::slice::from_ref(&leaf);
         assert_eq!(issuer_of(&[leaf.clone(), top.clone()], None).as_ref(), Ok(&top));
         assert_eq!(issuer_of(own, Some(one.pem().as_bytes())).as_ref(), Ok(&top));
-        assert_eq!(issuer_of(own, Some(two.pem().as_bytes())).unwrap_err(), "no issuers found");
+        assert_eq!(
+            issuer_of(own, Some(two.pem().as_bytes())).unwrap_err().to_string(),
+            "no issuers found"
+        );
         // If the chain's second certificate is not the issuer, the CAs are not searched.
         let ca = one.pem();
         let wrong = issuer_of(&[leaf.clone(), other], Some(ca.as_bytes()));
-        assert_eq!(wrong.unwrap_err(), "no issuers found");
+        assert_eq!(wrong.unwrap_err().to_string(), "no issuers found");
         let leaf = parsed(named("leaf", false).signed_by(&key(), &no_ca).unwrap().der());
         assert_eq!(
-            issuer_of(&[leaf, parsed(no_ca.der())], None).unwrap_err(),
+            issuer_of(&[leaf, parsed(no_ca.der())], None).unwrap_err().to_string(),
             "CN=none invalid ca basic constraints: is not ca"
         );
     }

@@ -55,22 +55,32 @@ pub enum SignatureError {
     Invalid,
 }
 
+/// The reason why a document is not a usable key set.
+#[derive(Debug, thiserror::Error)]
+pub enum KeySetError {
+    /// The document is not JSON with `keys`.
+    #[error("not a key set: {0}")]
+    Malformed(#[from] serde_json::Error),
+    /// None of the keys can verify a signature.
+    #[error("the key set has no RSA, P-256, P-384 or Ed25519 signing key")]
+    NoSigningKey,
+}
+
 impl KeySet {
     /// Reads a key set. Keys for encryption and keys of unknown types are passed over.
     ///
     /// # Errors
     /// It is not JSON with `keys`, or has no usable key.
-    pub fn parse(json: &[u8]) -> Result<KeySet, String> {
+    pub fn parse(json: &[u8]) -> Result<KeySet, KeySetError> {
         #[derive(Deserialize)]
         struct Document {
             keys: Vec<serde_json::Value>,
         }
-        let document: Document =
-            serde_json::from_slice(json).map_err(|error| format!("not a key set: {error}"))?;
+        let document: Document = serde_json::from_slice(json)?;
         let keys = document.keys.into_iter().filter_map(|key| serde_json::from_value(key).ok());
         let keys: Vec<ProviderKey> = keys.filter_map(ProviderKey::of).collect();
         if keys.is_empty() {
-            return Err("the key set has no RSA, P-256, P-384 or Ed25519 signing key".to_owned());
+            return Err(KeySetError::NoSigningKey);
         }
         Ok(KeySet(keys))
     }

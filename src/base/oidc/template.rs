@@ -19,6 +19,20 @@ pub struct Expansion {
     pub is_complete: bool,
 }
 
+/// The reason why a template cannot be filled in with a token's claims.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum TemplateError {
+    /// This denied subject needs a claim that is missing or unfit.
+    #[error("its claims do not fill in the denial {0}")]
+    IncompleteDenial(String),
+    /// A list would have too many subjects.
+    #[error("its claims make more than {MAX_SUBJECTS} subjects")]
+    TooManySubjects,
+    /// A text would expand to too many bytes.
+    #[error("its claims make more than {MAX_BYTES} bytes of subjects")]
+    TooLarge,
+}
+
 /// Whether every `{{` of a text begins a placeholder with a name.
 pub fn is_well_formed(text: &str) -> bool {
     let is_placeholder = |rest: &str| {
@@ -32,7 +46,7 @@ pub fn is_well_formed(text: &str) -> bool {
 ///
 /// # Errors
 /// There would be too many results, or too many bytes.
-pub fn expand(template: &str, claims: &Claims) -> Result<Expansion, String> {
+pub fn expand(template: &str, claims: &Claims) -> Result<Expansion, TemplateError> {
     let mut expansion = Expansion { texts: vec![String::new()], is_complete: true };
     let mut rest = template;
     while let Some((before, after)) = rest.split_once("{{")
@@ -44,12 +58,12 @@ pub fn expand(template: &str, claims: &Claims) -> Result<Expansion, String> {
         values.retain(|value| is_fit(value, is_first));
         expansion.is_complete &= count > 0 && values.len() == count;
         if expansion.texts.len().saturating_mul(values.len()) > MAX_SUBJECTS {
-            return Err(too_many());
+            return Err(TemplateError::TooManySubjects);
         }
         let starts: usize = expansion.texts.iter().map(|text| text.len() + before.len()).sum();
         let ends: usize = values.iter().map(String::len).sum();
         if starts * values.len() + ends * expansion.texts.len() > MAX_BYTES {
-            return Err(format!("its claims make more than {MAX_BYTES} bytes of subjects"));
+            return Err(TemplateError::TooLarge);
         }
         let filled = expansion
             .texts
@@ -72,15 +86,11 @@ fn is_fit(value: &str, is_first: bool) -> bool {
     !(value.is_empty() || value.contains(splits) || (is_first && value.starts_with(['$', '_'])))
 }
 
-fn too_many() -> String {
-    format!("its claims make more than {MAX_SUBJECTS} subjects")
-}
-
 /// The permissions of the user with these claims.
 ///
 /// # Errors
 /// A denial cannot be filled in, or there would be too many subjects.
-pub fn permissions(template: &Permissions, claims: &Claims) -> Result<Permissions, String> {
+pub fn permissions(template: &Permissions, claims: &Claims) -> Result<Permissions, TemplateError> {
     let of = |lists: &Option<SubjectPermission>| lists.as_ref().map(|l| lists_of(l, claims));
     Ok(Permissions {
         publish: of(&template.publish).transpose()?,
@@ -95,17 +105,20 @@ pub fn permissions(template: &Permissions, claims: &Claims) -> Result<Permission
     })
 }
 
-fn lists_of(template: &SubjectPermission, claims: &Claims) -> Result<SubjectPermission, String> {
+fn lists_of(
+    template: &SubjectPermission,
+    claims: &Claims,
+) -> Result<SubjectPermission, TemplateError> {
     let list = |templates: &[String], is_denial: bool| {
         let mut subjects = Vec::new();
         for template in templates {
             let Expansion { texts, is_complete } = expand(template, claims)?;
             if is_denial && !is_complete {
-                return Err(format!("its claims do not fill in the denial {template}"));
+                return Err(TemplateError::IncompleteDenial(template.clone()));
             }
             subjects.extend(texts);
             if subjects.len() > MAX_SUBJECTS.max(templates.len()) {
-                return Err(too_many());
+                return Err(TemplateError::TooManySubjects);
             }
         }
         Ok(subjects)

@@ -66,12 +66,17 @@ pub fn usable_memory_bytes() -> u64 {
     }
 }
 
+/// A value of `GOMEMLIMIT` that is not a size.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0:?} is not a size such as 512MiB")]
+pub struct MemoryLimitError(String);
+
 /// Parses the value of `GOMEMLIMIT`: bytes with an optional unit from `B` to `TiB`, or `off`, for
 /// which it returns `None`.
 ///
 /// # Errors
 /// The value has another form.
-pub fn parse_go_memory_limit(value: &str) -> Result<Option<u64>, String> {
+pub fn parse_go_memory_limit(value: &str) -> Result<Option<u64>, MemoryLimitError> {
     if value.is_empty() || value == "off" {
         return Ok(None);
     }
@@ -79,7 +84,7 @@ pub fn parse_go_memory_limit(value: &str) -> Result<Option<u64>, String> {
     let units = [("", 0), ("B", 0), ("KiB", 10), ("MiB", 20), ("GiB", 30), ("TiB", 40)];
     let unit = units.into_iter().find(|(unit, _)| value.strip_prefix(digits) == Some(unit));
     let bytes = unit.and_then(|(_, shift)| digits.parse::<u64>().ok()?.checked_mul(1 << shift));
-    bytes.map(Some).ok_or_else(|| format!("{value:?} is not a size such as 512MiB"))
+    bytes.map(Some).ok_or_else(|| MemoryLimitError(value.to_owned()))
 }
 
 #[cfg(test)]

@@ -51,12 +51,54 @@ impl ProcessTable for SystemProcesses {
     }
 }
 
+/// The reason why `--signal` failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SignalError {
+    /// The argument has more than one `=`. Holds the extra parts.
+    #[error("invalid signal parameters: [{}]", .0.join(" "))]
+    ExtraParameters(Vec<String>),
+    /// The command is not the name of a signal.
+    #[error("unknown signal {}", quoted(.0))]
+    UnknownCommand(String),
+    /// The process id is not a number.
+    #[error("invalid pid: {0}")]
+    InvalidPid(String),
+    /// The running servers cannot be listed.
+    #[error("unable to resolve pid, try providing one")]
+    Lookup,
+    /// No server is running.
+    #[error("no {PROCESS_NAME} processes running")]
+    NoProcess,
+    /// Several servers are running, and the argument selects none of them.
+    #[error("multiple {PROCESS_NAME} processes running:{}", pid_lines(.0))]
+    SeveralProcesses(Vec<i64>),
+    /// The signal could not be sent to some processes.
+    #[error("{}", failure_lines(.command, .failures))]
+    NotSent {
+        /// The name of the signal.
+        command: String,
+        /// The id and the error of each such process.
+        failures: Vec<(i64, Errno)>,
+    },
+}
+
+fn pid_lines(pids: &[i64]) -> String {
+    pids.iter().map(|pid| format!("\n{pid}")).collect()
+}
+
+fn failure_lines(command: &str, failures: &[(i64, Errno)]) -> String {
+    let line = |&(pid, errno): &(i64, Errno)| {
+        format!("\nsignal {} {pid}: {}", quoted(command), errno_text(errno as i32))
+    };
+    failures.iter().map(line).collect()
+}
+
 /// Carries out the value of `--signal`. The part behind `=` may be a process id, an expression
 /// ending in `*`, or a file that holds either.
 ///
 /// # Errors
-/// The text to print; the command then exits with status 1.
-pub fn run(argument: &str, processes: &dyn ProcessTable) -> Result<(), String> {
+/// The caller prints the error, and exits with status 1.
+pub fn run(argument: &str, processes: &dyn ProcessTable) -> Result<(), SignalError> {
     let parts: Vec<&str> = argument.split('=').collect();
     match parts.as_slice() {
         [] => send("", "", processes),
@@ -66,18 +108,20 @@ pub fn run(argument: &str, processes: &dyn ProcessTable) -> Result<(), String> {
             let from_file = from_file.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
             send(command, from_file.as_deref().unwrap_or(pid), processes)
         }
-        [_, _, rest @ ..] => Err(format!("invalid signal parameters: [{}]", rest.join(" "))),
+        [_, _, rest @ ..] => {
+            Err(SignalError::ExtraParameters(rest.iter().map(|&part| part.to_owned()).collect()))
+        }
     }
 }
 
-fn send(command: &str, expression: &str, processes: &dyn ProcessTable) -> Result<(), String> {
+fn send(command: &str, expression: &str, processes: &dyn ProcessTable) -> Result<(), SignalError> {
     let (prefix, is_glob) = match expression.strip_suffix('*') {
         Some(prefix) => (prefix, true),
         None => (expression, false),
     };
     let given = match prefix {
         "" => None,
-        text => Some(text.parse().map_err(|_| format!("invalid pid: {text}"))?),
+        text => Some(text.parse().map_err(|_| SignalError::InvalidPid(text.to_owned()))?),
     };
 
     let pids = match given {
@@ -85,15 +129,15 @@ fn send(command: &str, expression: &str, processes: &dyn ProcessTable) -> Result
         _ => resolve(processes)?,
     };
     if pids.len() > 1 && !is_glob {
-        let list: String = pids.iter().map(|pid| format!("\n{pid}")).collect();
-        return Err(format!("multiple {PROCESS_NAME} processes running:{list}"));
+        return Err(SignalError::SeveralProcesses(pids));
     }
     if pids.is_empty() {
-        return Err(format!("no {PROCESS_NAME} processes running"));
+        return Err(SignalError::NoProcess);
     }
 
-    let signal = signal_of(command).ok_or_else(|| format!("unknown signal {}", quoted(command)))?;
-    let mut errors = String::new();
+    let signal =
+        signal_of(command).ok_or_else(|| SignalError::UnknownCommand(command.to_owned()))?;
+    let mut failures = Vec::new();
     for pid in pids {
         if is_glob && !pid.to_string().starts_with(prefix) {
             continue;
@@ -101,11 +145,13 @@ fn send(command: &str, expression: &str, processes: &dyn ProcessTable) -> Result
         // The system would take these for groups of processes.
         let sent = if pid > 0 { processes.kill(pid, signal) } else { Err(Errno::ESRCH) };
         if let Err(errno) = sent {
-            let reason = errno_text(errno as i32);
-            errors.push_str(&format!("\nsignal {} {pid}: {reason}", quoted(command)));
+            failures.push((pid, errno));
         }
     }
-    if errors.is_empty() { Ok(()) } else { Err(errors) }
+    if !failures.is_empty() {
+        return Err(SignalError::NotSent { command: command.to_owned(), failures });
+    }
+    Ok(())
 }
 
 /// The signal a command stands for.
@@ -125,12 +171,11 @@ fn parse_pid(text: &str) -> Option<i64> {
     text.parse().ok().filter(|pid| *pid > 0)
 }
 
-fn resolve(processes: &dyn ProcessTable) -> Result<Vec<i64>, String> {
-    let unresolved = || "unable to resolve pid, try providing one".to_owned();
-    let listing = processes.find(PROCESS_NAME).ok_or_else(unresolved)?;
+fn resolve(processes: &dyn ProcessTable) -> Result<Vec<i64>, SignalError> {
+    let listing = processes.find(PROCESS_NAME).ok_or(SignalError::Lookup)?;
     let mut pids = Vec::new();
     for line in listing.split('\n').filter(|line| !line.is_empty()) {
-        let pid = parse_pid(line).ok_or_else(unresolved)?;
+        let pid = parse_pid(line).ok_or(SignalError::Lookup)?;
         if pid != processes.own_pid() {
             pids.push(pid);
         }
@@ -174,7 +219,7 @@ mod tests {
 
     #[track_caller]
     fn fails(argument: &str, processes: &Table, expected: &str) {
-        assert_eq!(run(argument, processes), Err(expected.to_owned()));
+        assert_eq!(run(argument, processes).unwrap_err().to_string(), expected);
     }
 
     #[test]

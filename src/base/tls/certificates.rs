@@ -1,7 +1,6 @@
 //! From PEM to a certificate chain with its key.
-//!
-//! Errors are the texts that follow `error parsing X509 certificate/key pair: `.
 
+use super::KeyPairError;
 use eventloop::rustls::SignatureAlgorithm;
 use eventloop::rustls::crypto::aws_lc_rs;
 use eventloop::rustls::pki_types::pem::PemObject;
@@ -20,36 +19,34 @@ pub fn chain(pem: &[u8]) -> Vec<CertificateDer<'static>> {
 /// A chain with its key, checked to belong together.
 ///
 /// # Errors
-/// The text of the Go server.
-pub(crate) fn load(chain_pem: &[u8], key_pem: &[u8]) -> Result<CertifiedKey, String> {
+/// The certificate or the key is unusable, or they do not belong together.
+pub(crate) fn load(chain_pem: &[u8], key_pem: &[u8]) -> Result<CertifiedKey, KeyPairError> {
     let chain = chain(chain_pem);
     let Some(leaf) = chain.first() else {
-        return Err("tls: failed to find any PEM data in certificate input".to_owned());
+        return Err(KeyPairError::NoCertificate(Vec::new()));
     };
     let (_, parsed) =
-        X509Certificate::from_der(leaf).map_err(|_| "x509: malformed certificate".to_owned())?;
+        X509Certificate::from_der(leaf).map_err(|_| KeyPairError::MalformedCertificate)?;
     if let Some(text) = short_rsa_key(&parsed) {
-        return Err(format!("tls: {text}"));
+        return Err(KeyPairError::ShortRsaKey(text));
     }
     let algorithm = parsed.public_key().algorithm.algorithm.to_id_string();
 
-    let key = PrivateKeyDer::from_pem_slice(key_pem)
-        .map_err(|_| "tls: failed to parse private key".to_owned())?;
-    let key = aws_lc_rs::sign::any_supported_type(&key)
-        .map_err(|_| "tls: failed to parse private key".to_owned())?;
+    let key = PrivateKeyDer::from_pem_slice(key_pem).map_err(|_| KeyPairError::MalformedKey)?;
+    let key = aws_lc_rs::sign::any_supported_type(&key).map_err(|_| KeyPairError::MalformedKey)?;
 
     let expected = match algorithm.as_str() {
         "1.2.840.113549.1.1.1" => SignatureAlgorithm::RSA,
         "1.2.840.10045.2.1" => SignatureAlgorithm::ECDSA,
         "1.3.101.112" => SignatureAlgorithm::ED25519,
-        _ => return Err("tls: unknown public key algorithm".to_owned()),
+        _ => return Err(KeyPairError::UnknownAlgorithm),
     };
     if key.algorithm() != expected {
-        return Err("tls: private key type does not match public key type".to_owned());
+        return Err(KeyPairError::AlgorithmMismatch);
     }
     // A key that cannot provide its public part is assumed to match, as in the handshake.
     if key.public_key().is_some_and(|own| own.as_ref() != parsed.public_key().raw) {
-        return Err("tls: private key does not match public key".to_owned());
+        return Err(KeyPairError::KeyMismatch);
     }
     Ok(CertifiedKey::new(chain, key))
 }
@@ -82,7 +79,7 @@ mod tests {
     }
 
     fn error(chain: &str, key: &str) -> String {
-        load(chain.as_bytes(), key.as_bytes()).map(|_| ()).unwrap_err()
+        load(chain.as_bytes(), key.as_bytes()).map(|_| ()).unwrap_err().to_string()
     }
 
     #[test]
@@ -99,7 +96,7 @@ mod tests {
     #[test]
     fn a_short_rsa_key_is_reported_as_too_short() {
         let (chain, key) = (include_bytes!("short_rsa.pem"), made(&PKCS_ED25519).1);
-        let error = load(chain, key.as_bytes()).map(|_| ()).unwrap_err();
+        let error = load(chain, key.as_bytes()).map(|_| ()).unwrap_err().to_string();
         assert_eq!(error, "tls: RSA key of 1024 bits is too short: it needs 2048 at least");
     }
 

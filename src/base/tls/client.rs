@@ -1,5 +1,6 @@
 //! Connecting to servers over TLS.
 
+use super::TlsError;
 use super::server::{algorithms, load};
 use super::server_verifier::ServerVerifier;
 use crate::config::options::tls::TlsOptions;
@@ -15,14 +16,14 @@ use std::sync::Arc;
 ///
 /// # Errors
 /// Certificates cannot be used.
-pub fn config(options: Option<&TlsOptions>) -> Result<Arc<ClientConfig>, String> {
+pub fn config(options: Option<&TlsOptions>) -> Result<Arc<ClientConfig>, TlsError> {
     let (provider, versions) = match options {
         // Listeners and `--migrate` warn of suites that are not offered.
         Some(options) => algorithms(options, &mut Vec::new()),
         None => (Arc::new(aws_lc_rs::default_provider()), DEFAULT_VERSIONS.to_vec()),
     };
     let builder = ClientConfig::builder_with_provider(provider);
-    let builder = builder.with_protocol_versions(&versions).map_err(|e| e.to_string())?;
+    let builder = builder.with_protocol_versions(&versions).map_err(TlsError::Client)?;
     let verifier = Arc::new(ServerVerifier::new(options)?);
     let builder = builder.dangerous().with_custom_certificate_verifier(verifier);
 
@@ -44,17 +45,17 @@ pub fn session(
     verifier: Option<&ServerVerifier>,
     address: &str,
     name: Option<&str>,
-) -> Result<UnbufferedClientConnection, String> {
-    let (host, _) = split_host_port(address).map_err(|error| error.to_string())?;
+) -> Result<UnbufferedClientConnection, TlsError> {
+    let (host, _) = split_host_port(address)?;
     let ip = host.parse::<std::net::IpAddr>().ok();
     let name = name.filter(|_| ip.is_some()).unwrap_or(host);
-    let name = ServerName::try_from(name.to_owned()).map_err(|e| e.to_string())?;
+    let name = ServerName::try_from(name.to_owned())?;
     let mut config = config.clone();
     if let Some(verifier) = verifier {
         let verifier = Arc::new(verifier.for_address(ip));
         Arc::make_mut(&mut config).dangerous().set_certificate_verifier(verifier);
     }
-    UnbufferedClientConnection::new(config, name).map_err(|e| e.to_string())
+    UnbufferedClientConnection::new(config, name).map_err(TlsError::Client)
 }
 
 #[cfg(test)]

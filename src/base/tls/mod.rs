@@ -25,6 +25,7 @@ pub(crate) mod cert_resolver;
 pub mod certificates;
 pub mod client;
 pub mod dn;
+mod error;
 pub(crate) mod extensions;
 pub mod failure;
 pub(crate) mod handshake_signature;
@@ -44,6 +45,7 @@ pub mod test_subjects;
 pub mod trust;
 pub mod verifier;
 
+pub use error::{KeyPairError, PinError, TlsError, TrustError};
 pub use peer::{Peer, PeerCertificate, TlsState};
 pub use rate::RateLimit;
 pub use server::ServerTls;

@@ -1,6 +1,7 @@
 //! Information about the peer of a TLS connection: its certificates, the names in its own
 //! certificate, and whether its key is pinned.
 
+use super::PinError;
 use super::dn::{self, DistinguishedName};
 use data_encoding::HEXLOWER;
 use eventloop::rustls::pki_types::CertificateDer;
@@ -148,17 +149,15 @@ impl TlsState {
     /// Checks that the peer's key is pinned. Any key is accepted if `pinned` is empty.
     ///
     /// # Errors
-    /// The line for the debug log.
-    pub fn check_pins(&self, pinned: &BTreeSet<String>) -> Result<(), String> {
+    /// The peer has no certificate, or its key is not pinned.
+    pub fn check_pins(&self, pinned: &BTreeSet<String>) -> Result<(), PinError> {
         if pinned.is_empty() {
             return Ok(());
         }
         match self.certificates.first() {
-            None => {
-                Err("Failed pinned cert test as client did not provide a certificate".to_owned())
-            }
+            None => Err(PinError::NoCertificate),
             Some(own) if pinned.contains(&own.spki_sha256) => Ok(()),
-            Some(own) => Err(format!("Failed pinned cert test for key id: {}", own.spki_sha256)),
+            Some(own) => Err(PinError::UnknownKey(own.spki_sha256.clone())),
         }
     }
 }
@@ -237,7 +236,7 @@ mod tests {
         let mut state = TlsState::default();
         assert_eq!(state.check_pins(&pins(&[])), Ok(()));
         assert_eq!(
-            state.check_pins(&pins(&["aa"])).unwrap_err(),
+            state.check_pins(&pins(&["aa"])).unwrap_err().to_string(),
             "Failed pinned cert test as client did not provide a certificate"
         );
         let made = CertificateParams::default().self_signed(&KeyPair::generate().unwrap()).unwrap();
@@ -248,7 +247,7 @@ mod tests {
         state.certificates.push(summary);
         assert_eq!(state.check_pins(&pins(&["aa", &key])), Ok(()));
         assert_eq!(
-            state.check_pins(&pins(&["aa"])).unwrap_err(),
+            state.check_pins(&pins(&["aa"])).unwrap_err().to_string(),
             format!("Failed pinned cert test for key id: {key}")
         );
     }

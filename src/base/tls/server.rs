@@ -7,6 +7,7 @@
 //! offered, because the TLS library deliberately omits them. A configuration that names them is
 //! accepted with a warning, because clients have other suites in common with the server.
 
+use super::TlsError;
 use super::cert_resolver::Certificates;
 use super::certificates;
 use super::p521::Secp521r1;
@@ -17,7 +18,7 @@ use super::verifier::ClientVerifier;
 use crate::config::options::Options;
 use crate::config::options::tls::{Curve, OcspPeerOptions, TlsOptions, TlsVersion};
 use crate::ocsp::Ocsp;
-use crate::ocsp::staple::{Staple, StapleConfig};
+use crate::ocsp::staple::{Staple, StapleConfig, StapleError};
 use eventloop::rustls::crypto::aws_lc_rs::{self, kx_group};
 use eventloop::rustls::crypto::ring::cipher_suite;
 use eventloop::rustls::crypto::{CryptoProvider, SupportedKxGroup};
@@ -25,7 +26,7 @@ use eventloop::rustls::server::{
     NoServerSessionStorage, ProducesTickets, UnbufferedServerConnection,
 };
 use eventloop::rustls::version::{TLS12, TLS13};
-use eventloop::rustls::{self, ServerConfig, SupportedCipherSuite, SupportedProtocolVersion};
+use eventloop::rustls::{ServerConfig, SupportedCipherSuite, SupportedProtocolVersion};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -73,7 +74,7 @@ pub struct ServerTls {
     /// The certificate's OCSP staple, if stapling is used.
     pub staple: Option<Arc<Staple>>,
     /// The reason why there is no staple although one is required.
-    pub staple_error: Option<String>,
+    pub staple_error: Option<StapleError>,
     /// Whether the OCSP status of clients' certificates is checked.
     pub verifies_status: bool,
 }
@@ -90,15 +91,15 @@ impl ServerTls {
     /// Builds what the handshakes of clients need.
     ///
     /// # Errors
-    /// The text for the operator.
-    pub fn new(options: &TlsOptions, all: &Options, ocsp: &Arc<Ocsp>) -> Result<ServerTls, String> {
+    /// The certificates are unusable, or the options contradict each other.
+    pub fn new(
+        options: &TlsOptions,
+        all: &Options,
+        ocsp: &Arc<Ocsp>,
+    ) -> Result<ServerTls, TlsError> {
         let verified = verified_status(options);
         if verified.is_some() && !options.verify {
-            return Err(
-                "OCSP peer verification for client connections requires TLS verify (mTLS) \
-                        to be enabled"
-                    .to_owned(),
-            );
+            return Err(TlsError::OcspPeerWithoutVerify);
         }
         if verified.is_some() {
             log_debug!(ocsp.log(), "Plugging TLS OCSP peer for [Client]");
@@ -129,13 +130,12 @@ impl ServerTls {
         certificates.set_staple(staple.clone());
         let certificates = Arc::new(certificates);
 
-        let build = |verify: bool| -> Result<Arc<ServerConfig>, String> {
-            let failed = |e: rustls::Error| format!("tls: {e}");
+        let build = |verify: bool| -> Result<Arc<ServerConfig>, TlsError> {
             let builder = ServerConfig::builder_with_provider(provider.clone())
                 .with_protocol_versions(&versions)
-                .map_err(failed)?;
+                .map_err(TlsError::Server)?;
             let mut tickets: Arc<dyn ProducesTickets> =
-                aws_lc_rs::Ticketer::new().map_err(failed)?;
+                aws_lc_rs::Ticketer::new().map_err(TlsError::Server)?;
             let builder = if verify {
                 let trust = TrustStore::new(options.ca.as_deref())?;
                 // Like the Go server, do not list the system's authorities to clients. A Go client
@@ -192,8 +192,8 @@ impl ServerTls {
     /// A session for a connection that was accepted.
     ///
     /// # Errors
-    /// Returns the TLS library's error as text.
-    pub fn session(&self) -> Result<Session, String> {
+    /// The TLS library refuses the configuration.
+    pub fn session(&self) -> Result<Session, TlsError> {
         session(&self.config, self.verifies_status)
     }
 
@@ -202,7 +202,7 @@ impl ServerTls {
     ///
     /// # Errors
     /// See [`ServerTls::session`].
-    pub fn session_for_monitoring(&self) -> Result<Session, String> {
+    pub fn session_for_monitoring(&self) -> Result<Session, TlsError> {
         if self.verifies_status {
             return self.session();
         }
@@ -210,9 +210,9 @@ impl ServerTls {
     }
 }
 
-fn session(config: &Arc<ServerConfig>, may_wait: bool) -> Result<Session, String> {
+fn session(config: &Arc<ServerConfig>, may_wait: bool) -> Result<Session, TlsError> {
     let session = UnbufferedServerConnection::new(config.clone());
-    Ok(Session { session: session.map_err(|e| format!("tls: {e}"))?, may_wait })
+    Ok(Session { session: session.map_err(TlsError::Server)?, may_wait })
 }
 
 /// Returns the `ocsp_peer` options, if the status of clients' certificates is checked.
@@ -221,18 +221,17 @@ fn verified_status(options: &TlsOptions) -> Option<&OcspPeerOptions> {
 }
 
 /// The certificates of a block.
-pub(super) fn load(options: &TlsOptions) -> Result<Certificates, String> {
+pub(super) fn load(options: &TlsOptions) -> Result<Certificates, TlsError> {
     let count = options.certificates.len();
     let mut loaded = Vec::with_capacity(count);
     for (index, pair) in options.certificates.iter().enumerate() {
         let certified = certificates::load(&pair.chain, pair.key.expose().as_bytes());
-        loaded.push(Arc::new(certified.map_err(|e| {
-            let number = if options.cert_file.is_empty() {
-                format!(" {}/{count}", index + 1)
+        loaded.push(Arc::new(certified.map_err(|source| {
+            if options.cert_file.is_empty() {
+                TlsError::ListedKeyPair { number: index + 1, count, source }
             } else {
-                String::new()
-            };
-            format!("error parsing X509 certificate/key pair{number}: {e}")
+                TlsError::KeyPair(source)
+            }
         })?));
     }
     Ok(Certificates::new(loaded))
@@ -328,13 +327,13 @@ mod tests {
         CipherSuite::ALL.into_iter().find(|suite| suite.name == name).unwrap()
     }
 
-    fn made(options: &TlsOptions) -> Result<ServerTls, String> {
+    fn made(options: &TlsOptions) -> Result<ServerTls, TlsError> {
         let ocsp = Ocsp::new(Arc::new(crate::logging::Logger::new()));
         ServerTls::new(options, &Options::default(), &ocsp)
     }
 
     fn error(options: &TlsOptions) -> String {
-        made(options).map(|_| ()).unwrap_err()
+        made(options).map(|_| ()).unwrap_err().to_string()
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! Checking the certificate of a server that this one connects to: its chain, and its status where
 //! OCSP is configured.
 
+use super::TrustError;
 use super::handshake_signature;
 use super::trust::{self, Chain, Purpose, Rejection, TrustStore};
 use super::verifier::{refuse_as, reject};
@@ -48,7 +49,7 @@ impl ServerVerifier {
     ///
     /// # Errors
     /// No authority is known.
-    pub(crate) fn new(options: Option<&TlsOptions>) -> Result<ServerVerifier, String> {
+    pub(crate) fn new(options: Option<&TlsOptions>) -> Result<ServerVerifier, TrustError> {
         let trust = if options.is_some_and(|o| o.insecure) {
             None
         } else {
@@ -65,7 +66,7 @@ impl ServerVerifier {
         options: Option<&TlsOptions>,
         ocsp: &Arc<Ocsp>,
         needs_staple: Option<&'static str>,
-    ) -> Result<ServerVerifier, String> {
+    ) -> Result<ServerVerifier, TrustError> {
         let peer = options.and_then(|o| o.ocsp_peer.clone()).filter(|peer| peer.verify);
         let link = Some(LinkChecks { needs_staple, ocsp: ocsp.clone(), peer });
         Ok(ServerVerifier { link, ..ServerVerifier::new(options)? })

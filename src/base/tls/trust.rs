@@ -7,6 +7,7 @@
 //! expiry and most restrictions of a trusted certificate. `tests/security/tls/matrix.rs` lists the
 //! cases, and passes on the Go server too.
 
+use super::TrustError;
 use super::names::{Name, NameConstraints};
 use super::{certificates, policies};
 use crate::ocsp::certificate::Certificate;
@@ -88,17 +89,17 @@ impl TrustStore {
     ///
     /// # Errors
     /// There is no certificate, so no peer could ever be verified.
-    pub fn new(ca: Option<&[u8]>) -> Result<TrustStore, String> {
+    pub fn new(ca: Option<&[u8]>) -> Result<TrustStore, TrustError> {
         static SYSTEM: OnceLock<TrustStore> = OnceLock::new();
         if let Some(pem) = ca {
             let store = TrustStore::of(&certificates::chain(pem));
-            return store.ok_or_else(|| "failed to parse root ca certificate".to_owned());
+            return store.ok_or(TrustError::MalformedCaFile);
         }
         if let Some(system) = SYSTEM.get() {
             return Ok(system.clone());
         }
         let system = TrustStore::of(&rustls_native_certs::load_native_certs().certs)
-            .ok_or("no 'ca_file' is configured and the system has no root certificates")?;
+            .ok_or(TrustError::NoSystemRoots)?;
         Ok(SYSTEM.get_or_init(|| system).clone())
     }
 
@@ -316,7 +317,7 @@ mod tests {
     #[test]
     fn a_ca_file_needs_at_least_one_certificate() {
         for bad in ["", "-----BEGIN CERTIFICATE-----\nAQID\n-----END CERTIFICATE-----\n"] {
-            let error = TrustStore::new(Some(bad.as_bytes())).unwrap_err();
+            let error = TrustStore::new(Some(bad.as_bytes())).unwrap_err().to_string();
             assert_eq!(error, "failed to parse root ca certificate");
         }
     }

@@ -98,7 +98,7 @@ pub fn check_problems(table: &[(&str, &str)]) {
 pub fn validated(text: &str) -> Result<Options, String> {
     let mut options = load(text);
     options.apply_defaults();
-    validate(&mut options, &UnverifiedClaims).map(|()| options)
+    validate(&mut options, &UnverifiedClaims).map(|()| options).map_err(|finding| finding.text)
 }
 
 /// Checks for each text that validation ends with this error.

@@ -289,7 +289,7 @@ fn operators_must_agree_with_the_rest_of_the_configuration() {
             resolver_pinned_accounts: pinned.iter().map(|&key| key.to_owned()).collect(),
             ..Options::with_defaults()
         };
-        validate(&mut options, &UnverifiedClaims)
+        validate(&mut options, &UnverifiedClaims).map_err(|finding| finding.text)
     };
     assert_eq!(check("", SYSTEM_KEY, &[]), Ok(()));
     assert_eq!(
@@ -311,7 +311,7 @@ fn trusted_keys_of_proxies_are_checked() {
         let trusted = keys.iter().map(|&key| key.to_owned()).collect();
         let proxies = Some(ProxiesOptions { trusted });
         let mut options = Options { proxies, ..Options::with_defaults() };
-        validate(&mut options, &UnverifiedClaims)
+        validate(&mut options, &UnverifiedClaims).map_err(|finding| finding.text)
     };
     assert_eq!(
         check(&[KEY, "bad1", "bad2"]),

@@ -13,10 +13,11 @@ use super::environment::Environment;
 use super::options::Options;
 use super::options::listen::Port;
 use super::options::tls::{CipherSuite, Curve, TlsOptions};
-use super::report::Report;
+use super::report::{ConfigError, Report};
 use super::secret::Secret;
 use super::text::quote;
 use super::url::{Url, split_host_port};
+use crate::tls::TlsError;
 use flags::{Flags, Parsed};
 
 pub use help::{USAGE, tls_help, version};
@@ -91,6 +92,20 @@ pub struct Startup {
     pub report: Report,
 }
 
+/// The reason why the command line and the configuration file yield no options.
+#[derive(Debug, thiserror::Error)]
+pub enum OptionsError {
+    /// The flags are malformed, or contradict each other or the file. Holds the usage error.
+    #[error("{0}")]
+    Usage(String),
+    /// The configuration file cannot be used.
+    #[error(transparent)]
+    File(#[from] ConfigError),
+    /// The files that the TLS flags name cannot be used.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+}
+
 /// Evaluates the arguments after the program's name.
 #[must_use]
 pub fn evaluate(
@@ -100,7 +115,7 @@ pub fn evaluate(
 ) -> Action {
     match try_evaluate(arguments, environment, claims) {
         Ok(action) => action,
-        Err(error) => Action::Exit(Exit::failure(&error)),
+        Err(error) => Action::Exit(Exit::failure(&error.to_string())),
     }
 }
 
@@ -113,7 +128,7 @@ pub fn load_again(
     arguments: &[String],
     environment: &dyn Environment,
     claims: &dyn ClaimsDecoder,
-) -> Result<Options, String> {
+) -> Result<Options, OptionsError> {
     match try_evaluate(arguments, environment, claims)? {
         Action::Run(startup) => Ok(startup.options),
         // These cases do not occur, because the same arguments started the server.
@@ -122,7 +137,7 @@ pub fn load_again(
         | Action::Check(_)
         | Action::CheckMigration(_)
         | Action::CheckReload(..)
-        | Action::Recover(_) => Err("no server is to be started".to_owned()),
+        | Action::Recover(_) => Err(OptionsError::Usage("no server is to be started".to_owned())),
     }
 }
 
@@ -130,7 +145,7 @@ fn try_evaluate(
     arguments: &[String],
     environment: &dyn Environment,
     claims: &dyn ClaimsDecoder,
-) -> Result<Action, String> {
+) -> Result<Action, OptionsError> {
     let parsed = match Parsed::parse(arguments) {
         Ok(parsed) => parsed,
         // Print the error last, where it is most visible.
@@ -143,11 +158,11 @@ fn try_evaluate(
     let mut flags = Flags::default();
     flags.options.logtime = true;
     parsed.apply(&mut flags);
-    if let Some(exit) = information(&flags, &parsed.rest)? {
+    if let Some(exit) = information(&flags, &parsed.rest).map_err(OptionsError::Usage)? {
         return Ok(Action::Exit(exit));
     }
     if !flags.signal.is_empty() {
-        return signal(&flags.signal).map(Action::Signal);
+        return signal(&flags.signal).map(Action::Signal).map_err(OptionsError::Usage);
     }
 
     let check = flags.options.check_config;
@@ -155,17 +170,19 @@ fn try_evaluate(
     let recover = flags.recover;
     if check && flags.config.is_empty() {
         let text = "must specify [-c, --config] option to check configuration file syntax";
-        return Err(text.to_owned());
+        return Err(OptionsError::Usage(text.to_owned()));
     }
     if recover && (migrate || check) {
-        return Err("--recover changes the store directory: use it without -t and --migrate".into());
+        let text = "--recover changes the store directory: use it without -t and --migrate";
+        return Err(OptionsError::Usage(text.to_owned()));
     }
 
     let read = |path: &str| load(flags.clone(), &parsed, path, environment, claims).map(Box::new);
     let startup = read(&flags.config)?;
     if !flags.test_reload.is_empty() {
         if !check || migrate {
-            return Err("--test_reload can only be used together with -t".to_owned());
+            let text = "--test_reload can only be used together with -t";
+            return Err(OptionsError::Usage(text.to_owned()));
         }
         return Ok(Action::CheckReload(startup, read(&flags.test_reload)?));
     }
@@ -185,18 +202,17 @@ fn load(
     path: &str,
     environment: &dyn Environment,
     claims: &dyn ClaimsDecoder,
-) -> Result<Startup, String> {
+) -> Result<Startup, OptionsError> {
     let mut report = Report::default();
     if !path.is_empty() {
-        let loaded = flags.options.load_file(environment, claims, path);
-        report = loaded.map_err(|error| error.to_string())?;
+        report = flags.options.load_file(environment, claims, path)?;
         // Flags win over the file.
         parsed.apply(&mut flags);
     }
 
     apply_groups(&mut flags, parsed, environment)?;
     if flags.console || flags.console_port.is_set() {
-        open_console(&mut flags.options, flags.console_port)?;
+        open_console(&mut flags.options, flags.console_port).map_err(OptionsError::Usage)?;
     }
 
     let options = flags.options;
@@ -206,7 +222,7 @@ fn load(
         && !options.cluster.port.is_set()
     {
         let text = "solicited routes require cluster capabilities, e.g. --cluster";
-        return Err(text.to_owned());
+        return Err(OptionsError::Usage(text.to_owned()));
     }
     Ok(Startup { options, report })
 }
@@ -270,7 +286,7 @@ fn apply_groups(
     flags: &mut Flags,
     parsed: &Parsed,
     environment: &dyn Environment,
-) -> Result<(), String> {
+) -> Result<(), OptionsError> {
     let mut override_tls = false;
     let mut tls_disabled = false;
     for name in &parsed.names {
@@ -289,8 +305,12 @@ fn apply_groups(
                 options.debug = flags.debug_and_trace;
                 options.trace = flags.debug_and_trace;
             }
-            "cluster" | "cluster_listen" => override_cluster(options)?,
-            "routes" => options.routes = routes(&options.routes_text)?,
+            "cluster" | "cluster_listen" => {
+                override_cluster(options).map_err(OptionsError::Usage)?
+            }
+            "routes" => {
+                options.routes = routes(&options.routes_text).map_err(OptionsError::Usage)?
+            }
             "tls" if !flags.tls => {
                 options.tls = None;
                 tls_disabled = true;
@@ -321,12 +341,14 @@ fn routes(list: &str) -> Result<Vec<Url>, String> {
 
 /// Builds the client TLS options from the flags. The file's settings for user mapping, pinned
 /// certificates and the handshake stay in effect.
-fn tls_of_flags(flags: &Flags, environment: &dyn Environment) -> Result<TlsOptions, String> {
+fn tls_of_flags(flags: &Flags, environment: &dyn Environment) -> Result<TlsOptions, OptionsError> {
     if flags.tls_cert.is_empty() {
-        return Err("TLS Server certificate must be present and valid".to_owned());
+        let text = "TLS Server certificate must be present and valid";
+        return Err(OptionsError::Usage(text.to_owned()));
     }
     if flags.tls_key.is_empty() {
-        return Err("TLS Server private key must be present and valid".to_owned());
+        let text = "TLS Server private key must be present and valid";
+        return Err(OptionsError::Usage(text.to_owned()));
     }
 
     let configured = flags.options.tls.clone().unwrap_or_default();
@@ -354,7 +376,7 @@ fn tls_of_flags(flags: &Flags, environment: &dyn Environment) -> Result<TlsOptio
 ///
 /// # Errors
 /// The text of the failure.
-pub fn override_cluster(options: &mut Options) -> Result<(), String> {
+fn override_cluster(options: &mut Options) -> Result<(), String> {
     let cluster = &mut options.cluster;
     if cluster.listen_text.is_empty() {
         cluster.port = Port::UNSET;
@@ -370,7 +392,7 @@ pub fn override_cluster(options: &mut Options) -> Result<(), String> {
         None => false,
     };
 
-    let url = Url::parse(&cluster.listen_text)?;
+    let url = Url::parse(&cluster.listen_text).map_err(|error| error.to_string())?;
     let (host, port) = split_host_port(&url.host).map_err(|error| error.to_string())?;
     host.clone_into(&mut cluster.host);
     cluster.port = if random {

@@ -30,7 +30,8 @@ pub fn parse_file(
     environment: &dyn Environment,
     path: &str,
 ) -> Result<(Table, String), LanguageError> {
-    let text = read(environment, path).map_err(LanguageError::without_line)?;
+    let text =
+        read(environment, path).map_err(|error| LanguageError::without_line(error.to_string()))?;
     let table = parse(&mut Loader::new(environment), &text, path)?;
     let digest = digest::of(&table);
     Ok((table, digest))

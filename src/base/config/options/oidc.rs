@@ -111,7 +111,9 @@ impl Loader<'_> {
                 "jwks_file" => {
                     let path = string(value)?;
                     let json = self.environment.read_file(&path).map_err(|e| e.to_string());
-                    let keys = json.and_then(|json| KeySet::parse(&json)).map_err(|error| {
+                    let keys =
+                        json.and_then(|json| KeySet::parse(&json).map_err(|e| e.to_string()));
+                    let keys = keys.map_err(|error| {
                         Diagnostic::at(value, format!("oidc jwks_file {}: {error}", quote(&path)))
                     })?;
                     locations.push(KeyLocation::File(path, keys));

@@ -109,7 +109,7 @@ impl Loader<'_> {
         let content = match environment::read(self.environment, source) {
             Ok(content) => String::from_utf8_lossy(&content).into_owned(),
             Err(_) if source.starts_with(JWT_PREFIX) => source.to_owned(),
-            Err(error) => return Err(error),
+            Err(error) => return Err(error.to_string()),
         };
         let jwt = undecorate(&content).to_owned();
         let claims = self.claims.operator(&jwt)?;

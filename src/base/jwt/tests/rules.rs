@@ -16,7 +16,10 @@ fn lists(allow: &[&str], deny: &[&str]) -> SubjectLists {
 }
 
 /// Fills a template for the user `ada` with tags, of the account `shop` with tags.
-fn fill(publish: SubjectLists, subscribe: SubjectLists) -> Result<UserPermissions, String> {
+fn fill(
+    publish: SubjectLists,
+    subscribe: SubjectLists,
+) -> Result<UserPermissions, template::TemplateError> {
     let mut user = UserClaims::new("UKEY");
     user.base.name = "ada".to_owned();
     user.issuer_account = "AKEY".to_owned();
@@ -52,7 +55,7 @@ fn every_list_of_a_template_is_filled() {
     assert_eq!(filled.subscribe.deny, texts(&["AKEY.shop.user.UKEY.ada", ">"]));
     let mut publish = publish;
     publish.deny.get_or_insert_default().push("{{tag(absent)}}".to_owned());
-    let error = fill(publish, subscribe).unwrap_err();
+    let error = fill(publish, subscribe).unwrap_err().to_string();
     assert!(error.contains("generated invalid subject"), "{error}");
     // A placeholder may be part of a token.
     let inline = lists(&["$JS.API.STREAM.INFO.KV_{{tag(bucket)}}"], &[]);
@@ -63,7 +66,7 @@ fn every_list_of_a_template_is_filled() {
 #[test]
 fn a_present_tag_does_not_compensate_for_a_missing_tag() {
     for deny in ["{{tag(absent)}}.{{tag(site)}}", "{{tag(site)}}.{{tag(absent)}}"] {
-        let error = fill(lists(&[], &[deny]), SubjectLists::default()).unwrap_err();
+        let error = fill(lists(&[], &[deny]), SubjectLists::default()).unwrap_err().to_string();
         assert!(error.contains("generated invalid subject"), "{error}");
         let filled = fill(lists(&[deny], &[]), SubjectLists::default()).unwrap();
         assert_eq!(filled.permissions.publish.deny, texts(&[">"]));
@@ -76,8 +79,8 @@ fn an_unknown_operation_anywhere_makes_the_template_invalid() {
         for allowed in [false, true] {
             let list = if allowed { lists(&[subject], &[]) } else { lists(&[], &[subject]) };
             for error in [
-                fill(list.clone(), SubjectLists::default()).unwrap_err(),
-                fill(SubjectLists::default(), list.clone()).unwrap_err(),
+                fill(list.clone(), SubjectLists::default()).unwrap_err().to_string(),
+                fill(SubjectLists::default(), list.clone()).unwrap_err().to_string(),
             ] {
                 assert!(error.ends_with(" is not defined"), "{subject}: {error}");
             }
@@ -116,12 +119,12 @@ fn tags_that_multiply_beyond_a_bound_are_refused() {
         ..UserPermissions::default()
     };
     let account = AccountSpec { name: "", tags: &[] };
-    let error = template::expand(&template, &user, account).unwrap_err();
+    let error = template::expand(&template, &user, account).unwrap_err().to_string();
     assert_eq!(error, "template expansion exceeds limit: 4096");
 }
 
 /// The subjects that one entry allows a user of that name, who has two values of the tag `t`.
-fn allowed_for(name: &str, entry: &str) -> Result<Vec<String>, String> {
+fn allowed_for(name: &str, entry: &str) -> Result<Vec<String>, template::TemplateError> {
     let mut user = UserClaims::new("UKEY");
     user.base.name = name.to_owned();
     user.tags = vec!["t:a".to_owned(), "t:b".to_owned()];
@@ -155,7 +158,7 @@ fn a_filled_template_is_bounded_by_its_bytes() {
     for entry in
         ["{{name()}}".repeat(2_000), doublings.clone() + "{{name()}}", doublings + long.as_str()]
     {
-        let error = allowed_for(&long, &entry).unwrap_err();
+        let error = allowed_for(&long, &entry).unwrap_err().to_string();
         assert_eq!(error, "template expansion exceeds limit: 4194304 bytes");
     }
 }

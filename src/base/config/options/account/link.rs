@@ -306,7 +306,7 @@ impl Linker<'_> {
         for subject in [to.as_str(), from] {
             let behind = |account: &usize, to: &[u8]| self.streams_behind(*account, to);
             cycle::check(importer, (exporter, exporter), subject.as_bytes(), behind)
-                .map_err(ImportError::Invalid)?;
+                .map_err(|error| ImportError::Invalid(error.to_string()))?;
         }
 
         let mut here = to.clone();
@@ -360,7 +360,7 @@ impl Linker<'_> {
             if subject_has_wildcard(to.as_bytes()) { with_wildcards(&from) } else { from.clone() };
         let behind = |account: &usize, from: &[u8]| self.services_behind(*account, from);
         cycle::check(importer, (exporter, exporter), searched.as_bytes(), behind)
-            .map_err(ImportError::Invalid)?;
+            .map_err(|error| ImportError::Invalid(error.to_string()))?;
 
         let name = self.name(exporter).to_owned();
         let linked = self.services.get(importer);

@@ -7,6 +7,7 @@ use crate::config::report::Diagnostic;
 use crate::config::text::{self, quote};
 use ::sublist::subject::is_valid_subject;
 use ::sublist::transform::{self, MappingError, SubjectMapping};
+use std::fmt;
 
 impl Loader<'_> {
     pub(in crate::config::options) fn account_mappings(
@@ -120,12 +121,28 @@ fn map_weight(value: &Value) -> Result<u8, Diagnostic> {
     u8::try_from(number).ok().filter(|w| *w <= 100).ok_or_else(|| invalid(number.to_string()))
 }
 
+/// The reason why a configured mapping cannot be applied, with subjects quoted as the Go server
+/// quotes them.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub struct InvalidMapping(#[source] MappingError);
+
+impl fmt::Display for InvalidMapping {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.0 {
+            MappingError::DuplicateEntry(subject) => {
+                write!(f, "duplicate entry for {}", quote(subject))
+            }
+            error => write!(f, "{error}"),
+        }
+    }
+}
+
 impl Mapping {
     /// The mapping as an account applies it.
     ///
     /// # Errors
     /// The reason why it cannot be applied.
-    pub fn resolve(&self) -> Result<SubjectMapping, String> {
+    pub fn resolve(&self) -> Result<SubjectMapping, InvalidMapping> {
         let destinations: Vec<_> = self
             .destinations
             .iter()
@@ -135,11 +152,6 @@ impl Mapping {
                 cluster: d.cluster.clone(),
             })
             .collect();
-        SubjectMapping::new(self.source.as_bytes(), &destinations).map_err(|error| match error {
-            MappingError::DuplicateEntry(subject) => {
-                format!("duplicate entry for {}", quote(&subject))
-            }
-            error => error.to_string(),
-        })
+        SubjectMapping::new(self.source.as_bytes(), &destinations).map_err(InvalidMapping)
     }
 }

@@ -7,6 +7,8 @@ mod mapping;
 pub(super) mod parse;
 pub mod subject_index;
 
+pub use mapping::InvalidMapping;
+
 use super::auth::Permissions;
 use super::limits::Limit;
 use jetstream_api::rate_limit::RateLimit;

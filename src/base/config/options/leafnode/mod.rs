@@ -11,7 +11,7 @@ use crate::config::text::SignedDuration;
 use crate::config::url::Url;
 use std::time::Duration;
 
-pub use parse::check_min_version;
+pub(crate) use parse::check_min_version;
 
 /// Accepting leafnode connections, and connecting to other servers as a leafnode.
 #[derive(Clone, Debug, Default, PartialEq)]

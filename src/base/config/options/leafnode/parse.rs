@@ -156,7 +156,7 @@ impl LeafNodeOptions {
 }
 
 /// Older leafnodes do not tell their version, so a lower bound would refuse them all.
-pub fn check_min_version(version: &str) -> Result<(), String> {
+pub(crate) fn check_min_version(version: &str) -> Result<(), String> {
     if !version_at_least(version, 0, 0, 0) {
         return Err("invalid leafnode's minimum version: invalid semver".to_owned());
     }

@@ -4,45 +4,45 @@
 use super::{CertificatePair, TlsOptions};
 use crate::config::environment::{self, Environment};
 use crate::config::secret::Secret;
-use crate::tls::certificates;
+use crate::tls::{KeyPairError, TlsError, TrustError, certificates};
 use data_encoding::BASE64;
 
 /// Reads certificates, keys and authorities.
 ///
 /// # Errors
-/// The text of the error; the caller knows the position.
+/// A file is missing or unusable. The caller adds the position in the configuration.
 pub(in crate::config) fn read(
     environment: &dyn Environment,
     options: &mut TlsOptions,
-) -> Result<(), String> {
+) -> Result<(), TlsError> {
     match (options.cert_file.is_empty(), options.key_file.is_empty()) {
-        (false, true) => return Err("missing 'key_file' in TLS configuration".to_owned()),
-        (true, false) => return Err("missing 'cert_file' in TLS configuration".to_owned()),
+        (false, true) => return Err(TlsError::MissingKeyFile),
+        (true, false) => return Err(TlsError::MissingCertFile),
         (false, false) => {
             let mut pair = CertificatePair {
                 cert_file: options.cert_file.clone(),
                 key_file: options.key_file.clone(),
                 ..CertificatePair::default()
             };
-            read_pair(environment, &mut pair)
-                .map_err(|error| format!("error parsing X509 certificate/key pair: {error}"))?;
+            read_pair(environment, &mut pair).map_err(TlsError::KeyPair)?;
             options.certificates = vec![pair];
         }
         (true, true) => {
             let count = options.certificates.len();
             for (index, pair) in options.certificates.iter_mut().enumerate() {
-                read_pair(environment, pair).map_err(|error| {
-                    let number = index + 1;
-                    format!("error parsing X509 certificate/key pair {number}/{count}: {error}")
+                read_pair(environment, pair).map_err(|source| TlsError::ListedKeyPair {
+                    number: index + 1,
+                    count,
+                    source,
                 })?;
             }
         }
     }
 
     if !options.ca_file.is_empty() {
-        let ca = environment::read(environment, &options.ca_file)?;
+        let ca = environment::read(environment, &options.ca_file).map_err(TlsError::CaFile)?;
         if !block_types(&ca).iter().any(|kind| kind == CERTIFICATE) {
-            return Err("failed to parse root ca certificate".to_owned());
+            return Err(TrustError::MalformedCaFile.into());
         }
         options.ca = Some(ca);
     }
@@ -51,7 +51,10 @@ pub(in crate::config) fn read(
 
 const CERTIFICATE: &str = "CERTIFICATE";
 
-fn read_pair(environment: &dyn Environment, pair: &mut CertificatePair) -> Result<(), String> {
+fn read_pair(
+    environment: &dyn Environment,
+    pair: &mut CertificatePair,
+) -> Result<(), KeyPairError> {
     pair.chain = environment::read(environment, &pair.cert_file)?;
     let key = environment::read(environment, &pair.key_file)?;
     check_chain(&block_types(&pair.chain))?;
@@ -65,40 +68,18 @@ fn is_key(kind: &str) -> bool {
     kind == "PRIVATE KEY" || kind.ends_with(" PRIVATE KEY")
 }
 
-fn check_chain(kinds: &[String]) -> Result<(), String> {
+fn check_chain(kinds: &[String]) -> Result<(), KeyPairError> {
     if kinds.iter().any(|kind| kind == CERTIFICATE) {
         return Ok(());
     }
-    Err(match kinds {
-        [] => "tls: failed to find any PEM data in certificate input".to_owned(),
-        [kind] if kind.ends_with("PRIVATE KEY") => {
-            "tls: failed to find certificate PEM data in certificate input, but did find a \
-             private key; PEM inputs may have been switched"
-                .to_owned()
-        }
-        _ => format!(
-            "tls: failed to find \"CERTIFICATE\" PEM block in certificate input after skipping \
-             PEM blocks of the following types: [{}]",
-            kinds.join(" ")
-        ),
-    })
+    Err(KeyPairError::NoCertificate(kinds.to_vec()))
 }
 
-fn check_key(kinds: &[String]) -> Result<(), String> {
+fn check_key(kinds: &[String]) -> Result<(), KeyPairError> {
     if kinds.iter().any(|kind| is_key(kind)) {
         return Ok(());
     }
-    Err(match kinds {
-        [] => "tls: failed to find any PEM data in key input".to_owned(),
-        [kind] if kind == CERTIFICATE => {
-            "tls: found a certificate rather than a key in the PEM for the private key".to_owned()
-        }
-        _ => format!(
-            "tls: failed to find PEM block with type ending in \"PRIVATE KEY\" in key input after \
-             skipping PEM blocks of the following types: [{}]",
-            kinds.join(" ")
-        ),
-    })
+    Err(KeyPairError::NoKey(kinds.to_vec()))
 }
 
 /// The types of the PEM blocks in a file, in order. Blocks that are not well formed do not count.

@@ -5,6 +5,7 @@ pub(in crate::config) mod parse;
 
 use crate::config::environment::Environment;
 use crate::config::secret::Secret;
+use crate::tls::TlsError;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -66,8 +67,8 @@ impl TlsOptions {
     /// Reads certificates, keys and authorities from their files again.
     ///
     /// # Errors
-    /// The text for the operator.
-    pub fn read_files(&mut self, environment: &dyn Environment) -> Result<(), String> {
+    /// A file is missing or unusable.
+    pub fn read_files(&mut self, environment: &dyn Environment) -> Result<(), TlsError> {
         files::read(environment, self)
     }
 }

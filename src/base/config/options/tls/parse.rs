@@ -27,7 +27,7 @@ impl TlsOptions {
     ) -> Result<TlsOptions, Diagnostic> {
         let mut options = TlsOptions::parse(value, purpose)?;
         files::read(loader.environment, &mut options)
-            .map_err(|error| Diagnostic::at(value, error))?;
+            .map_err(|error| Diagnostic::at(value, error.to_string()))?;
         if purpose == TlsUse::Peers {
             options.verify = true;
         }
