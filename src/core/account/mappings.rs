@@ -1,8 +1,8 @@
 //! The subject mappings of an account.
 
+use super::AccountsError;
 use ::sublist::transform::{MapDestination, SubjectMapping, SubjectMappings};
 use nats_base::config::options::account::Mapping;
-use nats_base::config::text::quote;
 use parking_lot::RwLock;
 use std::collections::BTreeMap;
 
@@ -20,16 +20,16 @@ impl Mappings {
     /// Builds the mappings from validated configuration; `None` if there are none.
     ///
     /// # Errors
-    /// Returns a message for the operator if a mapping cannot be built.
-    pub fn new(configured: &[Mapping], cluster: &str) -> Result<Option<Mappings>, String> {
+    /// A mapping cannot be built.
+    pub fn new(configured: &[Mapping], cluster: &str) -> Result<Option<Mappings>, AccountsError> {
         if configured.is_empty() {
             return Ok(None);
         }
         let mut list = SubjectMappings::default();
         for mapping in configured {
-            let made = mapping.resolve().map_err(|e| {
-                format!("Error adding mapping for {} : {e}", quote(&mapping.source))
-            })?;
+            let made = mapping
+                .resolve()
+                .map_err(|error| AccountsError::Mapping(mapping.source.clone(), error))?;
             list.insert(made);
         }
         Ok(Some(Mappings { list, cluster: cluster.to_owned() }))

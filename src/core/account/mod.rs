@@ -22,7 +22,7 @@ pub mod trust;
 pub use import_export::{Definition, ServiceExport};
 pub use imports::{ServiceImport, StreamImport};
 pub use mappings::{DOMAIN_SUBJECTS, Mapped, Mappings, Pairs};
-pub use registry::Accounts;
+pub use registry::{Accounts, AccountsError};
 pub use responses::Responses;
 
 use crate::delivery::Kind;

@@ -13,7 +13,9 @@ use crate::message_trace::AccountDestination;
 use jetstream_util::base62;
 use nats_base::config::options::Options;
 use nats_base::config::options::account as configured;
+use nats_base::config::options::account::InvalidMapping;
 use parking_lot::{Mutex, RwLock};
+use parser::compat::quote::quote;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -51,14 +53,27 @@ pub struct Changes {
     pub unlinked: Vec<Unlinked>,
 }
 
+/// The reason why the configured accounts cannot be created.
+#[derive(Debug, thiserror::Error)]
+pub enum AccountsError {
+    /// `system_account` names an account that is not configured.
+    #[error("error resolving system account: account missing")]
+    MissingSystemAccount,
+    /// The mapping of this source subject is invalid.
+    #[error("Error adding mapping for {} : {}", quote(.0), .1)]
+    Mapping(String, #[source] InvalidMapping),
+    /// An import cannot be resolved.
+    #[error("Error adding {} import {:?}: {}", .0.kind.name(), .0.subject, .0.reason)]
+    Import(Unlinked),
+}
+
 impl Accounts {
     /// Creates the accounts from options whose defaults are applied. `random` seeds the name of the
     /// internal user, if the server has to add one.
     ///
     /// # Errors
-    /// Returns a message for the operator if the system account is missing, or mappings or imports
-    /// are invalid.
-    pub fn new(o: &Options, mut random: u64) -> Result<Accounts, String> {
+    /// The system account is missing, or mappings or imports are invalid.
+    pub fn new(o: &Options, mut random: u64) -> Result<Accounts, AccountsError> {
         let cache = !o.no_sublist_cache;
         let expiry = Arc::new(Expiry::default());
         let results = Arc::new(Results::default());
@@ -96,7 +111,7 @@ impl Accounts {
             }
             Some(name) => {
                 let account = by_name.get(name).cloned();
-                let account = account.ok_or("error resolving system account: account missing")?;
+                let account = account.ok_or(AccountsError::MissingSystemAccount)?;
                 // With nothing but a system account configured, clients must still be able to
                 // connect without credentials.
                 let alone = by_name.len() == 2;
@@ -133,10 +148,8 @@ impl Accounts {
             changing: Mutex::new(()),
             on_change: OnceLock::new(),
         };
-        if let Some(unlinked) = accounts.configure(o)?.unlinked.first() {
-            let Unlinked { kind, subject, reason, .. } = unlinked;
-            let kind = kind.name();
-            return Err(format!("Error adding {kind} import {subject:?}: {reason}"));
+        if let Some(unlinked) = accounts.configure(o)?.unlinked.into_iter().next() {
+            return Err(AccountsError::Import(unlinked));
         }
         Ok(accounts)
     }
@@ -146,8 +159,8 @@ impl Accounts {
     /// are not configured, nothing is removed.
     ///
     /// # Errors
-    /// Returns a message for the operator if mappings are invalid; nothing is changed then.
-    pub fn configure(&self, o: &Options) -> Result<Changes, String> {
+    /// Mappings are invalid; nothing is changed then.
+    pub fn configure(&self, o: &Options) -> Result<Changes, AccountsError> {
         let _changing = self.changing.lock();
 
         // Mappings are the only part that can fail, so build them before anything changes.

@@ -253,7 +253,8 @@ fn resolve_stream(
         let next_hop = |account: &Arc<Account>, to: &[u8]| {
             next_stream_hops(importer, made, account, to, paths)
         };
-        cycle::check(importer.id as usize, numbered(exporter), subject, next_hop)?;
+        cycle::check(importer.id as usize, numbered(exporter), subject, next_hop)
+            .map_err(|error| error.to_string())?;
     }
 
     if made.find(exporter, there.as_bytes()).is_some() {
@@ -448,7 +449,8 @@ fn check_service(
     let next_hop = |account: &Arc<Account>, from: &[u8]| {
         next_service_hops(importer, made, account, from, paths)
     };
-    cycle::check(importer.id as usize, numbered(exporter), &searched, next_hop)?;
+    cycle::check(importer.id as usize, numbered(exporter), &searched, next_hop)
+        .map_err(|error| error.to_string())?;
 
     if let Some(duplicate) = made.find(exporter, here).and_then(service_of) {
         return Err(format!(

@@ -170,7 +170,7 @@ pub(crate) fn decide(
     }
 
     let user = user_of(claims, account, &trust, scope, now, range)
-        .map_err(|text| Denial { error: Some(text), ..Denial::plain() })?;
+        .map_err(|error| Denial { error: Some(error.to_string()), ..Denial::plain() })?;
     Ok(Decision::Granted(Some(Arc::new(user))))
 }
 
@@ -214,7 +214,8 @@ fn check_connection(claims: &UserClaims, attempt: &mut Attempt<'_>) -> Result<()
     if claims.user.bearer_token {
         return Ok(());
     }
-    verify_signature(&claims.base.subject, attempt.nonce, &attempt.options.sig).map_err(denied)
+    verify_signature(&claims.base.subject, attempt.nonce, &attempt.options.sig)
+        .map_err(|error| denied(error.to_string()))
 }
 
 /// Returns the user's allowed connection types, and the names that are unknown.
@@ -230,6 +231,11 @@ pub fn connection_types(claims: &UserClaims) -> (ConnectionTypes, Vec<String>) {
     (types, unknown)
 }
 
+/// The permissions in a user's claims exceed a limit. Holds the description of that limit.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("User permissions have {0}")]
+pub struct PermissionLimitError(&'static str);
+
 /// Creates the user from verified claims. Fails if the user's permissions exceed a limit.
 pub fn user_of(
     claims: UserClaims,
@@ -238,7 +244,7 @@ pub fn user_of(
     scope: Option<Scope>,
     now: i64,
     range: Option<Duration>,
-) -> Result<User, String> {
+) -> Result<User, PermissionLimitError> {
     let configured = permissions(&claims.user.permissions);
     let default_permissions = configured.is_none();
     let permissions = match configured {
@@ -246,7 +252,7 @@ pub fn user_of(
         None => trust.default_permissions.clone(),
     };
     if let Some(excess) = permissions.as_deref().and_then(Permissions::excess) {
-        return Err(format!("User permissions have {excess}"));
+        return Err(PermissionLimitError(excess));
     }
 
     let expires = (claims.base.expires != 0).then(|| {

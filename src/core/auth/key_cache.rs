@@ -138,7 +138,7 @@ fn fetch(source: &KeySource) -> Result<KeySet, String> {
         KeyLocation::Url(url) => get(source, url)?,
         KeyLocation::Discovery(issuer) => get(source, &discover(source, issuer)?)?,
     };
-    KeySet::parse(&json)
+    KeySet::parse(&json).map_err(|error| error.to_string())
 }
 
 /// The URL of an issuer's keys (OpenID Connect Discovery 1.0 §4).
@@ -159,7 +159,8 @@ fn discover(source: &KeySource, issuer: &str) -> Result<String, String> {
 
 fn get(source: &KeySource, url: &str) -> Result<Vec<u8>, String> {
     let is_tls = url.get(..6).is_some_and(|scheme| scheme.eq_ignore_ascii_case("https:"));
-    let tls = is_tls.then(|| tls::client::config(source.tls.as_ref())).transpose()?;
+    let tls = is_tls.then(|| tls::client::config(source.tls.as_ref())).transpose();
+    let tls = tls.map_err(|error| error.to_string())?;
     let request = Request {
         method: "GET",
         url,

@@ -659,7 +659,7 @@ impl Authenticator {
         }
         match verify_signature(&user.name, attempt.nonce, &attempt.options.sig) {
             Ok(()) => Decision::Granted(Some(user.clone())),
-            Err(text) => Decision::Denied(Denial::because(text)),
+            Err(error) => Decision::Denied(Denial::because(error.to_string())),
         }
     }
 
@@ -761,20 +761,37 @@ fn compare(configured: &Secret, presented: &str, user: Option<Arc<User>>) -> Dec
     }
 }
 
-/// Verifies that `signature` is the nkey's signature of the nonce. The error is for the debug log.
-pub fn verify_signature(nkey: &str, nonce: &str, signature: &str) -> Result<(), String> {
+/// The reason why the signature of a nonce is refused. The text is for the debug log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SignatureError {
+    /// There is no signature, or the server has sent no nonce.
+    #[error("Signature missing")]
+    Missing,
+    /// The signature is not Base64.
+    #[error("Signature not valid base64")]
+    Encoding,
+    /// The nkey is not a public key.
+    #[error("User nkey not valid: nkeys: invalid public key")]
+    InvalidKey,
+    /// The nkey has not signed this nonce.
+    #[error("Signature not verified")]
+    Mismatch,
+}
+
+/// Verifies that `signature` is the nkey's signature of the nonce.
+pub fn verify_signature(nkey: &str, nonce: &str, signature: &str) -> Result<(), SignatureError> {
     // Without a challenge a signature would prove nothing.
     if signature.is_empty() || nonce.is_empty() {
-        return Err("Signature missing".to_owned());
+        return Err(SignatureError::Missing);
     }
     let decoded = BASE64URL_NOPAD.decode(signature.as_bytes());
     let Ok(signature) = decoded.or_else(|_| BASE64.decode(signature.as_bytes())) else {
-        return Err("Signature not valid base64".to_owned());
+        return Err(SignatureError::Encoding);
     };
     let Some(key) = nkey::verifier(nkey) else {
-        return Err("User nkey not valid: nkeys: invalid public key".to_owned());
+        return Err(SignatureError::InvalidKey);
     };
-    key.verify(nonce.as_bytes(), &signature).map_err(|_| "Signature not verified".to_owned())
+    key.verify(nonce.as_bytes(), &signature).map_err(|_| SignatureError::Mismatch)
 }
 
 /// Compiles permissions, once where several users share them.

@@ -186,7 +186,8 @@ impl Providers {
         let rule = provider.rules.iter().find(matches);
         let rule = rule.ok_or_else(|| format!("no rule matches user {}", quote(&name)))?;
 
-        let expansion = template::expand(&rule.account, claims)?;
+        let expansion =
+            template::expand(&rule.account, claims).map_err(|error| error.to_string())?;
         let is_by_claim = rule.account.contains("{{");
         let account = only(expansion.texts)
             .filter(|name| {
@@ -196,7 +197,10 @@ impl Providers {
             .ok_or_else(|| format!("the claims of {} name no account for it", quote(&name)))?;
 
         let permissions = match &rule.permissions {
-            Some(own) => Some(Permissions::compile(&template::permissions(own, claims)?).0),
+            Some(own) => {
+                let own = template::permissions(own, claims).map_err(|error| error.to_string())?;
+                Some(Permissions::compile(&own).0)
+            }
             None => self.defaults.get(&account.name).map(|default| Permissions::compile(default).0),
         };
         let token = JwtUser {

@@ -153,9 +153,8 @@ impl PartialLatencies {
         &mut self,
         message: &[u8],
         now: Instant,
-    ) -> Result<Option<LatencyReport>, String> {
-        let received: ReceivedLatency =
-            serde_json::from_slice(message).map_err(|e| e.to_string())?;
+    ) -> Result<Option<LatencyReport>, serde_json::Error> {
+        let received: ReceivedLatency = serde_json::from_slice(message)?;
         // Go servers include the gateway routing prefix in the request id.
         let named = received.req_id.as_bytes();
         let reply = routed_reply(named).map_or(named, |way| way.subject).to_vec();

@@ -1,6 +1,7 @@
 //! The server's accounts, and the services that a login may have to ask.
 
 use super::{Notice, ServerCore};
+use crate::account::AccountsError;
 use crate::account::{Account, Accounts, Pairs};
 use crate::auth::callout::CalloutRequest;
 use crate::auth::jwt_user::Done;
@@ -69,8 +70,8 @@ impl ServerCore {
     /// Adds, changes and removes accounts to match the options.
     ///
     /// # Errors
-    /// Returns a message for the operator; nothing is changed then.
-    pub fn configure_accounts(&self, options: &Options) -> Result<(), String> {
+    /// Mappings are invalid; nothing is changed then.
+    pub fn configure_accounts(&self, options: &Options) -> Result<(), AccountsError> {
         let changes = self.accounts.configure(options)?;
         for unlinked in changes.unlinked {
             let kind = unlinked.kind.name();

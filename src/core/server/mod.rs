@@ -21,6 +21,7 @@ pub use settings::{Settings, millis};
 pub use stats::{KindCounters, Stats};
 
 use crate::account::Accounts;
+use crate::account::AccountsError;
 use crate::auth::Authenticator;
 use crate::auth::callout::Callouts;
 use crate::auth::jwt_user::AccountFetcher;
@@ -96,9 +97,23 @@ pub struct ServerCore {
     address: OnceLock<SocketAddr>,
 }
 
-fn random_bytes<const N: usize>() -> Result<[u8; N], String> {
+/// The reason why the core of a server cannot be created.
+#[derive(Debug, thiserror::Error)]
+pub enum CoreError {
+    /// The operating system provides no random bytes.
+    #[error(transparent)]
+    Random(#[from] getrandom::Error),
+    /// The server's keys cannot be created.
+    #[error(transparent)]
+    Identity(#[from] nkeys::error::Error),
+    /// The configured accounts are inconsistent.
+    #[error(transparent)]
+    Accounts(#[from] AccountsError),
+}
+
+fn random_bytes<const N: usize>() -> Result<[u8; N], getrandom::Error> {
     let mut bytes = [0; N];
-    getrandom::fill(&mut bytes).map_err(|e| e.to_string())?;
+    getrandom::fill(&mut bytes)?;
     Ok(bytes)
 }
 
@@ -107,11 +122,10 @@ impl ServerCore {
     /// have their defaults applied.
     ///
     /// # Errors
-    /// Returns a message for the operator if the accounts are inconsistent or the system provides
-    /// no randomness.
-    pub fn new(options: Arc<Options>, log: Arc<Logger>) -> Result<Arc<ServerCore>, String> {
+    /// The accounts are inconsistent, or the system provides no randomness.
+    pub fn new(options: Arc<Options>, log: Arc<Logger>) -> Result<Arc<ServerCore>, CoreError> {
         let seed = random_bytes::<SEED_BYTES>;
-        let identity = ServerIdentity::from_seeds(seed()?, seed()?).map_err(|e| e.to_string())?;
+        let identity = ServerIdentity::from_seeds(seed()?, seed()?)?;
         let settings = Settings::from_options(&options);
         let random = u64::from_le_bytes(random_bytes()?);
         let accounts = Accounts::new(&options, random)?;
