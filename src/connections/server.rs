@@ -9,6 +9,7 @@ use nats_base::config::options::auth::ConnectionType;
 use nats_base::config::options::tls::TlsOptions;
 use nats_base::info::Info;
 use nats_base::ocsp::Ocsp;
+use nats_base::tls::TlsError;
 use nats_base::tls::{RateLimit, ServerTls};
 use nats_core::peers::{ClientShared, Link};
 use nats_core::server::ServerCore;
@@ -137,16 +138,16 @@ impl ServerConnections {
     /// Prepares the ports; none is open yet.
     ///
     /// # Errors
-    /// Returns a message for the operator if certificates are unusable.
-    pub fn new(core: Arc<ServerCore>) -> Result<Arc<ServerConnections>, String> {
+    /// Certificates are unusable.
+    pub fn new(core: Arc<ServerCore>) -> Result<Arc<ServerConnections>, TlsError> {
         let options = core.options();
         let ocsp = Ocsp::new(core.log.clone());
         let make_tls = |tls: &Option<TlsOptions>| {
-            let made = tls.as_ref().map(|tls| ServerTls::new(tls, &options, &ocsp));
-            let tls = made.transpose()?.map(Arc::new);
-            match tls.as_ref().and_then(|tls| tls.staple_error.clone()) {
-                Some(error) => Err(error),
-                None => Ok(tls),
+            let Some(tls) = tls else { return Ok(None) };
+            let made = ServerTls::new(tls, &options, &ocsp)?;
+            match made.staple_error {
+                Some(error) => Err(TlsError::Staple(error)),
+                None => Ok(Some(Arc::new(made))),
             }
         };
 

@@ -1,5 +1,6 @@
 //! Dialing other servers. Name lookups and connects block, so they run on threads of their own.
 
+use super::SetupError;
 use crate::server::ServerConnections;
 use crate::worker::{ConnectionOrigin, ReactorMessage};
 use cluster_links::Endpoint;
@@ -128,14 +129,14 @@ pub(crate) fn hand_over(
 /// # Errors
 /// `advertise` is not a valid address; the text names `option`.
 pub(crate) fn advertised(
-    option: &str,
+    option: &'static str,
     advertise: &str,
     host: &str,
     address: SocketAddr,
-) -> Result<(String, i64), String> {
+) -> Result<(String, i64), SetupError> {
     if !advertise.is_empty() {
-        return parse_host_port(advertise, address.port()).map_err(|e| {
-            format!("Error setting INFO with {option}.Advertise value of {advertise}, err={e}")
+        return parse_host_port(advertise, address.port()).map_err(|source| {
+            SetupError::Advertise { option, advertise: advertise.to_owned(), source }
         });
     }
     let all = address.ip().is_unspecified().then(interface_addresses);

@@ -17,6 +17,7 @@
 //! - [`traced`]: message tracing.
 
 pub(crate) mod dial;
+mod error;
 pub mod gateway;
 mod input;
 pub(crate) mod interest;
@@ -28,6 +29,8 @@ pub mod s2;
 pub(crate) mod state;
 pub mod tls;
 pub(crate) mod traced;
+
+pub use error::SetupError;
 
 pub use gateway::manager::Gateways;
 pub use leafnode::manager::Leafnodes;

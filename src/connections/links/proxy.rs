@@ -22,7 +22,7 @@ pub(crate) fn dial_through(
     random: u64,
     timeout: Duration,
 ) -> Result<(TcpStream, SocketAddr), String> {
-    let url = Url::parse(proxy.url.expose())?;
+    let url = Url::parse(proxy.url.expose()).map_err(|error| error.to_string())?;
     let own = u64::try_from(proxy.timeout.as_nanos()).unwrap_or(0);
     let timeout = if own > 0 { Duration::from_nanos(own) } else { timeout };
     let deadline = Instant::now() + timeout;

@@ -335,7 +335,7 @@ impl LinkState {
                 true
             }
             Err(error) => {
-                self.tls_failed(io, &error);
+                self.tls_failed(io, &error.to_string());
                 false
             }
         }

@@ -9,7 +9,7 @@ use nats_base::config::url::{Url, split_host_port};
 use nats_base::tls::dn::DistinguishedName;
 use nats_base::tls::peer::Candidate;
 use nats_base::tls::server_verifier::ServerVerifier;
-use nats_base::tls::{ServerTls, TlsState, client};
+use nats_base::tls::{PinError, ServerTls, TlsError, TlsState, client};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -95,14 +95,14 @@ impl LinkTls {
     /// responder is asked instead.
     ///
     /// # Errors
-    /// Returns a message for the operator if TLS cannot be set up.
+    /// TLS cannot be used as configured.
     pub fn new(
         server: &ServerConnections,
         kind: &'static str,
         tls: &TlsOptions,
         all: &Options,
         urls: &[Url],
-    ) -> Result<LinkTls, String> {
+    ) -> Result<LinkTls, TlsError> {
         let mut accepting = LinkTls::accepting(server, tls, all)?;
         let staples = accepting.staples();
         if staples {
@@ -150,15 +150,15 @@ impl LinkTls {
     /// Builds the configuration for accepted connections.
     ///
     /// # Errors
-    /// Returns a message for the operator if TLS cannot be set up.
+    /// TLS cannot be used as configured.
     pub fn accepting(
         server: &ServerConnections,
         tls: &TlsOptions,
         all: &Options,
-    ) -> Result<LinkTls, String> {
+    ) -> Result<LinkTls, TlsError> {
         let made = ServerTls::new(tls, all, &server.ocsp)?;
-        if let Some(error) = &made.staple_error {
-            return Err(error.clone());
+        if let Some(error) = made.staple_error {
+            return Err(error.into());
         }
         for warning in &made.warnings {
             log_warn!(server.core().log, "{warning}");
@@ -172,13 +172,13 @@ impl LinkTls {
     /// link, the servers must staple a good status.
     ///
     /// # Errors
-    /// Returns a message for the operator if TLS cannot be set up.
+    /// TLS cannot be used as configured.
     pub fn connecting(
         server: &ServerConnections,
         tls: Option<&TlsOptions>,
         urls: &[Url],
         needs_staple: Option<&'static str>,
-    ) -> Result<LinkTls, String> {
+    ) -> Result<LinkTls, TlsError> {
         let hosts = urls.iter().filter_map(|url| split_host_port(&url.host).ok());
         let name = hosts.map(|(host, _)| host.to_owned()).find(|h| h.parse::<IpAddr>().is_err());
         let pinned = tls.map(|tls| tls.pinned_certs.clone()).unwrap_or_default();
@@ -199,8 +199,9 @@ impl LinkTls {
     ///
     /// # Errors
     /// Returns the TLS library's error as text.
-    pub fn accept(&self, io: &mut Io<'_>) -> Result<(), String> {
-        let made = self.server.as_ref().ok_or(NOT_CONFIGURED)?.session()?;
+    pub(crate) fn accept(&self, io: &mut Io<'_>) -> Result<(), String> {
+        let tls = self.server.as_ref().ok_or(NOT_CONFIGURED)?;
+        let made = tls.session().map_err(|error| error.to_string())?;
         if made.may_wait {
             io.start_tls_elsewhere(made.session);
         } else {
@@ -213,10 +214,11 @@ impl LinkTls {
     ///
     /// # Errors
     /// The address is invalid, or the TLS library fails.
-    pub fn connect(&self, io: &mut Io<'_>, address: &str) -> Result<(), String> {
+    pub(crate) fn connect(&self, io: &mut Io<'_>, address: &str) -> Result<(), String> {
         let config = self.client.as_ref().ok_or(NOT_CONFIGURED)?;
         let session =
-            client::session(config, self.verifier.as_ref(), address, self.name.as_deref())?;
+            client::session(config, self.verifier.as_ref(), address, self.name.as_deref())
+                .map_err(|error| error.to_string())?;
         if self.verifies_status {
             io.start_tls_elsewhere(session);
         } else {
@@ -229,7 +231,7 @@ impl LinkTls {
     ///
     /// # Errors
     /// The peer's key is not pinned.
-    pub fn secured(&self, session: &CommonState) -> Result<TlsState, String> {
+    pub(crate) fn secured(&self, session: &CommonState) -> Result<TlsState, PinError> {
         let state = TlsState::of(session, false);
         state.check_pins(&self.pinned)?;
         Ok(state)

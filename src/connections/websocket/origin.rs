@@ -28,7 +28,7 @@ impl WebOrigin {
     }
 
     fn of_url(text: &str) -> Result<WebOrigin, String> {
-        let url = Url::parse_request(text)?;
+        let url = Url::parse_request(text).map_err(|error| error.to_string())?;
         WebOrigin::new(&url.scheme, &url.host)
     }
 }

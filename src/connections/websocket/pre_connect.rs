@@ -190,7 +190,7 @@ impl PreConnect {
             }
             failed => {
                 if let Some(Err(error)) = failed {
-                    self.handshake_failed(&error);
+                    self.handshake_failed(&error.to_string());
                 }
                 io.close(false);
                 taken(0)

@@ -1,6 +1,7 @@
 //! All gateways of this server: the listening port, the thread that dials other clusters, and the
 //! routing of replies back to the requesting server.
 
+use crate::links::SetupError;
 use crate::links::dial::{DIAL_TIMEOUT, advertised, dial, endpoint, hand_over, is_reported};
 use crate::links::tls::LinkTls;
 use crate::server::ServerConnections;
@@ -13,6 +14,7 @@ use nats_base::config::options::Options;
 use nats_base::identity::name_hash;
 use nats_base::info::VERSION;
 use nats_base::logging::Level;
+use nats_base::tls::TlsError;
 use nats_core::delivery::Kind;
 use nats_core::peers::link::Link;
 use nats_core::server::ServerCore;
@@ -67,8 +69,8 @@ impl GatewayTls {
     /// Builds the TLS configurations from the options.
     ///
     /// # Errors
-    /// Returns a message for the operator if TLS cannot be set up.
-    pub fn new(server: &ServerConnections, options: &Options) -> Result<GatewayTls, String> {
+    /// TLS cannot be used as configured.
+    pub fn new(server: &ServerConnections, options: &Options) -> Result<GatewayTls, TlsError> {
         let configured = &options.gateway;
         // `own` is also used to dial discovered clusters, so no configured host name applies to it.
         let own = configured.tls.as_ref();
@@ -110,7 +112,7 @@ impl Gateways {
         server: &ServerConnections,
         options: &Options,
         address: SocketAddr,
-    ) -> Result<Gateways, String> {
+    ) -> Result<Gateways, SetupError> {
         let configured = &options.gateway;
         let remotes = configured.remotes.iter();
         let remotes = remotes.map(|r| (r.name.clone(), r.urls.iter().map(endpoint).collect()));

@@ -2,6 +2,7 @@
 //! configured remotes.
 
 use super::credentials::log_restrictions;
+use crate::links::SetupError;
 use crate::links::dial::{DIAL_TIMEOUT, advertised, dial, endpoint, hand_over, is_reported};
 use crate::links::proxy::dial_through;
 use crate::links::tls::LinkTls;
@@ -17,6 +18,7 @@ use nats_base::config::options::Options;
 use nats_base::config::options::leafnode::RemoteLeafOptions;
 use nats_base::config::url::Url;
 use nats_base::logging::Level;
+use nats_base::tls::TlsError;
 use nats_core::account::Account;
 use nats_core::server::{Notice, ServerCore};
 use parking_lot::{Condvar, Mutex, RwLock};
@@ -50,8 +52,8 @@ impl LeafTls {
     /// Builds the TLS configurations from the options.
     ///
     /// # Errors
-    /// Returns a message for the operator if TLS cannot be set up.
-    pub fn new(server: &ServerConnections, options: &Options) -> Result<LeafTls, String> {
+    /// TLS cannot be used as configured.
+    pub fn new(server: &ServerConnections, options: &Options) -> Result<LeafTls, TlsError> {
         let configured = &options.leafnode;
         let accepted = configured.tls.as_ref().filter(|_| configured.port.is_set());
         // Stapling does not apply to leafnodes.
@@ -174,7 +176,7 @@ impl Leafnodes {
         server: &ServerConnections,
         options: &Options,
         address: Option<SocketAddr>,
-    ) -> Result<Option<Leafnodes>, String> {
+    ) -> Result<Option<Leafnodes>, SetupError> {
         let configured = &options.leafnode;
         if address.is_none() && configured.remotes.is_empty() {
             return Ok(None);

@@ -64,7 +64,7 @@ impl Leaf {
                         Ok(default) => tls = Some(Arc::new(default)),
                         Err(error) => {
                             let reason = ClosedState::TlsHandshakeError;
-                            return self.link_state.refuse(io, &error, reason);
+                            return self.link_state.refuse(io, &error.to_string(), reason);
                         }
                     }
                 }
@@ -96,7 +96,13 @@ impl Leaf {
         let offered = if deflates { Mode::Off.name() } else { &info.compression };
         let committed = match configured.negotiate(offered) {
             Ok(committed) => committed,
-            Err(text) => return self.link_state.refuse(io, &text, ClosedState::ProtocolViolation),
+            Err(error) => {
+                return self.link_state.refuse(
+                    io,
+                    &error.to_string(),
+                    ClosedState::ProtocolViolation,
+                );
+            }
         };
         self.negotiated_compression = Some(committed);
         if !committed.compresses() {
