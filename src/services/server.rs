@@ -11,11 +11,12 @@ use nats_connections::server::ServerConnections;
 use nats_core::internal::CommandQueue;
 use nats_core::server::ServerCore;
 use parking_lot::RwLock;
+use std::error::Error;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
-/// Reloads the configuration; the error is the text for the operator.
-pub(crate) type Reload = Box<dyn Fn() -> Result<(), String> + Send + Sync>;
+/// Reloads the configuration. The error's type belongs to the layer above.
+pub(crate) type Reload = Box<dyn Fn() -> Result<(), Box<dyn Error>> + Send + Sync>;
 
 /// The services layer of the server.
 pub struct ServerServices {
@@ -132,10 +133,9 @@ impl ServerServices {
     /// Reloads the configuration, as SIGHUP does.
     ///
     /// # Errors
-    /// Returns a message for the operator.
-    pub fn request_reload(&self) -> Result<(), String> {
-        self.reload
-            .get()
-            .map_or_else(|| Err("server has not started".to_owned()), |reload| reload())
+    /// The server has not started, or the reload has failed.
+    pub(crate) fn request_reload(&self) -> Result<(), Box<dyn Error>> {
+        let reload = self.reload.get().ok_or("server has not started")?;
+        reload()
     }
 }

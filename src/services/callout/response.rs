@@ -306,8 +306,8 @@ pub(crate) fn place(
 
     let none = Trust::default();
     let trust = trust.as_deref().unwrap_or(&none);
-    let mut user =
-        user_of(claims, account, trust, scope, now.as_second(), range).map_err(Refusal::because)?;
+    let mut user = user_of(claims, account, trust, scope, now.as_second(), range)
+        .map_err(|error| Refusal::because(error.to_string()))?;
     if user.account.name == requested || trust.external.is_some() {
         user.permissions = Some(hide_callouts(user.permissions.as_deref()));
     }

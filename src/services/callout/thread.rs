@@ -293,7 +293,7 @@ impl Thread {
         };
         let mut body = match request.encode(server.identity.key_pair(), now) {
             Ok(token) => token.into_bytes(),
-            Err(e) => return Err((ask, failed("encoding", e))),
+            Err(e) => return Err((ask, failed("encoding", e.to_string()))),
         };
 
         let mut header = Vec::new();

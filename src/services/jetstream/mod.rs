@@ -396,7 +396,7 @@ pub fn is_enabled_for(server: &ServerServices, account: &str) -> bool {
 ///
 /// # Errors
 /// The store directory cannot be listed.
-pub fn stored_accounts(handle: &Handle) -> Result<Vec<String>, String> {
+pub(crate) fn stored_accounts(handle: &Handle) -> Result<Vec<String>, String> {
     let found = subdirectories(&RealDisk, &handle.settings().store_dir)
         .map_err(|error| format!("JetStream cannot list its store directory: {error}"))?;
     // A broken symbolic link may also stand for an account with streams.

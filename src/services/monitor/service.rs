@@ -222,7 +222,7 @@ impl MonitorConnection {
                 taken.secure = true;
             }
             Some(Err(e)) => {
-                self.report(server.core(), &e);
+                self.report(server.core(), &e.to_string());
                 io.close(false);
             }
             // A reload has switched TLS off.

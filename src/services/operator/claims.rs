@@ -8,6 +8,7 @@ use jetstream_api::responses::Tiers;
 use nats_base::config::options::account::{
     MapDestination, Mapping, ResponseType, ServiceImport, ServiceLatency, StreamImport,
 };
+use nats_base::jwt::DecodeError;
 use nats_base::jwt::account::JetStreamLimits;
 use nats_base::jwt::import_export::{Export, Import};
 use nats_base::jwt::user::UNLIMITED;
@@ -30,6 +31,17 @@ use parser::compat::quote::quote;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// The reason why an account's claims are refused.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ClaimsError {
+    /// The token is not a correctly signed account JWT.
+    #[error(transparent)]
+    Decode(#[from] DecodeError),
+    /// The claims have an untrusted issuer, belong to another account, or fail validation.
+    #[error("account validation failed")]
+    Invalid,
+}
+
 /// Decodes an account's claims and checks them, their subject, their time and their issuer. `now`
 /// is in seconds since the epoch.
 ///
@@ -40,11 +52,11 @@ pub(crate) fn verify(
     account: &str,
     token: &str,
     now: i64,
-) -> Result<AccountClaims, String> {
-    let claims = decode_account(token).map_err(|e| e.to_string())?;
+) -> Result<AccountClaims, ClaimsError> {
+    let claims = decode_account(token)?;
     let is_trusted = operators.trusted.contains(&claims.base.issuer);
     if !is_trusted || claims.base.subject != account || claims.validate(now).blocking(true) {
-        return Err("account validation failed".to_owned());
+        return Err(ClaimsError::Invalid);
     }
     Ok(claims)
 }

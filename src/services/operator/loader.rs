@@ -4,7 +4,9 @@
 //! It may block on the disk, but never on another server ([`loading`]). A connection that needs an
 //! account sends a [`Command`] and gets `Notice::AccountFetched`.
 
+use super::claims::ClaimsError;
 use super::claims::{self, ActivationCheck, definition, next_activation_end, verify};
+use super::resolver::FetchError;
 use super::resolver::fetches::Fetches;
 use super::resolver::{Resolver, warn_of_claims};
 use crate::server::ServerServices;
@@ -120,19 +122,30 @@ impl Applier<'_> {
     }
 }
 
+/// The reason why the system account's claims cannot be applied at startup.
+#[derive(Debug, thiserror::Error)]
+pub enum SystemAccountError {
+    /// The resolver has not returned the claims.
+    #[error("error resolving system account: {0}")]
+    Fetch(#[from] FetchError),
+    /// The claims are refused.
+    #[error("error resolving system account: {0}")]
+    Claims(#[from] ClaimsError),
+}
+
 /// Applies the system account's claims at startup. If the claims are missing and the resolver is
 /// not a memory resolver, the account trusts only its own key, so that its users can push claims.
 /// Returns whether the claims still have to be fetched.
 ///
 /// # Errors
-/// Returns a message for the operator.
+/// The claims are missing or invalid, and cannot be pushed later.
 pub fn prepare_system_account(
     applier: &Applier<'_>,
     resolver: &mut Resolver,
     single_operator: bool,
-) -> Result<bool, String> {
+) -> Result<bool, SystemAccountError> {
     let Some(system) = applier.accounts.system() else { return Ok(false) };
-    let token = resolver.fetch(&system.name, applier.now).map_err(|error| error.to_string());
+    let token = resolver.fetch(&system.name, applier.now).map_err(SystemAccountError::Fetch);
     let fetched = token.and_then(|token| {
         Ok((verify(applier.operators, &system.name, &token, applier.now)?, token))
     });
@@ -151,7 +164,7 @@ pub fn prepare_system_account(
             });
             Ok(true)
         }
-        Err(error) => Err(format!("error resolving system account: {error}")),
+        Err(error) => Err(error),
     }
 }
 
@@ -245,7 +258,7 @@ fn fetches(resolver: &Resolver, commands: &Arc<CommandQueue<Command>>) -> Option
     let fetcher = fetcher.clone();
     let commands = commands.clone();
     Some(Fetches::new(
-        move |account| fetcher.fetch(account),
+        move |account| fetcher.fetch(account).map_err(|error| error.to_string()),
         // Sending fails only at shutdown.
         move |account, fetched| drop(commands.send(Command::Fetched(account, fetched))),
     ))
@@ -533,7 +546,8 @@ impl AccountLoader {
             }
             return Ok(());
         }
-        let claims = verify(&self.operators, &account.name, token, unix_now())?;
+        let claims = verify(&self.operators, &account.name, token, unix_now())
+            .map_err(|error| error.to_string())?;
         self.load_claims(claims, token.to_owned(), then);
         Ok(())
     }

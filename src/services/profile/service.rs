@@ -9,6 +9,7 @@ use crate::monitor::debug;
 use crate::monitor::http::{Event, HttpConnection};
 use crate::monitor::request::Request;
 use crate::monitor::response::{Response, Status};
+use nats_base::listen::ListenError;
 use nats_base::listen::listen;
 use nats_base::process::errno::error_text;
 use nats_core::server::ServerCore;
@@ -63,24 +64,35 @@ impl ProfilePort {
     }
 }
 
+/// The reason why the profiling port cannot be served.
+#[derive(Debug, thiserror::Error)]
+pub enum ProfilePortError {
+    /// The port cannot be opened.
+    #[error(transparent)]
+    Listen(#[from] ListenError),
+    /// The operating system has refused a socket option or a thread.
+    #[error("{}", error_text(.0))]
+    System(#[from] std::io::Error),
+}
+
 /// Listens on the configured port, if there is one, and serves it from a new thread.
 ///
 /// # Errors
-/// Returns the error message.
-pub fn start(server: &Arc<ServerCore>) -> Result<Option<(ProfilePort, JoinHandle<()>)>, String> {
+/// The port cannot be opened, or the thread cannot be started.
+pub fn start(
+    server: &Arc<ServerCore>,
+) -> Result<Option<(ProfilePort, JoinHandle<()>)>, ProfilePortError> {
     let options = server.options();
     if !options.prof_port.is_set() {
         return Ok(None);
     }
-    let (listener, address) =
-        listen(&options.host, options.prof_port).map_err(|e| e.to_string())?;
-    listener.set_nonblocking(false).map_err(|e| error_text(&e))?;
+    let (listener, address) = listen(&options.host, options.prof_port)?;
+    listener.set_nonblocking(false)?;
     let closing = Arc::new(AtomicBool::new(false));
     let port = ProfilePort { address, closing: closing.clone() };
     let thread = std::thread::Builder::new()
         .name("profile".into())
-        .spawn(move || accept(&listener, &closing))
-        .map_err(|e| error_text(&e))?;
+        .spawn(move || accept(&listener, &closing))?;
     Ok(Some((port, thread)))
 }
 

@@ -579,7 +579,7 @@ impl ServiceRequest<'_> {
             Service::PingStatz => self.account_statz(None),
             Service::Reload => self.filtered(|_| match server.request_reload() {
                 Ok(()) => ServiceOutcome::Done,
-                Err(text) => ServiceOutcome::Failed { text, null: false },
+                Err(error) => ServiceOutcome::Failed { text: error.to_string(), null: false },
             }),
             Service::Kick => self.about_client("KickClientReq", Self::kick),
             Service::Ldm => self.about_client("LDMClientReq", Self::lame_duck),

@@ -201,7 +201,9 @@ impl AccountLoader {
             }
             None => match self.resolver.fetch(name, unix_now()) {
                 Ok(token) => self.finish_lookup(name, Ok(token)),
-                Err(FetchError::Other(error)) => self.finish_lookup(name, Err(error)),
+                Err(error @ (FetchError::UnknownAccount | FetchError::Url(_))) => {
+                    self.finish_lookup(name, Err(error.to_string()));
+                }
                 Err(FetchError::NotHere) => {
                     if let Err(error) = self.query_others(name) {
                         self.finish_lookup(name, Err(error));
@@ -325,7 +327,7 @@ impl AccountLoader {
                 return Err(AccountFetchError::SameClaims);
             }
             let claims = verify(&self.operators, name, &token, unix_now());
-            Ok((claims.map_err(AccountFetchError::Lookup)?, token))
+            Ok((claims.map_err(|error| AccountFetchError::Lookup(error.to_string()))?, token))
         });
         self.loading.found.push_back((name.to_owned(), verified));
     }

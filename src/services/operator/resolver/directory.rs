@@ -8,6 +8,7 @@
 //! other name could be a path, and only if a trusted operator issued them: other claims would
 //! replace good ones and lock the account's users out after the next start.
 
+use super::ResolverError;
 use crate::operator::claims::jetstream_limits;
 use jetstream_disk::{Durability, RealDisk, SharedDisk};
 use nats_base::config::options::operator::{DeleteMode, DirectoryResolver};
@@ -66,13 +67,13 @@ impl Directory {
     /// `trusted` keys.
     ///
     /// # Errors
-    /// Returns a message for the operator.
+    /// The directory cannot be created or listed.
     pub fn open(
         o: &DirectoryResolver,
         cache: bool,
         trusted: BTreeSet<String>,
         now: i64,
-    ) -> Result<Directory, String> {
+    ) -> Result<Directory, ResolverError> {
         Directory::open_on(Arc::new(RealDisk), o, cache, trusted, now)
     }
 
@@ -82,10 +83,10 @@ impl Directory {
         cache: bool,
         trusted: BTreeSet<String>,
         now: i64,
-    ) -> Result<Directory, String> {
-        let path = std::path::absolute(&o.directory).map_err(|e| error_text(&e))?;
+    ) -> Result<Directory, ResolverError> {
+        let path = std::path::absolute(&o.directory).map_err(ResolverError::Path)?;
         disk.create_dir_all(&path)
-            .map_err(|e| format!("mkdir {}: {}", path.display(), error_text(&e)))?;
+            .map_err(|error| ResolverError::CreateDirectory(path.clone(), error))?;
 
         let ttl = o.ttl.map(|ttl| i64::try_from(ttl.as_secs()).unwrap_or(NEVER).max(1));
         let mut directory = Directory {
@@ -139,12 +140,12 @@ impl Directory {
     /// have changed.
     ///
     /// # Errors
-    /// Returns a message for the operator.
-    pub fn reread(&mut self, now: i64) -> Result<Vec<String>, String> {
-        let describe = |e: io::Error| format!("open {}: {}", self.path.display(), error_text(&e));
+    /// The directory cannot be listed.
+    pub fn reread(&mut self, now: i64) -> Result<Vec<String>, ResolverError> {
+        let failed = |error| ResolverError::ListDirectory(self.path.clone(), error);
         let mut found = BTreeSet::new();
         let mut changed = Vec::new();
-        for file in self.disk.list(&self.path).map_err(describe)? {
+        for file in self.disk.list(&self.path).map_err(failed)? {
             // Ignore files with other names.
             let Some(account) = file.name.strip_suffix(".jwt") else { continue };
             let Some(token) = self.read(account) else { continue };
@@ -199,7 +200,12 @@ impl Directory {
     ///
     /// # Errors
     /// Returns a message for the sender.
-    pub fn save_if_newer(&mut self, account: &str, token: &str, now: i64) -> Result<bool, String> {
+    pub(crate) fn save_if_newer(
+        &mut self,
+        account: &str,
+        token: &str,
+        now: i64,
+    ) -> Result<bool, String> {
         let new = decode_generic(token).map_err(|e| e.to_string())?.base;
         if new.subject != account {
             return Err("jwt subject nkey and provided nkey do not match".to_owned());
@@ -221,7 +227,7 @@ impl Directory {
     ///
     /// # Errors
     /// Returns a message for the sender.
-    pub fn save(&mut self, account: &str, token: &str, now: i64) -> Result<bool, String> {
+    pub(crate) fn save(&mut self, account: &str, token: &str, now: i64) -> Result<bool, String> {
         let base = decode_generic(token).map_err(|e| e.to_string())?.base;
         self.put(account, token, &base, now)
     }
@@ -359,7 +365,7 @@ impl Directory {
     ///
     /// # Errors
     /// The text for the log.
-    pub fn merge(&mut self, line: &str, now: i64) -> Result<Option<String>, String> {
+    pub(crate) fn merge(&mut self, line: &str, now: i64) -> Result<Option<String>, String> {
         let Some((account, token)) = line.split_once('|').filter(|(_, t)| !t.contains('|')) else {
             let line = quote(line);
             return Err(format!("line in package didn't contain 2 entries: {line}"));

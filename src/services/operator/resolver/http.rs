@@ -1,9 +1,10 @@
 //! Fetching claims from a server by HTTP or HTTPS.
 
+use super::ResolverError;
 use eventloop::rustls::ClientConfig;
 use nats_base::config::options::tls::TlsOptions;
 use nats_base::config::url::Url;
-use nats_base::http::client::Request;
+use nats_base::http::client::{HttpError, Request};
 use nats_base::{http, tls};
 use parser::compat::quote::quote;
 use std::sync::Arc;
@@ -13,6 +14,18 @@ use std::time::Duration;
 pub(super) const TIMEOUT: Duration = Duration::from_millis(1_900);
 /// The maximum size of a response, including its head: the longest token plus a margin.
 const MAX_RESPONSE_BYTES: usize = nats_base::jwt::MAX_TOKEN_BYTES + 64 * 1024;
+
+/// The reason why a request to a URL resolver failed. Each variant holds the request's URL,
+/// without its password.
+#[derive(Debug, thiserror::Error)]
+pub enum UrlFetchError {
+    /// The request has not been answered with a valid response.
+    #[error("could not fetch <{}>: {}", quote(.0), .1)]
+    Request(String, #[source] HttpError),
+    /// The status is not 200. Also holds the code and the reason phrase.
+    #[error("could not fetch <{}>: {}", quote(.0), format!("{} {}", .1, .2).trim_end())]
+    Status(String, u16, String),
+}
 
 /// Fetches from one server.
 pub struct Fetcher {
@@ -26,11 +39,11 @@ impl Fetcher {
     ///
     /// # Errors
     /// The URL is invalid, or TLS cannot be used as configured.
-    pub fn new(base: &str, tls: Option<&TlsOptions>) -> Result<Fetcher, String> {
+    pub fn new(base: &str, tls: Option<&TlsOptions>) -> Result<Fetcher, ResolverError> {
         let url = Url::parse(base)?;
         let tls = match tls::client::config(tls) {
             Ok(tls) => Some(tls),
-            Err(error) if url.scheme == "https" => return Err(error),
+            Err(error) if url.scheme == "https" => return Err(error.into()),
             // Only a redirect could need TLS.
             Err(_) => None,
         };
@@ -42,14 +55,13 @@ impl Fetcher {
     ///
     /// # Errors
     /// Returns why the fetch failed.
-    pub fn fetch(&self, account: &str) -> Result<String, String> {
+    pub fn fetch(&self, account: &str) -> Result<String, UrlFetchError> {
         let url = format!("{}{account}", self.base);
         let shown = match Url::parse(&url) {
             Ok(url) if url.user.is_some() => url.redacted().to_string(),
             _ => url.clone(),
         };
-        let quoted = quote(&shown);
-        let failed = |why: &dyn std::fmt::Display| format!("could not fetch <{quoted}>: {why}");
+        let failed = |error| UrlFetchError::Request(shown.clone(), error);
 
         let request = Request {
             method: "GET",
@@ -59,12 +71,11 @@ impl Fetcher {
             timeout: TIMEOUT,
             max_response_bytes: MAX_RESPONSE_BYTES,
         };
-        let response = http::client::send(&request, self.tls.as_ref()).map_err(|e| failed(&e))?;
+        let response = http::client::send(&request, self.tls.as_ref()).map_err(failed)?;
         if response.status != 200 {
-            let (status, reason) = (response.status, response.reason);
-            return Err(failed(&format!("{status} {reason}").trim_end()));
+            return Err(UrlFetchError::Status(shown, response.status, response.reason));
         }
-        String::from_utf8(response.body).map_err(|_| failed(&"malformed HTTP response"))
+        String::from_utf8(response.body).map_err(|_| failed(HttpError::Malformed))
     }
 }
 
@@ -115,7 +126,7 @@ mod tests {
         };
         let (here, first) = reply_to_all(vec![to("/moved"), to(&format!("http://{there}/x"))]);
         let fetcher = Fetcher::new(&format!("http://u:p@{here}/"), None).unwrap();
-        assert_eq!(fetcher.fetch("AX").as_deref(), Ok("token"));
+        assert_eq!(fetcher.fetch("AX").unwrap(), "token");
         let requests = first.join().unwrap();
         for (request, path) in requests.iter().zip(["/AX", "/moved"]) {
             assert!(request.starts_with(&format!("GET {path} HTTP/1.1\r\n")), "{request}");
@@ -130,7 +141,7 @@ mod tests {
         let round = "HTTP/1.1 302 Found\r\nLocation: /AX\r\nContent-Length: 0\r\n\r\n";
         let (here, thread) = reply_to_all(vec![round.to_owned(); 11]);
         let fetcher = Fetcher::new(&format!("http://u:secret@{here}/"), None).unwrap();
-        let error = fetcher.fetch("AX").unwrap_err();
+        let error = fetcher.fetch("AX").unwrap_err().to_string();
         let shown = format!("could not fetch <\"http://u:xxxxx@{here}/AX\">: ");
         assert_eq!(error, format!("{shown}stopped after 10 redirects"));
         thread.join().unwrap();
@@ -153,9 +164,9 @@ mod tests {
         let bomb = compressed(&vec![b'x'; MAX_RESPONSE_BYTES + 1]);
         let (here, thread) = reply_to_all(vec![compressed(b"token"), cut.into(), bomb]);
         let fetcher = Fetcher::new(&format!("http://{here}/"), None).unwrap();
-        assert_eq!(fetcher.fetch("AX").as_deref(), Ok("token"));
-        assert!(fetcher.fetch("AX").is_err_and(|e| e.contains("gzip")));
-        assert!(fetcher.fetch("AX").is_err_and(|e| e.contains("too long")));
+        assert_eq!(fetcher.fetch("AX").unwrap(), "token");
+        assert!(fetcher.fetch("AX").is_err_and(|e| e.to_string().contains("gzip")));
+        assert!(fetcher.fetch("AX").is_err_and(|e| e.to_string().contains("too long")));
         assert!(thread.join().unwrap()[0].contains("\r\nAccept-Encoding: gzip\r\n"));
     }
 
@@ -165,7 +176,7 @@ mod tests {
         let text = format!("HTTP/1.1 200 OK\r\n{many}Content-Length: 5\r\n\r\ntoken");
         let (here, thread) = reply_to_all(vec![text]);
         let fetcher = Fetcher::new(&format!("http://{here}/"), None).unwrap();
-        assert_eq!(fetcher.fetch("AX").as_deref(), Ok("token"));
+        assert_eq!(fetcher.fetch("AX").unwrap(), "token");
         thread.join().unwrap();
     }
 
@@ -196,7 +207,7 @@ mod tests {
         ] {
             let (url, thread) = respond(text);
             let fetcher = Fetcher::new(&url, None).unwrap();
-            assert_eq!(fetcher.fetch("AX").as_deref(), Ok("token"), "{text}");
+            assert_eq!(fetcher.fetch("AX").unwrap(), "token", "{text}");
             assert_eq!(thread.join().unwrap(), "GET /jwt/v1/accounts/AX HTTP/1.1");
         }
     }
@@ -206,12 +217,19 @@ mod tests {
         let (url, thread) = respond("HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n");
         let fetcher = Fetcher::new(&url, None).unwrap();
         assert_eq!(
-            fetcher.fetch("AX").unwrap_err(),
+            fetcher.fetch("AX").unwrap_err().to_string(),
             format!("could not fetch <\"{url}AX\">: 404 Not Found")
         );
         thread.join().unwrap();
         let (url, thread) = respond("nonsense");
-        assert!(Fetcher::new(&url, None).unwrap().fetch("").unwrap_err().contains("malformed"));
+        assert!(
+            Fetcher::new(&url, None)
+                .unwrap()
+                .fetch("")
+                .unwrap_err()
+                .to_string()
+                .contains("malformed")
+        );
         thread.join().unwrap();
         // The server is no longer listening.
         assert!(Fetcher::new(&url, None).unwrap().fetch("").is_err());
@@ -261,12 +279,12 @@ mod tests {
         let verifying = TlsOptions { ca, ..TlsOptions::default() };
         let (url, thread) = answer_as_a_stranger();
         let refused = Fetcher::new(&url, Some(&verifying)).unwrap().fetch("AX");
-        assert!(refused.is_err_and(|e| e.contains("certificate")));
+        assert!(refused.is_err_and(|e| e.to_string().contains("certificate")));
         assert!(!thread.join().unwrap(), "it was told nothing");
         let insecure = TlsOptions { insecure: true, ..verifying };
         let (url, thread) = answer_as_a_stranger();
         let fetched = Fetcher::new(&url, Some(&insecure)).unwrap().fetch("AX");
-        assert_eq!(fetched.as_deref(), Ok("token"));
+        assert_eq!(fetched.unwrap(), "token");
         assert!(thread.join().unwrap());
     }
 }

@@ -6,11 +6,18 @@ pub(crate) mod fetches;
 mod http;
 
 use directory::Directory;
-use http::Fetcher;
+use http::{Fetcher, UrlFetchError};
 use nats_base::config::options::Options;
 use nats_base::config::options::operator::AccountResolver;
+use nats_base::config::url::UrlError;
+use nats_base::jwt::DecodeError;
 use nats_base::logging::Logger;
+use nats_base::process::errno::error_text;
+use nats_base::tls::TlsError;
+use parser::compat::quote::quote;
 use std::collections::BTreeMap;
+use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,14 +34,46 @@ pub enum Resolver {
 }
 
 /// The reason why claims could not be fetched.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, thiserror::Error)]
 pub enum FetchError {
     /// The claims are not stored here; other servers may have them.
     #[error("account missing")]
     NotHere,
-    /// The fetch failed for this reason.
-    #[error("{0}")]
-    Other(String),
+    /// The memory resolver has no claims of the account, and asks no other server.
+    #[error("account missing")]
+    UnknownAccount,
+    /// The request to the resolver's URL failed.
+    #[error(transparent)]
+    Url(#[from] UrlFetchError),
+}
+
+/// The reason why the configured resolver cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum ResolverError {
+    /// The resolver's URL is invalid.
+    #[error(transparent)]
+    Url(#[from] UrlError),
+    /// `resolver_tls` cannot be used.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    /// The server at the resolver's URL does not respond properly.
+    #[error(transparent)]
+    Unreachable(#[from] UrlFetchError),
+    /// The path of the directory cannot be made absolute.
+    #[error("{}", error_text(.0))]
+    Path(#[source] io::Error),
+    /// The directory cannot be created.
+    #[error("mkdir {}: {}", .0.display(), error_text(.1))]
+    CreateDirectory(PathBuf, #[source] io::Error),
+    /// The directory cannot be listed.
+    #[error("open {}: {}", .0.display(), error_text(.1))]
+    ListDirectory(PathBuf, #[source] io::Error),
+    /// `resolver_preload` is set for a URL resolver.
+    #[error("resolver preloads only available for writeable resolver types MEM/DIR/CACHE_DIR")]
+    ReadOnly,
+    /// The preloaded JWT of this account is invalid.
+    #[error("preload account error for {}: {}", quote(.0), .1)]
+    Preload(String, #[source] DecodeError),
 }
 
 /// Warns about preloaded claims with validation issues now, rather than at the first login.
@@ -57,8 +96,8 @@ impl Resolver {
     /// epoch.
     ///
     /// # Errors
-    /// Returns a message for the operator.
-    pub fn open(o: &Options, now: i64) -> Result<Option<Resolver>, String> {
+    /// The resolver cannot be created or reached, or the preloaded claims cannot be stored.
+    pub fn open(o: &Options, now: i64) -> Result<Option<Resolver>, ResolverError> {
         let Some(mut resolver) = Resolver::configured(o, now)? else { return Ok(None) };
         if let Resolver::Url(fetcher) = &resolver {
             fetcher.fetch("")?;
@@ -71,8 +110,8 @@ impl Resolver {
     /// responds.
     ///
     /// # Errors
-    /// Returns a message for the operator.
-    pub fn configured(o: &Options, now: i64) -> Result<Option<Resolver>, String> {
+    /// The URL, the TLS options or the directory cannot be used.
+    pub fn configured(o: &Options, now: i64) -> Result<Option<Resolver>, ResolverError> {
         let Some(configured) = &o.account_resolver else { return Ok(None) };
         let trusted = || o.trusted_keys.iter().cloned().collect();
         Ok(Some(match configured {
@@ -89,20 +128,20 @@ impl Resolver {
     ///
     /// # Errors
     /// A JWT is invalid, or the resolver is read-only.
-    pub fn preload(&mut self, tokens: &BTreeMap<String, String>, now: i64) -> Result<(), String> {
+    pub fn preload(
+        &mut self,
+        tokens: &BTreeMap<String, String>,
+        now: i64,
+    ) -> Result<(), ResolverError> {
         if tokens.is_empty() {
             return Ok(());
         }
         if matches!(self, Resolver::Url(_)) {
-            return Err(
-                "resolver preloads only available for writeable resolver types MEM/DIR/CACHE_DIR"
-                    .to_owned(),
-            );
+            return Err(ResolverError::ReadOnly);
         }
         for (account, token) in tokens {
-            if let Err(e) = nats_base::jwt::decode_account(token) {
-                let account = parser::compat::quote::quote(account);
-                return Err(format!("preload account error for {account}: {e}"));
+            if let Err(error) = nats_base::jwt::decode_account(token) {
+                return Err(ResolverError::Preload(account.clone(), error));
             }
             // A directory keeps its stored claims if they are newer, which is not an error.
             let _ = self.store(account, token, now);
@@ -117,10 +156,9 @@ impl Resolver {
     pub fn fetch(&mut self, account: &str, now: i64) -> Result<String, FetchError> {
         match self {
             Resolver::Memory(tokens) => {
-                let token = tokens.get(account).cloned();
-                token.ok_or_else(|| FetchError::Other("account missing".to_owned()))
+                tokens.get(account).cloned().ok_or(FetchError::UnknownAccount)
             }
-            Resolver::Url(fetcher) => fetcher.fetch(account).map_err(FetchError::Other),
+            Resolver::Url(fetcher) => fetcher.fetch(account).map_err(FetchError::Url),
             Resolver::Full(directory) | Resolver::Cache(directory) => {
                 directory.load(account, now).ok_or(FetchError::NotHere)
             }
@@ -132,7 +170,7 @@ impl Resolver {
     ///
     /// # Errors
     /// Returns a message for the sender.
-    pub fn update(&mut self, account: &str, token: &str, now: i64) -> Result<bool, String> {
+    pub(crate) fn update(&mut self, account: &str, token: &str, now: i64) -> Result<bool, String> {
         match self {
             Resolver::Full(directory) | Resolver::Cache(directory) => {
                 directory.save(account, token, now)
@@ -146,7 +184,7 @@ impl Resolver {
     ///
     /// # Errors
     /// Returns a message for the sender.
-    pub fn store(&mut self, account: &str, token: &str, now: i64) -> Result<bool, String> {
+    pub(crate) fn store(&mut self, account: &str, token: &str, now: i64) -> Result<bool, String> {
         match self {
             Resolver::Memory(tokens) => {
                 let before = tokens.insert(account.to_owned(), token.to_owned());

@@ -14,7 +14,7 @@ const NOW: i64 = 1_700_000_000;
 pub(super) static OPERATOR: LazyLock<KeyPair> = LazyLock::new(KeyPair::new_operator);
 
 /// A directory that trusts the operator.
-pub(super) fn open(o: &DirectoryResolver, cache: bool) -> Result<Directory, String> {
+pub(super) fn open(o: &DirectoryResolver, cache: bool) -> Result<Directory, ResolverError> {
     Directory::open(o, cache, [OPERATOR.public_key()].into(), NOW)
 }
 
