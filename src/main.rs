@@ -52,7 +52,7 @@ fn main() -> ExitCode {
             };
             match signal_command::run(&argument, &SystemProcesses) {
                 Ok(()) => ExitCode::SUCCESS,
-                Err(error) => finish(&Exit::failure(&error)),
+                Err(error) => finish(&Exit::failure(&error.to_string())),
             }
         }
         Action::Check(start) => finish(&startup::check(*start)),

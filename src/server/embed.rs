@@ -23,6 +23,7 @@ use super::reload::reload_from;
 use super::startup::{log_banner, log_configuration, log_options};
 use nats_base::config::environment::ProcessEnvironment;
 use nats_base::config::report::Report;
+use nats_base::config::validate::Finding;
 use nats_base::config::validate::validate;
 use nats_base::jwt::VerifiedClaims;
 use nats_base::logging::{LogSink, Logger};
@@ -88,13 +89,14 @@ impl Config {
         Ok(Config { options, report: report.map_err(Error::of)? })
     }
 
-    fn validated(self, log: &Logger) -> Result<Options, String> {
+    fn validated(self, log: &Logger) -> Result<Options, Finding> {
         let Config { mut options, report } = self;
         for line in report.to_string().lines() {
             log_warn!(log, "{line}");
         }
         if !options.pid_file.is_empty() || !options.ports_file_dir.is_empty() {
-            return Err("an embedded server has no pid_file and no ports_file_dir".to_owned());
+            let text = "an embedded server has no pid_file and no ports_file_dir";
+            return Err(Finding::new("pid_file|ports_file_dir", text));
         }
 
         options.apply_defaults();
@@ -148,7 +150,7 @@ impl Builder {
         super::build_output::install();
         let log = Arc::new(self.log.map_or_else(Logger::new, Logger::to_sink));
         log.configure(&log_options(&self.config.options)).map_err(Error::of)?;
-        let options = Arc::new(self.config.validated(&log).map_err(Error)?);
+        let options = Arc::new(self.config.validated(&log).map_err(Error::of)?);
 
         // From here on, an early return shuts down whatever has been started.
         let embedded =
@@ -168,7 +170,7 @@ impl Builder {
         }
 
         log_banner(server.core(), &options, &log);
-        server.start_profiling().map_err(Error)?;
+        server.start_profiling().map_err(Error::of)?;
         log_configuration(server.services(), &options, &log);
         server.start().map_err(Error::of)?;
         Ok(embedded)
@@ -242,7 +244,7 @@ impl EmbeddedServer {
     pub fn reload(&self, config: impl Into<Config>) -> Result<(), Error> {
         let mut config = config.into();
         config.options.no_client_port = self.0.core().options().no_client_port;
-        reload_from(&self.0, || config.validated(&self.0.core().log)).map_err(Error)
+        reload_from(&self.0, || Ok(config.validated(&self.0.core().log)?)).map_err(Error::of)
     }
 
     /// Closes clients gradually, as lame duck mode does, then shuts down.

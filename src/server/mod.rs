@@ -14,7 +14,7 @@ mod stop;
 pub mod store_tool;
 mod tpm;
 
-pub use error::StartError;
+pub use error::{ReloadError, StartError};
 pub use launch::Launch;
 
 use nats_base::config::options::Options;
@@ -46,15 +46,15 @@ impl Server {
     /// When the system gives no randomness for the server's keys, the configured system account
     /// does not exist, or certificates are unusable.
     pub fn new(options: Arc<Options>, log: Arc<Logger>) -> Result<Arc<Server>, StartError> {
-        let core = ServerCore::new(options.clone(), log.clone()).map_err(StartError::Other)?;
-        let connections = ServerConnections::new(core.clone()).map_err(StartError::Other)?;
+        let core = ServerCore::new(options.clone(), log.clone())?;
+        let connections = ServerConnections::new(core.clone())?;
 
         let authenticator = core.authenticator();
         let mut resolver = None;
         let mut bootstraps = false;
         if let Some(operators) = authenticator.operators() {
             let now = jiff::Timestamp::now().as_second();
-            resolver = Resolver::open(&options, now).map_err(StartError::Other)?;
+            resolver = Resolver::open(&options, now)?;
             if let Some(resolver) = &mut resolver {
                 let applier = Applier {
                     accounts: core.account_registry(),
@@ -64,8 +64,7 @@ impl Server {
                     now,
                 };
                 let single = options.operators.len() == 1;
-                bootstraps = loader::prepare_system_account(&applier, resolver, single)
-                    .map_err(StartError::Other)?;
+                bootstraps = loader::prepare_system_account(&applier, resolver, single)?;
             }
         }
 

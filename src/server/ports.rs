@@ -19,9 +19,8 @@ impl Server {
         options: &Options,
     ) -> Result<Option<TcpListener>, StartError> {
         let Some(port) = self.connections().websocket() else { return Ok(None) };
-        let (listener, address) = listen(&port.host, options.websocket.port).map_err(|e| {
-            StartError::Other(format!("Unable to listen for websocket connections: {e}"))
-        })?;
+        let (listener, address) = listen(&port.host, options.websocket.port)
+            .map_err(|e| StartError::ListenForClients("websocket connections", e))?;
 
         let tls = port.tls().is_some();
         let on = listen::host_port(&port.host, address.port());
@@ -35,8 +34,7 @@ impl Server {
             }
         }
 
-        port.listens(address)
-            .map_err(|e| StartError::Other(format!("Unable to get websocket connect URLs: {e}")))?;
+        port.listens(address).map_err(StartError::WebsocketAdvertise)?;
         Ok(Some(TcpListener::from_std(listener)))
     }
 
@@ -63,9 +61,8 @@ impl Server {
         let Some(hub) = self.connections().mqtt() else { return Ok(None) };
         hub.start(self.core())?;
         let host = &options.mqtt.host;
-        let (listener, address) = listen(host, options.mqtt.port).map_err(|e| {
-            StartError::Other(format!("Unable to listen for MQTT connections: {e}"))
-        })?;
+        let (listener, address) = listen(host, options.mqtt.port)
+            .map_err(|e| StartError::ListenForClients("MQTT connections", e))?;
         let tls = hub.tls().is_some();
         self.announce_port(banner::Listener::Mqtt { tls }, host, address.port());
         Ok(Some(TcpListener::from_std(listener)))
@@ -82,7 +79,7 @@ impl Server {
         }
         let host = gateway.host_or(&options.host);
         let (listener, address) = listen(host, gateway.port)
-            .map_err(|e| StartError::Other(format!("Unable to listen for HTTP clients: {e}")))?;
+            .map_err(|e| StartError::ListenForClients("HTTP clients", e))?;
         let scheme = if gateway.tls.is_some() { "https" } else { "http" };
         let on = listen::host_port(host, address.port());
         log_notice!(self.core().log, "Listening for HTTP clients on {scheme}://{on}");
@@ -99,9 +96,8 @@ impl Server {
             return Ok(None);
         }
 
-        let (listener, address) = listen(&cluster.host, cluster.port).map_err(|e| {
-            StartError::Other(format!("Error listening on router port: {} - {e}", cluster.port))
-        })?;
+        let (listener, address) = listen(&cluster.host, cluster.port)
+            .map_err(|e| StartError::ListenForLinks("router", cluster.port, e))?;
 
         if options.cluster.name.is_empty() {
             let name = self.core().random_text(22);
@@ -112,15 +108,13 @@ impl Server {
             .tls
             .as_ref()
             .map(|tls| LinkTls::new(self.connections(), "Router", tls, options, &options.routes));
-        let tls = tls.transpose().map_err(StartError::Other)?.map(Arc::new);
+        let tls = tls.transpose()?.map(Arc::new);
 
         let text = &cluster.advertise;
         if !text.is_empty()
             && let Err(e) = nats_base::advertise::parse_host_port(text, address.port())
         {
-            let text =
-                format!("Error setting route INFO with Cluster.Advertise value of {text}, err={e}");
-            return Err(StartError::Other(text));
+            return Err(StartError::ClusterAdvertise(text.clone(), e));
         }
 
         let settings = route::manager::settings(self.connections(), options, address);
@@ -156,12 +150,9 @@ impl Server {
         if !configured.port.is_set() {
             return Ok(None);
         }
-        let (listener, address) = listen(&configured.host, configured.port).map_err(|e| {
-            let port = configured.port;
-            StartError::Other(format!("Error listening on gateway port: {port} - {e}"))
-        })?;
-        let gateways =
-            Gateways::new(self.connections(), options, address).map_err(StartError::Other)?;
+        let (listener, address) = listen(&configured.host, configured.port)
+            .map_err(|e| StartError::ListenForLinks("gateway", configured.port, e))?;
+        let gateways = Gateways::new(self.connections(), options, address)?;
         let _ = self.connections().gateways.set(Arc::new(gateways));
         Ok(Some(TcpListener::from_std(listener)))
     }
@@ -189,14 +180,11 @@ impl Server {
     ) -> Result<Option<TcpListener>, StartError> {
         let configured = &options.leafnode;
         let opened = configured.port.is_set().then(|| listen(&configured.host, configured.port));
-        let opened = opened.transpose().map_err(|e| {
-            let port = configured.port;
-            StartError::Other(format!("Error listening on leafnode port: {port} - {e}"))
-        })?;
+        let opened = opened
+            .transpose()
+            .map_err(|e| StartError::ListenForLinks("leafnode", configured.port, e))?;
         let address = opened.as_ref().map(|(_, address)| *address);
-        if let Some(leafnodes) =
-            Leafnodes::new(self.connections(), options, address).map_err(StartError::Other)?
-        {
+        if let Some(leafnodes) = Leafnodes::new(self.connections(), options, address)? {
             let _ = self.connections().leafnodes.set(Arc::new(leafnodes));
         }
         Ok(opened.map(|(listener, _)| TcpListener::from_std(listener)))
@@ -220,11 +208,11 @@ impl Server {
     /// Starts leafnode support when a reload configures the first remotes.
     ///
     /// # Errors
-    /// Returns a message for the operator.
-    pub fn become_leafnode(self: &Arc<Server>, options: &Options) -> Result<(), String> {
+    /// TLS cannot be used as configured, or a thread cannot be started.
+    pub fn become_leafnode(self: &Arc<Server>, options: &Options) -> Result<(), StartError> {
         if let Some(leafnodes) = Leafnodes::new(self.connections(), options, None)? {
             let _ = self.connections().leafnodes.set(Arc::new(leafnodes));
-            self.start_leafnodes().map_err(|e| e.to_string())?;
+            self.start_leafnodes()?;
         }
         Ok(())
     }

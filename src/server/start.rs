@@ -15,6 +15,7 @@ use nats_services::monitor::varz::totals;
 use nats_services::monitor::{history, service as monitoring};
 use nats_services::operator::loader;
 use nats_services::profile;
+use nats_services::profile::service::ProfilePortError;
 use nats_services::system::System;
 use std::io;
 use std::sync::Arc;
@@ -32,8 +33,8 @@ impl Server {
 
         let server = Arc::downgrade(self);
         let _ = self.services().reload.set(Box::new(move || match server.upgrade() {
-            Some(server) => reload(&server),
-            None => Err("server has stopped".to_owned()),
+            Some(server) => Ok(reload(&server)?),
+            None => Err("server has stopped".into()),
         }));
 
         // Start monitoring first, so that the rest of the startup can be observed.
@@ -67,8 +68,8 @@ impl Server {
     /// Opens the profiling port, if one is configured. This is the first step of startup.
     ///
     /// # Errors
-    /// Returns the error message.
-    pub fn start_profiling(self: &Arc<Server>) -> Result<(), String> {
+    /// The port cannot be served.
+    pub fn start_profiling(self: &Arc<Server>) -> Result<(), ProfilePortError> {
         if let Some((port, thread)) = profile::service::start(self.services().core())? {
             self.core().lifetime.add_thread(thread);
             let _ = self.services().profiling.set(port);
@@ -84,7 +85,7 @@ impl Server {
         if options.jetstream.enabled
             && accounts.any(|account| account.name == system && account.jetstream.is_some())
         {
-            return Err(StartError::Other(nats_services::jetstream::NOT_FOR_SYSTEM.to_owned()));
+            return Err(StartError::JetStreamOnSystemAccount);
         }
         let options = tpm::unseal_or_create_key(&options, &self.core().log)
             .map_err(|e| StartError::JetStream(e.to_string()))?;

@@ -106,7 +106,7 @@ fn handle_signal(server: &Arc<Server>, log: &Logger, signal: ServerSignal) {
 /// Returns the exit status and message if the server cannot start.
 pub fn run(mut options: Options, launch: Launch) -> Result<(), Exit> {
     options.apply_defaults();
-    validate(&mut options, &VerifiedClaims).map_err(|e| refused(&e, &options))?;
+    validate(&mut options, &VerifiedClaims).map_err(|e| refused(&e.text, &options))?;
 
     let log = Arc::new(Logger::new());
     panic::exit_on_panic(log.clone());

@@ -7,6 +7,7 @@ use crate::server::replace::PortsTls;
 use nats_base::config::environment::ProcessEnvironment;
 use nats_base::config::options::Options;
 use nats_base::config::options::tls::TlsOptions;
+use nats_base::tls::TlsError;
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 
@@ -40,8 +41,8 @@ impl CertificateFiles {
     fn renew_if_due(
         &mut self,
         now: Vec<Stamp>,
-        renew: impl FnOnce() -> Result<(), String>,
-    ) -> Option<String> {
+        renew: impl FnOnce() -> Result<(), TlsError>,
+    ) -> Option<TlsError> {
         let has_changed = now != self.seen;
         if !has_changed && !self.has_failed {
             return None;
@@ -77,7 +78,7 @@ fn stamp(file: &str) -> Stamp {
 
 /// Reads the files again and applies them. A block with an unusable file stays as it is, and does
 /// not hold up the others.
-fn renew(server: &Arc<Server>) -> Result<(), String> {
+fn renew(server: &Arc<Server>) -> Result<(), TlsError> {
     let _one_at_a_time = server.begin_reload();
     let old = server.core().options();
     let mut new = Options::clone(&old);
@@ -130,7 +131,7 @@ mod tests {
         for _ in 0..5 {
             reports.extend(files.renew_if_due(vec![None], || {
                 attempts += 1;
-                if attempts < 3 { Err("denied".to_owned()) } else { Ok(()) }
+                if attempts < 3 { Err(TlsError::MissingKeyFile) } else { Ok(()) }
             }));
         }
         assert_eq!((attempts, reports.len()), (3, 1));

@@ -17,9 +17,9 @@ pub(crate) mod certificates;
 pub(crate) mod change;
 pub mod compare;
 
-use crate::server::Server;
 use crate::server::replace::PortsTls;
 use crate::server::startup::log_options;
+use crate::server::{ReloadError, Server};
 use change::Change;
 use compare::{Running, compare};
 use jetstream_api::config::StorageType;
@@ -33,7 +33,7 @@ use nats_base::config::options::tls::TlsOptions;
 use nats_base::config::validate::validate;
 use nats_base::jwt::VerifiedClaims;
 use nats_base::process::pid_file;
-use nats_base::tls::ServerTls;
+use nats_base::tls::{ServerTls, TlsError};
 use nats_connections::links::gateway::manager::GatewayTls;
 use nats_connections::links::leafnode::manager::LeafTls;
 use nats_connections::links::tls::LinkTls;
@@ -50,19 +50,19 @@ use std::time::SystemTime;
 /// updated. Only one reload runs at a time.
 ///
 /// # Errors
-/// Returns a message for the operator; nothing is changed then.
-pub fn reload(server: &Arc<Server>) -> Result<(), String> {
+/// The new configuration cannot be applied; nothing is changed then.
+pub fn reload(server: &Arc<Server>) -> Result<(), ReloadError> {
     reload_from(server, || load(server))
 }
 
 /// Like [`reload`], with the validated options that `load` returns.
 pub(super) fn reload_from(
     server: &Arc<Server>,
-    load: impl FnOnce() -> Result<Options, String>,
-) -> Result<(), String> {
+    load: impl FnOnce() -> Result<Options, ReloadError>,
+) -> Result<(), ReloadError> {
     let _one_at_a_time = server.begin_reload();
     if server.core().lifetime.is_shutting_down() {
-        return Err("the server is shutting down".to_owned());
+        return Err(ReloadError::ShuttingDown);
     }
 
     let outcome = load().and_then(|new| switch_to(server, new));
@@ -73,7 +73,7 @@ pub(super) fn reload_from(
     outcome
 }
 
-fn switch_to(server: &Arc<Server>, mut new: Options) -> Result<(), String> {
+fn switch_to(server: &Arc<Server>, mut new: Options) -> Result<(), ReloadError> {
     let old = server.core().options();
     if !new.jetstream.enabled {
         // Keep this non-reloadable value for when JetStream is enabled again.
@@ -84,10 +84,10 @@ fn switch_to(server: &Arc<Server>, mut new: Options) -> Result<(), String> {
         port: server.core().address().map_or(0, |a| a.port()),
         jetstream: server.services().jetstream().is_some(),
     };
-    let changes = compare(&old, &new, running)?;
+    let changes = compare(&old, &new, running).map_err(ReloadError::UnsupportedChange)?;
 
     let log = if changes.iter().any(Change::concerns_log) {
-        Some(server.core().log.open(&log_options(&new)).map_err(|e| e.to_string())?)
+        Some(server.core().log.open(&log_options(&new))?)
     } else {
         None
     };
@@ -199,12 +199,11 @@ fn switch_to(server: &Arc<Server>, mut new: Options) -> Result<(), String> {
 }
 
 /// Loads the options that the server would use if it started now.
-fn load(server: &Server) -> Result<Options, String> {
-    let without_file = "can only reload config when a file is provided using -c or --config";
+fn load(server: &Server) -> Result<Options, ReloadError> {
     if server.core().options().config_file.is_empty() {
-        return Err(without_file.to_owned());
+        return Err(ReloadError::NoFile);
     }
-    let launch = server.launch().ok_or(without_file)?;
+    let launch = server.launch().ok_or(ReloadError::NoFile)?;
     let mut options = cli::load_again(&launch.arguments, &ProcessEnvironment, &VerifiedClaims)?;
     options.apply_defaults();
     validate(&mut options, &VerifiedClaims)?;
@@ -212,7 +211,11 @@ fn load(server: &Server) -> Result<Options, String> {
 }
 
 /// Refuses a dedicated route for an account that the resolver does not know.
-fn fetch_pinned_accounts(server: &ServerCore, old: &Options, new: &Options) -> Result<(), String> {
+fn fetch_pinned_accounts(
+    server: &ServerCore,
+    old: &Options,
+    new: &Options,
+) -> Result<(), ReloadError> {
     const MAX_WAIT: std::time::Duration = std::time::Duration::from_secs(10);
     let is_new = |name: &&String| {
         !old.cluster.pinned_accounts.contains(name)
@@ -224,9 +227,7 @@ fn fetch_pinned_accounts(server: &ServerCore, old: &Options, new: &Options) -> R
         if server.fetch_account_then(name.clone(), Box::new(move |result| _ = done.send(result)))
             && let Ok(Err(error)) = fetched.recv_timeout(MAX_WAIT)
         {
-            return Err(format!(
-                "unable to add account {name:?} to the list of dedicated routes: {error}"
-            ));
+            return Err(ReloadError::PinnedAccount(name.clone(), error));
         }
     }
     Ok(())
@@ -240,7 +241,7 @@ struct LinksTls {
 }
 
 impl LinksTls {
-    fn new(server: &Arc<ServerConnections>, options: &Options) -> Result<LinksTls, String> {
+    fn new(server: &Arc<ServerConnections>, options: &Options) -> Result<LinksTls, TlsError> {
         let cluster = match (server.cluster(), &options.cluster.tls) {
             (Some(cluster), Some(tls)) => {
                 let tls = LinkTls::new(server, "Router", tls, options, &options.routes)?;
@@ -293,7 +294,7 @@ fn make_client_tls(
     old: &Options,
     new: &Options,
     changes: &[Change],
-) -> Result<Option<Arc<ServerTls>>, String> {
+) -> Result<Option<Arc<ServerTls>>, TlsError> {
     let changed = |c: &Change| {
         matches!(
             c,
@@ -318,7 +319,7 @@ impl PortsTls {
         client: Option<Arc<ServerTls>>,
         old: &Options,
         new: &Options,
-    ) -> Result<PortsTls, String> {
+    ) -> Result<PortsTls, TlsError> {
         let made =
             |present: Option<Arc<ServerTls>>, was: &Option<TlsOptions>, is: &Option<TlsOptions>| {
                 if was == is && !is_stapled(present.clone(), old, new) {
@@ -352,7 +353,7 @@ fn make_tls(
     server: &ServerConnections,
     options: Option<&TlsOptions>,
     all: &Options,
-) -> Result<Option<Arc<ServerTls>>, String> {
+) -> Result<Option<Arc<ServerTls>>, TlsError> {
     let make = |tls: &TlsOptions| ServerTls::new(tls, all, &server.ocsp).map(Arc::new);
     let made = options.map(make).transpose()?;
     for warning in made.iter().flat_map(|tls| &tls.warnings) {
