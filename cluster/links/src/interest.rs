@@ -211,7 +211,10 @@ impl RouteInterestEncoder {
     /// Returns the table that sums the origins which share this line, or `None` if the line cannot
     /// be shared.
     fn merged(&mut self, account: &str, line: &InterestLine<'_>) -> Option<&mut Merged> {
-        let accounts = self.merged.as_mut().filter(|_| line.origin.is_empty())?;
+        if !line.origin.is_empty() {
+            return None;
+        }
+        let accounts = self.merged.as_mut()?;
         Some(accounts.entry(account.to_owned()).or_default())
     }
 }

@@ -143,7 +143,7 @@ impl Gateways {
             State::Waits(until) => Some(until),
             State::Busy => None,
         });
-        times.min().filter(|_| !self.stopped)
+        if self.stopped { None } else { times.min() }
     }
 
     /// Returns the connection attempts that are due.

@@ -168,7 +168,7 @@ impl Remotes {
     pub fn deadline(&self) -> Option<Time> {
         let waiting = self.remotes.iter().filter(|remote| !remote.settings.disabled);
         let times = waiting.filter_map(|remote| remote.state.next_dial());
-        times.min().filter(|_| !self.stopped)
+        if self.stopped { None } else { times.min() }
     }
 
     /// Returns the connection attempts that are due.

@@ -178,7 +178,8 @@ impl Subjects {
 
     /// The allow list, unless the subject bypasses it.
     fn allow_list(&self, subject: &[u8]) -> Option<&List> {
-        self.allow.as_ref().filter(|_| self.restricts_mqtt || !is_mqtt(subject))
+        let allow = self.allow.as_ref()?;
+        if self.restricts_mqtt || !is_mqtt(subject) { Some(allow) } else { None }
     }
 
     /// Whether an entry without a queue group matches the subject, or its MQTT topic.

@@ -380,7 +380,7 @@ impl Routes {
     /// that the peer announces.
     pub(super) fn reach_back(&mut self, server_id: &str) {
         let Some(remote) = self.remotes.get_mut(server_id) else { return };
-        let user = self.settings.user.clone().filter(|_| remote.info.auth_required);
+        let user = if remote.info.auth_required { self.settings.user.clone() } else { None };
         let endpoint = Endpoint { address: super::gossip::address(&remote.info).to_owned(), user };
         remote.reach.get_or_insert_with(|| Reach::new(endpoint, false, 0));
     }

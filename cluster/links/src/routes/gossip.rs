@@ -31,7 +31,7 @@ impl Routes {
             if *server_id == info.server_id || (!account.is_empty() && remote.all_in_one) {
                 continue;
             }
-            let own = remote.accounts.get(account).filter(|_| !account.is_empty());
+            let own = if account.is_empty() { None } else { remote.accounts.get(account) };
             let Some(connection) = own.or_else(|| remote.pool.values().next()) else { continue };
             let is_explicit = remote.reach.as_ref().is_some_and(|reach| reach.explicit);
             let mode = match dial {
@@ -146,7 +146,7 @@ impl Routes {
             return;
         }
 
-        let user = self.settings.user.clone().filter(|_| info.auth_required);
+        let user = if info.auth_required { self.settings.user.clone() } else { None };
         let endpoint = Endpoint { address: address.to_owned(), user };
         self.add_target(endpoint, false, info.gossip_mode);
     }
