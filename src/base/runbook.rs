@@ -32,7 +32,9 @@ fn html(markdown: &str) -> String {
 
 /// Converts a heading or a paragraph. Each row of a table and each item of a list gets a line.
 fn block(text: &str) -> String {
-    if let Some((marks, title)) = text.split_once(' ').filter(|_| text.starts_with('#')) {
+    if text.starts_with('#')
+        && let Some((marks, title)) = text.split_once(' ')
+    {
         let (level, id) = (marks.len(), title.to_lowercase().replace(' ', "-"));
         return format!("<h{level} id=\"{id}\">{title}</h{level}>\n");
     }

@@ -100,7 +100,9 @@ fn split_placeholder(text: &str) -> Option<(&str, &str, &str)> {
     loop {
         let (_, opened) = rest.split_once("{{")?;
         let (inner, closed) = opened.split_once('}')?;
-        if let Some(after) = closed.strip_prefix('}').filter(|_| !inner.is_empty()) {
+        if !inner.is_empty()
+            && let Some(after) = closed.strip_prefix('}')
+        {
             return Some((text.get(..text.len() - opened.len() - 2)?, inner, after));
         }
         rest = closed;

@@ -86,7 +86,8 @@ impl ConnectionLabel {
         id: u64,
     ) -> Self {
         let tag = kind.tag();
-        let text = match client_ip.filter(|_| kind.is_websocket()) {
+        let client_ip = if kind.is_websocket() { client_ip } else { None };
+        let text = match client_ip {
             Some(IpAddr::V6(ip)) => format!("[{ip}]/{remote} - {tag}:{id}"),
             Some(IpAddr::V4(ip)) => format!("{ip}/{remote} - {tag}:{id}"),
             None => format!("{remote} - {tag}:{id}"),

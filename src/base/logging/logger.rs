@@ -392,7 +392,7 @@ impl Logger {
         let output = {
             let destination = self.destination.lock();
             // The destination and the level switches may have changed while the line was rendered.
-            destination.output.clone().filter(|_| self.is_wanted(level, verbose))
+            if self.is_wanted(level, verbose) { destination.output.clone() } else { None }
         };
         let Some(output) = output else { return };
         let Some(queue) = self.queue.get() else {
@@ -442,7 +442,9 @@ fn write_lines(queue: &LineQueue<QueuedLine>) {
             line.output.lock().write(line.level, line.time, &about, &line.message);
         }
 
-        if let Some(last) = lines.last().filter(|_| dropped > 0) {
+        if dropped > 0
+            && let Some(last) = lines.last()
+        {
             let text = format!("Dropped {dropped} log lines: the log's destination is too slow");
             last.output.lock().write(Level::Warn, last.time, &About::default(), text.as_bytes());
         }

@@ -330,7 +330,8 @@ fn first_that_connects(
 }
 
 fn resolve(network: &str, host_port: &str) -> Result<Vec<SocketAddr>, String> {
-    let Some((host, _)) = host_port.rsplit_once(':').filter(|_| !host_port.ends_with(']')) else {
+    let parts = if host_port.ends_with(']') { None } else { host_port.rsplit_once(':') };
+    let Some((host, _)) = parts else {
         return Err(format!("dial {network}: address {host_port}: missing port in address"));
     };
     if host.is_empty() {

@@ -48,7 +48,7 @@ pub fn session(
 ) -> Result<UnbufferedClientConnection, TlsError> {
     let (host, _) = split_host_port(address)?;
     let ip = host.parse::<std::net::IpAddr>().ok();
-    let name = name.filter(|_| ip.is_some()).unwrap_or(host);
+    let name = if ip.is_some() { name.unwrap_or(host) } else { host };
     let name = ServerName::try_from(name.to_owned())?;
     let mut config = config.clone();
     if let Some(verifier) = verifier {
