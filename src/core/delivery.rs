@@ -690,7 +690,9 @@ impl Fanout {
             }
         }
 
-        if let Some(way) = way_back.as_ref().filter(|_| !matched.is_empty()) {
+        if let Some(way) = way_back.as_ref()
+            && !matched.is_empty()
+        {
             add_expected_link(&mut links, &way.link, origin);
         }
         // Links come last, so that each gets one copy with all the queue groups chosen for it.

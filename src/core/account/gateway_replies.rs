@@ -115,7 +115,10 @@ impl GatewayReplyMap {
     /// Records the end of a subscription. If it belonged to a requester, the requester's interest
     /// must have arrived earlier.
     pub(super) fn unsubscribed(&self, subscription: &Subscription) {
-        let Some(link) = subscription.link().filter(|_| self.any()) else { return };
+        let Some(link) = subscription.link() else { return };
+        if !self.any() {
+            return;
+        }
         let subject = subscription.subject();
         let mut table = self.table.lock();
         if subject.ends_with(b".*") && table.replies.capacity() <= MAX_SEARCHED {
@@ -130,9 +133,10 @@ impl GatewayReplyMap {
     /// Remembers that the routed reply subject `routed` leads over `link`. For `request`, see
     /// [`GatewayReply::request`].
     pub fn remember(&self, routed: &[u8], link: Arc<Link>, request: Option<&[u8]>) {
-        let Some(way) = routed_reply(routed).filter(|_| routed.len() <= MAX_REPLY_BYTES) else {
+        if routed.len() > MAX_REPLY_BYTES {
             return;
-        };
+        }
+        let Some(way) = routed_reply(routed) else { return };
         // A delivery is a request too, and may itself be the routed reply to a pull request.
         let request = request
             .map(|subject| routed_reply(subject).map_or(subject, |way| way.subject))

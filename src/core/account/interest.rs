@@ -61,8 +61,10 @@ impl InterestState {
     /// a subscription more than once.
     fn count_existing(&mut self, sublist: &Sublist<Arc<Subscription>>) -> bool {
         for _ in 0..SCAN_STEPS {
-            let is_short = self.uncounted.len() < COUNT_STEP;
-            let Some(cursor) = self.scan.as_mut().filter(|_| is_short) else { break };
+            if self.uncounted.len() >= COUNT_STEP {
+                break;
+            }
+            let Some(cursor) = self.scan.as_mut() else { break };
             let step = sublist.scan_step(cursor, |found| self.uncounted.push(found.clone()));
             if step == ScanStep::Finished {
                 self.scan = None;

@@ -358,7 +358,10 @@ impl Accounts {
     ) -> Vec<Arc<Account>> {
         let _changing = self.changing.lock();
         let is_change = self.forwards_jetstream.swap(forwards, Ordering::Relaxed) != forwards;
-        let Some(system) = self.system.as_ref().filter(|_| is_change) else { return Vec::new() };
+        if !is_change {
+            return Vec::new();
+        }
+        let Some(system) = self.system.as_ref() else { return Vec::new() };
 
         let mut accounts = self.all();
         for account in &accounts {

@@ -225,7 +225,9 @@ impl Fanout {
         let tracked = self.track(stager, import, origin, message);
         let keeps_reply = message.reply.is_empty() || message.reply.starts_with(ACK_PREFIX);
         let expected = if keeps_reply {
-            if let Some(tracked) = tracked.filter(|_| message.reply.is_empty()) {
+            if let Some(tracked) = tracked
+                && message.reply.is_empty()
+            {
                 exporter.results().failed(
                     exporter,
                     &import.export,
@@ -482,7 +484,7 @@ impl Fanout {
 
         let crossing = Message {
             reply: expected.as_deref().unwrap_or(if keeps_reply { message.reply } else { b"" }),
-            tail: message.tail.filter(|_| keeps_reply),
+            tail: if keeps_reply { message.tail } else { None },
             ..*message
         };
         let mapped = self.mapped(requestor, reply);

@@ -117,9 +117,10 @@ impl<'a> Message<'a> {
     /// Whether this is a delivery whose sender could not have published on the shown subject through a
     /// service import of `sender` from `exporter`. The routed subject must be that of `exporter`.
     pub(super) fn exceeds_service_imports(&self, sender: &Account, exporter: &Account) -> bool {
-        let Some(shown) = self.other_subject().filter(|_| sender.id != exporter.id) else {
+        if sender.id == exporter.id {
             return false;
-        };
+        }
+        let Some(shown) = self.other_subject() else { return false };
         !sender.service_imports().iter().any(|import| {
             matches!(&import.to, Destination::Service(import)
                 if import.exporter.id == exporter.id && covers(&import.to, shown))

@@ -235,7 +235,7 @@ impl Batch {
             _ => {
                 let account = endpoint_of(subscription).map(|to| to.client.account().id);
                 let is_only = self.subscriptions.is_empty() || self.account == account;
-                self.account = account.filter(|_| is_only);
+                self.account = if is_only { account } else { None };
                 self.subscriptions.push((subscription.clone(), 1));
             }
         }

@@ -211,7 +211,8 @@ impl Tracer {
             error: String::new(),
         };
         // A hop header from a client is not trusted.
-        let hop = headers.first(HOP).filter(|_| from.kind != Kind::Client).unwrap_or_default();
+        let hop =
+            if from.kind == Kind::Client { "" } else { headers.first(HOP).unwrap_or_default() };
         Begun::Traced(Box::new(Tracer {
             hop: hop.to_owned(),
             hops: 0,

@@ -17,8 +17,10 @@ pub(crate) struct Headers {
 /// Whether a `traceparent` value has the sampled flag.
 pub(crate) fn is_sampled(value: &[u8]) -> bool {
     let mut parts = value.split(|b| *b == b'-');
-    let flags = parts.nth(3).filter(|_| parts.next().is_none());
-    let Some(&[high, low]) = flags else { return false };
+    let Some(&[high, low]) = parts.nth(3) else { return false };
+    if parts.next().is_some() {
+        return false;
+    }
     let digit = |b: u8| char::from(b).to_digit(16);
     match (digit(high), digit(low)) {
         // The Go server parses the flags as a signed 8-bit number.

@@ -350,7 +350,7 @@ impl ClientShared {
             let before = delivery_filter.take();
             *delivery_filter =
                 permissions.map(|p| Box::new(DeliveryFilter::after(before, p.clone())));
-            if let Some(delivery_filter) = delivery_filter.as_mut().filter(|_| checks_reads) {
+            if checks_reads && let Some(delivery_filter) = delivery_filter.as_mut() {
                 delivery_filter.hold_unreadable();
             }
         }
