@@ -286,7 +286,9 @@ impl ServerConnections {
         info.client_id = client.cid;
         info.client_ip = client.peer().ip().to_canonical().to_string();
 
-        if let Some(port) = self.websocket.as_ref().filter(|_| client.is_websocket()) {
+        if let Some(port) = self.websocket.as_ref()
+            && client.is_websocket()
+        {
             let tls = port.tls().is_some();
             info.tls_required = tls;
             info.tls_available = tls;
@@ -322,8 +324,10 @@ impl ServerConnections {
         };
         // Clients ignore an empty list, and would keep the address of the last peer that left.
         let had_others = self.cluster().is_some_and(|cluster| cluster.had_websocket_peers());
-        let own = self.websocket.as_ref().filter(|_| had_others || !others.is_empty());
-        let own = own.map(|port| port.connect_urls().to_vec()).unwrap_or_default();
+        let own = match &self.websocket {
+            Some(port) if had_others || !others.is_empty() => port.connect_urls().to_vec(),
+            _ => Vec::new(),
+        };
         own.into_iter().chain(others).collect()
     }
 

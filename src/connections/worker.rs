@@ -187,11 +187,13 @@ fn accept_client(
     peer: SocketAddr,
     io: &mut Io<'_>,
 ) -> Connection {
-    if let Some(port) = server.websocket().filter(|_| listener == Listener::WebSocket).cloned() {
+    if listener == Listener::WebSocket
+        && let Some(port) = server.websocket().cloned()
+    {
         return Connection::Opening(Box::new(PreConnect::accepted(server, port, index, peer, io)));
     }
 
-    let service = server.mqtt().filter(|_| listener == Listener::Mqtt).cloned();
+    let service = if listener == Listener::Mqtt { server.mqtt().cloned() } else { None };
     let kind = if service.is_some() { ConnectionKind::Mqtt } else { ConnectionKind::Client };
     let cid = server.core().next_cid();
     let settings = server.core().settings();
@@ -350,8 +352,9 @@ impl Worker {
         let server = self.server.clone();
         io.add_layer(Box::new(Frames::new(upgrade.framing, upgrade.response)));
 
-        let leafnodes = server.leafnodes().filter(|_| upgrade.protocol == Protocol::Leafnode);
-        if let Some(leafnodes) = leafnodes.cloned() {
+        if upgrade.protocol == Protocol::Leafnode
+            && let Some(leafnodes) = server.leafnodes().cloned()
+        {
             io.egress().set_limits(link_limits(
                 server.core(),
                 server.core().options().leafnode.write_deadline,
@@ -373,7 +376,8 @@ impl Worker {
 
         let cid = server.core().next_cid();
         let peer = opening.peer;
-        let service = server.mqtt().filter(|_| upgrade.protocol == Protocol::Mqtt).cloned();
+        let service =
+            if upgrade.protocol == Protocol::Mqtt { server.mqtt().cloned() } else { None };
         let (kind, connected_by) = match service {
             Some(_) => (ConnectionKind::MqttWebSocket, ConnectionType::MqttWs),
             None => (ConnectionKind::WebSocket, ConnectionType::Websocket),
@@ -424,7 +428,8 @@ impl Service for Worker {
     }
 
     fn accept_failed(&mut self, listener: ListenerId, error: &io::Error, pause: Duration) {
-        let websocket = self.server.websocket().filter(|_| listener == Listener::WebSocket.id());
+        let websocket =
+            if listener == Listener::WebSocket.id() { self.server.websocket() } else { None };
         let address = websocket.map_or(self.server.core().address(), |port| port.address());
         let address = address.map(|a| a.to_string()).unwrap_or_default();
         let text = nats_base::process::errno::error_text(error);

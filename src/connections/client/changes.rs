@@ -155,8 +155,8 @@ pub(crate) fn validate(user: &User, trust: &Trust) -> Verdict {
     if token.bearer && trust.disallow_bearer {
         return Verdict::Violation;
     }
-    let defaults = trust.default_permissions.as_deref().filter(|_| token.default_permissions);
-    if defaults.and_then(Permissions::excess).is_some() {
+    let defaults = trust.default_permissions.as_deref();
+    if token.default_permissions && defaults.and_then(Permissions::excess).is_some() {
         return Verdict::Violation;
     }
     if trust.is_revoked(&user.name, token.issued_at) {

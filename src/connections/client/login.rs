@@ -321,7 +321,7 @@ pub(crate) fn limits_of(login: &Login, account: &Account) -> AccountLimits {
         // For a user from an auth callout, the limits of its scope were already applied at
         // admission.
         let own = !login.options.jwt.is_empty();
-        let trust = account.trust().filter(|_| own);
+        let trust = if own { account.trust() } else { None };
         let current = trust.and_then(|trust| {
             let scope = trust.signer(&token.issuer).flatten();
             scope.map(|scope| (scope.template.max_payload, scope.template.max_subscriptions))

@@ -54,7 +54,8 @@ impl Client {
             let step = self.login.renew(&self.shared);
             return self.resume(io, step);
         }
-        if let Some(user) = self.login.user().cloned().filter(|_| self.login.options.jwt.is_empty())
+        if self.login.options.jwt.is_empty()
+            && let Some(user) = self.login.user().cloned()
         {
             // An auth callout admitted this client, so the configured users do not apply to it.
             let account = server.account(&user.account.name);

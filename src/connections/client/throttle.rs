@@ -64,7 +64,7 @@ impl Client {
 
             // An auth callout generates a new key for each connection, so identify the user by
             // name.
-            let token = user.token.as_ref().filter(|_| self.login.options.jwt.is_empty());
+            let token = if self.login.options.jwt.is_empty() { user.token.as_ref() } else { None };
             let name = token.map(|token| &token.name).filter(|name| !name.is_empty());
             // Users of different issuers may have the same name.
             let issuer = token.map_or("", |token| &token.issuer);
@@ -128,7 +128,7 @@ impl Client {
             // A user who may not publish to a stream must not use up the stream's budget.
             let may_publish =
                 self.permissions.as_ref().is_none_or(|check| check.permissions.may_publish(stored));
-            *limiter = self.account.rate_limits.of_subject(stored).filter(|_| may_publish);
+            *limiter = if may_publish { self.account.rate_limits.of_subject(stored) } else { None };
             subject.clone_into(last);
         }
 

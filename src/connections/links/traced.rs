@@ -35,7 +35,7 @@ impl LinkState {
     ) {
         let server = self.server.core();
         let header = message.header();
-        let link = self.link.as_ref().filter(|_| server.events().is_some());
+        let link = if server.events().is_some() { self.link.as_ref() } else { None };
         let Some(link) = link else {
             fanout.deliver(io.stager, account, origin, message, share);
             return;

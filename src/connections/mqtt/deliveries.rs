@@ -420,7 +420,9 @@ impl Deliveries {
         ack: Box<[u8]>,
         packet: QueuedPublish,
     ) {
-        if let Some(message) = packet.message(source).filter(|_| packet.qos == QoS::ExactlyOnce) {
+        if let Some(message) = packet.message(source)
+            && packet.qos == QoS::ExactlyOnce
+        {
             self.held.insert(message, id);
         }
         self.deferred.push(id, packet);

@@ -313,7 +313,7 @@ impl World {
             }
             PUBACK => {
                 let ack = deliveries.acked(id).unwrap_or_default();
-                if let Some(at) = ack.first().filter(|_| !loses_ack) {
+                if !loses_ack && let Some(at) = ack.first() {
                     let at = usize::from(*at);
                     assert!(self.messages[at].taken > 0, "seed {}: {at} is unread", self.seed);
                     self.stored.pending.remove(&at);
@@ -321,7 +321,9 @@ impl World {
                 self.catch_up();
             }
             _ => {
-                if let Some(ack) = deliveries.completed(id).filter(|_| !loses_ack) {
+                if let Some(ack) = deliveries.completed(id)
+                    && !loses_ack
+                {
                     self.stored.pubrels.remove(&ack[..]);
                 }
                 self.catch_up();

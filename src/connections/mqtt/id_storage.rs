@@ -30,7 +30,10 @@ impl Connection {
     pub(super) fn resume_ids(&mut self, io: &mut Io<'_>, stored: StoredIds, restored: &[Restored]) {
         let StoredIds { ids, sequence } = stored;
         self.id_writer = Some(IdWriter::after(sequence));
-        let Some(session) = self.session.as_ref().filter(|_| !ids.is_empty()) else { return };
+        if ids.is_empty() {
+            return;
+        }
+        let Some(session) = self.session.as_ref() else { return };
 
         let consumers = restored.iter().flat_map(|it| &it.consumers);
         let consumers: BTreeSet<u64> = consumers.map(|it| hash(&it.name)).collect();
@@ -64,7 +67,10 @@ impl Connection {
 
     /// Repeats the writer's request if its response is overdue.
     pub(super) fn ids_timer(&mut self, context: &mut ReactorContext<'_>, io: &mut Io<'_>) {
-        let Some(writer) = self.id_writer.as_ref().filter(|_| !io.is_closing()) else { return };
+        if io.is_closing() {
+            return;
+        }
+        let Some(writer) = self.id_writer.as_ref() else { return };
         let step = writer.tick(io.now);
         self.advance_write(context, io, step);
     }

@@ -50,9 +50,10 @@ impl Connection {
         }
         let packet = decode(frame, self.version(), self.service.reject_qos2_publish);
         let Ok(Packet::Publish(publish)) = packet else { return false };
-        let Some(id) = publish.packet_id.filter(|_| publish.qos == QoS::ExactlyOnce) else {
+        if publish.qos != QoS::ExactlyOnce {
             return false;
-        };
+        }
+        let Some(id) = publish.packet_id else { return false };
 
         let is_new = self.staged.own_ids.insert(id);
         if is_new {

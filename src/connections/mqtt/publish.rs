@@ -376,7 +376,11 @@ impl Connection {
             return self.refuse_packet(io, &error);
         }
 
-        let hash = self.session.as_ref().map(|session| session.hash).filter(|_| self.has_no_local);
+        let hash = if self.has_no_local {
+            self.session.as_ref().map(|session| session.hash)
+        } else {
+            None
+        };
         let publisher = hash.as_ref().map_or(&b""[..], IdHash::as_bytes);
         let extra = MessageProperties {
             properties: packet.properties,
@@ -447,8 +451,10 @@ impl Connection {
         let subject = &self.target.subject;
         let header = message.get(..header_len).unwrap_or_default();
         let checked = read_permissions::Published { subject, reply, header, body: payload };
-        let granted =
-            id.filter(|_| what == RELEASED_STORED).and_then(|id| self.staged.responses.remove(&id));
+        let granted = match id {
+            Some(id) if what == RELEASED_STORED => self.staged.responses.remove(&id),
+            _ => None,
+        };
         let is_allowed = if granted.is_some_and(|hash| hash == self.subject_hash()) {
             in_turn(io, || self.client.may_send_content(checked))
         } else {
@@ -550,7 +556,10 @@ impl Connection {
     /// Retries the held requests. The connection fails if they find no responder before the
     /// deadline.
     pub(super) fn retry_held(&mut self, context: &mut ReactorContext<'_>, io: &mut Io<'_>) {
-        let Some(held) = self.held.as_mut().filter(|_| !io.is_closing()) else { return };
+        if io.is_closing() {
+            return;
+        }
+        let Some(held) = self.held.as_mut() else { return };
         let account = self.client.account();
         let origin = Origin::client(0, true);
         let retried = held.retry(io.now, |HeldRequest { subject, reply, message, header_len }| {
@@ -1004,7 +1013,10 @@ impl Connection {
         io: &mut Io<'_>,
         acks: impl IntoIterator<Item = (PacketId, Box<[u8]>)>,
     ) {
-        let Some(session) = self.session.clone().filter(|_| !io.is_closing()) else { return };
+        if io.is_closing() {
+            return;
+        }
+        let Some(session) = self.session.clone() else { return };
         for (id, ack) in acks {
             let reply = self.reply_subject(ACKED, 0, id.get());
             if !send(context, io, self.client.account(), &ack, &reply, b"", b"") {

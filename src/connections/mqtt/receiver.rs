@@ -388,7 +388,7 @@ impl Receiver {
 fn queue_pubrel(session: &Session, id: PacketId, header: &[u8], reply: &[u8]) -> bool {
     let named = message::released_ack(header);
     let source = named.and_then(|ack| own_delivery(session.hash, ack));
-    let ack = named.filter(|_| source.is_some());
+    let ack = if source.is_some() { named } else { None };
     let source = source.or_else(|| message::released_message(header));
 
     let mut deliveries = session.deliveries();
@@ -693,7 +693,7 @@ impl Consumed<'_> {
         match deliveries.offer(source, packet.qos, info.deliveries, message.reply) {
             Offer::Known => true,
             Offer::Wait => {
-                let expires_at = expires_at.filter(|_| may_expire);
+                let expires_at = if may_expire { expires_at } else { None };
                 let Some(waiting) = packet.to_waiting(session, payload, expires_at) else {
                     drop(deliveries);
                     acknowledge(fanout, stager, account, message.reply);

@@ -101,7 +101,7 @@ struct Parsed {
 impl Parsed {
     fn new(topic: &str, version: Version) -> Result<Parsed, PacketError> {
         let invalid = |text| PacketError::new(Reason::TopicFilterInvalid, text);
-        let shared = topic.strip_prefix(SHARED).filter(|_| version == Version::V5);
+        let shared = if version == Version::V5 { topic.strip_prefix(SHARED) } else { None };
         let (group, topic) = match shared.map(|rest| rest.split_once('/')) {
             None => (None, topic),
             Some(Some((group, topic))) if !group.is_empty() && !topic.is_empty() => {
@@ -457,7 +457,10 @@ impl Connection {
 
     /// Asks the session engine to remove fully acknowledged snapshots from the session's record.
     pub(super) fn report_snapshots(&mut self) {
-        let Some(session) = self.session.as_ref().filter(|_| self.has_snapshots) else { return };
+        if !self.has_snapshots {
+            return;
+        }
+        let Some(session) = self.session.as_ref() else { return };
         let mut deliveries = session.deliveries();
         let finished = deliveries.retained.take_finished();
         self.has_snapshots = deliveries.retained.awaits_acks();

@@ -99,8 +99,10 @@ impl WebsocketPort {
 
     /// This server's WebSocket URLs, which other servers pass on to their clients.
     pub fn connect_urls(&self) -> &[String] {
-        let advertised = self.listening.get().filter(|_| !self.is_local);
-        advertised.map_or(&[], |listening| &listening.connect_urls)
+        if self.is_local {
+            return &[];
+        }
+        self.listening.get().map_or(&[], |listening| &listening.connect_urls)
     }
 
     /// Applies the reloadable options to new connections.

@@ -227,8 +227,8 @@ impl Rules {
     }
 
     fn accept(&self, protocol: Protocol, key: &str, headers: &Headers<'_>) -> Upgrade {
-        let offers = headers.all("Sec-WebSocket-Extensions").flat_map(|list| list.split(','));
-        let agreed = offers.filter(|_| self.compression).find_map(accept_deflate);
+        let mut offers = headers.all("Sec-WebSocket-Extensions").flat_map(|list| list.split(','));
+        let agreed = if self.compression { offers.find_map(accept_deflate) } else { None };
         let deflate = agreed.is_some();
         let masked = headers.get(NO_MASKING) != Some("true");
 

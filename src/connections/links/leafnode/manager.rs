@@ -55,7 +55,7 @@ impl LeafTls {
     /// TLS cannot be used as configured.
     pub fn new(server: &ServerConnections, options: &Options) -> Result<LeafTls, TlsError> {
         let configured = &options.leafnode;
-        let accepted = configured.tls.as_ref().filter(|_| configured.port.is_set());
+        let accepted = if configured.port.is_set() { configured.tls.as_ref() } else { None };
         // Stapling does not apply to leafnodes.
         let accepting =
             |tls| LinkTls::accepting(server, tls, &Options { ocsp: None, ..options.clone() });
@@ -334,8 +334,8 @@ impl Leafnodes {
     /// Returns the URLs at which leafnodes can connect to this server and to other servers of the
     /// cluster.
     pub fn urls(&self, server: &ServerConnections) -> Vec<String> {
-        let own = self.acceptor.as_ref().map(Acceptor::url);
-        let own = own.filter(|_| !server.core().options().leafnode.no_advertise);
+        let is_advertised = !server.core().options().leafnode.no_advertise;
+        let own = if is_advertised { self.acceptor.as_ref().map(Acceptor::url) } else { None };
         let peers = server.cluster().map(|cluster| cluster.peers()).unwrap_or_default();
         let mut urls: Vec<String> =
             own.into_iter().chain(peers.into_iter().flat_map(|peer| peer.leafnode_urls)).collect();

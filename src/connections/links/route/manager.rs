@@ -158,18 +158,15 @@ pub fn settings(server: &ServerConnections, options: &Options, address: SocketAd
         cluster: if cluster.name.is_empty() { &own.cluster } else { &cluster.name }.clone(),
         cluster_dynamic: options.cluster.name.is_empty(),
         domain: own.domain.clone(),
-        leafnode_urls: server
-            .leafnodes()
-            .and_then(|leafnodes| leafnodes.acceptor.as_ref())
-            .filter(|_| !options.leafnode.no_advertise)
-            .map(|acceptor| vec![acceptor.url()])
-            .unwrap_or_default(),
+        leafnode_urls: match server.leafnodes().and_then(|it| it.acceptor.as_ref()) {
+            Some(acceptor) if !options.leafnode.no_advertise => vec![acceptor.url()],
+            _ => Vec::new(),
+        },
         connect_urls,
-        ws_connect_urls: server
-            .websocket()
-            .filter(|_| !cluster.no_advertise)
-            .map(|port| port.connect_urls().to_vec())
-            .unwrap_or_default(),
+        ws_connect_urls: match server.websocket() {
+            Some(port) if !cluster.no_advertise => port.connect_urls().to_vec(),
+            _ => Vec::new(),
+        },
         gateway_url: server.gateways().map(|gateways| gateways.url()).unwrap_or_default(),
         import: lists(permissions.and_then(|p| p.import.as_ref())),
         export: lists(permissions.and_then(|p| p.export.as_ref())),
@@ -325,9 +322,11 @@ impl Cluster {
         // Hold the lock to the end, so that the INFO for clients is built from the latest list.
         let mut known = self.peer_urls.lock();
         let mut urls: [BTreeSet<String>; 2] = Default::default();
-        for peer in self.peers().into_iter().filter(|_| !options.cluster.no_advertise) {
-            urls[0].extend(peer.connect_urls);
-            urls[1].extend(peer.ws_connect_urls);
+        if !options.cluster.no_advertise {
+            for peer in self.peers() {
+                urls[0].extend(peer.connect_urls);
+                urls[1].extend(peer.ws_connect_urls);
+            }
         }
 
         if urls != *known {

@@ -1162,8 +1162,10 @@ impl Flow {
 
     /// Serves [`Task::Adopt`]: continues as if the connection had ended on this server.
     fn adopt(&mut self, sequence: u64, context: &SessionContext) -> FlowStep {
-        let is_same = self.sequence == sequence;
-        let Some(record) = self.record.as_mut().filter(|_| is_same) else { return FlowStep::Done };
+        if self.sequence != sequence {
+            return FlowStep::Done;
+        }
+        let Some(record) = self.record.as_mut() else { return FlowStep::Done };
         record.origin.clone_from(&context.settings.server);
         self.job.work = if record.clean {
             Task::End { has_consumers: true, has_staged: true }
@@ -1175,7 +1177,9 @@ impl Flow {
 
     /// Serves [`Task::Confirm`].
     fn confirm(&self, session: &mut Session, context: &mut SessionContext) -> FlowStep {
-        if let Some(connection) = session.connection.filter(|_| self.failure.is_none()) {
+        if self.failure.is_none()
+            && let Some(connection) = session.connection
+        {
             if self.record.is_none() {
                 let text = "Closing because the session record is gone".to_owned();
                 context.effect(Effect::Expel(connection, Some(text)));

@@ -705,7 +705,7 @@ impl Sessions {
     fn stored_sequence(&self, json: &[u8]) -> Option<u64> {
         let response = ApiResponse::read(json).ok()?;
         let domain = self.context.settings.session_domain.trim_end_matches('.');
-        response.seq.filter(|_| response.domain.as_deref().unwrap_or_default() == domain)
+        if response.domain.as_deref().unwrap_or_default() == domain { response.seq } else { None }
     }
 
     /// Fails a request that had no responders.
@@ -932,7 +932,8 @@ impl Session {
     /// A new connection cancels the delayed will if it resumes the session. Otherwise the session
     /// has ended, and the will is due.
     fn settle_will(&mut self, resumes: bool, context: &mut SessionContext) {
-        if let Some(will) = self.will.take().filter(|_| !resumes) {
+        let will = self.will.take();
+        if !resumes && let Some(will) = will {
             context.effect(Effect::Publish(will.messages));
         }
     }

@@ -310,9 +310,10 @@ impl Sessions {
         }
 
         let is_watched = record.watched && settings.hosting == Hosting::Cluster;
-        let Some(origin) = IdHash::parse(record.origin.as_bytes()).filter(|_| is_watched) else {
+        if !is_watched {
             return false;
-        };
+        }
+        let Some(origin) = IdHash::parse(record.origin.as_bytes()) else { return false };
         let absences = self.sweeps.absences.get(&origin).copied().unwrap_or(0);
         if findings.origins.len() < MAX_ORIGINS {
             findings.origins.insert(origin, absences);

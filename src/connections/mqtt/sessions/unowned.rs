@@ -141,7 +141,7 @@ impl ConsumerSweep {
     fn session_of(&self, name: &str) -> Option<IdHash> {
         let (first, last) = name.rsplit_once('_')?;
         if self.stream == MESSAGES {
-            IdHash::parse(first.as_bytes()).filter(|_| last.len() == UNIQUE_ID_LEN)
+            if last.len() == UNIQUE_ID_LEN { IdHash::parse(first.as_bytes()) } else { None }
         } else {
             IdHash::parse(last.as_bytes()).filter(|hash| hash.release_consumer() == name)
         }

@@ -123,7 +123,7 @@ impl Leaf {
             {
                 return self.denied_because(io, &Denial::proxy_required());
             }
-            if let Some(user) = user.filter(|_| by_certificate) {
+            if by_certificate && let Some(user) = user {
                 if let Some(text) = nats_core::auth::ignored_user_warning(&o.user) {
                     log_warn!(self.link_state, "{text}");
                 }

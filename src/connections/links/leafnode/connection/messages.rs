@@ -275,7 +275,7 @@ impl LinkInput for Leaf {
 
         if let Some((routed, cluster)) = way_back {
             // Without a gateway to that cluster, the peer knows the rest of the route.
-            let gateway = server.gateway_to(cluster).filter(|_| is_trusted);
+            let gateway = if is_trusted { server.gateway_to(cluster) } else { None };
             let link = gateway.unwrap_or_else(|| established.link.clone());
             let request = is_trusted.then_some(message.routed_by());
             account.gateway_replies.remember(routed, link, request);

@@ -248,9 +248,9 @@ impl Leaf {
         let options = server.core().options();
         let is_websocket = upgraded.is_some()
             || dialed.as_ref().is_some_and(|dialed| dialed.remote.websocket().is_some());
-        let own = Some(options.websocket.ping_interval).filter(|_| is_websocket);
-        let own = own.filter(|interval| !interval.is_zero());
-        let interval = own.unwrap_or(options.leafnode.ping_interval);
+        let own = options.websocket.ping_interval;
+        let interval =
+            if is_websocket && !own.is_zero() { own } else { options.leafnode.ping_interval };
         let pings = options.link_pings(interval, options.leafnode.ping_max);
         let websocket = match &upgraded {
             Some(Upgraded { deflates: true, .. }) => Some(OverWebsocket::Deflated),
@@ -344,7 +344,9 @@ impl Leaf {
                 let websocket = dialed.remote.websocket();
                 let first = options.tls.as_ref().is_some_and(|tls| tls.handshake_first);
                 let tls = dialed.remote.tls.clone();
-                if let Some(tls) = tls.filter(|_| first || websocket.is_some()) {
+                if let Some(tls) = tls
+                    && (first || websocket.is_some())
+                {
                     let name = dialed.endpoint.address.clone();
                     return self.link_state.start_tls(io, tls, Some(&name));
                 }
@@ -582,7 +584,11 @@ impl Leaf {
         let shown = Shown {
             account: account.name.clone(),
             remote_account: bound.remote_account,
-            hub_accounts: hub_accounts.filter(|_| server.core().is_system_account(&account)),
+            hub_accounts: if server.core().is_system_account(&account) {
+                hub_accounts
+            } else {
+                None
+            },
             accepted: self.dialed.is_none(),
             isolated: bound.isolated,
             tls: self.link_state.secured.clone(),

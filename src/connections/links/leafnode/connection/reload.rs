@@ -31,8 +31,11 @@ impl Leaf {
 
         let (tls, compression) = match &self.dialed {
             None => {
-                let tls =
-                    self.leafnodes.tls().accepted.clone().filter(|_| self.websocket.is_none());
+                let tls = if self.websocket.is_none() {
+                    self.leafnodes.tls().accepted.clone()
+                } else {
+                    None
+                };
                 (tls, self.link_state.server.core().options().leafnode.compression.clone())
             }
             Some(dialed) => {

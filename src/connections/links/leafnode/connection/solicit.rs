@@ -68,13 +68,13 @@ impl Leaf {
                         }
                     }
                 }
-                match tls.filter(|_| self.link_state.secured.is_none() && !is_websocket) {
-                    Some(tls) => {
+                match tls {
+                    Some(tls) if self.link_state.secured.is_none() && !is_websocket => {
                         let name = dialed.endpoint.address.clone();
                         self.info = Some(Box::new(info));
                         self.link_state.start_tls(io, tls, Some(&name));
                     }
-                    None => self.negotiate_compression(io, info),
+                    _ => self.negotiate_compression(io, info),
                 }
             }
             LeafPhase::AwaitsCompressed => self.send_connect(io, info),
