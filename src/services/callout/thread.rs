@@ -440,12 +440,12 @@ impl Thread {
         if pending.ask.client.egress.is_closed() {
             return;
         }
-        let placed = match account.filter(|_| is_loaded) {
-            Some(account) => {
+        let placed = match account {
+            Some(account) if is_loaded => {
                 let requested = &pending.account.name;
                 place(claims, account, &pending.arrival(), requested, Timestamp::now())
             }
-            None => Err(no_account(&placement, &pending.account.name, "account missing")),
+            _ => Err(no_account(&placement, &pending.account.name, "account missing")),
         };
         match placed {
             Ok(mut user) => {

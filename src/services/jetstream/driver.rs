@@ -318,9 +318,11 @@ impl Host for Driver<'_> {
     fn send(&mut self, account: &str, from: ClientId, message: Outgoing<'_>) -> bool {
         // Do not clone the server's `Arc` here: all shards would write its reference count for
         // every message.
-        let is_known = self.subscriptions.client(self.publisher.server(), account, from).is_some();
+        if self.subscriptions.client(self.publisher.server(), account, from).is_none() {
+            return false;
+        }
         let Subscriptions { last_sender, budget, .. } = &mut *self.subscriptions;
-        let Some((.., client)) = last_sender.as_ref().filter(|_| is_known) else { return false };
+        let Some((.., client)) = last_sender.as_ref() else { return false };
 
         // A RAFT group that uses its owner's account would lose its leader if its messages queued
         // behind deferred messages.

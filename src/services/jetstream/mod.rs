@@ -438,7 +438,9 @@ pub fn follow_meta_compaction(server: &ServerServices, options: &JetStreamOption
 
 /// Tells the shards the name that a reload has given the cluster.
 pub fn follow_cluster_name(server: &ServerServices, name: String) {
-    if let Some(handle) = server.jetstream().filter(|_| !name.is_empty()) {
+    if !name.is_empty()
+        && let Some(handle) = server.jetstream()
+    {
         handle.call_all(move |member, _, _| member.set_cluster_name(name));
     }
 }

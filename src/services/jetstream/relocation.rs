@@ -12,14 +12,17 @@ use std::path::Path;
 /// When a directory cannot be moved.
 pub(super) fn relocate_accounts(server: &ServerCore, dir: &Path) -> Result<(), StartError> {
     let is_empty = std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_none());
-    let Some(parent) = dir.parent().filter(|_| is_empty) else { return Ok(()) };
+    if !is_empty {
+        return Ok(());
+    }
+    let Some(parent) = dir.parent() else { return Ok(()) };
     let Ok(entries) = std::fs::read_dir(parent) else { return Ok(()) };
 
     for entry in entries.flatten() {
         let old = entry.path();
         let name = entry.file_name();
-        let Some(account) = name.to_str().filter(|_| old != dir) else { continue };
-        if !is_account(server, account) {
+        let Some(account) = name.to_str() else { continue };
+        if old == dir || !is_account(server, account) {
             continue;
         }
 

@@ -330,7 +330,9 @@ pub(crate) fn account_info(server: &ServerServices, account: &Account) -> Accoun
 
     let mut exports = exports(&definition);
     let mut imports = imports(account);
-    if let Some(system) = server.core().system_account().filter(|_| running(server).is_some()) {
+    if let Some(system) = server.core().system_account()
+        && running(server).is_some()
+    {
         // Show the Go server's JetStream API import and export, although here each account
         // subscribes to the API itself.
         if server.core().is_system_account(account) {

@@ -642,7 +642,9 @@ fn describe(
     };
 
     // Closed connections always show their token fields.
-    if let Some(token) = details.token.filter(|_| options.auth || !is_open) {
+    if let Some(token) = details.token
+        && (options.auth || !is_open)
+    {
         info.token = token.shown;
         if is_open {
             info.token.name_tag.clear();

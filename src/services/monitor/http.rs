@@ -296,8 +296,10 @@ fn body_of<'a>(
 
     let Some(length) = length else { return Ok(Body::Length(0)) };
     let is_number = !length.is_empty() && length.iter().all(u8::is_ascii_digit);
-    let number = std::str::from_utf8(length).ok().filter(|_| is_number);
-    let number = number.and_then(|text| text.parse().ok());
+    if !is_number {
+        return Err(bad_request());
+    }
+    let number = std::str::from_utf8(length).ok().and_then(|text| text.parse().ok());
     number.map(Body::Length).ok_or_else(bad_request)
 }
 

@@ -63,7 +63,8 @@ impl From<RequestedDetails> for DetailOptions {
     fn from(requested: RequestedDetails) -> DetailOptions {
         let streams = requested.streams || requested.consumers;
         let account = Some(requested.account).filter(|name| !name.is_empty());
-        let offset = usize::try_from(requested.offset).ok().filter(|_| requested.limit >= 0);
+        let offset =
+            if requested.limit >= 0 { usize::try_from(requested.offset).ok() } else { None };
         DetailOptions {
             accounts: requested.accounts || (streams && account.is_none()),
             account,

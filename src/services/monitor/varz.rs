@@ -521,8 +521,10 @@ impl RemoteGateway {
 
 /// Returns the bound port if a random port was configured, and otherwise the configured port.
 fn listening(port: config::options::listen::Port, address: Option<SocketAddr>) -> i64 {
-    let chosen = address.filter(|_| port.is_random());
-    chosen.map_or(port.configured(), |address| address.port().into())
+    match address {
+        Some(address) if port.is_random() => address.port().into(),
+        _ => port.configured(),
+    }
 }
 
 fn hosts(urls: &[Url]) -> Vec<String> {

@@ -429,7 +429,9 @@ impl ServiceRequest<'_> {
         self.with("AccountStatzEventOptions", &requests::STATZ, |o| {
             // This is an option of an existing service because every account imports that service,
             // even on a Go server.
-            if let Some(account) = account.as_deref().filter(|_| o.switch("problems")) {
+            if let Some(account) = account.as_deref()
+                && o.switch("problems")
+            {
                 return data(&self.server.monitor.problems.latest().for_tenant(account));
             }
 

@@ -435,7 +435,9 @@ impl<'a> Assets<'a> {
             let figures = ConsumerFigures::new(leader.info, leader.at, before);
             // A missing replica is not the reason for a backlog, and the stream's row shows it.
             let backlog = figures.backlog(leader.info, row.settings.as_ref());
-            if let Some((state, reason)) = backlog.filter(|_| row.state != Condition::Unavailable) {
+            if row.state != Condition::Unavailable
+                && let Some((state, reason)) = backlog
+            {
                 row.state = state;
                 row.reason = reason.to_owned();
             }

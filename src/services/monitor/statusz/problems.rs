@@ -227,7 +227,10 @@ pub(super) fn mark_rows(
 }
 
 fn mark_asset<F>(row: &mut AssetRow<F>, problem: Option<&Problem>) {
-    let Some(problem) = problem.filter(|_| row.state != Condition::Unavailable) else { return };
+    if row.state == Condition::Unavailable {
+        return;
+    }
+    let Some(problem) = problem else { return };
     if !row.is_behind() {
         row.state = state_of(problem);
     }

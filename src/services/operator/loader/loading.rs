@@ -424,7 +424,7 @@ impl AccountLoader {
         });
 
         // Wait for JetStream, so that a client that logs in next finds the new limits.
-        let handle = self.server.jetstream().filter(|_| !stored.is_empty());
+        let handle = if stored.is_empty() { None } else { self.server.jetstream() };
         self.loading.settling.insert(number, (then, result));
         let commands = self.commands.clone();
         let settled = move || {

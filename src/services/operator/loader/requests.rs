@@ -206,8 +206,8 @@ impl AccountLoader {
         let claims = match decode_account(&token) {
             Ok(claims) => claims,
             Err(e) => {
-                let of = account.filter(|_| cache).unwrap_or("n/a").to_owned();
-                return Err((of, failed, Err(e.to_string())));
+                let of = if cache { account.unwrap_or("n/a") } else { "n/a" };
+                return Err((of.to_owned(), failed, Err(e.to_string())));
             }
         };
         let of = account.unwrap_or(&claims.base.subject).to_owned();
@@ -306,7 +306,10 @@ impl AccountLoader {
         let subject = String::from_utf8_lossy(message.subject);
         let account = subject.split('.').nth(3);
         let account = account.filter(|account| nkey::is_public(KeyType::Account, account));
-        let Some(account) = account.filter(|_| !message.reply.is_empty()) else { return };
+        if message.reply.is_empty() {
+            return;
+        }
+        let Some(account) = account else { return };
         let found = self.resolver.directory().and_then(|d| d.load(account, unix_now()));
         if found.is_none() {
             let account = quote(account);

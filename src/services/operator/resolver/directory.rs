@@ -95,7 +95,7 @@ impl Directory {
             trusted,
             limit: usize::try_from(o.limit).unwrap_or(usize::MAX),
             evicts: cache,
-            ttl: ttl.filter(|_| cache),
+            ttl: if cache { ttl } else { None },
             delete: if cache { DeleteMode::Hard } else { o.delete },
             interval: (!cache).then_some(o.interval),
             fetch_timeout: o.fetch_timeout,
