@@ -50,7 +50,7 @@ impl CertificateFiles {
         let error = renew().err();
         self.seen = now;
         self.has_failed = error.is_some();
-        error.filter(|_| has_changed)
+        if has_changed { error } else { None }
     }
 }
 

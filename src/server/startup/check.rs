@@ -124,7 +124,9 @@ fn check_addresses(options: &Options) -> Vec<Finding> {
         let taken = listeners.iter().take(n).find(|(_, _, other, same)| {
             *same == port && (*other == host || is_any(other) || is_any(host))
         });
-        if let Some((_, other, ..)) = taken.filter(|_| !port.is_random()) {
+        if !port.is_random()
+            && let Some((_, other, ..)) = taken
+        {
             found.push(Finding::new(about, format!("port {port} is that for {other} already")));
         }
     }
