@@ -36,7 +36,7 @@ use crate::peers::{ClientShared, Traits};
 use crate::subscription::{Destination, Subscription};
 use ::sublist::{Matches, SubjectHash, Subscription as _, steps};
 use bytes::Bytes;
-use cluster_links::forwarding::{Detours, Served, Side, Source, serve_group, takes};
+use cluster_links::forwarding::{Detours, QueueReceiver, Side, Source, serve_group, takes};
 use conversions::Conversions;
 use encoding::stage_message;
 use eventloop::Stager;
@@ -783,9 +783,9 @@ impl Fanout {
             deliver,
             |sub| lookups.bars_detour(sub, detours),
         ) {
-            Served::Here => true,
-            Served::Nobody => false,
-            Served::There(sub) => {
+            QueueReceiver::Here => true,
+            QueueReceiver::Nobody => false,
+            QueueReceiver::There(sub) => {
                 // The link is served later; assume that it accepts the message, since it is in the
                 // sublist.
                 add_link(links, sub, Some(group.name()), origin);

@@ -207,7 +207,7 @@ pub fn validate_member(source: &Source<'_>, target: &Target<'_>) -> Verdict {
 
 /// The receiver of a queue group's message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Served<M> {
+pub enum QueueReceiver<M> {
     /// A local member has received it.
     Here,
     /// A member on another server.
@@ -233,7 +233,7 @@ pub fn serve_group<'m, M>(
     describe: impl Fn(&'m M) -> Target<'m>,
     mut deliver: impl FnMut(&'m M) -> bool,
     bars_detour: impl Fn(&'m M) -> bool,
-) -> Served<&'m M> {
+) -> QueueReceiver<&'m M> {
     let rank = |target: &Target<'_>| match validate_member(source, target) {
         Verdict::Skip => None,
         // Routes are considered below, and only if they are needed.
@@ -247,8 +247,8 @@ pub fn serve_group<'m, M>(
     let redraw =
         |wanted| draws(members, seed).find(|member| rank(&describe(member)) == Some(wanted));
     let mut serve = |member, side| match side {
-        Side::Local => deliver(member).then_some(Served::Here),
-        _ => Some(Served::There(member)),
+        Side::Local => deliver(member).then_some(QueueReceiver::Here),
+        _ => Some(QueueReceiver::There(member)),
     };
 
     let mut best: Option<(Rank, usize, &'m M)> = None;
@@ -292,7 +292,7 @@ pub fn serve_group<'m, M>(
         }
         _ => found,
     };
-    chosen.map_or(Served::Nobody, Served::There)
+    chosen.map_or(QueueReceiver::Nobody, QueueReceiver::There)
 }
 
 /// The order in which members of a queue group are considered.
@@ -324,13 +324,13 @@ mod tests {
     const HUB: Side = Side::Leaf { id: 1, hub: true };
     const SPOKE: Side = Side::Leaf { id: 2, hub: false };
 
-    impl<M> Served<M> {
+    impl<M> QueueReceiver<M> {
         /// Maps the remote member.
-        fn map<T>(self, f: impl FnOnce(M) -> T) -> Served<T> {
+        fn map<T>(self, f: impl FnOnce(M) -> T) -> QueueReceiver<T> {
             match self {
-                Served::Here => Served::Here,
-                Served::There(member) => Served::There(f(member)),
-                Served::Nobody => Served::Nobody,
+                QueueReceiver::Here => QueueReceiver::Here,
+                QueueReceiver::There(member) => QueueReceiver::There(f(member)),
+                QueueReceiver::Nobody => QueueReceiver::Nobody,
             }
         }
     }
@@ -352,10 +352,10 @@ mod tests {
         let serve = |from: Side, members: &[Target<'static>]| {
             serve_group(&source(from, ""), members, 0, 0, |m| *m, |_| false, |_| false).map(|m| *m)
         };
-        assert_eq!(serve(LOCAL, &members), Served::There(far(3)));
-        assert_eq!(serve(LOCAL, &[far(1), leaf]), Served::There(leaf));
-        assert_eq!(serve(ROUTE, &members), Served::Nobody);
-        assert_eq!(serve(GATEWAY, &members), Served::Nobody);
+        assert_eq!(serve(LOCAL, &members), QueueReceiver::There(far(3)));
+        assert_eq!(serve(LOCAL, &[far(1), leaf]), QueueReceiver::There(leaf));
+        assert_eq!(serve(ROUTE, &members), QueueReceiver::Nobody);
+        assert_eq!(serve(GATEWAY, &members), QueueReceiver::Nobody);
     }
 
     #[test]
@@ -368,13 +368,13 @@ mod tests {
             };
             let eligible = sides.map(|side| to_cluster(side, b"")).into_iter();
             let eligible: Vec<_> =
-                eligible.filter(|it| serve(&[*it], 0) != Served::Nobody).collect();
+                eligible.filter(|it| serve(&[*it], 0) != QueueReceiver::Nobody).collect();
             for member in &eligible {
                 let suspect = Target { is_suspect: true, ..*member };
-                assert_eq!(serve(&[suspect], 0), Served::There(suspect), "{from:?}");
+                assert_eq!(serve(&[suspect], 0), QueueReceiver::There(suspect), "{from:?}");
                 for other in &eligible {
                     let served = [0, 1].map(|start| serve(&[suspect, *other], start));
-                    assert_eq!(served, [Served::There(*other); 2], "{from:?}, {suspect:?}");
+                    assert_eq!(served, [QueueReceiver::There(*other); 2], "{from:?}, {suspect:?}");
                 }
             }
         }
@@ -411,7 +411,11 @@ mod tests {
             for any_route in [false, true] {
                 let from = Source { any_route, ..source(side, "") };
                 let served = serve_group(&from, &members, 0, 0, |m| *m, |_| false, |_| true);
-                assert_eq!(served != Served::Nobody, takes(&from, &members[0], false), "{from:?}");
+                assert_eq!(
+                    served != QueueReceiver::Nobody,
+                    takes(&from, &members[0], false),
+                    "{from:?}"
+                );
             }
         }
     }
@@ -474,17 +478,17 @@ mod tests {
             serve_group(&source(from, ""), members, start, 0, |m| *m, |_| works, |_| false)
                 .map(|m| m.side)
         };
-        assert_eq!(serve(ROUTE, &[route, leaf, local], 0, true), Served::Here);
-        assert_eq!(serve(ROUTE, &[route, leaf, local], 0, false), Served::There(HUB));
-        assert_eq!(serve(ROUTE, &[leaf, route], 0, false), Served::There(HUB));
-        assert_eq!(serve(LOCAL, &[leaf, route], 0, true), Served::There(ROUTE));
-        assert_eq!(serve(LOCAL, &[leaf, route, local], 1, true), Served::There(ROUTE));
-        assert_eq!(serve(LOCAL, &[leaf, route, local], 2, true), Served::Here);
-        assert_eq!(serve(LOCAL, &[leaf, local], 1, false), Served::There(HUB));
-        assert_eq!(serve(LOCAL, &[], 0, false), Served::Nobody);
-        assert_eq!(serve(ROUTE, &[route], 0, false), Served::There(ROUTE));
+        assert_eq!(serve(ROUTE, &[route, leaf, local], 0, true), QueueReceiver::Here);
+        assert_eq!(serve(ROUTE, &[route, leaf, local], 0, false), QueueReceiver::There(HUB));
+        assert_eq!(serve(ROUTE, &[leaf, route], 0, false), QueueReceiver::There(HUB));
+        assert_eq!(serve(LOCAL, &[leaf, route], 0, true), QueueReceiver::There(ROUTE));
+        assert_eq!(serve(LOCAL, &[leaf, route, local], 1, true), QueueReceiver::There(ROUTE));
+        assert_eq!(serve(LOCAL, &[leaf, route, local], 2, true), QueueReceiver::Here);
+        assert_eq!(serve(LOCAL, &[leaf, local], 1, false), QueueReceiver::There(HUB));
+        assert_eq!(serve(LOCAL, &[], 0, false), QueueReceiver::Nobody);
+        assert_eq!(serve(ROUTE, &[route], 0, false), QueueReceiver::There(ROUTE));
         let alone = [route];
         let doubled = serve_group(&source(ROUTE, ""), &alone, 0, 0, |m| *m, |_| false, |_| true);
-        assert_eq!(doubled, Served::Nobody);
+        assert_eq!(doubled, QueueReceiver::Nobody);
     }
 }

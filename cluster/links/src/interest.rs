@@ -11,7 +11,7 @@ use std::collections::HashMap;
 
 /// The key under which subscriptions are combined for propagation: subject, queue group and origin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Subscribed<'a> {
+pub struct InterestKey<'a> {
     /// The subject.
     pub subject: &'a [u8],
     /// The queue group, if any.
@@ -23,7 +23,7 @@ pub struct Subscribed<'a> {
 /// The subject, followed by a space and the queue group if there is one.
 type Key = Box<[u8]>;
 
-fn key(what: &Subscribed<'_>) -> Key {
+fn key(what: &InterestKey<'_>) -> Key {
     match what.queue {
         None => what.subject.into(),
         Some(queue) => [what.subject, b" ", queue].concat().into(),
@@ -42,7 +42,7 @@ struct MergedEntry {
 /// The interest sent to a peer that does not distinguish origins: subscriptions that differ only in
 /// origin are merged.
 #[derive(Clone, Debug, Default)]
-pub struct Merged {
+pub struct MergedInterest {
     told: HashMap<Key, MergedEntry>,
     /// The weight that each origin adds to a queue group.
     weights: HashMap<(Key, Box<[u8]>), u32>,
@@ -61,7 +61,7 @@ pub enum InterestUpdate {
     Ends,
 }
 
-impl Merged {
+impl MergedInterest {
     /// Whether the peer knows of no interest.
     #[must_use]
     pub fn is_empty(&self) -> bool {
@@ -69,7 +69,7 @@ impl Merged {
     }
 
     /// Records the new `count` of `what`; `known` means that the previous count was not zero.
-    pub fn change(&mut self, what: &Subscribed<'_>, count: u32, known: bool) -> InterestUpdate {
+    pub fn change(&mut self, what: &InterestKey<'_>, count: u32, known: bool) -> InterestUpdate {
         if count == 0 && !known {
             return InterestUpdate::None;
         }
@@ -112,7 +112,7 @@ pub struct RouteInterestEncoder {
     takes_origins_at_the_end: bool,
     /// The merged interest by account, for a peer before 2.15. Such a peer treats the interest of
     /// some leafnodes as this server's own interest, so the end of one must not withdraw the other.
-    merged: Option<HashMap<String, Merged>>,
+    merged: Option<HashMap<String, MergedInterest>>,
     permissions: Permissions,
 }
 
@@ -147,7 +147,7 @@ impl RouteInterestEncoder {
         &mut self,
         out: &mut Vec<u8>,
         account: &str,
-        what: &Subscribed<'_>,
+        what: &InterestKey<'_>,
         count: u32,
         known: bool,
     ) -> bool {
@@ -167,7 +167,7 @@ impl RouteInterestEncoder {
         &mut self,
         out: &mut Vec<u8>,
         account: &str,
-        what: &Subscribed<'_>,
+        what: &InterestKey<'_>,
         count: u32,
         known: bool,
     ) -> bool {
@@ -197,7 +197,7 @@ impl RouteInterestEncoder {
         count > 0
     }
 
-    fn line<'a>(&self, account: &'a str, what: &Subscribed<'a>) -> InterestLine<'a> {
+    fn line<'a>(&self, account: &'a str, what: &InterestKey<'a>) -> InterestLine<'a> {
         let knows_origin =
             self.takes_origins && (self.merged.is_none() || what.origin != UNNAMED_ORIGIN);
         InterestLine {
@@ -210,7 +210,7 @@ impl RouteInterestEncoder {
 
     /// Returns the table that sums the origins which share this line, or `None` if the line cannot
     /// be shared.
-    fn merged(&mut self, account: &str, line: &InterestLine<'_>) -> Option<&mut Merged> {
+    fn merged(&mut self, account: &str, line: &InterestLine<'_>) -> Option<&mut MergedInterest> {
         if !line.origin.is_empty() {
             return None;
         }
@@ -223,11 +223,11 @@ impl RouteInterestEncoder {
 mod tests {
     use super::*;
 
-    const PLAIN: Subscribed<'_> = Subscribed { subject: b"foo", queue: None, origin: b"" };
+    const PLAIN: InterestKey<'_> = InterestKey { subject: b"foo", queue: None, origin: b"" };
 
     fn told(
         encoder: &RouteInterestEncoder,
-        what: Subscribed<'_>,
+        what: InterestKey<'_>,
         count: u32,
         known: bool,
     ) -> (String, bool) {
@@ -248,8 +248,8 @@ mod tests {
         let for_one = RouteInterestEncoder { names_account: false, ..all.clone() };
         let older = RouteInterestEncoder { takes_origins_at_the_end: false, ..all.clone() };
         let oldest = RouteInterestEncoder { takes_origins: false, ..older.clone() };
-        let group = Subscribed { queue: Some(b"q"), ..PLAIN };
-        let edge = Subscribed { origin: b"edge", ..PLAIN };
+        let group = InterestKey { queue: Some(b"q"), ..PLAIN };
+        let edge = InterestKey { origin: b"edge", ..PLAIN };
         let table = [
             (&all, PLAIN, 2, false, "RS+ A foo;", true),
             (&all, PLAIN, 2, true, "", true),

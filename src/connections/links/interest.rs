@@ -16,7 +16,7 @@ use crate::server::ServerConnections;
 use crate::worker::ReactorMessage;
 use ::sublist::Subscription as _;
 use ::sublist::tally::Change;
-use cluster_links::interest::Subscribed;
+use cluster_links::interest::InterestKey;
 use eventloop::{Egress, Io};
 use nats_core::account::Account;
 use nats_core::account::interest::Follower;
@@ -42,9 +42,9 @@ const RESEND_MS: u64 = 5;
 const MAX_HELD_ROUNDS: u32 = 32;
 
 /// A subscription as the engines see it.
-pub(crate) fn subscribed(subscription: &Subscription) -> Subscribed<'_> {
+pub(crate) fn subscribed(subscription: &Subscription) -> InterestKey<'_> {
     let (subject, queue) = (subscription.subject(), subscription.queue());
-    Subscribed { subject, queue, origin: subscription.origin() }
+    InterestKey { subject, queue, origin: subscription.origin() }
 }
 
 /// Whether a change announces a queue group that has several local members already.
@@ -216,7 +216,7 @@ impl InterestSender {
                 let again = self.repeated.contains(&id);
                 let is_update = !self.initial.contains(&id);
                 let encode = |change: Change<'_, Arc<Subscription>>| {
-                    let Subscribed { subject, queue, origin } = subscribed(change.like);
+                    let InterestKey { subject, queue, origin } = subscribed(change.like);
                     let line =
                         InterestLine { origin, account: account.name.as_bytes(), subject, queue };
                     if !self.limits.accepts_interest(&account.name, &line) {

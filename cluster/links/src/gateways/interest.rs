@@ -3,7 +3,7 @@
 //! The peer gets the interest of this whole cluster, per account, without queue weights. Each
 //! account is switched to interest-only mode before its first subscription is sent.
 
-use crate::interest::{InterestUpdate, Merged, Subscribed};
+use crate::interest::{InterestKey, InterestUpdate, MergedInterest};
 use parser::link::Info;
 use parser::link::encode::{InterestLine, info_line};
 use std::collections::HashMap;
@@ -21,7 +21,7 @@ pub const ALL_INTEREST_ENDS: u8 = 3;
 pub struct GatewayInterestEncoder {
     /// The name of this cluster.
     name: String,
-    told: HashMap<Box<str>, Merged>,
+    told: HashMap<Box<str>, MergedInterest>,
 }
 
 impl GatewayInterestEncoder {
@@ -51,7 +51,7 @@ impl GatewayInterestEncoder {
         &mut self,
         out: &mut Vec<u8>,
         account: &str,
-        what: &Subscribed<'_>,
+        what: &InterestKey<'_>,
         counts: Counts,
         known: bool,
     ) -> bool {
@@ -63,7 +63,7 @@ impl GatewayInterestEncoder {
             queue: what.queue,
         };
         if !self.told.contains_key(account) {
-            self.told.insert(account.into(), Merged::default());
+            self.told.insert(account.into(), MergedInterest::default());
         }
         match self.told.get_mut(account).map(|told| told.change(what, count, known)) {
             Some(InterestUpdate::Begins(_)) => line.subscribe(out, false, 1),
@@ -82,9 +82,9 @@ mod tests {
     fn the_interest_of_a_whole_cluster_is_merged() {
         let mut encoder = GatewayInterestEncoder::new("A");
         let mut out = Vec::new();
-        let group = Subscribed { subject: b"a", queue: Some(b"q"), origin: b"" };
+        let group = InterestKey { subject: b"a", queue: Some(b"q"), origin: b"" };
         let own = Counts { own: 3, ..Counts::default() };
-        let edge = Subscribed { origin: b"edge", ..group };
+        let edge = InterestKey { origin: b"edge", ..group };
         assert!(encoder.notify(&mut out, "X", &group, own, false));
         assert!(encoder.notify(
             &mut out,

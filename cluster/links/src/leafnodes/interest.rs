@@ -1,12 +1,12 @@
 //! Interest propagation over leafnode connections.
 //!
-//! `LS+` carries no origin, so subscriptions that differ only in origin are [`Merged`]. Interest
+//! `LS+` carries no origin, so subscriptions that differ only in origin are [`MergedInterest`]. Interest
 //! that is not a subscription, such as the sources of the account's mappings, is sent the same way
 //! ([`LeafInterestEncoder::also`]).
 
 use super::LOOP_MARK;
 use super::rules::Subjects;
-use crate::interest::{InterestUpdate, Merged, Subscribed};
+use crate::interest::{InterestKey, InterestUpdate, MergedInterest};
 use parser::link::encode::InterestLine;
 use std::collections::BTreeSet;
 use sublist::tally::Counts;
@@ -21,11 +21,11 @@ pub struct LeafInterestEncoder {
     /// The leaf cluster at the other end, or empty.
     cluster: Box<[u8]>,
     rules: Subjects,
-    told: Merged,
+    told: MergedInterest,
     also: BTreeSet<Vec<u8>>,
 }
 
-fn line<'a>(what: &Subscribed<'a>) -> InterestLine<'a> {
+fn line<'a>(what: &InterestKey<'a>) -> InterestLine<'a> {
     InterestLine { origin: b"", account: b"", subject: what.subject, queue: what.queue }
 }
 
@@ -49,7 +49,7 @@ impl LeafInterestEncoder {
 
     /// The number of subscriptions to announce. `own` counts those of the peer itself, which are
     /// left out.
-    fn count(&self, what: &Subscribed<'_>, counts: Counts, own: u32) -> u32 {
+    fn count(&self, what: &InterestKey<'_>, counts: Counts, own: u32) -> u32 {
         let same = !what.origin.is_empty() && *what.origin == *self.cluster;
         if same && what.subject.starts_with(LOOP_MARK) && !self.isolated {
             // A cluster that is both hub and spoke of this server would get every message twice.
@@ -82,7 +82,7 @@ impl LeafInterestEncoder {
     pub fn notify(
         &mut self,
         out: &mut Vec<u8>,
-        what: &Subscribed<'_>,
+        what: &InterestKey<'_>,
         counts: Counts,
         own: u32,
         known: bool,
@@ -92,7 +92,7 @@ impl LeafInterestEncoder {
         count > 0
     }
 
-    fn change(&mut self, out: &mut Vec<u8>, what: &Subscribed<'_>, count: u32, known: bool) {
+    fn change(&mut self, out: &mut Vec<u8>, what: &InterestKey<'_>, count: u32, known: bool) {
         match self.told.change(what, count, known) {
             InterestUpdate::None => {}
             InterestUpdate::Begins(weight) | InterestUpdate::Weighs(weight) => {
@@ -106,7 +106,7 @@ impl LeafInterestEncoder {
     /// updates.
     pub fn also(&mut self, out: &mut Vec<u8>, subjects: BTreeSet<Vec<u8>>) {
         let before = std::mem::take(&mut self.also);
-        let one = |subject| Subscribed { subject, queue: None, origin: b"" };
+        let one = |subject| InterestKey { subject, queue: None, origin: b"" };
         let is_notified = |subject: &&Vec<u8>| self.rules.allow_interest(subject, None);
         let subjects: BTreeSet<Vec<u8>> = subjects.iter().filter(is_notified).cloned().collect();
         for subject in subjects.difference(&before) {
@@ -123,17 +123,17 @@ impl LeafInterestEncoder {
 mod tests {
     use super::*;
 
-    fn sub(subject: &'static str, origin: &'static str) -> Subscribed<'static> {
-        Subscribed { subject: subject.as_bytes(), queue: None, origin: origin.as_bytes() }
+    fn sub(subject: &'static str, origin: &'static str) -> InterestKey<'static> {
+        InterestKey { subject: subject.as_bytes(), queue: None, origin: origin.as_bytes() }
     }
 
-    fn group(origin: &'static str) -> Subscribed<'static> {
-        Subscribed { queue: Some(b"q"), ..sub("a", origin) }
+    fn group(origin: &'static str) -> InterestKey<'static> {
+        InterestKey { queue: Some(b"q"), ..sub("a", origin) }
     }
 
     fn told(
         encoder: &mut LeafInterestEncoder,
-        what: Subscribed<'_>,
+        what: InterestKey<'_>,
         counts: Counts,
         own: u32,
         known: bool,

@@ -231,13 +231,13 @@ enum Phase {
     AwaitsConnect,
     /// The INFO that registers the connection is still to come.
     AwaitsInfo,
-    Registered(Registered),
+    Registered(RegisteredRoute),
     /// The driver has been told to close the connection.
     Closing,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Registered {
+struct RegisteredRoute {
     server_id: String,
     slot: RouteSlot,
     /// The peer has sent a PONG since registration, so it has the connection in the same slot.

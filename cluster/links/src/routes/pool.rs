@@ -2,7 +2,7 @@
 
 use super::dial::Goal;
 use super::{
-    Command, ConnectionId, Effect, Level, Phase, Reason, Registered, Registration, Remote,
+    Command, ConnectionId, Effect, Level, Phase, Reason, RegisteredRoute, Registration, Remote,
     RouteSlot, Routes, spaced_info_line,
 };
 use crate::compression::Mode;
@@ -195,7 +195,7 @@ impl Routes {
         let takes_headers = connection.takes_headers;
         let dial = connection.dial.clone();
         let address = connection.address.clone();
-        connection.phase = Phase::Registered(Registered {
+        connection.phase = Phase::Registered(RegisteredRoute {
             server_id: server_id.clone(),
             slot: slot.clone(),
             confirmed: false,

@@ -1,7 +1,7 @@
 //! Applies a configuration reload to routes. Only connections that cannot continue are closed.
 
 use super::{
-    Command, ConnectionId, Effect, Phase, Reason, Registered, RouteSlot, Routes, Settings,
+    Command, ConnectionId, Effect, Phase, Reason, RegisteredRoute, RouteSlot, Routes, Settings,
     spaced_info_line,
 };
 use crate::compression::{AfterReload, after_reload};
@@ -43,7 +43,7 @@ impl Routes {
         self.set_routes(routes, now);
     }
 
-    fn registered(&self) -> Vec<(ConnectionId, Registered)> {
+    fn registered(&self) -> Vec<(ConnectionId, RegisteredRoute)> {
         let registered =
             self.connections.iter().filter_map(|(id, connection)| match &connection.phase {
                 Phase::Registered(registered) => Some((*id, registered.clone())),
@@ -129,7 +129,7 @@ impl Routes {
 
     fn change_permissions(&mut self, now: Time) {
         let line = spaced_info_line(&self.settings.info);
-        for (id, Registered { server_id, .. }) in self.registered() {
+        for (id, RegisteredRoute { server_id, .. }) in self.registered() {
             if self.peer(&server_id).is_some_and(|peer| peer.proto < ASYNC_INFO_SINCE) {
                 self.close(id, Reason::RouteRemoved, now);
             } else {

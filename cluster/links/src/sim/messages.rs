@@ -2,8 +2,8 @@
 //! each message.
 
 use super::{ConnectionId, Event, World, name};
-use crate::forwarding::{Detours, Served, Side, Source, Target, serve_group, takes};
-use crate::interest::{RouteInterestEncoder, Subscribed};
+use crate::forwarding::{Detours, QueueReceiver, Side, Source, Target, serve_group, takes};
+use crate::interest::{InterestKey, RouteInterestEncoder};
 use crate::routes::RouteSlot;
 use parser::link::Op;
 use parser::link::encode::{MAX_LINE_BYTES, MessageLine};
@@ -19,7 +19,7 @@ const SUBJECTS: [&str; 5] = ["foo", "foo.bar", "foo.*", "foo.>", "work"];
 const PUBLISHED: [&str; 4] = ["foo", "foo.bar", "foo.x.y", "work"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum To {
+enum Recipient {
     Client(u64),
     Route(ConnectionId),
 }
@@ -27,7 +27,7 @@ enum To {
 struct Sub {
     subject: String,
     queue: Option<String>,
-    to: To,
+    to: Recipient,
     weight: AtomicU32,
 }
 
@@ -68,7 +68,7 @@ impl Account {
 }
 
 fn part(sub: &Sub) -> Part {
-    if matches!(sub.to, To::Client(_)) { Part::Own } else { Part::Routed }
+    if matches!(sub.to, Recipient::Client(_)) { Part::Own } else { Part::Routed }
 }
 
 impl Accounts {
@@ -187,7 +187,7 @@ impl World {
             let encoder = &mut end.interest.encoder;
             while server.accounts.get(account).tally.read(reader, 3, |change| {
                 let (subject, queue) = (change.like.subject(), change.like.queue());
-                let what = Subscribed { subject, queue, origin: b"" };
+                let what = InterestKey { subject, queue, origin: b"" };
                 encoder.notify(&mut out, account, &what, change.counts.own, change.known)
             }) {}
         }
@@ -243,7 +243,7 @@ impl World {
     fn subscribe(&mut self, at: usize, account: &str, subject: &str, queue: Option<&str>) {
         self.next += 1;
         let (subject, queue) = (subject.to_owned(), queue.map(str::to_owned));
-        let to = To::Client(self.next);
+        let to = Recipient::Client(self.next);
         let sub = Arc::new(Sub { subject, queue, to, weight: AtomicU32::new(1) });
         let account = self.servers[at].accounts.get(account);
         account.add(&sub);
@@ -278,7 +278,7 @@ impl World {
         let describe = |sub: &Arc<Sub>| Target {
             denied: false,
             is_suspect: false,
-            side: if let To::Client(_) = sub.to { Side::Local } else { Side::Route },
+            side: if let Recipient::Client(_) = sub.to { Side::Local } else { Side::Route },
             cluster: b"",
             distance: 0,
         };
@@ -290,8 +290,8 @@ impl World {
         let plain = if detours.is_groups_only() { &[] } else { matches.plain() };
         for sub in plain {
             match sub.to {
-                To::Client(client) => self.receive(message, format!("client {client}")),
-                To::Route(id) => {
+                Recipient::Client(client) => self.receive(message, format!("client {client}")),
+                Recipient::Route(id) => {
                     if takes(source, &describe(sub), false) {
                         routes.entry(id).or_default();
                     }
@@ -322,8 +322,8 @@ impl World {
             if received {
                 self.receive(message, format!("group {queue}"));
             }
-            if let Served::There(sub) = served
-                && let To::Route(id) = sub.to
+            if let QueueReceiver::There(sub) = served
+                && let Recipient::Route(id) = sub.to
             {
                 routes.entry(id).or_default().push(group.name());
             }
@@ -383,7 +383,7 @@ impl World {
                 match end.interest.told.get(&key) {
                     None => {
                         let weight = AtomicU32::new(traffic.weight);
-                        let to = To::Route(id);
+                        let to = Recipient::Route(id);
                         let sub = Arc::new(Sub { subject: traffic.subject, queue, to, weight });
                         account.add(&sub);
                         end.interest.told.insert(key, sub);
@@ -431,7 +431,7 @@ impl World {
                 if sublist::subject::match_literal(subject.as_bytes(), sub.subject.as_bytes()) {
                     expected.push(match (&sub.queue, sub.to) {
                         (Some(queue), _) => format!("group {queue}"),
-                        (None, To::Client(client)) => format!("client {client}"),
+                        (None, Recipient::Client(client)) => format!("client {client}"),
                         (None, to) => panic!("{to:?}"),
                     });
                 }

@@ -22,7 +22,7 @@ use parser::link::{Info, Op, PeerConnect};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 use std::time::Duration;
-use wire::{Inbound, Wire};
+use wire::{InboundBytes, Wire};
 
 /// The minimum and maximum network latency.
 const LATENCY: (Duration, Duration) = (Duration::from_micros(200), Duration::from_millis(20));
@@ -57,7 +57,7 @@ struct End {
     wire: u64,
     /// Which of its two ends this is.
     side: usize,
-    inbound: Inbound,
+    inbound: InboundBytes,
     compressed: bool,
     heart: Heartbeat,
     registration: Option<Registration>,
@@ -321,7 +321,7 @@ impl World {
         let share = self.random.below(100) as f64 / 100.0;
         let heart = Heartbeat::new(PING_INTERVAL, 2, share, self.now);
         self.schedule(heart.next(), Event::Beat(at, id));
-        let inbound = Inbound::new(side == 1);
+        let inbound = InboundBytes::new(side == 1);
         let end = End {
             wire,
             side,
@@ -381,29 +381,33 @@ impl World {
 
         while let Some(end) = self.servers[at].ends.get_mut(&id) {
             let op = end.inbound.next(|op| match op {
-                Op::Connect(json) => Received::Connect(PeerConnect::decode(json).expect("ours")),
-                Op::Info(json) => Received::Info(Box::new(Info::decode(json).expect("ours"))),
-                Op::Ping => Received::Ping,
-                Op::Pong => Received::Pong,
-                Op::Err(text) => Received::Err(text.escape_ascii().to_string()),
-                op => Received::Traffic(messages::owned(op)),
+                Op::Connect(json) => {
+                    ReceivedOperation::Connect(PeerConnect::decode(json).expect("ours"))
+                }
+                Op::Info(json) => {
+                    ReceivedOperation::Info(Box::new(Info::decode(json).expect("ours")))
+                }
+                Op::Ping => ReceivedOperation::Ping,
+                Op::Pong => ReceivedOperation::Pong,
+                Op::Err(text) => ReceivedOperation::Err(text.escape_ascii().to_string()),
+                op => ReceivedOperation::Traffic(messages::owned(op)),
             });
             match op {
                 None => break,
-                Some(Received::Connect(connect)) => {
+                Some(ReceivedOperation::Connect(connect)) => {
                     end.inbound.rules.connect_pending = false;
                     self.with(at, |routes, now| routes.connect(id, &connect, true, now));
                 }
-                Some(Received::Info(info)) => {
+                Some(ReceivedOperation::Info(info)) => {
                     self.with(at, |routes, now| routes.info(id, *info, now));
                 }
-                Some(Received::Ping) => self.send(at, id, parser::encode::PONG.to_vec()),
-                Some(Received::Pong) => {
+                Some(ReceivedOperation::Ping) => self.send(at, id, parser::encode::PONG.to_vec()),
+                Some(ReceivedOperation::Pong) => {
                     end.heart.pong(self.now);
                     self.with(at, |routes, now| routes.pong(id, now));
                 }
-                Some(Received::Traffic(traffic)) => self.traffic(at, id, traffic),
-                Some(Received::Err(text)) => {
+                Some(ReceivedOperation::Traffic(traffic)) => self.traffic(at, id, traffic),
+                Some(ReceivedOperation::Err(text)) => {
                     self.say(|| format!("{} {id:?} was told {text}", name(at)));
                     self.close(at, id, None);
                 }
@@ -550,7 +554,7 @@ impl World {
     }
 }
 
-enum Received {
+enum ReceivedOperation {
     Connect(PeerConnect),
     Info(Box<Info>),
     Ping,

@@ -36,17 +36,17 @@ impl Wire {
 }
 
 /// The bytes that have arrived at one end.
-pub(super) struct Inbound {
+pub(super) struct InboundBytes {
     parser: Parser,
     pub(super) rules: Rules,
     carry: Vec<u8>,
     scrambled: bool,
 }
 
-impl Inbound {
-    pub(super) fn new(accepts: bool) -> Inbound {
+impl InboundBytes {
+    pub(super) fn new(accepts: bool) -> InboundBytes {
         let rules = Rules { connect_pending: accepts, ..Rules::new(LinkKind::Route, 65_536) };
-        Inbound { parser: Parser::new(), rules, carry: Vec::new(), scrambled: false }
+        InboundBytes { parser: Parser::new(), rules, carry: Vec::new(), scrambled: false }
     }
 
     /// Treats all further input as compressed.
