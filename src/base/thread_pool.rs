@@ -20,9 +20,9 @@ pub enum Order {
 }
 
 /// A pool that gives jobs of type `J` to one function. Dropping it stops it.
-pub struct ThreadPool<J>(Arc<Shared<J>>);
+pub struct ThreadPool<J>(Arc<SharedPool<J>>);
 
-struct Shared<J> {
+struct SharedPool<J> {
     name: &'static str,
     max_threads: usize,
     order: Order,
@@ -47,7 +47,7 @@ impl<J: Send + 'static> ThreadPool<J> {
         work: impl Fn(J) + Send + Sync + 'static,
     ) -> Self {
         let state = PoolState { jobs: VecDeque::new(), threads: 0, idle: 0, stopped: false };
-        ThreadPool(Arc::new(Shared {
+        ThreadPool(Arc::new(SharedPool {
             name,
             max_threads,
             order,
@@ -108,7 +108,7 @@ impl<J> fmt::Debug for ThreadPool<J> {
     }
 }
 
-impl<J> Shared<J> {
+impl<J> SharedPool<J> {
     fn run(&self) {
         while let Some(job) = self.next() {
             (self.work)(job);

@@ -8,7 +8,7 @@
 use std::fmt::{self, Display};
 use std::net::{IpAddr, SocketAddr};
 
-use super::line::About;
+use super::line::LineContext;
 use parser::compat::quote::quoted;
 
 /// The kinds of connection a label distinguishes.
@@ -155,13 +155,13 @@ impl ConnectionLabel {
     }
 
     /// The connection's id, account and user, as fields of a JSON log line.
-    pub fn about(&self) -> About<'_> {
+    pub fn about(&self) -> LineContext<'_> {
         let user = self.user.as_deref().unwrap_or_default();
-        About {
+        LineContext {
             cid: self.id,
             account: self.account.as_deref().unwrap_or_default(),
             user: user.strip_prefix("user:").unwrap_or(user),
-            ..About::default()
+            ..LineContext::default()
         }
     }
 

@@ -7,7 +7,7 @@
 //!
 //! With `log_format: json`, which the Go server does not have, each line is an object instead:
 //! `{"time":"<RFC 3339>","level":"info","pid":<pid>,"msg":"<message>"}`, with the line's context
-//! ([`About`]) in separate fields.
+//! ([`LineContext`]) in separate fields.
 
 use std::borrow::Cow;
 use std::io::Write as _;
@@ -90,7 +90,7 @@ impl Level {
 
 /// The context of a log line, as far as it is known. The message contains it too.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct About<'a> {
+pub struct LineContext<'a> {
     /// The connection's id.
     pub cid: Option<u64>,
     /// The account. This field and the following ones are empty if unknown.
@@ -103,7 +103,7 @@ pub struct About<'a> {
     pub stream: &'a str,
 }
 
-impl About<'_> {
+impl LineContext<'_> {
     /// Appends the fields, each followed by a comma.
     fn append(&self, out: &mut Vec<u8>) {
         if let Some(cid) = self.cid {
@@ -165,7 +165,7 @@ impl LineFormat {
         out: &mut Vec<u8>,
         level: Level,
         now: SystemTime,
-        about: &About<'_>,
+        about: &LineContext<'_>,
         message: &[u8],
     ) {
         let message = message.strip_suffix(b"\n").unwrap_or(message);
@@ -190,7 +190,7 @@ impl LineFormat {
         out: &mut Vec<u8>,
         level: Level,
         now: SystemTime,
-        about: &About<'_>,
+        about: &LineContext<'_>,
         message: &[u8],
     ) {
         if self.json {
@@ -227,7 +227,7 @@ impl LineFormat {
         message: &str,
     ) {
         if self.json {
-            return self.json_line(out, level, now, &About::default(), message.as_bytes());
+            return self.json_line(out, level, now, &LineContext::default(), message.as_bytes());
         }
         out.extend_from_slice(self.pid_prefix.as_bytes());
         if self.time.is_some() {
@@ -312,7 +312,7 @@ mod tests {
 
     fn render(format: &mut LineFormat, level: Level, now: SystemTime, message: &str) -> String {
         let mut out = Vec::new();
-        format.line(&mut out, level, now, &About::default(), message.as_bytes());
+        format.line(&mut out, level, now, &LineContext::default(), message.as_bytes());
         String::from_utf8(out).expect("lines are text here")
     }
 
@@ -362,7 +362,8 @@ mod tests {
             render(&mut bare, Level::Notice, leap_day(), "x"),
             "{\"level\":\"info\",\"msg\":\"x\"}\n"
         );
-        let about = About { cid: Some(7), user: "a\"b", stream: "S", ..About::default() };
+        let about =
+            LineContext { cid: Some(7), user: "a\"b", stream: "S", ..LineContext::default() };
         let mut out = Vec::new();
         bare.line(&mut out, Level::Warn, leap_day(), &about, b"x");
         let line = r#"{"level":"warn","cid":7,"user":"a\"b","stream":"S","msg":"x"}"#;

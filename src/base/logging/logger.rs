@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 
 use super::file::{RotatingFile, open_on_disk};
 use super::label::ConnectionLabel;
-use super::line::{About, Level, LineFormat, MAX_TEXT_BYTES, confined};
+use super::line::{Level, LineContext, LineFormat, MAX_TEXT_BYTES, confined};
 use super::queue::LineQueue;
 use super::rate_limit::{AccountBudgets, StatementLimiter};
 use super::syslog::{Syslog, tag_of};
@@ -89,7 +89,7 @@ struct QueuedLine {
     level: Level,
     time: SystemTime,
     cid: Option<u64>,
-    /// The account, user, subject and stream of its [`About`].
+    /// The account, user, subject and stream of its [`LineContext`].
     names: [String; 4],
     message: Vec<u8>,
 }
@@ -270,7 +270,7 @@ impl Logger {
     /// Logs a trace line of the system account's internal client if both its switches are on.
     pub fn trace_verbose(&self, message: fmt::Arguments<'_>) {
         if self.is_wanted(Level::Trace, true) {
-            self.write_if(message, Level::Trace, true, &About::default());
+            self.write_if(message, Level::Trace, true, &LineContext::default());
         }
     }
 
@@ -332,7 +332,7 @@ impl Logger {
     /// without ending anything.
     #[inline]
     pub fn at_level(&self, level: Level, message: fmt::Arguments<'_>) {
-        self.about(level, &About::default(), message);
+        self.about(level, &LineContext::default(), message);
     }
 
     /// Logs prepared lines, each at its level.
@@ -353,7 +353,7 @@ impl Logger {
 
     /// Logs a line with its context, honouring the level switches.
     #[inline]
-    pub fn about(&self, level: Level, about: &About<'_>, message: fmt::Arguments<'_>) {
+    pub fn about(&self, level: Level, about: &LineContext<'_>, message: fmt::Arguments<'_>) {
         if self.is_wanted(level, false) {
             self.write_if(message, level, false, about);
         }
@@ -365,7 +365,7 @@ impl Logger {
         message: fmt::Arguments<'_>,
         level: Level,
         verbose: bool,
-        about: &About<'_>,
+        about: &LineContext<'_>,
     ) {
         // A message is rendered before the lock is taken: its `Display` may be slow, or log.
         MESSAGE.with(|buffer| match buffer.try_borrow_mut() {
@@ -380,7 +380,7 @@ impl Logger {
         });
     }
 
-    fn deliver(&self, level: Level, verbose: bool, about: &About<'_>, message: &[u8]) {
+    fn deliver(&self, level: Level, verbose: bool, about: &LineContext<'_>, message: &[u8]) {
         // Traces have a limit of their own, and no peer causes a fatal line twice.
         let shown = (!matches!(level, Level::Trace | Level::Fatal)).then(|| confined(message));
         let message = shown.as_deref().unwrap_or(message);
@@ -400,7 +400,7 @@ impl Logger {
             return;
         };
 
-        let About { cid, account, user, subject, stream } = *about;
+        let LineContext { cid, account, user, subject, stream } = *about;
         let names = [account, user, subject, stream].map(str::to_owned);
         let text_bytes = message.len() + names.iter().map(String::len).sum::<usize>();
         let line = QueuedLine { output, level, time, cid, names, message: message.to_vec() };
@@ -413,7 +413,7 @@ impl Output {
         Arc::new(Mutex::new(Output { sink, line: Vec::new() }))
     }
 
-    fn write(&mut self, level: Level, now: SystemTime, about: &About<'_>, message: &[u8]) {
+    fn write(&mut self, level: Level, now: SystemTime, about: &LineContext<'_>, message: &[u8]) {
         let Output { sink, line } = self;
         match sink {
             Sink::Syslog(syslog) => syslog.send(level, now, message),
@@ -438,7 +438,7 @@ fn write_lines(queue: &LineQueue<QueuedLine>) {
         let (lines, dropped) = queue.next_batch();
         for line in &lines {
             let [account, user, subject, stream] = &line.names;
-            let about = About { cid: line.cid, account, user, subject, stream };
+            let about = LineContext { cid: line.cid, account, user, subject, stream };
             line.output.lock().write(line.level, line.time, &about, &line.message);
         }
 
@@ -446,7 +446,12 @@ fn write_lines(queue: &LineQueue<QueuedLine>) {
             && let Some(last) = lines.last()
         {
             let text = format!("Dropped {dropped} log lines: the log's destination is too slow");
-            last.output.lock().write(Level::Warn, last.time, &About::default(), text.as_bytes());
+            last.output.lock().write(
+                Level::Warn,
+                last.time,
+                &LineContext::default(),
+                text.as_bytes(),
+            );
         }
     }
 }

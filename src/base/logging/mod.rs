@@ -28,6 +28,6 @@ pub(crate) mod syslog;
 pub mod trace;
 
 pub use label::{ConnectIdentity, ConnectionKind, ConnectionLabel};
-pub use line::{About, Level};
+pub use line::{Level, LineContext};
 pub use logger::{LogError, LogOptions, LogSink, Logger, OpenedLog};
 pub use rate_limit::StatementLimiter;

@@ -124,7 +124,7 @@ impl Response {
             None => None,
         };
 
-        let single = Single::of(signed.content)?;
+        let single = SingleResponse::of(signed.content)?;
         let kind = SignatureKind::of(&algorithm);
         let check =
             |signer: &Certificate| signature::check(kind, &signer.key, signed.raw, signature);
@@ -203,7 +203,7 @@ fn refusal(status: &[u8]) -> String {
 }
 
 /// The status of one certificate.
-struct Single<'a> {
+struct SingleResponse<'a> {
     issuer_hash: &'a [u8],
     serial: &'a [u8],
     status: Status,
@@ -212,9 +212,9 @@ struct Single<'a> {
     critical: bool,
 }
 
-impl<'a> Single<'a> {
+impl<'a> SingleResponse<'a> {
     /// Parses the content of the signed data.
-    fn of(signed: &'a [u8]) -> Result<Single<'a>, String> {
+    fn of(signed: &'a [u8]) -> Result<SingleResponse<'a>, String> {
         let mut data = Elements(signed);
         // The version is omitted, because only one version exists.
         data.optional_context(0)?;
@@ -257,7 +257,7 @@ impl<'a> Single<'a> {
             Some(extensions) => has_critical(Elements(extensions.content).sequence()?.content)?,
             None => false,
         };
-        Ok(Single { issuer_hash, serial, status, this_update, next_update, critical })
+        Ok(SingleResponse { issuer_hash, serial, status, this_update, next_update, critical })
     }
 }
 

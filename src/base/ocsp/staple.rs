@@ -90,7 +90,7 @@ pub struct StapleConfig<'a> {
 
 /// A status, and the certificate with it.
 #[derive(Clone, Debug)]
-struct Stapled {
+struct StapledCertificate {
     response: Arc<Response>,
     certified: Arc<CertifiedKey>,
 }
@@ -108,7 +108,7 @@ pub struct Staple {
     directory: Option<PathBuf>,
     fetcher: Arc<Fetcher>,
     log: Arc<Logger>,
-    current: Mutex<Option<Stapled>>,
+    current: Mutex<Option<StapledCertificate>>,
     watch: Mutex<Watch>,
     watch_changed: Condvar,
 }
@@ -232,14 +232,14 @@ impl Staple {
     }
 
     /// Returns the status in memory, if it is still valid.
-    fn held(&self) -> Option<Stapled> {
+    fn held(&self) -> Option<StapledCertificate> {
         let held = self.current.lock().clone();
         held.filter(|held| check_time(&held.response, Timestamp::now()).is_ok())
     }
 
     /// Returns the status from memory or from the file, or else fetches it from the responder,
     /// which blocks.
-    fn status(&self) -> Result<Stapled, String> {
+    fn status(&self) -> Result<StapledCertificate, String> {
         if let Some(held) = self.held() {
             return Ok(held);
         }
@@ -249,10 +249,11 @@ impl Staple {
         }
     }
 
-    fn keep(&self, response: Response) -> Stapled {
+    fn keep(&self, response: Response) -> StapledCertificate {
         let mut certified = CertifiedKey::clone(&self.certified);
         certified.ocsp = Some(response.raw.clone());
-        let stapled = Stapled { response: Arc::new(response), certified: Arc::new(certified) };
+        let stapled =
+            StapledCertificate { response: Arc::new(response), certified: Arc::new(certified) };
         *self.current.lock() = Some(stapled.clone());
         stapled
     }
@@ -282,7 +283,7 @@ impl Staple {
         Ok(response)
     }
 
-    fn fetch(&self) -> Result<Stapled, String> {
+    fn fetch(&self) -> Result<StapledCertificate, String> {
         let requested = request(&self.leaf, &self.issuer);
         let replied = |method: &str, status: u16, url: &str, took: Duration| {
             let took = took.as_secs_f64();

@@ -6,7 +6,7 @@
 
 use super::Account;
 use jetstream_api::intervention::Intervention;
-use nats_base::logging::{About, Level, Logger};
+use nats_base::logging::{Level, LineContext, Logger};
 use parser::compat::quote::quote_bytes;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -61,7 +61,7 @@ impl Account {
         let text = String::from_utf8_lossy(subject);
         log.about(
             Level::Warn,
-            &About { account: &self.name, subject: &text, ..About::default() },
+            &LineContext { account: &self.name, subject: &text, ..LineContext::default() },
             format_args!(
                 "{} ({}, account {:?}, subject {}); {}",
                 reason.effect(),

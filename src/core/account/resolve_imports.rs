@@ -15,7 +15,7 @@ use ::sublist::subject::{
 };
 use ::sublist::transform::transform_untokenize;
 use nats_base::config::options::account as wanted;
-use nats_base::config::options::account::cycle::{self, Numbered};
+use nats_base::config::options::account::cycle::{self, NumberedAccount};
 use nats_base::config::options::account::subject_index::SubjectIndex;
 use parser::compat::quote::{quote, quote_bytes};
 use std::cell::RefCell;
@@ -300,9 +300,9 @@ fn found<T>(
 }
 
 /// A hop of the cycle check: an exporting account, and the subject to follow there.
-type NextHop = (Numbered<Arc<Account>>, Vec<u8>);
+type NextHop = (NumberedAccount<Arc<Account>>, Vec<u8>);
 
-fn numbered(account: &Arc<Account>) -> Numbered<Arc<Account>> {
+fn numbered(account: &Arc<Account>) -> NumberedAccount<Arc<Account>> {
     (account.id as usize, account.clone())
 }
 

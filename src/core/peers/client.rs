@@ -15,7 +15,7 @@ use hashbrown::HashTable;
 use nats_base::closed::ClosedState;
 use nats_base::config::options::auth::ConnectionType;
 use nats_base::logging::trace::{Direction, Operation, Payload};
-use nats_base::logging::{About, ConnectionLabel, Level};
+use nats_base::logging::{ConnectionLabel, Level, LineContext};
 use nats_base::tls::TlsState;
 use parking_lot::Mutex;
 use parser::encode;
@@ -667,7 +667,7 @@ impl ClientShared {
 
     fn log(&self, level: Level, subject: &str, message: fmt::Arguments<'_>) {
         let label = self.label.lock();
-        let about = About { subject, ..label.about() };
+        let about = LineContext { subject, ..label.about() };
         let is_charged = matches!(level, Level::Warn | Level::Error) && !about.account.is_empty();
         if is_charged && !self.server.log.charge(about.account, &format!("{label} - {message}")) {
             return;

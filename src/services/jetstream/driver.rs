@@ -19,7 +19,7 @@ use jetstream_api::message::Outgoing;
 use jetstream_api::rate_limit::RateLimit;
 use jetstream_api::subjects::is_served_by_asset;
 use jetstream_api::working_memory::WorkingMemory;
-use nats_base::logging::{About, line};
+use nats_base::logging::{LineContext, line};
 use nats_base::nkey::{self, KeyType};
 use nats_core::account::{Account, TrafficBatch};
 use nats_core::delivery::Kind;
@@ -658,11 +658,11 @@ impl Host for Driver<'_> {
 
 /// Returns the stream named in a log line of the engine, as `'ACCOUNT > STREAM'` or
 /// `'ACCOUNT > STREAM > …'`.
-fn stream_in(text: &str) -> About<'_> {
+fn stream_in(text: &str) -> LineContext<'_> {
     let named = text.split('\'').skip(1).step_by(2).find_map(|quoted| quoted.split_once(" > "));
-    let Some((account, rest)) = named else { return About::default() };
+    let Some((account, rest)) = named else { return LineContext::default() };
     let stream = rest.split(" > ").next().unwrap_or_default();
-    About { account, stream, ..About::default() }
+    LineContext { account, stream, ..LineContext::default() }
 }
 
 #[cfg(test)]
@@ -677,7 +677,11 @@ mod tests {
             ("Could not purge: 'x'", "", ""),
             ("", "", ""),
         ] {
-            assert_eq!(stream_in(text), About { account, stream, ..About::default() }, "{text}");
+            assert_eq!(
+                stream_in(text),
+                LineContext { account, stream, ..LineContext::default() },
+                "{text}"
+            );
         }
     }
 

@@ -109,7 +109,7 @@ type Assignment = Box<dyn Fn(&mut Flags)>;
 
 /// A command line that was parsed.
 #[derive(Default)]
-pub(super) struct Parsed {
+pub(super) struct CommandLine {
     assignments: Vec<Assignment>,
     /// The names of the flags that were given, in lexical order.
     pub names: BTreeSet<String>,
@@ -117,13 +117,13 @@ pub(super) struct Parsed {
     pub rest: Vec<String>,
 }
 
-impl Parsed {
+impl CommandLine {
     /// Parses the arguments after the program's name, up to the first argument that is not a flag.
     ///
     /// # Errors
     /// The text of the error; the usage is printed after it.
-    pub(super) fn parse(arguments: &[String]) -> Result<Parsed, String> {
-        let mut parsed = Parsed::default();
+    pub(super) fn parse(arguments: &[String]) -> Result<CommandLine, String> {
+        let mut parsed = CommandLine::default();
         let mut arguments = arguments.iter();
         while let Some(argument) = arguments.next() {
             let Some(flag) = argument.strip_prefix('-').filter(|flag| !flag.is_empty()) else {
@@ -233,9 +233,9 @@ fn parse_number(text: &str) -> Result<i64, &'static str> {
 mod tests {
     use super::*;
 
-    fn parse(line: &str) -> Result<Parsed, String> {
+    fn parse(line: &str) -> Result<CommandLine, String> {
         let arguments: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-        Parsed::parse(&arguments)
+        CommandLine::parse(&arguments)
     }
 
     #[test]

@@ -18,7 +18,7 @@ use super::secret::Secret;
 use super::text::quote;
 use super::url::{Url, split_host_port};
 use crate::tls::TlsError;
-use flags::{Flags, Parsed};
+use flags::{CommandLine, Flags};
 
 pub use help::{USAGE, tls_help, version};
 pub use redact::redact_arguments;
@@ -146,7 +146,7 @@ fn try_evaluate(
     environment: &dyn Environment,
     claims: &dyn ClaimsDecoder,
 ) -> Result<Action, OptionsError> {
-    let parsed = match Parsed::parse(arguments) {
+    let parsed = match CommandLine::parse(arguments) {
         Ok(parsed) => parsed,
         // Print the error last, where it is most visible.
         Err(error) => {
@@ -198,7 +198,7 @@ fn try_evaluate(
 /// Loads the file at `path`, unless that is empty, and applies the flags over it.
 fn load(
     mut flags: Flags,
-    parsed: &Parsed,
+    parsed: &CommandLine,
     path: &str,
     environment: &dyn Environment,
     claims: &dyn ClaimsDecoder,
@@ -284,7 +284,7 @@ fn signal(text: &str) -> Result<SignalRequest, String> {
 /// Applies the flags that set several options at once, in lexical order.
 fn apply_groups(
     flags: &mut Flags,
-    parsed: &Parsed,
+    parsed: &CommandLine,
     environment: &dyn Environment,
 ) -> Result<(), OptionsError> {
     let mut override_tls = false;
@@ -538,8 +538,8 @@ mod tests {
             format!("cluster {{ name: c, port: -1, no_advertise: {no_advertise} }}")
         };
         let (advertises, silent) = (cluster("false"), cluster("true"));
-        type Is = fn(&Options) -> bool;
-        let rows: [(&[&str], &str, &str, &str, Is); 7] = [
+        type Predicate = fn(&Options) -> bool;
+        let rows: [(&[&str], &str, &str, &str, Predicate); 7] = [
             (&["-T", "-logtime"], "logtime: false", "logtime: true", "true", |o| o.logtime),
             (&["-D", "-debug"], "debug: false", "debug: true", "false", |o| o.debug),
             (&["-V", "-trace"], "trace: false", "trace: true", "false", |o| o.trace),

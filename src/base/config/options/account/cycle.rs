@@ -7,7 +7,7 @@ use std::collections::{HashSet, VecDeque};
 const MAX_DEPTH: usize = 1024;
 
 /// An account with its number.
-pub type Numbered<A> = (usize, A);
+pub type NumberedAccount<A> = (usize, A);
 
 /// The reason why an import fails the search for cycles.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -28,9 +28,9 @@ pub enum CycleError {
 /// The imports form a cycle, or their chain is too long.
 pub fn check<A>(
     importer: usize,
-    exporter: Numbered<A>,
+    exporter: NumberedAccount<A>,
     subject: &[u8],
-    imports: impl Fn(&A, &[u8]) -> Vec<(Numbered<A>, Vec<u8>)>,
+    imports: impl Fn(&A, &[u8]) -> Vec<(NumberedAccount<A>, Vec<u8>)>,
 ) -> Result<(), CycleError> {
     // Many paths may lead to one account, so follow each subject from there only once.
     let mut seen = HashSet::new();

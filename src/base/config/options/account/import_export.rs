@@ -13,7 +13,7 @@ use crate::config::report::Diagnostic;
 use crate::config::text::{self, quote};
 
 /// Whether an export or import is a stream or a service.
-enum Shared {
+enum SharedSubject {
     Stream(String),
     Service(String),
 }
@@ -88,7 +88,7 @@ impl Loader<'_> {
 
         match shared {
             None => {}
-            Some(Shared::Stream(subject)) => {
+            Some(SharedSubject::Stream(subject)) => {
                 let directives = [
                     response.map(|d| (d.at, "response")),
                     threshold.map(|d| (d.at, "response")),
@@ -104,7 +104,7 @@ impl Loader<'_> {
                     account_token_position: position,
                 });
             }
-            Some(Shared::Service(subject)) => account.export_service(ServiceExport {
+            Some(SharedSubject::Service(subject)) => account.export_service(ServiceExport {
                 subject,
                 accounts,
                 account_token_position: position,
@@ -117,19 +117,19 @@ impl Loader<'_> {
         Ok(())
     }
 
-    fn export_name(&mut self, shared: &mut Option<Shared>, stream: bool, value: &Value) {
+    fn export_name(&mut self, shared: &mut Option<SharedSubject>, stream: bool, value: &Value) {
         let kind = if stream { "stream" } else { "service" };
         let name = value.quoted();
         match shared {
-            Some(Shared::Service(_)) if stream => {
+            Some(SharedSubject::Service(_)) if stream => {
                 self.error(value, format!("Detected stream {name} but already saw a service"));
             }
-            Some(Shared::Stream(_)) if !stream => {
+            Some(SharedSubject::Stream(_)) if !stream => {
                 self.error(value, format!("Detected service {name} but already saw a stream"));
             }
             _ => match string(value) {
-                Ok(subject) if stream => *shared = Some(Shared::Stream(subject)),
-                Ok(subject) => *shared = Some(Shared::Service(subject)),
+                Ok(subject) if stream => *shared = Some(SharedSubject::Stream(subject)),
+                Ok(subject) => *shared = Some(SharedSubject::Service(subject)),
                 Err(_) => {
                     let expected = format!("Expected {kind} name to be string");
                     self.refuse(Diagnostic::got_type(value, &expected));

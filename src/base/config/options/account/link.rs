@@ -3,7 +3,7 @@
 //! The accounts of a running server repeat this with their own data structures. The configuration
 //! does it to reject imports without a matching export, unauthorized imports, and cycles.
 
-use super::cycle::{self, Numbered};
+use super::cycle::{self, NumberedAccount};
 use super::subject_index::SubjectIndex;
 use super::{AccountOptions, ServiceExport, ServiceImport, StreamImport};
 use crate::config::options::Options;
@@ -37,7 +37,7 @@ impl LinkedImport {
         subject: &[u8],
         to: &str,
         narrowed: &str,
-    ) -> Option<(Numbered<usize>, Vec<u8>)> {
+    ) -> Option<(NumberedAccount<usize>, Vec<u8>)> {
         let narrowed = narrowed.as_bytes();
         if !subjects_collide(subject, to.as_bytes()) {
             return None;
@@ -330,7 +330,7 @@ impl Linker<'_> {
     }
 
     /// Returns the stream imports that deliver the subject to an account.
-    fn streams_behind(&self, account: usize, to: &[u8]) -> Vec<(Numbered<usize>, Vec<u8>)> {
+    fn streams_behind(&self, account: usize, to: &[u8]) -> Vec<(NumberedAccount<usize>, Vec<u8>)> {
         let exports = self.exports.get(account);
         if exports.is_none_or(|exports| exports.streams.covering(to).is_none()) {
             return Vec::new();
@@ -392,7 +392,11 @@ impl Linker<'_> {
     }
 
     /// Returns the service imports that forward the subject from an account.
-    fn services_behind(&self, account: usize, from: &[u8]) -> Vec<(Numbered<usize>, Vec<u8>)> {
+    fn services_behind(
+        &self,
+        account: usize,
+        from: &[u8],
+    ) -> Vec<(NumberedAccount<usize>, Vec<u8>)> {
         let linked = self.services.get(account).into_iter().flat_map(|l| l.colliding(from));
         linked.filter_map(|linked| linked.behind(from, &linked.to, &linked.from)).collect()
     }
