@@ -19,7 +19,7 @@ use jetstream::shard::accounts::usage::UNTIERED;
 use jetstream::shard::{AccountSpec, shard_of_stream};
 use jetstream_api::admission::{Cause, Receiver};
 use jetstream_api::responses::AccountLimits;
-use nats_core::internal::{Outgoing, SubscribeOptions, Wake};
+use nats_core::internal::{OutgoingMessage, SubscribeOptions, Wake};
 use nats_server::server::Server;
 use nats_services::jetstream::LongestStep;
 use nats_services::monitor::jsz::{JszOptions, RequestedDetails, jsz};
@@ -249,7 +249,7 @@ impl Publisher {
                 }
                 archive.extend_from_slice(&chunk);
                 if !reply.is_empty() {
-                    let ack = Outgoing { subject: &reply, ..Outgoing::default() };
+                    let ack = OutgoingMessage { subject: &reply, ..OutgoingMessage::default() };
                     self.context.publisher.publish(&self.client, Cause::Request, &ack);
                 }
             }

@@ -16,7 +16,7 @@ use nats_base::config::options::Options;
 use nats_base::logging::Logger;
 use nats_core::account::Account;
 use nats_core::delivery::Kind;
-use nats_core::internal::{Client, Context, Inbox, Outgoing, SubscribeOptions, Wake};
+use nats_core::internal::{Client, Context, Inbox, OutgoingMessage, SubscribeOptions, Wake};
 use nats_server::server::Server;
 use std::io::Write;
 use std::sync::Arc;
@@ -57,7 +57,8 @@ impl Publisher {
         self.sent += 1;
         self.reply.clear();
         write!(self.reply, "_INBOX.{}.{}", self.name, self.sent)?;
-        let message = Outgoing { subject: subject.as_bytes(), reply: &self.reply, header, body };
+        let message =
+            OutgoingMessage { subject: subject.as_bytes(), reply: &self.reply, header, body };
         let is_taken = self.context.publisher.publish(&self.client, Cause::Request, &message);
         if is_taken { Ok(()) } else { Err(format!("nobody takes {subject}").into()) }
     }

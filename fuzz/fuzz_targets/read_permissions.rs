@@ -9,7 +9,7 @@ use jetstream_api::stream::get_request::GetRequest;
 use libfuzzer_sys::fuzz_target;
 use nats_base::config::options::auth::{Permissions as Configured, SubjectPermission};
 use nats_core::auth::permissions::Permissions;
-use nats_core::auth::read_permissions::{Published, check};
+use nats_core::auth::read_permissions::{PublishedMessage, check};
 use std::sync::LazyLock;
 
 static PERMISSIONS: LazyLock<Permissions> = LazyLock::new(|| {
@@ -26,7 +26,7 @@ fn check_get(get: &GetRequest) {
 
 fuzz_target!(|body: &[u8]| {
     let passes = |subject: &str| {
-        let message = Published { subject: subject.as_bytes(), body, ..Published::default() };
+        let message = PublishedMessage { subject: subject.as_bytes(), body, ..PublishedMessage::default() };
         check(&PERMISSIONS, true, message).is_ok()
     };
     if passes("$JS.API.CONSUMER.CREATE.S")

@@ -10,7 +10,7 @@ use nats_base::config::environment::ProcessEnvironment;
 use nats_base::config::options::Options;
 use nats_base::logging::Logger;
 use nats_core::delivery::Kind;
-use nats_core::internal::{self, Inbox, Outgoing, Publisher};
+use nats_core::internal::{self, Inbox, OutgoingMessage, Publisher};
 use nats_core::server::ServerCore;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -315,10 +315,10 @@ fn a_response_cannot_reach_the_jetstream_api_through_any_subject() {
             (Cause::Delivery, "$JS.FC.S.c.x", false),
             (Cause::Request, "$JSC.R.x", true),
         ] {
-            let message = Outgoing {
+            let message = OutgoingMessage {
                 subject: subject.as_bytes(),
                 reply: reply.as_bytes(),
-                ..Outgoing::default()
+                ..OutgoingMessage::default()
             };
             publisher.publish(&shard, cause, &message);
             publisher.hand_over();
@@ -593,7 +593,8 @@ mod shards {
             [&routes.out_messages, &routes.out_bytes].map(|count| count.load(Ordering::Relaxed))
         };
         let mut publisher = Publisher::new(rig.server.core().clone());
-        let message = Outgoing { subject: b"out", body: b"ok", ..Outgoing::default() };
+        let message =
+            OutgoingMessage { subject: b"out", body: b"ok", ..OutgoingMessage::default() };
         for _ in 0..3 {
             assert!(publisher.publish(&shard, Cause::Request, &message));
         }
@@ -618,7 +619,7 @@ mod shards {
             (client, "SUB custom.* 3", "UNSUB 3", "custom.1"),
         ] {
             let mut publisher = Publisher::new(rig.server.core().clone());
-            let reply = Outgoing { subject: reply.as_bytes(), ..Outgoing::default() };
+            let reply = OutgoingMessage { subject: reply.as_bytes(), ..OutgoingMessage::default() };
             rig.ask(requester, &format!("{subscribe}\r\n"));
             assert!(publisher.publish(&shard, Cause::Request, &reply));
             assert!(publisher.knows_listener(shard.account(), reply.subject), "{subscribe}");
@@ -723,7 +724,7 @@ mod full_inboxes {
         let body: serde_json::Value = serde_json::from_str(body).expect("JSON");
         assert_eq!(body["error"]["err_code"], 10167);
         assert_eq!((inbox.waiting(), inbox.refused()), (queued, 2));
-        let own = Outgoing { subject: b"orders", ..Outgoing::default() };
+        let own = OutgoingMessage { subject: b"orders", ..OutgoingMessage::default() };
         let thread = rig.internal_client(&Inbox::new());
         assert!(
             Publisher::new(rig.server.core().clone()).publish(&thread, Cause::Request, &own),

@@ -28,9 +28,9 @@ pub use owned::OwnedMessage;
 pub use subjects::{RoutedSubject, ShownSubject};
 
 use crate::account::{Account, TrafficBatch};
-use crate::internal::{Endpoint, NotTaken};
+use crate::internal::{Endpoint, InboxRefusal};
 use crate::latency::Requests;
-use crate::message_trace::{Tracer, Undelivered};
+use crate::message_trace::{DeliveryFailure, Tracer};
 use crate::peers::mqtt::MqttReceiver;
 use crate::peers::{ClientShared, Traits};
 use crate::subscription::{Destination, Subscription};
@@ -272,7 +272,7 @@ pub type Share<'a> = &'a mut dyn FnMut() -> Bytes;
 
 /// The result of a delivery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Delivered {
+pub struct DeliveryOutcome {
     /// Whether any receiver got the message.
     pub any: bool,
 }
@@ -532,7 +532,7 @@ impl Fanout {
         origin: &Origin<'_>,
         message: &Message<'_>,
         share: Share<'_>,
-    ) -> Delivered {
+    ) -> DeliveryOutcome {
         stager.charge(message.routed_by().len());
         match self.matches(account, message.routed_by()) {
             Ok(cached) => {
@@ -552,7 +552,7 @@ impl Fanout {
         origin: &Origin<'_>,
         message: &Message<'_>,
         share: Share<'_>,
-    ) -> Delivered {
+    ) -> DeliveryOutcome {
         let mut scratch = std::mem::take(&mut self.scratch);
         account.sublist().match_hashed_into(hash, message.routed_by(), &mut scratch);
         let delivered = self.deliver_to(stager, account, &scratch, origin, message, share);
@@ -573,7 +573,7 @@ impl Fanout {
         origin: &Origin<'_>,
         message: &Message<'_>,
         share: Share<'_>,
-    ) -> Delivered {
+    ) -> DeliveryOutcome {
         // For one local client, preparing for links and imports would cost a tenth of the delivery.
         if let ([sub], []) = (matched.plain(), matched.queues())
             && let Destination::Client(client) = &sub.to
@@ -581,7 +581,7 @@ impl Fanout {
             && !origin.detours.is_groups_only()
         {
             let any = self.serve_client(stager, account, sub, client, origin, message, share);
-            return Delivered { any };
+            return DeliveryOutcome { any };
         }
         self.deliver_to_any(stager, account, matched, origin, message, share)
     }
@@ -595,7 +595,7 @@ impl Fanout {
         origin: &Origin<'_>,
         message: &Message<'_>,
         share: Share<'_>,
-    ) -> Delivered {
+    ) -> DeliveryOutcome {
         // Charge explicitly: receivers that refuse the message stage nothing but still cost time,
         // and a gateway matches the reply subject.
         stager.charge(matched.slots() / SLOTS_PER_WORK + message.reply.len());
@@ -609,7 +609,7 @@ impl Fanout {
             && self.takes_only_route(account, way, matched, origin)
             && self.send_back(stager, account, way, origin, message, &mut *share)
         {
-            return Delivered { any: true };
+            return DeliveryOutcome { any: true };
         }
 
         let mut any = false;
@@ -702,7 +702,7 @@ impl Fanout {
         if message.routed_by().starts_with(b"$JS.") && is_for_all {
             any |= self.serve_fallback(stager, account, (matched, any), origin, message, share);
         }
-        Delivered { any }
+        DeliveryOutcome { any }
     }
 
     /// Delivers the message to one member of a queue group. Returns whether a member takes it.
@@ -816,7 +816,7 @@ impl Fanout {
         let sent =
             tracer.only || receiver.serve(self, stager, account, sub, origin, message, share);
         if let Some(client) = receiver.client() {
-            let undelivered = (!sent).then_some(Undelivered::Denied);
+            let undelivered = (!sent).then_some(DeliveryFailure::Denied);
             tracer.reached(client, account, sub, undelivered);
         }
         self.tracer = Some(tracer);
@@ -871,7 +871,7 @@ impl Fanout {
             None => endpoint.serve(stager, sub, origin, message, share),
             Some(tracer) => endpoint.serve_traced(stager, sub, origin, message, share, tracer),
         };
-        if result == Err(NotTaken::InboxFull) && origin.kind.is_connection() {
+        if result == Err(InboxRefusal::InboxFull) && origin.kind.is_connection() {
             self.report_full_inbox(stager, endpoint, message.reply);
         }
         result.is_ok()
@@ -1024,20 +1024,20 @@ impl Fanout {
         let Some(mut tracer) = self.tracer.take() else { return false };
         let queue = sub.queue().unwrap_or_default();
         let undelivered = if !origin.echo && client.cid == origin.id {
-            Some(Undelivered::NoEcho)
+            Some(DeliveryFailure::NoEcho)
         } else if client.traits().holds_denied() && !client.passes_filter(message.shown_as(), queue)
         {
-            Some(Undelivered::Denied)
+            Some(DeliveryFailure::Denied)
         } else if sub.is_closed() {
-            Some(Undelivered::Closed)
+            Some(DeliveryFailure::Closed)
         } else if tracer.only {
             None
         } else if self.serve_client(stager, account, sub, client, origin, message, share) {
-            client.egress.is_closed().then_some(Undelivered::ClientClosed)
+            client.egress.is_closed().then_some(DeliveryFailure::ClientClosed)
         } else if self.drop_when_gated && client.egress.is_gated() {
-            Some(Undelivered::Slow)
+            Some(DeliveryFailure::Slow)
         } else {
-            Some(Undelivered::AutoUnsubscribe)
+            Some(DeliveryFailure::AutoUnsubscribe)
         };
 
         tracer.reached(client, account, sub, undelivered);

@@ -8,7 +8,9 @@ use nats_base::config::validate::validate;
 use nats_base::logging::Logger;
 use nats_core::account::Account;
 use nats_core::delivery::Kind;
-use nats_core::internal::{self, Client, CommandQueue, INBOX_HOLD_BYTES, Inbox, Outgoing, Wake};
+use nats_core::internal::{
+    self, Client, CommandQueue, INBOX_HOLD_BYTES, Inbox, OutgoingMessage, Wake,
+};
 use nats_server::server::Server;
 use std::io;
 use std::sync::Arc;
@@ -77,8 +79,11 @@ impl Running {
                     for request in batch.iter() {
                         let info = request.request_info().unwrap_or_default();
                         let body = [info, request.body].concat();
-                        let response =
-                            Outgoing { subject: request.reply, body: &body, ..Outgoing::default() };
+                        let response = OutgoingMessage {
+                            subject: request.reply,
+                            body: &body,
+                            ..OutgoingMessage::default()
+                        };
                         context.publisher.publish(&client, Cause::Request, &response);
                     }
                     context.settle(batch);

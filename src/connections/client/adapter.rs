@@ -8,7 +8,7 @@ use nats_base::closed::ClosedState;
 use nats_core::account::{Account, TrafficBatch};
 use nats_core::auth::ConnectOptions;
 use nats_core::auth::login::LoginTrigger;
-use nats_core::auth::read_permissions::Published;
+use nats_core::auth::read_permissions::PublishedMessage;
 use nats_core::delivery::Fanout;
 use nats_core::subscription::{Destination, Subscription};
 use parser::compat::quote::quote_bytes;
@@ -85,13 +85,13 @@ impl Client {
 
     /// Whether the client's user may publish a message: its subject, reply subject and content.
     #[inline]
-    pub(crate) fn may_send(&mut self, message: Published<'_>) -> bool {
+    pub(crate) fn may_send(&mut self, message: PublishedMessage<'_>) -> bool {
         self.may_publish(message.subject) && self.may_send_content(message)
     }
 
     /// Like [`Client::may_send`], for a message whose subject has been allowed already.
     #[inline]
-    pub(crate) fn may_send_content(&mut self, message: Published<'_>) -> bool {
+    pub(crate) fn may_send_content(&mut self, message: PublishedMessage<'_>) -> bool {
         !self.is_reserved_reply(message.reply) && self.check_request(message).is_ok()
     }
 

@@ -37,7 +37,7 @@ use nats_core::account::{Account, Mapped, Mappings, StreamImport, TrafficBatch};
 use nats_core::auth::login::Login;
 use nats_core::auth::permission_cache::PermissionCache;
 use nats_core::auth::permissions::Permissions;
-use nats_core::auth::read_permissions::{Published, confine_to_bucket};
+use nats_core::auth::read_permissions::{PublishedMessage, confine_to_bucket};
 use nats_core::delivery::{CachedMatch, Fanout, Kind, Message, Origin, RoutedSubject};
 use nats_core::message_trace::trigger::may_request;
 use nats_core::peers::ClientShared;
@@ -804,7 +804,7 @@ impl Client {
         }
         if self.permissions.is_some()
             && let Err(refusal) = in_turn(io, || {
-                self.check_request(Published {
+                self.check_request(PublishedMessage {
                     subject: p.subject,
                     reply: p.reply,
                     header: p.header(),

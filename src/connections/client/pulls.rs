@@ -13,7 +13,7 @@ use jetstream_api::consumer::pull_owner::{
 };
 use nats_base::config::options::auth::ConnectionType;
 use nats_core::account::TrafficBatch;
-use nats_core::auth::read_permissions::Published;
+use nats_core::auth::read_permissions::PublishedMessage;
 use nats_core::delivery::{Fanout, Origin, OwnedMessage};
 use nats_core::peers::pulls::{OwnedPulls, Receivers};
 use nats_core::subscription::Subscription;
@@ -191,7 +191,7 @@ impl Client {
             };
             // The user's permissions may have changed since the client sent the request.
             let body = body.as_bytes();
-            if !self.may_send(Published { subject, reply, header, body }) {
+            if !self.may_send(PublishedMessage { subject, reply, header, body }) {
                 return self.tell_client(io, sub, |owner, _, effects| owner.disable(effects));
             }
             is_taken =

@@ -3,7 +3,7 @@
 use super::Client;
 use eventloop::Io;
 use nats_core::account::TrafficBatch;
-use nats_core::auth::read_permissions::{self, Published, Refusal};
+use nats_core::auth::read_permissions::{self, PublishedMessage, Refusal};
 use nats_core::delivery::{Fanout, OwnedMessage};
 use parser::client::Pub;
 use parser::compat::quote::quote_bytes;
@@ -14,7 +14,7 @@ impl Client {
     /// Checks the content of a message against the user's permissions; a refusal is logged and
     /// counted.
     #[inline]
-    pub(crate) fn check_request(&self, message: Published<'_>) -> Result<(), Refusal> {
+    pub(crate) fn check_request(&self, message: PublishedMessage<'_>) -> Result<(), Refusal> {
         let Some(check) = &self.permissions else { return Ok(()) };
         let checked = read_permissions::check(&check.permissions, check.checks_reads, message);
         let subject = message.subject;

@@ -5,7 +5,7 @@ use eventloop::{Input, Io};
 use nats_core::account::TrafficBatch;
 use nats_core::delivery::{Fanout, Kind, Origin, OwnedMessage};
 use nats_core::message_trace::trigger::may_request;
-use nats_core::message_trace::{Begun, DESTINATION, DISABLED, Ingress, Trace, Tracer};
+use nats_core::message_trace::{DESTINATION, DISABLED, Ingress, Trace, TraceDecision, Tracer};
 use nats_core::peers::ClientShared;
 use parser::client::{ParseError, Pub};
 use parser::compat::quote::quote_bytes;
@@ -65,8 +65,10 @@ impl Client {
         };
 
         let mut tracer = match begun {
-            Begun::Untraced => return self.publish_untraced(fanout, own, io, input, p, trace),
-            Begun::Disabled => {
+            TraceDecision::Untraced => {
+                return self.publish_untraced(fanout, own, io, input, p, trace);
+            }
+            TraceDecision::Disabled => {
                 if self.admit(own, io, p, trace).is_ok() {
                     let destination = DESTINATION.as_bytes();
                     let header = headers::set_unique(p.header(), destination, DISABLED.as_bytes());
@@ -74,17 +76,17 @@ impl Client {
                 }
                 return;
             }
-            Begun::Dropped => {
+            TraceDecision::Dropped => {
                 own.in_messages += 1;
                 own.in_bytes += p.payload.len() as i64;
                 return;
             }
-            Begun::Forbidden(destination) => {
+            TraceDecision::Forbidden(destination) => {
                 own.in_messages += 1;
                 own.in_bytes += p.payload.len() as i64;
                 return self.publish_violation(io, destination.as_bytes());
             }
-            Begun::Traced(tracer) => tracer,
+            TraceDecision::Traced(tracer) => tracer,
         };
 
         io.stager.charge(eventloop::WORK_PER_CHECK);
@@ -143,12 +145,14 @@ impl Client {
         let error = |text: std::fmt::Arguments<'_>| log_error!(shared, "{text}");
         let from = ingress_of(&shared, &error);
         match Tracer::begin(from, &account, header, subject, size, may_publish, random) {
-            Begun::Traced(mut tracer) => {
+            TraceDecision::Traced(mut tracer) => {
                 tracer.refused("maximum payload exceeded");
                 self.send_trace(fanout, io, *tracer);
             }
-            Begun::Forbidden(destination) => self.publish_violation(io, destination.as_bytes()),
-            Begun::Untraced | Begun::Disabled | Begun::Dropped => {}
+            TraceDecision::Forbidden(destination) => {
+                self.publish_violation(io, destination.as_bytes())
+            }
+            TraceDecision::Untraced | TraceDecision::Disabled | TraceDecision::Dropped => {}
         }
     }
 

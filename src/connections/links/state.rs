@@ -22,7 +22,7 @@ use nats_core::account::{Account, TrafficBatch};
 use nats_core::auth::password::Check;
 use nats_core::delivery::{Fanout, Kind};
 use nats_core::peers::filter::Filter;
-use nats_core::peers::link::{Link, SharedHealth, Shown};
+use nats_core::peers::link::{Link, LinkDetails, SharedHealth};
 use nats_core::peers::{LinkLimits, LinkLog, compression};
 use nats_core::server::millis;
 use parser::encode;
@@ -358,7 +358,7 @@ impl LinkState {
 
     /// Creates the [`Link`] that other threads see, without the settings that each kind of link
     /// negotiates.
-    pub fn new_link(&self, io: &Io<'_>, shown: Shown) -> Link {
+    pub fn new_link(&self, io: &Io<'_>, shown: LinkDetails) -> Link {
         Link {
             log: self.log.clone(),
             limits: LinkLimits::new(self.server.core()),

@@ -5,7 +5,7 @@ use eventloop::Io;
 use nats_core::account::Account;
 use nats_core::delivery::{Fanout, Kind, Message, Origin, OwnedMessage, Share};
 use nats_core::message_trace::trigger::may_request;
-use nats_core::message_trace::{Begun, DESTINATION, DISABLED, Ingress, Trace, Tracer};
+use nats_core::message_trace::{DESTINATION, DISABLED, Ingress, Trace, TraceDecision, Tracer};
 use parser::{encode, headers};
 use std::sync::Arc;
 
@@ -63,11 +63,11 @@ impl LinkState {
         // The first server has already made the sampling decision.
         let begun = Tracer::begin(ingress, account, header, original, message.len(), allowed, 0);
         let mut tracer = match begun {
-            Begun::Untraced => {
+            TraceDecision::Untraced => {
                 fanout.deliver(io.stager, account, origin, message, share);
                 return;
             }
-            Begun::Disabled => {
+            TraceDecision::Disabled => {
                 let rest = message.payload_crlf.get(message.header_len..).unwrap_or_default();
                 let header =
                     headers::set_unique(header, DESTINATION.as_bytes(), DISABLED.as_bytes());
@@ -76,8 +76,8 @@ impl LinkState {
                 fanout.deliver(io.stager, account, origin, &message, &mut || owned.payload());
                 return;
             }
-            Begun::Dropped => return,
-            Begun::Forbidden(destination) => {
+            TraceDecision::Dropped => return,
+            TraceDecision::Forbidden(destination) => {
                 self.account_error(
                     account,
                     format_args!("Publish Violation - Subject \"{destination}\""),
@@ -88,7 +88,7 @@ impl LinkState {
                 }
                 return;
             }
-            Begun::Traced(tracer) => tracer,
+            TraceDecision::Traced(tracer) => tracer,
         };
 
         io.stager.charge(eventloop::WORK_PER_CHECK);

@@ -15,7 +15,7 @@
 //! valid header, or has a name reserved for servers, is encoded in `Nmqtt-User-Property`. Another
 //! property whose value a header cannot hold becomes `Nmqtt-Encoded:<header name>.<base64>`.
 
-pub(crate) use nats_core::peers::mqtt::{Published, published};
+pub(crate) use nats_core::peers::mqtt::{PublishFlags, published};
 
 use super::deliveries::DeliveryId;
 use data_encoding::BASE64;
@@ -75,7 +75,11 @@ pub(super) fn put(out: &mut Vec<u8>, name: &[u8], value: &[u8]) {
 
 /// Appends the header of a message to subscribers, or of its stored copy.
 #[inline]
-pub(crate) fn put_header(out: &mut Vec<u8>, published: Published, extra: &MessageProperties<'_>) {
+pub(crate) fn put_header(
+    out: &mut Vec<u8>,
+    published: PublishFlags,
+    extra: &MessageProperties<'_>,
+) {
     out.extend_from_slice(START);
     out.push(b'0' + published.qos as u8);
     if published.retain {
@@ -90,7 +94,7 @@ pub(crate) fn put_header(out: &mut Vec<u8>, published: Published, extra: &Messag
 /// mapping, and `domain` that of the session; either may be empty.
 pub(crate) fn put_staged_header(
     out: &mut Vec<u8>,
-    published: Published,
+    published: PublishFlags,
     subject: &[u8],
     original: &[u8],
     domain: &str,
@@ -120,7 +124,7 @@ pub(crate) fn is_of_another_domain(header: &[u8], domain: &str) -> bool {
     headers::get(header, DOMAIN).is_some_and(|named| named != domain.as_bytes())
 }
 
-fn put_flags(out: &mut Vec<u8>, published: Published) {
+fn put_flags(out: &mut Vec<u8>, published: PublishFlags) {
     let retain = if published.retain { publish_flags::RETAIN } else { 0 };
     let flags = ((published.qos as u8) << 1) | retain;
     out.push(b"0123456789abcdef".get(usize::from(flags)).copied().unwrap_or(b'0'));
@@ -335,7 +339,7 @@ mod tests {
     use parser::mqtt::encode::put_properties;
     use parser::mqtt::{Framing, Packet, Version, decode, frame};
 
-    const PLAIN: Published = Published { qos: QoS::AtLeastOnce, retain: false };
+    const PLAIN: PublishFlags = PublishFlags { qos: QoS::AtLeastOnce, retain: false };
 
     fn text(bytes: &[u8]) -> String {
         String::from_utf8(bytes.to_vec()).unwrap()
@@ -362,7 +366,7 @@ mod tests {
         assert_eq!(header.len(), PLAIN_HEADER_BYTES);
         assert_eq!(published(&header), Some(PLAIN));
         header.clear();
-        let retained = Published { qos: QoS::AtMostOnce, retain: true };
+        let retained = PublishFlags { qos: QoS::AtMostOnce, retain: true };
         put_header(&mut header, retained, &MessageProperties::default());
         assert_eq!(text(&header), "NATS/1.0\r\nNmqtt-Pub:01\r\n\r\n");
         assert_eq!(published(&header), Some(retained));
@@ -371,7 +375,7 @@ mod tests {
     #[test]
     fn staged_messages_have_the_go_servers_header() {
         let mut header = Vec::new();
-        let retained = Published { qos: QoS::ExactlyOnce, retain: true };
+        let retained = PublishFlags { qos: QoS::ExactlyOnce, retain: true };
         put_staged_header(&mut header, retained, b"a.b", b"c", "", &MessageProperties::default());
         let expected = "NATS/1.0\r\nNmqtt-Pub:25\r\nNmqtt-Subject:a.b\r\nNmqtt-Mapped:c\r\n\r\n";
         assert_eq!(text(&header), expected);

@@ -13,7 +13,7 @@ use super::api::{self, ApiResponse, code};
 use super::connection::{Connection, Event, ReactorContext, TIMER_HELD, TIMER_PUBRELS, Will};
 use super::held_requests::{HeldRequest, HeldRequests, Retried};
 use super::leftovers::Removals;
-use super::message::{self, MessageProperties, Published};
+use super::message::{self, MessageProperties, PublishFlags};
 use super::names::{
     IdHash, MESSAGES_PREFIX, RETAINED_PREFIX, STAGED as STAGED_STREAM, staging_prefix,
 };
@@ -231,7 +231,7 @@ impl Staged {
 
 /// A message that is to be delivered.
 struct Publication<'a> {
-    published: Published,
+    published: PublishFlags,
     payload: &'a [u8],
     extra: MessageProperties<'a>,
     /// The reply subject, or empty.
@@ -387,7 +387,7 @@ impl Connection {
             publisher,
             ..MessageProperties::default()
         };
-        let published = Published { qos: packet.qos, retain: packet.retain };
+        let published = PublishFlags { qos: packet.qos, retain: packet.retain };
         own.in_messages += 1;
         if packet.qos == QoS::ExactlyOnce {
             return self.stage(context, own, io, packet, published, extra);
@@ -450,7 +450,7 @@ impl Connection {
         }
         let subject = &self.target.subject;
         let header = message.get(..header_len).unwrap_or_default();
-        let checked = read_permissions::Published { subject, reply, header, body: payload };
+        let checked = read_permissions::PublishedMessage { subject, reply, header, body: payload };
         let granted = match id {
             Some(id) if what == RELEASED_STORED => self.staged.responses.remove(&id),
             _ => None,
@@ -683,7 +683,7 @@ impl Connection {
         own: &mut TrafficBatch,
         io: &mut Io<'_>,
         packet: &Publish<'_>,
-        published: Published,
+        published: PublishFlags,
         extra: MessageProperties<'_>,
     ) {
         let Some(id) = packet.packet_id else { return };
@@ -706,7 +706,7 @@ impl Connection {
         let response = response.as_deref().and_then(|topic| to_subject(topic).ok());
         let reply = response.as_deref().unwrap_or_default().as_bytes();
         let body = packet.payload;
-        let checked = read_permissions::Published { subject, reply, header: &header, body };
+        let checked = read_permissions::PublishedMessage { subject, reply, header: &header, body };
         if !in_turn(io, || self.client.may_send(checked)) {
             // An earlier attempt may be staged. Only a PUBREL removes it, and the client sends no
             // PUBREL after a refusal.
@@ -1101,7 +1101,7 @@ impl Connection {
         let waits = will.delay_ms > 0 && !peer.ends;
         self.target.begin(&self.client);
         self.target.set(&will.topic, || context.fanout.random_bits()).ok()?;
-        let published = Published { qos: will.qos, retain: will.retain };
+        let published = PublishFlags { qos: will.qos, retain: will.retain };
         let extra = MessageProperties { lines: &will.header, ..MessageProperties::default() };
         if waits {
             return self.prepare_will(&will, published, extra);
@@ -1124,7 +1124,7 @@ impl Connection {
     fn prepare_will(
         &mut self,
         will: &Will,
-        published: Published,
+        published: PublishFlags,
         extra: MessageProperties<'_>,
     ) -> Option<DelayedWill> {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -1140,7 +1140,7 @@ impl Connection {
         let subject = &self.target.subject;
         let body = &will.payload;
         let reply = will.reply.as_deref().unwrap_or_default().as_bytes();
-        let checked = read_permissions::Published { subject, reply, header: &header, body };
+        let checked = read_permissions::PublishedMessage { subject, reply, header: &header, body };
         if !self.client.may_send(checked) {
             return None;
         }

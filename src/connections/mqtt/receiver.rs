@@ -6,7 +6,7 @@
 use super::api;
 use super::connection::Event;
 use super::deliveries::{DeliveryId, Offer, QueuedPublish};
-use super::message::{self, Published};
+use super::message::{self, PublishFlags};
 use super::names::MESSAGES_PREFIX;
 use super::pending_retained::Snapshot;
 use super::replies::Replies;
@@ -643,10 +643,10 @@ impl Consumed<'_> {
         };
         let (header, payload) = parts(message);
         let published = message::published(header);
-        let Published { qos, retain } = match published {
+        let PublishFlags { qos, retain } = match published {
             Some(published) => published,
             None if origin.kind == Kind::JetStream => {
-                Published { qos: QoS::AtLeastOnce, retain: false }
+                PublishFlags { qos: QoS::AtLeastOnce, retain: false }
             }
             None => return true,
         };

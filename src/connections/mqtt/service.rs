@@ -33,7 +33,8 @@ use nats_base::tls::ServerTls;
 use nats_core::account::{Account, Mapped};
 use nats_core::delivery::Kind;
 use nats_core::internal::{
-    self, Client, CommandQueue, Context, Inbox, Interest, Outgoing, Received, TenantQueues, Wake,
+    self, Client, CommandQueue, Context, Inbox, Interest, OutgoingMessage, ReceivedMessage,
+    TenantQueues, Wake,
 };
 use nats_core::server::ServerCore;
 use nats_core::subscription::{Destination, Subscription};
@@ -551,10 +552,10 @@ impl Driver {
     }
 
     /// Queues a message for the turn of the account in which it was delivered.
-    fn received(&mut self, message: &Received<'_>, now: Instant) {
+    fn received(&mut self, message: &ReceivedMessage<'_>, now: Instant) {
         let Some(id) = message.account().map(|account| account.id) else { return };
         let Some(entry) = self.accounts.get(&id) else { return };
-        let Received { subject, body, .. } = *message;
+        let ReceivedMessage { subject, body, .. } = *message;
         let (replies, own) = (&entry.names.replies, &self.service.server_hash);
         let Some(kind) = MessageKind::of(replies, own, subject, body.len()) else { return };
         if kind == MessageKind::MarkerStored {
@@ -636,7 +637,7 @@ impl Driver {
                     for Prepared { subject, reply, header, payload } in &messages {
                         // The connection has applied the account's mappings.
                         let (subject, reply) = (subject.as_bytes(), reply.as_bytes());
-                        let message = Outgoing { subject, reply, header, body: payload };
+                        let message = OutgoingMessage { subject, reply, header, body: payload };
                         self.context.publisher.publish(&entry.client, Cause::Publish, &message);
                     }
                     // Hand the will over before the client's next connection is allowed to proceed.
@@ -687,6 +688,6 @@ fn publish(
         }
         None => subject.as_bytes(),
     };
-    let message = Outgoing { subject, reply, header, body };
+    let message = OutgoingMessage { subject, reply, header, body };
     context.publisher.publish(&entry.client, Cause::Request, &message)
 }

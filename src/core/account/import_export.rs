@@ -93,7 +93,7 @@ const API: &str = "$JS.API.>";
 
 /// A requested import.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Wanted<T> {
+pub struct RequestedImport<T> {
     /// The stream or service import.
     pub import: T,
     /// The import's activation token (a JWT), or empty.
@@ -102,15 +102,15 @@ pub struct Wanted<T> {
     pub automatic: bool,
 }
 
-impl<T> Wanted<T> {
+impl<T> RequestedImport<T> {
     /// An import without activation.
-    pub fn plain(import: T) -> Wanted<T> {
-        Wanted { import, token: String::new(), automatic: false }
+    pub fn plain(import: T) -> RequestedImport<T> {
+        RequestedImport { import, token: String::new(), automatic: false }
     }
 
     /// Creates an import that the server adds automatically.
-    fn automatic(import: T) -> Wanted<T> {
-        Wanted { import, token: String::new(), automatic: true }
+    fn automatic(import: T) -> RequestedImport<T> {
+        RequestedImport { import, token: String::new(), automatic: true }
     }
 }
 
@@ -122,26 +122,26 @@ pub struct Definition {
     /// The exported services.
     pub service_exports: Vec<Arc<ServiceExport>>,
     /// The imported streams.
-    pub stream_imports: Vec<Wanted<StreamImport>>,
+    pub stream_imports: Vec<RequestedImport<StreamImport>>,
     /// The imported services.
-    pub service_imports: Vec<Wanted<ServiceImport>>,
+    pub service_imports: Vec<RequestedImport<ServiceImport>>,
     /// Subject indexes of the exports, built on the first lookup and not updated afterwards.
-    pub exported: Exported,
+    pub exported: ExportIndex,
     /// The export of JetStream's API was added by the server, and not configured.
     pub has_automatic_api_export: bool,
 }
 
 /// Exports by subject.
 #[derive(Debug, Default)]
-pub struct Exported {
+pub struct ExportIndex {
     streams: OnceLock<SubjectIndex>,
     services: OnceLock<SubjectIndex>,
 }
 
 /// A definition is cloned in order to be changed, so the clone starts without indexes.
-impl Clone for Exported {
-    fn clone(&self) -> Exported {
-        Exported::default()
+impl Clone for ExportIndex {
+    fn clone(&self) -> ExportIndex {
+        ExportIndex::default()
     }
 }
 
@@ -179,9 +179,9 @@ impl Definition {
         Definition {
             stream_exports: streams.collect(),
             service_exports: configured.service_exports.iter().map(service).collect(),
-            stream_imports: wanted_streams.map(Wanted::plain).collect(),
-            service_imports: wanted_services.map(Wanted::plain).collect(),
-            exported: Exported::default(),
+            stream_imports: wanted_streams.map(RequestedImport::plain).collect(),
+            service_imports: wanted_services.map(RequestedImport::plain).collect(),
+            exported: ExportIndex::default(),
             has_automatic_api_export: false,
         }
     }
@@ -213,7 +213,7 @@ impl Definition {
                 self.service_exports.push(system_export(subject, response_type, token_position));
             }
             if is_token {
-                self.service_imports.push(Wanted::automatic(own_info));
+                self.service_imports.push(RequestedImport::automatic(own_info));
             }
             return;
         }
@@ -235,10 +235,11 @@ impl Definition {
         ];
 
         for import in imports {
-            let taken =
-                |w: &Wanted<ServiceImport>| w.import.account == system && w.import.to == import.to;
+            let taken = |w: &RequestedImport<ServiceImport>| {
+                w.import.account == system && w.import.to == import.to
+            };
             if !self.service_imports.iter().any(taken) {
-                self.service_imports.push(Wanted::automatic(import));
+                self.service_imports.push(RequestedImport::automatic(import));
             }
         }
     }
@@ -251,8 +252,9 @@ impl Definition {
             self.service_exports.push(system_export(API, ResponseType::Singleton, 0));
             self.has_automatic_api_export = true;
         }
-        let uses_other_api =
-            |w: &Wanted<ServiceImport>| is_subset_match(b"$JS.API.INFO", w.import.to.as_bytes());
+        let uses_other_api = |w: &RequestedImport<ServiceImport>| {
+            is_subset_match(b"$JS.API.INFO", w.import.to.as_bytes())
+        };
         if account != system && !self.service_imports.iter().any(uses_other_api) {
             let import = ServiceImport {
                 account: system.to_owned(),
@@ -260,7 +262,7 @@ impl Definition {
                 to: API.to_owned(),
                 share: true,
             };
-            self.service_imports.push(Wanted::automatic(import));
+            self.service_imports.push(RequestedImport::automatic(import));
         }
     }
 

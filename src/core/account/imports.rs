@@ -278,13 +278,13 @@ pub fn shadows<'a>(
 /// Sublists are locked while this struct's lock is held, because a subscription must not end while
 /// its shadows are being created.
 #[derive(Default)]
-pub(super) struct Shadowed {
+pub(super) struct ShadowedSubscriptions {
     subscriptions: Vec<Weak<Subscription>>,
     /// The shadows of each subscription that has any, by the subscription's address.
     shadows: HashMap<usize, Vec<Arc<Subscription>>, RandomState>,
 }
 
-impl Shadowed {
+impl ShadowedSubscriptions {
     /// Creates the shadows of a new subscription. The shadows are renewed when the account's
     /// imports change.
     pub(super) fn add(&mut self, account: &Arc<Account>, subscription: &Arc<Subscription>) {

@@ -82,7 +82,7 @@ impl Mappings {
 pub type Pairs = Vec<(String, String)>;
 
 #[derive(Debug)]
-struct Added {
+struct AddedMappings {
     system_account: String,
     to_system: Pairs,
     to_others: Pairs,
@@ -92,7 +92,7 @@ struct Added {
 /// They stay when the configured ones change.
 #[derive(Debug, Default)]
 pub(super) struct DomainMappings {
-    added: RwLock<Option<Added>>,
+    added: RwLock<Option<AddedMappings>>,
     /// `default_js_domain`: accounts whose requests go to another domain.
     defaults: BTreeMap<String, String>,
 }
@@ -118,7 +118,7 @@ impl DomainMappings {
 
     /// Sets the domain mappings that are added whenever an account's mappings are set.
     pub(super) fn set(&self, system_account: String, to_system: Pairs, to_others: Pairs) {
-        *self.added.write() = Some(Added { system_account, to_system, to_others });
+        *self.added.write() = Some(AddedMappings { system_account, to_system, to_others });
     }
 
     /// Returns an account's configured mappings, followed by the domain mappings.

@@ -34,7 +34,7 @@ use ::sublist::subject::is_subset_match;
 use expiry::Expiry;
 use fallbacks::Fallbacks;
 use gateway_replies::GatewayReplyMap;
-use imports::Shadowed;
+use imports::ShadowedSubscriptions;
 pub(crate) use interventions::Interventions;
 use interventions::LogDeadlines;
 use jetstream_api::rate_limit::RateLimit;
@@ -226,7 +226,7 @@ pub struct Account {
     log_deadlines: LogDeadlines,
     domain: Arc<DomainMappings>,
     /// Subscriptions of internal clients and leafnodes, whose shadows change with its imports.
-    shadowed: Mutex<Shadowed>,
+    shadowed: Mutex<ShadowedSubscriptions>,
     has_mappings: AtomicBool,
     mappings: RwLock<Option<Arc<Mappings>>>,
     /// When a connection with too many subscriptions was last logged.
@@ -406,7 +406,7 @@ impl Account {
     fn set_definition(&self, mut definition: Definition) {
         let mut current = self.definition.write();
         definition.reuse(&current);
-        definition.exported = import_export::Exported::default();
+        definition.exported = import_export::ExportIndex::default();
         *current = Arc::new(definition);
     }
 
@@ -431,7 +431,7 @@ impl Account {
         self.unsubscribe_many(&self.sublist().all());
         self.set_stream_imports(Vec::new());
         *self.service_imports.write() = Arc::default();
-        *self.shadowed.lock() = Shadowed::default();
+        *self.shadowed.lock() = ShadowedSubscriptions::default();
         if let Some(responses) = self.responses.get() {
             responses.clear();
         }

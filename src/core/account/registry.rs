@@ -6,7 +6,9 @@
 use super::expiry::Expiry;
 use super::interventions::Interventions;
 use super::mappings::{DomainMappings, Pairs};
-use super::resolve_imports::{Activations, Linked, NoActivations, Paths, Unlinked, link};
+use super::resolve_imports::{
+    Activations, LinkOutcome, NoActivations, Paths, UnlinkedImport, link,
+};
 use super::{Account, AccountLimits, Definition, GLOBAL_ACCOUNT, Mappings, SYSTEM_ACCOUNT};
 use crate::latency::Results;
 use crate::message_trace::AccountDestination;
@@ -50,7 +52,7 @@ pub struct Changes {
     /// Accounts that were removed; their connections must be closed.
     pub removed: Vec<Arc<Account>>,
     /// Imports that could not be resolved.
-    pub unlinked: Vec<Unlinked>,
+    pub unlinked: Vec<UnlinkedImport>,
 }
 
 /// The reason why the configured accounts cannot be created.
@@ -64,7 +66,7 @@ pub enum AccountsError {
     Mapping(String, #[source] InvalidMapping),
     /// An import cannot be resolved.
     #[error("Error adding {} import {:?}: {}", .0.kind.name(), .0.subject, .0.reason)]
-    Import(Unlinked),
+    Import(UnlinkedImport),
 }
 
 impl Accounts {
@@ -298,7 +300,12 @@ impl Accounts {
         self.link(account, activations, &Paths::default()).streams_changed
     }
 
-    fn link(&self, account: &Arc<Account>, activations: &dyn Activations, paths: &Paths) -> Linked {
+    fn link(
+        &self,
+        account: &Arc<Account>,
+        activations: &dyn Activations,
+        paths: &Paths,
+    ) -> LinkOutcome {
         link(account, &|name| self.get(name), activations, paths)
     }
 

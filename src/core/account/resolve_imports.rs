@@ -7,7 +7,7 @@
 //! Only one thread links at a time: see `Accounts::changing`.
 
 use super::Account;
-use super::import_export::{ExportAuth, Wanted};
+use super::import_export::{ExportAuth, RequestedImport};
 use super::imports::{ServiceImport, StreamImport};
 use crate::subscription::{Destination, Subscription};
 use ::sublist::subject::{
@@ -46,7 +46,7 @@ impl ShareKind {
 
 /// An import that could not be resolved.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Unlinked {
+pub struct UnlinkedImport {
     /// The importing account.
     pub importer: String,
     /// The exporting account.
@@ -62,7 +62,7 @@ pub struct Unlinked {
 }
 
 /// An import that needs an activation.
-pub struct Activated<'a> {
+pub struct ActivationRequest<'a> {
     /// The account that exports.
     pub exporter: &'a Account,
     /// The terms of the export.
@@ -80,23 +80,23 @@ pub struct Activated<'a> {
 /// Validates the activation tokens of imports.
 pub trait Activations {
     /// Whether the import has a valid activation.
-    fn accept(&self, import: &Activated<'_>) -> bool;
+    fn accept(&self, import: &ActivationRequest<'_>) -> bool;
 }
 
 /// Without operators there are no activations.
 pub(crate) struct NoActivations;
 
 impl Activations for NoActivations {
-    fn accept(&self, _: &Activated<'_>) -> bool {
+    fn accept(&self, _: &ActivationRequest<'_>) -> bool {
         false
     }
 }
 
 /// The result of linking one account.
 #[derive(Default)]
-pub(crate) struct Linked {
+pub(crate) struct LinkOutcome {
     /// The imports that could not be resolved.
-    pub unlinked: Vec<Unlinked>,
+    pub unlinked: Vec<UnlinkedImport>,
     /// The account's stream imports changed, so shadow subscriptions must be renewed.
     pub streams_changed: bool,
 }
@@ -161,9 +161,9 @@ pub(super) fn link(
     find: &dyn Fn(&str) -> Option<Arc<Account>>,
     activations: &dyn Activations,
     paths: &Paths,
-) -> Linked {
+) -> LinkOutcome {
     let definition = account.definition();
-    let mut linked = Linked::default();
+    let mut linked = LinkOutcome::default();
     let before = account.stream_imports();
     let of_before = before.iter().map(|import| ((import.exporter.id, &*import.from), import));
     let known: HashMap<(u32, &[u8]), &Arc<StreamImport>> = of_before.collect();
@@ -207,8 +207,8 @@ fn unlinked(
     exporter: &str,
     subject: &str,
     reason: Option<String>,
-) -> Unlinked {
-    Unlinked {
+) -> UnlinkedImport {
+    UnlinkedImport {
         importer: account.name.clone(),
         exporter: exporter.to_owned(),
         kind,
@@ -221,7 +221,7 @@ fn unlinked(
 fn resolve_stream(
     importer: &Arc<Account>,
     exporter: &Arc<Account>,
-    import: &Wanted<wanted::StreamImport>,
+    import: &RequestedImport<wanted::StreamImport>,
     before: Option<&Arc<StreamImport>>,
     made: &ResolvedImports<StreamImport>,
     activations: &dyn Activations,
@@ -232,7 +232,7 @@ fn resolve_stream(
     if !import.automatic {
         let allowed = is_valid_subject(there.as_bytes())
             && exporter.definition().stream_export(there).is_some_and(|(export, exact)| {
-                let activated = Activated {
+                let activated = ActivationRequest {
                     exporter,
                     terms: &export.terms,
                     importer: &importer.name,
@@ -325,7 +325,7 @@ fn link_services(
     find: &dyn Fn(&str) -> Option<Arc<Account>>,
     activations: &dyn Activations,
     paths: &Paths,
-    linked: &mut Linked,
+    linked: &mut LinkOutcome,
 ) {
     let definition = account.definition();
     let before = account.service_imports();
@@ -415,7 +415,7 @@ fn end_withdrawn_responses(account: &Account, before: &[Arc<Subscription>]) {
 fn check_service(
     importer: &Arc<Account>,
     exporter: &Arc<Account>,
-    import: &Wanted<wanted::ServiceImport>,
+    import: &RequestedImport<wanted::ServiceImport>,
     made: &ResolvedImports<Subscription>,
     activations: &dyn Activations,
     paths: &Paths,
@@ -429,7 +429,7 @@ fn check_service(
     let definition = exporter.definition();
     let found = definition.service_export(&wanted.subject);
     let allowed = found.filter(|(export, exact)| {
-        let activated = Activated {
+        let activated = ActivationRequest {
             exporter,
             terms: &export.terms,
             importer: &importer.name,

@@ -10,7 +10,7 @@ use super::Account;
 use super::expiry::Expiry;
 use super::import_export::ServiceExport;
 use crate::latency::sampling::header_bytes;
-use crate::latency::{MissingReply, Tracked};
+use crate::latency::{MissingReply, TrackedRequest};
 use jetstream_util::base62;
 use nats_base::config::options::account::ResponseType;
 use parking_lot::Mutex;
@@ -68,7 +68,7 @@ pub struct Response {
     /// The subjects on which the requester could have published the response itself.
     pub right: PublishRight,
     /// The latency measurement, if this request was sampled.
-    pub tracked: Option<Arc<Tracked>>,
+    pub tracked: Option<Arc<TrackedRequest>>,
     /// The entry receives message traces, one from each server, instead of a response.
     of_traces: bool,
     since: Instant,
@@ -107,7 +107,7 @@ impl Response {
     /// Adds the request's latency measurement, and whether the service receives full details of the
     /// requestor.
     #[must_use]
-    pub fn to_request(mut self, share: bool, tracked: Option<Tracked>) -> Response {
+    pub fn to_request(mut self, share: bool, tracked: Option<TrackedRequest>) -> Response {
         self.share = share;
         self.tracked = tracked.map(Arc::new);
         self

@@ -74,7 +74,7 @@ impl Policy {
 
 /// The login details that the connection's reactor passes to the callout thread.
 #[derive(Clone, Debug)]
-pub struct Presented {
+pub struct LoginDetails {
     /// The connection's CONNECT options.
     pub options: ConnectOptions,
     /// The nonce in the INFO that the connection was sent.
@@ -92,7 +92,7 @@ pub struct CalloutRequest {
     /// The connection.
     pub client: Arc<ClientShared>,
     /// The connection's login details.
-    pub presented: Presented,
+    pub presented: LoginDetails,
     /// The callout that applies.
     pub callout_target: CalloutTarget,
 }

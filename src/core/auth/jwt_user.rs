@@ -59,16 +59,16 @@ pub enum AccountFetchError {
 }
 
 /// The result of fetching an unknown or expired account.
-pub type Fetched = Result<(), AccountFetchError>;
+pub type FetchResult = Result<(), AccountFetchError>;
 
 /// Called when fetching an account has ended.
-pub type Done = Box<dyn FnOnce(Fetched) + Send>;
+pub type FetchCallback = Box<dyn FnOnce(FetchResult) + Send>;
 
 /// Fetches the claims of accounts that are not loaded yet.
 pub trait AccountFetcher: Send + Sync {
     /// Fetches an account and calls `done` on another thread. Returns `false` if the server is
     /// stopping.
-    fn fetch(&self, account: String, done: Done) -> bool;
+    fn fetch(&self, account: String, done: FetchCallback) -> bool;
 
     /// Schedules a request to other servers for the claims that this server has missed. Does not
     /// block.

@@ -13,9 +13,9 @@ use super::identity::{Credential, Identity};
 use super::password::{self, Check};
 use super::{Attempt, Decision, Denial, User};
 use crate::account::{Account, GLOBAL_ACCOUNT};
-use crate::auth::callout::Presented;
+use crate::auth::callout::LoginDetails;
 use crate::auth::callout::{CalloutRequest, CalloutTarget, Outcome};
-use crate::auth::jwt_user::{AccountFetchError, Fetched};
+use crate::auth::jwt_user::{AccountFetchError, FetchResult};
 use crate::peers::ClientShared;
 use crate::server::Notice;
 use jiff::Timestamp;
@@ -44,7 +44,7 @@ enum LoginPhase {
     /// No credentials have been presented yet.
     Awaited,
     /// The connection's password is being compared with a hash.
-    Hashing(Box<Hashing>),
+    Hashing(Box<PendingComparison>),
     /// The user's account, or the keys of the token's issuer, are being fetched.
     Fetching(LoginTrigger),
     /// An authorization service is being asked. The account is the one to which the server itself
@@ -57,7 +57,7 @@ enum LoginPhase {
     Simple { configured: Box<(String, Secret)>, is_hashing: bool },
 }
 
-struct Hashing {
+struct PendingComparison {
     user: Option<Arc<User>>,
     trigger: LoginTrigger,
     hash: Secret,
@@ -68,7 +68,7 @@ struct Hashing {
 }
 
 /// The result of the last comparison of the presented password with a hash.
-struct Compared {
+struct ComparisonResult {
     hash: Secret,
     matches: bool,
 }
@@ -103,7 +103,7 @@ pub struct Login {
     /// The server filled in the user, password or nkey from `no_auth_user` or from a certificate;
     /// the client did not send them.
     identity_filled_in: bool,
-    compared: Option<Box<Compared>>,
+    compared: Option<Box<ComparisonResult>>,
 }
 
 impl Login {
@@ -264,7 +264,7 @@ impl Login {
         &mut self,
         client: &Arc<ClientShared>,
         trigger: LoginTrigger,
-        fetched: Option<Fetched>,
+        fetched: Option<FetchResult>,
     ) -> LoginStep {
         self.phase = LoginPhase::Decided;
         let server = client.server.clone();
@@ -332,7 +332,8 @@ impl Login {
                     return self.decided(client, trigger, result, callout_target);
                 }
                 let hash = hashed.hash().clone();
-                let hashing = Hashing { user, trigger, hash, outdated: false, callout_target };
+                let hashing =
+                    PendingComparison { user, trigger, hash, outdated: false, callout_target };
                 self.phase = LoginPhase::Hashing(Box::new(hashing));
                 server.hash_pool.check(client.clone(), hashed);
                 LoginStep::Waits
@@ -345,7 +346,7 @@ impl Login {
     pub fn account_fetched(
         &mut self,
         client: &Arc<ClientShared>,
-        fetched: Fetched,
+        fetched: FetchResult,
     ) -> Option<LoginStep> {
         let LoginPhase::Fetching(trigger) = self.phase else { return None };
         Some(self.decide(client, trigger, Some(fetched)))
@@ -366,7 +367,7 @@ impl Login {
             return None;
         };
         let hashing = *hashing;
-        self.compared = Some(Box::new(Compared { hash: hashing.hash, matches }));
+        self.compared = Some(Box::new(ComparisonResult { hash: hashing.hash, matches }));
         if hashing.outdated {
             // The password is hashed again only if the configured hash has changed.
             return Some(self.begin(client, hashing.trigger));
@@ -405,7 +406,7 @@ impl Login {
 
         if let Some(callout_target) = requested {
             let token = user.and_then(|user| user.token.as_ref());
-            let presented = Presented {
+            let presented = LoginDetails {
                 options: (*self.options).clone(),
                 nonce: self.nonce.to_string(),
                 user: self.presents_as(user),

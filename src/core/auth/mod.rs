@@ -27,7 +27,7 @@ pub use connect::ConnectOptions;
 
 use crate::account::{Account, GLOBAL_ACCOUNT};
 use crate::auth::callout::{CalloutTarget, Policy};
-use crate::auth::jwt_user::{Fetched, JwtUser};
+use crate::auth::jwt_user::{FetchResult, JwtUser};
 use crate::auth::operators::Operators;
 use custom::CustomAuthenticator;
 use data_encoding::{BASE64, BASE64URL_NOPAD};
@@ -47,7 +47,7 @@ use nats_base::nkey;
 use nats_base::tls::dn::DistinguishedName;
 use nats_base::tls::peer::{Candidate, Peer};
 use nkeys::KeyPair;
-use password::{Check, Hashed};
+use password::{Check, HashComparison};
 use permissions::Permissions;
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -92,20 +92,20 @@ impl User {
 
 /// The single token or user that applies if no users are configured.
 #[derive(Clone)]
-enum Single {
+enum SingleLogin {
     None,
     Token(Secret),
     User { name: String, password: Secret },
 }
 
-impl Single {
-    fn new(token: &Secret, name: &str, password: &Secret) -> Single {
+impl SingleLogin {
+    fn new(token: &Secret, name: &str, password: &Secret) -> SingleLogin {
         if !token.is_empty() {
-            Single::Token(token.clone())
+            SingleLogin::Token(token.clone())
         } else if !name.is_empty() {
-            Single::User { name: name.to_owned(), password: password.clone() }
+            SingleLogin::User { name: name.to_owned(), password: password.clone() }
         } else {
-            Single::None
+            SingleLogin::None
         }
     }
 }
@@ -113,7 +113,7 @@ impl Single {
 /// The authentication settings of one port.
 #[derive(Clone)]
 struct ListenerAuth {
-    single: Single,
+    single: SingleLogin,
     no_auth_user: String,
     /// Users are found by certificate (`verify_and_map`).
     maps_certificates: bool,
@@ -127,10 +127,10 @@ impl ListenerAuth {
     fn own(
         standard: &ListenerAuth,
         tls: &Option<TlsOptions>,
-        single: Single,
+        single: SingleLogin,
         user: &str,
     ) -> ListenerAuth {
-        let overrides = !(matches!(single, Single::None) && user.is_empty());
+        let overrides = !(matches!(single, SingleLogin::None) && user.is_empty());
         let base = if overrides {
             ListenerAuth { single, no_auth_user: user.to_owned(), ..standard.clone() }
         } else {
@@ -202,7 +202,7 @@ pub struct Attempt<'a> {
     pub callout_target: Option<CalloutTarget>,
     /// The result of an earlier [`Decision::Fetch`] or [`Decision::FetchKeys`] for the same
     /// attempt.
-    pub fetched: Option<Fetched>,
+    pub fetched: Option<FetchResult>,
 }
 
 impl Attempt<'_> {
@@ -222,7 +222,7 @@ pub enum Decision {
     /// The connection is refused.
     Denied(Denial),
     /// The connection is admitted if the password matches the hash.
-    Pending(Option<Arc<User>>, Hashed),
+    Pending(Option<Arc<User>>, HashComparison),
     /// This account must be fetched first.
     Fetch(String),
     /// The keys of an OpenID Connect provider must be fetched first.
@@ -310,7 +310,7 @@ impl Authenticator {
         account: impl Fn(Option<&str>) -> Arc<Account>,
         internal_user: Option<&str>,
     ) -> Authenticator {
-        let mut compiled = Compiled::default();
+        let mut compiled = PermissionsCompiler::default();
         let mut users = HashMap::new();
         for user in &o.users {
             let entry = Arc::new(User {
@@ -336,7 +336,7 @@ impl Authenticator {
             nkeys.insert(user.nkey.clone(), entry);
         }
 
-        let single = Single::new(&o.authorization, &o.username, &o.password);
+        let single = SingleLogin::new(&o.authorization, &o.username, &o.password);
         let trusted = o.proxies.as_ref().map(|p| p.trusted.as_slice()).unwrap_or_default();
         let no_auth_user = internal_user.unwrap_or(&o.no_auth_user).to_owned();
         if let Some(name) = internal_user {
@@ -371,9 +371,9 @@ impl Authenticator {
             overrides: false,
         };
         let (w, m) = (&o.websocket, &o.mqtt);
-        let single = Single::new(&w.token, &w.username, &w.password);
+        let single = SingleLogin::new(&w.token, &w.username, &w.password);
         let websocket = ListenerAuth::own(&standard, &w.tls, single, &w.no_auth_user);
-        let single = Single::new(&m.token, &m.username, &m.password);
+        let single = SingleLogin::new(&m.token, &m.username, &m.password);
         let mqtt = ListenerAuth::own(&standard, &m.tls, single, &m.no_auth_user);
         let leafnode =
             ListenerAuth { maps_certificates: maps(&o.leafnode.tls), ..standard.clone() };
@@ -381,7 +381,7 @@ impl Authenticator {
         if !w.no_auth_user.is_empty() {
             leafnode_over_websocket.no_auth_user.clone_from(&w.no_auth_user);
         }
-        let http = ListenerAuth::own(&standard, &o.http_gateway.tls, Single::None, "");
+        let http = ListenerAuth::own(&standard, &o.http_gateway.tls, SingleLogin::None, "");
 
         Authenticator {
             users,
@@ -439,7 +439,7 @@ impl Authenticator {
             || !self.oidc.is_empty()
             || !self.users.is_empty()
             || !self.nkeys.is_empty()
-            || !matches!(self.standard.single, Single::None)
+            || !matches!(self.standard.single, SingleLogin::None)
     }
 
     /// Whether a client of that kind must authenticate.
@@ -730,12 +730,12 @@ impl Authenticator {
             return Decision::Denied(Denial::proxy_required());
         }
         match &self.listener_auth(attempt.kind).single {
-            Single::None => Decision::Denied(Denial::plain()),
-            Single::Token(token) => {
+            SingleLogin::None => Decision::Denied(Denial::plain()),
+            SingleLogin::Token(token) => {
                 attempt.checked = Credential::Token;
                 compare(token, &attempt.options.auth_token, None)
             }
-            Single::User { name, password } => {
+            SingleLogin::User { name, password } => {
                 attempt.checked = Credential::UserName;
                 if *name == attempt.options.user {
                     if let Some(callout_target) = &mut attempt.callout_target {
@@ -796,12 +796,12 @@ pub fn verify_signature(nkey: &str, nonce: &str, signature: &str) -> Result<(), 
 
 /// Compiles permissions, once where several users share them.
 #[derive(Default)]
-struct Compiled {
+struct PermissionsCompiler {
     known: Vec<(Arc<Configured>, Arc<Permissions>)>,
     errors: Vec<String>,
 }
 
-impl Compiled {
+impl PermissionsCompiler {
     fn permissions(&mut self, configured: Option<&Arc<Configured>>) -> Option<Arc<Permissions>> {
         let configured = configured?;
         if let Some((_, same)) = self.known.iter().find(|(c, _)| Arc::ptr_eq(c, configured)) {

@@ -19,18 +19,18 @@ const COSTS: std::ops::RangeInclusive<u32> = 4..=31;
 pub enum Check {
     /// The result is known immediately.
     Done(bool),
-    /// The comparison requires a hash; see [`Hashed::verify`].
-    Slow(Hashed),
+    /// The comparison requires a hash; see [`HashComparison::verify`].
+    Slow(HashComparison),
 }
 
 /// A presented secret to be checked against a stored hash.
 #[derive(Debug)]
-pub struct Hashed {
+pub struct HashComparison {
     hash: Secret,
     presented: Secret,
 }
 
-impl Hashed {
+impl HashComparison {
     /// The stored hash.
     pub fn hash(&self) -> &Secret {
         &self.hash
@@ -56,7 +56,7 @@ fn cost(hash: &str) -> Option<u32> {
 /// Compares a presented secret with the configured one.
 pub fn check(configured: &Secret, presented: &str) -> Check {
     if is_bcrypt(configured.expose()) {
-        Check::Slow(Hashed { hash: configured.clone(), presented: presented.into() })
+        Check::Slow(HashComparison { hash: configured.clone(), presented: presented.into() })
     } else {
         Check::Done(configured.matches(presented.as_bytes()))
     }

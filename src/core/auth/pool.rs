@@ -7,7 +7,7 @@
 //! served round robin, a closed connection's job is dropped, and the job of a client that has hung
 //! up runs only when no other job is waiting (see [`Turns`]).
 
-use super::password::Hashed;
+use super::password::HashComparison;
 use crate::peers::ClientShared;
 use crate::server::Notice;
 use eventloop::Egress;
@@ -23,7 +23,7 @@ const THREADS: usize = 2;
 struct AuthJob {
     /// The connection's output, which shows whether it has closed.
     egress: Arc<Egress>,
-    hashed: Hashed,
+    hashed: HashComparison,
     /// Sends the result to the connection.
     notify: Box<dyn FnOnce(Notice) + Send>,
 }
@@ -153,7 +153,7 @@ impl HashPool {
     }
 
     /// Checks the password of a connection; its reactor gets [`Notice::PasswordChecked`].
-    pub fn check(&self, client: Arc<ClientShared>, hashed: Hashed) {
+    pub fn check(&self, client: Arc<ClientShared>, hashed: HashComparison) {
         let address = client.peer().ip();
         let id = client.cid;
         let egress = client.egress.clone();
@@ -169,7 +169,7 @@ impl HashPool {
         address: IpAddr,
         id: u64,
         egress: Arc<Egress>,
-        hashed: Hashed,
+        hashed: HashComparison,
         notify: impl FnOnce(Notice) + Send + 'static,
     ) {
         self.queue.lock().peers.push(

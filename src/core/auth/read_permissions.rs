@@ -52,7 +52,7 @@ impl Refusal {
 
 /// A message that a client publishes.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Published<'a> {
+pub struct PublishedMessage<'a> {
     /// The message's subject, after the account's mappings.
     pub subject: &'a [u8],
     /// The message's reply subject, or empty.
@@ -72,9 +72,9 @@ pub struct Published<'a> {
 pub fn check(
     permissions: &Permissions,
     checks_reads: bool,
-    message: Published<'_>,
+    message: PublishedMessage<'_>,
 ) -> Result<(), Refusal> {
-    let Published { subject, reply, header, body } = message;
+    let PublishedMessage { subject, reply, header, body } = message;
     if checks_reads && api_call(reply).is_some() {
         // A reply with a stored or echoed payload would become an unchecked API request.
         return Err(Refusal { text: INTO_THE_API.to_owned(), is_direct_get: false });
@@ -490,8 +490,12 @@ mod tests {
         Permissions::compile(&Configured { publish, subscribe, responses: None }).0
     }
 
-    fn request<'a>(subject: &'a str, body: &'a str) -> Published<'a> {
-        Published { subject: subject.as_bytes(), body: body.as_bytes(), ..Published::default() }
+    fn request<'a>(subject: &'a str, body: &'a str) -> PublishedMessage<'a> {
+        PublishedMessage {
+            subject: subject.as_bytes(),
+            body: body.as_bytes(),
+            ..PublishedMessage::default()
+        }
     }
 
     #[test]
@@ -593,7 +597,7 @@ mod tests {
             ("ok.deep.secret\nA: b", false),
         ] {
             let header = format!("NATS/1.0\r\nNats-Schedule-Source: {source}\r\n\r\n");
-            let message = Published { header: header.as_bytes(), ..request("s", "") };
+            let message = PublishedMessage { header: header.as_bytes(), ..request("s", "") };
             assert_eq!(check(&permissions(), true, message).is_ok(), allowed);
         }
     }

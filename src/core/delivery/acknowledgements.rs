@@ -16,7 +16,7 @@ use jetstream_api::reserved::Sender;
 use std::sync::Arc;
 
 /// The reply subject that an internal client receives with a message from a stream import.
-pub(super) enum Acknowledged {
+pub(super) enum AckReply {
     /// The publisher's reply subject.
     Unchanged,
     /// No reply subject.
@@ -32,29 +32,27 @@ pub(super) enum Acknowledged {
 /// publish there. The replacement is `<prefix of responses><id of the exporter>.<reply subject>`.
 /// The replacement needs no entry in the table of responses; messages that are never acknowledged
 /// would fill that table.
-pub(super) fn acknowledged(shadow: &Shadow, message: &Message<'_>, random: u64) -> Acknowledged {
+pub(super) fn acknowledged(shadow: &Shadow, message: &Message<'_>, random: u64) -> AckReply {
     let (importer, exporter, reply) = (&shadow.importer, &shadow.import.exporter, message.reply);
     let is_acknowledged =
         shadow.parent.is_of_stream() && !reply.is_empty() && !message.is_delivery();
     if !is_acknowledged || importer.id == exporter.id || imports_service(importer, exporter, reply)
     {
-        return Acknowledged::Unchanged;
+        return AckReply::Unchanged;
     }
     if import_back(importer, exporter, reply).is_some() {
         let id = format!("{}.", exporter.id);
-        return Acknowledged::On(
-            [importer.responses(random).prefix(), id.as_bytes(), reply].concat(),
-        );
+        return AckReply::On([importer.responses(random).prefix(), id.as_bytes(), reply].concat());
     }
 
     // The reply subjects of MQTT and of dead letters have the same form in every account.
     if Sender::Client.may_use_reply(reply) && importer.sublist().has_interest(reply) {
         importer.intervene(Intervention::UnansweredImport, message.routed_by());
     }
-    Acknowledged::Never
+    AckReply::Never
 }
 
-/// Returns the account and the subject that an [`Acknowledged::On`] subject of `importer` leads to.
+/// Returns the account and the subject that an [`AckReply::On`] subject of `importer` leads to.
 /// Returns `None` for other subjects, and if one of the two imports has been removed.
 pub(super) fn destination(importer: &Account, subject: &[u8]) -> Option<(Arc<Account>, Vec<u8>)> {
     let rest = subject.strip_prefix(importer.existing_responses()?.prefix())?;

@@ -4,7 +4,7 @@
 //! import is matched like any other, and delivers the message again in the other account. [`Hop`]s
 //! record the services that a message has passed, so that cyclic imports do not loop forever.
 
-use super::acknowledgements::{Acknowledged, acknowledged, destination, reaches_other_consumer};
+use super::acknowledgements::{AckReply, acknowledged, destination, reaches_other_consumer};
 use super::admission::{check_dead_letters, may_enter, publish_right};
 use super::owned::confine_trace;
 use super::subjects::ACK_PREFIX;
@@ -12,7 +12,7 @@ use super::{Fanout, Kind, Message, Origin, OwnedMessage, Share};
 use crate::account::responses::{MAX_HOPS, PublishRight, Response, reply_subject};
 use crate::account::{Account, Mapped, Responses, ServiceExport, ServiceImport};
 use crate::auth::read_permissions::Refusal;
-use crate::latency::{MissingReply, Tracked, sampling};
+use crate::latency::{MissingReply, TrackedRequest, sampling};
 use crate::message_trace::{DESTINATION, DISABLED, Tracer};
 use crate::peers::ClientInfo;
 use crate::peers::mqtt::{IMPORTED, MESSAGES_PREFIX, published};
@@ -147,9 +147,9 @@ impl Fanout {
             Destination::Internal(endpoint) => {
                 let way_back;
                 let message = match acknowledged(shadow, &message, self.random_number()) {
-                    Acknowledged::Unchanged => message,
-                    Acknowledged::Never => message.with_reply(b""),
-                    Acknowledged::On(subject) => {
+                    AckReply::Unchanged => message,
+                    AckReply::Never => message.with_reply(b""),
+                    AckReply::On(subject) => {
                         way_back = subject;
                         message.with_reply(&way_back)
                     }
@@ -251,8 +251,8 @@ impl Fanout {
 
         let hops = self.tracer.as_ref().map_or(0, |tracer| tracer.hops());
         let (replaced, untraced, traces) = match self.trace_request(import, message, &subject) {
-            Traced::Not => (None, None, None),
-            Traced::Stops => {
+            TraceEffect::Not => (None, None, None),
+            TraceEffect::Stops => {
                 if let Some(reply) = expected
                     && let Some(response) = exporter.responses(0).forget(&reply)
                 {
@@ -262,7 +262,7 @@ impl Fanout {
                 // counts as having no responder.
                 return false;
             }
-            Traced::Goes { owned, untraced, responses } => (Some(owned), untraced, responses),
+            TraceEffect::Goes { owned, untraced, responses } => (Some(owned), untraced, responses),
         };
         let traced_message;
         let mut own_share;
@@ -385,7 +385,7 @@ impl Fanout {
         import: &ServiceImport,
         origin: &Origin<'_>,
         message: &Message<'_>,
-    ) -> Option<Tracked> {
+    ) -> Option<TrackedRequest> {
         let latency = import.export.latency.as_ref()?;
         if let Some(client) = origin.client
             && !client.traits().knows_rtt()
@@ -397,7 +397,7 @@ impl Fanout {
         // A random number in 0..100.
         let random = self.pick(100) as u64;
         let header = sampling::sample(latency.sampling, random, header)?;
-        Some(Tracked::new(origin.client, import.share, header))
+        Some(TrackedRequest::new(origin.client, import.share, header))
     }
 
     /// Applies message tracing to a request that crosses into another account.
@@ -406,13 +406,13 @@ impl Fanout {
         import: &ServiceImport,
         message: &Message<'_>,
         to: &[u8],
-    ) -> Traced {
+    ) -> TraceEffect {
         if self.tracer.is_none() {
-            return Traced::Not;
+            return TraceEffect::Not;
         }
         let own = self.random_number();
         let random = self.random_number();
-        let Some(tracer) = &mut self.tracer else { return Traced::Not };
+        let Some(tracer) = &mut self.tracer else { return TraceEffect::Not };
         tracer.requested(&import.exporter.name, message.routed_by(), to);
 
         let mut responses = None;
@@ -431,7 +431,7 @@ impl Fanout {
             });
             responses.clone().unwrap_or_else(|| reply_subject(own, random))
         } else if tracer.only {
-            return Traced::Stops;
+            return TraceEffect::Stops;
         } else {
             DISABLED.as_bytes().to_vec()
         };
@@ -439,7 +439,7 @@ impl Fanout {
         let untraced = if import.export.allow_trace { None } else { self.tracer.take() };
         let (header, rest) = message.payload_crlf.split_at(message.header_len);
         let header = headers::set_unique(header, DESTINATION.as_bytes(), &destination);
-        Traced::Goes { owned: OwnedMessage::with_rest(&header, rest), untraced, responses }
+        TraceEffect::Goes { owned: OwnedMessage::with_rest(&header, rest), untraced, responses }
     }
 
     /// Delivers a service's response to the requesting account.
@@ -674,7 +674,7 @@ pub(super) fn is_wider_than(subject: &[u8], imported: &[u8]) -> bool {
 }
 
 /// The effect of tracing on a request to another account.
-enum Traced {
+enum TraceEffect {
     /// The request is not traced.
     Not,
     /// The request is traced up to this point, and not delivered.

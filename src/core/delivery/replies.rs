@@ -9,7 +9,7 @@
 //! deliveries are counted here, and added to the subscription before they are handed over
 //! ([`Fanout::count_replies`]).
 
-use super::{CACHE_ENTRIES, Delivered, Fanout, Message, Origin, Share, slot_of};
+use super::{CACHE_ENTRIES, DeliveryOutcome, Fanout, Message, Origin, Share, slot_of};
 use crate::account::Account;
 use crate::subscription::{Destination, Subscription};
 use ::sublist::{Matches, inbox_of, steps};
@@ -100,7 +100,7 @@ impl Fanout {
         origin: &Origin<'_>,
         message: &Message<'_>,
         share: Share<'_>,
-    ) -> Delivered {
+    ) -> DeliveryOutcome {
         let Some(inbox) = inbox_of(message.routed_by()) else {
             return self.deliver(stager, account, origin, message, share);
         };
@@ -138,7 +138,7 @@ impl Fanout {
                 self.inboxes.uncounted.push(slot);
             }
             entry.uncounted += i64::from(any);
-            Delivered { any }
+            DeliveryOutcome { any }
         } else {
             entry.count();
             self.deliver_to(stager, account, &entry.matches, origin, message, share)

@@ -62,7 +62,7 @@ pub struct Batch {
 
 /// A message that was received.
 #[derive(Clone, Copy)]
-pub struct Received<'a> {
+pub struct ReceivedMessage<'a> {
     /// The subscription that matched. It may have ended since.
     pub subscription: &'a Arc<Subscription>,
     /// The kind of connection or internal client that sent it.
@@ -84,7 +84,7 @@ pub struct Received<'a> {
     frozen: &'a Bytes,
 }
 
-impl<'a> Received<'a> {
+impl<'a> ReceivedMessage<'a> {
     /// The tag given when subscribing.
     pub fn tag(&self) -> u64 {
         self.endpoint().map_or(0, |endpoint| endpoint.tag)
@@ -147,7 +147,7 @@ fn length(n: usize) -> u32 {
 impl Batch {
     /// A sealed batch with a copy of one message, without its trace. The batch belongs to no inbox,
     /// so keeping it causes no backpressure.
-    pub fn copy_of(message: &Received<'_>) -> Batch {
+    pub fn copy_of(message: &ReceivedMessage<'_>) -> Batch {
         let item = Item {
             start: 0,
             subject_len: length(message.subject.len()),
@@ -290,12 +290,12 @@ impl Batch {
     }
 
     /// The messages, in order; none before the batch is sealed.
-    pub fn iter(&self) -> impl Iterator<Item = Received<'_>> {
+    pub fn iter(&self) -> impl Iterator<Item = ReceivedMessage<'_>> {
         self.iter_from(0)
     }
 
     /// The messages after the first `skipped`.
-    pub fn iter_from(&self, skipped: usize) -> impl Iterator<Item = Received<'_>> {
+    pub fn iter_from(&self, skipped: usize) -> impl Iterator<Item = ReceivedMessage<'_>> {
         self.items.iter().enumerate().skip(skipped).filter_map(|(at, item)| self.received(at, item))
     }
 
@@ -307,14 +307,14 @@ impl Batch {
         self.traces.get(found).map(|(_, storage)| storage)
     }
 
-    fn received(&self, at: usize, item: &Item) -> Option<Received<'_>> {
+    fn received(&self, at: usize, item: &Item) -> Option<ReceivedMessage<'_>> {
         let rest = self.frozen.get(item.start..)?;
         let (subject, rest) = rest.split_at_checked(item.subject_len as usize)?;
         let (reply, rest) = rest.split_at_checked(item.reply_len as usize)?;
         let shared = self.shared.get(item.shared as usize);
         let payload = shared.map_or(rest, |shared| &shared[..]);
         let (header, rest) = payload.split_at_checked(item.header_len as usize)?;
-        Some(Received {
+        Some(ReceivedMessage {
             subscription: &self.subscriptions.get(item.subscription as usize)?.0,
             kind: item.kind,
             via: item.via,

@@ -1,6 +1,6 @@
 //! An internal client: the identity of a server component in one account.
 
-use super::inbox::{INBOX_HOLD_BYTES, Inbox, NotTaken};
+use super::inbox::{INBOX_HOLD_BYTES, Inbox, InboxRefusal};
 use crate::account::Account;
 use crate::delivery::{Kind, Message, Origin, Share, ShownSubject, is_admitted};
 use crate::message_trace::Tracer;
@@ -283,25 +283,25 @@ impl Endpoint {
         origin: &Origin<'_>,
         message: &Message<'_>,
         share: Share<'_>,
-    ) -> Result<(), NotTaken> {
+    ) -> Result<(), InboxRefusal> {
         let client = &self.client;
         let own = !origin.echo && origin.id == client.id;
         // The publisher's own server has already served this subscription; the message was
         // forwarded here for another subscriber.
         if self.options.is_everywhere && matches!(origin.kind, Kind::Router | Kind::Gateway) {
-            return Err(NotTaken::Unwanted);
+            return Err(InboxRefusal::Unwanted);
         }
         if self.options.refuses.is_some_and(|refuses| refuses(message.routed_by())) {
-            return Err(NotTaken::Unwanted);
+            return Err(InboxRefusal::Unwanted);
         }
 
         if own || subscription.is_closed() {
-            return Err(NotTaken::Unwanted);
+            return Err(InboxRefusal::Unwanted);
         }
 
         let receiver = self.options.receiver;
         if !is_admitted(receiver, &client.account, origin, message) {
-            return Err(NotTaken::Unwanted);
+            return Err(InboxRefusal::Unwanted);
         }
         let unanswered;
         let message = if self.stores() && message.is_delivery() {
@@ -322,7 +322,7 @@ impl Endpoint {
 
         let batch = stager.batch(inbox);
         let Some(batch) = batch.downcast_mut::<super::Batch>() else {
-            return Err(NotTaken::Unwanted);
+            return Err(InboxRefusal::Unwanted);
         };
         batch.push(subscription, origin, message, share);
         stager.account(message.routed_by().len() + message.payload_crlf.len());
@@ -339,10 +339,10 @@ impl Endpoint {
         message: &Message<'_>,
         share: Share<'_>,
         tracer: &mut Tracer,
-    ) -> Result<(), NotTaken> {
+    ) -> Result<(), InboxRefusal> {
         if self.options.receiver == Receiver::Api && tracer.requested_of_system(message.routed_by())
         {
-            return Err(NotTaken::Unwanted);
+            return Err(InboxRefusal::Unwanted);
         }
         if !self.stores() {
             return self.serve(stager, subscription, origin, message, share);

@@ -76,7 +76,7 @@ impl InboxState {
 
 /// The reason why an internal client does not get a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum NotTaken {
+pub(crate) enum InboxRefusal {
     /// The subscription or the inbox has ended, or the message is not meant for the subscription.
     Unwanted,
     /// The inbox is full, and the sender cannot be paused.
@@ -165,9 +165,9 @@ impl Inbox {
         sender: Kind,
         account: &Account,
         stores: bool,
-    ) -> Result<(), NotTaken> {
+    ) -> Result<(), InboxRefusal> {
         if self.closed.load(Ordering::Relaxed) {
-            return Err(NotTaken::Unwanted);
+            return Err(InboxRefusal::Unwanted);
         }
         let limit = match sender {
             Kind::Client | Kind::Leaf => return Ok(()),
@@ -183,7 +183,7 @@ impl Inbox {
         };
         if queued > limit && !is_bystander() {
             self.refused.fetch_add(1, Ordering::Relaxed);
-            return Err(NotTaken::InboxFull);
+            return Err(InboxRefusal::InboxFull);
         }
         Ok(())
     }

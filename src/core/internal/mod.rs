@@ -28,13 +28,13 @@ mod publisher;
 mod service;
 mod tenants;
 
-pub use batch::{Batch, Received};
+pub use batch::{Batch, ReceivedMessage};
 pub use client::{Client, Endpoint, Interest, Router, SubscribeOptions};
-pub(crate) use inbox::NotTaken;
+pub(crate) use inbox::InboxRefusal;
 pub use inbox::{
     INBOX_HOLD_BYTES, INBOX_REFUSE_BYTES, INBOX_REFUSE_LINKS_BYTES, Inbox, Turn, Wake, Watch,
 };
-pub use publisher::{Outgoing, Publisher};
+pub use publisher::{OutgoingMessage, Publisher};
 pub use service::{CommandQueue, Context, spawn, spawn_owner};
 pub use tenants::TenantQueues;
 

@@ -21,7 +21,7 @@ const KEPT_BYTES: usize = SHARE_ABOVE_BYTES * 16;
 
 /// A message that an internal client publishes.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Outgoing<'a> {
+pub struct OutgoingMessage<'a> {
     /// Subject.
     pub subject: &'a [u8],
     /// Reply subject, or empty.
@@ -76,7 +76,7 @@ impl Publisher {
     }
 
     /// Publishes in the client's account. Returns whether any subscriber received the message.
-    pub fn publish(&mut self, from: &Client, cause: Cause, message: &Outgoing<'_>) -> bool {
+    pub fn publish(&mut self, from: &Client, cause: Cause, message: &OutgoingMessage<'_>) -> bool {
         self.send(from.account(), &from.origin(cause), from.sender(), None, message, None)
     }
 
@@ -87,7 +87,7 @@ impl Publisher {
         from: &Client,
         cause: Cause,
         route: &[u8],
-        message: &Outgoing<'_>,
+        message: &OutgoingMessage<'_>,
     ) -> bool {
         self.send(from.account(), &from.origin(cause), from.sender(), Some(route), message, None)
     }
@@ -102,7 +102,7 @@ impl Publisher {
         body_crlf: &Bytes,
     ) -> bool {
         let Some(body) = body_crlf.strip_suffix(b"\r\n") else { return false };
-        let message = Outgoing { subject, reply, header: b"", body };
+        let message = OutgoingMessage { subject, reply, header: b"", body };
         self.send(
             from.account(),
             &from.origin(Cause::Peer),
@@ -118,7 +118,7 @@ impl Publisher {
         &mut self,
         account: &Arc<Account>,
         origin: &Origin<'_>,
-        message: &Outgoing<'_>,
+        message: &OutgoingMessage<'_>,
     ) -> bool {
         self.send(account, origin, Sender::OnBehalf, None, message, None)
     }
@@ -129,10 +129,10 @@ impl Publisher {
         origin: &Origin<'_>,
         sender: Sender,
         route: Option<&[u8]>,
-        message: &Outgoing<'_>,
+        message: &OutgoingMessage<'_>,
         given: Option<&Bytes>,
     ) -> bool {
-        let Outgoing { subject, reply, header, body } = *message;
+        let OutgoingMessage { subject, reply, header, body } = *message;
         // Validate the subjects: they come from requests, files and other servers' replies, not
         // from a parsed control line, and a subscriber may be in another account.
         let routed = route.unwrap_or(subject);

@@ -22,8 +22,12 @@ fn client(server: &Arc<ServerCore>, kind: Kind) -> Arc<Client> {
     Client::new(server, kind, server.global_account(), &Inbox::new())
 }
 
-fn outgoing<'a>(subject: &'a str, body: &'a str) -> Outgoing<'a> {
-    Outgoing { subject: subject.as_bytes(), body: body.as_bytes(), ..Outgoing::default() }
+fn outgoing<'a>(subject: &'a str, body: &'a str) -> OutgoingMessage<'a> {
+    OutgoingMessage {
+        subject: subject.as_bytes(),
+        body: body.as_bytes(),
+        ..OutgoingMessage::default()
+    }
 }
 
 /// Publishes as an application would, staged with others of its read batch.
@@ -65,7 +69,7 @@ fn messages_arrive_whole_and_in_order() {
     to.subscribe(b"orders.*", None, 3).expect("subscribes");
     let mut publisher = Publisher::new(server);
     let header = b"NATS/1.0\r\nA: b\r\n\r\n";
-    let first = Outgoing { header, reply: b"inbox", ..outgoing("orders.new", "one") };
+    let first = OutgoingMessage { header, reply: b"inbox", ..outgoing("orders.new", "one") };
     assert!(publisher.publish(&from, Cause::Request, &first));
     assert!(publisher.publish(&from, Cause::Request, &outgoing("orders.old", "")));
     assert_eq!(received(to.inbox()), [], "nothing before it is handed over");
@@ -163,7 +167,7 @@ fn large_messages_of_an_internal_client_arrive_whole_and_a_shared_one_is_not_cop
     assert!(publisher.publish(
         &from,
         Cause::Request,
-        &Outgoing { header, ..outgoing("orders.new", &body) }
+        &OutgoingMessage { header, ..outgoing("orders.new", &body) }
     ));
     assert!(publisher.publish_shared(&from, b"orders.new", b"answers", &shared));
     publisher.hand_over();

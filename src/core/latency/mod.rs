@@ -1,6 +1,6 @@
 //! Latency tracking for exported services.
 //!
-//! [`sampling`] picks requests to a service with `latency`, and their state is [`Tracked`] beside
+//! [`sampling`] picks requests to a service with `latency`, and their state is [`TrackedRequest`] beside
 //! the pending response. When the response arrives or the request fails, a [`Measurement`] goes to
 //! the system account's thread, which publishes it in the service's account. No measurement is
 //! built if its subject has no subscribers.
@@ -25,7 +25,7 @@ use std::time::{Instant, SystemTime};
 const TYPE: &str = "io.nats.server.metric.v1.service_latency";
 
 /// A sampled request that is waiting for its response.
-pub struct Tracked {
+pub struct TrackedRequest {
     requestor: Option<Arc<ClientShared>>,
     share: bool,
     header: HeaderMap,
@@ -57,11 +57,15 @@ impl MissingReply {
     }
 }
 
-impl Tracked {
+impl TrackedRequest {
     /// Starts tracking a request; `header` holds the headers that triggered the sampling. `share`
     /// means that the service receives full details of the requestor.
-    pub fn new(requestor: Option<&Arc<ClientShared>>, share: bool, header: HeaderMap) -> Tracked {
-        Tracked {
+    pub fn new(
+        requestor: Option<&Arc<ClientShared>>,
+        share: bool,
+        header: HeaderMap,
+    ) -> TrackedRequest {
+        TrackedRequest {
             requestor: requestor.cloned(),
             share,
             header,
@@ -222,7 +226,7 @@ impl Results {
         &self,
         account: &Arc<Account>,
         export: &ServiceExport,
-        tracked: &Tracked,
+        tracked: &TrackedRequest,
         responder: &ClientShared,
     ) {
         self.publish(account, export, || tracked.replied(responder));
@@ -233,7 +237,7 @@ impl Results {
         &self,
         account: &Arc<Account>,
         export: &ServiceExport,
-        tracked: &Tracked,
+        tracked: &TrackedRequest,
         reply: &[u8],
     ) {
         let report = self.report(account, export, || tracked.replied_elsewhere());
@@ -258,7 +262,7 @@ impl Results {
         &self,
         account: &Arc<Account>,
         export: &ServiceExport,
-        tracked: &Tracked,
+        tracked: &TrackedRequest,
         why: MissingReply,
     ) {
         let (status, description) = why.status();
@@ -301,7 +305,7 @@ mod tests {
 
     #[test]
     fn a_failure_has_a_status_and_no_times() {
-        let tracked = Tracked::new(None, false, HeaderMap::new());
+        let tracked = TrackedRequest::new(None, false, HeaderMap::new());
         let (status, description) = MissingReply::Timeout.status();
         let json = json_write::to_vec(&tracked.measurement(status, description)).unwrap();
         let json: serde_json::Value = serde_json::from_slice(&json).unwrap();

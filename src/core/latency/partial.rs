@@ -4,7 +4,7 @@
 //! The responder's server times the service itself and reports to the requestor's server, which
 //! knows the total time.
 
-use super::{LatencyReport, Measurement, Responder, Tracked, sampling::HeaderMap};
+use super::{LatencyReport, Measurement, Responder, TrackedRequest, sampling::HeaderMap};
 use crate::peers::ClientShared;
 use cluster_links::gateways::replies::routed_reply;
 use parking_lot::Mutex;
@@ -86,7 +86,7 @@ struct ReceivedMeasurement {
 #[derive(Default)]
 pub struct Requests {
     any: AtomicBool,
-    waiting: Mutex<OpenMeasurements<Tracked>>,
+    waiting: Mutex<OpenMeasurements<TrackedRequest>>,
 }
 
 impl Requests {
@@ -97,7 +97,7 @@ impl Requests {
 
     /// Starts timing a request that was delivered to a local client.
     pub fn delivered(&self, reply: &[u8]) {
-        let tracked = Tracked::new(None, false, HeaderMap::new());
+        let tracked = TrackedRequest::new(None, false, HeaderMap::new());
         let now = tracked.since;
         self.waiting.lock().add(reply.to_vec(), tracked, now);
         self.any.store(true, Ordering::Release);
@@ -122,14 +122,14 @@ impl Requests {
     }
 }
 
-enum Known {
+enum KnownHalf {
     Ours(Box<LatencyReport>),
     Theirs(ReceivedMeasurement),
 }
 
 /// Partial measurements that wait for their other half, by reply subject.
 #[derive(Default)]
-pub struct PartialLatencies(OpenMeasurements<Known>);
+pub struct PartialLatencies(OpenMeasurements<KnownHalf>);
 
 impl PartialLatencies {
     /// Adds this server's half. Returns the complete report if the other half has arrived.
@@ -140,9 +140,9 @@ impl PartialLatencies {
         now: Instant,
     ) -> Option<LatencyReport> {
         match self.0.remove(&reply) {
-            Some(Known::Theirs(theirs)) => Some(merged(report, theirs)),
+            Some(KnownHalf::Theirs(theirs)) => Some(merged(report, theirs)),
             _ => {
-                self.0.add(reply, Known::Ours(Box::new(report)), now);
+                self.0.add(reply, KnownHalf::Ours(Box::new(report)), now);
                 None
             }
         }
@@ -159,9 +159,9 @@ impl PartialLatencies {
         let named = received.req_id.as_bytes();
         let reply = routed_reply(named).map_or(named, |way| way.subject).to_vec();
         Ok(match self.0.remove(&reply) {
-            Some(Known::Ours(report)) => Some(merged(*report, received.m2)),
+            Some(KnownHalf::Ours(report)) => Some(merged(*report, received.m2)),
             _ => {
-                self.0.add(reply, Known::Theirs(received.m2), now);
+                self.0.add(reply, KnownHalf::Theirs(received.m2), now);
                 None
             }
         })

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 /// The state of a trace that waits for results from streams.
 #[derive(Default)]
-pub(crate) struct Storing(Mutex<TraceState>);
+pub(crate) struct StorageTrace(Mutex<TraceState>);
 
 #[derive(Default)]
 struct TraceState {
@@ -35,9 +35,9 @@ impl TraceState {
     }
 }
 
-impl Storing {
+impl StorageTrace {
     /// Registers a stream that will report the event with that index.
-    pub(super) fn expect(self: &Arc<Storing>, event: usize, only: bool) -> Storage {
+    pub(super) fn expect(self: &Arc<StorageTrace>, event: usize, only: bool) -> Storage {
         self.0.lock().waiting += 1;
         Storage { storing: self.clone(), event, only }
     }
@@ -59,7 +59,7 @@ impl Storing {
 /// A stream's handle for reporting on a traced message. Only one of its copies may report.
 #[derive(Clone)]
 pub struct Storage {
-    storing: Arc<Storing>,
+    storing: Arc<StorageTrace>,
     event: usize,
     only: bool,
 }

@@ -11,7 +11,7 @@ pub mod trigger;
 use crate::account::Account;
 use crate::delivery::{Kind, Origin};
 use crate::events::ServerInfo;
-use crate::internal::{Outgoing, Publisher};
+use crate::internal::{OutgoingMessage, Publisher};
 use crate::latency::sampling::header_bytes;
 use crate::peers::ClientShared;
 use crate::peers::Link;
@@ -19,7 +19,7 @@ use crate::server::ServerCore;
 use crate::subscription::Subscription;
 use ::sublist::{Matches, Subscription as _};
 use events::{Detail, Event, ServerTrace, TracedRequest};
-use jetstream::{Storage, Storing};
+use jetstream::{Storage, StorageTrace};
 use jetstream_api::admission::Cause;
 use nats_base::config::text::quote;
 use nats_base::encoding::Encoding;
@@ -69,7 +69,7 @@ impl AccountDestination {
 
 /// The reason why a message was not delivered to a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Undelivered {
+pub enum DeliveryFailure {
     /// The subscription belongs to the publisher, which has disabled echo.
     NoEcho,
     /// The subscriber's permissions deny it.
@@ -84,15 +84,15 @@ pub enum Undelivered {
     Slow,
 }
 
-impl Undelivered {
+impl DeliveryFailure {
     fn text(self) -> &'static str {
         match self {
-            Undelivered::NoEcho => "Not delivered because of no echo",
-            Undelivered::Denied => "Not delivered because subscription denies this subject",
-            Undelivered::Closed => "Not delivered because subscription is closed",
-            Undelivered::ClientClosed => "Not delivered because client is closed",
-            Undelivered::AutoUnsubscribe => "Not delivered because auto-unsubscribe exceeded",
-            Undelivered::Slow => {
+            DeliveryFailure::NoEcho => "Not delivered because of no echo",
+            DeliveryFailure::Denied => "Not delivered because subscription denies this subject",
+            DeliveryFailure::Closed => "Not delivered because subscription is closed",
+            DeliveryFailure::ClientClosed => "Not delivered because client is closed",
+            DeliveryFailure::AutoUnsubscribe => "Not delivered because auto-unsubscribe exceeded",
+            DeliveryFailure::Slow => {
                 "Not delivered because fast producer not stalled and consumer is slow"
             }
         }
@@ -100,7 +100,7 @@ impl Undelivered {
 }
 
 /// The result of checking a message's trace headers.
-pub enum Begun {
+pub enum TraceDecision {
     /// The message is not traced.
     Untraced,
     /// The message is not traced, and its header must be changed so that later servers do not trace
@@ -151,7 +151,7 @@ pub struct Tracer {
     /// The number of servers that it was forwarded to from here.
     hops: u32,
     /// The state of the reports from the streams that store the message.
-    storing: Option<Arc<Storing>>,
+    storing: Option<Arc<StorageTrace>>,
 }
 
 impl Tracer {
@@ -165,25 +165,25 @@ impl Tracer {
         size: usize,
         may_publish: impl FnOnce(&str) -> bool,
         random: u64,
-    ) -> Begun {
-        let Some(headers) = Headers::parse(header) else { return Begun::Untraced };
+    ) -> TraceDecision {
+        let Some(headers) = Headers::parse(header) else { return TraceDecision::Untraced };
         let only = !headers.external && headers.asks_for_trace_only();
-        let give_up = if only { Begun::Dropped } else { Begun::Untraced };
+        let give_up = if only { TraceDecision::Dropped } else { TraceDecision::Untraced };
         if let Some(value) = headers.first("Nats-Trace-Origin-Account") {
             (from.error)(format_args!(
                 "Message tracing disabled because of header \"Nats-Trace-Origin-Account\" with value={}",
                 quote(value)
             ));
-            return if only { Begun::Dropped } else { Begun::Disabled };
+            return if only { TraceDecision::Dropped } else { TraceDecision::Disabled };
         }
 
         let destination = if headers.external {
             let wanted = account.trace_destination();
             if wanted.subject.is_empty() {
-                return Begun::Untraced;
+                return TraceDecision::Untraced;
             }
             if !wanted.samples(random) {
-                return Begun::Disabled;
+                return TraceDecision::Disabled;
             }
             wanted.subject
         } else {
@@ -198,7 +198,7 @@ impl Tracer {
             return give_up;
         }
         if !may_publish(&destination) {
-            return Begun::Forbidden(destination);
+            return TraceDecision::Forbidden(destination);
         }
 
         let encoding = Encoding::of(header);
@@ -213,7 +213,7 @@ impl Tracer {
         // A hop header from a client is not trusted.
         let hop =
             if from.kind == Kind::Client { "" } else { headers.first(HOP).unwrap_or_default() };
-        Begun::Traced(Box::new(Tracer {
+        TraceDecision::Traced(Box::new(Tracer {
             hop: hop.to_owned(),
             hops: 0,
             only,
@@ -301,7 +301,7 @@ impl Tracer {
         client: &ClientShared,
         account: &Account,
         subscription: &Subscription,
-        undelivered: Option<Undelivered>,
+        undelivered: Option<DeliveryFailure>,
     ) {
         let other = account.id != self.account.id;
         self.record(|tracer| Detail::Egress {
@@ -312,7 +312,7 @@ impl Tracer {
             acc: if other { account.name.clone() } else { String::new() },
             sub: tracer.imported.clone().unwrap_or_else(|| text(subscription.subject())),
             queue: subscription.queue().map(text).unwrap_or_default(),
-            error: undelivered.map_or("", Undelivered::text),
+            error: undelivered.map_or("", DeliveryFailure::text),
         });
     }
 
@@ -439,8 +439,12 @@ impl Trace {
 pub fn publish(publisher: &mut Publisher, tracer: Tracer) {
     let Some(trace) = tracer.finish(publisher.server()) else { return };
     let subject = trace.destination.as_bytes();
-    let message =
-        Outgoing { subject, header: &trace.header, body: &trace.body, ..Outgoing::default() };
+    let message = OutgoingMessage {
+        subject,
+        header: &trace.header,
+        body: &trace.body,
+        ..OutgoingMessage::default()
+    };
     publisher.publish_in(&trace.account, &Trace::origin(), &message);
 }
 

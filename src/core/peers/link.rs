@@ -27,7 +27,7 @@ use std::time::{Duration, Instant, SystemTime};
 pub(crate) type HubAccounts = Arc<Mutex<BTreeMap<String, String>>>;
 
 /// The details of a link that monitoring shows.
-pub struct Shown {
+pub struct LinkDetails {
     /// The other end of the socket.
     pub peer: SocketAddr,
     /// The id of the remote server.
@@ -65,10 +65,10 @@ pub struct Shown {
     pub round_trip: AtomicU64,
 }
 
-impl Shown {
+impl LinkDetails {
     /// Creates the details of a link to that peer.
-    pub fn new(peer: SocketAddr, server_id: String, server_name: String) -> Shown {
-        Shown {
+    pub fn new(peer: SocketAddr, server_id: String, server_name: String) -> LinkDetails {
+        LinkDetails {
             peer,
             server_id,
             server_name,
@@ -194,7 +194,7 @@ pub struct Link {
     /// requests.
     pub responses_to_hub: Option<Mutex<delivery_filter::DeliveryFilter>>,
     /// For monitoring.
-    pub shown: Shown,
+    pub shown: LinkDetails,
 }
 
 /// Whether `read_permissions` forbids sending a consumer's delivery, or MQTT's copy of a message,
@@ -256,7 +256,7 @@ impl Link {
         message: &Message<'_>,
     ) -> Option<OwnedMessage> {
         const REQUEST_INFO: &[u8] = b"Nats-Request-Info";
-        let Shown { remote_account, hub_accounts, accepted, .. } = &self.shown;
+        let LinkDetails { remote_account, hub_accounts, accepted, .. } = &self.shown;
         let is_renamed = !remote_account.is_empty() && *remote_account != account.name;
         if *accepted || message.reply.is_empty() || !(is_renamed || hub_accounts.is_some()) {
             return None;

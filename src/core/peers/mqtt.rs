@@ -69,7 +69,7 @@ pub const IMPORTED: &[u8] = b"Nmqtt-Imported";
 
 /// The QoS and retain flag with which a client published a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Published {
+pub struct PublishFlags {
     /// The QoS that it was published with.
     pub qos: QoS,
     /// The retain flag was set.
@@ -78,7 +78,7 @@ pub struct Published {
 
 /// Returns the QoS and retain flag of a message, if an MQTT client published it.
 #[inline]
-pub fn published(header: &[u8]) -> Option<Published> {
+pub fn published(header: &[u8]) -> Option<PublishFlags> {
     let value = match header.strip_prefix(START) {
         Some(value) => value,
         None if header.is_empty() => return None,
@@ -86,5 +86,5 @@ pub fn published(header: &[u8]) -> Option<Published> {
     };
     let qos = QoS::from_number(value.first()?.wrapping_sub(b'0'))?;
     let flags = value.get(1).and_then(|digit| char::from(*digit).to_digit(16)).unwrap_or(0);
-    Some(Published { qos, retain: flags & u32::from(publish_flags::RETAIN) != 0 })
+    Some(PublishFlags { qos, retain: flags & u32::from(publish_flags::RETAIN) != 0 })
 }

@@ -4,7 +4,7 @@ use super::{Notice, ServerCore};
 use crate::account::AccountsError;
 use crate::account::{Account, Accounts, Pairs};
 use crate::auth::callout::CalloutRequest;
-use crate::auth::jwt_user::Done;
+use crate::auth::jwt_user::FetchCallback;
 use crate::delivery::Kind;
 use crate::peers::{ClientShared, Link};
 use jetstream_api::reserved::Sender;
@@ -103,7 +103,7 @@ impl ServerCore {
     }
 
     /// Fetches an account and calls `done`. Returns `false` if the server fetches no accounts.
-    pub fn fetch_account_then(&self, account: String, done: Done) -> bool {
+    pub fn fetch_account_then(&self, account: String, done: FetchCallback) -> bool {
         self.hooks.accounts.get().is_some_and(|fetcher| fetcher.fetch(account, done))
     }
 

@@ -1,7 +1,7 @@
 //! Notices that other threads send to one connection.
 
 use crate::auth::callout::Outcome;
-use crate::auth::jwt_user::Fetched;
+use crate::auth::jwt_user::FetchResult;
 use eventloop::Token;
 use nats_base::closed::ClosedState;
 
@@ -16,7 +16,7 @@ pub enum Notice {
     /// Whether the connection's password matches its hash.
     PasswordChecked(bool),
     /// The account that the login waits for is loaded, or the reason why it is not.
-    AccountFetched(Fetched),
+    AccountFetched(FetchResult),
     /// The authorization service has decided about the login.
     CalloutReplied(Box<Outcome>),
     /// The connection's account has changed.

@@ -9,7 +9,7 @@ use nats_base::jwt::authorization::{
 use nats_base::jwt::{Base, decode_user};
 use nats_base::tls::trust::{self, Purpose, TrustStore};
 use nats_core::auth::ConnectOptions;
-use nats_core::auth::callout::Presented;
+use nats_core::auth::callout::LoginDetails;
 use nats_core::peers::ClientShared;
 use nats_core::server::ServerCore;
 
@@ -19,7 +19,7 @@ use nats_core::server::ServerCore;
 pub(crate) fn build(
     server: &ServerCore,
     client: &ClientShared,
-    presented: &Presented,
+    presented: &LoginDetails,
     subject: &str,
     user_key: &str,
     expires: i64,

@@ -16,10 +16,11 @@ use nats_core::account::Account;
 use nats_core::auth::callout::{CalloutRequest, Callouts};
 use nats_core::auth::callout::{CalloutTarget, Policy};
 use nats_core::auth::callout::{Outcome, SUBJECT};
-use nats_core::auth::jwt_user::Fetched;
+use nats_core::auth::jwt_user::FetchResult;
 use nats_core::delivery::Kind;
 use nats_core::internal::{
-    self, Client, CommandQueue, Context, Inbox, Interest, Outgoing, Received, TenantQueues, Wake,
+    self, Client, CommandQueue, Context, Inbox, Interest, OutgoingMessage, ReceivedMessage,
+    TenantQueues, Wake,
 };
 use nats_core::peers::ClientShared;
 use nats_core::server::Notice;
@@ -46,7 +47,7 @@ pub(crate) enum Command {
     /// Send a request about a connection.
     Ask(Box<CalloutRequest>),
     /// The result of fetching the target account, for the request with that reply subject.
-    Fetched(Vec<u8>, Fetched),
+    Fetched(Vec<u8>, FetchResult),
 }
 
 /// This thread's internal client and reply subscription in one account.
@@ -86,7 +87,7 @@ enum Work {
 /// The input that a request was waiting for.
 enum Input {
     Response(Vec<u8>),
-    Fetched(Fetched),
+    Fetched(FetchResult),
 }
 
 impl Work {
@@ -312,7 +313,7 @@ impl Thread {
             return Err((ask, "Error setting up reply subscription for auth request".to_owned()));
         };
         let reply = reply_subject(&server);
-        let message = Outgoing {
+        let message = OutgoingMessage {
             subject: SUBJECT.as_bytes(),
             reply: reply.as_bytes(),
             header: &header,
@@ -345,7 +346,7 @@ impl Thread {
 
     // ---- responses ----
 
-    fn queue_response(&mut self, message: &Received<'_>) {
+    fn queue_response(&mut self, message: &ReceivedMessage<'_>) {
         let Some(pending) = self.pending.get(message.subject) else { return };
         if pending.placing.is_some() {
             // Ignore a second response to the same request.
@@ -463,7 +464,7 @@ impl Thread {
         }
     }
 
-    fn finish_fetch(&mut self, reply: &[u8], fetched: Fetched) {
+    fn finish_fetch(&mut self, reply: &[u8], fetched: FetchResult) {
         let placing = self.pending.get_mut(reply).and_then(|pending| pending.placing.take());
         let Some((claims, placement)) = placing else { return };
         match fetched {

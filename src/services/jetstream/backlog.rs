@@ -15,7 +15,7 @@
 //! never reordered with any other message, because they may concern any account.
 
 use ahash::RandomState;
-use nats_core::internal::{Batch, Inbox, Received};
+use nats_core::internal::{Batch, Inbox, ReceivedMessage};
 use nats_core::server::ServerCore;
 use serde::Deserialize;
 use std::collections::hash_map::Entry;
@@ -181,7 +181,7 @@ impl Backlog {
     pub fn serve(
         &mut self,
         mut is_over: impl FnMut() -> bool,
-        mut dispatch: impl FnMut(Received<'_>) -> usize,
+        mut dispatch: impl FnMut(ReceivedMessage<'_>) -> usize,
     ) {
         let mut cost = 0;
         while !self.is_round_over()
@@ -232,7 +232,7 @@ mod tests {
     use nats_base::config::options::Options;
     use nats_base::logging::Logger;
     use nats_core::delivery::Kind;
-    use nats_core::internal::{Client, INBOX_HOLD_BYTES, Outgoing, Publisher};
+    use nats_core::internal::{Client, INBOX_HOLD_BYTES, OutgoingMessage, Publisher};
 
     /// The accounts `a`, `b` and the system account `s`, which all subscribe with one inbox.
     struct Rig {
@@ -272,10 +272,10 @@ mod tests {
                     let header = subject.split_once(':').map_or(String::new(), |(_, account)| {
                         format!("NATS/1.0\r\nNats-Request-Info: {{\"acc\":\"{account}\"}}\r\n\r\n")
                     });
-                    let message = Outgoing {
+                    let message = OutgoingMessage {
                         subject: subject.as_bytes(),
                         header: header.as_bytes(),
-                        ..Outgoing::default()
+                        ..OutgoingMessage::default()
                     };
                     assert!(self.publisher.publish(from, Cause::Request, &message));
                 }
@@ -287,7 +287,7 @@ mod tests {
         fn pass(&mut self) -> String {
             let mut subjects = Vec::new();
             self.backlog.refill();
-            let dispatch = |message: Received<'_>| {
+            let dispatch = |message: ReceivedMessage<'_>| {
                 subjects.push(String::from_utf8_lossy(message.subject).into_owned());
                 COST_BETWEEN_CHECKS / 2
             };
@@ -364,7 +364,7 @@ mod tests {
             rig.publisher.publish(
                 &from,
                 Cause::Request,
-                &Outgoing { subject: b"x.y", body, ..Outgoing::default() },
+                &OutgoingMessage { subject: b"x.y", body, ..OutgoingMessage::default() },
             );
             rig.publisher.hand_over();
             interest.end();

@@ -24,7 +24,7 @@ use nats_base::nkey::{self, KeyType};
 use nats_core::account::{Account, TrafficBatch};
 use nats_core::delivery::Kind;
 use nats_core::internal::{
-    Client, Inbox, Interest, Outgoing as Message, Publisher, SubscribeOptions, Watch,
+    Client, Inbox, Interest, OutgoingMessage as Message, Publisher, SubscribeOptions, Watch,
 };
 use nats_core::server::ServerCore;
 use nats_core::subscription::{Destination, Subscription};

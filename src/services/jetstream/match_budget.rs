@@ -17,7 +17,7 @@ use jetstream_api::intervention::Intervention;
 use jetstream_api::message::Outgoing;
 use jetstream_api::rate_limit::MIN_CREDITED_BYTES;
 use nats_core::account::Account;
-use nats_core::internal::{Client, Outgoing as Message, Publisher};
+use nats_core::internal::{Client, OutgoingMessage as Message, Publisher};
 use nats_core::message_trace::{self, Tracer};
 use nats_core::server::ServerCore;
 use std::cell::RefCell;

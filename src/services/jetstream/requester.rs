@@ -1,12 +1,12 @@
 //! Describes the sender of a request for advisories.
 
 use jetstream::shard::Requester;
-use nats_core::internal::Received;
+use nats_core::internal::ReceivedMessage;
 use nats_core::peers::ClientInfo;
 use serde_json::{Value, json};
 
 /// The sender of a message that was received.
-pub(super) struct Sender<'a>(pub Received<'a>);
+pub(super) struct Sender<'a>(pub ReceivedMessage<'a>);
 
 impl Requester for Sender<'_> {
     fn info(&self) -> Value {

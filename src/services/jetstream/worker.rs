@@ -47,7 +47,7 @@ use jetstream_util::time::Timestamp;
 use nats_base::process::banner;
 use nats_base::process::scheduling::in_background;
 use nats_core::delivery::Kind;
-use nats_core::internal::{Client, Inbox, Publisher, Received, Turn, spawn_owner};
+use nats_core::internal::{Client, Inbox, Publisher, ReceivedMessage, Turn, spawn_owner};
 use nats_core::message_trace::Tracer;
 use nats_core::server::ServerCore;
 use parking_lot::{Mutex, MutexGuard};
@@ -776,7 +776,7 @@ impl Worker {
             }
             let end = Instant::now() + SLICE;
             out.turn_ends = Some(end);
-            let dispatch = |message: Received<'_>| {
+            let dispatch = |message: ReceivedMessage<'_>| {
                 let mut cost = 0;
                 if throttles
                     && let Some(account) = message.account()
@@ -887,7 +887,7 @@ impl Worker {
 /// Hands one message to the engine. Returns its cost for [`Backlog::serve`].
 fn receive(
     engine: &mut ServerShard,
-    message: Received<'_>,
+    message: ReceivedMessage<'_>,
     traces: &mpsc::Sender<Box<Tracer>>,
     time: Timestamp,
     out: &mut Driver<'_>,

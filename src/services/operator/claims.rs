@@ -18,9 +18,9 @@ use nats_base::jwt::{
 use nats_base::jwt::{import_export, is_revoked};
 use nats_base::logging::Logger;
 use nats_core::account::import_export::{
-    DEFAULT_RESPONSE_THRESHOLD, ExportAuth, ServiceExport, StreamExport, Wanted,
+    DEFAULT_RESPONSE_THRESHOLD, ExportAuth, RequestedImport, ServiceExport, StreamExport,
 };
-use nats_core::account::resolve_imports::{Activated, Activations, ShareKind};
+use nats_core::account::resolve_imports::{ActivationRequest, Activations, ShareKind};
 use nats_core::account::trust::Trust;
 use nats_core::account::{Account, AccountLimits, Definition, Mappings};
 use nats_core::auth::jwt_user::{clamp, permissions};
@@ -247,7 +247,7 @@ fn service_export(
     }
 }
 
-fn stream_import(import: &Import) -> Wanted<StreamImport> {
+fn stream_import(import: &Import) -> RequestedImport<StreamImport> {
     // In the old format, `to` is a prefix.
     let prefix = if import.local_subject.is_empty() { import.to.clone() } else { String::new() };
     let wanted = StreamImport {
@@ -257,10 +257,10 @@ fn stream_import(import: &Import) -> Wanted<StreamImport> {
         to: import.local_subject.clone(),
         allow_trace: import.allow_trace,
     };
-    Wanted { import: wanted, token: import.token.clone(), automatic: false }
+    RequestedImport { import: wanted, token: import.token.clone(), automatic: false }
 }
 
-fn service_import(import: &Import) -> Wanted<ServiceImport> {
+fn service_import(import: &Import) -> RequestedImport<ServiceImport> {
     let (here, there) = if !import.local_subject.is_empty() {
         (&import.local_subject, &import.subject)
     } else if import.to.is_empty() {
@@ -274,7 +274,7 @@ fn service_import(import: &Import) -> Wanted<ServiceImport> {
         to: here.clone(),
         share: import.share_connection,
     };
-    Wanted { import: wanted, token: import.token.clone(), automatic: false }
+    RequestedImport { import: wanted, token: import.token.clone(), automatic: false }
 }
 
 /// Checks activations at a point in time.
@@ -286,8 +286,8 @@ pub(crate) struct ActivationCheck<'a> {
 }
 
 impl Activations for ActivationCheck<'_> {
-    fn accept(&self, import: &Activated<'_>) -> bool {
-        let Activated { exporter, terms, importer, token, kind, subject } = *import;
+    fn accept(&self, import: &ActivationRequest<'_>) -> bool {
+        let ActivationRequest { exporter, terms, importer, token, kind, subject } = *import;
         if token.is_empty() {
             return false;
         }
@@ -514,7 +514,7 @@ mod tests {
                         !match_literal(literal.as_bytes(), subject.as_bytes())
                             || match_literal(literal.as_bytes(), granted.as_bytes())
                     });
-                    let import = Activated {
+                    let import = ActivationRequest {
                         exporter: &exporter,
                         terms: &terms,
                         importer: &importer,

@@ -14,10 +14,10 @@ use jiff::Timestamp;
 use loading::{Loading, OnLoaded};
 use nats_base::jwt::AccountClaims;
 use nats_base::logging::Logger;
-use nats_core::account::resolve_imports::Unlinked;
+use nats_core::account::resolve_imports::UnlinkedImport;
 use nats_core::account::trust::Trust;
 use nats_core::account::{Account, AccountLimits, Accounts, Definition};
-use nats_core::auth::jwt_user::{AccountFetchError, AccountFetcher, Done};
+use nats_core::auth::jwt_user::{AccountFetchError, AccountFetcher, FetchCallback};
 use nats_core::auth::operators::Operators;
 use nats_core::delivery::Kind;
 use nats_core::internal::{self, CommandQueue, Context, Inbox, Wake};
@@ -47,7 +47,7 @@ pub enum Command {
         /// The account's key.
         account: String,
         /// Called when the account is loaded or the fetch has failed.
-        done: Done,
+        done: FetchCallback,
     },
     /// The configuration was reloaded; preloaded claims and the directory's files may have changed.
     Reload {
@@ -108,8 +108,8 @@ impl Applier<'_> {
         changes.affected
     }
 
-    fn report(&self, unlinked: &Unlinked) {
-        let Unlinked { importer, exporter, kind, subject, reason, missing } = unlinked;
+    fn report(&self, unlinked: &UnlinkedImport) {
+        let UnlinkedImport { importer, exporter, kind, subject, reason, missing } = unlinked;
         let kind = kind.name();
         if *missing {
             log_error!(
@@ -495,7 +495,7 @@ impl AccountLoader {
     // ---- claims ----
 
     /// Loads an account, if necessary, for a connection of one of its users.
-    fn fetch(&mut self, name: &str, done: Done) {
+    fn fetch(&mut self, name: &str, done: FetchCallback) {
         let Some(account) = self.server.core().account(name).filter(|a| a.trust().is_some()) else {
             return self.load(name, OnLoaded::Notify(done));
         };
@@ -603,7 +603,7 @@ impl AccountLoader {
 struct QueuedFetcher(Arc<CommandQueue<Command>>);
 
 impl AccountFetcher for QueuedFetcher {
-    fn fetch(&self, account: String, done: Done) -> bool {
+    fn fetch(&self, account: String, done: FetchCallback) -> bool {
         self.0.send(Command::Fetch { account, done }).is_ok()
     }
 

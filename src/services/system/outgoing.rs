@@ -1,7 +1,7 @@
 //! Requests that other threads send to the services of other servers. The system account's thread
 //! publishes them, and passes the replies on without decoding them.
 
-use nats_core::internal::Received;
+use nats_core::internal::ReceivedMessage;
 use parser::headers;
 use std::collections::HashMap;
 use std::io::Read;
@@ -70,7 +70,7 @@ impl OutgoingRequests {
     }
 
     /// Passes a message on if it is the reply to one of the requests.
-    pub(super) fn handle_reply(&mut self, message: &Received<'_>) {
+    pub(super) fn handle_reply(&mut self, message: &ReceivedMessage<'_>) {
         let Some(request) = self.0.remove(message.subject) else { return };
         let encoding = headers::get(message.header, b"Content-Encoding");
         let is_compressed = encoding.is_some_and(|name| name == b"snappy");

@@ -8,7 +8,7 @@ use jetstream_api::admission::Cause;
 use nats_core::account::remote_connections::Connections;
 use nats_core::account::{Account, GLOBAL_ACCOUNT};
 use nats_core::events::Events;
-use nats_core::internal::Received;
+use nats_core::internal::ReceivedMessage;
 use nats_core::latency::PartialLatencies;
 use parser::compat::json_write;
 use serde::{Deserialize, Serialize};
@@ -130,14 +130,14 @@ impl SystemThread<'_> {
     }
 
     /// Handles another server's `STATSZ`.
-    pub(super) fn handle_remote_stats(&mut self, message: &Received<'_>) {
+    pub(super) fn handle_remote_stats(&mut self, message: &ReceivedMessage<'_>) {
         if let Ok(reported) = serde_json::from_slice::<Stamped>(message.body) {
             self.record_alive(&reported.server.id);
         }
     }
 
     /// Handles another server's shutdown or lame duck event.
-    pub(super) fn handle_remote_shutdown(&mut self, message: &Received<'_>) {
+    pub(super) fn handle_remote_shutdown(&mut self, message: &ReceivedMessage<'_>) {
         if let Ok(reported) = serde_json::from_slice::<Named>(message.body) {
             self.forget_server(&reported.id);
         }
@@ -152,7 +152,7 @@ impl SystemThread<'_> {
     }
 
     /// Handles another server's connection counts for an account.
-    pub(super) fn handle_remote_connections(&mut self, message: &Received<'_>) {
+    pub(super) fn handle_remote_connections(&mut self, message: &ReceivedMessage<'_>) {
         let Ok(reported) = serde_json::from_slice::<ReportedConnections>(message.body) else {
             let log = &self.server().core().log;
             return log_error!(
@@ -210,7 +210,7 @@ impl SystemThread<'_> {
     }
 
     /// Handles another server's response to a subscriber count request.
-    pub(super) fn handle_subscriber_count(&mut self, message: &Received<'_>) {
+    pub(super) fn handle_subscriber_count(&mut self, message: &ReceivedMessage<'_>) {
         let counts = &mut self.others.counts;
         let is_it = |count: &Count| count.inbox.as_bytes() == message.subject;
         let Some(at) = counts.iter().position(is_it) else { return };
@@ -225,7 +225,7 @@ impl SystemThread<'_> {
     }
 
     /// Handles the responder's half of a latency measurement whose requestor is local.
-    pub(super) fn handle_remote_latency(&mut self, message: &Received<'_>) {
+    pub(super) fn handle_remote_latency(&mut self, message: &ReceivedMessage<'_>) {
         match self.others.halves.theirs(message.body, Instant::now()) {
             Ok(Some(report)) => self.publish_latency(report),
             Ok(None) => {}

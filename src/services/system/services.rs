@@ -32,7 +32,7 @@ use nats_core::account::responses::REPLY_PREFIX;
 use nats_core::delivery::Kind;
 use nats_core::events::ServerInfo;
 use nats_core::internal::SubscribeOptions;
-use nats_core::internal::{Client, Interest, Received};
+use nats_core::internal::{Client, Interest, ReceivedMessage};
 use nats_core::server::Notice;
 use nats_core::server::ServerCore;
 use parser::compat::json_write;
@@ -308,7 +308,7 @@ pub(super) fn envelope(
 
 /// A request with its options decoded, where it has some.
 struct ServiceRequest<'a> {
-    message: &'a Received<'a>,
+    message: &'a ReceivedMessage<'a>,
     requester: Requester,
     server: Arc<ServerServices>,
 }
@@ -633,12 +633,15 @@ struct Idz {
     id: String,
 }
 
-fn service_of(message: &Received<'_>) -> Option<Service> {
+fn service_of(message: &ReceivedMessage<'_>) -> Option<Service> {
     SERVICES.get(usize::try_from(message.tag()).ok()?).copied()
 }
 
 /// The account that a request is about, if the request has come from outside the system account.
-pub(super) fn tenant_of(server: &ServerCore, message: &Received<'_>) -> Option<Arc<Account>> {
+pub(super) fn tenant_of(
+    server: &ServerCore,
+    message: &ReceivedMessage<'_>,
+) -> Option<Arc<Account>> {
     let service = service_of(message)?;
     let names_account =
         service == Service::UserInfo || ACCOUNT_SERVICES.iter().any(|(_, it)| *it == service);
@@ -658,7 +661,11 @@ pub(super) fn tenant_of(server: &ServerCore, message: &Received<'_>) -> Option<A
 }
 
 /// Dispatches a message to its service.
-pub(super) fn serve(thread: &mut SystemThread<'_>, message: &Received<'_>, requester: Requester) {
+pub(super) fn serve(
+    thread: &mut SystemThread<'_>,
+    message: &ReceivedMessage<'_>,
+    requester: Requester,
+) {
     let Some(service) = service_of(message) else { return };
     let request = ServiceRequest { message, requester, server: thread.server().clone() };
     match service {
@@ -769,7 +776,7 @@ fn serve_conns(thread: &mut SystemThread<'_>, request: &ServiceRequest<'_>) {
 }
 
 /// Refuses a claims update on a server without operators.
-fn serve_claims(thread: &mut SystemThread<'_>, message: &Received<'_>) {
+fn serve_claims(thread: &mut SystemThread<'_>, message: &ReceivedMessage<'_>) {
     let Some(account) = updates::named(message.subject) else { return };
     let outcome = updates::refused(thread.server().core(), &account, message.body);
     updates::log(&thread.server().core().log, &outcome);

@@ -8,7 +8,7 @@ use ::sublist::{Matches, Subscription as _};
 use data_encoding::BASE64;
 use nats_core::account::Account;
 use nats_core::delivery::Kind;
-use nats_core::internal::Received;
+use nats_core::internal::ReceivedMessage;
 use nats_core::subscription::{Destination, Subscription};
 use std::sync::Arc;
 
@@ -39,7 +39,7 @@ fn count_subscribers(account: &Account, subject: &str, queue: Option<&[u8]>) -> 
     Some(matches.plain().iter().chain(grouped).filter(|s| counts(s)).count())
 }
 
-pub(super) fn serve_debug(thread: &mut SystemThread<'_>, message: &Received<'_>) {
+pub(super) fn serve_debug(thread: &mut SystemThread<'_>, message: &ReceivedMessage<'_>) {
     if message.kind != Kind::Client {
         return;
     }
@@ -67,12 +67,12 @@ pub(super) fn requestor(info: &[u8]) -> Option<String> {
 }
 
 /// Decodes another server's request for the local subscriber count.
-pub(super) fn nsubs_options(message: &Received<'_>) -> Option<Options> {
+pub(super) fn nsubs_options(message: &ReceivedMessage<'_>) -> Option<Options> {
     Options::decode_bare(message.body, "accNumSubsReq", &requests::NSUBS).ok()
 }
 
 /// Answers another server's request for the local subscriber count.
-pub(super) fn serve_nsubs(thread: &mut SystemThread<'_>, message: &Received<'_>) {
+pub(super) fn serve_nsubs(thread: &mut SystemThread<'_>, message: &ReceivedMessage<'_>) {
     if message.reply.is_empty() {
         return;
     }

@@ -25,7 +25,9 @@ use nats_base::logging::Level;
 use nats_core::account::Account;
 use nats_core::delivery::{Kind, Origin};
 use nats_core::events::{Events, ServerInfo};
-use nats_core::internal::{Batch, Context, Interest, Outgoing, Received, TenantQueues, Wake};
+use nats_core::internal::{
+    Batch, Context, Interest, OutgoingMessage, ReceivedMessage, TenantQueues, Wake,
+};
 use nats_core::latency::{LatencyReport, PartialLatency};
 use parser::compat::json_write;
 use serde::Serialize;
@@ -100,7 +102,7 @@ impl SystemThread<'_> {
     ) {
         tracing::sent(self.context.server(), subject, header, body);
         self.sent_bytes += body.len() as u64;
-        let message = Outgoing { subject, reply, header, body };
+        let message = OutgoingMessage { subject, reply, header, body };
         self.context.publisher.publish(self.system.client(), cause, &message);
     }
 
@@ -117,7 +119,7 @@ impl SystemThread<'_> {
         subject: &[u8],
         body: &[u8],
     ) {
-        let message = Outgoing { subject, body, ..Outgoing::default() };
+        let message = OutgoingMessage { subject, body, ..OutgoingMessage::default() };
         self.context.publisher.publish_in(account, origin, &message);
     }
 
@@ -164,7 +166,11 @@ impl SystemThread<'_> {
     ///
     /// # Errors
     /// The system cannot create a thread.
-    pub(super) fn profile(&mut self, message: &Received<'_>, duration: Duration) -> io::Result<()> {
+    pub(super) fn profile(
+        &mut self,
+        message: &ReceivedMessage<'_>,
+        duration: Duration,
+    ) -> io::Result<()> {
         let reply = message.reply.to_vec();
         let header = message.header.to_vec();
         let system = self.system.clone();

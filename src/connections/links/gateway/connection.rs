@@ -28,7 +28,7 @@ use nats_base::identity::name_hash;
 use nats_core::auth::login::Login;
 use nats_core::delivery::{Fanout, Kind, Origin};
 use nats_core::peers::filter;
-use nats_core::peers::link::{Link, Shown};
+use nats_core::peers::link::{Link, LinkDetails};
 use parser::link::Interest;
 use parser::link::{self, Info, Op, PeerConnect};
 use smallvec::SmallVec;
@@ -180,11 +180,11 @@ impl Gateway {
 
     fn new_link(&self, io: &Io<'_>, info: &Info) -> Arc<Link> {
         let link_state = &self.link_state;
-        let shown = Shown {
+        let shown = LinkDetails {
             accepted: self.dialed.is_none(),
             cluster: info.gateway.clone(),
             tls: link_state.secured.clone(),
-            ..Shown::new(link_state.peer, info.server_id.clone(), info.server_name.clone())
+            ..LinkDetails::new(link_state.peer, info.server_id.clone(), info.server_name.clone())
         };
         Arc::new(Link {
             headers: info.headers && link_state.server.core().info().headers,

@@ -33,7 +33,7 @@ use nats_core::account::Account;
 use nats_core::auth::login::Login;
 use nats_core::delivery::{Fanout, Kind, Origin};
 use nats_core::peers::filter;
-use nats_core::peers::link::{Link, Shown};
+use nats_core::peers::link::{Link, LinkDetails};
 use parser::link::{self, Info, Op, PeerConnect};
 use smallvec::SmallVec;
 use std::net::SocketAddr;
@@ -191,7 +191,7 @@ impl Route {
         }
 
         let link_state = &mut self.link_state;
-        let shown = Shown {
+        let shown = LinkDetails {
             account: match &registration.slot {
                 RouteSlot::Account(account) => account.clone(),
                 _ => String::new(),
@@ -199,7 +199,7 @@ impl Route {
             tls: link_state.secured.clone(),
             level: link_state.level.clone(),
             uncompressed: registration.compression.name(),
-            ..Shown::new(
+            ..LinkDetails::new(
                 link_state.peer,
                 registration.server_id.clone(),
                 registration.server_name.clone(),

@@ -6,7 +6,7 @@
 //! messages. When a load has all its claims, they are applied, exporters first.
 
 use super::requests;
-use super::{AccountLoader, BOOTSTRAP_INTERVAL, Command, Done, SLOW_FETCH, unix_now};
+use super::{AccountLoader, BOOTSTRAP_INTERVAL, Command, FetchCallback, SLOW_FETCH, unix_now};
 use crate::jetstream::account_spec;
 use crate::operator::claims::{exporters, has_expired, verify};
 use crate::operator::resolver::FetchError;
@@ -17,8 +17,8 @@ use jetstream_api::admission::Cause;
 use nats_base::jwt::AccountClaims;
 use nats_base::nkey::{self, KeyType};
 use nats_core::account::Account;
-use nats_core::auth::jwt_user::{AccountFetchError, Fetched};
-use nats_core::internal::{Interest, Outgoing, Received};
+use nats_core::auth::jwt_user::{AccountFetchError, FetchResult};
+use nats_core::internal::{Interest, OutgoingMessage, ReceivedMessage};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -31,9 +31,9 @@ const MAX_MISSING: usize = 16_384;
 /// What to do when a load has finished.
 pub(super) enum OnLoaded {
     /// Report whether the account was loaded.
-    Notify(Done),
+    Notify(FetchCallback),
     /// Report whether an expired account was renewed.
-    NotifyRenewed(Done),
+    NotifyRenewed(FetchCallback),
     /// Answer a request on this reply subject.
     Answer(requests::ReplyTo, UpdateOutcome),
     /// Finish an attempt to fetch the system account at startup.
@@ -85,7 +85,7 @@ pub(super) struct Loading {
     /// The number of the latest pushed update of each account, while it is loading.
     updates: BTreeMap<String, u64>,
     /// Finished loads that wait for JetStream to apply their accounts.
-    settling: BTreeMap<u64, (Vec<OnLoaded>, Fetched)>,
+    settling: BTreeMap<u64, (Vec<OnLoaded>, FetchResult)>,
     /// The new accounts of the loads in `settling`, by name.
     pub(super) opening: BTreeMap<String, Opening>,
     last: u64,
@@ -97,7 +97,7 @@ pub(super) struct Loading {
 pub(super) struct Opening {
     load: u64,
     account: Arc<Account>,
-    pub(super) waiters: Vec<Done>,
+    pub(super) waiters: Vec<FetchCallback>,
 }
 
 impl Loading {
@@ -222,8 +222,11 @@ impl AccountLoader {
         let subject = format!("$SYS.REQ.ACCOUNT.{name}.CLAIMS.LOOKUP");
         let interest =
             system.subscribe(&reply, None, requests::LOOKUP_REPLY).map_err(|e| e.to_string())?;
-        let request =
-            Outgoing { subject: subject.as_bytes(), reply: &reply, ..Outgoing::default() };
+        let request = OutgoingMessage {
+            subject: subject.as_bytes(),
+            reply: &reply,
+            ..OutgoingMessage::default()
+        };
         if !self.context.publisher.publish(&system, Cause::Request, &request) {
             interest.end();
             return Err("account jwt not found".to_owned());
@@ -238,7 +241,7 @@ impl AccountLoader {
 
     /// Handles another server's response to a lookup. An empty one is ignored, since other servers
     /// may have the claims.
-    pub(super) fn lookup_response(&mut self, message: &Received<'_>) {
+    pub(super) fn lookup_response(&mut self, message: &ReceivedMessage<'_>) {
         if message.body.is_empty() {
             return;
         }
@@ -381,7 +384,7 @@ impl AccountLoader {
         }
     }
 
-    fn finish(&mut self, number: u64, result: Fetched) {
+    fn finish(&mut self, number: u64, result: FetchResult) {
         let Some(load) = self.loading.loads.remove(&number) else { return };
         let Load { name: wanted, update, fetched, then, .. } = load;
 

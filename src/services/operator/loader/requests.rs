@@ -11,7 +11,7 @@ use nats_base::nkey::{self, KeyType};
 use nats_core::delivery::Kind;
 use nats_core::events::ServerInfo;
 use nats_core::internal::SubscribeOptions;
-use nats_core::internal::{Outgoing, Received};
+use nats_core::internal::{OutgoingMessage, ReceivedMessage};
 use parser::compat::json_write;
 use parser::compat::quote::quote;
 use serde::Serialize;
@@ -55,7 +55,7 @@ pub(super) struct ReplyTo {
 }
 
 impl ReplyTo {
-    fn of(request: &Received<'_>) -> ReplyTo {
+    fn of(request: &ReceivedMessage<'_>) -> ReplyTo {
         let is_remote = matches!(request.kind, Kind::Router | Kind::Gateway);
         ReplyTo { subject: request.reply.to_vec(), is_remote }
     }
@@ -111,7 +111,7 @@ impl AccountLoader {
         }
     }
 
-    pub(super) fn handle_request(&mut self, message: &Received<'_>) {
+    pub(super) fn handle_request(&mut self, message: &ReceivedMessage<'_>) {
         match message.tag() {
             UPDATE_OF_ACCOUNT => self.update_of_account(message),
             UPDATE => self.update_request(message),
@@ -127,7 +127,7 @@ impl AccountLoader {
     }
 
     /// Handles a claims update for the account that the subject names.
-    fn update_of_account(&mut self, message: &Received<'_>) {
+    fn update_of_account(&mut self, message: &ReceivedMessage<'_>) {
         let Some(account) = updates::named(message.subject) else { return };
         let outcome = match &self.resolver {
             Resolver::Memory(_) | Resolver::Url(_) => self.update_loaded(&account, message),
@@ -138,7 +138,7 @@ impl AccountLoader {
         }
     }
 
-    fn update_request(&mut self, message: &Received<'_>) {
+    fn update_request(&mut self, message: &ReceivedMessage<'_>) {
         if let Some(outcome) = self.update_stored(None, message) {
             self.respond(&ReplyTo::of(message), outcome);
         }
@@ -146,7 +146,11 @@ impl AccountLoader {
 
     /// Handles a claims update without a directory. Returns `None` if the response is sent later,
     /// once the claims are in force.
-    fn update_loaded(&mut self, account: &str, message: &Received<'_>) -> Option<UpdateOutcome> {
+    fn update_loaded(
+        &mut self,
+        account: &str,
+        message: &ReceivedMessage<'_>,
+    ) -> Option<UpdateOutcome> {
         let of = account.to_owned();
         let token = match updates::check(account, message.body) {
             Ok(token) => token,
@@ -168,7 +172,7 @@ impl AccountLoader {
     fn update_stored(
         &mut self,
         account: Option<&str>,
-        message: &Received<'_>,
+        message: &ReceivedMessage<'_>,
     ) -> Option<UpdateOutcome> {
         let stored = self.store_update(account, message.body);
         let (of, updated) = match stored {
@@ -298,11 +302,11 @@ impl AccountLoader {
 
     fn send(&mut self, cause: Cause, subject: &[u8], reply: &[u8], body: &[u8]) {
         let Some(system) = &self.system else { return };
-        let message = Outgoing { subject, reply, body, ..Outgoing::default() };
+        let message = OutgoingMessage { subject, reply, body, ..OutgoingMessage::default() };
         self.context.publisher.publish(system, cause, &message);
     }
 
-    fn lookup_request(&mut self, message: &Received<'_>) {
+    fn lookup_request(&mut self, message: &ReceivedMessage<'_>) {
         let subject = String::from_utf8_lossy(message.subject);
         let account = subject.split('.').nth(3);
         let account = account.filter(|account| nkey::is_public(KeyType::Account, account));
@@ -318,7 +322,7 @@ impl AccountLoader {
         self.answer(message.reply, found.unwrap_or_default().as_bytes());
     }
 
-    fn pack_request(&mut self, message: &Received<'_>) {
+    fn pack_request(&mut self, message: &ReceivedMessage<'_>) {
         if message.reply.is_empty() {
             return;
         }
@@ -350,7 +354,7 @@ impl AccountLoader {
     }
 
     /// Merges claims received from another server.
-    fn merge_response(&mut self, message: &Received<'_>) {
+    fn merge_response(&mut self, message: &ReceivedMessage<'_>) {
         if message.body.is_empty() {
             return;
         }
@@ -375,7 +379,7 @@ impl AccountLoader {
         }
     }
 
-    fn list_request(&mut self, message: &Received<'_>) {
+    fn list_request(&mut self, message: &ReceivedMessage<'_>) {
         #[derive(Serialize)]
         struct List {
             data: Vec<String>,
@@ -397,7 +401,7 @@ impl AccountLoader {
         self.answer(message.reply, &json);
     }
 
-    fn delete_request(&mut self, message: &Received<'_>) {
+    fn delete_request(&mut self, message: &ReceivedMessage<'_>) {
         let token = String::from_utf8_lossy(message.body).into_owned();
         let (by, accounts) = self.validate_deletion(&token);
         let accounts = match accounts {

@@ -6,7 +6,7 @@
 
 use super::{AccountLoader, Resolver, unix_now};
 use nats_base::jwt::decode_generic;
-use nats_core::internal::Received;
+use nats_core::internal::ReceivedMessage;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -109,7 +109,7 @@ impl AccountLoader {
 
     /// Handles a reply to [`AccountLoader::request_cached`]. A server without the claims sends an
     /// empty one.
-    pub(super) fn refresh_response(&mut self, message: &Received<'_>) {
+    pub(super) fn refresh_response(&mut self, message: &ReceivedMessage<'_>) {
         let token = String::from_utf8_lossy(message.body);
         let Ok(new) = decode_generic(&token) else { return };
         self.sync.record_reply(Instant::now());

@@ -56,7 +56,7 @@ use nats_core::auth::{Denial, User, callout, delivery_filter, verify_signature};
 use nats_core::delivery::{Fanout, Kind, Message, Origin};
 use nats_core::peers::ClientShared;
 use nats_core::peers::filter;
-use nats_core::peers::link::{Link, Shown};
+use nats_core::peers::link::{Link, LinkDetails};
 use nats_core::server::{ServerCore, millis};
 use parking_lot::Mutex;
 use parser::compat::json_read::SubjectLists;
@@ -581,7 +581,7 @@ impl Leaf {
         if let Some(names) = &hub_accounts {
             names.lock().insert(account.name.clone(), bound.remote_account.clone());
         }
-        let shown = Shown {
+        let shown = LinkDetails {
             account: account.name.clone(),
             remote_account: bound.remote_account,
             hub_accounts: if server.core().is_system_account(&account) {
@@ -594,7 +594,7 @@ impl Leaf {
             tls: self.link_state.secured.clone(),
             level: self.link_state.level.clone(),
             uncompressed: self.negotiated_compression.unwrap_or(Mode::Off).name(),
-            ..Shown::new(self.link_state.peer, bound.server_id, bound.server_name)
+            ..LinkDetails::new(self.link_state.peer, bound.server_id, bound.server_name)
         };
         let link = Arc::new(Link {
             headers: bound.headers,

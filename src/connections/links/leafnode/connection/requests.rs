@@ -3,7 +3,7 @@
 
 use cluster_links::gateways::replies::routed_reply;
 use nats_core::auth::permissions::Permissions;
-use nats_core::auth::read_permissions::{Published, Refusal, check, confine_to_bucket};
+use nats_core::auth::read_permissions::{PublishedMessage, Refusal, check, confine_to_bucket};
 use nats_core::delivery::{Message, OwnedMessage, ShownSubject};
 
 /// Checks a message after the account's mappings. Returns a replacement payload, if one is needed.
@@ -17,11 +17,11 @@ pub(super) fn check_request(
     let (subject, reply) = (destination(message.routed_by()), destination(message.reply));
     let confined = if checks_reads { confine_to_bucket(permissions, subject, body) } else { None };
     let body = confined.as_ref().map_or(body, String::as_bytes);
-    let published = Published { subject, reply, header, body };
+    let published = PublishedMessage { subject, reply, header, body };
     check(permissions, checks_reads, published)?;
     // Another server implementation may treat the shown subject as the request's subject.
     if let Some(ShownSubject(subject)) = message.shown {
-        check(permissions, checks_reads, Published { subject, ..published })?;
+        check(permissions, checks_reads, PublishedMessage { subject, ..published })?;
     }
     Ok(confined.is_some().then(|| OwnedMessage::new(header, body)))
 }
