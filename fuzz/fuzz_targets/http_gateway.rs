@@ -5,7 +5,7 @@
 use libfuzzer_sys::fuzz_target;
 use nats_base::http::body::Body;
 use nats_connections::http::request::{Action, Head};
-use nats_connections::http::responder::{Awaited, Responder};
+use nats_connections::http::responder::{AwaitedEvent, Responder};
 
 const MAX_BODY: u64 = 64;
 
@@ -27,12 +27,12 @@ fn body(mut state: Body, input: &[u8], piece: usize) -> Option<(Vec<u8>, usize)>
 /// A publisher chooses header and payload of a message: they make one response, or one event.
 fn check_responses(header: &[u8], payload: &[u8]) {
     let line = format!("HMSG a 1 {} {}\r\n", header.len(), header.len() + payload.len());
-    for awaited in [Awaited::Reply, Awaited::MessageGet, Awaited::Events(true)] {
+    for awaited in [AwaitedEvent::Reply, AwaitedEvent::MessageGet, AwaitedEvent::Events(true)] {
         let mut responder = Responder::default();
         responder.expect(awaited, 1);
         [line.as_bytes(), header, payload, b"\r\n"].iter().for_each(|part| responder.feed(part));
         let output = responder.take_output();
-        if awaited == Awaited::Events(true) {
+        if awaited == AwaitedEvent::Events(true) {
             assert_eq!(output.iter().filter(|byte| matches!(byte, b'\r' | b'\n')).count(), 2);
             continue;
         }

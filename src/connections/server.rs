@@ -67,7 +67,7 @@ impl Listener {
 }
 
 /// The details of a reload that connections need.
-pub struct Reloaded {
+pub struct ReloadDetails {
     /// The keys of proxies that are trusted no longer.
     pub untrusted_proxies: Vec<String>,
 }
@@ -354,7 +354,7 @@ impl ServerConnections {
     }
 
     /// Applies the new options to every connection, and blocks until all reactors are done.
-    pub fn reload_connections(&self, reloaded: Reloaded) {
+    pub fn reload_connections(&self, reloaded: ReloadDetails) {
         let reloaded = Arc::new(reloaded);
         self.reactors.notify_all(|| ReactorMessage::Reloaded(reloaded.clone()));
         self.await_notices();

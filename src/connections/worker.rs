@@ -5,13 +5,13 @@ use crate::client::{Client, TIMER_PULLS};
 use crate::http;
 use crate::links::gateway::connection::Gateway;
 use crate::links::gateway::manager::DialedGateway;
-use crate::links::leafnode::connection::{Leaf, Upgraded};
+use crate::links::leafnode::connection::{Leaf, UpgradedConnection};
 use crate::links::leafnode::manager::DialedLeaf;
 use crate::links::route::connection::Route;
-use crate::links::route::manager::Dialed;
+use crate::links::route::manager::DialedRoute;
 use crate::links::state::LinkState;
 use crate::mqtt::{self, ReactorContext};
-use crate::server::{Listener, Reloaded, ServerConnections};
+use crate::server::{Listener, ReloadDetails, ServerConnections};
 use crate::websocket::frames::Frames;
 use crate::websocket::pre_connect::PreConnect;
 use crate::websocket::upgrade::{Protocol, Upgrade};
@@ -57,7 +57,7 @@ pub enum ReactorMessage {
     /// The result of a TLS handshake step run on another thread, with any certificate refusal.
     HandshakeStepped(Token, Handshake, Refusal),
     /// The options have changed.
-    Reloaded(Arc<Reloaded>),
+    Reloaded(Arc<ReloadDetails>),
     /// The reactor drops the sender, which shows that it has handled all earlier messages.
     Barrier(mpsc::Sender<()>),
     /// An event for an MQTT connection.
@@ -153,7 +153,7 @@ pub enum ConnectionOrigin {
     /// A client, accepted by one of the client listeners.
     Client(Listener),
     /// A server of the same cluster.
-    Route(Option<Box<Dialed>>),
+    Route(Option<Box<DialedRoute>>),
     /// A leafnode, or a hub of which this server is a leafnode.
     Leaf(Option<Box<DialedLeaf>>),
     /// A server of another cluster.
@@ -178,7 +178,7 @@ impl ConnectionOrigin {
 }
 
 /// Creates the state machine of a new connection.
-type Make = Box<dyn FnOnce(&mut Io<'_>) -> Connection>;
+type ConnectionFactory = Box<dyn FnOnce(&mut Io<'_>) -> Connection>;
 
 fn accept_client(
     server: Arc<ServerConnections>,
@@ -292,7 +292,7 @@ impl Worker {
         &self,
         origin: ConnectionOrigin,
         peer: SocketAddr,
-    ) -> Option<(Limits, Make)> {
+    ) -> Option<(Limits, ConnectionFactory)> {
         let server = self.server.clone();
         let index = self.index;
         let options = server.core().options();
@@ -359,7 +359,7 @@ impl Worker {
                 server.core(),
                 server.core().options().leafnode.write_deadline,
             ));
-            let upgraded = Upgraded {
+            let upgraded = UpgradedConnection {
                 deflates: upgrade.framing.deflate,
                 tls: opening.tls.take(),
                 proxied: opening.proxied,

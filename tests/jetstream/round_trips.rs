@@ -32,7 +32,7 @@ use jetstream_stream::{BatchPosition, ReplicatedMessage, StoreRules, Verdict};
 use jetstream_util::time::{DateTime, Timestamp};
 use nats_connections::mqtt::names::IdHash;
 use nats_connections::mqtt::record::Record;
-use nats_connections::mqtt::retained::{NewRetained, Retained};
+use nats_connections::mqtt::retained::{RetainedMessage, RetainedMetadata};
 use parser::mqtt::QoS;
 use proptest::collection::{btree_map, vec};
 use proptest::option;
@@ -383,9 +383,9 @@ proptest! {
     fn mqtt_retained_messages(topic in text(), source in text(), qos in 0..3_u8, data in bytes()) {
         let (qos, extra) = (QoS::from_number(qos).expect("0 to 2"), Default::default());
         let mut header = Vec::new();
-        NewRetained { topic: &topic, qos, origin: "server", source: &source, extra }
+        RetainedMetadata { topic: &topic, qos, origin: "server", source: &source, extra }
             .put_header(&mut header, false);
-        let read = Retained::decode(header, data.to_vec()).expect("decodes");
+        let read = RetainedMessage::decode(header, data.to_vec()).expect("decodes");
         prop_assert_eq!((read.qos, &*read.origin, &*read.payload), (qos, "server", &*data));
     }
 }

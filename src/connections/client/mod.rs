@@ -74,7 +74,7 @@ const STALL_REPORTED: Duration = Duration::from_millis(5);
 
 /// The reason why a publish was refused. The client has already been sent the error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Refused {
+enum PublishRefusal {
     /// The message's subject is not allowed.
     Subject,
     /// The message's reply subject is not allowed.
@@ -781,7 +781,7 @@ impl Client {
         io: &mut Io<'_>,
         p: &Pub<'_>,
         trace: bool,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), PublishRefusal> {
         own.in_messages += 1;
         own.in_bytes += p.payload.len() as i64;
         self.last_inbound = io.now;
@@ -794,13 +794,13 @@ impl Client {
 
         if self.is_reserved_subject(p.subject) {
             self.publish_violation(io, p.subject);
-            return Err(Refused::Subject);
+            return Err(PublishRefusal::Subject);
         }
         if let Some(check) = &mut self.permissions
             && !in_turn(io, || check.allows(&self.shared, p.subject))
         {
             self.publish_violation(io, p.subject);
-            return Err(Refused::Subject);
+            return Err(PublishRefusal::Subject);
         }
         if self.permissions.is_some()
             && let Err(refusal) = in_turn(io, || {
@@ -813,11 +813,11 @@ impl Client {
             })
         {
             self.refuse_request(io, p.subject, p.reply, &refusal);
-            return Err(Refused::Subject);
+            return Err(PublishRefusal::Subject);
         }
         if self.is_reserved_reply(p.reply) {
             self.reply_violation(io, p.reply);
-            return Err(Refused::Reply);
+            return Err(PublishRefusal::Reply);
         }
 
         if self.login.options.verbose {

@@ -10,7 +10,7 @@
 //!   configuration has no user of their name, which is the usual case.
 
 use super::{Client, TIMER_AUTH};
-use crate::server::Reloaded;
+use crate::server::ReloadDetails;
 use ::sublist::Subscription as _;
 use eventloop::Io;
 use nats_base::closed::ClosedState;
@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 impl Client {
     /// Applies reloaded options.
-    pub fn reloaded(&mut self, io: &mut Io<'_>, reloaded: &Reloaded) {
+    pub fn reloaded(&mut self, io: &mut Io<'_>, reloaded: &ReloadDetails) {
         if self.reason.is_some() {
             return;
         }

@@ -1,6 +1,6 @@
 //! Publishing a message that asks to be traced.
 
-use super::{Client, Refused};
+use super::{Client, PublishRefusal};
 use eventloop::{Input, Io};
 use nats_core::account::TrafficBatch;
 use nats_core::delivery::{Fanout, Kind, Origin, OwnedMessage};
@@ -100,11 +100,11 @@ impl Client {
                 let Some(back) = fanout.tracer.take() else { return };
                 tracer = back;
             }
-            Err(Refused::Subject) => {
+            Err(PublishRefusal::Subject) => {
                 let subject = quote_bytes(p.subject);
                 tracer.refused(&format!("Permissions Violation for Publish to {subject}"));
             }
-            Err(Refused::Reply) => {
+            Err(PublishRefusal::Reply) => {
                 let reply = quote_bytes(p.reply);
                 tracer.refused(&format!("Permissions Violation for Publish with Reply of {reply}"));
             }

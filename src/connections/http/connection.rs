@@ -6,7 +6,7 @@
 //! during the pause.
 
 use super::request::{Action, Credentials, Failure, Head, is_trusted_host};
-use super::responder::{Awaited, Encoder, Responder};
+use super::responder::{AwaitedEvent, Encoder, Responder};
 use crate::client::{Client, LoginState, SubscribeError, TIMER_AUTH, TIMER_PING};
 use crate::server::ServerConnections;
 use bytes::{Buf, Bytes};
@@ -299,15 +299,15 @@ impl Connection {
             }
             Action::Publish(subject) => {
                 publish(&mut commands, subject, "", &head.header, body);
-                Awaited::Published
+                AwaitedEvent::Published
             }
             Action::Request(subject) => {
                 publish(&mut commands, subject, &self.inbox(head)?, &head.header, body);
-                Awaited::Reply
+                AwaitedEvent::Reply
             }
             Action::WriteKey(subject) => {
                 publish(&mut commands, subject, &self.inbox(head)?, &head.header, body);
-                Awaited::Stored
+                AwaitedEvent::Stored
             }
             Action::ReadKey { bucket, key } => {
                 let inbox = self.inbox(head)?;
@@ -319,17 +319,17 @@ impl Connection {
                 {
                     let request = json!({"last_by_subj": subject}).to_string();
                     publish(&mut commands, &get, &inbox, b"", request.as_bytes());
-                    Awaited::MessageGet
+                    AwaitedEvent::MessageGet
                 } else {
                     let get = format!("$JS.API.DIRECT.GET.KV_{bucket}.{subject}");
                     publish(&mut commands, &get, &inbox, b"", b"");
-                    Awaited::DirectGet
+                    AwaitedEvent::DirectGet
                 }
             }
             Action::Subscribe { subject, queue } => {
                 self.subscribe(subject, queue.as_deref())?;
                 self.wants_events = true;
-                Awaited::Events(false)
+                AwaitedEvent::Events(false)
             }
         };
 

@@ -21,7 +21,7 @@ const NOT_JETSTREAM: &str = "not a reply of JetStream";
 
 /// What a request waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Awaited {
+pub enum AwaitedEvent {
     /// Nothing has been published yet, so only an error can arrive.
     Commands,
     /// The PONG.
@@ -42,7 +42,7 @@ pub enum Awaited {
 #[derive(Default)]
 pub struct Responder {
     /// `None` once the request is answered.
-    awaited: Option<Awaited>,
+    awaited: Option<AwaitedEvent>,
     awaits_pong: bool,
     /// The subscription id of this request. Subscriptions of earlier requests may still get late
     /// messages.
@@ -59,13 +59,13 @@ pub struct Responder {
 impl Responder {
     /// Starts a new request.
     pub fn begin(&mut self, keep_alive: bool, origin: Option<String>) {
-        self.awaited = Some(Awaited::Commands);
+        self.awaited = Some(AwaitedEvent::Commands);
         self.keep_alive = keep_alive;
         self.origin = origin;
     }
 
     /// Sets what the request waits for, as its commands are handed to the client.
-    pub fn expect(&mut self, awaited: Awaited, sid: u64) {
+    pub fn expect(&mut self, awaited: AwaitedEvent, sid: u64) {
         self.awaited = Some(awaited);
         self.awaits_pong = true;
         self.sid = sid;
@@ -103,7 +103,7 @@ impl Responder {
         };
         match self.awaited {
             None => {}
-            Some(Awaited::Events(true)) => {
+            Some(AwaitedEvent::Events(true)) => {
                 self.output.extend_from_slice(format!("event: error\ndata: {json}\n\n").as_bytes());
                 self.awaited = None;
             }
@@ -119,7 +119,12 @@ impl Responder {
     pub fn time_out(&mut self) {
         if matches!(
             self.awaited,
-            Some(Awaited::Reply | Awaited::Stored | Awaited::DirectGet | Awaited::MessageGet)
+            Some(
+                AwaitedEvent::Reply
+                    | AwaitedEvent::Stored
+                    | AwaitedEvent::DirectGet
+                    | AwaitedEvent::MessageGet
+            )
         ) {
             self.fail(&Failure::new(504, "no reply in time"), false);
         }
@@ -176,13 +181,13 @@ impl Responder {
             (b"PONG", awaited) => {
                 self.awaits_pong = false;
                 match awaited {
-                    Some(Awaited::Published) => self.respond(204, b"", b""),
-                    Some(Awaited::Events(false)) => self.begin_events(),
+                    Some(AwaitedEvent::Published) => self.respond(204, b"", b""),
+                    Some(AwaitedEvent::Events(false)) => self.begin_events(),
                     _ => {}
                 }
             }
             // A comment, which keeps proxies from closing an idle stream.
-            (b"PING", Some(Awaited::Events(true))) => self.output.extend_from_slice(b":\n\n"),
+            (b"PING", Some(AwaitedEvent::Events(true))) => self.output.extend_from_slice(b":\n\n"),
             _ => {
                 let Some(text) = line.strip_prefix(b"-ERR ") else { return };
                 let text = String::from_utf8_lossy(text);
@@ -212,20 +217,20 @@ impl Responder {
         });
 
         match (self.awaited, failure) {
-            (Some(Awaited::Events(_)), _) => self.event(subject, reply, header, body),
-            (None | Some(Awaited::Commands | Awaited::Published), _) => {}
+            (Some(AwaitedEvent::Events(_)), _) => self.event(subject, reply, header, body),
+            (None | Some(AwaitedEvent::Commands | AwaitedEvent::Published), _) => {}
             (Some(_), Some(failure)) => self.fail(&failure, false),
-            (Some(Awaited::Reply), None) => match acknowledgement(body) {
+            (Some(AwaitedEvent::Reply), None) => match acknowledgement(body) {
                 Some(Err(refusal)) => self.fail(&refusal, false),
                 Some(Ok(_)) | None => self.reply(None, header, body),
             },
-            (Some(Awaited::Stored), None) => match acknowledgement(body) {
+            (Some(AwaitedEvent::Stored), None) => match acknowledgement(body) {
                 Some(Ok(revision)) => self.respond(204, etag(revision).as_bytes(), b""),
                 Some(Err(refusal)) => self.fail(&refusal, false),
                 None => self.fail(&Failure::new(502, NOT_JETSTREAM), false),
             },
-            (Some(Awaited::DirectGet), None) => self.value(header, body),
-            (Some(Awaited::MessageGet), None) => match stored_message(body) {
+            (Some(AwaitedEvent::DirectGet), None) => self.value(header, body),
+            (Some(AwaitedEvent::MessageGet), None) => match stored_message(body) {
                 Ok((header, body)) => self.value(&header, &body),
                 Err(failure) => self.fail(&failure, false),
             },
@@ -269,13 +274,13 @@ impl Responder {
         self.keep_alive = false;
         self.head(200, b"Content-Type: text/event-stream\r\nX-Accel-Buffering: no\r\n");
         self.output.extend_from_slice(b"\r\n");
-        self.awaited = Some(Awaited::Events(true));
+        self.awaited = Some(AwaitedEvent::Events(true));
     }
 
     /// Writes a message as one line of JSON, so that no payload can end the event or forge another
     /// one.
     fn event(&mut self, subject: &[u8], reply: &[u8], header: &[u8], body: &[u8]) {
-        if self.awaited == Some(Awaited::Events(false)) {
+        if self.awaited == Some(AwaitedEvent::Events(false)) {
             self.begin_events();
         }
 

@@ -30,7 +30,7 @@ const MAX_FORGOTTEN_IN_A_TURN: usize = 8192;
 const MAX_BATCHED_WILDCARDS: usize = 32;
 
 /// An account that the peer has named.
-struct Known {
+struct KnownAccount {
     name: Box<str>,
     /// `None` while the account does not exist here. The peer's subscriptions take effect as soon
     /// as the account exists.
@@ -46,7 +46,7 @@ type AccountAt = u32;
 #[derive(Default)]
 pub(crate) struct RemoteInterest {
     hasher: RandomState,
-    accounts: Vec<Known>,
+    accounts: Vec<KnownAccount>,
     by_name: HashMap<Box<str>, AccountAt>,
     table: HashTable<HashedSubscription>,
     /// The peer omits the origin cluster when it unsubscribes, so the origin is not part of a
@@ -118,7 +118,7 @@ impl RemoteInterest {
         let next = self.accounts.len() as AccountAt;
         *self.by_name.entry(name.into()).or_insert_with(|| {
             let account = server.account(name);
-            self.accounts.push(Known { name: name.into(), account, fetched: None });
+            self.accounts.push(KnownAccount { name: name.into(), account, fetched: None });
             next
         })
     }

@@ -8,16 +8,16 @@
 use super::held_requests::HeldRequests;
 use super::id_writer::IdWriter;
 use super::names::IdHash;
-use super::publish::{LastTopic, Lazy, Staged};
+use super::publish::{LastTopic, LazyBox, StagedMessages};
 use super::record::is_shared_ack;
 use super::service::{MqttService, Names};
 use super::session::Session;
 use super::sessions::{self, Command, Leave, Outcome, Work};
 use super::shared_queue::check_interval_ms;
-use super::subscribe::Subscribing;
+use super::subscribe::SubscriptionChange;
 use super::trace;
 use crate::client::{Client, LoginState};
-use crate::server::{Reloaded, ServerConnections};
+use crate::server::{ReloadDetails, ServerConnections};
 use eventloop::{Cause, Input, Io, Taken};
 use nats_base::closed::ClosedState;
 use nats_base::jwt::decode_user;
@@ -113,7 +113,7 @@ enum MqttPhase {
 }
 
 /// The state of the final reads of a connection whose session is being taken over.
-struct Draining {
+struct DrainState {
     /// Whether bytes have arrived since the last check.
     has_input: bool,
     checks: u8,
@@ -166,10 +166,10 @@ pub struct Connection {
     /// Tick of the last packet.
     last_input: u64,
     /// The subject that was published to last.
-    pub(super) target: Lazy<LastTopic>,
-    pub(super) staged: Lazy<Staged>,
+    pub(super) target: LazyBox<LastTopic>,
+    pub(super) staged: LazyBox<StagedMessages>,
     pub(super) held: Option<Box<HeldRequests>>,
-    pub(super) subscribing: Option<Box<Subscribing>>,
+    pub(super) subscribing: Option<Box<SubscriptionChange>>,
     /// The session has consumers.
     pub(super) has_consumers: bool,
     /// The connection is subscribed to the deliveries of the session's PUBREL consumer.
@@ -186,7 +186,7 @@ pub struct Connection {
     /// The request that JetStream must have confirmed at the next timer check; `None` if the timer
     /// is not armed.
     awaited: Option<u32>,
-    draining: Option<Draining>,
+    draining: Option<DrainState>,
     /// The session had earlier connections, which may have left staged messages.
     is_resumed: bool,
     /// The client has sent DISCONNECT.
@@ -213,8 +213,8 @@ impl Connection {
             peer: None,
             session: None,
             last_input: io.now,
-            target: Lazy::default(),
-            staged: Lazy::default(),
+            target: LazyBox::default(),
+            staged: LazyBox::default(),
             held: None,
             subscribing: None,
             has_consumers: false,
@@ -368,7 +368,7 @@ impl Connection {
             }
             match frame(rest, self.max_packet_bytes()) {
                 Ok(Framing::Complete(packet)) => {
-                    if self.subscribing.is_some() && Subscribing::has_to_wait(packet.first) {
+                    if self.subscribing.is_some() && SubscriptionChange::has_to_wait(packet.first) {
                         // Only one SUBSCRIBE or UNSUBSCRIBE is handled at a time.
                         self.wait_for_retained(io);
                         break;
@@ -714,7 +714,7 @@ impl Connection {
     pub fn close_for_takeover(&mut self, io: &mut Io<'_>) {
         // The first check may come before the reactor has polled again, so it does not prove that
         // the client is silent.
-        self.draining.get_or_insert(Draining { has_input: true, checks: 0 });
+        self.draining.get_or_insert(DrainState { has_input: true, checks: 0 });
         io.arm(TIMER_TAKEOVER, TAKEOVER_SILENCE_MS);
     }
 
@@ -834,7 +834,7 @@ impl Connection {
     }
 
     /// Applies reloaded options.
-    pub fn reloaded(&mut self, io: &mut Io<'_>, reloaded: &Reloaded) {
+    pub fn reloaded(&mut self, io: &mut Io<'_>, reloaded: &ReloadDetails) {
         if let (Some(session), Some(peer)) = (&self.session, &self.peer) {
             let limit = peer.receive_maximum.min(self.service.max_ack_pending());
             session.set_limit(limit);

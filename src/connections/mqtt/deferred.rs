@@ -11,7 +11,7 @@ use std::collections::VecDeque;
 
 /// The deferred packets of one connection. Writes are numbered from 1.
 #[derive(Default)]
-pub(super) struct Deferred {
+pub(super) struct DeferredPackets {
     /// Each packet with the write that it waits for.
     queue: VecDeque<(u64, PacketId, QueuedPublish)>,
     bytes: QueuedBytes,
@@ -23,10 +23,10 @@ pub(super) struct Deferred {
     confirmed: u64,
 }
 
-impl Deferred {
+impl DeferredPackets {
     /// An empty queue whose bytes count for this account.
-    pub(super) fn within(account: AccountQueues) -> Deferred {
-        Deferred { bytes: QueuedBytes::within(account), ..Deferred::default() }
+    pub(super) fn within(account: AccountQueues) -> DeferredPackets {
+        DeferredPackets { bytes: QueuedBytes::within(account), ..DeferredPackets::default() }
     }
 
     pub(super) fn is_empty(&self) -> bool {

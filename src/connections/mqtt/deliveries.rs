@@ -15,7 +15,7 @@
 //! copy has its PUBACK, and with QoS 2 until its PUBCOMP, even on a later connection. Queued
 //! packets are sent in order.
 
-use super::deferred::Deferred;
+use super::deferred::DeferredPackets;
 use super::held_ids::{AckFloors, HeldIds};
 use super::message::seconds_left;
 use super::owed_pubacks::OwedPubacks;
@@ -74,14 +74,14 @@ impl DeliveryId {
 }
 
 /// A PUBLISH that the client has not acknowledged.
-struct Sent {
+struct SentPublish {
     /// `None` for a retained message, which comes from no consumer.
     source: Option<DeliveryId>,
     /// The JetStream ack subject; empty if no ack is needed.
     ack: Box<[u8]>,
     /// The subscription that the packet was sent for has ended.
     abandoned: bool,
-    /// The packet is still in [`Deferred`].
+    /// The packet is still in [`DeferredPackets`].
     is_deferred: bool,
     /// How often the packet was resent on this connection.
     repeats: u32,
@@ -89,7 +89,7 @@ struct Sent {
 
 /// A QoS 2 message between the client's PUBREC and its PUBCOMP.
 #[derive(Default)]
-struct Releasing {
+struct PendingRelease {
     source: Option<DeliveryId>,
     /// The ack subject of the stored PUBREL, once JetStream has delivered it.
     ack: Box<[u8]>,
@@ -195,16 +195,16 @@ pub enum Offer {
 /// The unacknowledged and queued packets of one connection.
 #[derive(Default)]
 pub struct Deliveries {
-    sent: BTreeMap<PacketId, Sent>,
+    sent: BTreeMap<PacketId, SentPublish>,
     /// The number of entries in `sent` whose subscription has ended.
     abandoned: usize,
-    releasing: BTreeMap<PacketId, Releasing>,
+    releasing: BTreeMap<PacketId, PendingRelease>,
     /// The QoS 2 messages in `sent` and `releasing`, if the session is resumable, and the held ids
     /// of earlier connections.
     held: HeldIds,
     /// An id was removed from `held` since the last write began.
     has_freed: bool,
-    deferred: Deferred,
+    deferred: DeferredPackets,
     owed: OwedPubacks,
     /// The ids in `sent`, `releasing`, `held` and `owed`.
     used: PacketIds,
@@ -244,7 +244,7 @@ impl Deliveries {
     /// Counts the queued packets together with those of the account's other connections.
     #[must_use]
     pub fn within(self, account: AccountQueues) -> Deliveries {
-        let deferred = Deferred::within(account.clone());
+        let deferred = DeferredPackets::within(account.clone());
         let shared = SharedQueue::within(account.clone());
         Deliveries { waiting_bytes: QueuedBytes::within(account), deferred, shared, ..self }
     }
@@ -406,8 +406,10 @@ impl Deliveries {
     }
 
     fn send(&mut self, id: PacketId, source: Option<DeliveryId>, ack: Box<[u8]>) {
-        self.sent
-            .insert(id, Sent { source, ack, abandoned: false, is_deferred: false, repeats: 0 });
+        self.sent.insert(
+            id,
+            SentPublish { source, ack, abandoned: false, is_deferred: false, repeats: 0 },
+        );
         self.index(id, source);
         self.check_invariants();
     }
@@ -426,7 +428,10 @@ impl Deliveries {
             self.held.insert(message, id);
         }
         self.deferred.push(id, packet);
-        self.sent.insert(id, Sent { source, ack, abandoned: false, is_deferred: true, repeats: 0 });
+        self.sent.insert(
+            id,
+            SentPublish { source, ack, abandoned: false, is_deferred: true, repeats: 0 },
+        );
         self.index(id, source);
         self.check_invariants();
     }
@@ -651,7 +656,7 @@ impl Deliveries {
     }
 
     /// Removes a packet from `sent`. The caller must free its id, or begin to release it.
-    fn take_sent(&mut self, id: PacketId) -> Option<Sent> {
+    fn take_sent(&mut self, id: PacketId) -> Option<SentPublish> {
         let sent = self.sent.remove(&id)?;
         self.retained.answered(id);
         self.abandoned -= usize::from(sent.abandoned);

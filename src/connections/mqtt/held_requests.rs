@@ -24,7 +24,7 @@ pub(super) struct HeldRequests {
 
 /// The outcome of [`HeldRequests::retry`].
 #[derive(PartialEq, Eq, Debug)]
-pub(super) enum Retried {
+pub(super) enum RetryOutcome {
     AllSent,
     Waiting,
     TimedOut,
@@ -44,13 +44,17 @@ impl HeldRequests {
         &mut self,
         now: u64,
         mut send: impl FnMut(&HeldRequest) -> bool,
-    ) -> Retried {
+    ) -> RetryOutcome {
         while let Some(request) = self.queue.front() {
             if !send(request) {
-                return if now < self.deadline { Retried::Waiting } else { Retried::TimedOut };
+                return if now < self.deadline {
+                    RetryOutcome::Waiting
+                } else {
+                    RetryOutcome::TimedOut
+                };
             }
             self.queue.pop_front();
         }
-        Retried::AllSent
+        RetryOutcome::AllSent
     }
 }

@@ -47,7 +47,7 @@ struct Connection {
 
 /// The state that JetStream has stored.
 #[derive(Default)]
-struct Stored {
+struct StoredState {
     /// The unacknowledged messages of the consumers.
     pending: BTreeSet<usize>,
     ids: Vec<u8>,
@@ -65,7 +65,7 @@ struct World {
     is_v5: bool,
     was_killed: bool,
     messages: Vec<Message>,
-    stored: Stored,
+    stored: StoredState,
     connection: Connection,
     /// The ids that the client holds, with their messages.
     holds: BTreeMap<PacketId, usize>,
@@ -82,11 +82,11 @@ impl World {
                 messages.push(Message { name, qos, is_gone: false, taken: 0 });
             }
         }
-        let stored = Stored {
+        let stored = StoredState {
             pending: (0..CONSUMERS.len() * SEQUENCES.len()).collect(),
             ids: HeldIds::default().encode(),
             progress: Some(Progress::default()),
-            ..Stored::default()
+            ..StoredState::default()
         };
         World {
             seed,

@@ -11,7 +11,7 @@ use super::id_writer::{IdRequest, IdWriter, WriteStep};
 use super::names::SESSIONS;
 use super::publish::send;
 use super::receiver::IDS_STORED;
-use super::sessions::{Restored, Work};
+use super::sessions::{RestoredSubscription, Work};
 use super::subscribe::hash;
 use eventloop::Io;
 use parser::mqtt::packet_type;
@@ -27,7 +27,12 @@ const NEXT_CHECK_MS: u64 = 30_000;
 
 impl Connection {
     /// Reserves the ids of earlier connections. Call it before the session has subscriptions.
-    pub(super) fn resume_ids(&mut self, io: &mut Io<'_>, stored: StoredIds, restored: &[Restored]) {
+    pub(super) fn resume_ids(
+        &mut self,
+        io: &mut Io<'_>,
+        stored: StoredIds,
+        restored: &[RestoredSubscription],
+    ) {
         let StoredIds { ids, sequence } = stored;
         self.id_writer = Some(IdWriter::after(sequence));
         if ids.is_empty() {

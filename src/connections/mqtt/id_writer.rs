@@ -150,13 +150,13 @@ mod tests {
     use serde_json::{Value, json};
 
     /// The sequence and the ids that the stream has.
-    type Stored = (u64, Vec<u8>);
+    type StoredIds = (u64, Vec<u8>);
 
     fn refusal(code: u16) -> Value {
         json!({"error": {"err_code": code}})
     }
 
-    fn serve(stored: &mut Stored, writer: &IdWriter) -> Value {
+    fn serve(stored: &mut StoredIds, writer: &IdWriter) -> Value {
         match writer.request().unwrap() {
             IdRequest::Store { expected, ids } if expected == stored.0 => {
                 *stored = (expected + 1, ids.to_vec());
@@ -175,7 +175,7 @@ mod tests {
     }
 
     /// Runs one write to its end. Each digit of `faults` in base 4 is the fate of one request.
-    fn run(writer: &mut IdWriter, stored: &mut Stored, mut faults: u64) -> WriteStep {
+    fn run(writer: &mut IdWriter, stored: &mut StoredIds, mut faults: u64) -> WriteStep {
         let mut now = 0;
         let mut step = WriteStep::Send;
         writer.begin(b"new".to_vec(), now, 0);
@@ -210,7 +210,7 @@ mod tests {
         for (known, actual, succeeds) in cases {
             for faults in 0..4_u64.pow(5) {
                 let mut writer = IdWriter::after(known);
-                let mut stored: Stored = (actual, b"old".to_vec());
+                let mut stored: StoredIds = (actual, b"old".to_vec());
                 let step = run(&mut writer, &mut stored, faults);
                 assert_eq!(step == WriteStep::Stored, succeeds, "{known} {actual} {faults}");
                 assert_eq!(stored.1 == b"new", succeeds);

@@ -11,7 +11,7 @@
 
 use super::api::{self, ApiResponse, code};
 use super::connection::{Connection, Event, ReactorContext, TIMER_HELD, TIMER_PUBRELS, Will};
-use super::held_requests::{HeldRequest, HeldRequests, Retried};
+use super::held_requests::{HeldRequest, HeldRequests, RetryOutcome};
 use super::leftovers::Removals;
 use super::message::{self, MessageProperties, PublishFlags};
 use super::names::{
@@ -24,8 +24,8 @@ use super::receiver::{
     STORED_TWICE, UNSTAGED, notify,
 };
 use super::replies::ReplySubject;
-use super::retained::NewRetained;
-use super::sessions::{DelayedWill, Prepared};
+use super::retained::RetainedMetadata;
+use super::sessions::{DelayedWill, PreparedMessage};
 use super::sparkplug::{self, Certificate, KEPT_SUBJECT, KEPT_TOPIC};
 use super::trace;
 use crate::client::Client;
@@ -64,21 +64,21 @@ pub(super) struct LastTopic {
 }
 
 /// State that only publishing clients need; it is allocated on the first write.
-pub(super) struct Lazy<T>(Option<Box<T>>);
+pub(super) struct LazyBox<T>(Option<Box<T>>);
 
-impl<T> Default for Lazy<T> {
-    fn default() -> Lazy<T> {
-        Lazy(None)
+impl<T> Default for LazyBox<T> {
+    fn default() -> LazyBox<T> {
+        LazyBox(None)
     }
 }
 
-/// The value that a `Lazy` has before the first write.
-pub(super) trait Untouched: Default + 'static {
+/// The value that a `LazyBox` has before the first write.
+pub(super) trait InitialValue: Default + 'static {
     /// Returns the shared default value.
     fn untouched() -> &'static Self;
 }
 
-impl Untouched for LastTopic {
+impl InitialValue for LastTopic {
     fn untouched() -> &'static LastTopic {
         static NONE: LastTopic = LastTopic {
             topic: String::new(),
@@ -91,9 +91,9 @@ impl Untouched for LastTopic {
     }
 }
 
-impl Untouched for Staged {
-    fn untouched() -> &'static Staged {
-        static NONE: Staged = Staged {
+impl InitialValue for StagedMessages {
+    fn untouched() -> &'static StagedMessages {
+        static NONE: StagedMessages = StagedMessages {
             is_used: false,
             own_ids: BTreeSet::new(),
             removals: Removals::NONE,
@@ -108,7 +108,7 @@ impl Untouched for Staged {
     }
 }
 
-impl<T: Untouched> Deref for Lazy<T> {
+impl<T: InitialValue> Deref for LazyBox<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
@@ -119,13 +119,13 @@ impl<T: Untouched> Deref for Lazy<T> {
     }
 }
 
-impl<T: Untouched> DerefMut for Lazy<T> {
+impl<T: InitialValue> DerefMut for LazyBox<T> {
     fn deref_mut(&mut self) -> &mut T {
         self.0.get_or_insert_default()
     }
 }
 
-impl Lazy<LastTopic> {
+impl LazyBox<LastTopic> {
     /// Refreshes the account's mappings, if the client has ever published.
     pub(super) fn refresh_mappings(&mut self, client: &Client) {
         if let Some(target) = &mut self.0 {
@@ -196,7 +196,7 @@ impl LastTopic {
 
 /// The state of QoS 2 messages in flight.
 #[derive(Default)]
-pub(super) struct Staged {
+pub(super) struct StagedMessages {
     /// This connection may have staged messages that are not yet released.
     pub is_used: bool,
     /// The packet ids under which this connection has staged a message, until their PUBCOMP.
@@ -222,7 +222,7 @@ pub(super) struct Staged {
 /// requests to the JetStream API, whose queue all accounts share.
 const MAX_PUBRELS: usize = 64;
 
-impl Staged {
+impl StagedMessages {
     /// Whether the client's packets must wait, for PUBCOMPs or for the removal of leftovers.
     pub(super) fn holds_packets(&self) -> bool {
         self.pubrels.len() >= MAX_PUBRELS || self.removals.are_pending()
@@ -569,9 +569,9 @@ impl Connection {
         });
 
         match retried {
-            Retried::Waiting => io.arm(TIMER_HELD, RETRY_MS),
-            Retried::TimedOut => self.cannot_store(io, "no responders available for request"),
-            Retried::AllSent => {
+            RetryOutcome::Waiting => io.arm(TIMER_HELD, RETRY_MS),
+            RetryOutcome::TimedOut => self.cannot_store(io, "no responders available for request"),
+            RetryOutcome::AllSent => {
                 self.held = None;
                 if !self.is_waiting() {
                     io.resume();
@@ -613,7 +613,7 @@ impl Connection {
         }
 
         let mut header = Vec::new();
-        let new = NewRetained {
+        let new = RetainedMetadata {
             topic: &topic,
             qos: published.qos,
             origin: &self.service.server_hash,
@@ -882,7 +882,7 @@ impl Connection {
         };
 
         self.staged.released.push((id.get(), staged.seq));
-        let released = Lazy(Some(Box::new(LastTopic::of_subject(subject))));
+        let released = LazyBox(Some(Box::new(LastTopic::of_subject(subject))));
         let before = std::mem::replace(&mut self.target, released);
         let allowed = self.deliver(context, own, io, &publication, RELEASED_STORED, Some(id));
         self.target = before;
@@ -1147,7 +1147,7 @@ impl Connection {
 
         let payload = will.payload.to_vec();
         let subject = text(&self.target.subject);
-        let message = |subject| Prepared {
+        let message = |subject| PreparedMessage {
             subject,
             reply: String::new(),
             header: header.clone(),
@@ -1156,7 +1156,7 @@ impl Connection {
         let mut messages = Vec::new();
         if published.retain {
             let mut header = Vec::new();
-            let new = NewRetained {
+            let new = RetainedMetadata {
                 topic: &will.topic,
                 qos: published.qos,
                 origin: &self.service.server_hash,
@@ -1165,12 +1165,12 @@ impl Connection {
             };
             new.put_header(&mut header, payload.is_empty());
             let subject = format!("{RETAINED_PREFIX}{subject}");
-            messages.push(Prepared { header, ..message(subject) });
+            messages.push(PreparedMessage { header, ..message(subject) });
         }
         if published.qos > QoS::AtMostOnce {
             messages.push(message(text(&self.target.stored)));
         }
-        messages.push(Prepared { reply: text(reply), ..message(subject) });
+        messages.push(PreparedMessage { reply: text(reply), ..message(subject) });
         Some(DelayedWill { after_ms: will.delay_ms, messages })
     }
 }

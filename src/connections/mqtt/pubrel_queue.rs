@@ -15,7 +15,7 @@ pub(super) const CHECK_MS: u64 = 500;
 /// and a client may withhold the message from its application until the PUBREL.
 const MAX_CHECKS: u8 = 30;
 
-struct Unconfirmed {
+struct UnconfirmedPubrel {
     ack: Box<[u8]>,
     checks: u8,
 }
@@ -25,7 +25,7 @@ struct Unconfirmed {
 pub(super) struct PubrelQueue {
     order: VecDeque<PacketId>,
     /// `None` for a packet that waits only for earlier packets.
-    by_id: BTreeMap<PacketId, Option<Unconfirmed>>,
+    by_id: BTreeMap<PacketId, Option<UnconfirmedPubrel>>,
 }
 
 impl PubrelQueue {
@@ -42,7 +42,7 @@ impl PubrelQueue {
     pub(super) fn push(&mut self, id: PacketId, ack: Option<&[u8]>) -> bool {
         let is_new = !self.by_id.contains_key(&id);
         if is_new {
-            self.by_id.insert(id, ack.map(|ack| Unconfirmed { ack: ack.into(), checks: 0 }));
+            self.by_id.insert(id, ack.map(|ack| UnconfirmedPubrel { ack: ack.into(), checks: 0 }));
             self.order.push_back(id);
         }
         is_new

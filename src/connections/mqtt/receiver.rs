@@ -10,7 +10,7 @@ use super::message::{self, PublishFlags};
 use super::names::MESSAGES_PREFIX;
 use super::pending_retained::Snapshot;
 use super::replies::Replies;
-use super::retained::Retained;
+use super::retained::RetainedMessage;
 use super::retained_writes::RetainedWrites;
 use super::session::Session;
 use super::source::{Source, is_own_pubrel, own_delivery};
@@ -168,7 +168,7 @@ fn put_topic(subject: &[u8], out: &mut Topic) -> Option<()> {
 }
 
 /// A PUBLISH packet that is to be written.
-struct Outgoing<'a> {
+struct OutgoingPublish<'a> {
     subject: &'a [u8],
     qos: QoS,
     retain: bool,
@@ -182,7 +182,7 @@ struct Outgoing<'a> {
     expiry: Option<u32>,
 }
 
-impl Outgoing<'_> {
+impl OutgoingPublish<'_> {
     /// Appends everything but the payload and returns the offset of the packet id, or `None` if the
     /// packet is too large or its topic invalid.
     fn put(&self, session: &Session, out: &mut Vec<u8>, payload_len: usize) -> Option<usize> {
@@ -216,7 +216,7 @@ impl Outgoing<'_> {
         Some((out.len() - start).saturating_sub(behind + 2))
     }
 
-    /// Encodes the whole packet for the queue; `None` as for [`Outgoing::put`].
+    /// Encodes the whole packet for the queue; `None` as for [`OutgoingPublish::put`].
     fn to_waiting(
         &self,
         session: &Session,
@@ -348,7 +348,7 @@ impl MqttReceiver for Receiver {
                 live(session, filter, fanout, stager, account, sub, origin, message, share)
             }
             Receiver::Consumer(session, filter, consumer) => {
-                let from = Consumed { session, filter, consumer, group: sub.queue() };
+                let from = ConsumerDelivery { session, filter, consumer, group: sub.queue() };
                 from.serve(fanout, stager, account, origin, message, share)
             }
             Receiver::Releases(session, domain) => {
@@ -476,7 +476,7 @@ fn live(
         .then(|| Bytes::from(sparkplug::with_time(payload, now_millis())));
     fanout.conversions.record(client.cid, renewed.as_ref().map_or(0, Bytes::len));
     let payload = renewed.as_deref().unwrap_or(payload);
-    let packet = Outgoing {
+    let packet = OutgoingPublish {
         subject: message.shown_as(),
         qos: QoS::AtMostOnce,
         retain: certificate == Some(Certificate::KeptBirth)
@@ -516,13 +516,13 @@ pub(super) fn put_retained(
     session: &Session,
     filter: &Filter,
     subject: &str,
-    retained: &Retained,
+    retained: &RetainedMessage,
     snapshot: Option<Snapshot>,
     is_resumed: bool,
     out: &mut Vec<u8>,
 ) {
     let subject = subject.as_bytes();
-    let Retained { header, payload, expires_at, .. } = retained;
+    let RetainedMessage { header, payload, expires_at, .. } = retained;
     if session.holds_retained(subject) || filter.excludes(session, subject, header) {
         return;
     }
@@ -538,7 +538,7 @@ pub(super) fn put_retained(
 
     let qos =
         tracked.map_or(qos, |it| session.deliveries().qos_for(DeliveryId::of_retained(it), qos));
-    let packet = Outgoing {
+    let packet = OutgoingPublish {
         subject,
         qos,
         retain: true,
@@ -561,7 +561,7 @@ pub(super) fn put_retained(
 
     // If the queue is full, QoS 0 is better than nothing: no consumer would deliver the message
     // again.
-    let packet = Outgoing { qos: QoS::AtMostOnce, dup: false, id: None, ..packet };
+    let packet = OutgoingPublish { qos: QoS::AtMostOnce, dup: false, id: None, ..packet };
     if packet.put(session, out, payload.len()).is_some() {
         out.extend_from_slice(payload);
     }
@@ -574,7 +574,7 @@ fn write(
     session: &Session,
     fanout: &mut Fanout,
     stager: &mut Stager,
-    packet: &Outgoing<'_>,
+    packet: &OutgoingPublish<'_>,
     payload: &[u8],
     share: Share<'_>,
 ) -> bool {
@@ -601,7 +601,7 @@ fn write(
 fn count_delivered(
     client: &ClientShared,
     fanout: &mut Fanout,
-    packet: &Outgoing<'_>,
+    packet: &OutgoingPublish<'_>,
     payload: &[u8],
 ) {
     fanout.count_delivered(payload.len());
@@ -619,7 +619,7 @@ fn count_delivered(
 }
 
 /// A message that a consumer of the session delivers.
-struct Consumed<'a> {
+struct ConsumerDelivery<'a> {
     session: &'a Session,
     filter: &'a Filter,
     consumer: &'a Source,
@@ -627,7 +627,7 @@ struct Consumed<'a> {
     group: Option<&'a [u8]>,
 }
 
-impl Consumed<'_> {
+impl ConsumerDelivery<'_> {
     fn serve(
         &self,
         fanout: &mut Fanout,
@@ -637,7 +637,7 @@ impl Consumed<'_> {
         message: &Message<'_>,
         share: Share<'_>,
     ) -> bool {
-        let Consumed { session, filter, consumer, group } = *self;
+        let ConsumerDelivery { session, filter, consumer, group } = *self;
         let Some(subject) = message.shown_as().strip_prefix(MESSAGES_PREFIX.as_bytes()) else {
             return true;
         };
@@ -674,7 +674,7 @@ impl Consumed<'_> {
         }
 
         let source = DeliveryId { consumer: consumer.hash, sequence: info.stream };
-        let mut packet = Outgoing {
+        let mut packet = OutgoingPublish {
             subject,
             qos,
             retain: retain && filter.has(RETAIN_AS_PUBLISHED),

@@ -29,7 +29,7 @@ pub fn is_retained(header: &[u8]) -> bool {
 }
 
 /// The metadata that is stored with the payload.
-pub struct NewRetained<'a> {
+pub struct RetainedMetadata<'a> {
     /// The topic that the message was published on.
     pub topic: &'a str,
     /// The QoS that the message was published with.
@@ -42,7 +42,7 @@ pub struct NewRetained<'a> {
     pub extra: MessageProperties<'a>,
 }
 
-impl NewRetained<'_> {
+impl RetainedMetadata<'_> {
     /// Appends the header. A message without payload removes the retained message.
     pub fn put_header(&self, out: &mut Vec<u8>, removes: bool) {
         let flags = b"13579"[usize::from(self.qos as u8).min(2)];
@@ -69,7 +69,7 @@ impl NewRetained<'_> {
 
 /// A retained message that was loaded.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Retained {
+pub struct RetainedMessage {
     /// The QoS that the message was published with.
     pub qos: QoS,
     /// The server that stored the message.
@@ -103,12 +103,12 @@ pub fn subject_of_older(payload: &[u8]) -> Option<String> {
     serde_json::from_slice::<Legacy>(payload).ok()?.subject
 }
 
-impl Retained {
+impl RetainedMessage {
     /// Reads a stored message.
     ///
     /// # Errors
     /// Returns a message for the log if the stored message is invalid.
-    pub fn decode(header: Vec<u8>, payload: Vec<u8>) -> Result<Retained, String> {
+    pub fn decode(header: Vec<u8>, payload: Vec<u8>) -> Result<RetainedMessage, String> {
         let invalid = || "invalid retained message flags".to_owned();
         let text = |name| String::from_utf8_lossy(headers::get(&header, name).unwrap_or_default());
         let (origin, source) = (text(ORIGIN).into_owned(), text(SOURCE).into_owned());
@@ -119,7 +119,7 @@ impl Retained {
                 serde_json::from_slice(&payload).map_err(|error| error.to_string())?;
             let legacy = legacy.ok_or("invalid retained message")?;
             let payload = BASE64.decode(legacy.msg.unwrap_or_default().as_bytes());
-            return Ok(Retained {
+            return Ok(RetainedMessage {
                 qos: qos(legacy.flags.unwrap_or(0)).ok_or_else(invalid)?,
                 origin: legacy.origin.unwrap_or_default(),
                 source: legacy.source.unwrap_or_default(),
@@ -133,7 +133,7 @@ impl Retained {
         let digits = flags.strip_prefix('-').filter(|rest| !rest.is_empty()).unwrap_or(&flags);
         let number = u8::from_str_radix(digits, 16).map_err(|_| invalid())?;
         let qos = qos(number).ok_or_else(invalid)?;
-        Ok(Retained { qos, origin, source, header, payload, expires_at: None, sequence: 0 })
+        Ok(RetainedMessage { qos, origin, source, header, payload, expires_at: None, sequence: 0 })
     }
 }
 
@@ -145,9 +145,9 @@ fn qos(flags: u8) -> Option<QoS> {
 mod tests {
     use super::*;
 
-    fn new(qos: QoS) -> NewRetained<'static> {
+    fn new(qos: QoS) -> RetainedMetadata<'static> {
         let (topic, origin, source) = ("a/b", "srvhash1", "alice");
-        NewRetained { topic, qos, origin, source, extra: MessageProperties::default() }
+        RetainedMetadata { topic, qos, origin, source, extra: MessageProperties::default() }
     }
 
     #[test]
@@ -159,20 +159,20 @@ mod tests {
             "NATS/1.0\r\nNmqtt-RTopic:a/b\r\nNmqtt-RFlags:3\r\nNmqtt-ROrigin:srvhash1\r\n\
              Nmqtt-RSource:alice\r\n\r\n"
         );
-        let retained = Retained::decode(header, b"x".to_vec()).unwrap();
+        let retained = RetainedMessage::decode(header, b"x".to_vec()).unwrap();
         assert_eq!((retained.qos, &*retained.payload), (QoS::AtLeastOnce, &b"x"[..]));
         assert_eq!((&*retained.origin, &*retained.source), ("srvhash1", "alice"));
         let mut removal = Vec::new();
         new(QoS::AtMostOnce).put_header(&mut removal, true);
         assert!(String::from_utf8_lossy(&removal).contains("\r\nNmqtt-RFlags:-1\r\n"));
-        assert!(Retained::decode(removal, Vec::new()).unwrap().payload.is_empty());
+        assert!(RetainedMessage::decode(removal, Vec::new()).unwrap().payload.is_empty());
     }
 
     #[test]
     fn json_of_older_servers_is_read() {
         let json =
             br#"{"origin":"o","subject":"a","topic":"a","msg":"aGk=","flags":5,"source":"s"}"#;
-        let retained = Retained::decode(Vec::new(), json.to_vec()).unwrap();
+        let retained = RetainedMessage::decode(Vec::new(), json.to_vec()).unwrap();
         assert_eq!((retained.qos, &*retained.payload), (QoS::ExactlyOnce, &b"hi"[..]));
         assert_eq!((&*retained.origin, &*retained.source), ("o", "s"));
     }
@@ -187,9 +187,9 @@ mod tests {
             ("", "null", "invalid retained message"),
             ("", r#"{"flags":15}"#, "invalid retained message flags"),
         ] {
-            let got = Retained::decode(header.into(), body.into());
+            let got = RetainedMessage::decode(header.into(), body.into());
             assert_eq!(got.unwrap_err(), error, "{header:?} {body:?}");
         }
-        assert!(Retained::decode(Vec::new(), b"{".to_vec()).is_err());
+        assert!(RetainedMessage::decode(Vec::new(), b"{".to_vec()).is_err());
     }
 }

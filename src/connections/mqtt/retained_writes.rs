@@ -23,11 +23,11 @@ pub(crate) struct WriteId(u64);
 
 /// The unconfirmed writes of one account, each known by its reply subject.
 #[derive(Default)]
-pub(crate) struct RetainedWrites(Mutex<Unconfirmed>);
+pub(crate) struct RetainedWrites(Mutex<UnconfirmedWrites>);
 
 /// Both maps hold the same writes.
 #[derive(Default)]
-struct Unconfirmed {
+struct UnconfirmedWrites {
     last: WriteId,
     in_order: BTreeMap<WriteId, (Instant, Arc<[u8]>)>,
     by_reply: HashMap<Arc<[u8]>, WriteId, RandomState>,
@@ -65,7 +65,7 @@ impl RetainedWrites {
     }
 }
 
-impl Unconfirmed {
+impl UnconfirmedWrites {
     fn forget_old(&mut self, now: Instant) {
         while let Some((_, (began, reply))) = self.in_order.first_key_value()
             && (self.in_order.len() > MAX_WRITES || now.duration_since(*began) >= MAX_WAIT)

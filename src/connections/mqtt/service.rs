@@ -15,10 +15,10 @@ use super::receiver::Receiver;
 use super::record::ConsumerSettings;
 use super::releases::Releases;
 use super::replies::Replies;
-use super::retained::NewRetained;
+use super::retained::RetainedMetadata;
 use super::retained_writes::RetainedWrites;
 use super::sessions::{
-    Command, Effect, Hosting, Level, Prepared, PublishCheck, Sessions, Settings, Takeover,
+    Command, Effect, Hosting, Level, PreparedMessage, PublishCheck, Sessions, Settings, Takeover,
 };
 use crate::reactors::Reactors;
 use crate::worker::ReactorMessage;
@@ -622,7 +622,7 @@ impl Driver {
                     let qos = QoS::AtMostOnce;
                     let extra = MessageProperties::default();
                     let origin = &self.service.server_hash;
-                    let new = NewRetained { topic: &topic, qos, origin, source: "", extra };
+                    let new = RetainedMetadata { topic: &topic, qos, origin, source: "", extra };
                     new.put_header(&mut header, true);
                     let reply = entry.names.replies.removal();
                     let subject = format!("{RETAINED_PREFIX}{subject}");
@@ -634,7 +634,7 @@ impl Driver {
                     publish(&mut self.context, entry, &subject, b"", &entry.info, &request.body);
                 }
                 Effect::Publish(messages) => {
-                    for Prepared { subject, reply, header, payload } in &messages {
+                    for PreparedMessage { subject, reply, header, payload } in &messages {
                         // The connection has applied the account's mappings.
                         let (subject, reply) = (subject.as_bytes(), reply.as_bytes());
                         let message = OutgoingMessage { subject, reply, header, body: payload };

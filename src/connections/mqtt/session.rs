@@ -17,7 +17,7 @@ const MAX_HELD_BYTES: usize = 1024 * 1024;
 
 /// Live messages held back until the retained messages of new subscriptions are sent.
 #[derive(Default)]
-struct Held {
+struct HeldMessages {
     packets: Vec<u8>,
     /// The subjects of held messages that are also retained, whose retained copy must not be sent
     /// as well.
@@ -54,7 +54,7 @@ pub(crate) struct Session {
     /// The bytes that the account's connections have queued behind their windows.
     queues: AccountQueues,
     /// Packets for new subscriptions whose retained messages are not sent yet.
-    held: Mutex<Option<Box<Held>>>,
+    held: Mutex<Option<Box<HeldMessages>>>,
     requests: Mutex<Requests>,
     /// The packet ids of retained messages, each of which needs two confirmations.
     doubly: Mutex<Vec<u16>>,

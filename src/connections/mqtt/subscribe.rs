@@ -11,10 +11,11 @@ use super::names::{begins_with_wildcard, level_above};
 use super::pending_retained::{PendingRetained, Progress, Snapshot, Tracker};
 use super::receiver::{Filter, Receiver, put_retained};
 use super::record::{StoredOptions, is_internal, subscription_key};
-use super::retained::Retained;
+use super::retained::RetainedMessage;
 use super::retained_writes::WriteId;
 use super::sessions::{
-    Consumer, Granted, RequestedFilter, Restored, Subscribe as SubscribeRequest, Work,
+    Consumer, RequestedFilter, RestoredSubscription, Subscribe as SubscribeRequest,
+    SubscribeOutcome, Work,
 };
 use super::source::Source;
 use super::trace;
@@ -64,7 +65,7 @@ struct PendingRequest {
 }
 
 /// A SUBSCRIBE or UNSUBSCRIBE in progress.
-pub(super) struct Subscribing {
+pub(super) struct SubscriptionChange {
     packet_id: PacketId,
     codes: Vec<u8>,
     requested: Vec<PendingRequest>,
@@ -80,7 +81,7 @@ pub(super) struct Subscribing {
     unsent: Option<(SubscribeRequest, WriteId)>,
 }
 
-impl Subscribing {
+impl SubscriptionChange {
     /// Returns whether packet handling is suspended while this request is in progress.
     pub(super) fn holds_packets(&self) -> bool {
         !self.has_reply || self.is_awaited
@@ -93,13 +94,13 @@ impl Subscribing {
 }
 
 /// A topic filter converted to a NATS subject and queue group.
-struct Parsed {
+struct ParsedFilter {
     subject: String,
     group: Option<String>,
 }
 
-impl Parsed {
-    fn new(topic: &str, version: Version) -> Result<Parsed, PacketError> {
+impl ParsedFilter {
+    fn new(topic: &str, version: Version) -> Result<ParsedFilter, PacketError> {
         let invalid = |text| PacketError::new(Reason::TopicFilterInvalid, text);
         let shared = if version == Version::V5 { topic.strip_prefix(SHARED) } else { None };
         let (group, topic) = match shared.map(|rest| rest.split_once('/')) {
@@ -117,7 +118,7 @@ impl Parsed {
         if subject.len() + group.as_ref().map_or(0, String::len) > MAX_SUBJECT_BYTES {
             return Err(invalid("topic filter is too long"));
         }
-        Ok(Parsed { subject, group })
+        Ok(ParsedFilter { subject, group })
     }
 
     /// Returns the filter's key in the session record.
@@ -180,7 +181,7 @@ impl Connection {
                 );
                 qos = QoS::AtLeastOnce;
             }
-            let parsed = match Parsed::new(filter.topic, version) {
+            let parsed = match ParsedFilter::new(filter.topic, version) {
                 Ok(parsed) => parsed,
                 Err(error) => {
                     let topic = quote(filter.topic);
@@ -248,7 +249,7 @@ impl Connection {
                 retained,
                 group: parsed.group.clone(),
             });
-            let Parsed { subject, group } = parsed;
+            let ParsedFilter { subject, group } = parsed;
             requested.push(PendingRequest {
                 at,
                 filter: own,
@@ -270,7 +271,7 @@ impl Connection {
         let request = SubscribeRequest { filters: wanted, recorded, receive_maximum };
         let last_write = self.service.retained_writes(self.client.account()).last();
         let packet_id = packet.packet_id;
-        self.subscribing = Some(Box::new(Subscribing {
+        self.subscribing = Some(Box::new(SubscriptionChange {
             packet_id,
             codes,
             requested,
@@ -303,7 +304,10 @@ impl Connection {
     }
 
     /// Subscribes to live messages. Returns the filter and whether it is new.
-    fn subscribe_live(&mut self, parsed: &Parsed) -> Result<(Arc<Filter>, bool), SubscribeError> {
+    fn subscribe_live(
+        &mut self,
+        parsed: &ParsedFilter,
+    ) -> Result<(Arc<Filter>, bool), SubscribeError> {
         let Some(session) = self.session.clone() else {
             return Err(SubscribeError::Failed(String::new()));
         };
@@ -344,7 +348,12 @@ impl Connection {
     }
 
     /// Sends SUBACK once the session engine has created the consumers.
-    pub(super) fn subscribed(&mut self, io: &mut Io<'_>, granted: Vec<Granted>, more: bool) {
+    pub(super) fn subscribed(
+        &mut self,
+        io: &mut Io<'_>,
+        granted: Vec<SubscribeOutcome>,
+        more: bool,
+    ) {
         let Some(mut subscribing) = self.subscribing.take_if(|it| !it.is_resumed) else { return };
         for (requested, granted) in subscribing.requested.iter_mut().zip(granted) {
             if let Some(text) = granted.refused {
@@ -359,7 +368,7 @@ impl Connection {
                 }
                 if requested.is_new {
                     let group = requested.group.clone();
-                    let parsed = Parsed { subject: requested.subject.clone(), group };
+                    let parsed = ParsedFilter { subject: requested.subject.clone(), group };
                     self.end_filter(&parsed);
                 }
                 continue;
@@ -395,7 +404,7 @@ impl Connection {
     pub(super) fn retained(
         &mut self,
         io: &mut Io<'_>,
-        messages: Vec<(usize, String, Retained)>,
+        messages: Vec<(usize, String, RetainedMessage)>,
         done: bool,
         has_failed: bool,
     ) {
@@ -607,7 +616,7 @@ impl Connection {
     }
 
     /// Ends the live subscriptions of a filter, and returns the filter if it had any.
-    fn end_filter(&mut self, parsed: &Parsed) -> Option<Arc<Filter>> {
+    fn end_filter(&mut self, parsed: &ParsedFilter) -> Option<Arc<Filter>> {
         let mut found = None;
         for (sid, _) in parsed.parts() {
             if let Some((sub, filter)) = self.live(&sid) {
@@ -622,14 +631,14 @@ impl Connection {
     pub(super) fn restore(
         &mut self,
         io: &mut Io<'_>,
-        restored: Vec<Restored>,
+        restored: Vec<RestoredSubscription>,
         retained: PendingRetained,
     ) {
         let mut unfinished = Vec::new();
         let mut gone = Vec::new();
-        for Restored { filter: subject, group, qos, options, consumers } in restored {
+        for RestoredSubscription { filter: subject, group, qos, options, consumers } in restored {
             self.has_consumers |= !consumers.is_empty();
-            let parsed = Parsed { subject, group };
+            let parsed = ParsedFilter { subject, group };
             match self.subscribe_live(&parsed) {
                 Ok((filter, _)) => {
                     let StoredOptions { no_local, retain_as_published, identifier } = options;
@@ -637,7 +646,7 @@ impl Connection {
                     filter.set(qos, no_local, retain_as_published, identifier.unwrap_or(0));
                     self.has_no_local |= no_local;
                     self.subscribe_releases(&filter, &consumers);
-                    let Parsed { subject, group } = parsed;
+                    let ParsedFilter { subject, group } = parsed;
                     let snapshot = retained.snapshots.get(&subject).copied();
                     if snapshot.is_none() || group.is_some() || consumers.is_empty() {
                         self.subscribe_consumers(&filter, consumers, group.as_deref());
@@ -700,7 +709,7 @@ impl Connection {
                 group: None,
             });
         }
-        self.subscribing = Some(Box::new(Subscribing {
+        self.subscribing = Some(Box::new(SubscriptionChange {
             packet_id: PacketId::MIN,
             codes: Vec::new(),
             requested,
@@ -728,7 +737,7 @@ impl Connection {
         let mut filters = Vec::new();
         let mut ended = Vec::new();
         for filter in packet.filters.iter() {
-            let parsed = match Parsed::new(filter.topic, version) {
+            let parsed = match ParsedFilter::new(filter.topic, version) {
                 Ok(parsed) => parsed,
                 Err(error) => {
                     codes.push(error.reason as u8);
@@ -744,7 +753,7 @@ impl Connection {
 
         let packet_id = packet.packet_id;
         let requested = Vec::new();
-        self.subscribing = Some(Box::new(Subscribing {
+        self.subscribing = Some(Box::new(SubscriptionChange {
             packet_id,
             codes,
             requested,
@@ -773,7 +782,7 @@ impl Connection {
             return;
         };
         let version = self.session.as_ref().map_or(Version::V311, |session| session.version);
-        let Subscribing { packet_id: id, codes, .. } = *subscribing;
+        let SubscriptionChange { packet_id: id, codes, .. } = *subscribing;
         subscription_ack(io.reply(), packet_type::UNSUBACK, id, version, &codes);
         if self.trace {
             trace::sent(self.shared(), "UNSUBACK", id.get());

@@ -59,7 +59,7 @@ pub(crate) enum InflateError {
 }
 
 /// A compressed message that is being read.
-pub(crate) struct Inflating {
+pub(crate) struct CompressedMessage {
     message: Vec<u8>,
     used: usize,
     /// Always `Some` until the drop returns it to the thread's cache.
@@ -71,14 +71,14 @@ pub(crate) struct Inflating {
     error: Option<InflateError>,
 }
 
-impl Inflating {
+impl CompressedMessage {
     /// Starts inflating a message. `message` is the complete compressed payload, which may inflate
     /// to at most `limit` bytes.
-    pub(crate) fn new(mut message: Vec<u8>, limit: u64) -> Inflating {
+    pub(crate) fn new(mut message: Vec<u8>, limit: u64) -> CompressedMessage {
         message.extend_from_slice(&END);
         let kept = INFLATERS.with_borrow_mut(Vec::pop);
         let inflater = kept.unwrap_or_else(|| Decompress::new(false));
-        Inflating {
+        CompressedMessage {
             message,
             used: 0,
             inflater: Some(inflater),
@@ -135,7 +135,7 @@ impl Inflating {
     }
 }
 
-impl Drop for Inflating {
+impl Drop for CompressedMessage {
     fn drop(&mut self) {
         let Some(mut inflater) = self.inflater.take() else { return };
         INFLATERS.with_borrow_mut(|kept| {
@@ -158,7 +158,7 @@ mod tests {
     }
 
     fn inflated(message: &[u8], limit: u64, piece: usize) -> Result<Vec<u8>, InflateError> {
-        let mut inflating = Inflating::new(message.to_vec(), limit);
+        let mut inflating = CompressedMessage::new(message.to_vec(), limit);
         let mut all = Vec::new();
         while !inflating.is_ended() {
             let mut out = vec![0; piece];
@@ -201,7 +201,7 @@ mod tests {
 
     #[test]
     fn empty_blocks_use_up_the_budget() {
-        let mut inflating = Inflating::new([0, 0, 0, 0xff, 0xff].repeat(10_000), 1 << 20);
+        let mut inflating = CompressedMessage::new([0, 0, 0, 0xff, 0xff].repeat(10_000), 1 << 20);
         let mut budget = 1000;
         assert_eq!(inflating.read(&mut [0; 100], &mut budget), Ok(0));
         assert_eq!((budget, inflating.used), (0, 1000));

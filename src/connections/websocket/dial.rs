@@ -1,6 +1,6 @@
 //! The client side of a WebSocket connection, which leafnodes use to reach a hub.
 //!
-//! [`Dialing`] is the connection's layer from the first byte on. It sends the HTTP upgrade request,
+//! [`DialLayer`] is the connection's layer from the first byte on. It sends the HTTP upgrade request,
 //! reads the response, and then exchanges frames, including any that arrived together with the
 //! response.
 
@@ -32,7 +32,7 @@ pub(crate) struct Request {
 }
 
 /// The client-side WebSocket layer of one connection.
-pub(crate) struct Dialing {
+pub(crate) struct DialLayer {
     wanted: Request,
     /// The expected `Sec-WebSocket-Accept` value.
     accept: String,
@@ -43,9 +43,9 @@ pub(crate) struct Dialing {
     frames: Option<Frames>,
 }
 
-impl Dialing {
+impl DialLayer {
     /// Creates the layer and its upgrade request; `key` is 16 random bytes.
-    pub(crate) fn new(wanted: Request, key: [u8; 16]) -> Dialing {
+    pub(crate) fn new(wanted: Request, key: [u8; 16]) -> DialLayer {
         let key = BASE64.encode(&key);
         let path = wanted.path.trim_matches('/');
         let slash = if path.is_empty() { "" } else { "/" };
@@ -63,7 +63,7 @@ impl Dialing {
         }
         request.push_str("\r\n");
 
-        Dialing {
+        DialLayer {
             accept: accept_key(&key),
             request: request.into_bytes(),
             wanted,
@@ -116,7 +116,7 @@ impl Dialing {
     }
 }
 
-impl Layer for Dialing {
+impl Layer for DialLayer {
     fn decode(&mut self, buffer: &mut [u8], received: usize) -> Result<Decoded, String> {
         if let Some(frames) = &mut self.frames {
             return frames.decode(buffer, received);
@@ -163,7 +163,7 @@ impl Layer for Dialing {
 mod tests {
     use super::*;
 
-    fn dialing(compression: bool) -> Dialing {
+    fn dialing(compression: bool) -> DialLayer {
         let host = "hub:443".to_owned();
         let wanted = Request {
             host,
@@ -172,7 +172,7 @@ mod tests {
             no_masking: true,
             max_message_bytes: 1 << 20,
         };
-        Dialing::new(wanted, *b"the sample nonce")
+        DialLayer::new(wanted, *b"the sample nonce")
     }
 
     const HEAD: &str = "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\n\
@@ -180,7 +180,7 @@ mod tests {
 
     /// Feeds the response in pieces of `size` bytes, and returns the bytes that the protocol
     /// receives.
-    fn read(layer: &mut Dialing, response: &[u8], size: usize) -> Result<Vec<u8>, String> {
+    fn read(layer: &mut DialLayer, response: &[u8], size: usize) -> Result<Vec<u8>, String> {
         let mut all = Vec::new();
         for piece in response.chunks(size) {
             let mut buffer = vec![0; 4096];

@@ -7,7 +7,7 @@
 //! Bounds: one compressed message of [`Framing::max_message_bytes`], pongs of [`PONG_BYTES`], and
 //! the rest of the read that followed a compressed message. An idle connection keeps none of these.
 
-use super::deflate::{InflateError, Inflating, compress};
+use super::deflate::{CompressedMessage, InflateError, compress};
 use eventloop::{Chunk, CloseReason, Decoded, Framer, Layer, SHORT_BYTES, Staged};
 use parser::websocket::{
     BINARY, CLOSE, COMPRESSED, CONTINUATION, Decoder, Event, FINAL, Header, PONG, Violation,
@@ -68,7 +68,7 @@ impl Framing {
 
 /// Input that followed a compressed message and waits until that message is inflated and consumed.
 struct Backlog {
-    inflating: Option<Inflating>,
+    inflating: Option<CompressedMessage>,
     input: Vec<u8>,
     /// The offset of the first unparsed frame.
     at: usize,
@@ -100,7 +100,7 @@ enum EventOutcome {
     /// Payload of a message that is not compressed.
     Payload(usize),
     /// A compressed message is complete.
-    Inflate(Inflating),
+    Inflate(CompressedMessage),
     Nothing,
     /// The peer sent a close frame.
     End,
@@ -165,7 +165,10 @@ impl Frames {
                     return Ok(EventOutcome::Nothing);
                 }
                 let message = std::mem::take(&mut self.message);
-                Ok(EventOutcome::Inflate(Inflating::new(message, self.framing.max_message_bytes)))
+                Ok(EventOutcome::Inflate(CompressedMessage::new(
+                    message,
+                    self.framing.max_message_bytes,
+                )))
             }
             Event::Ping(payload) => {
                 if self.urgent.len() + payload.len() > PONG_BYTES {

@@ -36,7 +36,7 @@ use upgrade::Rules;
 const DEFAULT_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The bound address of the port, and its connect URLs.
-struct Listening {
+struct PortAddresses {
     address: SocketAddr,
     connect_urls: Vec<String>,
 }
@@ -46,7 +46,7 @@ pub struct WebsocketPort {
     /// The configured listen host.
     pub host: String,
     advertise: String,
-    listening: OnceLock<Listening>,
+    listening: OnceLock<PortAddresses>,
     rules: Rules,
     serves_console: bool,
     /// `--console` has opened the port, so the clients of other servers are not told of it.
@@ -88,7 +88,7 @@ impl WebsocketPort {
         let interfaces = host::interface_addresses();
         let urls = connect_urls(&self.advertise, &self.host, address.port(), &interfaces)?;
         // The port is opened only once, so this cannot fail.
-        let _ = self.listening.set(Listening { address, connect_urls: urls.urls });
+        let _ = self.listening.set(PortAddresses { address, connect_urls: urls.urls });
         Ok(())
     }
 

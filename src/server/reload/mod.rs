@@ -37,7 +37,7 @@ use nats_base::tls::{ServerTls, TlsError};
 use nats_connections::links::gateway::manager::GatewayTls;
 use nats_connections::links::leafnode::manager::LeafTls;
 use nats_connections::links::tls::LinkTls;
-use nats_connections::server::Reloaded;
+use nats_connections::server::ReloadDetails;
 use nats_connections::server::ServerConnections;
 use nats_core::auth::Authenticator;
 use nats_core::server::ServerCore;
@@ -177,7 +177,7 @@ fn switch_to(server: &Arc<Server>, mut new: Options) -> Result<(), ReloadError> 
     });
     let untrusted_proxies = untrusted.unwrap_or_default();
     server.services().reload_claims(&new.resolver_preload, resolver);
-    server.connections().reload_connections(Reloaded { untrusted_proxies });
+    server.connections().reload_connections(ReloadDetails { untrusted_proxies });
     for account in server.core().accounts() {
         server.core().expel_over_limit(&account);
     }

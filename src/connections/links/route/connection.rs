@@ -8,7 +8,7 @@
 //! A route is never stalled for a slow client, because the route carries the traffic of all
 //! clients.
 
-use super::manager::{Cluster, Dialed, TRACES_SINCE, mode, thresholds};
+use super::manager::{Cluster, DialedRoute, TRACES_SINCE, mode, thresholds};
 use crate::links::gateway::manager::ReplyRoute;
 use crate::links::input::{self, LinkInput};
 use crate::links::interest::{InterestSender, subscribed};
@@ -41,7 +41,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The state of a registered route.
-struct Established {
+struct EstablishedRoute {
     link: Arc<Link>,
     registration: Registration,
     /// The cluster's import and export permissions.
@@ -55,10 +55,10 @@ pub struct Route {
     /// The state that all kinds of link have in common.
     pub link_state: LinkState,
     cluster: Arc<Cluster>,
-    dialed: Option<Box<Dialed>>,
+    dialed: Option<Box<DialedRoute>>,
     interest: RemoteInterest,
     traffic: AccountTraffic,
-    established: Option<Established>,
+    established: Option<EstablishedRoute>,
     /// The peer's CONNECT, while its password is being checked.
     connecting: Option<Box<PeerConnect>>,
     login: Login,
@@ -71,7 +71,7 @@ impl Route {
         cluster: Arc<Cluster>,
         reactor: usize,
         peer: SocketAddr,
-        dialed: Option<Box<Dialed>>,
+        dialed: Option<Box<DialedRoute>>,
         io: &mut Io<'_>,
     ) -> Route {
         let options = server.core().options();
@@ -220,7 +220,7 @@ impl Route {
         let encoder = RouteInterestEncoder::new(&registration, permissions.clone());
         let interest_sender = InterestSender::new(link_state, io.egress().clone());
         self.established =
-            Some(Established { link, registration, permissions, encoder, interest_sender });
+            Some(EstablishedRoute { link, registration, permissions, encoder, interest_sender });
         self.follow_accounts(io);
     }
 
@@ -248,7 +248,7 @@ impl Route {
 
     /// Follows the interest of exactly those accounts that this route carries.
     fn follow_accounts(&mut self, io: &mut Io<'_>) {
-        let Some(Established { registration, encoder, interest_sender, .. }) =
+        let Some(EstablishedRoute { registration, encoder, interest_sender, .. }) =
             &mut self.established
         else {
             return;
@@ -278,7 +278,7 @@ impl Route {
 
     /// Sends pending interest changes to the peer.
     pub fn notify(&mut self, io: &mut Io<'_>) {
-        let Some(Established { encoder, interest_sender, .. }) = &mut self.established else {
+        let Some(EstablishedRoute { encoder, interest_sender, .. }) = &mut self.established else {
             return;
         };
         interest_sender.notify(io, |out, account, change, again| {

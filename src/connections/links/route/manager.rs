@@ -65,7 +65,7 @@ pub struct Cluster {
 }
 
 /// A route that was dialed, on its way to a reactor.
-pub struct Dialed {
+pub struct DialedRoute {
     /// The engine's dial request.
     pub dial: Dial,
     /// The name that was dialed.
@@ -488,7 +488,7 @@ fn dial_route(server: &Arc<ServerConnections>, wanted: Dial, endpoint: &Endpoint
                 let others: Vec<String> = others.iter().map(SocketAddr::to_string).collect();
                 cluster.with(server, |routes, now| routes.resolved(&wanted, others, now));
             }
-            let dialed = Dialed { dial: wanted, name: name.clone() };
+            let dialed = DialedRoute { dial: wanted, name: name.clone() };
             hand_over(server, ConnectionOrigin::Route(Some(Box::new(dialed))), socket);
         }
         Err(error) => {

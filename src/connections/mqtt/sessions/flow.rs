@@ -9,8 +9,9 @@ use super::context::{Purpose, SessionContext};
 use super::groups::GroupNames;
 use super::retained::RetainedMessages;
 use super::{
-    ApiResponse, Connect, Consumer, ConsumerConfig, Effect, Failure, FlowStep, Granted, Hosting,
-    IdHash, Job, Outcome, RequestedFilter, Restored, Session, Subscribe, Takeover, Task,
+    ApiResponse, Connect, Consumer, ConsumerConfig, Effect, Failure, FlowStep, Hosting, IdHash,
+    Job, Outcome, RequestedFilter, RestoredSubscription, Session, Subscribe, SubscribeOutcome,
+    Takeover, Task,
 };
 use crate::mqtt::api::{self, code};
 use crate::mqtt::held_ids::{AckFloors, HeldIds, StoredIds};
@@ -49,7 +50,7 @@ enum JobPhase {
 }
 
 /// A consumer that a subscription needs.
-struct Needed {
+struct NeededConsumer {
     /// The filter's number; `None` for the consumer of PUBREL packets.
     filter: Option<usize>,
     /// The consumer's key in the record; empty for shared subscriptions, whose consumers follow
@@ -80,13 +81,13 @@ pub(super) struct Flow {
     /// The server of the previous connection was asked to close it.
     has_requested_takeover: bool,
     conflicts: u8,
-    needed: Vec<Needed>,
+    needed: Vec<NeededConsumer>,
     /// The index in `needed` under which each consumer is requested, by name. A packet may repeat a
     /// filter any number of times.
     requested: BTreeMap<String, usize>,
     /// Stream and name of the new consumers, which nobody owns until the record is stored.
     created: Vec<(&'static str, String)>,
-    granted: Vec<Granted>,
+    granted: Vec<SubscribeOutcome>,
     found: Vec<bool>,
     retaining: RetainedMessages,
     ids: StoredIds,
@@ -446,7 +447,7 @@ impl Flow {
             }
             Task::SaveRetained if session.retained.is_none() => return Some(FlowStep::Done),
             Task::Subscribe(subscribe) if !subscribe.recorded => {
-                self.granted = vec![Granted::default(); subscribe.filters.len()];
+                self.granted = vec![SubscribeOutcome::default(); subscribe.filters.len()];
                 self.stage = JobPhase::Saved;
             }
             Task::End { .. } | Task::Expire | Task::Rest { .. } | Task::Adopt { .. }
@@ -632,12 +633,12 @@ impl Flow {
         self.ask(context, Purpose::Save, request);
     }
 
-    fn restored(&self, settings: ConsumerSettings) -> Vec<Restored> {
+    fn restored(&self, settings: ConsumerSettings) -> Vec<RestoredSubscription> {
         let Some(record) = &self.record else { return Vec::new() };
         let restore = |(filter, qos): (&String, &u8)| {
             let parts = parts(filter).into_iter();
             let consumers = parts.filter_map(|(sid, _)| record.cons.get(&sid).map(Consumer::of));
-            Restored {
+            RestoredSubscription {
                 filter: filter.clone(),
                 group: None,
                 qos: *qos,
@@ -649,7 +650,7 @@ impl Flow {
         let shared = record.mqtt5.shared_subscriptions().map(|(group, filter, qos)| {
             let consumers = if qos > 0 { settings.shared(group, filter) } else { Vec::new() };
             let options = record.mqtt5.options.get(&subscription_key(Some(group), filter));
-            Restored {
+            RestoredSubscription {
                 filter: filter.to_owned(),
                 group: Some(group.to_owned()),
                 qos,
@@ -675,7 +676,14 @@ impl Flow {
         if let Some(at) = self.first_request(&config) {
             self.ask(context, Purpose::Create(at), api::create_consumer(stream, &config));
         }
-        self.needed.push(Needed { filter, sid, config, stream, is_new: true, refused: None });
+        self.needed.push(NeededConsumer {
+            filter,
+            sid,
+            config,
+            stream,
+            is_new: true,
+            refused: None,
+        });
     }
 
     /// Returns the index of the next needed consumer, unless that one is requested already.
@@ -687,9 +695,9 @@ impl Flow {
 
     /// Takes the needed consumers. A consumer that is needed several times shares the result of its
     /// single request.
-    fn take_needed(&mut self) -> Vec<Needed> {
+    fn take_needed(&mut self) -> Vec<NeededConsumer> {
         let requested = std::mem::take(&mut self.requested);
-        let mut all: Vec<Needed> = Vec::new();
+        let mut all: Vec<NeededConsumer> = Vec::new();
         for mut needed in std::mem::take(&mut self.needed) {
             let at = requested.get(&needed.config.durable_name);
             if let Some(first) = at.and_then(|at| all.get(*at)) {
@@ -714,7 +722,14 @@ impl Flow {
             let request = api::consumer_info(stream, &config.durable_name);
             self.ask(context, Purpose::Verify(at), request);
         }
-        self.needed.push(Needed { filter, sid, config, stream, is_new: false, refused: None });
+        self.needed.push(NeededConsumer {
+            filter,
+            sid,
+            config,
+            stream,
+            is_new: false,
+            refused: None,
+        });
     }
 
     fn subscribe(
@@ -797,7 +812,7 @@ impl Flow {
     fn create_consumers(&mut self, subscribe: &Subscribe, context: &mut SessionContext) {
         let Some(mut record) = self.record.take() else { return };
         let filters = &subscribe.filters;
-        self.granted = vec![Granted::default(); filters.len()];
+        self.granted = vec![SubscribeOutcome::default(); filters.len()];
         let settings = context.settings.consumers;
         let max_ack_pending = settings.max_ack_pending.min(subscribe.receive_maximum);
         let shared = shared_consumers(&record, settings);
@@ -917,7 +932,7 @@ impl Flow {
         }
 
         for needed in needed {
-            let Needed { filter, sid, config, stream, is_new, refused } = needed;
+            let NeededConsumer { filter, sid, config, stream, is_new, refused } = needed;
             let Some(at) = filter else {
                 if refused.is_none() {
                     if is_new {

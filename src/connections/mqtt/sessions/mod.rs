@@ -37,7 +37,7 @@ use super::held_ids::{AckFloors, StoredIds};
 use super::names::IdHash;
 use super::pending_retained::{PendingRetained, Progress, Snapshot, Update};
 use super::record::{ConsumerSettings, StoredOptions};
-use super::retained::Retained;
+use super::retained::RetainedMessage;
 use ahash::RandomState;
 use context::{Purpose, SessionContext};
 use flow::Flow;
@@ -198,12 +198,12 @@ pub struct DelayedWill {
     /// The delay.
     pub after_ms: u64,
     /// The messages to publish after the delay, in this order.
-    pub messages: Vec<Prepared>,
+    pub messages: Vec<PreparedMessage>,
 }
 
 /// A message that can be published as it is.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Prepared {
+pub struct PreparedMessage {
     /// The message's subject.
     pub subject: String,
     /// The reply subject, or empty.
@@ -222,7 +222,7 @@ pub enum Outcome {
         /// An existing session was resumed.
         present: bool,
         /// The subscriptions of the resumed session.
-        restored: Vec<Restored>,
+        restored: Vec<RestoredSubscription>,
         /// The retained messages that the client has not acknowledged.
         retained: PendingRetained,
         /// The packet ids that its client may hold.
@@ -240,14 +240,14 @@ pub enum Outcome {
     /// The result of a SUBSCRIBE.
     Subscribed {
         /// The result for each filter, in order.
-        granted: Vec<Granted>,
+        granted: Vec<SubscribeOutcome>,
         /// Whether [`Outcome::Retained`] follows.
         more: bool,
     },
     /// Retained messages for the filters of the last SUBSCRIBE.
     Retained {
         /// The filter's number, the subject, and the message.
-        messages: Vec<(usize, String, Retained)>,
+        messages: Vec<(usize, String, RetainedMessage)>,
         /// This is the last batch.
         done: bool,
         /// Some messages could not be loaded.
@@ -261,7 +261,7 @@ pub enum Outcome {
 
 /// A subscription of a resumed session.
 #[derive(Clone, Debug)]
-pub struct Restored {
+pub struct RestoredSubscription {
     /// The filter.
     pub filter: String,
     /// The group of a shared subscription.
@@ -276,7 +276,7 @@ pub struct Restored {
 
 /// The result of subscribing to one filter.
 #[derive(Clone, Debug, Default)]
-pub struct Granted {
+pub struct SubscribeOutcome {
     /// The reason why the filter was refused, if it was.
     pub refused: Option<String>,
     /// The filter's consumers, including those that already existed.
@@ -337,7 +337,7 @@ pub enum Effect {
     /// Delete the removal marker with that sequence from the retained messages. No reply is needed.
     DeleteMarker(u64),
     /// Publish a will that is due.
-    Publish(Vec<Prepared>),
+    Publish(Vec<PreparedMessage>),
     /// Send a message about a session to the server with that hash. If nobody receives a request,
     /// pass [`Takeover::Done`] to [`Sessions::takeover`].
     Takeover(String, IdHash, Takeover),
@@ -369,7 +369,7 @@ struct Session {
 
 /// The will of a client that has left, until its delay has passed.
 struct PendingWill {
-    messages: Vec<Prepared>,
+    messages: Vec<PreparedMessage>,
     _charge: Charge,
 }
 
@@ -425,7 +425,7 @@ enum Task {
 
 /// A timer event.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Due {
+enum TimerEvent {
     /// Reject a flapping client.
     Jailed(u64),
     /// A session may have expired.
@@ -451,7 +451,7 @@ pub struct Sessions {
     flappers: HashMap<IdHash, u64, RandomState>,
     /// Connections of flapping clients, with the time at which they are rejected.
     jailed: HashMap<u64, u64, RandomState>,
-    due: Timers<Due>,
+    due: Timers<TimerEvent>,
     /// The bytes of all delayed wills.
     wills: Meter,
     sweeps: Sweeps,
@@ -508,7 +508,7 @@ impl Sessions {
         self.context.now = now;
         self.end_sweeps();
         for (hash, _) in self.sessions.iter().filter(|(_, session)| session.will.is_some()) {
-            self.due.set(Due::Will(*hash), now);
+            self.due.set(TimerEvent::Will(*hash), now);
         }
         self.tick(now);
     }
@@ -533,7 +533,7 @@ impl Sessions {
                 session.interrupt_retained();
             }
             (Takeover::Done, session) => {
-                self.due.cancel(Due::Takeover(hash));
+                self.due.cancel(TimerEvent::Takeover(hash));
                 let Some(flow) = session.and_then(|session| session.flow.as_mut()) else { return };
                 flow.took_over();
             }
@@ -553,7 +553,7 @@ impl Sessions {
             Work::Connect(connect) => {
                 if self.is_jailed(hash, now) {
                     self.jailed.insert(connection, now + JAIL_MS);
-                    self.due.set(Due::Jailed(connection), now + JAIL_MS);
+                    self.due.set(TimerEvent::Jailed(connection), now + JAIL_MS);
                     return;
                 }
                 Task::Connect(connect)
@@ -615,7 +615,7 @@ impl Sessions {
     fn leave(&mut self, hash: IdHash, connection: u64, leave: Box<Leave>) {
         if self.jailed.remove(&connection).is_some() {
             // The flapping client disconnected before its rejection.
-            self.due.cancel(Due::Jailed(connection));
+            self.due.cancel(TimerEvent::Jailed(connection));
             return;
         }
 
@@ -681,7 +681,10 @@ impl Sessions {
 
         session.will = Some(Box::new(PendingWill { messages, _charge: charge }));
         let lifetime = leave.expiry.map_or(u64::MAX, |seconds| u64::from(seconds) * 1000);
-        self.due.set(Due::Will(hash), self.context.now.saturating_add(will.after_ms.min(lifetime)));
+        self.due.set(
+            TimerEvent::Will(hash),
+            self.context.now.saturating_add(will.after_ms.min(lifetime)),
+        );
     }
 
     /// Handles JetStream's response to a request.
@@ -778,20 +781,20 @@ impl Sessions {
         self.flappers.retain(|_, at| now.saturating_sub(*at) < JAIL_MS);
     }
 
-    fn come_due(&mut self, due: Due) {
+    fn come_due(&mut self, due: TimerEvent) {
         match due {
-            Due::Jailed(connection) => {
+            TimerEvent::Jailed(connection) => {
                 self.jailed.remove(&connection);
                 self.context.effect(Effect::Tell(connection, Outcome::Flapping));
             }
-            Due::Expiry(hash) => {
+            TimerEvent::Expiry(hash) => {
                 let session = self.sessions.entry(hash).or_default();
                 if session.connection.is_none() {
                     session.jobs.push_back(Job { connection: 0, work: Task::Expire });
                 }
                 self.advance(hash);
             }
-            Due::Will(hash) => {
+            TimerEvent::Will(hash) => {
                 if let Some(session) = self.sessions.get_mut(&hash)
                     && let Some(will) = session.will.take()
                 {
@@ -799,9 +802,9 @@ impl Sessions {
                 }
                 self.advance(hash);
             }
-            Due::Sweep => self.sweep_periodically(),
-            Due::Takeover(hash) => self.takeover(hash, Takeover::Done, self.context.now),
-            Due::Eviction(hash, old) => {
+            TimerEvent::Sweep => self.sweep_periodically(),
+            TimerEvent::Takeover(hash) => self.takeover(hash, Takeover::Done, self.context.now),
+            TimerEvent::Eviction(hash, old) => {
                 let session = self.sessions.get_mut(&hash);
                 if let Some(session) = session.filter(|session| session.evicting == Some(old)) {
                     session.evicted();
@@ -837,7 +840,7 @@ impl Sessions {
                     None => {
                         if session.connection.is_none() && session.will.is_none() {
                             self.sessions.remove(&hash);
-                            self.due.cancel(Due::Will(hash));
+                            self.due.cancel(TimerEvent::Will(hash));
                         } else {
                             // Free the queue: thousands of sessions may be idle for hours.
                             session.jobs = VecDeque::new();
@@ -854,8 +857,8 @@ impl Sessions {
             match flow.step(session, &mut self.context) {
                 FlowStep::Continue => session.flow = Some(flow),
                 FlowStep::Done if session.connection.is_some() => {
-                    self.due.cancel(Due::Will(hash));
-                    self.due.cancel(Due::Expiry(hash));
+                    self.due.cancel(TimerEvent::Will(hash));
+                    self.due.cancel(TimerEvent::Expiry(hash));
                 }
                 FlowStep::Done => {}
                 FlowStep::Evict(old, by) => {
@@ -866,12 +869,12 @@ impl Sessions {
                     let text = by.is_none().then(|| REMOTE_TAKEOVER.to_owned());
                     self.context.effect(Effect::Expel(old, text));
                     session.flow = Some(flow);
-                    self.due.set(Due::Eviction(hash, old), self.context.now + EVICTION_MS);
+                    self.due.set(TimerEvent::Eviction(hash, old), self.context.now + EVICTION_MS);
                 }
                 FlowStep::TakesOver => {
                     session.flow = Some(flow);
                     let patience = self.context.settings.timeout_ms / 2;
-                    self.due.set(Due::Takeover(hash), self.context.now + patience);
+                    self.due.set(TimerEvent::Takeover(hash), self.context.now + patience);
                 }
                 FlowStep::Left(connection, leave) => {
                     // A connection that was refused never owned the session.
@@ -881,7 +884,7 @@ impl Sessions {
                 }
                 FlowStep::ExpiresIn(ms) => {
                     let at = self.context.now.saturating_add(ms);
-                    self.due.set(Due::Expiry(hash), at);
+                    self.due.set(TimerEvent::Expiry(hash), at);
                 }
             }
         }

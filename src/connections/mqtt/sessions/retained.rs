@@ -9,7 +9,7 @@ use super::{ApiResponse, Failure};
 use crate::mqtt::api::{self, Request, code};
 use crate::mqtt::message;
 use crate::mqtt::names::{RETAINED, RETAINED_PREFIX, level_above};
-use crate::mqtt::retained::Retained;
+use crate::mqtt::retained::RetainedMessage;
 use ::sublist::subject::subject_has_wildcard;
 use std::collections::{BTreeMap, VecDeque};
 
@@ -41,7 +41,7 @@ fn stored_filters(filter: &str) -> impl Iterator<Item = String> {
 }
 
 /// A message for the filter of that number.
-pub(super) type Found = (usize, String, Retained);
+pub(super) type RetainedMatch = (usize, String, RetainedMessage);
 
 /// The progress of loading retained messages for one SUBSCRIBE.
 #[derive(Default)]
@@ -58,7 +58,7 @@ pub(super) struct RetainedMessages {
     listing: Vec<(usize, String, u64)>,
     /// Subjects whose messages are to be loaded.
     subjects: VecDeque<(usize, String)>,
-    ready: Vec<Found>,
+    ready: Vec<RetainedMatch>,
     ready_bytes: usize,
     /// The number of batches that the connection has not taken yet.
     batches: usize,
@@ -168,7 +168,7 @@ impl RetainedMessages {
         };
 
         let subject = stored.subject.strip_prefix(RETAINED_PREFIX)?.to_owned();
-        match Retained::decode(stored.header(), stored.payload()) {
+        match RetainedMessage::decode(stored.header(), stored.payload()) {
             Ok(retained) if retained.payload.is_empty() => {
                 // A removal marker that was copied from another stream, or whose server stopped
                 // before deleting it.
@@ -200,7 +200,7 @@ impl RetainedMessages {
     }
 
     /// Returns the next batch, and whether it is the last one.
-    pub(super) fn take_batch(&mut self, open: usize) -> Option<(Vec<Found>, bool)> {
+    pub(super) fn take_batch(&mut self, open: usize) -> Option<(Vec<RetainedMatch>, bool)> {
         let done = open == 0 && self.is_done();
         if !done && self.ready_bytes < BATCH_BYTES {
             return None;

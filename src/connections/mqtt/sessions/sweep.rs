@@ -11,11 +11,11 @@ use super::flow::shared_consumers;
 use super::retained::expires_at;
 use super::unowned::{ConsumerSweep, Owners};
 use super::walk::Walk;
-use super::{ApiResponse, Due, Effect, Failure, Hosting, IdHash, Job, Sessions, Task};
+use super::{ApiResponse, Effect, Failure, Hosting, IdHash, Job, Sessions, Task, TimerEvent};
 use crate::mqtt::api::StoredMessage;
 use crate::mqtt::names::{HELD_IDS_SUFFIX, RETAINED, RETAINED_PREFIX, SESSIONS, SESSIONS_PREFIX};
 use crate::mqtt::record::Record;
-use crate::mqtt::retained::Retained;
+use crate::mqtt::retained::RetainedMessage;
 use jetstream_util::time::DateTime;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -86,12 +86,12 @@ impl Sessions {
         self.sweeps.holds_clients = settings.hosting == Hosting::Alone && settings.consumers.memory;
         let findings = Findings { is_first: true, ..Findings::default() };
         self.sweeps.passes.push_back(Pass::Records(Walk::new(SESSIONS), findings));
-        self.due.set(Due::Sweep, self.context.now.saturating_add(INTERVAL_MS));
+        self.due.set(TimerEvent::Sweep, self.context.now.saturating_add(INTERVAL_MS));
     }
 
     /// Starts the periodic sweep, unless an earlier one is still running.
     pub(super) fn sweep_periodically(&mut self) {
-        self.due.set(Due::Sweep, self.context.now.saturating_add(INTERVAL_MS));
+        self.due.set(TimerEvent::Sweep, self.context.now.saturating_add(INTERVAL_MS));
         if self.has_streams() && self.sweeps.passes.is_empty() && !self.is_stopping {
             // The walk begins immediately, so its range ends before any record that a returning
             // server writes.
@@ -194,7 +194,8 @@ impl Sessions {
             Pass::Forbidden(walk, validate) => {
                 if let Some(message) = walk.replied(response)
                     && let Some(subject) = message.subject.strip_prefix(RETAINED_PREFIX)
-                    && let Ok(retained) = Retained::decode(message.header(), message.payload())
+                    && let Ok(retained) =
+                        RetainedMessage::decode(message.header(), message.payload())
                     && retained.origin == self.context.settings.server
                     && !retained.source.is_empty()
                     && !retained.payload.is_empty()
@@ -225,7 +226,7 @@ impl Sessions {
                 self.sweeps.suspects = consumers.suspects;
                 // Restart the interval, so that a SUBSCRIBE has the whole interval to finish,
                 // however long this sweep took.
-                self.due.set(Due::Sweep, self.context.now.saturating_add(INTERVAL_MS));
+                self.due.set(TimerEvent::Sweep, self.context.now.saturating_add(INTERVAL_MS));
             }
             _ => {}
         }
@@ -291,7 +292,7 @@ impl Sessions {
             if let Some(at) = record.mqtt5.deadline() {
                 // Clients can write any time into a record.
                 let latest = self.context.now.saturating_add(u64::from(u32::MAX) * 1000);
-                self.due.set(Due::Expiry(hash), at.min(latest));
+                self.due.set(TimerEvent::Expiry(hash), at.min(latest));
             } else if record.clean || record.mqtt5.expiry.is_some() {
                 tasks.push(Task::Adopt { sequence: message.seq });
             }

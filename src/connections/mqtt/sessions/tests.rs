@@ -225,7 +225,7 @@ struct World {
     now: u64,
     told: Vec<(u64, Outcome)>,
     expelled: Vec<u64>,
-    published: Vec<Prepared>,
+    published: Vec<PreparedMessage>,
     forgotten: Vec<String>,
     deleted_markers: Vec<u64>,
     log: Vec<String>,
@@ -348,14 +348,14 @@ impl World {
     }
 
     /// Whether the last CONNECT has found a session, and its subscriptions.
-    fn present(&mut self) -> (bool, Vec<Restored>) {
+    fn present(&mut self) -> (bool, Vec<RestoredSubscription>) {
         match self.last() {
             Outcome::Connected { present, restored, .. } => (present, restored),
             other => panic!("{other:?}"),
         }
     }
 
-    fn granted(&mut self) -> Vec<Granted> {
+    fn granted(&mut self) -> Vec<SubscribeOutcome> {
         let told = self.told().into_iter();
         let mut granted = told.filter_map(|(_, outcome)| match outcome {
             Outcome::Subscribed { granted, .. } => Some(granted),
@@ -673,7 +673,7 @@ fn each_filter_of_a_subscribe_is_accepted_or_refused_individually() {
     world.command(1, "sub", Work::Subscribe(shared.clone()));
     assert!(world.granted().iter().all(|granted| granted.refused.is_none()));
     world.subscribe(1, "sub", &[("foo", 1), ("bar.>", 1), ("baz", 1), ("qux", 0)]);
-    let refused = |granted: Vec<Granted>| -> Vec<bool> {
+    let refused = |granted: Vec<SubscribeOutcome>| -> Vec<bool> {
         granted.iter().map(|granted| granted.refused.is_some()).collect()
     };
     assert_eq!(refused(world.granted()), [false, false, true, false]);
@@ -854,7 +854,7 @@ fn sessions_expire_and_wills_are_delayed() {
         })
     };
     let leave = || {
-        let will = Prepared {
+        let will = PreparedMessage {
             subject: "will".into(),
             reply: String::new(),
             header: Vec::new(),
@@ -969,7 +969,7 @@ fn a_will_is_due_after_its_own_delay_or_when_the_session_expires() {
             has_will: false,
         };
         world.command(connection, "v5", Work::Connect(connect));
-        let will = Prepared {
+        let will = PreparedMessage {
             subject: "will".into(),
             reply: String::new(),
             header: Vec::new(),
@@ -1011,7 +1011,7 @@ fn a_client_that_reconnects_leaves_no_timers_and_no_memory_charge_behind() {
             has_will: false,
         };
         world.command(connection, "v5", Work::Connect(connect));
-        world.sessions.due.cancel(Due::Sweep);
+        world.sessions.due.cancel(TimerEvent::Sweep);
         assert_eq!((world.sessions.due.next_deadline(), world.sessions.wills.total()), (None, 0));
         let will = Some(DelayedWill { after_ms: 1_000_000, messages: Vec::new() });
         world.leave(connection, "v5", Leave { expiry, will, ..Leave::default() });

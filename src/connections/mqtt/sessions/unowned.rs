@@ -36,7 +36,7 @@ pub(super) struct Owners {
 }
 
 /// The request in flight.
-enum Awaited {
+enum AwaitedReply {
     /// A page of names from this offset.
     Names(u64),
     Record(IdHash),
@@ -56,7 +56,7 @@ pub(super) struct ConsumerSweep {
     /// The consumers that are found without a session for the second time.
     confirmed: Vec<String>,
     change: Option<Request>,
-    awaited: Awaited,
+    awaited: AwaitedReply,
     failures: u8,
     former_suspects: BTreeSet<String>,
     /// The consumers that this sweep has found without a session.
@@ -72,7 +72,7 @@ impl ConsumerSweep {
             names: VecDeque::new(),
             confirmed: Vec::new(),
             change: None,
-            awaited: Awaited::Change,
+            awaited: AwaitedReply::Change,
             failures: 0,
             former_suspects,
             suspects: BTreeSet::new(),
@@ -85,7 +85,7 @@ impl ConsumerSweep {
             return None;
         }
         if let Some(change) = self.change.take() {
-            self.awaited = Awaited::Change;
+            self.awaited = AwaitedReply::Change;
             return Some(change);
         }
         if let Some(name) = self.confirmed.pop() {
@@ -99,7 +99,7 @@ impl ConsumerSweep {
             }
             if knows_owners && let Some(hash) = self.session_of(&name) {
                 self.names.push_front(name);
-                self.awaited = Awaited::Record(hash);
+                self.awaited = AwaitedReply::Record(hash);
                 return Some(api::load_session(hash, &settings.session_domain));
             }
         }
@@ -109,7 +109,7 @@ impl ConsumerSweep {
             self.offset = Some(0);
         }
         let offset = self.offset.take()?;
-        self.awaited = Awaited::Names(offset);
+        self.awaited = AwaitedReply::Names(offset);
         Some(api::consumer_names(self.stream, offset))
     }
 
@@ -118,22 +118,24 @@ impl ConsumerSweep {
         let is_absent = |it: &Failure| it.is(code::NO_MESSAGE) || it.is(code::CONSUMER_NOT_FOUND);
         self.failures += u8::from(response.as_ref().is_err_and(|failure| !is_absent(failure)));
 
-        match (std::mem::replace(&mut self.awaited, Awaited::Change), response) {
-            (Awaited::Names(offset), Ok(response)) => {
+        match (std::mem::replace(&mut self.awaited, AwaitedReply::Change), response) {
+            (AwaitedReply::Names(offset), Ok(response)) => {
                 let names = response.consumers.unwrap_or_default();
                 let next = offset + names.len() as u64;
                 self.offset = (next < response.total && next > offset).then_some(next);
                 self.names.extend(names.into_iter().filter(|it| has_no_separator(it.as_bytes())));
             }
-            (Awaited::Record(hash), response) => self.compare(hash, response),
-            (Awaited::Info(name), Ok(info)) => self.change = self.change_of(&name, info, settings),
-            (Awaited::Change, _) | (_, Err(_)) => {}
+            (AwaitedReply::Record(hash), response) => self.compare(hash, response),
+            (AwaitedReply::Info(name), Ok(info)) => {
+                self.change = self.change_of(&name, info, settings)
+            }
+            (AwaitedReply::Change, _) | (_, Err(_)) => {}
         }
     }
 
     fn look_up(&mut self, name: String) -> Request {
         let request = api::consumer_info(self.stream, &name);
-        self.awaited = Awaited::Info(name);
+        self.awaited = AwaitedReply::Info(name);
         request
     }
 

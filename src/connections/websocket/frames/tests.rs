@@ -81,7 +81,7 @@ fn messages(mut stream: Vec<u8>, deflate: bool) -> (Vec<u8>, Vec<usize>) {
         sizes.push(len);
         message.extend_from_slice(&stream[at..at + len]);
         if last && compressed {
-            let mut inflating = Inflating::new(std::mem::take(&mut message), 1 << 30);
+            let mut inflating = CompressedMessage::new(std::mem::take(&mut message), 1 << 30);
             let mut out = vec![0; 1 << 20];
             let n = inflating
                 .read(&mut out, &mut (1 << 30))

@@ -10,7 +10,7 @@ const HEADERS: [(&str, &str); 5] = [
 ];
 
 /// The request line, changed headers, status and reason of the refusal.
-type Refused<'a> = (&'a str, &'a [(&'a str, &'a str)], &'a str, &'a str);
+type RefusalCase<'a> = (&'a str, &'a [(&'a str, &'a str)], &'a str, &'a str);
 
 /// A valid request with some headers replaced, added, or (with an empty value) left out.
 fn request(line: &str, changes: &[(&str, &str)]) -> Vec<u8> {
@@ -47,7 +47,7 @@ fn the_upgrade_response_follows_rfc_6455() {
 fn invalid_requests_are_refused_with_the_reason() {
     let rules = rules(|o| o.websocket.same_origin = true);
     let bad = "400 Bad Request";
-    let table: [Refused<'_>; 14] = [
+    let table: [RefusalCase<'_>; 14] = [
         ("POST /", &[], "405 Method Not Allowed", "request method must be GET"),
         ("GET /mqtt", &[], "404 Not Found", "mqtt websocket endpoint not enabled"),
         ("POST /a/mqtt?b", &[], "404 Not Found", "mqtt websocket endpoint not enabled"),

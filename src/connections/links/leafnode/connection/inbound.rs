@@ -310,7 +310,7 @@ impl Leaf {
             rules.restrict_mqtt();
         }
         let responses = permissions.filter(|permissions| permissions.responses().is_some());
-        let bound = Bound {
+        let bound = AccountBinding {
             rules,
             responses,
             responses_to_hub: None,

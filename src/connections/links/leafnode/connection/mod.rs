@@ -29,7 +29,7 @@ use crate::links::tls::LinkTls;
 use crate::links::traced::may_be_traced;
 use crate::server::{HubEvent, ServerConnections};
 use crate::websocket::close_code;
-use crate::websocket::dial::{Dialing, Request};
+use crate::websocket::dial::{DialLayer, Request};
 use crate::websocket::frames::Framing;
 use ::sublist::Subscription as _;
 use ::sublist::subject::subject_has_wildcard;
@@ -104,7 +104,7 @@ enum LeafPhase {
 }
 
 /// The state of a connection that is bound to an account.
-struct Established {
+struct EstablishedLeaf {
     link: Arc<Link>,
     account: Arc<Account>,
     mappings: Option<Arc<Mappings>>,
@@ -125,7 +125,7 @@ struct Established {
 }
 
 /// The results of the handshake, needed to bind a peer to an account.
-struct Bound {
+struct AccountBinding {
     account: Arc<Account>,
     rules: rules::Rules,
     /// The user's permissions, if they allow responses to subjects that it may not otherwise
@@ -168,7 +168,7 @@ pub struct Leaf {
     info: Option<Box<Info>>,
     interest: RemoteInterest,
     traffic: AccountTraffic,
-    established: Option<Box<Established>>,
+    established: Option<Box<EstablishedLeaf>>,
     /// The reconnect delay, if an error requires a non-default delay.
     delay: Option<Delay>,
     /// Set if the connection runs over WebSocket.
@@ -182,7 +182,7 @@ pub struct Leaf {
 }
 
 /// A connection whose upgrade to WebSocket was accepted.
-pub struct Upgraded {
+pub struct UpgradedConnection {
     /// Messages may be compressed.
     pub deflates: bool,
     /// The result of the TLS handshake.
@@ -242,7 +242,7 @@ impl Leaf {
         reactor: usize,
         peer: SocketAddr,
         dialed: Option<Box<DialedLeaf>>,
-        upgraded: Option<Upgraded>,
+        upgraded: Option<UpgradedConnection>,
         io: &mut Io<'_>,
     ) -> Leaf {
         let options = server.core().options();
@@ -253,7 +253,7 @@ impl Leaf {
             if is_websocket && !own.is_zero() { own } else { options.leafnode.ping_interval };
         let pings = options.link_pings(interval, options.leafnode.ping_max);
         let websocket = match &upgraded {
-            Some(Upgraded { deflates: true, .. }) => Some(OverWebsocket::Deflated),
+            Some(UpgradedConnection { deflates: true, .. }) => Some(OverWebsocket::Deflated),
             _ if is_websocket => Some(OverWebsocket::Plain),
             _ => None,
         };
@@ -281,7 +281,7 @@ impl Leaf {
         let egress = io.egress().clone();
         let shared =
             ClientShared::new(server.core().clone(), link_state.id, peer, egress, reactor, label);
-        if let Some(Upgraded { tls, proxied, .. }) = upgraded {
+        if let Some(UpgradedConnection { tls, proxied, .. }) = upgraded {
             if let Some(tls) = tls {
                 shared.set_tls(tls.clone());
                 link_state.secured = Some(tls);
@@ -566,9 +566,9 @@ impl Leaf {
     }
 
     /// Binds the connection to an account and registers it.
-    fn bind(&mut self, io: &mut Io<'_>, bound: Bound, domain: &str) {
+    fn bind(&mut self, io: &mut Io<'_>, bound: AccountBinding, domain: &str) {
         let server = self.link_state.server.clone();
-        let Bound { account, mut rules, hub, .. } = bound;
+        let AccountBinding { account, mut rules, hub, .. } = bound;
         self.join_or_separate_jetstream(&mut rules, &account, domain);
         if self.has_own_mqtt_sessions(&account, domain) {
             rules.separate_mqtt_sessions(
@@ -642,7 +642,7 @@ impl Leaf {
             link.cluster.clone()
         };
 
-        let established = Established {
+        let established = EstablishedLeaf {
             link,
             account,
             mappings,
@@ -729,7 +729,7 @@ impl Leaf {
     /// Sends pending interest changes to the peer.
     pub fn notify(&mut self, io: &mut Io<'_>) {
         let Some(established) = &mut self.established else { return };
-        let Established { encoder, interest_sender, origin, .. } = &mut **established;
+        let EstablishedLeaf { encoder, interest_sender, origin, .. } = &mut **established;
         let interest = &self.interest;
         interest_sender.notify(io, |out, _, change, _| {
             let what = subscribed(change.like);

@@ -44,7 +44,8 @@ impl Leaf {
     #[inline]
     pub(super) fn expect_responses(&mut self, io: &mut Io<'_>, message: &link::Message<'_>) {
         let Some(established) = &mut self.established else { return };
-        let Established { link, account, rules, origin, reply_interest, .. } = &mut **established;
+        let EstablishedLeaf { link, account, rules, origin, reply_interest, .. } =
+            &mut **established;
         let Some(grants) = &link.responses_to_hub else { return };
 
         let reply = input::shown_subject(message.reply).map_or(message.reply, |(reply, _)| reply);
@@ -76,7 +77,7 @@ impl Leaf {
     /// Ends the interest in the reply subjects whose grants are used up or have expired.
     pub(super) fn sweep_reply_interest(&mut self, io: &mut Io<'_>) {
         let Some(established) = &mut self.established else { return };
-        let Established { link, account, origin, reply_interest, .. } = &mut **established;
+        let EstablishedLeaf { link, account, origin, reply_interest, .. } = &mut **established;
         let Some(grants) = &link.responses_to_hub else { return };
 
         let now = Instant::now();

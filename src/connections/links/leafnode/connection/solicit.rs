@@ -27,7 +27,7 @@ impl Leaf {
             no_masking: options.websocket_no_masking,
             max_message_bytes: Framing::message_limit(i64::from(max_payload)),
         };
-        io.add_layer(Box::new(Dialing::new(request, key)));
+        io.add_layer(Box::new(DialLayer::new(request, key)));
     }
 
     /// Handles an INFO from the dialed server.
@@ -239,7 +239,7 @@ impl Leaf {
         if options.hub {
             rules.taken.deny(deny_exports.iter().map(String::as_str));
         }
-        let bound = Bound {
+        let bound = AccountBinding {
             rules,
             responses: None,
             responses_to_hub: responses::announced_grants(welcome),
