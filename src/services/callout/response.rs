@@ -87,7 +87,7 @@ pub(crate) struct ValidatedResponse {
 }
 
 /// Decrypts a sealed response.
-pub(crate) type Open<'a> = &'a dyn Fn(&[u8]) -> Result<Vec<u8>, String>;
+pub(crate) type Decryptor<'a> = &'a dyn Fn(&[u8]) -> Result<Vec<u8>, String>;
 
 /// Validates a response. `open` is given if the request was encrypted.
 ///
@@ -95,7 +95,7 @@ pub(crate) type Open<'a> = &'a dyn Fn(&[u8]) -> Result<Vec<u8>, String>;
 /// Returns the reason if the connection is refused.
 pub(crate) fn validate(
     body: &[u8],
-    open: Option<Open<'_>>,
+    open: Option<Decryptor<'_>>,
     expected: &Expectation<'_>,
 ) -> Result<ValidatedResponse, Refusal> {
     let account = quote(expected.account);

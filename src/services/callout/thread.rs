@@ -57,7 +57,7 @@ struct CalloutClient {
 }
 
 /// A request that was sent.
-struct Pending {
+struct PendingCallout {
     ask: Box<CalloutRequest>,
     account: Arc<Account>,
     user_key: String,
@@ -68,7 +68,7 @@ struct Pending {
     placing: Option<(UserClaims, String)>,
 }
 
-impl Pending {
+impl PendingCallout {
     fn arrival(&self) -> Arrival {
         let CalloutTarget { kind, proxy_required, trusted_proxy, .. } = self.ask.callout_target;
         let address = self.ask.client.peer().ip().to_canonical();
@@ -81,7 +81,7 @@ enum Work {
     Ask(Box<CalloutRequest>),
     /// Resumes the request with that reply subject. The request does not time out while it is
     /// queued.
-    Resume(Vec<u8>, Box<Pending>, Input),
+    Resume(Vec<u8>, Box<PendingCallout>, Input),
 }
 
 /// The input that a request was waiting for.
@@ -105,7 +105,7 @@ struct Thread {
     /// The internal clients, by account id.
     clients: HashMap<u32, CalloutClient>,
     /// The pending requests, by reply subject.
-    pending: HashMap<Vec<u8>, Pending>,
+    pending: HashMap<Vec<u8>, PendingCallout>,
     /// A lower bound on the deadlines of the pending requests.
     next_expiry: Option<Instant>,
     /// Queued work by service account, with the time when each item was queued.
@@ -323,7 +323,8 @@ impl Thread {
         let is_received = self.context.publisher.publish(&client, Cause::Request, &message);
 
         let deadline = Instant::now() + timeout;
-        let pending = Pending { ask, account, user_key, deadline, is_received, placing: None };
+        let pending =
+            PendingCallout { ask, account, user_key, deadline, is_received, placing: None };
         self.pending.insert(reply.into_bytes(), pending);
         self.expire_at(deadline);
         Ok(())
@@ -369,7 +370,11 @@ impl Thread {
         }
     }
 
-    fn validate(&self, pending: &Pending, body: &[u8]) -> Result<(UserClaims, String), Refusal> {
+    fn validate(
+        &self,
+        pending: &PendingCallout,
+        body: &[u8],
+    ) -> Result<(UserClaims, String), Refusal> {
         let server = self.context.server();
         let policy = &pending.ask.callout_target.policy;
         let trust = pending.account.trust().unwrap_or_default();
@@ -407,7 +412,7 @@ impl Thread {
                 text.to_owned()
             })
         };
-        let open: Option<super::response::Open<'_>> =
+        let open: Option<super::response::Decryptor<'_>> =
             if policy.xkey().is_empty() { None } else { Some(&open) };
         validate(body, open, &expected).map(|validated| (validated.claims, validated.placement))
     }
@@ -483,13 +488,13 @@ impl Thread {
         }
     }
 
-    fn report_refusal(&mut self, pending: &Pending, refusal: &Refusal) {
+    fn report_refusal(&mut self, pending: &PendingCallout, refusal: &Refusal) {
         let server = self.server();
         if server.log.charge(&pending.account.trace_label(), &refusal.text) {
             log_warn!(server.log, "{}", refusal.text);
         }
         if let Some(system) = server.events() {
-            let Pending { ask, account, .. } = pending;
+            let PendingCallout { ask, account, .. } = pending;
             system.refused_in_account(&ask.client, account, &refusal.text);
         }
         notify(&pending.ask.client, Outcome::Refused(refusal.state));

@@ -66,13 +66,13 @@ struct ChargedAccount {
     message_steps: usize,
     lookup_steps: usize,
     /// Each message with its size.
-    deferred: VecDeque<(Deferred, usize)>,
+    deferred: VecDeque<(DeferredOutput, usize)>,
     deferred_bytes: usize,
     /// The part of `deferred_bytes` that consumers have delivered.
     delivery_bytes: usize,
 }
 
-enum Deferred {
+enum DeferredOutput {
     /// The sender, and the fields of an [`Outgoing`] in their order.
     Message(Arc<Client>, Cause, [Vec<u8>; 5]),
     Trace(Box<Tracer>),
@@ -96,7 +96,7 @@ impl MatchBudget {
         if let Some(charged) = self.over_budget(account) {
             let Outgoing { cause, to, subject, reply, header, payload } = message;
             let parts = [to, subject, reply, header, payload].map(<[u8]>::to_vec);
-            return charged.defer(Deferred::Message(from.clone(), cause, parts));
+            return charged.defer(DeferredOutput::Message(from.clone(), cause, parts));
         }
 
         let (spent, is_received) = steps::of(|| send_now(publisher, from, message));
@@ -108,7 +108,7 @@ impl MatchBudget {
     pub fn send_trace(&mut self, publisher: &mut Publisher, tracer: Box<Tracer>) {
         let id = tracer.account().id;
         if let Some(charged) = self.over_budget(tracer.account()) {
-            charged.defer(Deferred::Trace(tracer));
+            charged.defer(DeferredOutput::Trace(tracer));
             return;
         }
 
@@ -201,7 +201,7 @@ impl MatchBudget {
 impl ChargedAccount {
     /// Queues a message. Returns false if there is no room for it.
     #[cold]
-    fn defer(&mut self, message: Deferred) -> bool {
+    fn defer(&mut self, message: DeferredOutput) -> bool {
         if self.deferred_bytes > MAX_DEFERRED_BYTES {
             message.account().intervene(Intervention::Overload, message.subject());
             return false;
@@ -232,35 +232,35 @@ impl ChargedAccount {
     }
 }
 
-impl Deferred {
+impl DeferredOutput {
     fn account(&self) -> &Account {
         match self {
-            Deferred::Message(from, ..) => from.account(),
-            Deferred::Trace(tracer) => tracer.account(),
+            DeferredOutput::Message(from, ..) => from.account(),
+            DeferredOutput::Trace(tracer) => tracer.account(),
         }
     }
 
     fn subject(&self) -> &[u8] {
         match self {
-            Deferred::Message(.., [to, ..]) => to,
-            Deferred::Trace(tracer) => tracer.destination().as_bytes(),
+            DeferredOutput::Message(.., [to, ..]) => to,
+            DeferredOutput::Trace(tracer) => tracer.destination().as_bytes(),
         }
     }
 
     fn bytes(&self) -> usize {
         match self {
-            Deferred::Message(.., parts) => parts.iter().map(Vec::len).sum(),
-            Deferred::Trace(tracer) => tracer.bytes(),
+            DeferredOutput::Message(.., parts) => parts.iter().map(Vec::len).sum(),
+            DeferredOutput::Trace(tracer) => tracer.bytes(),
         }
     }
 
     fn is_delivery(&self) -> bool {
-        matches!(self, Deferred::Message(.., [to, subject, ..]) if to != subject)
+        matches!(self, DeferredOutput::Message(.., [to, subject, ..]) if to != subject)
     }
 
     fn send(self, publisher: &mut Publisher) {
         match self {
-            Deferred::Message(from, cause, parts) => {
+            DeferredOutput::Message(from, cause, parts) => {
                 let [to, subject, reply, header, payload] = parts.each_ref().map(Vec::as_slice);
                 // Check messages of every size: together, the deferred messages could overrun a
                 // link.
@@ -272,7 +272,7 @@ impl Deferred {
                     );
                 }
             }
-            Deferred::Trace(tracer) => message_trace::publish(publisher, *tracer),
+            DeferredOutput::Trace(tracer) => message_trace::publish(publisher, *tracer),
         }
     }
 }

@@ -48,7 +48,7 @@ pub fn recover_store(options: &Options, report: &mut Vec<String>) -> Result<(), 
         )));
     }
 
-    let Verified { findings, skipping, ahead } =
+    let Verification { findings, skipping, ahead } =
         verify_streams(&dir, options).map_err(|error| failed(&error))?;
     report.extend(findings.damages().map(ToString::to_string));
     if findings.damages().next().is_some() {
@@ -80,7 +80,7 @@ pub fn recover_store(options: &Options, report: &mut Vec<String>) -> Result<(), 
 }
 
 /// The result of [`verify_streams`].
-struct Verified {
+struct Verification {
     findings: Findings,
     /// The consumers with held messages that a Go server would skip.
     skipping: Vec<String>,
@@ -89,7 +89,7 @@ struct Verified {
 }
 
 /// Verifies streams and consumers without repairing them, which would remove the evidence.
-fn verify_streams(dir: &Path, options: &Options) -> io::Result<Verified> {
+fn verify_streams(dir: &Path, options: &Options) -> io::Result<Verification> {
     let mut skipping = Vec::new();
     let mut ahead = Vec::new();
     let mut findings = Findings::default();
@@ -110,5 +110,5 @@ fn verify_streams(dir: &Path, options: &Options) -> io::Result<Verified> {
     }
     inspector.report_absent(&options.server_name, |_| true, &mut findings);
     inspector.finish(&mut findings);
-    Ok(Verified { findings, skipping, ahead })
+    Ok(Verification { findings, skipping, ahead })
 }

@@ -7,8 +7,8 @@ use super::request::{Request, Resolution, normalize_base_path};
 use super::response::{Response, Status};
 use super::subsz::{SubszOptions, subsz};
 use super::{
-    Counted, accountz, accstatz, debug, links, metrics, parameters, queues, raftz, root, statusz,
-    varz,
+    CountedEndpoint, accountz, accstatz, debug, links, metrics, parameters, queues, raftz, root,
+    statusz, varz,
 };
 use crate::server::ServerServices;
 use nats_base::http::query::Query;
@@ -40,26 +40,26 @@ fn document(
     let count = |endpoint| server.monitor.count(endpoint);
     match endpoint {
         "/" => {
-            count(Counted::Root);
+            count(CountedEndpoint::Root);
             Ok(Response::html(root::page(base_path)))
         }
         "/varz" => {
-            count(Counted::Varz);
+            count(CountedEndpoint::Varz);
             Ok(indented(&varz::varz(server)))
         }
         "/connz" => {
             // `/connz` and `/routez` are counted only if their parameters are valid.
             let options = ConnzOptions::from_query(query)?;
-            count(Counted::Connz);
+            count(CountedEndpoint::Connz);
             Ok(indented(&connz(server, &options)?))
         }
         "/routez" => {
             let subscriptions = parameters::subscriptions(query)?;
-            count(Counted::Routez);
+            count(CountedEndpoint::Routez);
             Ok(indented(&links::routez(server, subscriptions)))
         }
         "/gatewayz" => {
-            count(Counted::Gatewayz);
+            count(CountedEndpoint::Gatewayz);
             let options = links::GatewayzOptions {
                 name: query.get("gw_name").to_owned(),
                 subscriptions: parameters::subscriptions(query)?,
@@ -69,24 +69,24 @@ fn document(
             Ok(indented(&links::gatewayz(server, &options)))
         }
         "/leafz" => {
-            count(Counted::Leafz);
+            count(CountedEndpoint::Leafz);
             let subscriptions = parameters::bool(query, "subs")?;
             Ok(indented(&links::leafz(server, subscriptions, query.get("acc"))))
         }
         "/subsz" | "/subscriptionsz" => {
-            count(Counted::Subsz);
+            count(CountedEndpoint::Subsz);
             Ok(indented(&subsz(server.core(), &SubszOptions::from_query(query)?)?))
         }
         "/accountz" => {
-            count(Counted::Accountz);
+            count(CountedEndpoint::Accountz);
             Ok(indented(&accountz::accountz(server, query.get("acc"))?))
         }
         "/accstatz" => {
-            count(Counted::Accstatz);
+            count(CountedEndpoint::Accstatz);
             Ok(indented(&accstatz::accstatz(server, parameters::bool(query, "unused")?)))
         }
         "/jsz" => {
-            count(Counted::Jsz);
+            count(CountedEndpoint::Jsz);
             match jsz(server, &jsz_options(query)?) {
                 Ok(document) => Ok(indented(&document)),
                 Err(error @ JszError::NotLeader) => Err(error.to_string()),
@@ -94,7 +94,7 @@ fn document(
             }
         }
         "/healthz" => {
-            count(Counted::Healthz);
+            count(CountedEndpoint::Healthz);
             health(server, query)
         }
         "/runbook" => Ok(Response::html(runbook::PAGE.as_bytes().to_vec())),

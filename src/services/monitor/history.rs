@@ -27,10 +27,10 @@ pub(crate) fn rates(before: &Counters, after: &Counters, passed: Duration) -> [f
 
 /// Rates by the second, oldest first.
 #[derive(Default)]
-pub struct History(Mutex<Past>);
+pub struct History(Mutex<PastSamples>);
 
 #[derive(Default)]
-struct Past {
+struct PastSamples {
     last: Option<(Instant, Counters)>,
     rates: VecDeque<[f64; 4]>,
 }

@@ -57,17 +57,21 @@ impl Socket {
 
 /// The subscriptions of a link's peer, in the form that is asked for.
 #[derive(Clone, Debug, Default, Serialize)]
-struct Listed {
+struct SubscriptionLists {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     subscriptions_list: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     subscriptions_list_detail: Vec<SubDetail>,
 }
 
-impl Listed {
-    fn of(link: &Link, subscriptions: &[Arc<Subscription>], form: Subscriptions) -> Listed {
+impl SubscriptionLists {
+    fn of(
+        link: &Link,
+        subscriptions: &[Arc<Subscription>],
+        form: Subscriptions,
+    ) -> SubscriptionLists {
         let detail = |s: &Arc<Subscription>| SubDetail::new(&ShownSubscription::of(s), link.id);
-        let mut listed = Listed::default();
+        let mut listed = SubscriptionLists::default();
         match form {
             Subscriptions::No => {}
             Subscriptions::List => listed.subscriptions_list = subjects(subscriptions),
@@ -144,7 +148,7 @@ struct RouteInfo {
     #[serde(flatten)]
     traffic: TrafficCounters,
     #[serde(flatten)]
-    listed: Listed,
+    listed: SubscriptionLists,
     #[serde(skip_serializing_if = "String::is_empty")]
     account: String,
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -202,7 +206,7 @@ pub fn routez(server: &ServerServices, subscriptions: Subscriptions) -> Routez {
             socket: Socket::of(link, now),
             pending_size: link.egress.pending_bytes(),
             traffic: TrafficCounters::of(link),
-            listed: Listed::of(link, of_peer, subscriptions),
+            listed: SubscriptionLists::of(link, of_peer, subscriptions),
             account: shown.account.clone(),
             compression: shown.compression(),
         }
@@ -247,7 +251,7 @@ struct GatewayAccount {
     #[serde(skip_serializing_if = "is_default")]
     num_queue_subs: usize,
     #[serde(flatten)]
-    listed: Listed,
+    listed: SubscriptionLists,
 }
 
 /// The options of a `/gatewayz` request.
@@ -290,7 +294,7 @@ impl GatewayzOptions {
                 no_interest_count: refused.unwrap_or(0),
                 num_subs: of_peer.len(),
                 num_queue_subs: grouped,
-                listed: Listed::of(link, of_peer, self.subscriptions),
+                listed: SubscriptionLists::of(link, of_peer, self.subscriptions),
             }
         };
         names.into_iter().map(show).collect()

@@ -53,7 +53,7 @@ macro_rules! counted {
     ($($name:ident $path:literal,)*) => {
         /// The endpoints whose requests are counted (`http_req_stats`).
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        pub enum Counted {
+        pub enum CountedEndpoint {
             $(#[doc = $path] $name,)*
         }
 
@@ -95,7 +95,7 @@ pub struct Monitor {
 
 impl Monitor {
     /// Counts an HTTP request.
-    pub fn count(&self, endpoint: Counted) {
+    pub fn count(&self, endpoint: CountedEndpoint) {
         if let Some(n) = self.requests.get(endpoint as usize) {
             n.fetch_add(1, Ordering::Relaxed);
         }
@@ -121,9 +121,9 @@ mod tests {
     fn only_requested_endpoints_appear_in_the_statistics() {
         let monitor = Monitor::default();
         assert!(monitor.requests().is_empty());
-        monitor.count(Counted::Varz);
-        monitor.count(Counted::Healthz);
-        monitor.count(Counted::Varz);
+        monitor.count(CountedEndpoint::Varz);
+        monitor.count(CountedEndpoint::Healthz);
+        monitor.count(CountedEndpoint::Varz);
         assert_eq!(monitor.requests(), BTreeMap::from([("/healthz", 1), ("/varz", 2)]));
     }
 }

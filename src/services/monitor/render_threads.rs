@@ -25,8 +25,8 @@ pub(crate) struct RenderedResponse {
     pub lingers: bool,
 }
 
-type Done = Box<dyn FnOnce(RenderedResponse) + Send>;
-type RenderJob = (Request, Done);
+type RenderCallback = Box<dyn FnOnce(RenderedResponse) + Send>;
+type RenderJob = (Request, RenderCallback);
 
 /// The render threads. When this is dropped, they end after their current jobs.
 ///
@@ -49,7 +49,7 @@ impl RenderThreads {
     }
 
     /// Queues a request for rendering; `done` is called on another thread.
-    pub(crate) fn respond(&self, request: Request, done: Done) {
+    pub(crate) fn respond(&self, request: Request, done: RenderCallback) {
         let is_probe = PROBES.iter().any(|path| request.path.ends_with(path));
         let queue = if is_probe { &self.probes } else { &self.documents };
         // The threads keep receiving as long as `self` exists.

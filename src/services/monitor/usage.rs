@@ -9,7 +9,7 @@ const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A sample of the process's resource usage.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Used {
+pub struct UsageSample {
     /// Percent of one processor, to one decimal, since the previous sample or the start.
     pub cpu_percent: f64,
     /// Resident memory; 0 where the system does not tell.
@@ -31,15 +31,15 @@ struct Meter {
 
 impl Usage {
     /// Returns the process's current resource usage.
-    pub fn look(&self, now: Instant) -> Used {
-        let Some(stat) = ProcessStat::read() else { return Used::default() };
+    pub fn look(&self, now: Instant) -> UsageSample {
+        let Some(stat) = ProcessStat::read() else { return UsageSample::default() };
         let mut meter = self.0.lock();
         let due = meter.sampled.is_none_or(|at| now.duration_since(at) >= SAMPLE_INTERVAL);
         if due && let Some(uptime) = uptime() {
             meter.cpu.sample(&stat, uptime);
             meter.sampled = Some(now);
         }
-        Used { cpu_percent: meter.cpu.percent(), resident_bytes: stat.resident_bytes }
+        UsageSample { cpu_percent: meter.cpu.percent(), resident_bytes: stat.resident_bytes }
     }
 }
 

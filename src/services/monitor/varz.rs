@@ -408,15 +408,15 @@ document! {
         #[serde(skip_serializing_if = "Vec::is_empty")]
         urls: Vec<String> = hosts(&r.urls),
         #[serde(skip_serializing_if = "Option::is_none")]
-        deny: Option<Deny> = denies
-                .then(|| Deny { exports: r.deny_exports.clone(), imports: r.deny_imports.clone() }),
+        deny: Option<DeniedSubjects> = denies
+                .then(|| DeniedSubjects { exports: r.deny_exports.clone(), imports: r.deny_imports.clone() }),
         #[serde(skip_serializing_if = "is_default")]
         tls_ocsp_peer_verify: bool = verifies_ocsp(r.tls.as_ref()),
     }
 }
 
 #[derive(Clone, Debug, Default, Serialize)]
-struct Deny {
+struct DeniedSubjects {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     exports: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]

@@ -11,7 +11,7 @@ use super::resolver::fetches::Fetches;
 use super::resolver::{Resolver, warn_of_claims};
 use crate::server::ServerServices;
 use jiff::Timestamp;
-use loading::{Loading, OnLoaded};
+use loading::{LoadTable, OnLoaded};
 use nats_base::jwt::AccountClaims;
 use nats_base::logging::Logger;
 use nats_core::account::resolve_imports::UnlinkedImport;
@@ -22,7 +22,7 @@ use nats_core::auth::operators::Operators;
 use nats_core::delivery::Kind;
 use nats_core::internal::{self, CommandQueue, Context, Inbox, Wake};
 use parser::compat::quote::quote;
-use requests::Packing;
+use requests::PackRequest;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
@@ -176,7 +176,7 @@ struct AccountLoader {
     fetches: Option<Fetches>,
     /// The fetch threads of the previous resolver, which may still deliver results.
     former_fetches: Option<Fetches>,
-    loading: Loading,
+    loading: LoadTable,
     context: Context,
     commands: Arc<CommandQueue<Command>>,
     /// The loader's internal client in the system account, if there is one.
@@ -194,7 +194,7 @@ struct AccountLoader {
     sequence: u64,
     /// The reply subject for synchronisation requests.
     sync_inbox: String,
-    packing: VecDeque<Packing>,
+    packing: VecDeque<PackRequest>,
     /// The confirmations of updates from other servers' clients, in the order in which they are due.
     delayed: VecDeque<requests::DelayedReply>,
 }
@@ -227,7 +227,7 @@ pub fn start(
             resolver,
             fetches,
             former_fetches: None,
-            loading: Loading::default(),
+            loading: LoadTable::default(),
             context,
             commands: loader_commands,
             system,

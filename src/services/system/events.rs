@@ -50,7 +50,7 @@ pub(crate) fn server_subject(server_id: &str, what: &str) -> String {
 
 /// A connection that has ended.
 #[derive(Clone, Debug)]
-pub(crate) struct Ended {
+pub(crate) struct EndedConnection {
     pub(super) client: ClientInfo,
     sent: MessagesBytes,
     received: MessagesBytes,
@@ -58,16 +58,16 @@ pub(crate) struct Ended {
     at: SystemTime,
 }
 
-impl Ended {
+impl EndedConnection {
     /// A connection that ends at that time.
     pub(crate) fn now(
         client: &ClientShared,
         account: &Account,
         reason: ClosedState,
         at: SystemTime,
-    ) -> Ended {
+    ) -> EndedConnection {
         let (msgs, bytes) = client.egress.delivered();
-        Ended {
+        EndedConnection {
             client: ClientInfo::of_member(client, account).ended(at, client.rtt()),
             sent: MessagesBytes {
                 msgs: client.in_messages.load(Ordering::Relaxed),
@@ -81,8 +81,8 @@ impl Ended {
 
     /// Replaces the reason with a free text.
     #[must_use]
-    pub(crate) fn because(self, reason: &str) -> Ended {
-        Ended { reason: Cow::Owned(reason.to_owned()), ..self }
+    pub(crate) fn because(self, reason: &str) -> EndedConnection {
+        EndedConnection { reason: Cow::Owned(reason.to_owned()), ..self }
     }
 }
 
@@ -91,7 +91,7 @@ pub(crate) const ACCOUNT_AUTH_ERROR_SUBJECT: &str = "$SYS.ACCOUNT.CLIENT.AUTH.ER
 
 /// The fields that all typed events start with.
 #[derive(Clone, Debug, Serialize)]
-struct Typed {
+struct EventHeader {
     #[serde(rename = "type")]
     kind: &'static str,
     id: String,
@@ -112,7 +112,7 @@ pub(crate) struct LeafnodeEvent<'a> {
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct ConnectEvent {
     #[serde(flatten)]
-    typed: Typed,
+    typed: EventHeader,
     client: ClientInfo,
 }
 
@@ -120,7 +120,7 @@ impl ConnectEvent {
     /// Creates a connect event with the current time.
     pub(crate) fn new(id: String, server: ServerInfo, client: ClientInfo) -> ConnectEvent {
         let timestamp = Time::utc(SystemTime::now());
-        ConnectEvent { typed: Typed { kind: CONNECT, id, timestamp, server }, client }
+        ConnectEvent { typed: EventHeader { kind: CONNECT, id, timestamp, server }, client }
     }
 }
 
@@ -128,7 +128,7 @@ impl ConnectEvent {
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct DisconnectEvent {
     #[serde(flatten)]
-    typed: Typed,
+    typed: EventHeader,
     client: ClientInfo,
     sent: MessagesBytes,
     received: MessagesBytes,
@@ -137,18 +137,27 @@ pub(crate) struct DisconnectEvent {
 
 impl DisconnectEvent {
     /// The event of a connection that ended; its timestamp is in local time.
-    pub(crate) fn ended(id: String, server: ServerInfo, ended: Ended) -> DisconnectEvent {
+    pub(crate) fn ended(id: String, server: ServerInfo, ended: EndedConnection) -> DisconnectEvent {
         DisconnectEvent::new(id, server, Time::local(ended.at), ended)
     }
 
     /// The event of a client that was refused.
-    pub(crate) fn refused(id: String, server: ServerInfo, ended: Ended) -> DisconnectEvent {
+    pub(crate) fn refused(
+        id: String,
+        server: ServerInfo,
+        ended: EndedConnection,
+    ) -> DisconnectEvent {
         DisconnectEvent::new(id, server, Time::utc(ended.at), ended)
     }
 
-    fn new(id: String, server: ServerInfo, timestamp: Time, ended: Ended) -> DisconnectEvent {
-        let Ended { client, sent, received, reason, .. } = ended;
-        let typed = Typed { kind: DISCONNECT, id, timestamp, server };
+    fn new(
+        id: String,
+        server: ServerInfo,
+        timestamp: Time,
+        ended: EndedConnection,
+    ) -> DisconnectEvent {
+        let EndedConnection { client, sent, received, reason, .. } = ended;
+        let typed = EventHeader { kind: DISCONNECT, id, timestamp, server };
         DisconnectEvent { typed, client, sent, received, reason }
     }
 }
@@ -157,7 +166,7 @@ impl DisconnectEvent {
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct ConnectionsEvent {
     #[serde(flatten)]
-    typed: Typed,
+    typed: EventHeader,
     #[serde(flatten)]
     stat: AccountStat,
 }
@@ -166,7 +175,7 @@ impl ConnectionsEvent {
     /// Creates a connection count event with the current time.
     pub(crate) fn new(id: String, server: ServerInfo, stat: AccountStat) -> ConnectionsEvent {
         let timestamp = Time::utc(SystemTime::now());
-        ConnectionsEvent { typed: Typed { kind: CONNECTIONS, id, timestamp, server }, stat }
+        ConnectionsEvent { typed: EventHeader { kind: CONNECTIONS, id, timestamp, server }, stat }
     }
 
     /// Replaces the `server` block, to publish the event again.

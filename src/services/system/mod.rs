@@ -35,7 +35,7 @@ mod user_info;
 use crate::monitor::accstatz::AccountStat;
 use crate::server::ServerServices;
 use ::sublist::Matches;
-use events::Ended;
+use events::EndedConnection;
 use nats_base::closed::ClosedState;
 use nats_base::logging::Logger;
 use nats_base::ocsp::OcspEvents;
@@ -71,11 +71,11 @@ pub(crate) enum Command {
     /// A client has logged in.
     Connected(Box<ClientInfo>),
     /// A client connection ended.
-    Disconnected(Box<Ended>),
+    Disconnected(Box<EndedConnection>),
     /// A client was refused.
-    AuthError(Box<Ended>),
+    AuthError(Box<EndedConnection>),
     /// A client was refused; the event is published in its account.
-    AccountAuthError(Box<Ended>, Arc<Account>),
+    AccountAuthError(Box<EndedConnection>, Arc<Account>),
     /// An account's connections have changed.
     Connections(Box<AccountStat>),
     /// A service's latency was measured.
@@ -95,7 +95,7 @@ pub(crate) enum Command {
     /// Lame duck mode has begun.
     LameDuck,
     /// A profile is done.
-    Profiled(Box<Profiled>),
+    Profiled(Box<ProfileResult>),
     /// A document of the status page is done.
     Status(Box<status::StatusReply>),
     /// Send a request to another server.
@@ -121,12 +121,12 @@ impl Command {
 
 /// The commands that the thread has not taken yet.
 #[derive(Default)]
-struct Waiting {
+struct WaitingCommands {
     commands: Vec<Command>,
     text_bytes: usize,
 }
 
-impl Waiting {
+impl WaitingCommands {
     /// Appends a command, and returns whether there was room for it.
     fn push(&mut self, command: Command) -> bool {
         let text_bytes = self.text_bytes + command.text_bytes();
@@ -143,7 +143,7 @@ impl Waiting {
 }
 
 /// The result of a profile request.
-pub(crate) struct Profiled {
+pub(crate) struct ProfileResult {
     /// Where the reply goes.
     pub reply: Vec<u8>,
     /// The header of the request.
@@ -157,7 +157,7 @@ pub struct System {
     client: Arc<Client>,
     inbox: Arc<Inbox>,
     log: Arc<Logger>,
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<WaitingCommands>,
     /// The number of other servers known.
     others: AtomicUsize,
     dropped: AtomicU64,
@@ -303,14 +303,14 @@ impl Events for System {
 
     fn disconnected(&self, client: &ClientShared, account: &Account, reason: ClosedState) {
         if self.is_seen(&events::disconnect_subject(&account.name)) {
-            let ended = Ended::now(client, account, reason, SystemTime::now());
+            let ended = EndedConnection::now(client, account, reason, SystemTime::now());
             self.enqueue(Command::Disconnected(Box::new(ended)));
         }
     }
 
     fn refused(&self, client: &ClientShared, account: &Account, reason: ClosedState) {
         if self.is_seen(&events::auth_error_subject(&client.server.info().server_id)) {
-            let ended = Ended::now(client, account, reason, SystemTime::now());
+            let ended = EndedConnection::now(client, account, reason, SystemTime::now());
             self.enqueue(Command::AuthError(Box::new(ended)));
         }
     }
@@ -318,7 +318,8 @@ impl Events for System {
     fn refused_in_account(&self, client: &ClientShared, account: &Arc<Account>, reason: &str) {
         if account.sublist().has_interest(events::ACCOUNT_AUTH_ERROR_SUBJECT.as_bytes()) {
             let state = ClosedState::AuthenticationViolation;
-            let ended = Ended::now(client, account, state, SystemTime::now()).because(reason);
+            let ended =
+                EndedConnection::now(client, account, state, SystemTime::now()).because(reason);
             self.enqueue(Command::AccountAuthError(Box::new(ended), account.clone()));
         }
     }

@@ -1,6 +1,6 @@
 //! The services of the system account: their subjects and responses.
 
-use super::Profiled;
+use super::ProfileResult;
 use super::events::{ConnectionsEvent, server_subject};
 use super::requests::{self, Field, Options};
 use super::status::{StatusReply, StatusRequest};
@@ -856,7 +856,7 @@ fn serve_profile(thread: &mut SystemThread<'_>, request: &ServiceRequest<'_>) {
 }
 
 /// Answers a request for a profile that was made meanwhile.
-pub(super) fn reply_with_profile(thread: &mut SystemThread<'_>, done: &Profiled) {
+pub(super) fn reply_with_profile(thread: &mut SystemThread<'_>, done: &ProfileResult) {
     respond(thread, &done.reply, &done.header, data(&Profile::of(&done.outcome)));
 }
 

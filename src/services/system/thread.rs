@@ -3,7 +3,7 @@
 //! in [turns](TenantQueues).
 
 use super::events::{
-    ACCOUNT_AUTH_ERROR_SUBJECT, ConnectEvent, ConnectionsEvent, DisconnectEvent, Ended,
+    ACCOUNT_AUTH_ERROR_SUBJECT, ConnectEvent, ConnectionsEvent, DisconnectEvent, EndedConnection,
     LeafnodeEvent, auth_error_subject, connect_subject, connections_subjects, disconnect_subject,
     leafnode_subject, server_subject,
 };
@@ -14,7 +14,7 @@ use super::services::{self, Requester};
 use super::stats::{Schedule, StatszMessage};
 use super::status::StatusRequests;
 use super::tracing;
-use super::{Command, Profiled, System};
+use super::{Command, ProfileResult, System};
 use crate::monitor::accstatz::AccountStat;
 use crate::profile::CpuProfile;
 use crate::reply_subject;
@@ -46,7 +46,7 @@ enum TenantWork {
     /// One request.
     Request(Box<Batch>),
     Latency(Box<LatencyReport>),
-    AuthError(Box<Ended>, Arc<Account>),
+    AuthError(Box<EndedConnection>, Arc<Account>),
 }
 
 /// The state of the system account's thread.
@@ -183,7 +183,7 @@ impl SystemThread<'_> {
         };
         let thread = std::thread::Builder::new().name("profile".to_owned());
         thread.spawn(move || {
-            let done = Profiled { reply, header, outcome: make() };
+            let done = ProfileResult { reply, header, outcome: make() };
             system.enqueue(Command::Profiled(Box::new(done)));
         })?;
         Ok(())

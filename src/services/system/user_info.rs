@@ -17,20 +17,20 @@ struct ResponseLimits {
 }
 
 #[derive(Serialize)]
-struct Shown {
+struct ShownPermissions {
     publish: SubjectLists,
     subscribe: SubjectLists,
     #[serde(skip_serializing_if = "Option::is_none")]
     responses: Option<ResponseLimits>,
 }
 
-impl Shown {
-    fn of(permissions: &Permissions) -> Shown {
+impl ShownPermissions {
+    fn of(permissions: &Permissions) -> ShownPermissions {
         let responses = permissions.responses.map(|responses| ResponseLimits {
             max: responses.max_messages,
             ttl: responses.expires.map_or(-1, nanos),
         });
-        Shown {
+        ShownPermissions {
             publish: permissions.publish.as_ref().map(subject_lists).unwrap_or_default(),
             subscribe: permissions.subscribe.as_ref().map(subject_lists).unwrap_or_default(),
             responses,
@@ -48,7 +48,7 @@ pub(super) struct UserInfo {
     #[serde(skip_serializing_if = "String::is_empty")]
     user_name: String,
     #[serde(skip_serializing_if = "Option::is_none")]
-    permissions: Option<Shown>,
+    permissions: Option<ShownPermissions>,
     /// In nanoseconds, but always a whole number of seconds.
     #[serde(skip_serializing_if = "is_default")]
     expires: i64,
@@ -66,7 +66,7 @@ impl UserInfo {
             account_name: account.map(|account| account.name_tag()).unwrap_or_default(),
             account: details.account,
             user_name: token.shown.name_tag,
-            permissions: client.permissions().map(|p| Shown::of(p.configured())),
+            permissions: client.permissions().map(|p| ShownPermissions::of(p.configured())),
             expires: left.map_or(0, |left| nanos(Duration::from_secs(left.as_secs()))),
         }
     }

@@ -60,7 +60,7 @@ impl Case {
     fn validate_bytes(
         &self,
         body: &[u8],
-        open: Option<Open<'_>>,
+        open: Option<Decryptor<'_>>,
         authority: Authority<'_>,
     ) -> Result<String, String> {
         let (user_key, server_id) = (self.user.public_key(), self.server.public_key());
@@ -179,14 +179,14 @@ fn an_encrypted_response_is_decrypted() {
     let case = Case::new();
     let body = case.response(&case.user()).encode(&case.service, NOW).unwrap();
     let issuer = case.service.public_key();
-    let good: Open<'_> = &|sealed: &[u8]| {
+    let good: Decryptor<'_> = &|sealed: &[u8]| {
         assert_eq!(sealed, b"sealed");
         Ok(body.clone().into_bytes())
     };
     let validated = case.validate_bytes(b"sealed", Some(good), Authority::Issuer(&issuer));
     assert_eq!(validated, Ok("APP".to_owned()));
     // An unencrypted response is accepted without decryption.
-    let never: Open<'_> = &|_| Err("no".to_owned());
+    let never: Decryptor<'_> = &|_| Err("no".to_owned());
     let validated = case.validate_bytes(body.as_bytes(), Some(never), Authority::Issuer(&issuer));
     assert_eq!(validated, Ok("APP".to_owned()));
     assert_eq!(

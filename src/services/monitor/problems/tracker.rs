@@ -17,10 +17,10 @@ const MAX_LOGGED: usize = 5;
 /// The findings of the latest survey, with their history.
 pub(super) struct Tracker {
     server: String,
-    tracked: BTreeMap<(Kind, Location), Tracked>,
+    tracked: BTreeMap<(Kind, Location), TrackedProblem>,
 }
 
-struct Tracked {
+struct TrackedProblem {
     problem: Problem,
     first_found: Instant,
     has_begun: bool,
@@ -54,7 +54,7 @@ impl Tracker {
                 if has_begun && !had_begun {
                     log.add(kind, || (Level::Warn, beginning(&problem)));
                 }
-                Tracked { problem, first_found, has_begun }
+                TrackedProblem { problem, first_found, has_begun }
             });
         }
 

@@ -5,7 +5,7 @@
 //! not know a consumer's backlog, or how far the other replicas are.
 
 use super::Condition;
-use super::gather::Gathered;
+use super::gather::GatheredData;
 use super::reports::{self, Clock, Group, Origin, Replica};
 use super::servers::ServerRow;
 use crate::monitor::history::per_second;
@@ -337,7 +337,7 @@ pub(super) struct Assets<'a> {
 
 impl<'a> Assets<'a> {
     /// Joins the assignments with the reports of all servers.
-    pub(super) fn new(gathered: &'a Gathered) -> Assets<'a> {
+    pub(super) fn new(gathered: &'a GatheredData) -> Assets<'a> {
         let mut assets = Assets::default();
         if let Some((assignments, nodes)) = &gathered.meta {
             let names = |group: &cluster::meta::group::Group| {
@@ -598,8 +598,8 @@ mod tests {
 
     #[test]
     fn figures_come_from_the_leader_or_are_unknown() {
-        type Named<'a> = &'a [(&'a str, &'a str)];
-        let table: [(&str, Named<'_>, &str, Condition, Option<&str>); 9] = [
+        type NamedLeaders<'a> = &'a [(&'a str, &'a str)];
+        let table: [(&str, NamedLeaders<'_>, &str, Condition, Option<&str>); 9] = [
             ("abc", &[("a", "b"), ("b", "b"), ("c", "b")], "", Condition::Ok, Some("b")),
             ("abc", &[("a", "b"), ("b", "b")], "c", Condition::Degraded, Some("b")),
             ("abc", &[("b", "b")], "ac", Condition::Unavailable, Some("b")),

@@ -35,7 +35,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const TIMEOUT_PER_ITEM: Duration = Duration::from_millis(1);
 
 /// The data gathered for one snapshot.
-pub(super) struct Gathered {
+pub(super) struct GatheredData {
     pub started: Instant,
     /// When the gathering started, by this server's wall clock.
     pub clock: Timestamp,
@@ -96,22 +96,22 @@ impl Plan {
 }
 
 /// A document that is on its way from another server, or that this server makes when it is needed.
-enum Pending<'a> {
+enum PendingDocument<'a> {
     Remote(PendingReply),
     Local(Box<dyn FnOnce() -> Option<Vec<u8>> + 'a>),
 }
 
-impl Pending<'_> {
+impl PendingDocument<'_> {
     fn read<T: DeserializeOwned>(self) -> Option<T> {
         #[derive(Deserialize)]
         struct Envelope<T> {
             data: T,
         }
         match self {
-            Pending::Remote(reply) => {
+            PendingDocument::Remote(reply) => {
                 serde_json::from_slice::<Envelope<T>>(&reply.wait()?).ok().map(|it| it.data)
             }
-            Pending::Local(make) => serde_json::from_slice(&make()?).ok(),
+            PendingDocument::Local(make) => serde_json::from_slice(&make()?).ok(),
         }
     }
 }
@@ -124,15 +124,15 @@ fn ask<'a, T: Serialize>(
     (service, body): (&str, &str),
     deadline: Instant,
     own: impl FnOnce() -> T + 'a,
-) -> Option<Pending<'a>> {
+) -> Option<PendingDocument<'a>> {
     if report.is_own {
-        return Some(Pending::Local(Box::new(|| serde_json::to_vec(&own()).ok())));
+        return Some(PendingDocument::Local(Box::new(|| serde_json::to_vec(&own()).ok())));
     }
-    Some(Pending::Remote(server.system()?.request(&report.id, service, body, deadline)))
+    Some(PendingDocument::Remote(server.system()?.request(&report.id, service, body, deadline)))
 }
 
 /// Gathers the documents. Takes as long as the slowest server, within the timeouts.
-pub(super) fn gather(server: &ServerServices) -> Gathered {
+pub(super) fn gather(server: &ServerServices) -> GatheredData {
     let started = Instant::now();
     let clock =
         Timestamp::from_nanos(jiff::Timestamp::now().as_nanosecond().try_into().unwrap_or(0));
@@ -164,7 +164,7 @@ pub(super) fn gather(server: &ServerServices) -> Gathered {
     let items = gather_details(server, &mut asked);
     // Read last, so that an asset that was deleted meanwhile does not seem to have lost its leader.
     let meta = meta_state().map(|(assignments, nodes, _)| (assignments, nodes));
-    Gathered { started, clock, servers, meta, items }
+    GatheredData { started, clock, servers, meta, items }
 }
 
 fn gather_totals(server: &ServerServices, reports: &mut [&mut ServerReport]) {
@@ -179,8 +179,8 @@ fn gather_totals(server: &ServerServices, reports: &mut [&mut ServerReport]) {
     };
     let pending: Vec<_> = reports.iter().map(request).collect();
     for (report, (varz, totals)) in reports.iter_mut().zip(pending) {
-        report.varz = varz.and_then(Pending::read);
-        report.totals = totals.and_then(Pending::read);
+        report.varz = varz.and_then(PendingDocument::read);
+        report.totals = totals.and_then(PendingDocument::read);
     }
 }
 
@@ -228,13 +228,13 @@ fn gather_details(server: &ServerServices, reports: &mut [&mut ServerReport]) ->
     for (report, (plan, [health, gateways, leafnodes, details])) in reports.iter_mut().zip(pending)
     {
         report.is_cut = plan.is_cut;
-        report.health = health.and_then(Pending::read);
-        report.gateways = gateways.and_then(Pending::read);
-        report.leafnodes = leafnodes.and_then(Pending::read);
+        report.health = health.and_then(PendingDocument::read);
+        report.gateways = gateways.and_then(PendingDocument::read);
+        report.leafnodes = leafnodes.and_then(PendingDocument::read);
         report.details = if report.is_own && plan.streams {
             own_details(server, plan.consumers)
         } else {
-            details.and_then(Pending::read)
+            details.and_then(PendingDocument::read)
         };
     }
     MAX_ITEMS - budget

@@ -8,7 +8,7 @@
 
 use super::Condition;
 use super::assets::{AssetRow, ConsumerRow, StreamRow};
-use super::gather::{Gathered, ServerReport};
+use super::gather::{GatheredData, ServerReport};
 use super::links::LinkRow;
 use super::servers::ServerRow;
 use crate::monitor::problems::{Affected, Problem, ProblemList};
@@ -22,7 +22,7 @@ const MAX_AFFECTED: usize = 20;
 
 /// The problems of one gathering.
 pub(super) struct ClusterProblems<'a> {
-    gathered: &'a Gathered,
+    gathered: &'a GatheredData,
     /// The name of this server.
     own: &'a str,
     /// When the problems of the previous gathering began, by id.
@@ -36,7 +36,7 @@ fn list_of(report: &ServerReport) -> Option<&ProblemList> {
 
 impl<'a> ClusterProblems<'a> {
     /// Merges the servers' lists. If several servers report a problem, the oldest report is used.
-    pub(super) fn new(gathered: &'a Gathered, own: &'a str, previous: &'a [Problem]) -> Self {
+    pub(super) fn new(gathered: &'a GatheredData, own: &'a str, previous: &'a [Problem]) -> Self {
         let mut by_id = BTreeMap::<String, Problem>::new();
         for problem in gathered.servers.values().filter_map(list_of).flat_map(|it| &it.problems) {
             if by_id.get(&problem.id).is_none_or(|known| problem.since < known.since) {

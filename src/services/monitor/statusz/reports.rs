@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 /// that name.
 pub(crate) fn extended_varz(server: &ServerServices) -> impl Serialize + use<> {
     #[derive(Serialize)]
-    struct Extended {
+    struct ExtendedVarz {
         #[serde(flatten)]
         varz: varz::Varz,
         status_page: Extension,
@@ -27,7 +27,7 @@ pub(crate) fn extended_varz(server: &ServerServices) -> impl Serialize + use<> {
         problems: Some(server.monitor.problems.latest().for_operator("")),
         traffic: server.monitor.history.rates(),
     };
-    Extended { varz: varz::varz(server), status_page }
+    ExtendedVarz { varz: varz::varz(server), status_page }
 }
 
 /// Figures that the documents of the Go server lack.

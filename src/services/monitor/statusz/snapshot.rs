@@ -2,7 +2,7 @@
 
 use super::assets::{Assets, ConsumerRow, StreamRow};
 use super::clients::Clients;
-use super::gather::{Gathered, ServerReport};
+use super::gather::{GatheredData, ServerReport};
 use super::links::{self, LinkRow};
 use super::problems::{ClusterProblems, mark_rows};
 use super::servers::{self, ServerRow};
@@ -66,7 +66,7 @@ struct Totals {
 impl Snapshot {
     pub(super) fn new(
         server: &ServerServices,
-        gathered: Gathered,
+        gathered: GatheredData,
         previous: Option<&Snapshot>,
     ) -> Snapshot {
         let mut servers = servers::rows(&gathered.servers, previous.map_or(&[], |it| &it.servers));

@@ -75,7 +75,7 @@ type LookupResult = Result<(AccountClaims, String), AccountFetchError>;
 
 /// All loads and lookups. The number of loads is bounded by waiting connections and pushed claims.
 #[derive(Default)]
-pub(super) struct Loading {
+pub(super) struct LoadTable {
     loads: BTreeMap<u64, Load>,
     look_ups: BTreeMap<String, LookUp>,
     /// Lookup results that are not yet passed to the loads.
@@ -87,20 +87,20 @@ pub(super) struct Loading {
     /// Finished loads that wait for JetStream to apply their accounts.
     settling: BTreeMap<u64, (Vec<OnLoaded>, FetchResult)>,
     /// The new accounts of the loads in `settling`, by name.
-    pub(super) opening: BTreeMap<String, Opening>,
+    pub(super) opening: BTreeMap<String, OpeningAccount>,
     last: u64,
     pub(super) bootstrapping: bool,
 }
 
 /// A new account whose stored streams JetStream is opening. Its logins wait, or they would find no
 /// streams.
-pub(super) struct Opening {
+pub(super) struct OpeningAccount {
     load: u64,
     account: Arc<Account>,
     pub(super) waiters: Vec<FetchCallback>,
 }
 
-impl Loading {
+impl LoadTable {
     /// The earliest deadline of a request to other servers.
     pub(super) fn deadline(&self) -> Option<Instant> {
         self.look_ups
@@ -448,7 +448,7 @@ impl AccountLoader {
             account.is_opening.store(true, Ordering::Relaxed);
             let before = self.loading.opening.remove(name);
             let waiters = before.map(|before| before.waiters).unwrap_or_default();
-            self.loading.opening.insert(name.to_owned(), Opening { load, account, waiters });
+            self.loading.opening.insert(name.to_owned(), OpeningAccount { load, account, waiters });
         }
     }
 

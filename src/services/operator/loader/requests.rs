@@ -34,7 +34,7 @@ pub(super) const LOOKUP_REPLY: u64 = 8;
 const REFRESH_REPLY: u64 = 9;
 
 /// A pack request in progress, with the accounts still to send.
-pub(super) struct Packing {
+pub(super) struct PackRequest {
     reply: Vec<u8>,
     accounts: std::vec::IntoIter<String>,
 }
@@ -332,7 +332,7 @@ impl AccountLoader {
         // A dropped request is harmless: the server asks again.
         if self.packing.len() < MAX_PACKING {
             let reply = message.reply.to_vec();
-            self.packing.push_back(Packing { reply, accounts: accounts.into_iter() });
+            self.packing.push_back(PackRequest { reply, accounts: accounts.into_iter() });
         }
     }
 

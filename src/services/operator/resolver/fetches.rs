@@ -14,12 +14,12 @@ const MAX_THREADS: usize = 1024;
 const MAX_WAITING: usize = 4096;
 
 /// Receives an account's name and the result of its fetch.
-type Deliver = dyn Fn(String, Result<String, String>) + Send + Sync;
+type ResultHandler = dyn Fn(String, Result<String, String>) + Send + Sync;
 
 /// The fetch threads of a URL resolver. They end when this is dropped.
 pub(crate) struct Fetches {
     pool: ThreadPool<String>,
-    deliver: Arc<Deliver>,
+    deliver: Arc<ResultHandler>,
 }
 
 impl Fetches {
