@@ -22,7 +22,7 @@ use std::time::Duration;
 
 /// Facts about the running server that its options do not show.
 #[derive(Clone, Copy, Debug)]
-pub struct Running {
+pub struct RunningServer {
     /// The port that clients connect to.
     pub port: u16,
     /// JetStream is enabled.
@@ -107,7 +107,11 @@ fn handshake(tls: &TlsOptions) -> TlsOptions {
 ///
 /// # Errors
 /// Returns a message for the operator that names the first unsupported change.
-pub fn compare(old: &Options, new: &Options, running: Running) -> Result<Vec<Change>, String> {
+pub fn compare(
+    old: &Options,
+    new: &Options,
+    running: RunningServer,
+) -> Result<Vec<Change>, String> {
     let mut changes = Changes(Vec::new());
     compare_listening(old, new, running, &mut changes)?;
     compare_authentication(old, new, &mut changes)?;
@@ -140,7 +144,7 @@ fn compare_extensions(old: &Options, new: &Options, changes: &mut Changes) -> Re
 fn compare_listening(
     old: &Options,
     new: &Options,
-    running: Running,
+    running: RunningServer,
     changes: &mut Changes,
 ) -> Result<(), String> {
     fixed("ServerName", &old.server_name, &new.server_name)?;
@@ -317,7 +321,7 @@ fn compare_links(old: &Options, new: &Options, changes: &mut Changes) -> Result<
 fn compare_jetstream(
     old: &Options,
     new: &Options,
-    running: Running,
+    running: RunningServer,
     changes: &mut Changes,
 ) -> Result<(), String> {
     let (was, is) = (&old.jetstream, &new.jetstream);
@@ -545,7 +549,7 @@ mod tests {
     use nats_base::config::options::listen::{Port, WriteTimeout};
     use nats_base::config::options::proxies::ProxiesOptions;
 
-    const RUNNING: Running = Running { port: 4222, jetstream: false };
+    const RUNNING: RunningServer = RunningServer { port: 4222, jetstream: false };
 
     /// Returns the result of comparing the default options with an edited copy.
     fn changed(edit: impl FnOnce(&mut Options)) -> Result<Vec<Change>, String> {
@@ -612,7 +616,7 @@ mod tests {
         let mut old = Options::with_defaults();
         old.port = Port::RANDOM;
         let mut new = old.clone();
-        let running = Running { port: 33_000, ..RUNNING };
+        let running = RunningServer { port: 33_000, ..RUNNING };
         assert!(compare(&old, &new, running).is_ok());
         new.port = Port::from(33_000);
         assert!(compare(&old, &new, running).is_ok());
@@ -692,7 +696,7 @@ mod tests {
 
     #[test]
     fn limits_of_jetstream_may_only_grow_while_it_runs() {
-        let running = Running { jetstream: true, ..RUNNING };
+        let running = RunningServer { jetstream: true, ..RUNNING };
         let edit = |memory: i64, new_memory: i64, enabled: bool| {
             let mut old = Options::with_defaults();
             old.jetstream.enabled = true;
@@ -712,7 +716,7 @@ mod tests {
 
     #[test]
     fn batch_limits_cannot_be_reloaded_but_compaction_settings_can() {
-        let running = Running { jetstream: true, ..RUNNING };
+        let running = RunningServer { jetstream: true, ..RUNNING };
         let mut old = Options::with_defaults();
         old.jetstream.enabled = true;
         let mut new = old.clone();

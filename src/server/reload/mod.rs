@@ -21,7 +21,7 @@ use crate::server::replace::PortsTls;
 use crate::server::startup::log_options;
 use crate::server::{ReloadError, Server};
 use change::Change;
-use compare::{Running, compare};
+use compare::{RunningServer, compare};
 use jetstream_api::config::StorageType;
 use jiff::Timestamp;
 use nats_base::config::cli;
@@ -80,7 +80,7 @@ fn switch_to(server: &Arc<Server>, mut new: Options) -> Result<(), ReloadError> 
         new.jetstream.max_concurrent_io = old.jetstream.max_concurrent_io;
     }
 
-    let running = Running {
+    let running = RunningServer {
         port: server.core().address().map_or(0, |a| a.port()),
         jetstream: server.services().jetstream().is_some(),
     };

@@ -4,7 +4,7 @@
 //! resolvers and OCSP responders are reachable.
 
 use crate::server::StartError;
-use crate::server::reload::compare::{Running, compare};
+use crate::server::reload::compare::{RunningServer, compare};
 use nats_base::advertise::parse_host_port;
 use nats_base::config::cli::{Exit, PROGRAM, Startup};
 use nats_base::config::options::Options;
@@ -66,7 +66,8 @@ pub fn check_reload(old: Startup, new: Startup) -> Exit {
     }
 
     let port = was.port.to_bind().unwrap_or(0);
-    if let Err(error) = compare(&was, &is, Running { port, jetstream: was.jetstream.enabled }) {
+    if let Err(error) = compare(&was, &is, RunningServer { port, jetstream: was.jetstream.enabled })
+    {
         return Exit { code: NEEDS_RESTART, ..Exit::failure(&error) };
     }
     exit.stderr += &format!("{PROGRAM}: configuration file {} can be reloaded\n", is.config_file);

@@ -121,7 +121,7 @@ fn write_backup(
     bar.set_message("writing");
     bar.set_position(0);
     bar.set_length(state.messages);
-    frozen.messages = Box::new(Counted { messages: frozen.messages, bar });
+    frozen.messages = Box::new(CountedMessages { messages: frozen.messages, bar });
     let mut archive =
         BackupWriter::new(frozen, consumers, stream.created(), session.inspector().now());
 
@@ -145,12 +145,12 @@ fn write_backup(
 }
 
 /// Moves the progress bar with each message.
-struct Counted {
+struct CountedMessages {
     messages: Box<dyn FrozenMessages>,
     bar: ProgressBar,
 }
 
-impl FrozenMessages for Counted {
+impl FrozenMessages for CountedMessages {
     fn next_message(&mut self) -> StoreResult<Option<StoredMessage>> {
         self.bar.inc(1);
         self.messages.next_message()

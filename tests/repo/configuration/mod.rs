@@ -12,7 +12,7 @@ use nats_base::config::environment::ProcessEnvironment;
 use nats_base::config::no_effect;
 use nats_base::config::report::{ConfigError, Diagnostic};
 use nats_base::process::banner::KNOWN_FEATURE_FLAGS;
-use nats_server::server::reload::compare::{Running, compare};
+use nats_server::server::reload::compare::{RunningServer, compare};
 use samples::{BLOCKS, Block, Samples};
 use std::collections::BTreeSet;
 use std::fs;
@@ -153,7 +153,7 @@ fn a_reload_accepts_the_changes_that_the_page_says() {
         let new = loaded(row, samples, row.key(), values.last().unwrap())?;
         require(old != new || row.meaning == "No effect.", "its values make no difference")?;
         let accepts = |old: &Options, new| {
-            let running = Running { port: old.port.to_bind().unwrap(), jetstream: true };
+            let running = RunningServer { port: old.port.to_bind().unwrap(), jetstream: true };
             compare(old, new, running).is_ok()
         };
         let found = match (accepts(&old, &new), accepts(&new, &old)) {
