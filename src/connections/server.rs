@@ -199,7 +199,7 @@ impl ServerConnections {
     }
 
     /// The outbound gateway connection to the cluster with that hash.
-    pub fn gateway_to(&self, cluster_hash: &[u8]) -> Option<Arc<Link>> {
+    pub(crate) fn gateway_to(&self, cluster_hash: &[u8]) -> Option<Arc<Link>> {
         self.gateways()?.to_cluster(cluster_hash)
     }
 
@@ -276,7 +276,7 @@ impl ServerConnections {
     }
 
     /// Appends the INFO line for a client; `edit` changes what it says.
-    pub fn write_info(
+    pub(crate) fn write_info(
         &self,
         out: &mut Vec<u8>,
         client: &ClientShared,
@@ -332,7 +332,7 @@ impl ServerConnections {
     }
 
     /// Returns the WebSocket URLs of the other servers in the cluster.
-    pub fn websocket_urls_of_others(&self) -> Vec<String> {
+    pub(crate) fn websocket_urls_of_others(&self) -> Vec<String> {
         let peers = self.cluster().map(|cluster| cluster.peers()).unwrap_or_default();
         let mut urls: Vec<String> =
             peers.into_iter().flat_map(|peer| peer.ws_connect_urls).collect();

@@ -90,7 +90,7 @@ pub enum Kind {
 
 impl Kind {
     /// Whether it is a network connection, whose reads can be paused.
-    pub fn is_connection(self) -> bool {
+    pub(crate) fn is_connection(self) -> bool {
         match self {
             Kind::Client | Kind::Router | Kind::Gateway | Kind::Leaf => true,
             Kind::System | Kind::JetStream | Kind::Account => false,
@@ -219,7 +219,7 @@ impl<'a> Message<'a> {
     /// Appends the two size fields of `HMSG` or, if `with_headers` is false, the size field of
     /// `MSG`.
     #[inline]
-    pub fn write_sizes(&self, out: &mut Vec<u8>, with_headers: bool) {
+    pub(crate) fn write_sizes(&self, out: &mut Vec<u8>, with_headers: bool) {
         match (self.digits, with_headers) {
             (Some(SizeDigits { header, total }), true) => {
                 out.extend_from_slice(header);

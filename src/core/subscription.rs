@@ -125,7 +125,7 @@ impl Subscription {
     /// Returns the client's id of the subscription with a space on both sides, as it appears in
     /// `MSG`.
     #[inline]
-    pub fn framed_sid(&self) -> &[u8] {
+    pub(crate) fn framed_sid(&self) -> &[u8] {
         &self.text[self.sid_start()..]
     }
 

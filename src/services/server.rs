@@ -84,7 +84,7 @@ impl ServerServices {
     }
 
     /// The command queue of the account loader, in operator mode.
-    pub fn account_loader(&self) -> Option<&Arc<CommandQueue<Command>>> {
+    pub(crate) fn account_loader(&self) -> Option<&Arc<CommandQueue<Command>>> {
         self.account_loader.get()
     }
 

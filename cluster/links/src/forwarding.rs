@@ -163,7 +163,7 @@ pub enum Verdict {
 
 /// Decides how to treat the queue member `target`.
 #[must_use]
-pub fn validate_member(source: &Source<'_>, target: &Target<'_>) -> Verdict {
+pub(crate) fn validate_member(source: &Source<'_>, target: &Target<'_>) -> Verdict {
     let leaf = matches!(target.side, Side::Leaf { .. });
     if target.side == Side::Local {
         return Verdict::Deliver;

@@ -81,7 +81,7 @@ pub struct Endpoint {
 impl Endpoint {
     /// Whether the endpoint has this address, ignoring case and user.
     #[must_use]
-    pub fn is_at(&self, address: &str) -> bool {
+    pub(crate) fn is_at(&self, address: &str) -> bool {
         self.address.eq_ignore_ascii_case(address)
     }
 }

@@ -159,7 +159,7 @@ fn decode_json(text: &str) -> Result<Value, String> {
 /// The JWT in a credentials file: the first block between two lines of dashes, or all of the
 /// content if there is no such block.
 #[must_use]
-pub fn undecorate(content: &str) -> &str {
+pub(crate) fn undecorate(content: &str) -> &str {
     let is_rule = |line: &str| {
         let dashes = |text: &str| text.bytes().take_while(|&b| b == b'-').count() >= 3;
         let line = line.trim();

@@ -41,7 +41,7 @@ pub const KEYS: [NoEffect; 9] = [
 ];
 
 /// A `tpm` block that names no `keys_file`.
-pub const TPM_WITHOUT_FILE: NoEffect =
+pub(crate) const TPM_WITHOUT_FILE: NoEffect =
     NoEffect { key: "jetstream.tpm", reason: "the TPM is used only with a `keys_file`" };
 
 /// `GOMEMLIMIT`, on a server that does not derive its cache budget from that variable.
@@ -60,7 +60,7 @@ pub const VARIABLES: [(NoEffect, &str); 3] = [
 
 impl NoEffect {
     /// The keys without effect that a configuration has.
-    pub fn in_configuration(places: &KeyPositions) -> Vec<NoEffect> {
+    pub(crate) fn in_configuration(places: &KeyPositions) -> Vec<NoEffect> {
         KEYS.into_iter().filter(|setting| places.find(setting.key).is_some()).collect()
     }
 

@@ -42,19 +42,19 @@ impl Diagnostic {
 
     /// Sets the line of advice that is printed below the text.
     #[must_use]
-    pub fn with_hint(self, hint: Option<String>) -> Diagnostic {
+    pub(crate) fn with_hint(self, hint: Option<String>) -> Diagnostic {
         Diagnostic { hint, ..self }
     }
 
     /// An error for a value that is not what was `expected`, naming its type.
     #[must_use]
-    pub fn got_type(value: &Value, expected: &str) -> Diagnostic {
+    pub(crate) fn got_type(value: &Value, expected: &str) -> Diagnostic {
         Diagnostic::at(value, format!("{expected}, got {}", value.type_name()))
     }
 
     /// An error for a value that is not what was `expected`, showing the value.
     #[must_use]
-    pub fn got_value(value: &Value, expected: &str) -> Diagnostic {
+    pub(crate) fn got_value(value: &Value, expected: &str) -> Diagnostic {
         Diagnostic::at(value, format!("{expected}, got {value}"))
     }
 
@@ -67,7 +67,7 @@ impl Diagnostic {
 
     /// A value of a type that its key cannot take.
     #[must_use]
-    pub fn wrong_type(value: &Value, expected: &str) -> Diagnostic {
+    pub(crate) fn wrong_type(value: &Value, expected: &str) -> Diagnostic {
         let found = value.type_name();
         let text = format!("interface conversion: interface {{}} is {found}, not {expected}");
         let hint = hints::wrong_type(value, expected);
@@ -76,13 +76,13 @@ impl Diagnostic {
 
     /// Whether this is about a value of a type that its key cannot take.
     #[must_use]
-    pub fn is_wrong_type(&self) -> bool {
+    pub(crate) fn is_wrong_type(&self) -> bool {
         self.wrong_type
     }
 
     /// Moves an error about a wrong type to the position of `block`. Other errors stay as they are.
     #[must_use]
-    pub fn wrong_type_of_block(self, block: &Value) -> Diagnostic {
+    pub(crate) fn wrong_type_of_block(self, block: &Value) -> Diagnostic {
         match self.wrong_type {
             true => Diagnostic { position: block.position.clone(), ..self },
             false => self,
@@ -91,7 +91,7 @@ impl Diagnostic {
 
     /// Drops the position, as some errors about a whole block are reported without one.
     #[must_use]
-    pub fn without_position(self) -> Diagnostic {
+    pub(crate) fn without_position(self) -> Diagnostic {
         Diagnostic { position: None, ..self }
     }
 

@@ -19,7 +19,7 @@ pub fn quote_list<S: AsRef<str>>(texts: impl IntoIterator<Item = S>) -> String {
 
 /// Formats a character in single quotes, which is how error texts quote an integer.
 #[must_use]
-pub fn quote_char(c: char) -> String {
+pub(crate) fn quote_char(c: char) -> String {
     let mut out = String::from("'");
     // Writing to a String cannot fail.
     let _ = write_escaped_char(&mut out, c, '\'');
@@ -146,7 +146,7 @@ pub(crate) fn parse_integer(function: &str, text: &str) -> Result<i64, String> {
 /// The text of a system error without the decoration of the standard library: `no such file or
 /// directory`.
 #[must_use]
-pub fn system_error(error: &io::Error) -> String {
+pub(crate) fn system_error(error: &io::Error) -> String {
     let text = error.to_string();
     let text = match text.find(" (os error ") {
         Some(end) => text.get(..end).unwrap_or(&text),
@@ -157,7 +157,7 @@ pub fn system_error(error: &io::Error) -> String {
 
 /// The directory part of a path, cleaned: `.` when there is none.
 #[must_use]
-pub fn directory_of(path: &str) -> String {
+pub(crate) fn directory_of(path: &str) -> String {
     match path.rfind('/') {
         Some(end) => clean_path(path.get(..=end).unwrap_or("/")),
         None => String::from("."),
@@ -167,7 +167,7 @@ pub fn directory_of(path: &str) -> String {
 /// Joins two paths with a slash and cleans the result. An absolute second path is joined under
 /// the first one just the same.
 #[must_use]
-pub fn join_path(first: &str, second: &str) -> String {
+pub(crate) fn join_path(first: &str, second: &str) -> String {
     match (first.is_empty(), second.is_empty()) {
         (true, true) => String::new(),
         (true, false) => clean_path(second),

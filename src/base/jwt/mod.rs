@@ -76,7 +76,7 @@ impl Base {
     }
 
     /// Adds an issue if the token has expired or is not valid yet.
-    pub fn check_times(&self, now: i64, issues: &mut Issues) {
+    pub(crate) fn check_times(&self, now: i64, issues: &mut Issues) {
         if self.expires > 0 && now > self.expires {
             issues.time("claim is expired");
         }

@@ -31,7 +31,7 @@ impl Fetcher {
     ///
     /// # Errors
     /// No responder gave a response. The text has the last one's error.
-    pub fn get_from_any(
+    pub(crate) fn get_from_any(
         &self,
         responders: &[String],
         request: &[u8],
@@ -63,7 +63,7 @@ impl Fetcher {
     ///
     /// # Errors
     /// No responder gave a response. The text has the last one's errors.
-    pub fn post_or_get_from_any(
+    pub(crate) fn post_or_get_from_any(
         &self,
         responders: &[String],
         request: &[u8],

@@ -132,7 +132,7 @@ impl Ocsp {
     ///
     /// # Errors
     /// The reason, if the client is refused.
-    pub fn check_client(
+    pub(crate) fn check_client(
         &self,
         options: &OcspPeerOptions,
         chains: &[Vec<&Certificate>],

@@ -34,7 +34,7 @@ pub enum TemplateError {
 }
 
 /// Whether every `{{` of a text begins a placeholder with a name.
-pub fn is_well_formed(text: &str) -> bool {
+pub(crate) fn is_well_formed(text: &str) -> bool {
     let is_placeholder = |rest: &str| {
         rest.split_once("}}").is_some_and(|(name, after)| !name.is_empty() && !after.contains("}}"))
     };

@@ -28,7 +28,7 @@ pub fn interface_addresses() -> Vec<IpAddr> {
 
 /// Returns whether an address can be advertised to remote clients: it is not unspecified, loopback,
 /// link-local, multicast or broadcast. Private ranges count as reachable.
-pub fn is_global_unicast(ip: IpAddr) -> bool {
+pub(crate) fn is_global_unicast(ip: IpAddr) -> bool {
     match ip.to_canonical() {
         IpAddr::V4(ip) => {
             !(ip.is_unspecified()

@@ -51,7 +51,7 @@ pub fn kept_descriptors() -> (RawFd, RawFd) {
 }
 
 /// The machine's memory in bytes; 0 when unknown.
-pub fn total_memory_bytes() -> u64 {
+pub(crate) fn total_memory_bytes() -> u64 {
     platform::memory_bytes().unwrap_or(0)
 }
 

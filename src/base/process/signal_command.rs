@@ -155,7 +155,7 @@ fn send(command: &str, expression: &str, processes: &dyn ProcessTable) -> Result
 }
 
 /// The signal a command stands for.
-pub fn signal_of(command: &str) -> Option<Signal> {
+pub(crate) fn signal_of(command: &str) -> Option<Signal> {
     match command {
         "stop" => Some(Signal::SIGKILL),
         "quit" => Some(Signal::SIGINT),

@@ -71,7 +71,7 @@ impl Client {
     }
 
     /// Rechecks the login and reapplies limits, permissions and imports after the account changed.
-    pub fn account_changed(&mut self, io: &mut Io<'_>) {
+    pub(crate) fn account_changed(&mut self, io: &mut Io<'_>) {
         if self.reason.is_some() {
             return;
         }

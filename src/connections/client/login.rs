@@ -107,7 +107,7 @@ impl Client {
 
     /// Handles a client that hangs up during its login. `left` is the start of what it sent after
     /// CONNECT, and `gone` means that it has stopped reading too.
-    pub fn hung_up(&mut self, io: &mut Io<'_>, left: &[u8], gone: bool) {
+    pub(crate) fn hung_up(&mut self, io: &mut Io<'_>, left: &[u8], gone: bool) {
         if !self.login.waits() || self.reason.is_some() {
             return;
         }

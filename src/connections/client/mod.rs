@@ -214,7 +214,7 @@ impl Client {
     }
 
     /// Sends the maximum connections error and closes the connection.
-    pub fn refuse_over_limit(&mut self, io: &mut Io<'_>) {
+    pub(crate) fn refuse_over_limit(&mut self, io: &mut Io<'_>) {
         self.shared.server.stats.failures.count_over_limit(None);
         self.send_error(io, "maximum connections exceeded");
         log_error!(self.shared, "maximum connections exceeded");
@@ -229,7 +229,7 @@ impl Client {
     }
 
     /// Sends the server's changed INFO, if the client accepts asynchronous INFO.
-    pub fn info_changed(&self, io: &mut Io<'_>) {
+    pub(crate) fn info_changed(&self, io: &mut Io<'_>) {
         if self.takes_async_info() {
             self.server.write_info(io.reply(), &self.shared, &mut |_| {});
         }
@@ -1021,7 +1021,7 @@ impl Client {
     }
 
     /// Logs a stall after it has ended.
-    pub fn unstalled(&self, stall: Stall) {
+    pub(crate) fn unstalled(&self, stall: Stall) {
         if let Some(limit) = stall.timed_out {
             let limit = GoDuration(limit);
             log_debug!(self.shared, "Timed out of fast producer stall ({limit})");

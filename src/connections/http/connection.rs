@@ -124,7 +124,11 @@ impl Connection {
     }
 
     /// Runs `act` on the client, and closes an event stream whose subscription it removed.
-    pub fn with_client(&mut self, io: &mut Io<'_>, act: impl FnOnce(&mut Client, &mut Io<'_>)) {
+    pub(crate) fn with_client(
+        &mut self,
+        io: &mut Io<'_>,
+        act: impl FnOnce(&mut Client, &mut Io<'_>),
+    ) {
         act(&mut self.client, io);
         if self.wants_events && self.subscription.as_ref().is_some_and(|sub| sub.is_closed()) {
             self.client.close(io, ClosedState::ClientClosed);

@@ -25,7 +25,7 @@ const MAX_SUBJECT_BYTES: usize = 1024;
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_TIMEOUT: Duration = Duration::from_secs(300);
 /// The prefix that a message header gets in HTTP if its name does not begin with `Nats-`.
-pub const HEADER_PREFIX: &str = "Nats-Header-";
+pub(crate) const HEADER_PREFIX: &str = "Nats-Header-";
 
 /// An error response.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -98,7 +98,7 @@ pub struct Credentials {
 /// Returns whether the name in a `Host` header is trusted: either nobody outside the operator's
 /// network can point the name at this server, or the operator has listed the name in
 /// `allowed_origins`.
-pub fn is_trusted_host(host: &str, allowed_origins: &[String]) -> bool {
+pub(crate) fn is_trusted_host(host: &str, allowed_origins: &[String]) -> bool {
     fn name_of(address: &str) -> &str {
         let name = split_host_port(address).map_or(address, |(name, _)| name);
         name.trim_matches(['[', ']'])

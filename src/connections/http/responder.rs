@@ -72,12 +72,12 @@ impl Responder {
     }
 
     /// Whether the request is complete: its response was handed over and its PONG has arrived.
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.awaited.is_none() && !self.awaits_pong && self.output.is_empty()
     }
 
     /// Tells the client to send its body.
-    pub fn invite_body(&mut self) {
+    pub(crate) fn invite_body(&mut self) {
         self.output.extend_from_slice(b"HTTP/1.1 100 Continue\r\n\r\n");
     }
 
@@ -116,7 +116,7 @@ impl Responder {
 
     /// Responds to a request whose reply has timed out. A plain publish expects no reply and does
     /// not time out: its PONG confirms it, however late.
-    pub fn time_out(&mut self) {
+    pub(crate) fn time_out(&mut self) {
         if matches!(
             self.awaited,
             Some(

@@ -233,7 +233,7 @@ impl LinkState {
     }
 
     /// Marks the connection as a leafnode over WebSocket.
-    pub fn set_websocket(&mut self) {
+    pub(crate) fn set_websocket(&mut self) {
         self.is_websocket = true;
         let label = ConnectionLabel::new(ConnectionKind::LeafWebSocket, self.peer, None, self.id);
         self.log = LinkLog::new(self.server.core().clone(), label);
@@ -268,12 +268,12 @@ impl LinkState {
     }
 
     /// Logs an error that an account can trigger at will, within the account's log budget.
-    pub fn account_error(&self, account: &Account, message: fmt::Arguments<'_>) {
+    pub(crate) fn account_error(&self, account: &Account, message: fmt::Arguments<'_>) {
         self.log.for_account(Some(account.trace_label().as_str()), Level::Error, message);
     }
 
     /// Logs that the connection was created, with the host if it was dialed.
-    pub fn log_created(&self, message: fmt::Arguments<'_>) {
+    pub(crate) fn log_created(&self, message: fmt::Arguments<'_>) {
         let host = self.host.as_ref().map(|host| format!(" ({host})")).unwrap_or_default();
         log_notice!(self, "{message}{host}");
     }
@@ -285,7 +285,7 @@ impl LinkState {
     }
 
     /// Sends and traces an `-ERR`.
-    pub fn send_error(&self, io: &mut Io<'_>, text: &str) {
+    pub(crate) fn send_error(&self, io: &mut Io<'_>, text: &str) {
         let mut line = Vec::new();
         encode::error_line(&mut line, text.as_bytes());
         self.send(io, &line);
@@ -310,7 +310,7 @@ impl LinkState {
     }
 
     /// Whether a TLS handshake has begun and is not complete.
-    pub fn is_in_tls_handshake(&self) -> bool {
+    pub(crate) fn is_in_tls_handshake(&self) -> bool {
         self.tls.is_some() && self.secured.is_none()
     }
 
@@ -326,7 +326,7 @@ impl LinkState {
 
     /// Checks the peer after a completed TLS handshake. Closes the connection and returns `false`
     /// if it is rejected.
-    pub fn tls_ended(&mut self, io: &mut Io<'_>, session: &CommonState) -> bool {
+    pub(crate) fn tls_ended(&mut self, io: &mut Io<'_>, session: &CommonState) -> bool {
         let Some(tls) = &self.tls else { return false };
         match tls.secured(session) {
             Ok(state) => {
@@ -352,13 +352,13 @@ impl LinkState {
 
     /// Arms the handshake timer of a route or gateway. `login` is the configured timeout for an
     /// accepted peer; a dialed peer becomes stale like any peer that does not respond.
-    pub fn limit_handshake(&self, io: &mut Io<'_>, login: Option<Duration>) {
+    pub(crate) fn limit_handshake(&self, io: &mut Io<'_>, login: Option<Duration>) {
         io.arm(TIMER_HANDSHAKE, millis(login.map_or(self.stale_after.min(HANDSHAKE), login_time)));
     }
 
     /// Creates the [`Link`] that other threads see, without the settings that each kind of link
     /// negotiates.
-    pub fn new_link(&self, io: &Io<'_>, shown: LinkDetails) -> Link {
+    pub(crate) fn new_link(&self, io: &Io<'_>, shown: LinkDetails) -> Link {
         Link {
             log: self.log.clone(),
             limits: LinkLimits::new(self.server.core()),
@@ -443,7 +443,7 @@ impl LinkState {
     }
 
     /// Changes the compression level. With `thresholds`, it follows the round-trip time.
-    pub fn change_level(&mut self, mode: Mode, thresholds: Option<Vec<Duration>>) {
+    pub(crate) fn change_level(&mut self, mode: Mode, thresholds: Option<Vec<Duration>>) {
         let mode = self.choose_level(mode, thresholds);
         if let Some(level) = &self.level {
             level.set(mode);
@@ -571,7 +571,7 @@ impl LinkState {
 
     /// Returns whether a peer's credentials match, or `None` if its password has to be hashed
     /// first. The connection then pauses until `Notice::PasswordChecked` arrives.
-    pub fn finish_check(&self, io: &mut Io<'_>, check: Check) -> Option<bool> {
+    pub(crate) fn finish_check(&self, io: &mut Io<'_>, check: Check) -> Option<bool> {
         let hashed = match check {
             Check::Done(matches) => return Some(matches),
             Check::Slow(hashed) => hashed,
@@ -610,7 +610,7 @@ impl LinkState {
     }
 
     /// Reports a parse error and closes the connection.
-    pub fn parse_failed(&mut self, io: &mut Io<'_>, error: &ParseError) {
+    pub(crate) fn parse_failed(&mut self, io: &mut Io<'_>, error: &ParseError) {
         if let Some(text) = error.wire_error() {
             self.send_error(io, text);
         }
@@ -625,7 +625,7 @@ impl LinkState {
     }
 
     /// Logs invalid JSON from the peer and closes the connection.
-    pub fn bad_json(&mut self, io: &mut Io<'_>, error: &dyn fmt::Display) {
+    pub(crate) fn bad_json(&mut self, io: &mut Io<'_>, error: &dyn fmt::Display) {
         log_error!(self, "{error}");
         self.close(io, ClosedState::ProtocolViolation);
     }

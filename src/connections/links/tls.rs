@@ -143,7 +143,7 @@ impl LinkTls {
     }
 
     /// Returns whether the peer's key is pinned, or no keys are pinned.
-    pub fn accepts_key(&self, state: &TlsState) -> bool {
+    pub(crate) fn accepts_key(&self, state: &TlsState) -> bool {
         state.check_pins(&self.pinned).is_ok()
     }
 

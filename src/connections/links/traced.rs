@@ -22,7 +22,7 @@ impl LinkState {
     /// destination.
     #[expect(clippy::too_many_arguments)] // The arguments of a delivery, plus three for the trace.
     #[cold]
-    pub fn deliver_traced(
+    pub(crate) fn deliver_traced(
         &self,
         fanout: &mut Fanout,
         io: &mut Io<'_>,

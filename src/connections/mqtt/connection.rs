@@ -245,7 +245,11 @@ impl Connection {
     }
 
     /// Runs `act` on the client, then applies the consequences for MQTT.
-    pub fn with_client(&mut self, io: &mut Io<'_>, act: impl FnOnce(&mut Client, &mut Io<'_>)) {
+    pub(crate) fn with_client(
+        &mut self,
+        io: &mut Io<'_>,
+        act: impl FnOnce(&mut Client, &mut Io<'_>),
+    ) {
         let subscriptions = self.shared().subscription_count();
         act(&mut self.client, io);
 
@@ -711,7 +715,7 @@ impl Connection {
     /// packets that have already arrived. A device that publishes, disconnects and immediately
     /// reconnects has sent those packets first, but another reactor may read the new CONNECT
     /// sooner.
-    pub fn close_for_takeover(&mut self, io: &mut Io<'_>) {
+    pub(crate) fn close_for_takeover(&mut self, io: &mut Io<'_>) {
         // The first check may come before the reactor has polled again, so it does not prove that
         // the client is silent.
         self.draining.get_or_insert(DrainState { has_input: true, checks: 0 });
@@ -825,7 +829,7 @@ impl Connection {
     }
 
     /// The client has hung up while the connection is paused.
-    pub fn hung_up(&mut self, io: &mut Io<'_>, left: &[u8]) {
+    pub(crate) fn hung_up(&mut self, io: &mut Io<'_>, left: &[u8]) {
         // If packets that the client sent before it hung up remain, handle them first.
         if left.is_empty() {
             self.stage = MqttPhase::Closing;

@@ -262,7 +262,7 @@ impl Deliveries {
     }
 
     /// Changes the limit of unacknowledged packets.
-    pub fn set_limit(&mut self, limit: u16) {
+    pub(crate) fn set_limit(&mut self, limit: u16) {
         self.limit = usize::from(limit).max(1);
     }
 
@@ -572,13 +572,13 @@ impl Deliveries {
     }
 
     /// Whether a retained message is queued.
-    pub fn has_waiting_retained(&self) -> bool {
+    pub(crate) fn has_waiting_retained(&self) -> bool {
         self.waiting.len() > self.waiting_acks.len()
             || self.deferred.packets().any(|packet| packet.retained.is_some())
     }
 
     /// Returns the ack subjects of the messages that [`Deliveries::take_waiting`] found expired.
-    pub fn take_expired(&mut self) -> Vec<Box<[u8]>> {
+    pub(crate) fn take_expired(&mut self) -> Vec<Box<[u8]>> {
         std::mem::take(&mut self.expired)
     }
 
@@ -798,7 +798,7 @@ impl Deliveries {
 
     /// Resets the state after a disconnect. Returns the ack subjects of everything to redeliver:
     /// PUBREL packets first, then the messages of each consumer in stream order.
-    pub fn give_back(&mut self) -> Vec<Box<[u8]>> {
+    pub(crate) fn give_back(&mut self) -> Vec<Box<[u8]>> {
         let sent = std::mem::take(&mut self.sent)
             .into_values()
             .filter_map(|sent| Some((sent.source?.sequence, sent.ack)));

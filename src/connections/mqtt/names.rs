@@ -24,11 +24,11 @@ pub const RETAINED: &str = "$MQTT_rmsgs";
 /// The prefix of all internal MQTT subjects.
 pub const PREFIX: &str = "$MQTT.";
 /// The prefix of subjects in [`SESSIONS`].
-pub const SESSIONS_PREFIX: &str = "$MQTT.sess.";
+pub(crate) const SESSIONS_PREFIX: &str = "$MQTT.sess.";
 /// The prefix of subjects in [`RETAINED`].
-pub const RETAINED_PREFIX: &str = "$MQTT.rmsgs.";
+pub(crate) const RETAINED_PREFIX: &str = "$MQTT.rmsgs.";
 /// The prefix of consumers' deliver subjects.
-pub const DELIVERY_PREFIX: &str = "$MQTT.sub.";
+pub(crate) const DELIVERY_PREFIX: &str = "$MQTT.sub.";
 
 /// The suffix after the hash in the subject of a session's held packet ids. The suffix is not a
 /// separate token, so that leafnodes store the ids in the same place as the session record.
@@ -73,17 +73,17 @@ impl IdHash {
     }
 
     /// The subject of a session's PUBREL packets in [`RELEASES`].
-    pub fn release_subject(self) -> String {
+    pub(crate) fn release_subject(self) -> String {
         format!("{RELEASE_PREFIX}{self}")
     }
 
     /// The deliver subject of the session's PUBREL consumer.
-    pub fn release_delivery(self) -> String {
+    pub(crate) fn release_delivery(self) -> String {
         format!("$MQTT.deliver.pubrel.{self}")
     }
 
     /// The name of the session's PUBREL consumer.
-    pub fn release_consumer(self) -> String {
+    pub(crate) fn release_consumer(self) -> String {
         format!("$MQTT_PUBREL_{self}")
     }
 }
@@ -105,7 +105,7 @@ impl fmt::Debug for IdHash {
 ///
 /// The Go server uses the client id verbatim and rejects ids that are not valid tokens. We accept
 /// them and use their hash plus an extra token, so that no other id maps to the same subject.
-pub fn staging_prefix(client_id: &str) -> String {
+pub(crate) fn staging_prefix(client_id: &str) -> String {
     let is_token = client_id.len() <= MAX_PLAIN_ID_BYTES
         && !client_id.contains([' ', '\t', '\r', '\n', '\x0c', '.', '*', '>'])
         && !client_id.contains(char::is_control);
@@ -129,7 +129,7 @@ pub(super) fn subject_of_sid(sid: &str) -> &str {
 }
 
 /// Whether a filter must not match subjects that begin with `$`: it begins with a wildcard.
-pub fn begins_with_wildcard(filter: &str) -> bool {
+pub(crate) fn begins_with_wildcard(filter: &str) -> bool {
     matches!(filter, ">" | "*") || filter.starts_with("*.")
 }
 

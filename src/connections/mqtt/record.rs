@@ -33,7 +33,7 @@ pub(super) const FILTER_OVERHEAD_BYTES: usize = 32;
 pub(super) const UNIQUE_ID_LEN: usize = 22;
 
 /// Whether a JetStream ack subject belongs to the consumer of a shared subscription.
-pub fn is_shared_ack(ack: &[u8]) -> bool {
+pub(crate) fn is_shared_ack(ack: &[u8]) -> bool {
     ack.split(|byte| *byte == b'.')
         .any(|token| token.starts_with(SHARED_CONSUMER_PREFIX.as_bytes()))
 }
@@ -119,7 +119,7 @@ impl Mqtt5 {
     }
 
     /// Group, filter and QoS (0 or 1) of each shared subscription.
-    pub fn shared_subscriptions(&self) -> impl Iterator<Item = (&str, &str, u8)> {
+    pub(crate) fn shared_subscriptions(&self) -> impl Iterator<Item = (&str, &str, u8)> {
         self.shared.iter().filter_map(|(key, qos)| {
             key.split_once(' ').map(|(group, filter)| (group, filter, (*qos).min(1)))
         })

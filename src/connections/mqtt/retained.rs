@@ -24,7 +24,7 @@ const ORIGIN: &[u8] = b"Nmqtt-ROrigin";
 const SOURCE: &[u8] = b"Nmqtt-RSource";
 
 /// Whether this is the header of a stored retained message.
-pub fn is_retained(header: &[u8]) -> bool {
+pub(crate) fn is_retained(header: &[u8]) -> bool {
     headers::get(header, FLAGS).is_some()
 }
 
@@ -99,7 +99,7 @@ struct Legacy {
 
 /// Extracts the subject from a message of an older server, which stored all retained messages under
 /// one subject.
-pub fn subject_of_older(payload: &[u8]) -> Option<String> {
+pub(crate) fn subject_of_older(payload: &[u8]) -> Option<String> {
     serde_json::from_slice::<Legacy>(payload).ok()?.subject
 }
 

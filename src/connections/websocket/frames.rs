@@ -52,7 +52,7 @@ pub struct Framing {
 impl Framing {
     /// Returns the size limit of a compressed message, given a payload limit of `max_payload`
     /// bytes.
-    pub fn message_limit(max_payload: i64) -> u64 {
+    pub(crate) fn message_limit(max_payload: i64) -> u64 {
         let payload = u64::try_from(max_payload).ok().filter(|bytes| *bytes > 0);
         let limit = payload.unwrap_or(DEFAULT_PAYLOAD_BYTES).saturating_mul(MESSAGE_PAYLOADS);
         limit.min(MAX_MESSAGE_BYTES)
@@ -60,7 +60,7 @@ impl Framing {
 
     /// Returns the function that frames output, if framing is cheap enough for any thread: that is,
     /// if nothing is masked or compressed.
-    pub fn framer(&self) -> Option<Framer> {
+    pub(crate) fn framer(&self) -> Option<Framer> {
         let framer: Framer = if self.browser { frame_for_browser } else { frame_whole };
         (!self.masks && !self.deflate).then_some(framer)
     }

@@ -119,7 +119,7 @@ impl WebsocketPort {
 }
 
 /// Maps a close reason to the status code of the close frame.
-pub fn close_code(reason: ClosedState) -> u16 {
+pub(crate) fn close_code(reason: ClosedState) -> u16 {
     match reason {
         ClosedState::ClientClosed => code::NORMAL,
         ClosedState::WriteError

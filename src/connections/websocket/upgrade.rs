@@ -94,7 +94,7 @@ impl std::fmt::Debug for Cookies {
 
 impl Cookies {
     /// Fills empty credentials of a CONNECT from the cookies.
-    pub fn fill_in(&self, options: &mut ConnectOptions) {
+    pub(crate) fn fill_in(&self, options: &mut ConnectOptions) {
         for (field, cookie) in [
             (&mut options.jwt, &self.jwt),
             (&mut options.user, &self.user),

@@ -37,7 +37,7 @@ pub struct Expiry {
 
 impl Expiry {
     /// Makes the thread wake up no later than `deadline`.
-    pub fn wake_by(&self, deadline: Instant) {
+    pub(crate) fn wake_by(&self, deadline: Instant) {
         let mut state = self.state.lock();
         if state.next.is_none_or(|next| deadline < next) {
             state.next = Some(deadline);

@@ -182,7 +182,7 @@ impl Account {
 
     /// Whether this cluster has interest in `reply` that may be too recent for other clusters to
     /// know.
-    pub fn has_recent_interest(&self, reply: &[u8]) -> bool {
+    pub(crate) fn has_recent_interest(&self, reply: &[u8]) -> bool {
         let since =
             milliseconds().saturating_sub(self.gateway_replies.subscribed.load(Ordering::Relaxed));
         if u128::from(since) > CROSSES_WITHIN.as_millis() {

@@ -283,7 +283,7 @@ impl Definition {
 
     /// Returns the stream export that covers `subject`, and whether the export's subject equals
     /// `subject`.
-    pub fn stream_export(&self, subject: &str) -> Option<(&Arc<StreamExport>, bool)> {
+    pub(crate) fn stream_export(&self, subject: &str) -> Option<(&Arc<StreamExport>, bool)> {
         choose(&self.stream_exports, subject, self.exported_streams())
     }
 

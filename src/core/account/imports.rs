@@ -197,7 +197,7 @@ impl StreamImport {
     }
 
     /// Returns the subject that a message of the stream has in the importing account.
-    pub fn delivered_subject(&self, subject: &[u8]) -> Vec<u8> {
+    pub(crate) fn delivered_subject(&self, subject: &[u8]) -> Vec<u8> {
         self.target.of(subject)
     }
 

@@ -56,7 +56,7 @@ use parking_lot::{Mutex, RwLock};
 /// The name of the account that connections belong to by default.
 pub const GLOBAL_ACCOUNT: &str = "$G";
 /// Name of the default system account.
-pub const SYSTEM_ACCOUNT: &str = "$SYS";
+pub(crate) const SYSTEM_ACCOUNT: &str = "$SYS";
 
 /// The minimum interval between log lines about an account's subscription limit.
 const MAX_SUBSCRIPTIONS_LOG_INTERVAL: Duration = Duration::from_secs(2);

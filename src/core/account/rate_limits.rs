@@ -124,7 +124,7 @@ impl RateLimits {
 
     /// Sets the limit of the account as a whole. If the limit is unchanged, the spent budget is
     /// kept.
-    pub fn set_account_limit(&self, limit: RateLimit) {
+    pub(crate) fn set_account_limit(&self, limit: RateLimit) {
         let mut limiter = self.account.lock();
         if limiter.as_ref().map(|limiter| limiter.limit).unwrap_or_default() != limit {
             *limiter = Limiter::new(limit);

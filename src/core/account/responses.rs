@@ -100,14 +100,14 @@ impl Response {
     /// Converts the entry into an entry for the traces of a request. Each server may send one
     /// trace.
     #[must_use]
-    pub fn of_traces(self) -> Response {
+    pub(crate) fn of_traces(self) -> Response {
         Response { of_traces: true, ..self }
     }
 
     /// Adds the request's latency measurement, and whether the service receives full details of the
     /// requestor.
     #[must_use]
-    pub fn to_request(mut self, share: bool, tracked: Option<TrackedRequest>) -> Response {
+    pub(crate) fn to_request(mut self, share: bool, tracked: Option<TrackedRequest>) -> Response {
         self.share = share;
         self.tracked = tracked.map(Arc::new);
         self

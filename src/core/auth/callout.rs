@@ -40,7 +40,7 @@ impl Policy {
     /// `account` is that user's account, or `None` if authentication failed or the account is the
     /// global account.
     #[must_use]
-    pub fn delegates(&self, user: &str, account: Option<&str>) -> bool {
+    pub(crate) fn delegates(&self, user: &str, account: Option<&str>) -> bool {
         match self {
             Policy::Configured(callout) => {
                 let bound = account.is_some_and(|account| {

@@ -99,7 +99,7 @@ impl DeliveryFilter {
     }
 
     /// Starts filtering out all messages whose subjects the user may not subscribe to.
-    pub fn hold_unreadable(&mut self) {
+    pub(crate) fn hold_unreadable(&mut self) {
         self.checks_allowed = true;
         self.denied = Some(PermissionCache::new(DENIED_CACHED));
     }

@@ -423,7 +423,7 @@ impl Authenticator {
     }
 
     /// Returns the account of the configured auth callout service.
-    pub fn callout_account(&self) -> Option<&str> {
+    pub(crate) fn callout_account(&self) -> Option<&str> {
         self.callout.as_ref().map(|callout| callout.account.as_str())
     }
 

@@ -138,7 +138,7 @@ impl Permissions {
 
     /// Returns the JetStream subjects that are denied entirely: first for publishing, then for
     /// subscribing.
-    pub fn denied_jetstream(&self) -> [Vec<&'static str>; 2] {
+    pub(crate) fn denied_jetstream(&self) -> [Vec<&'static str>; 2] {
         [&self.configured.publish, &self.configured.subscribe].map(|permission| {
             let denied = permission.iter().flat_map(|permission| &permission.deny);
             let denies = |subject: &&str| {
@@ -296,7 +296,7 @@ impl Permissions {
     /// Whether a client may get every stored message that a filter matches. Unlike a subscription,
     /// a filter must not overlap denied subjects, because the replies to a direct get are not
     /// filtered.
-    pub fn may_read(&self, filter: &[u8]) -> bool {
+    pub(crate) fn may_read(&self, filter: &[u8]) -> bool {
         let widest = &*widest_reading(filter);
         is_valid_subject(filter)
             && self.may_subscribe(widest, b"")
@@ -306,7 +306,7 @@ impl Permissions {
 
     /// Returns whether the user may read the topics of all MQTT message copies that a subject or
     /// filter matches. MQTT keeps such copies under its own subjects.
-    pub fn may_read_mqtt_copies(&self, filter: &[u8]) -> bool {
+    pub(crate) fn may_read_mqtt_copies(&self, filter: &[u8]) -> bool {
         let names_mqtt = filter.starts_with(b"$MQTT.");
         if !names_mqtt && !filter.starts_with(b"*.") {
             return true;

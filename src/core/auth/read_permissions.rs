@@ -263,7 +263,7 @@ fn may_read(permissions: &Permissions, subjects: &[String]) -> Result<(), String
 ///
 /// # Errors
 /// The request configures dead letters on another subject.
-pub fn check_imported(
+pub(crate) fn check_imported(
     subject: &[u8],
     body: &[u8],
     may_publish: impl Fn(&[u8]) -> bool,

@@ -171,7 +171,7 @@ impl Fanout {
 
     /// Returns whether `test` holds for a plain subscription that matches `subject`, or for every
     /// member of a matching queue group. One service import is followed.
-    pub fn any_receiver(
+    pub(crate) fn any_receiver(
         &self,
         account: &Account,
         subject: &[u8],

@@ -61,7 +61,7 @@ impl<'a> Message<'a> {
 
     /// Returns the message as a publish on its routed subject, without a reply subject.
     #[must_use]
-    pub fn as_publish(&self) -> Message<'a> {
+    pub(crate) fn as_publish(&self) -> Message<'a> {
         Message { shown: None, ..self.with_reply(b"") }
     }
 

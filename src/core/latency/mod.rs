@@ -233,7 +233,7 @@ impl Results {
     }
 
     /// Reports a response from another server to a request of `export` that had that reply subject.
-    pub fn replied_elsewhere(
+    pub(crate) fn replied_elsewhere(
         &self,
         account: &Arc<Account>,
         export: &ServiceExport,

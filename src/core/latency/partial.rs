@@ -91,7 +91,7 @@ pub struct Requests {
 
 impl Requests {
     /// Whether a reply subject says that its request is measured.
-    pub fn is_measured(reply: &[u8]) -> bool {
+    pub(crate) fn is_measured(reply: &[u8]) -> bool {
         reply.starts_with(b"_R_.") && reply.ends_with(b".T") && reply.len() <= MAX_REPLY_BYTES
     }
 

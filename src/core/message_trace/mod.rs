@@ -274,7 +274,7 @@ impl Tracer {
     }
 
     /// Records that delivery has returned to the exporting account.
-    pub fn left_export(&mut self) {
+    pub(crate) fn left_export(&mut self) {
         self.imported = None;
     }
 
@@ -289,7 +289,7 @@ impl Tracer {
 
     /// Records a request to a service of the system account, which does not allow tracing. Returns
     /// whether the message ends here.
-    pub fn requested_of_system(&mut self, subject: &[u8]) -> bool {
+    pub(crate) fn requested_of_system(&mut self, subject: &[u8]) -> bool {
         let system = self.system.clone();
         self.requested(&system, subject, subject);
         self.only
@@ -317,7 +317,7 @@ impl Tracer {
     }
 
     /// Allocates the hop id of the next server that gets the message.
-    pub fn next_hop(&mut self) -> String {
+    pub(crate) fn next_hop(&mut self) -> String {
         self.hops += 1;
         if self.hop.is_empty() {
             self.hops.to_string()
@@ -366,7 +366,7 @@ impl Tracer {
     }
 
     /// Withdraws the stream's event, because the message was not accepted after all.
-    pub fn not_stored(&mut self, storage: &Storage) {
+    pub(crate) fn not_stored(&mut self, storage: &Storage) {
         if let Some(storing) = &self.storing {
             storing.forget(storage);
             self.events.truncate(storage.event());

@@ -389,7 +389,7 @@ impl ClientShared {
 
     /// Grants permission to respond to a delivered message's reply subject.
     #[cold]
-    pub fn delivered_reply(&self, reply: &[u8]) {
+    pub(crate) fn delivered_reply(&self, reply: &[u8]) {
         if let Some(delivery_filter) = &mut *self.delivery_filter.lock() {
             delivery_filter.delivered(reply, Instant::now());
         }
@@ -466,7 +466,7 @@ impl ClientShared {
 
     /// Appends a PING to measure the round-trip time, if the client can be expected to answer yet.
     #[cold]
-    pub fn ping_for_rtt(&self, out: &mut Vec<u8>) {
+    pub(crate) fn ping_for_rtt(&self, out: &mut Vec<u8>) {
         let age = self.start.elapsed().unwrap_or_default();
         if self.speaks_nats() && (self.had_first_pong() || age > NO_PING_BEFORE) {
             self.ping(out);
@@ -644,7 +644,7 @@ impl ClientShared {
     }
 
     /// Asks the owning reactor to close the connection; the first reason given is kept.
-    pub fn want_end(&self, reason: ClosedState) {
+    pub(crate) fn want_end(&self, reason: ClosedState) {
         self.wanted_end.lock().get_or_insert(reason);
     }
 
@@ -705,7 +705,7 @@ impl ClientShared {
 
     /// Traces a delivery to this client.
     #[cold]
-    pub fn trace_delivery(&self, sub: &Subscription, message: &Message<'_>) {
+    pub(crate) fn trace_delivery(&self, sub: &Subscription, message: &Message<'_>) {
         let with_headers = message.header_len > 0 && self.traits().takes_headers();
         let skip = if with_headers { 0 } else { message.header_len };
         let body = &message.payload_crlf[skip..message.payload_crlf.len() - 2];
@@ -729,7 +729,7 @@ impl ClientShared {
     }
 
     /// Logs at debug level that an auto-unsubscribe limit was reached.
-    pub fn reached_max(&self, sub: &Subscription, exceeded: bool) {
+    pub(crate) fn reached_max(&self, sub: &Subscription, exceeded: bool) {
         if exceeded {
             log_debug!(self, "Auto-unsubscribe limit [{}] exceeded", sub.max());
         } else {

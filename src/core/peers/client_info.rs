@@ -75,7 +75,7 @@ impl ClientInfo {
     }
 
     /// Describes an internal client by the account that it acts in.
-    pub fn in_account(name: &str) -> ClientInfo {
+    pub(crate) fn in_account(name: &str) -> ClientInfo {
         ClientInfo { acc: name.to_owned(), ..ClientInfo::default() }
     }
 
@@ -117,7 +117,7 @@ impl ClientInfo {
     }
 
     /// Adds the server that the client is connected to.
-    pub fn add_server(&mut self, client: &ClientShared) {
+    pub(crate) fn add_server(&mut self, client: &ClientShared) {
         let info = client.server.info();
         self.server.clone_from(&info.server_name);
         self.cluster.clone_from(&info.cluster);
@@ -125,12 +125,12 @@ impl ClientInfo {
 
     /// Adds the other clusters, nearest first. A stream is placed in one of them if the client's
     /// cluster cannot host it.
-    pub fn add_alternates(&mut self, client: &ClientShared) {
+    pub(crate) fn add_alternates(&mut self, client: &ClientShared) {
         self.alts = client.server.links.nearest_clusters();
     }
 
     /// Records that the request is forwarded through a service import of that account.
-    pub fn set_service(&mut self, account: &str) {
+    pub(crate) fn set_service(&mut self, account: &str) {
         account.clone_into(&mut self.svc);
     }
 

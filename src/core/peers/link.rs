@@ -229,7 +229,7 @@ impl Link {
 
     /// Whether the peer honours this server's mark that a message is for queue groups only; see
     /// [`Origin::detours`].
-    pub fn takes_detours(&self) -> bool {
+    pub(crate) fn takes_detours(&self) -> bool {
         let is_own_spoke = self.kind == Kind::Leaf && self.hub && self.shown.accepted;
         self.has_extensions && (self.kind == Kind::Router || is_own_spoke)
     }

@@ -46,7 +46,7 @@ impl LinkLimits {
     /// Returns the checked protocol line for a message of `account`, if the peer accepts the
     /// message.
     #[inline(always)]
-    pub fn check_message<'a>(
+    pub(crate) fn check_message<'a>(
         &self,
         account: &Account,
         line: &'a MessageLine<'a>,

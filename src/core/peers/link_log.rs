@@ -93,7 +93,7 @@ impl LinkLog {
 
     /// Traces a message for the peer.
     #[cold]
-    pub fn sent_message(&self, line: CheckedLine<'_>, payload: &[u8], header_len: usize) {
+    pub(crate) fn sent_message(&self, line: CheckedLine<'_>, payload: &[u8], header_len: usize) {
         let mut text = Vec::new();
         line.write(&mut text);
         self.sent(&text);

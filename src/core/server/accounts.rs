@@ -119,7 +119,7 @@ impl ServerCore {
 
     /// Asks an authorization service about a connection, which gets [`Notice::CalloutReplied`].
     /// Returns `false` if the server cannot ask.
-    pub fn call_out(&self, ask: CalloutRequest) -> bool {
+    pub(crate) fn call_out(&self, ask: CalloutRequest) -> bool {
         self.hooks.callouts.get().is_some_and(|callouts| callouts.ask(ask))
     }
 }

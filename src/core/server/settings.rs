@@ -67,7 +67,7 @@ pub fn millis(d: Duration) -> u64 {
 
 impl Settings {
     /// Derives the settings from options whose defaults are applied.
-    pub fn from_options(o: &Options) -> Settings {
+    pub(crate) fn from_options(o: &Options) -> Settings {
         let or = |own: Duration, general| millis(if own.is_zero() { general } else { own });
         Settings {
             websocket_auth_timeout_ms: or(o.websocket.auth_timeout, o.auth_timeout),

@@ -103,12 +103,12 @@ impl Backlog {
     }
 
     /// Returns whether all batches of the last round have been dispatched.
-    pub fn is_round_over(&self) -> bool {
+    pub(crate) fn is_round_over(&self) -> bool {
         self.left_in_round == 0
     }
 
     /// Returns whether a message of the system account is blocking other accounts' messages.
-    pub fn has_barrier(&self) -> bool {
+    pub(crate) fn has_barrier(&self) -> bool {
         !self.arrived.is_empty()
     }
 

@@ -240,7 +240,7 @@ impl Subscriptions {
     }
 
     /// Removes a bounded number of obsolete subscriptions. Returns whether more are left.
-    pub fn end_some(&mut self) -> bool {
+    pub(crate) fn end_some(&mut self) -> bool {
         let rest = self.ending.len().saturating_sub(MAX_ENDED_PER_TURN);
         self.ending.drain(rest..).for_each(Interest::end);
         if rest == 0 {

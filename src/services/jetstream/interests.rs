@@ -34,7 +34,7 @@ impl ShardInterests {
         MutexGuard::map(self.0.lock(), |state| &mut state.all)
     }
 
-    pub fn set_replicated(&self, asset: AssetId, is_replicated: bool) {
+    pub(crate) fn set_replicated(&self, asset: AssetId, is_replicated: bool) {
         let replicated = &mut self.0.lock().replicated;
         if is_replicated {
             replicated.insert(asset);

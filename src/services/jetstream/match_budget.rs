@@ -136,7 +136,7 @@ impl MatchBudget {
 
     /// Whether any message is deferred.
     #[inline]
-    pub fn has_deferred(&self) -> bool {
+    pub(crate) fn has_deferred(&self) -> bool {
         self.accounts.borrow().iter().any(|it| !it.deferred.is_empty())
     }
 

@@ -170,17 +170,17 @@ impl Handle {
     }
 
     /// Returns the histogram of disk sync durations.
-    pub fn sync_durations(&self) -> Snapshot {
+    pub(crate) fn sync_durations(&self) -> Snapshot {
         self.disk_times.syncs().snapshot()
     }
 
     /// Whether a write or a sync of the store has hung for seconds.
-    pub fn has_stalled_disk(&self) -> bool {
+    pub(crate) fn has_stalled_disk(&self) -> bool {
         self.disk_times.is_stalled(Instant::now())
     }
 
     /// The number of a shard that hangs in one step, as in a read that never returns.
-    pub fn stuck_shard(&self, now: Instant) -> Option<usize> {
+    pub(crate) fn stuck_shard(&self, now: Instant) -> Option<usize> {
         self.shards.iter().position(|shard| shard.steps.is_stuck(now))
     }
 
@@ -194,7 +194,7 @@ impl Handle {
     }
 
     /// Returns the number of API responses, and how many of them were errors.
-    pub fn api_counts(&self) -> (u64, u64) {
+    pub(crate) fn api_counts(&self) -> (u64, u64) {
         let load = |n: &AtomicU64| n.load(Ordering::Relaxed);
         self.shards.iter().fold((0, 0), |(total, errors), ShardHandle { counts, .. }| {
             (total + load(&counts.api_total), errors + load(&counts.api_errors))
@@ -229,7 +229,7 @@ impl Handle {
 
     /// Returns whether the store directory was deleted, moved or replaced since startup. This
     /// accesses the disk, unless the disk has stalled.
-    pub fn has_lost_store(&self) -> bool {
+    pub(crate) fn has_lost_store(&self) -> bool {
         let dir = &self.settings.store_dir;
         !self.has_stalled_disk() && self.lock.lock().as_ref().is_some_and(|it| it.is_displaced(dir))
     }
@@ -314,7 +314,7 @@ impl Handle {
 
     /// Returns whether the system account's last connection to a hub was prevented from extending
     /// the hub's domain.
-    pub fn has_refused_extension(&self) -> bool {
+    pub(crate) fn has_refused_extension(&self) -> bool {
         self.has_refused_extension.load(Ordering::Relaxed)
     }
 
@@ -384,7 +384,7 @@ impl ShardHandle {
 }
 
 /// Whether an account may use JetStream on this server.
-pub fn is_enabled_for(server: &ServerServices, account: &str) -> bool {
+pub(crate) fn is_enabled_for(server: &ServerServices, account: &str) -> bool {
     let enabled = server.jetstream().is_some_and(|handle| handle.is_enabled());
     enabled
         && settings::accounts(server.core(), &server.core().options())

@@ -61,7 +61,7 @@ impl Warnings {
     }
 
     /// Ends the period, and returns a summary line for each kind that had suppressed warnings.
-    pub fn take_summaries(&mut self) -> impl Iterator<Item = String> + use<> {
+    pub(crate) fn take_summaries(&mut self) -> impl Iterator<Item = String> + use<> {
         std::mem::take(self).kinds.into_values().filter_map(|(count, example)| {
             let more = count.saturating_sub(MAX_LOGGED);
             let example = example?;

@@ -26,7 +26,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 /// The default page size, for connections here and for subscriptions in `/subsz`.
-pub const DEFAULT_LIMIT: usize = 1024;
+pub(crate) const DEFAULT_LIMIT: usize = 1024;
 
 /// Which connections are asked for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -133,7 +133,7 @@ impl ConnzOptions {
     ///
     /// # Errors
     /// Returns the body of the 400 response.
-    pub fn from_query(query: &Query) -> Result<ConnzOptions, String> {
+    pub(crate) fn from_query(query: &Query) -> Result<ConnzOptions, String> {
         let auth = parameters::bool(query, "auth")?;
         let subscriptions = parameters::subscriptions(query)?;
         let offset = parameters::int(query, "offset")?;

@@ -110,7 +110,7 @@ pub struct Healthz {
 impl Healthz {
     /// Adds the status code to the document.
     #[must_use]
-    pub fn with_code(self, status: Status) -> Healthz {
+    pub(crate) fn with_code(self, status: Status) -> Healthz {
         Healthz { status_code: Some(status.code()), ..self }
     }
 }

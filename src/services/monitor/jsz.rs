@@ -267,7 +267,7 @@ fn set_name_tag(server: &ServerCore, detail: &mut AccountDetail) {
 /// # Errors
 /// Returns the error text if JetStream is disabled, does not respond, or is not enabled for the
 /// account.
-pub fn jsz_of_account(
+pub(crate) fn jsz_of_account(
     server: &ServerServices,
     name: &str,
     requested: RequestedDetails,

@@ -113,7 +113,7 @@ impl Response {
     }
 
     /// The reply for a path nothing is served at.
-    pub fn not_found() -> Self {
+    pub(crate) fn not_found() -> Self {
         let headers = [("Content-Type", TEXT), ("X-Content-Type-Options", "nosniff")];
         Response::new(Status::NotFound, &headers, b"404 page not found\n".to_vec())
     }

@@ -387,7 +387,7 @@ impl Routes {
 
     /// Replaces the list of servers to connect to. Connections to servers that are no longer in the
     /// list are closed.
-    pub fn set_routes(&mut self, routes: Vec<Endpoint>, now: Time) {
+    pub(crate) fn set_routes(&mut self, routes: Vec<Endpoint>, now: Time) {
         let is_gone = |target: &Target| target.explicit && !routes.contains(&target.endpoint);
         let gone: Vec<u64> =
             self.targets.iter().filter(|(_, t)| is_gone(t)).map(|(number, _)| *number).collect();

@@ -187,7 +187,7 @@ impl Value {
 
     /// The name of the value's type in error texts.
     #[must_use]
-    pub fn type_name(&self) -> &'static str {
+    pub(crate) fn type_name(&self) -> &'static str {
         match self.kind {
             Kind::String(_) => "string",
             Kind::Bool(_) => "bool",
@@ -210,7 +210,7 @@ impl Value {
 
     /// The text for a key that takes any text: a password `0123` or `4k` stays as it is written.
     #[must_use]
-    pub fn as_free_text(&self) -> Option<Cow<'_, str>> {
+    pub(crate) fn as_free_text(&self) -> Option<Cow<'_, str>> {
         self.as_text().or_else(|| self.written.as_deref().map(String::from_utf8_lossy))
     }
 
@@ -234,7 +234,7 @@ impl Value {
 
     /// The form in which an error text shows a value where it expects text.
     #[must_use]
-    pub fn as_verb_s(&self) -> String {
+    pub(crate) fn as_verb_s(&self) -> String {
         match &self.kind {
             Kind::Integer(_) | Kind::Bool(_) | Kind::Float(_) => {
                 format!("%!s({}={self})", self.type_name())

@@ -148,7 +148,7 @@ impl Gateway {
     }
 
     /// Sends a new INFO to an inbound peer if this cluster's gateway URLs have changed.
-    pub fn peers_changed(&mut self, io: &mut Io<'_>) {
+    pub(crate) fn peers_changed(&mut self, io: &mut Io<'_>) {
         if self.local_interest.is_some()
             && self.advertised_urls != self.gateways.own_info(&self.link_state.server).gateway_urls
         {

@@ -240,7 +240,7 @@ impl Gateways {
     }
 
     /// Resolves the destination of a routed reply subject.
-    pub fn route_reply<'a>(&self, server: &ServerCore, subject: &'a [u8]) -> ReplyRoute<'a> {
+    pub(crate) fn route_reply<'a>(&self, server: &ServerCore, subject: &'a [u8]) -> ReplyRoute<'a> {
         let Some(way) = replies::routed_reply(subject) else { return ReplyRoute::Nowhere };
         if way.cluster != self.cluster_hash.as_bytes() {
             return ReplyRoute::Nowhere;

@@ -271,7 +271,7 @@ impl Leafnodes {
     }
 
     /// Closes all dialed connections so that they reconnect.
-    pub fn reconnect_all(&self, server: &ServerConnections) {
+    pub(crate) fn reconnect_all(&self, server: &ServerConnections) {
         self.close(server, ClosedState::ClusterNameConflict, |_| true);
     }
 
@@ -301,13 +301,13 @@ impl Leafnodes {
 
     /// Records the reactor and token of a remote's connection. Returns `false` if a reload has
     /// removed or changed the remote.
-    pub fn record_connection(&self, remote: &Remote, reactor: usize, token: Token) -> bool {
+    pub(crate) fn record_connection(&self, remote: &Remote, reactor: usize, token: Token) -> bool {
         self.connections.lock().insert(remote.id, (reactor, token));
         self.remote(remote.id).is_some_and(|now| keeps_connection(&now.options, &remote.options))
     }
 
     /// Forgets the reactor and token of a closed connection.
-    pub fn forget_connection(&self, remote_id: usize, token: Token) {
+    pub(crate) fn forget_connection(&self, remote_id: usize, token: Token) {
         let mut connections = self.connections.lock();
         if connections.get(&remote_id).is_some_and(|(_, known)| *known == token) {
             connections.remove(&remote_id);

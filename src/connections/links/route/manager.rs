@@ -302,7 +302,7 @@ impl Cluster {
     }
 
     /// Sends the known gateways to the other servers of the cluster.
-    pub fn announce_gateways(&self, server: &Arc<ServerConnections>, gateways: &Gateways) {
+    pub(crate) fn announce_gateways(&self, server: &Arc<ServerConnections>, gateways: &Gateways) {
         let mut lines = Vec::new();
         for info in gateways.gossip(server.core()) {
             parser::link::encode::info_line(&mut lines, &info.encode());
@@ -341,19 +341,19 @@ impl Cluster {
     }
 
     /// Returns the client URLs of the other servers, for WebSocket or for the client port.
-    pub fn peer_urls(&self, websocket: bool) -> Vec<String> {
+    pub(crate) fn peer_urls(&self, websocket: bool) -> Vec<String> {
         let [plain, over_websocket] = &*self.peer_urls.lock();
         let urls = if websocket { over_websocket } else { plain };
         urls.iter().cloned().collect()
     }
 
     /// Whether another server has ever announced a WebSocket URL.
-    pub fn had_websocket_peers(&self) -> bool {
+    pub(crate) fn had_websocket_peers(&self) -> bool {
         self.had_websocket_peers.load(Ordering::Relaxed)
     }
 
     /// Records the reactor and token of a connection.
-    pub fn record_connection(&self, id: ConnectionId, reactor: usize, token: Token) {
+    pub(crate) fn record_connection(&self, id: ConnectionId, reactor: usize, token: Token) {
         self.engine.lock().places.insert(id, (reactor, token));
     }
 

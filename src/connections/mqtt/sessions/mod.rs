@@ -480,7 +480,7 @@ impl Sessions {
     }
 
     /// Sets the settings for consumers created from now on.
-    pub fn set_consumers(&mut self, consumers: ConsumerSettings) {
+    pub(crate) fn set_consumers(&mut self, consumers: ConsumerSettings) {
         self.context.settings.consumers = consumers;
     }
 
@@ -514,7 +514,7 @@ impl Sessions {
     }
 
     /// Whether no session has a connection, a will or unfinished work.
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.sessions.is_empty()
     }
 
@@ -696,7 +696,7 @@ impl Sessions {
     }
 
     /// Handles JetStream's response to a removal marker that this server has published.
-    pub fn marker_stored(&mut self, json: &[u8], now: u64) {
+    pub(crate) fn marker_stored(&mut self, json: &[u8], now: u64) {
         self.context.now = now;
         if let Some(sequence) = self.stored_sequence(json) {
             self.context.delete_marker_later(sequence);

@@ -117,7 +117,7 @@ impl Sessions {
 
     /// The permissions of users have changed: removes retained messages of this server whose
     /// publishers may not publish them any more.
-    pub fn review_retained(&mut self, validate: PublishCheck, now: u64) {
+    pub(crate) fn review_retained(&mut self, validate: PublishCheck, now: u64) {
         self.context.now = now;
         if self.has_streams() && !self.is_stopping {
             self.sweeps.passes.push_back(Pass::Forbidden(Walk::new(RETAINED), validate));

@@ -114,7 +114,7 @@ impl Directory {
 
     /// Whether accounts may be deleted.
     #[must_use]
-    pub fn allows_delete(&self) -> bool {
+    pub(crate) fn allows_delete(&self) -> bool {
         self.delete != DeleteMode::None
     }
 
@@ -141,7 +141,7 @@ impl Directory {
     ///
     /// # Errors
     /// The directory cannot be listed.
-    pub fn reread(&mut self, now: i64) -> Result<Vec<String>, ResolverError> {
+    pub(crate) fn reread(&mut self, now: i64) -> Result<Vec<String>, ResolverError> {
         let failed = |error| ResolverError::ListDirectory(self.path.clone(), error);
         let mut found = BTreeSet::new();
         let mut changed = Vec::new();
@@ -329,7 +329,7 @@ impl Directory {
 
     /// The interval of expiry checks, in seconds.
     #[must_use]
-    pub fn check_interval(&self) -> i64 {
+    pub(crate) fn check_interval(&self) -> i64 {
         self.ttl.map_or(LONGEST_CHECK, |ttl| (ttl / 2).clamp(1, LONGEST_CHECK))
     }
 

@@ -695,7 +695,7 @@ impl Leaf {
     }
 
     /// Rechecks the login and reapplies the account after the account changed.
-    pub fn account_changed(&mut self, io: &mut Io<'_>) {
+    pub(crate) fn account_changed(&mut self, io: &mut Io<'_>) {
         let Some(established) = &self.established else { return };
         if established.account.is_expired() {
             let reason = ClosedState::AuthenticationExpired;

@@ -96,7 +96,7 @@ impl Leaf {
 
     /// Sends a new INFO to an accepted leafnode if this cluster's URLs or its payload limit have
     /// changed.
-    pub fn peers_changed(&mut self, io: &mut Io<'_>) {
+    pub(crate) fn peers_changed(&mut self, io: &mut Io<'_>) {
         if self.established.is_some() && self.dialed.is_none() {
             let info = self.own_info();
             if urls_hash(&info) != self.advertised_urls {
