@@ -16,7 +16,7 @@ pub use nats_base::tls::peer::Peer;
 #[doc(inline)]
 pub use nats_core::auth::custom::{Grant, LoginRequest};
 #[doc(inline)]
-pub use nats_core::auth::{ConnectOptions, verify_signature};
+pub use nats_core::auth::{ConnectOptions, SignatureError, verify_signature};
 
 use super::Server;
 use super::reload::reload_from;

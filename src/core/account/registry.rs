@@ -493,7 +493,7 @@ mod tests {
         assert_eq!(names(&accounts), ["$G", "A", "B"]);
         assert_eq!(system(&accounts), Some("B"));
         o.system_account = "C".to_owned();
-        let error = Accounts::new(&o, 1).err();
+        let error = Accounts::new(&o, 1).err().map(|error| error.to_string());
         assert_eq!(error.as_deref(), Some("error resolving system account: account missing"));
     }
 

@@ -208,7 +208,7 @@ fn keys_of_other_types_and_curve_keys_do_not_verify() {
     let curve = nkeys::XKey::new().public_key();
     let signature = BASE64URL_NOPAD.encode(&[0; 64]);
     for key in [curve.as_str(), "", "U", "not a key"] {
-        let error = verify_signature(key, NONCE, &signature).unwrap_err();
+        let error = verify_signature(key, NONCE, &signature).unwrap_err().to_string();
         assert_eq!(error, "User nkey not valid: nkeys: invalid public key");
     }
 }

@@ -115,7 +115,7 @@ fn wrong(edit: impl FnOnce(&mut [AccountOptions])) -> Option<String> {
             vec![ServiceExport { subject: ">".to_owned(), ..Default::default() }];
     }
     edit(&mut o.accounts);
-    Accounts::new(&o, 1).err()
+    Accounts::new(&o, 1).err().map(|error| error.to_string())
 }
 
 #[test]
