@@ -107,7 +107,7 @@ impl Response {
     /// Adds the request's latency measurement, and whether the service receives full details of the
     /// requestor.
     #[must_use]
-    pub(crate) fn to_request(mut self, share: bool, tracked: Option<TrackedRequest>) -> Response {
+    pub fn to_request(mut self, share: bool, tracked: Option<TrackedRequest>) -> Response {
         self.share = share;
         self.tracked = tracked.map(Arc::new);
         self

@@ -88,7 +88,7 @@ fn a_directory_that_cannot_be_made_is_an_error() {
         delete: DeleteMode::None,
         fetch_timeout: Duration::from_secs(2),
     };
-    let error = open(&options, false).err().unwrap();
+    let error = open(&options, false).err().unwrap().to_string();
     assert!(error.starts_with("mkdir ") && error.ends_with("not a directory"), "{error}");
 }
 
@@ -262,16 +262,16 @@ fn rereading_a_directory_indexes_its_current_files() {
     let accounts = [(); 5].map(|()| Subject::new());
     for (n, a) in accounts.iter().enumerate() {
         fs::write(dir.path().join(format!("{}.jwt", a.id)), a.token(NOW, 0)).unwrap();
-        assert_eq!(d.reread(NOW), Ok(vec![a.id.clone()]));
+        assert_eq!(d.reread(NOW).unwrap(), [a.id.clone()]);
         assert_eq!((d.accounts(NOW).len(), d.hash() == [0; 32]), (n + 1, false));
     }
     // Other programs may have written claims under the wrong name, or files that contain no claims.
     fs::write(dir.path().join("notes.jwt"), accounts[0].token(NOW, 0)).unwrap();
     fs::write(dir.path().join(format!("{}.jwt", Subject::new().id)), "nothing").unwrap();
-    assert_eq!(d.reread(NOW), Ok(vec![]));
+    assert_eq!(d.reread(NOW).unwrap(), Vec::<String>::new());
     for (n, a) in accounts.iter().enumerate() {
         fs::remove_file(dir.path().join(format!("{}.jwt", a.id))).unwrap();
-        assert_eq!(d.reread(NOW), Ok(vec![]));
+        assert_eq!(d.reread(NOW).unwrap(), Vec::<String>::new());
         assert_eq!(d.accounts(NOW).len(), accounts.len() - n - 1);
     }
 }
