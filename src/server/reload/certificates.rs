@@ -121,7 +121,7 @@ fn renew(server: &Arc<Server>) -> Result<(), TlsError> {
 
 #[cfg(test)]
 mod tests {
-    use super::CertificateFiles;
+    use super::{CertificateFiles, TlsError};
 
     /// Regression test: a new key file owned by root was not loaded after `chown` made it readable.
     #[test]

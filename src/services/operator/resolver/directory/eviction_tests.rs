@@ -262,7 +262,7 @@ fn rereading_a_directory_indexes_its_current_files() {
     let accounts = [(); 5].map(|()| Subject::new());
     for (n, a) in accounts.iter().enumerate() {
         fs::write(dir.path().join(format!("{}.jwt", a.id)), a.token(NOW, 0)).unwrap();
-        assert_eq!(d.reread(NOW).unwrap(), [a.id.clone()]);
+        assert_eq!(d.reread(NOW).unwrap(), vec![a.id.clone()]);
         assert_eq!((d.accounts(NOW).len(), d.hash() == [0; 32]), (n + 1, false));
     }
     // Other programs may have written claims under the wrong name, or files that contain no claims.

@@ -194,10 +194,10 @@ fn externally_changed_files_are_detected_on_reread() {
     let file = dir.path().join(format!("{key}.jwt"));
     fs::write(&file, token(&a, NOW, 0)).unwrap();
     fs::write(dir.path().join("other.jwt"), "x").unwrap();
-    assert_eq!(directory.reread(NOW).unwrap(), [key.clone()]);
+    assert_eq!(directory.reread(NOW).unwrap(), vec![key.clone()]);
     assert_eq!(directory.reread(NOW).unwrap(), Vec::<String>::new());
     fs::write(&file, token(&a, NOW + 5, 0)).unwrap();
-    assert_eq!(directory.reread(NOW).unwrap(), [key]);
+    assert_eq!(directory.reread(NOW).unwrap(), vec![key]);
     fs::remove_file(&file).unwrap();
     assert_eq!(directory.reread(NOW).unwrap(), Vec::<String>::new());
     assert!(directory.accounts(NOW).is_empty() && directory.hash() == [0; 32]);
