@@ -9,6 +9,7 @@ use nats_base::config::options::auth::ConnectionType;
 use nats_base::config::options::tls::TlsOptions;
 use nats_base::info::Info;
 use nats_base::ocsp::Ocsp;
+use nats_base::tls::TlsError;
 use nats_base::tls::{RateLimit, ServerTls};
 use nats_core::peers::{ClientShared, Link};
 use nats_core::server::ServerCore;
@@ -66,7 +67,7 @@ impl Listener {
 }
 
 /// The details of a reload that connections need.
-pub struct Reloaded {
+pub struct ReloadDetails {
     /// The keys of proxies that are trusted no longer.
     pub untrusted_proxies: Vec<String>,
 }
@@ -137,16 +138,16 @@ impl ServerConnections {
     /// Prepares the ports; none is open yet.
     ///
     /// # Errors
-    /// Returns a message for the operator if certificates are unusable.
-    pub fn new(core: Arc<ServerCore>) -> Result<Arc<ServerConnections>, String> {
+    /// Certificates are unusable.
+    pub fn new(core: Arc<ServerCore>) -> Result<Arc<ServerConnections>, TlsError> {
         let options = core.options();
         let ocsp = Ocsp::new(core.log.clone());
         let make_tls = |tls: &Option<TlsOptions>| {
-            let made = tls.as_ref().map(|tls| ServerTls::new(tls, &options, &ocsp));
-            let tls = made.transpose()?.map(Arc::new);
-            match tls.as_ref().and_then(|tls| tls.staple_error.clone()) {
-                Some(error) => Err(error),
-                None => Ok(tls),
+            let Some(tls) = tls else { return Ok(None) };
+            let made = ServerTls::new(tls, &options, &ocsp)?;
+            match made.staple_error {
+                Some(error) => Err(TlsError::Staple(error)),
+                None => Ok(Some(Arc::new(made))),
             }
         };
 
@@ -198,7 +199,7 @@ impl ServerConnections {
     }
 
     /// The outbound gateway connection to the cluster with that hash.
-    pub fn gateway_to(&self, cluster_hash: &[u8]) -> Option<Arc<Link>> {
+    pub(crate) fn gateway_to(&self, cluster_hash: &[u8]) -> Option<Arc<Link>> {
         self.gateways()?.to_cluster(cluster_hash)
     }
 
@@ -275,7 +276,7 @@ impl ServerConnections {
     }
 
     /// Appends the INFO line for a client; `edit` changes what it says.
-    pub fn write_info(
+    pub(crate) fn write_info(
         &self,
         out: &mut Vec<u8>,
         client: &ClientShared,
@@ -285,7 +286,9 @@ impl ServerConnections {
         info.client_id = client.cid;
         info.client_ip = client.peer().ip().to_canonical().to_string();
 
-        if let Some(port) = self.websocket.as_ref().filter(|_| client.is_websocket()) {
+        if let Some(port) = self.websocket.as_ref()
+            && client.is_websocket()
+        {
             let tls = port.tls().is_some();
             info.tls_required = tls;
             info.tls_available = tls;
@@ -321,13 +324,15 @@ impl ServerConnections {
         };
         // Clients ignore an empty list, and would keep the address of the last peer that left.
         let had_others = self.cluster().is_some_and(|cluster| cluster.had_websocket_peers());
-        let own = self.websocket.as_ref().filter(|_| had_others || !others.is_empty());
-        let own = own.map(|port| port.connect_urls().to_vec()).unwrap_or_default();
+        let own = match &self.websocket {
+            Some(port) if had_others || !others.is_empty() => port.connect_urls().to_vec(),
+            _ => Vec::new(),
+        };
         own.into_iter().chain(others).collect()
     }
 
     /// Returns the WebSocket URLs of the other servers in the cluster.
-    pub fn websocket_urls_of_others(&self) -> Vec<String> {
+    pub(crate) fn websocket_urls_of_others(&self) -> Vec<String> {
         let peers = self.cluster().map(|cluster| cluster.peers()).unwrap_or_default();
         let mut urls: Vec<String> =
             peers.into_iter().flat_map(|peer| peer.ws_connect_urls).collect();
@@ -349,7 +354,7 @@ impl ServerConnections {
     }
 
     /// Applies the new options to every connection, and blocks until all reactors are done.
-    pub fn reload_connections(&self, reloaded: Reloaded) {
+    pub fn reload_connections(&self, reloaded: ReloadDetails) {
         let reloaded = Arc::new(reloaded);
         self.reactors.notify_all(|| ReactorMessage::Reloaded(reloaded.clone()));
         self.await_notices();

@@ -5,13 +5,13 @@ use crate::client::{Client, TIMER_PULLS};
 use crate::http;
 use crate::links::gateway::connection::Gateway;
 use crate::links::gateway::manager::DialedGateway;
-use crate::links::leafnode::connection::{Leaf, Upgraded};
+use crate::links::leafnode::connection::{Leaf, UpgradedConnection};
 use crate::links::leafnode::manager::DialedLeaf;
 use crate::links::route::connection::Route;
-use crate::links::route::manager::Dialed;
+use crate::links::route::manager::DialedRoute;
 use crate::links::state::LinkState;
 use crate::mqtt::{self, ReactorContext};
-use crate::server::{Listener, Reloaded, ServerConnections};
+use crate::server::{Listener, ReloadDetails, ServerConnections};
 use crate::websocket::frames::Frames;
 use crate::websocket::pre_connect::PreConnect;
 use crate::websocket::upgrade::{Protocol, Upgrade};
@@ -57,7 +57,7 @@ pub enum ReactorMessage {
     /// The result of a TLS handshake step run on another thread, with any certificate refusal.
     HandshakeStepped(Token, Handshake, Refusal),
     /// The options have changed.
-    Reloaded(Arc<Reloaded>),
+    Reloaded(Arc<ReloadDetails>),
     /// The reactor drops the sender, which shows that it has handled all earlier messages.
     Barrier(mpsc::Sender<()>),
     /// An event for an MQTT connection.
@@ -153,7 +153,7 @@ pub enum ConnectionOrigin {
     /// A client, accepted by one of the client listeners.
     Client(Listener),
     /// A server of the same cluster.
-    Route(Option<Box<Dialed>>),
+    Route(Option<Box<DialedRoute>>),
     /// A leafnode, or a hub of which this server is a leafnode.
     Leaf(Option<Box<DialedLeaf>>),
     /// A server of another cluster.
@@ -178,7 +178,7 @@ impl ConnectionOrigin {
 }
 
 /// Creates the state machine of a new connection.
-type Make = Box<dyn FnOnce(&mut Io<'_>) -> Connection>;
+type ConnectionFactory = Box<dyn FnOnce(&mut Io<'_>) -> Connection>;
 
 fn accept_client(
     server: Arc<ServerConnections>,
@@ -187,11 +187,13 @@ fn accept_client(
     peer: SocketAddr,
     io: &mut Io<'_>,
 ) -> Connection {
-    if let Some(port) = server.websocket().filter(|_| listener == Listener::WebSocket).cloned() {
+    if listener == Listener::WebSocket
+        && let Some(port) = server.websocket().cloned()
+    {
         return Connection::Opening(Box::new(PreConnect::accepted(server, port, index, peer, io)));
     }
 
-    let service = server.mqtt().filter(|_| listener == Listener::Mqtt).cloned();
+    let service = if listener == Listener::Mqtt { server.mqtt().cloned() } else { None };
     let kind = if service.is_some() { ConnectionKind::Mqtt } else { ConnectionKind::Client };
     let cid = server.core().next_cid();
     let settings = server.core().settings();
@@ -290,7 +292,7 @@ impl Worker {
         &self,
         origin: ConnectionOrigin,
         peer: SocketAddr,
-    ) -> Option<(Limits, Make)> {
+    ) -> Option<(Limits, ConnectionFactory)> {
         let server = self.server.clone();
         let index = self.index;
         let options = server.core().options();
@@ -350,13 +352,14 @@ impl Worker {
         let server = self.server.clone();
         io.add_layer(Box::new(Frames::new(upgrade.framing, upgrade.response)));
 
-        let leafnodes = server.leafnodes().filter(|_| upgrade.protocol == Protocol::Leafnode);
-        if let Some(leafnodes) = leafnodes.cloned() {
+        if upgrade.protocol == Protocol::Leafnode
+            && let Some(leafnodes) = server.leafnodes().cloned()
+        {
             io.egress().set_limits(link_limits(
                 server.core(),
                 server.core().options().leafnode.write_deadline,
             ));
-            let upgraded = Upgraded {
+            let upgraded = UpgradedConnection {
                 deflates: upgrade.framing.deflate,
                 tls: opening.tls.take(),
                 proxied: opening.proxied,
@@ -373,7 +376,8 @@ impl Worker {
 
         let cid = server.core().next_cid();
         let peer = opening.peer;
-        let service = server.mqtt().filter(|_| upgrade.protocol == Protocol::Mqtt).cloned();
+        let service =
+            if upgrade.protocol == Protocol::Mqtt { server.mqtt().cloned() } else { None };
         let (kind, connected_by) = match service {
             Some(_) => (ConnectionKind::MqttWebSocket, ConnectionType::MqttWs),
             None => (ConnectionKind::WebSocket, ConnectionType::Websocket),
@@ -424,7 +428,8 @@ impl Service for Worker {
     }
 
     fn accept_failed(&mut self, listener: ListenerId, error: &io::Error, pause: Duration) {
-        let websocket = self.server.websocket().filter(|_| listener == Listener::WebSocket.id());
+        let websocket =
+            if listener == Listener::WebSocket.id() { self.server.websocket() } else { None };
         let address = websocket.map_or(self.server.core().address(), |port| port.address());
         let address = address.map(|a| a.to_string()).unwrap_or_default();
         let text = nats_base::process::errno::error_text(error);

@@ -3,7 +3,7 @@
 //!
 //! Operators' tools match on these texts, so they are spelled here once and tested by table.
 
-use parser::compat::duration::{self, GoDuration};
+use parser::compat::duration::{self, DurationError, GoDuration};
 pub use parser::compat::quote::quote;
 use parser::compat::quote::write_escaped_char;
 use std::fmt;
@@ -19,7 +19,7 @@ pub fn quote_list<S: AsRef<str>>(texts: impl IntoIterator<Item = S>) -> String {
 
 /// Formats a character in single quotes, which is how error texts quote an integer.
 #[must_use]
-pub fn quote_char(c: char) -> String {
+pub(crate) fn quote_char(c: char) -> String {
     let mut out = String::from("'");
     // Writing to a String cannot fail.
     let _ = write_escaped_char(&mut out, c, '\'');
@@ -90,9 +90,9 @@ pub fn duration(d: Duration) -> String {
 /// `ms`, `us`, `µs`, `ns`), or a plain `0`.
 ///
 /// # Errors
-/// The text of the error, beginning with `time: `.
-pub fn parse_duration(text: &str) -> Result<SignedDuration, String> {
-    duration::parse(text.as_bytes()).map(SignedDuration).map_err(|error| error.to_string())
+/// The text is not a duration, or the duration is too long.
+pub fn parse_duration(text: &str) -> Result<SignedDuration, DurationError<'_>> {
+    duration::parse(text.as_bytes()).map(SignedDuration)
 }
 
 /// Converts floating point seconds to a duration. Negative values become zero, and values that are
@@ -130,7 +130,7 @@ pub fn float(value: f64) -> String {
 ///
 /// # Errors
 /// `strconv.<function>: parsing "<text>": invalid syntax` or `… value out of range`.
-pub fn parse_integer(function: &str, text: &str) -> Result<i64, String> {
+pub(crate) fn parse_integer(function: &str, text: &str) -> Result<i64, String> {
     let digits = text.strip_prefix(['-', '+']).unwrap_or(text);
     let reason = if digits.is_empty() || !digits.bytes().all(|b| b.is_ascii_digit()) {
         "invalid syntax"
@@ -146,7 +146,7 @@ pub fn parse_integer(function: &str, text: &str) -> Result<i64, String> {
 /// The text of a system error without the decoration of the standard library: `no such file or
 /// directory`.
 #[must_use]
-pub fn system_error(error: &io::Error) -> String {
+pub(crate) fn system_error(error: &io::Error) -> String {
     let text = error.to_string();
     let text = match text.find(" (os error ") {
         Some(end) => text.get(..end).unwrap_or(&text),
@@ -157,7 +157,7 @@ pub fn system_error(error: &io::Error) -> String {
 
 /// The directory part of a path, cleaned: `.` when there is none.
 #[must_use]
-pub fn directory_of(path: &str) -> String {
+pub(crate) fn directory_of(path: &str) -> String {
     match path.rfind('/') {
         Some(end) => clean_path(path.get(..=end).unwrap_or("/")),
         None => String::from("."),
@@ -167,7 +167,7 @@ pub fn directory_of(path: &str) -> String {
 /// Joins two paths with a slash and cleans the result. An absolute second path is joined under
 /// the first one just the same.
 #[must_use]
-pub fn join_path(first: &str, second: &str) -> String {
+pub(crate) fn join_path(first: &str, second: &str) -> String {
     match (first.is_empty(), second.is_empty()) {
         (true, true) => String::new(),
         (true, false) => clean_path(second),
@@ -279,7 +279,7 @@ mod tests {
             ("1d", r#"time: unknown unit "d" in duration "1d""#),
             ("1é", r#"time: unknown unit "\xc3\xa9" in duration "1\xc3\xa9""#),
         ] {
-            assert_eq!(parse_duration(text), Err(error.to_owned()), "{text}");
+            assert_eq!(parse_duration(text).unwrap_err().to_string(), error, "{text}");
         }
     }
 

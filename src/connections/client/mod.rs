@@ -37,7 +37,7 @@ use nats_core::account::{Account, Mapped, Mappings, StreamImport, TrafficBatch};
 use nats_core::auth::login::Login;
 use nats_core::auth::permission_cache::PermissionCache;
 use nats_core::auth::permissions::Permissions;
-use nats_core::auth::read_permissions::{Published, confine_to_bucket};
+use nats_core::auth::read_permissions::{PublishedMessage, confine_to_bucket};
 use nats_core::delivery::{CachedMatch, Fanout, Kind, Message, Origin, RoutedSubject};
 use nats_core::message_trace::trigger::may_request;
 use nats_core::peers::ClientShared;
@@ -74,7 +74,7 @@ const STALL_REPORTED: Duration = Duration::from_millis(5);
 
 /// The reason why a publish was refused. The client has already been sent the error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Refused {
+enum PublishRefusal {
     /// The message's subject is not allowed.
     Subject,
     /// The message's reply subject is not allowed.
@@ -214,7 +214,7 @@ impl Client {
     }
 
     /// Sends the maximum connections error and closes the connection.
-    pub fn refuse_over_limit(&mut self, io: &mut Io<'_>) {
+    pub(crate) fn refuse_over_limit(&mut self, io: &mut Io<'_>) {
         self.shared.server.stats.failures.count_over_limit(None);
         self.send_error(io, "maximum connections exceeded");
         log_error!(self.shared, "maximum connections exceeded");
@@ -229,7 +229,7 @@ impl Client {
     }
 
     /// Sends the server's changed INFO, if the client accepts asynchronous INFO.
-    pub fn info_changed(&self, io: &mut Io<'_>) {
+    pub(crate) fn info_changed(&self, io: &mut Io<'_>) {
         if self.takes_async_info() {
             self.server.write_info(io.reply(), &self.shared, &mut |_| {});
         }
@@ -781,7 +781,7 @@ impl Client {
         io: &mut Io<'_>,
         p: &Pub<'_>,
         trace: bool,
-    ) -> Result<(), Refused> {
+    ) -> Result<(), PublishRefusal> {
         own.in_messages += 1;
         own.in_bytes += p.payload.len() as i64;
         self.last_inbound = io.now;
@@ -794,17 +794,17 @@ impl Client {
 
         if self.is_reserved_subject(p.subject) {
             self.publish_violation(io, p.subject);
-            return Err(Refused::Subject);
+            return Err(PublishRefusal::Subject);
         }
         if let Some(check) = &mut self.permissions
             && !in_turn(io, || check.allows(&self.shared, p.subject))
         {
             self.publish_violation(io, p.subject);
-            return Err(Refused::Subject);
+            return Err(PublishRefusal::Subject);
         }
         if self.permissions.is_some()
             && let Err(refusal) = in_turn(io, || {
-                self.check_request(Published {
+                self.check_request(PublishedMessage {
                     subject: p.subject,
                     reply: p.reply,
                     header: p.header(),
@@ -813,11 +813,11 @@ impl Client {
             })
         {
             self.refuse_request(io, p.subject, p.reply, &refusal);
-            return Err(Refused::Subject);
+            return Err(PublishRefusal::Subject);
         }
         if self.is_reserved_reply(p.reply) {
             self.reply_violation(io, p.reply);
-            return Err(Refused::Reply);
+            return Err(PublishRefusal::Reply);
         }
 
         if self.login.options.verbose {
@@ -1021,7 +1021,7 @@ impl Client {
     }
 
     /// Logs a stall after it has ended.
-    pub fn unstalled(&self, stall: Stall) {
+    pub(crate) fn unstalled(&self, stall: Stall) {
         if let Some(limit) = stall.timed_out {
             let limit = GoDuration(limit);
             log_debug!(self.shared, "Timed out of fast producer stall ({limit})");

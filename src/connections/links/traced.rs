@@ -5,7 +5,7 @@ use eventloop::Io;
 use nats_core::account::Account;
 use nats_core::delivery::{Fanout, Kind, Message, Origin, OwnedMessage, Share};
 use nats_core::message_trace::trigger::may_request;
-use nats_core::message_trace::{Begun, DESTINATION, DISABLED, Ingress, Trace, Tracer};
+use nats_core::message_trace::{DESTINATION, DISABLED, Ingress, Trace, TraceDecision, Tracer};
 use parser::{encode, headers};
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ impl LinkState {
     /// destination.
     #[expect(clippy::too_many_arguments)] // The arguments of a delivery, plus three for the trace.
     #[cold]
-    pub fn deliver_traced(
+    pub(crate) fn deliver_traced(
         &self,
         fanout: &mut Fanout,
         io: &mut Io<'_>,
@@ -35,7 +35,7 @@ impl LinkState {
     ) {
         let server = self.server.core();
         let header = message.header();
-        let link = self.link.as_ref().filter(|_| server.events().is_some());
+        let link = if server.events().is_some() { self.link.as_ref() } else { None };
         let Some(link) = link else {
             fanout.deliver(io.stager, account, origin, message, share);
             return;
@@ -63,11 +63,11 @@ impl LinkState {
         // The first server has already made the sampling decision.
         let begun = Tracer::begin(ingress, account, header, original, message.len(), allowed, 0);
         let mut tracer = match begun {
-            Begun::Untraced => {
+            TraceDecision::Untraced => {
                 fanout.deliver(io.stager, account, origin, message, share);
                 return;
             }
-            Begun::Disabled => {
+            TraceDecision::Disabled => {
                 let rest = message.payload_crlf.get(message.header_len..).unwrap_or_default();
                 let header =
                     headers::set_unique(header, DESTINATION.as_bytes(), DISABLED.as_bytes());
@@ -76,8 +76,8 @@ impl LinkState {
                 fanout.deliver(io.stager, account, origin, &message, &mut || owned.payload());
                 return;
             }
-            Begun::Dropped => return,
-            Begun::Forbidden(destination) => {
+            TraceDecision::Dropped => return,
+            TraceDecision::Forbidden(destination) => {
                 self.account_error(
                     account,
                     format_args!("Publish Violation - Subject \"{destination}\""),
@@ -88,7 +88,7 @@ impl LinkState {
                 }
                 return;
             }
-            Begun::Traced(tracer) => tracer,
+            TraceDecision::Traced(tracer) => tracer,
         };
 
         io.stager.charge(eventloop::WORK_PER_CHECK);

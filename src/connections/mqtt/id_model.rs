@@ -47,7 +47,7 @@ struct Connection {
 
 /// The state that JetStream has stored.
 #[derive(Default)]
-struct Stored {
+struct StoredState {
     /// The unacknowledged messages of the consumers.
     pending: BTreeSet<usize>,
     ids: Vec<u8>,
@@ -65,7 +65,7 @@ struct World {
     is_v5: bool,
     was_killed: bool,
     messages: Vec<Message>,
-    stored: Stored,
+    stored: StoredState,
     connection: Connection,
     /// The ids that the client holds, with their messages.
     holds: BTreeMap<PacketId, usize>,
@@ -82,11 +82,11 @@ impl World {
                 messages.push(Message { name, qos, is_gone: false, taken: 0 });
             }
         }
-        let stored = Stored {
+        let stored = StoredState {
             pending: (0..CONSUMERS.len() * SEQUENCES.len()).collect(),
             ids: HeldIds::default().encode(),
             progress: Some(Progress::default()),
-            ..Stored::default()
+            ..StoredState::default()
         };
         World {
             seed,
@@ -313,7 +313,7 @@ impl World {
             }
             PUBACK => {
                 let ack = deliveries.acked(id).unwrap_or_default();
-                if let Some(at) = ack.first().filter(|_| !loses_ack) {
+                if !loses_ack && let Some(at) = ack.first() {
                     let at = usize::from(*at);
                     assert!(self.messages[at].taken > 0, "seed {}: {at} is unread", self.seed);
                     self.stored.pending.remove(&at);
@@ -321,7 +321,9 @@ impl World {
                 self.catch_up();
             }
             _ => {
-                if let Some(ack) = deliveries.completed(id).filter(|_| !loses_ack) {
+                if let Some(ack) = deliveries.completed(id)
+                    && !loses_ack
+                {
                     self.stored.pubrels.remove(&ack[..]);
                 }
                 self.catch_up();

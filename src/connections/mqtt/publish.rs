@@ -11,9 +11,9 @@
 
 use super::api::{self, ApiResponse, code};
 use super::connection::{Connection, Event, ReactorContext, TIMER_HELD, TIMER_PUBRELS, Will};
-use super::held_requests::{HeldRequest, HeldRequests, Retried};
+use super::held_requests::{HeldRequest, HeldRequests, RetryOutcome};
 use super::leftovers::Removals;
-use super::message::{self, MessageProperties, Published};
+use super::message::{self, MessageProperties, PublishFlags};
 use super::names::{
     IdHash, MESSAGES_PREFIX, RETAINED_PREFIX, STAGED as STAGED_STREAM, staging_prefix,
 };
@@ -24,8 +24,8 @@ use super::receiver::{
     STORED_TWICE, UNSTAGED, notify,
 };
 use super::replies::ReplySubject;
-use super::retained::NewRetained;
-use super::sessions::{DelayedWill, Prepared};
+use super::retained::RetainedMetadata;
+use super::sessions::{DelayedWill, PreparedMessage};
 use super::sparkplug::{self, Certificate, KEPT_SUBJECT, KEPT_TOPIC};
 use super::trace;
 use crate::client::Client;
@@ -64,21 +64,21 @@ pub(super) struct LastTopic {
 }
 
 /// State that only publishing clients need; it is allocated on the first write.
-pub(super) struct Lazy<T>(Option<Box<T>>);
+pub(super) struct LazyBox<T>(Option<Box<T>>);
 
-impl<T> Default for Lazy<T> {
-    fn default() -> Lazy<T> {
-        Lazy(None)
+impl<T> Default for LazyBox<T> {
+    fn default() -> LazyBox<T> {
+        LazyBox(None)
     }
 }
 
-/// The value that a `Lazy` has before the first write.
-pub(super) trait Untouched: Default + 'static {
+/// The value that a `LazyBox` has before the first write.
+pub(super) trait InitialValue: Default + 'static {
     /// Returns the shared default value.
     fn untouched() -> &'static Self;
 }
 
-impl Untouched for LastTopic {
+impl InitialValue for LastTopic {
     fn untouched() -> &'static LastTopic {
         static NONE: LastTopic = LastTopic {
             topic: String::new(),
@@ -91,9 +91,9 @@ impl Untouched for LastTopic {
     }
 }
 
-impl Untouched for Staged {
-    fn untouched() -> &'static Staged {
-        static NONE: Staged = Staged {
+impl InitialValue for StagedMessages {
+    fn untouched() -> &'static StagedMessages {
+        static NONE: StagedMessages = StagedMessages {
             is_used: false,
             own_ids: BTreeSet::new(),
             removals: Removals::NONE,
@@ -108,7 +108,7 @@ impl Untouched for Staged {
     }
 }
 
-impl<T: Untouched> Deref for Lazy<T> {
+impl<T: InitialValue> Deref for LazyBox<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
@@ -119,13 +119,13 @@ impl<T: Untouched> Deref for Lazy<T> {
     }
 }
 
-impl<T: Untouched> DerefMut for Lazy<T> {
+impl<T: InitialValue> DerefMut for LazyBox<T> {
     fn deref_mut(&mut self) -> &mut T {
         self.0.get_or_insert_default()
     }
 }
 
-impl Lazy<LastTopic> {
+impl LazyBox<LastTopic> {
     /// Refreshes the account's mappings, if the client has ever published.
     pub(super) fn refresh_mappings(&mut self, client: &Client) {
         if let Some(target) = &mut self.0 {
@@ -196,7 +196,7 @@ impl LastTopic {
 
 /// The state of QoS 2 messages in flight.
 #[derive(Default)]
-pub(super) struct Staged {
+pub(super) struct StagedMessages {
     /// This connection may have staged messages that are not yet released.
     pub is_used: bool,
     /// The packet ids under which this connection has staged a message, until their PUBCOMP.
@@ -222,7 +222,7 @@ pub(super) struct Staged {
 /// requests to the JetStream API, whose queue all accounts share.
 const MAX_PUBRELS: usize = 64;
 
-impl Staged {
+impl StagedMessages {
     /// Whether the client's packets must wait, for PUBCOMPs or for the removal of leftovers.
     pub(super) fn holds_packets(&self) -> bool {
         self.pubrels.len() >= MAX_PUBRELS || self.removals.are_pending()
@@ -231,7 +231,7 @@ impl Staged {
 
 /// A message that is to be delivered.
 struct Publication<'a> {
-    published: Published,
+    published: PublishFlags,
     payload: &'a [u8],
     extra: MessageProperties<'a>,
     /// The reply subject, or empty.
@@ -376,14 +376,18 @@ impl Connection {
             return self.refuse_packet(io, &error);
         }
 
-        let hash = self.session.as_ref().map(|session| session.hash).filter(|_| self.has_no_local);
+        let hash = if self.has_no_local {
+            self.session.as_ref().map(|session| session.hash)
+        } else {
+            None
+        };
         let publisher = hash.as_ref().map_or(&b""[..], IdHash::as_bytes);
         let extra = MessageProperties {
             properties: packet.properties,
             publisher,
             ..MessageProperties::default()
         };
-        let published = Published { qos: packet.qos, retain: packet.retain };
+        let published = PublishFlags { qos: packet.qos, retain: packet.retain };
         own.in_messages += 1;
         if packet.qos == QoS::ExactlyOnce {
             return self.stage(context, own, io, packet, published, extra);
@@ -446,9 +450,11 @@ impl Connection {
         }
         let subject = &self.target.subject;
         let header = message.get(..header_len).unwrap_or_default();
-        let checked = read_permissions::Published { subject, reply, header, body: payload };
-        let granted =
-            id.filter(|_| what == RELEASED_STORED).and_then(|id| self.staged.responses.remove(&id));
+        let checked = read_permissions::PublishedMessage { subject, reply, header, body: payload };
+        let granted = match id {
+            Some(id) if what == RELEASED_STORED => self.staged.responses.remove(&id),
+            _ => None,
+        };
         let is_allowed = if granted.is_some_and(|hash| hash == self.subject_hash()) {
             in_turn(io, || self.client.may_send_content(checked))
         } else {
@@ -550,7 +556,10 @@ impl Connection {
     /// Retries the held requests. The connection fails if they find no responder before the
     /// deadline.
     pub(super) fn retry_held(&mut self, context: &mut ReactorContext<'_>, io: &mut Io<'_>) {
-        let Some(held) = self.held.as_mut().filter(|_| !io.is_closing()) else { return };
+        if io.is_closing() {
+            return;
+        }
+        let Some(held) = self.held.as_mut() else { return };
         let account = self.client.account();
         let origin = Origin::client(0, true);
         let retried = held.retry(io.now, |HeldRequest { subject, reply, message, header_len }| {
@@ -560,9 +569,9 @@ impl Connection {
         });
 
         match retried {
-            Retried::Waiting => io.arm(TIMER_HELD, RETRY_MS),
-            Retried::TimedOut => self.cannot_store(io, "no responders available for request"),
-            Retried::AllSent => {
+            RetryOutcome::Waiting => io.arm(TIMER_HELD, RETRY_MS),
+            RetryOutcome::TimedOut => self.cannot_store(io, "no responders available for request"),
+            RetryOutcome::AllSent => {
                 self.held = None;
                 if !self.is_waiting() {
                     io.resume();
@@ -604,7 +613,7 @@ impl Connection {
         }
 
         let mut header = Vec::new();
-        let new = NewRetained {
+        let new = RetainedMetadata {
             topic: &topic,
             qos: published.qos,
             origin: &self.service.server_hash,
@@ -674,7 +683,7 @@ impl Connection {
         own: &mut TrafficBatch,
         io: &mut Io<'_>,
         packet: &Publish<'_>,
-        published: Published,
+        published: PublishFlags,
         extra: MessageProperties<'_>,
     ) {
         let Some(id) = packet.packet_id else { return };
@@ -697,7 +706,7 @@ impl Connection {
         let response = response.as_deref().and_then(|topic| to_subject(topic).ok());
         let reply = response.as_deref().unwrap_or_default().as_bytes();
         let body = packet.payload;
-        let checked = read_permissions::Published { subject, reply, header: &header, body };
+        let checked = read_permissions::PublishedMessage { subject, reply, header: &header, body };
         if !in_turn(io, || self.client.may_send(checked)) {
             // An earlier attempt may be staged. Only a PUBREL removes it, and the client sends no
             // PUBREL after a refusal.
@@ -873,7 +882,7 @@ impl Connection {
         };
 
         self.staged.released.push((id.get(), staged.seq));
-        let released = Lazy(Some(Box::new(LastTopic::of_subject(subject))));
+        let released = LazyBox(Some(Box::new(LastTopic::of_subject(subject))));
         let before = std::mem::replace(&mut self.target, released);
         let allowed = self.deliver(context, own, io, &publication, RELEASED_STORED, Some(id));
         self.target = before;
@@ -1004,7 +1013,10 @@ impl Connection {
         io: &mut Io<'_>,
         acks: impl IntoIterator<Item = (PacketId, Box<[u8]>)>,
     ) {
-        let Some(session) = self.session.clone().filter(|_| !io.is_closing()) else { return };
+        if io.is_closing() {
+            return;
+        }
+        let Some(session) = self.session.clone() else { return };
         for (id, ack) in acks {
             let reply = self.reply_subject(ACKED, 0, id.get());
             if !send(context, io, self.client.account(), &ack, &reply, b"", b"") {
@@ -1089,7 +1101,7 @@ impl Connection {
         let waits = will.delay_ms > 0 && !peer.ends;
         self.target.begin(&self.client);
         self.target.set(&will.topic, || context.fanout.random_bits()).ok()?;
-        let published = Published { qos: will.qos, retain: will.retain };
+        let published = PublishFlags { qos: will.qos, retain: will.retain };
         let extra = MessageProperties { lines: &will.header, ..MessageProperties::default() };
         if waits {
             return self.prepare_will(&will, published, extra);
@@ -1112,7 +1124,7 @@ impl Connection {
     fn prepare_will(
         &mut self,
         will: &Will,
-        published: Published,
+        published: PublishFlags,
         extra: MessageProperties<'_>,
     ) -> Option<DelayedWill> {
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -1128,14 +1140,14 @@ impl Connection {
         let subject = &self.target.subject;
         let body = &will.payload;
         let reply = will.reply.as_deref().unwrap_or_default().as_bytes();
-        let checked = read_permissions::Published { subject, reply, header: &header, body };
+        let checked = read_permissions::PublishedMessage { subject, reply, header: &header, body };
         if !self.client.may_send(checked) {
             return None;
         }
 
         let payload = will.payload.to_vec();
         let subject = text(&self.target.subject);
-        let message = |subject| Prepared {
+        let message = |subject| PreparedMessage {
             subject,
             reply: String::new(),
             header: header.clone(),
@@ -1144,7 +1156,7 @@ impl Connection {
         let mut messages = Vec::new();
         if published.retain {
             let mut header = Vec::new();
-            let new = NewRetained {
+            let new = RetainedMetadata {
                 topic: &will.topic,
                 qos: published.qos,
                 origin: &self.service.server_hash,
@@ -1153,12 +1165,12 @@ impl Connection {
             };
             new.put_header(&mut header, payload.is_empty());
             let subject = format!("{RETAINED_PREFIX}{subject}");
-            messages.push(Prepared { header, ..message(subject) });
+            messages.push(PreparedMessage { header, ..message(subject) });
         }
         if published.qos > QoS::AtMostOnce {
             messages.push(message(text(&self.target.stored)));
         }
-        messages.push(Prepared { reply: text(reply), ..message(subject) });
+        messages.push(PreparedMessage { reply: text(reply), ..message(subject) });
         Some(DelayedWill { after_ms: will.delay_ms, messages })
     }
 }

@@ -7,7 +7,7 @@
 //! Bounds: one compressed message of [`Framing::max_message_bytes`], pongs of [`PONG_BYTES`], and
 //! the rest of the read that followed a compressed message. An idle connection keeps none of these.
 
-use super::deflate::{InflateError, Inflating, compress};
+use super::deflate::{CompressedMessage, InflateError, compress};
 use eventloop::{Chunk, CloseReason, Decoded, Framer, Layer, SHORT_BYTES, Staged};
 use parser::websocket::{
     BINARY, CLOSE, COMPRESSED, CONTINUATION, Decoder, Event, FINAL, Header, PONG, Violation,
@@ -52,7 +52,7 @@ pub struct Framing {
 impl Framing {
     /// Returns the size limit of a compressed message, given a payload limit of `max_payload`
     /// bytes.
-    pub fn message_limit(max_payload: i64) -> u64 {
+    pub(crate) fn message_limit(max_payload: i64) -> u64 {
         let payload = u64::try_from(max_payload).ok().filter(|bytes| *bytes > 0);
         let limit = payload.unwrap_or(DEFAULT_PAYLOAD_BYTES).saturating_mul(MESSAGE_PAYLOADS);
         limit.min(MAX_MESSAGE_BYTES)
@@ -60,7 +60,7 @@ impl Framing {
 
     /// Returns the function that frames output, if framing is cheap enough for any thread: that is,
     /// if nothing is masked or compressed.
-    pub fn framer(&self) -> Option<Framer> {
+    pub(crate) fn framer(&self) -> Option<Framer> {
         let framer: Framer = if self.browser { frame_for_browser } else { frame_whole };
         (!self.masks && !self.deflate).then_some(framer)
     }
@@ -68,7 +68,7 @@ impl Framing {
 
 /// Input that followed a compressed message and waits until that message is inflated and consumed.
 struct Backlog {
-    inflating: Option<Inflating>,
+    inflating: Option<CompressedMessage>,
     input: Vec<u8>,
     /// The offset of the first unparsed frame.
     at: usize,
@@ -100,7 +100,7 @@ enum EventOutcome {
     /// Payload of a message that is not compressed.
     Payload(usize),
     /// A compressed message is complete.
-    Inflate(Inflating),
+    Inflate(CompressedMessage),
     Nothing,
     /// The peer sent a close frame.
     End,
@@ -165,7 +165,10 @@ impl Frames {
                     return Ok(EventOutcome::Nothing);
                 }
                 let message = std::mem::take(&mut self.message);
-                Ok(EventOutcome::Inflate(Inflating::new(message, self.framing.max_message_bytes)))
+                Ok(EventOutcome::Inflate(CompressedMessage::new(
+                    message,
+                    self.framing.max_message_bytes,
+                )))
             }
             Event::Ping(payload) => {
                 if self.urgent.len() + payload.len() > PONG_BYTES {

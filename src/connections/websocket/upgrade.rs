@@ -94,7 +94,7 @@ impl std::fmt::Debug for Cookies {
 
 impl Cookies {
     /// Fills empty credentials of a CONNECT from the cookies.
-    pub fn fill_in(&self, options: &mut ConnectOptions) {
+    pub(crate) fn fill_in(&self, options: &mut ConnectOptions) {
         for (field, cookie) in [
             (&mut options.jwt, &self.jwt),
             (&mut options.user, &self.user),
@@ -227,8 +227,8 @@ impl Rules {
     }
 
     fn accept(&self, protocol: Protocol, key: &str, headers: &Headers<'_>) -> Upgrade {
-        let offers = headers.all("Sec-WebSocket-Extensions").flat_map(|list| list.split(','));
-        let agreed = offers.filter(|_| self.compression).find_map(accept_deflate);
+        let mut offers = headers.all("Sec-WebSocket-Extensions").flat_map(|list| list.split(','));
+        let agreed = if self.compression { offers.find_map(accept_deflate) } else { None };
         let deflate = agreed.is_some();
         let masked = headers.get(NO_MASKING) != Some("true");
 

@@ -1,8 +1,8 @@
 //! The subject mappings of an account.
 
+use super::AccountsError;
 use ::sublist::transform::{MapDestination, SubjectMapping, SubjectMappings};
 use nats_base::config::options::account::Mapping;
-use nats_base::config::text::quote;
 use parking_lot::RwLock;
 use std::collections::BTreeMap;
 
@@ -20,16 +20,16 @@ impl Mappings {
     /// Builds the mappings from validated configuration; `None` if there are none.
     ///
     /// # Errors
-    /// Returns a message for the operator if a mapping cannot be built.
-    pub fn new(configured: &[Mapping], cluster: &str) -> Result<Option<Mappings>, String> {
+    /// A mapping cannot be built.
+    pub fn new(configured: &[Mapping], cluster: &str) -> Result<Option<Mappings>, AccountsError> {
         if configured.is_empty() {
             return Ok(None);
         }
         let mut list = SubjectMappings::default();
         for mapping in configured {
-            let made = mapping.resolve().map_err(|e| {
-                format!("Error adding mapping for {} : {e}", quote(&mapping.source))
-            })?;
+            let made = mapping
+                .resolve()
+                .map_err(|error| AccountsError::Mapping(mapping.source.clone(), error))?;
             list.insert(made);
         }
         Ok(Some(Mappings { list, cluster: cluster.to_owned() }))
@@ -82,7 +82,7 @@ impl Mappings {
 pub type Pairs = Vec<(String, String)>;
 
 #[derive(Debug)]
-struct Added {
+struct AddedMappings {
     system_account: String,
     to_system: Pairs,
     to_others: Pairs,
@@ -92,7 +92,7 @@ struct Added {
 /// They stay when the configured ones change.
 #[derive(Debug, Default)]
 pub(super) struct DomainMappings {
-    added: RwLock<Option<Added>>,
+    added: RwLock<Option<AddedMappings>>,
     /// `default_js_domain`: accounts whose requests go to another domain.
     defaults: BTreeMap<String, String>,
 }
@@ -118,7 +118,7 @@ impl DomainMappings {
 
     /// Sets the domain mappings that are added whenever an account's mappings are set.
     pub(super) fn set(&self, system_account: String, to_system: Pairs, to_others: Pairs) {
-        *self.added.write() = Some(Added { system_account, to_system, to_others });
+        *self.added.write() = Some(AddedMappings { system_account, to_system, to_others });
     }
 
     /// Returns an account's configured mappings, followed by the domain mappings.

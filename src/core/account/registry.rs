@@ -6,14 +6,18 @@
 use super::expiry::Expiry;
 use super::interventions::Interventions;
 use super::mappings::{DomainMappings, Pairs};
-use super::resolve_imports::{Activations, Linked, NoActivations, Paths, Unlinked, link};
+use super::resolve_imports::{
+    Activations, LinkOutcome, NoActivations, Paths, UnlinkedImport, link,
+};
 use super::{Account, AccountLimits, Definition, GLOBAL_ACCOUNT, Mappings, SYSTEM_ACCOUNT};
 use crate::latency::Results;
 use crate::message_trace::AccountDestination;
 use jetstream_util::base62;
 use nats_base::config::options::Options;
 use nats_base::config::options::account as configured;
+use nats_base::config::options::account::InvalidMapping;
 use parking_lot::{Mutex, RwLock};
+use parser::compat::quote::quote;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -48,7 +52,21 @@ pub struct Changes {
     /// Accounts that were removed; their connections must be closed.
     pub removed: Vec<Arc<Account>>,
     /// Imports that could not be resolved.
-    pub unlinked: Vec<Unlinked>,
+    pub unlinked: Vec<UnlinkedImport>,
+}
+
+/// The reason why the configured accounts cannot be created.
+#[derive(Debug, thiserror::Error)]
+pub enum AccountsError {
+    /// `system_account` names an account that is not configured.
+    #[error("error resolving system account: account missing")]
+    MissingSystemAccount,
+    /// The mapping of this source subject is invalid.
+    #[error("Error adding mapping for {} : {}", quote(.0), .1)]
+    Mapping(String, #[source] InvalidMapping),
+    /// An import cannot be resolved.
+    #[error("Error adding {} import {:?}: {}", .0.kind.name(), .0.subject, .0.reason)]
+    Import(UnlinkedImport),
 }
 
 impl Accounts {
@@ -56,9 +74,8 @@ impl Accounts {
     /// internal user, if the server has to add one.
     ///
     /// # Errors
-    /// Returns a message for the operator if the system account is missing, or mappings or imports
-    /// are invalid.
-    pub fn new(o: &Options, mut random: u64) -> Result<Accounts, String> {
+    /// The system account is missing, or mappings or imports are invalid.
+    pub fn new(o: &Options, mut random: u64) -> Result<Accounts, AccountsError> {
         let cache = !o.no_sublist_cache;
         let expiry = Arc::new(Expiry::default());
         let results = Arc::new(Results::default());
@@ -96,7 +113,7 @@ impl Accounts {
             }
             Some(name) => {
                 let account = by_name.get(name).cloned();
-                let account = account.ok_or("error resolving system account: account missing")?;
+                let account = account.ok_or(AccountsError::MissingSystemAccount)?;
                 // With nothing but a system account configured, clients must still be able to
                 // connect without credentials.
                 let alone = by_name.len() == 2;
@@ -133,10 +150,8 @@ impl Accounts {
             changing: Mutex::new(()),
             on_change: OnceLock::new(),
         };
-        if let Some(unlinked) = accounts.configure(o)?.unlinked.first() {
-            let Unlinked { kind, subject, reason, .. } = unlinked;
-            let kind = kind.name();
-            return Err(format!("Error adding {kind} import {subject:?}: {reason}"));
+        if let Some(unlinked) = accounts.configure(o)?.unlinked.into_iter().next() {
+            return Err(AccountsError::Import(unlinked));
         }
         Ok(accounts)
     }
@@ -146,8 +161,8 @@ impl Accounts {
     /// are not configured, nothing is removed.
     ///
     /// # Errors
-    /// Returns a message for the operator if mappings are invalid; nothing is changed then.
-    pub fn configure(&self, o: &Options) -> Result<Changes, String> {
+    /// Mappings are invalid; nothing is changed then.
+    pub fn configure(&self, o: &Options) -> Result<Changes, AccountsError> {
         let _changing = self.changing.lock();
 
         // Mappings are the only part that can fail, so build them before anything changes.
@@ -285,7 +300,12 @@ impl Accounts {
         self.link(account, activations, &Paths::default()).streams_changed
     }
 
-    fn link(&self, account: &Arc<Account>, activations: &dyn Activations, paths: &Paths) -> Linked {
+    fn link(
+        &self,
+        account: &Arc<Account>,
+        activations: &dyn Activations,
+        paths: &Paths,
+    ) -> LinkOutcome {
         link(account, &|name| self.get(name), activations, paths)
     }
 
@@ -345,7 +365,10 @@ impl Accounts {
     ) -> Vec<Arc<Account>> {
         let _changing = self.changing.lock();
         let is_change = self.forwards_jetstream.swap(forwards, Ordering::Relaxed) != forwards;
-        let Some(system) = self.system.as_ref().filter(|_| is_change) else { return Vec::new() };
+        if !is_change {
+            return Vec::new();
+        }
+        let Some(system) = self.system.as_ref() else { return Vec::new() };
 
         let mut accounts = self.all();
         for account in &accounts {
@@ -470,7 +493,7 @@ mod tests {
         assert_eq!(names(&accounts), ["$G", "A", "B"]);
         assert_eq!(system(&accounts), Some("B"));
         o.system_account = "C".to_owned();
-        let error = Accounts::new(&o, 1).err();
+        let error = Accounts::new(&o, 1).err().map(|error| error.to_string());
         assert_eq!(error.as_deref(), Some("error resolving system account: account missing"));
     }
 

@@ -1,9 +1,10 @@
 //! The server's accounts, and the services that a login may have to ask.
 
 use super::{Notice, ServerCore};
+use crate::account::AccountsError;
 use crate::account::{Account, Accounts, Pairs};
 use crate::auth::callout::CalloutRequest;
-use crate::auth::jwt_user::Done;
+use crate::auth::jwt_user::FetchCallback;
 use crate::delivery::Kind;
 use crate::peers::{ClientShared, Link};
 use jetstream_api::reserved::Sender;
@@ -69,8 +70,8 @@ impl ServerCore {
     /// Adds, changes and removes accounts to match the options.
     ///
     /// # Errors
-    /// Returns a message for the operator; nothing is changed then.
-    pub fn configure_accounts(&self, options: &Options) -> Result<(), String> {
+    /// Mappings are invalid; nothing is changed then.
+    pub fn configure_accounts(&self, options: &Options) -> Result<(), AccountsError> {
         let changes = self.accounts.configure(options)?;
         for unlinked in changes.unlinked {
             let kind = unlinked.kind.name();
@@ -102,7 +103,7 @@ impl ServerCore {
     }
 
     /// Fetches an account and calls `done`. Returns `false` if the server fetches no accounts.
-    pub fn fetch_account_then(&self, account: String, done: Done) -> bool {
+    pub fn fetch_account_then(&self, account: String, done: FetchCallback) -> bool {
         self.hooks.accounts.get().is_some_and(|fetcher| fetcher.fetch(account, done))
     }
 
@@ -118,7 +119,7 @@ impl ServerCore {
 
     /// Asks an authorization service about a connection, which gets [`Notice::CalloutReplied`].
     /// Returns `false` if the server cannot ask.
-    pub fn call_out(&self, ask: CalloutRequest) -> bool {
+    pub(crate) fn call_out(&self, ask: CalloutRequest) -> bool {
         self.hooks.callouts.get().is_some_and(|callouts| callouts.ask(ask))
     }
 }

@@ -16,10 +16,11 @@ use nats_core::account::Account;
 use nats_core::auth::callout::{CalloutRequest, Callouts};
 use nats_core::auth::callout::{CalloutTarget, Policy};
 use nats_core::auth::callout::{Outcome, SUBJECT};
-use nats_core::auth::jwt_user::Fetched;
+use nats_core::auth::jwt_user::FetchResult;
 use nats_core::delivery::Kind;
 use nats_core::internal::{
-    self, Client, CommandQueue, Context, Inbox, Interest, Outgoing, Received, TenantQueues, Wake,
+    self, Client, CommandQueue, Context, Inbox, Interest, OutgoingMessage, ReceivedMessage,
+    TenantQueues, Wake,
 };
 use nats_core::peers::ClientShared;
 use nats_core::server::Notice;
@@ -46,7 +47,7 @@ pub(crate) enum Command {
     /// Send a request about a connection.
     Ask(Box<CalloutRequest>),
     /// The result of fetching the target account, for the request with that reply subject.
-    Fetched(Vec<u8>, Fetched),
+    Fetched(Vec<u8>, FetchResult),
 }
 
 /// This thread's internal client and reply subscription in one account.
@@ -56,7 +57,7 @@ struct CalloutClient {
 }
 
 /// A request that was sent.
-struct Pending {
+struct PendingCallout {
     ask: Box<CalloutRequest>,
     account: Arc<Account>,
     user_key: String,
@@ -67,7 +68,7 @@ struct Pending {
     placing: Option<(UserClaims, String)>,
 }
 
-impl Pending {
+impl PendingCallout {
     fn arrival(&self) -> Arrival {
         let CalloutTarget { kind, proxy_required, trusted_proxy, .. } = self.ask.callout_target;
         let address = self.ask.client.peer().ip().to_canonical();
@@ -80,13 +81,13 @@ enum Work {
     Ask(Box<CalloutRequest>),
     /// Resumes the request with that reply subject. The request does not time out while it is
     /// queued.
-    Resume(Vec<u8>, Box<Pending>, Input),
+    Resume(Vec<u8>, Box<PendingCallout>, Input),
 }
 
 /// The input that a request was waiting for.
 enum Input {
     Response(Vec<u8>),
-    Fetched(Fetched),
+    Fetched(FetchResult),
 }
 
 impl Work {
@@ -104,7 +105,7 @@ struct Thread {
     /// The internal clients, by account id.
     clients: HashMap<u32, CalloutClient>,
     /// The pending requests, by reply subject.
-    pending: HashMap<Vec<u8>, Pending>,
+    pending: HashMap<Vec<u8>, PendingCallout>,
     /// A lower bound on the deadlines of the pending requests.
     next_expiry: Option<Instant>,
     /// Queued work by service account, with the time when each item was queued.
@@ -293,7 +294,7 @@ impl Thread {
         };
         let mut body = match request.encode(server.identity.key_pair(), now) {
             Ok(token) => token.into_bytes(),
-            Err(e) => return Err((ask, failed("encoding", e))),
+            Err(e) => return Err((ask, failed("encoding", e.to_string()))),
         };
 
         let mut header = Vec::new();
@@ -312,7 +313,7 @@ impl Thread {
             return Err((ask, "Error setting up reply subscription for auth request".to_owned()));
         };
         let reply = reply_subject(&server);
-        let message = Outgoing {
+        let message = OutgoingMessage {
             subject: SUBJECT.as_bytes(),
             reply: reply.as_bytes(),
             header: &header,
@@ -322,7 +323,8 @@ impl Thread {
         let is_received = self.context.publisher.publish(&client, Cause::Request, &message);
 
         let deadline = Instant::now() + timeout;
-        let pending = Pending { ask, account, user_key, deadline, is_received, placing: None };
+        let pending =
+            PendingCallout { ask, account, user_key, deadline, is_received, placing: None };
         self.pending.insert(reply.into_bytes(), pending);
         self.expire_at(deadline);
         Ok(())
@@ -345,7 +347,7 @@ impl Thread {
 
     // ---- responses ----
 
-    fn queue_response(&mut self, message: &Received<'_>) {
+    fn queue_response(&mut self, message: &ReceivedMessage<'_>) {
         let Some(pending) = self.pending.get(message.subject) else { return };
         if pending.placing.is_some() {
             // Ignore a second response to the same request.
@@ -368,7 +370,11 @@ impl Thread {
         }
     }
 
-    fn validate(&self, pending: &Pending, body: &[u8]) -> Result<(UserClaims, String), Refusal> {
+    fn validate(
+        &self,
+        pending: &PendingCallout,
+        body: &[u8],
+    ) -> Result<(UserClaims, String), Refusal> {
         let server = self.context.server();
         let policy = &pending.ask.callout_target.policy;
         let trust = pending.account.trust().unwrap_or_default();
@@ -406,7 +412,7 @@ impl Thread {
                 text.to_owned()
             })
         };
-        let open: Option<super::response::Open<'_>> =
+        let open: Option<super::response::Decryptor<'_>> =
             if policy.xkey().is_empty() { None } else { Some(&open) };
         validate(body, open, &expected).map(|validated| (validated.claims, validated.placement))
     }
@@ -440,12 +446,12 @@ impl Thread {
         if pending.ask.client.egress.is_closed() {
             return;
         }
-        let placed = match account.filter(|_| is_loaded) {
-            Some(account) => {
+        let placed = match account {
+            Some(account) if is_loaded => {
                 let requested = &pending.account.name;
                 place(claims, account, &pending.arrival(), requested, Timestamp::now())
             }
-            None => Err(no_account(&placement, &pending.account.name, "account missing")),
+            _ => Err(no_account(&placement, &pending.account.name, "account missing")),
         };
         match placed {
             Ok(mut user) => {
@@ -463,7 +469,7 @@ impl Thread {
         }
     }
 
-    fn finish_fetch(&mut self, reply: &[u8], fetched: Fetched) {
+    fn finish_fetch(&mut self, reply: &[u8], fetched: FetchResult) {
         let placing = self.pending.get_mut(reply).and_then(|pending| pending.placing.take());
         let Some((claims, placement)) = placing else { return };
         match fetched {
@@ -482,13 +488,13 @@ impl Thread {
         }
     }
 
-    fn report_refusal(&mut self, pending: &Pending, refusal: &Refusal) {
+    fn report_refusal(&mut self, pending: &PendingCallout, refusal: &Refusal) {
         let server = self.server();
         if server.log.charge(&pending.account.trace_label(), &refusal.text) {
             log_warn!(server.log, "{}", refusal.text);
         }
         if let Some(system) = server.events() {
-            let Pending { ask, account, .. } = pending;
+            let PendingCallout { ask, account, .. } = pending;
             system.refused_in_account(&ask.client, account, &refusal.text);
         }
         notify(&pending.ask.client, Outcome::Refused(refusal.state));

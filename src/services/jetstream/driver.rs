@@ -19,12 +19,12 @@ use jetstream_api::message::Outgoing;
 use jetstream_api::rate_limit::RateLimit;
 use jetstream_api::subjects::is_served_by_asset;
 use jetstream_api::working_memory::WorkingMemory;
-use nats_base::logging::{About, line};
+use nats_base::logging::{LineContext, line};
 use nats_base::nkey::{self, KeyType};
 use nats_core::account::{Account, TrafficBatch};
 use nats_core::delivery::Kind;
 use nats_core::internal::{
-    Client, Inbox, Interest, Outgoing as Message, Publisher, SubscribeOptions, Watch,
+    Client, Inbox, Interest, OutgoingMessage as Message, Publisher, SubscribeOptions, Watch,
 };
 use nats_core::server::ServerCore;
 use nats_core::subscription::{Destination, Subscription};
@@ -240,7 +240,7 @@ impl Subscriptions {
     }
 
     /// Removes a bounded number of obsolete subscriptions. Returns whether more are left.
-    pub fn end_some(&mut self) -> bool {
+    pub(crate) fn end_some(&mut self) -> bool {
         let rest = self.ending.len().saturating_sub(MAX_ENDED_PER_TURN);
         self.ending.drain(rest..).for_each(Interest::end);
         if rest == 0 {
@@ -318,9 +318,11 @@ impl Host for Driver<'_> {
     fn send(&mut self, account: &str, from: ClientId, message: Outgoing<'_>) -> bool {
         // Do not clone the server's `Arc` here: all shards would write its reference count for
         // every message.
-        let is_known = self.subscriptions.client(self.publisher.server(), account, from).is_some();
+        if self.subscriptions.client(self.publisher.server(), account, from).is_none() {
+            return false;
+        }
         let Subscriptions { last_sender, budget, .. } = &mut *self.subscriptions;
-        let Some((.., client)) = last_sender.as_ref().filter(|_| is_known) else { return false };
+        let Some((.., client)) = last_sender.as_ref() else { return false };
 
         // A RAFT group that uses its owner's account would lose its leader if its messages queued
         // behind deferred messages.
@@ -656,11 +658,11 @@ impl Host for Driver<'_> {
 
 /// Returns the stream named in a log line of the engine, as `'ACCOUNT > STREAM'` or
 /// `'ACCOUNT > STREAM > …'`.
-fn stream_in(text: &str) -> About<'_> {
+fn stream_in(text: &str) -> LineContext<'_> {
     let named = text.split('\'').skip(1).step_by(2).find_map(|quoted| quoted.split_once(" > "));
-    let Some((account, rest)) = named else { return About::default() };
+    let Some((account, rest)) = named else { return LineContext::default() };
     let stream = rest.split(" > ").next().unwrap_or_default();
-    About { account, stream, ..About::default() }
+    LineContext { account, stream, ..LineContext::default() }
 }
 
 #[cfg(test)]
@@ -675,7 +677,11 @@ mod tests {
             ("Could not purge: 'x'", "", ""),
             ("", "", ""),
         ] {
-            assert_eq!(stream_in(text), About { account, stream, ..About::default() }, "{text}");
+            assert_eq!(
+                stream_in(text),
+                LineContext { account, stream, ..LineContext::default() },
+                "{text}"
+            );
         }
     }
 

@@ -408,15 +408,15 @@ document! {
         #[serde(skip_serializing_if = "Vec::is_empty")]
         urls: Vec<String> = hosts(&r.urls),
         #[serde(skip_serializing_if = "Option::is_none")]
-        deny: Option<Deny> = denies
-                .then(|| Deny { exports: r.deny_exports.clone(), imports: r.deny_imports.clone() }),
+        deny: Option<DeniedSubjects> = denies
+                .then(|| DeniedSubjects { exports: r.deny_exports.clone(), imports: r.deny_imports.clone() }),
         #[serde(skip_serializing_if = "is_default")]
         tls_ocsp_peer_verify: bool = verifies_ocsp(r.tls.as_ref()),
     }
 }
 
 #[derive(Clone, Debug, Default, Serialize)]
-struct Deny {
+struct DeniedSubjects {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     exports: Vec<String>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -521,8 +521,10 @@ impl RemoteGateway {
 
 /// Returns the bound port if a random port was configured, and otherwise the configured port.
 fn listening(port: config::options::listen::Port, address: Option<SocketAddr>) -> i64 {
-    let chosen = address.filter(|_| port.is_random());
-    chosen.map_or(port.configured(), |address| address.port().into())
+    match address {
+        Some(address) if port.is_random() => address.port().into(),
+        _ => port.configured(),
+    }
 }
 
 fn hosts(urls: &[Url]) -> Vec<String> {

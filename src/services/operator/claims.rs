@@ -8,6 +8,7 @@ use jetstream_api::responses::Tiers;
 use nats_base::config::options::account::{
     MapDestination, Mapping, ResponseType, ServiceImport, ServiceLatency, StreamImport,
 };
+use nats_base::jwt::DecodeError;
 use nats_base::jwt::account::JetStreamLimits;
 use nats_base::jwt::import_export::{Export, Import};
 use nats_base::jwt::user::UNLIMITED;
@@ -17,9 +18,9 @@ use nats_base::jwt::{
 use nats_base::jwt::{import_export, is_revoked};
 use nats_base::logging::Logger;
 use nats_core::account::import_export::{
-    DEFAULT_RESPONSE_THRESHOLD, ExportAuth, ServiceExport, StreamExport, Wanted,
+    DEFAULT_RESPONSE_THRESHOLD, ExportAuth, RequestedImport, ServiceExport, StreamExport,
 };
-use nats_core::account::resolve_imports::{Activated, Activations, ShareKind};
+use nats_core::account::resolve_imports::{ActivationRequest, Activations, ShareKind};
 use nats_core::account::trust::Trust;
 use nats_core::account::{Account, AccountLimits, Definition, Mappings};
 use nats_core::auth::jwt_user::{clamp, permissions};
@@ -29,6 +30,17 @@ use nats_core::message_trace::AccountDestination;
 use parser::compat::quote::quote;
 use std::sync::Arc;
 use std::time::Duration;
+
+/// The reason why an account's claims are refused.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ClaimsError {
+    /// The token is not a correctly signed account JWT.
+    #[error(transparent)]
+    Decode(#[from] DecodeError),
+    /// The claims have an untrusted issuer, belong to another account, or fail validation.
+    #[error("account validation failed")]
+    Invalid,
+}
 
 /// Decodes an account's claims and checks them, their subject, their time and their issuer. `now`
 /// is in seconds since the epoch.
@@ -40,11 +52,11 @@ pub(crate) fn verify(
     account: &str,
     token: &str,
     now: i64,
-) -> Result<AccountClaims, String> {
-    let claims = decode_account(token).map_err(|e| e.to_string())?;
+) -> Result<AccountClaims, ClaimsError> {
+    let claims = decode_account(token)?;
     let is_trusted = operators.trusted.contains(&claims.base.issuer);
     if !is_trusted || claims.base.subject != account || claims.validate(now).blocking(true) {
-        return Err("account validation failed".to_owned());
+        return Err(ClaimsError::Invalid);
     }
     Ok(claims)
 }
@@ -235,7 +247,7 @@ fn service_export(
     }
 }
 
-fn stream_import(import: &Import) -> Wanted<StreamImport> {
+fn stream_import(import: &Import) -> RequestedImport<StreamImport> {
     // In the old format, `to` is a prefix.
     let prefix = if import.local_subject.is_empty() { import.to.clone() } else { String::new() };
     let wanted = StreamImport {
@@ -245,10 +257,10 @@ fn stream_import(import: &Import) -> Wanted<StreamImport> {
         to: import.local_subject.clone(),
         allow_trace: import.allow_trace,
     };
-    Wanted { import: wanted, token: import.token.clone(), automatic: false }
+    RequestedImport { import: wanted, token: import.token.clone(), automatic: false }
 }
 
-fn service_import(import: &Import) -> Wanted<ServiceImport> {
+fn service_import(import: &Import) -> RequestedImport<ServiceImport> {
     let (here, there) = if !import.local_subject.is_empty() {
         (&import.local_subject, &import.subject)
     } else if import.to.is_empty() {
@@ -262,7 +274,7 @@ fn service_import(import: &Import) -> Wanted<ServiceImport> {
         to: here.clone(),
         share: import.share_connection,
     };
-    Wanted { import: wanted, token: import.token.clone(), automatic: false }
+    RequestedImport { import: wanted, token: import.token.clone(), automatic: false }
 }
 
 /// Checks activations at a point in time.
@@ -274,8 +286,8 @@ pub(crate) struct ActivationCheck<'a> {
 }
 
 impl Activations for ActivationCheck<'_> {
-    fn accept(&self, import: &Activated<'_>) -> bool {
-        let Activated { exporter, terms, importer, token, kind, subject } = *import;
+    fn accept(&self, import: &ActivationRequest<'_>) -> bool {
+        let ActivationRequest { exporter, terms, importer, token, kind, subject } = *import;
         if token.is_empty() {
             return false;
         }
@@ -502,7 +514,7 @@ mod tests {
                         !match_literal(literal.as_bytes(), subject.as_bytes())
                             || match_literal(literal.as_bytes(), granted.as_bytes())
                     });
-                    let import = Activated {
+                    let import = ActivationRequest {
                         exporter: &exporter,
                         terms: &terms,
                         importer: &importer,

@@ -4,23 +4,25 @@
 //! It may block on the disk, but never on another server ([`loading`]). A connection that needs an
 //! account sends a [`Command`] and gets `Notice::AccountFetched`.
 
+use super::claims::ClaimsError;
 use super::claims::{self, ActivationCheck, definition, next_activation_end, verify};
+use super::resolver::FetchError;
 use super::resolver::fetches::Fetches;
 use super::resolver::{Resolver, warn_of_claims};
 use crate::server::ServerServices;
 use jiff::Timestamp;
-use loading::{Loading, OnLoaded};
+use loading::{LoadTable, OnLoaded};
 use nats_base::jwt::AccountClaims;
 use nats_base::logging::Logger;
-use nats_core::account::resolve_imports::Unlinked;
+use nats_core::account::resolve_imports::UnlinkedImport;
 use nats_core::account::trust::Trust;
 use nats_core::account::{Account, AccountLimits, Accounts, Definition};
-use nats_core::auth::jwt_user::{AccountFetchError, AccountFetcher, Done};
+use nats_core::auth::jwt_user::{AccountFetchError, AccountFetcher, FetchCallback};
 use nats_core::auth::operators::Operators;
 use nats_core::delivery::Kind;
 use nats_core::internal::{self, CommandQueue, Context, Inbox, Wake};
 use parser::compat::quote::quote;
-use requests::Packing;
+use requests::PackRequest;
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::Arc;
@@ -45,7 +47,7 @@ pub enum Command {
         /// The account's key.
         account: String,
         /// Called when the account is loaded or the fetch has failed.
-        done: Done,
+        done: FetchCallback,
     },
     /// The configuration was reloaded; preloaded claims and the directory's files may have changed.
     Reload {
@@ -106,8 +108,8 @@ impl Applier<'_> {
         changes.affected
     }
 
-    fn report(&self, unlinked: &Unlinked) {
-        let Unlinked { importer, exporter, kind, subject, reason, missing } = unlinked;
+    fn report(&self, unlinked: &UnlinkedImport) {
+        let UnlinkedImport { importer, exporter, kind, subject, reason, missing } = unlinked;
         let kind = kind.name();
         if *missing {
             log_error!(
@@ -120,19 +122,30 @@ impl Applier<'_> {
     }
 }
 
+/// The reason why the system account's claims cannot be applied at startup.
+#[derive(Debug, thiserror::Error)]
+pub enum SystemAccountError {
+    /// The resolver has not returned the claims.
+    #[error("error resolving system account: {0}")]
+    Fetch(#[from] FetchError),
+    /// The claims are refused.
+    #[error("error resolving system account: {0}")]
+    Claims(#[from] ClaimsError),
+}
+
 /// Applies the system account's claims at startup. If the claims are missing and the resolver is
 /// not a memory resolver, the account trusts only its own key, so that its users can push claims.
 /// Returns whether the claims still have to be fetched.
 ///
 /// # Errors
-/// Returns a message for the operator.
+/// The claims are missing or invalid, and cannot be pushed later.
 pub fn prepare_system_account(
     applier: &Applier<'_>,
     resolver: &mut Resolver,
     single_operator: bool,
-) -> Result<bool, String> {
+) -> Result<bool, SystemAccountError> {
     let Some(system) = applier.accounts.system() else { return Ok(false) };
-    let token = resolver.fetch(&system.name, applier.now).map_err(|error| error.to_string());
+    let token = resolver.fetch(&system.name, applier.now).map_err(SystemAccountError::Fetch);
     let fetched = token.and_then(|token| {
         Ok((verify(applier.operators, &system.name, &token, applier.now)?, token))
     });
@@ -151,7 +164,7 @@ pub fn prepare_system_account(
             });
             Ok(true)
         }
-        Err(error) => Err(format!("error resolving system account: {error}")),
+        Err(error) => Err(error),
     }
 }
 
@@ -163,7 +176,7 @@ struct AccountLoader {
     fetches: Option<Fetches>,
     /// The fetch threads of the previous resolver, which may still deliver results.
     former_fetches: Option<Fetches>,
-    loading: Loading,
+    loading: LoadTable,
     context: Context,
     commands: Arc<CommandQueue<Command>>,
     /// The loader's internal client in the system account, if there is one.
@@ -181,7 +194,7 @@ struct AccountLoader {
     sequence: u64,
     /// The reply subject for synchronisation requests.
     sync_inbox: String,
-    packing: VecDeque<Packing>,
+    packing: VecDeque<PackRequest>,
     /// The confirmations of updates from other servers' clients, in the order in which they are due.
     delayed: VecDeque<requests::DelayedReply>,
 }
@@ -214,7 +227,7 @@ pub fn start(
             resolver,
             fetches,
             former_fetches: None,
-            loading: Loading::default(),
+            loading: LoadTable::default(),
             context,
             commands: loader_commands,
             system,
@@ -245,7 +258,7 @@ fn fetches(resolver: &Resolver, commands: &Arc<CommandQueue<Command>>) -> Option
     let fetcher = fetcher.clone();
     let commands = commands.clone();
     Some(Fetches::new(
-        move |account| fetcher.fetch(account),
+        move |account| fetcher.fetch(account).map_err(|error| error.to_string()),
         // Sending fails only at shutdown.
         move |account, fetched| drop(commands.send(Command::Fetched(account, fetched))),
     ))
@@ -482,7 +495,7 @@ impl AccountLoader {
     // ---- claims ----
 
     /// Loads an account, if necessary, for a connection of one of its users.
-    fn fetch(&mut self, name: &str, done: Done) {
+    fn fetch(&mut self, name: &str, done: FetchCallback) {
         let Some(account) = self.server.core().account(name).filter(|a| a.trust().is_some()) else {
             return self.load(name, OnLoaded::Notify(done));
         };
@@ -533,7 +546,8 @@ impl AccountLoader {
             }
             return Ok(());
         }
-        let claims = verify(&self.operators, &account.name, token, unix_now())?;
+        let claims = verify(&self.operators, &account.name, token, unix_now())
+            .map_err(|error| error.to_string())?;
         self.load_claims(claims, token.to_owned(), then);
         Ok(())
     }
@@ -589,7 +603,7 @@ impl AccountLoader {
 struct QueuedFetcher(Arc<CommandQueue<Command>>);
 
 impl AccountFetcher for QueuedFetcher {
-    fn fetch(&self, account: String, done: Done) -> bool {
+    fn fetch(&self, account: String, done: FetchCallback) -> bool {
         self.0.send(Command::Fetch { account, done }).is_ok()
     }
 

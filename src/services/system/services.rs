@@ -1,6 +1,6 @@
 //! The services of the system account: their subjects and responses.
 
-use super::Profiled;
+use super::ProfileResult;
 use super::events::{ConnectionsEvent, server_subject};
 use super::requests::{self, Field, Options};
 use super::status::{StatusReply, StatusRequest};
@@ -32,7 +32,7 @@ use nats_core::account::responses::REPLY_PREFIX;
 use nats_core::delivery::Kind;
 use nats_core::events::ServerInfo;
 use nats_core::internal::SubscribeOptions;
-use nats_core::internal::{Client, Interest, Received};
+use nats_core::internal::{Client, Interest, ReceivedMessage};
 use nats_core::server::Notice;
 use nats_core::server::ServerCore;
 use parser::compat::json_write;
@@ -308,7 +308,7 @@ pub(super) fn envelope(
 
 /// A request with its options decoded, where it has some.
 struct ServiceRequest<'a> {
-    message: &'a Received<'a>,
+    message: &'a ReceivedMessage<'a>,
     requester: Requester,
     server: Arc<ServerServices>,
 }
@@ -429,7 +429,9 @@ impl ServiceRequest<'_> {
         self.with("AccountStatzEventOptions", &requests::STATZ, |o| {
             // This is an option of an existing service because every account imports that service,
             // even on a Go server.
-            if let Some(account) = account.as_deref().filter(|_| o.switch("problems")) {
+            if let Some(account) = account.as_deref()
+                && o.switch("problems")
+            {
                 return data(&self.server.monitor.problems.latest().for_tenant(account));
             }
 
@@ -579,7 +581,7 @@ impl ServiceRequest<'_> {
             Service::PingStatz => self.account_statz(None),
             Service::Reload => self.filtered(|_| match server.request_reload() {
                 Ok(()) => ServiceOutcome::Done,
-                Err(text) => ServiceOutcome::Failed { text, null: false },
+                Err(error) => ServiceOutcome::Failed { text: error.to_string(), null: false },
             }),
             Service::Kick => self.about_client("KickClientReq", Self::kick),
             Service::Ldm => self.about_client("LDMClientReq", Self::lame_duck),
@@ -631,12 +633,15 @@ struct Idz {
     id: String,
 }
 
-fn service_of(message: &Received<'_>) -> Option<Service> {
+fn service_of(message: &ReceivedMessage<'_>) -> Option<Service> {
     SERVICES.get(usize::try_from(message.tag()).ok()?).copied()
 }
 
 /// The account that a request is about, if the request has come from outside the system account.
-pub(super) fn tenant_of(server: &ServerCore, message: &Received<'_>) -> Option<Arc<Account>> {
+pub(super) fn tenant_of(
+    server: &ServerCore,
+    message: &ReceivedMessage<'_>,
+) -> Option<Arc<Account>> {
     let service = service_of(message)?;
     let names_account =
         service == Service::UserInfo || ACCOUNT_SERVICES.iter().any(|(_, it)| *it == service);
@@ -656,7 +661,11 @@ pub(super) fn tenant_of(server: &ServerCore, message: &Received<'_>) -> Option<A
 }
 
 /// Dispatches a message to its service.
-pub(super) fn serve(thread: &mut SystemThread<'_>, message: &Received<'_>, requester: Requester) {
+pub(super) fn serve(
+    thread: &mut SystemThread<'_>,
+    message: &ReceivedMessage<'_>,
+    requester: Requester,
+) {
     let Some(service) = service_of(message) else { return };
     let request = ServiceRequest { message, requester, server: thread.server().clone() };
     match service {
@@ -767,7 +776,7 @@ fn serve_conns(thread: &mut SystemThread<'_>, request: &ServiceRequest<'_>) {
 }
 
 /// Refuses a claims update on a server without operators.
-fn serve_claims(thread: &mut SystemThread<'_>, message: &Received<'_>) {
+fn serve_claims(thread: &mut SystemThread<'_>, message: &ReceivedMessage<'_>) {
     let Some(account) = updates::named(message.subject) else { return };
     let outcome = updates::refused(thread.server().core(), &account, message.body);
     updates::log(&thread.server().core().log, &outcome);
@@ -847,7 +856,7 @@ fn serve_profile(thread: &mut SystemThread<'_>, request: &ServiceRequest<'_>) {
 }
 
 /// Answers a request for a profile that was made meanwhile.
-pub(super) fn reply_with_profile(thread: &mut SystemThread<'_>, done: &Profiled) {
+pub(super) fn reply_with_profile(thread: &mut SystemThread<'_>, done: &ProfileResult) {
     respond(thread, &done.reply, &done.header, data(&Profile::of(&done.outcome)));
 }
 

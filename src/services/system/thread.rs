@@ -3,7 +3,7 @@
 //! in [turns](TenantQueues).
 
 use super::events::{
-    ACCOUNT_AUTH_ERROR_SUBJECT, ConnectEvent, ConnectionsEvent, DisconnectEvent, Ended,
+    ACCOUNT_AUTH_ERROR_SUBJECT, ConnectEvent, ConnectionsEvent, DisconnectEvent, EndedConnection,
     LeafnodeEvent, auth_error_subject, connect_subject, connections_subjects, disconnect_subject,
     leafnode_subject, server_subject,
 };
@@ -14,7 +14,7 @@ use super::services::{self, Requester};
 use super::stats::{Schedule, StatszMessage};
 use super::status::StatusRequests;
 use super::tracing;
-use super::{Command, Profiled, System};
+use super::{Command, ProfileResult, System};
 use crate::monitor::accstatz::AccountStat;
 use crate::profile::CpuProfile;
 use crate::reply_subject;
@@ -25,7 +25,9 @@ use nats_base::logging::Level;
 use nats_core::account::Account;
 use nats_core::delivery::{Kind, Origin};
 use nats_core::events::{Events, ServerInfo};
-use nats_core::internal::{Batch, Context, Interest, Outgoing, Received, TenantQueues, Wake};
+use nats_core::internal::{
+    Batch, Context, Interest, OutgoingMessage, ReceivedMessage, TenantQueues, Wake,
+};
 use nats_core::latency::{LatencyReport, PartialLatency};
 use parser::compat::json_write;
 use serde::Serialize;
@@ -44,7 +46,7 @@ enum TenantWork {
     /// One request.
     Request(Box<Batch>),
     Latency(Box<LatencyReport>),
-    AuthError(Box<Ended>, Arc<Account>),
+    AuthError(Box<EndedConnection>, Arc<Account>),
 }
 
 /// The state of the system account's thread.
@@ -100,7 +102,7 @@ impl SystemThread<'_> {
     ) {
         tracing::sent(self.context.server(), subject, header, body);
         self.sent_bytes += body.len() as u64;
-        let message = Outgoing { subject, reply, header, body };
+        let message = OutgoingMessage { subject, reply, header, body };
         self.context.publisher.publish(self.system.client(), cause, &message);
     }
 
@@ -117,7 +119,7 @@ impl SystemThread<'_> {
         subject: &[u8],
         body: &[u8],
     ) {
-        let message = Outgoing { subject, body, ..Outgoing::default() };
+        let message = OutgoingMessage { subject, body, ..OutgoingMessage::default() };
         self.context.publisher.publish_in(account, origin, &message);
     }
 
@@ -164,7 +166,11 @@ impl SystemThread<'_> {
     ///
     /// # Errors
     /// The system cannot create a thread.
-    pub(super) fn profile(&mut self, message: &Received<'_>, duration: Duration) -> io::Result<()> {
+    pub(super) fn profile(
+        &mut self,
+        message: &ReceivedMessage<'_>,
+        duration: Duration,
+    ) -> io::Result<()> {
         let reply = message.reply.to_vec();
         let header = message.header.to_vec();
         let system = self.system.clone();
@@ -177,7 +183,7 @@ impl SystemThread<'_> {
         };
         let thread = std::thread::Builder::new().name("profile".to_owned());
         thread.spawn(move || {
-            let done = Profiled { reply, header, outcome: make() };
+            let done = ProfileResult { reply, header, outcome: make() };
             system.enqueue(Command::Profiled(Box::new(done)));
         })?;
         Ok(())

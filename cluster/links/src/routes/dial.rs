@@ -380,14 +380,14 @@ impl Routes {
     /// that the peer announces.
     pub(super) fn reach_back(&mut self, server_id: &str) {
         let Some(remote) = self.remotes.get_mut(server_id) else { return };
-        let user = self.settings.user.clone().filter(|_| remote.info.auth_required);
+        let user = if remote.info.auth_required { self.settings.user.clone() } else { None };
         let endpoint = Endpoint { address: super::gossip::address(&remote.info).to_owned(), user };
         remote.reach.get_or_insert_with(|| Reach::new(endpoint, false, 0));
     }
 
     /// Replaces the list of servers to connect to. Connections to servers that are no longer in the
     /// list are closed.
-    pub fn set_routes(&mut self, routes: Vec<Endpoint>, now: Time) {
+    pub(crate) fn set_routes(&mut self, routes: Vec<Endpoint>, now: Time) {
         let is_gone = |target: &Target| target.explicit && !routes.contains(&target.endpoint);
         let gone: Vec<u64> =
             self.targets.iter().filter(|(_, t)| is_gone(t)).map(|(number, _)| *number).collect();

@@ -2,6 +2,7 @@
 //! configured remotes.
 
 use super::credentials::log_restrictions;
+use crate::links::SetupError;
 use crate::links::dial::{DIAL_TIMEOUT, advertised, dial, endpoint, hand_over, is_reported};
 use crate::links::proxy::dial_through;
 use crate::links::tls::LinkTls;
@@ -17,6 +18,7 @@ use nats_base::config::options::Options;
 use nats_base::config::options::leafnode::RemoteLeafOptions;
 use nats_base::config::url::Url;
 use nats_base::logging::Level;
+use nats_base::tls::TlsError;
 use nats_core::account::Account;
 use nats_core::server::{Notice, ServerCore};
 use parking_lot::{Condvar, Mutex, RwLock};
@@ -50,10 +52,10 @@ impl LeafTls {
     /// Builds the TLS configurations from the options.
     ///
     /// # Errors
-    /// Returns a message for the operator if TLS cannot be set up.
-    pub fn new(server: &ServerConnections, options: &Options) -> Result<LeafTls, String> {
+    /// TLS cannot be used as configured.
+    pub fn new(server: &ServerConnections, options: &Options) -> Result<LeafTls, TlsError> {
         let configured = &options.leafnode;
-        let accepted = configured.tls.as_ref().filter(|_| configured.port.is_set());
+        let accepted = if configured.port.is_set() { configured.tls.as_ref() } else { None };
         // Stapling does not apply to leafnodes.
         let accepting =
             |tls| LinkTls::accepting(server, tls, &Options { ocsp: None, ..options.clone() });
@@ -174,7 +176,7 @@ impl Leafnodes {
         server: &ServerConnections,
         options: &Options,
         address: Option<SocketAddr>,
-    ) -> Result<Option<Leafnodes>, String> {
+    ) -> Result<Option<Leafnodes>, SetupError> {
         let configured = &options.leafnode;
         if address.is_none() && configured.remotes.is_empty() {
             return Ok(None);
@@ -269,7 +271,7 @@ impl Leafnodes {
     }
 
     /// Closes all dialed connections so that they reconnect.
-    pub fn reconnect_all(&self, server: &ServerConnections) {
+    pub(crate) fn reconnect_all(&self, server: &ServerConnections) {
         self.close(server, ClosedState::ClusterNameConflict, |_| true);
     }
 
@@ -299,13 +301,13 @@ impl Leafnodes {
 
     /// Records the reactor and token of a remote's connection. Returns `false` if a reload has
     /// removed or changed the remote.
-    pub fn record_connection(&self, remote: &Remote, reactor: usize, token: Token) -> bool {
+    pub(crate) fn record_connection(&self, remote: &Remote, reactor: usize, token: Token) -> bool {
         self.connections.lock().insert(remote.id, (reactor, token));
         self.remote(remote.id).is_some_and(|now| keeps_connection(&now.options, &remote.options))
     }
 
     /// Forgets the reactor and token of a closed connection.
-    pub fn forget_connection(&self, remote_id: usize, token: Token) {
+    pub(crate) fn forget_connection(&self, remote_id: usize, token: Token) {
         let mut connections = self.connections.lock();
         if connections.get(&remote_id).is_some_and(|(_, known)| *known == token) {
             connections.remove(&remote_id);
@@ -332,8 +334,8 @@ impl Leafnodes {
     /// Returns the URLs at which leafnodes can connect to this server and to other servers of the
     /// cluster.
     pub fn urls(&self, server: &ServerConnections) -> Vec<String> {
-        let own = self.acceptor.as_ref().map(Acceptor::url);
-        let own = own.filter(|_| !server.core().options().leafnode.no_advertise);
+        let is_advertised = !server.core().options().leafnode.no_advertise;
+        let own = if is_advertised { self.acceptor.as_ref().map(Acceptor::url) } else { None };
         let peers = server.cluster().map(|cluster| cluster.peers()).unwrap_or_default();
         let mut urls: Vec<String> =
             own.into_iter().chain(peers.into_iter().flat_map(|peer| peer.leafnode_urls)).collect();

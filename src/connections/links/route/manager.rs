@@ -65,7 +65,7 @@ pub struct Cluster {
 }
 
 /// A route that was dialed, on its way to a reactor.
-pub struct Dialed {
+pub struct DialedRoute {
     /// The engine's dial request.
     pub dial: Dial,
     /// The name that was dialed.
@@ -158,18 +158,15 @@ pub fn settings(server: &ServerConnections, options: &Options, address: SocketAd
         cluster: if cluster.name.is_empty() { &own.cluster } else { &cluster.name }.clone(),
         cluster_dynamic: options.cluster.name.is_empty(),
         domain: own.domain.clone(),
-        leafnode_urls: server
-            .leafnodes()
-            .and_then(|leafnodes| leafnodes.acceptor.as_ref())
-            .filter(|_| !options.leafnode.no_advertise)
-            .map(|acceptor| vec![acceptor.url()])
-            .unwrap_or_default(),
+        leafnode_urls: match server.leafnodes().and_then(|it| it.acceptor.as_ref()) {
+            Some(acceptor) if !options.leafnode.no_advertise => vec![acceptor.url()],
+            _ => Vec::new(),
+        },
         connect_urls,
-        ws_connect_urls: server
-            .websocket()
-            .filter(|_| !cluster.no_advertise)
-            .map(|port| port.connect_urls().to_vec())
-            .unwrap_or_default(),
+        ws_connect_urls: match server.websocket() {
+            Some(port) if !cluster.no_advertise => port.connect_urls().to_vec(),
+            _ => Vec::new(),
+        },
         gateway_url: server.gateways().map(|gateways| gateways.url()).unwrap_or_default(),
         import: lists(permissions.and_then(|p| p.import.as_ref())),
         export: lists(permissions.and_then(|p| p.export.as_ref())),
@@ -305,7 +302,7 @@ impl Cluster {
     }
 
     /// Sends the known gateways to the other servers of the cluster.
-    pub fn announce_gateways(&self, server: &Arc<ServerConnections>, gateways: &Gateways) {
+    pub(crate) fn announce_gateways(&self, server: &Arc<ServerConnections>, gateways: &Gateways) {
         let mut lines = Vec::new();
         for info in gateways.gossip(server.core()) {
             parser::link::encode::info_line(&mut lines, &info.encode());
@@ -325,9 +322,11 @@ impl Cluster {
         // Hold the lock to the end, so that the INFO for clients is built from the latest list.
         let mut known = self.peer_urls.lock();
         let mut urls: [BTreeSet<String>; 2] = Default::default();
-        for peer in self.peers().into_iter().filter(|_| !options.cluster.no_advertise) {
-            urls[0].extend(peer.connect_urls);
-            urls[1].extend(peer.ws_connect_urls);
+        if !options.cluster.no_advertise {
+            for peer in self.peers() {
+                urls[0].extend(peer.connect_urls);
+                urls[1].extend(peer.ws_connect_urls);
+            }
         }
 
         if urls != *known {
@@ -342,19 +341,19 @@ impl Cluster {
     }
 
     /// Returns the client URLs of the other servers, for WebSocket or for the client port.
-    pub fn peer_urls(&self, websocket: bool) -> Vec<String> {
+    pub(crate) fn peer_urls(&self, websocket: bool) -> Vec<String> {
         let [plain, over_websocket] = &*self.peer_urls.lock();
         let urls = if websocket { over_websocket } else { plain };
         urls.iter().cloned().collect()
     }
 
     /// Whether another server has ever announced a WebSocket URL.
-    pub fn had_websocket_peers(&self) -> bool {
+    pub(crate) fn had_websocket_peers(&self) -> bool {
         self.had_websocket_peers.load(Ordering::Relaxed)
     }
 
     /// Records the reactor and token of a connection.
-    pub fn record_connection(&self, id: ConnectionId, reactor: usize, token: Token) {
+    pub(crate) fn record_connection(&self, id: ConnectionId, reactor: usize, token: Token) {
         self.engine.lock().places.insert(id, (reactor, token));
     }
 
@@ -489,7 +488,7 @@ fn dial_route(server: &Arc<ServerConnections>, wanted: Dial, endpoint: &Endpoint
                 let others: Vec<String> = others.iter().map(SocketAddr::to_string).collect();
                 cluster.with(server, |routes, now| routes.resolved(&wanted, others, now));
             }
-            let dialed = Dialed { dial: wanted, name: name.clone() };
+            let dialed = DialedRoute { dial: wanted, name: name.clone() };
             hand_over(server, ConnectionOrigin::Route(Some(Box::new(dialed))), socket);
         }
         Err(error) => {

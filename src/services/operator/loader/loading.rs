@@ -6,7 +6,7 @@
 //! messages. When a load has all its claims, they are applied, exporters first.
 
 use super::requests;
-use super::{AccountLoader, BOOTSTRAP_INTERVAL, Command, Done, SLOW_FETCH, unix_now};
+use super::{AccountLoader, BOOTSTRAP_INTERVAL, Command, FetchCallback, SLOW_FETCH, unix_now};
 use crate::jetstream::account_spec;
 use crate::operator::claims::{exporters, has_expired, verify};
 use crate::operator::resolver::FetchError;
@@ -17,8 +17,8 @@ use jetstream_api::admission::Cause;
 use nats_base::jwt::AccountClaims;
 use nats_base::nkey::{self, KeyType};
 use nats_core::account::Account;
-use nats_core::auth::jwt_user::{AccountFetchError, Fetched};
-use nats_core::internal::{Interest, Outgoing, Received};
+use nats_core::auth::jwt_user::{AccountFetchError, FetchResult};
+use nats_core::internal::{Interest, OutgoingMessage, ReceivedMessage};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -31,9 +31,9 @@ const MAX_MISSING: usize = 16_384;
 /// What to do when a load has finished.
 pub(super) enum OnLoaded {
     /// Report whether the account was loaded.
-    Notify(Done),
+    Notify(FetchCallback),
     /// Report whether an expired account was renewed.
-    NotifyRenewed(Done),
+    NotifyRenewed(FetchCallback),
     /// Answer a request on this reply subject.
     Answer(requests::ReplyTo, UpdateOutcome),
     /// Finish an attempt to fetch the system account at startup.
@@ -75,7 +75,7 @@ type LookupResult = Result<(AccountClaims, String), AccountFetchError>;
 
 /// All loads and lookups. The number of loads is bounded by waiting connections and pushed claims.
 #[derive(Default)]
-pub(super) struct Loading {
+pub(super) struct LoadTable {
     loads: BTreeMap<u64, Load>,
     look_ups: BTreeMap<String, LookUp>,
     /// Lookup results that are not yet passed to the loads.
@@ -85,22 +85,22 @@ pub(super) struct Loading {
     /// The number of the latest pushed update of each account, while it is loading.
     updates: BTreeMap<String, u64>,
     /// Finished loads that wait for JetStream to apply their accounts.
-    settling: BTreeMap<u64, (Vec<OnLoaded>, Fetched)>,
+    settling: BTreeMap<u64, (Vec<OnLoaded>, FetchResult)>,
     /// The new accounts of the loads in `settling`, by name.
-    pub(super) opening: BTreeMap<String, Opening>,
+    pub(super) opening: BTreeMap<String, OpeningAccount>,
     last: u64,
     pub(super) bootstrapping: bool,
 }
 
 /// A new account whose stored streams JetStream is opening. Its logins wait, or they would find no
 /// streams.
-pub(super) struct Opening {
+pub(super) struct OpeningAccount {
     load: u64,
     account: Arc<Account>,
-    pub(super) waiters: Vec<Done>,
+    pub(super) waiters: Vec<FetchCallback>,
 }
 
-impl Loading {
+impl LoadTable {
     /// The earliest deadline of a request to other servers.
     pub(super) fn deadline(&self) -> Option<Instant> {
         self.look_ups
@@ -201,7 +201,9 @@ impl AccountLoader {
             }
             None => match self.resolver.fetch(name, unix_now()) {
                 Ok(token) => self.finish_lookup(name, Ok(token)),
-                Err(FetchError::Other(error)) => self.finish_lookup(name, Err(error)),
+                Err(error @ (FetchError::UnknownAccount | FetchError::Url(_))) => {
+                    self.finish_lookup(name, Err(error.to_string()));
+                }
                 Err(FetchError::NotHere) => {
                     if let Err(error) = self.query_others(name) {
                         self.finish_lookup(name, Err(error));
@@ -220,8 +222,11 @@ impl AccountLoader {
         let subject = format!("$SYS.REQ.ACCOUNT.{name}.CLAIMS.LOOKUP");
         let interest =
             system.subscribe(&reply, None, requests::LOOKUP_REPLY).map_err(|e| e.to_string())?;
-        let request =
-            Outgoing { subject: subject.as_bytes(), reply: &reply, ..Outgoing::default() };
+        let request = OutgoingMessage {
+            subject: subject.as_bytes(),
+            reply: &reply,
+            ..OutgoingMessage::default()
+        };
         if !self.context.publisher.publish(&system, Cause::Request, &request) {
             interest.end();
             return Err("account jwt not found".to_owned());
@@ -236,7 +241,7 @@ impl AccountLoader {
 
     /// Handles another server's response to a lookup. An empty one is ignored, since other servers
     /// may have the claims.
-    pub(super) fn lookup_response(&mut self, message: &Received<'_>) {
+    pub(super) fn lookup_response(&mut self, message: &ReceivedMessage<'_>) {
         if message.body.is_empty() {
             return;
         }
@@ -325,7 +330,7 @@ impl AccountLoader {
                 return Err(AccountFetchError::SameClaims);
             }
             let claims = verify(&self.operators, name, &token, unix_now());
-            Ok((claims.map_err(AccountFetchError::Lookup)?, token))
+            Ok((claims.map_err(|error| AccountFetchError::Lookup(error.to_string()))?, token))
         });
         self.loading.found.push_back((name.to_owned(), verified));
     }
@@ -379,7 +384,7 @@ impl AccountLoader {
         }
     }
 
-    fn finish(&mut self, number: u64, result: Fetched) {
+    fn finish(&mut self, number: u64, result: FetchResult) {
         let Some(load) = self.loading.loads.remove(&number) else { return };
         let Load { name: wanted, update, fetched, then, .. } = load;
 
@@ -422,7 +427,7 @@ impl AccountLoader {
         });
 
         // Wait for JetStream, so that a client that logs in next finds the new limits.
-        let handle = self.server.jetstream().filter(|_| !stored.is_empty());
+        let handle = if stored.is_empty() { None } else { self.server.jetstream() };
         self.loading.settling.insert(number, (then, result));
         let commands = self.commands.clone();
         let settled = move || {
@@ -443,7 +448,7 @@ impl AccountLoader {
             account.is_opening.store(true, Ordering::Relaxed);
             let before = self.loading.opening.remove(name);
             let waiters = before.map(|before| before.waiters).unwrap_or_default();
-            self.loading.opening.insert(name.to_owned(), Opening { load, account, waiters });
+            self.loading.opening.insert(name.to_owned(), OpeningAccount { load, account, waiters });
         }
     }
 

@@ -45,7 +45,9 @@ impl Leaf {
                 self.send_info(io, &own);
             }
             Ok(_) => {}
-            Err(text) => self.link_state.refuse(io, &text, ClosedState::ProtocolViolation),
+            Err(error) => {
+                self.link_state.refuse(io, &error.to_string(), ClosedState::ProtocolViolation)
+            }
         }
     }
 
@@ -121,7 +123,7 @@ impl Leaf {
             {
                 return self.denied_because(io, &Denial::proxy_required());
             }
-            if let Some(user) = user.filter(|_| by_certificate) {
+            if by_certificate && let Some(user) = user {
                 if let Some(text) = nats_core::auth::ignored_user_warning(&o.user) {
                     log_warn!(self.link_state, "{text}");
                 }
@@ -308,7 +310,7 @@ impl Leaf {
             rules.restrict_mqtt();
         }
         let responses = permissions.filter(|permissions| permissions.responses().is_some());
-        let bound = Bound {
+        let bound = AccountBinding {
             rules,
             responses,
             responses_to_hub: None,

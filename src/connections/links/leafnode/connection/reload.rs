@@ -31,8 +31,11 @@ impl Leaf {
 
         let (tls, compression) = match &self.dialed {
             None => {
-                let tls =
-                    self.leafnodes.tls().accepted.clone().filter(|_| self.websocket.is_none());
+                let tls = if self.websocket.is_none() {
+                    self.leafnodes.tls().accepted.clone()
+                } else {
+                    None
+                };
                 (tls, self.link_state.server.core().options().leafnode.compression.clone())
             }
             Some(dialed) => {
@@ -93,7 +96,7 @@ impl Leaf {
 
     /// Sends a new INFO to an accepted leafnode if this cluster's URLs or its payload limit have
     /// changed.
-    pub fn peers_changed(&mut self, io: &mut Io<'_>) {
+    pub(crate) fn peers_changed(&mut self, io: &mut Io<'_>) {
         if self.established.is_some() && self.dialed.is_none() {
             let info = self.own_info();
             if urls_hash(&info) != self.advertised_urls {

@@ -27,7 +27,7 @@ impl Leaf {
             no_masking: options.websocket_no_masking,
             max_message_bytes: Framing::message_limit(i64::from(max_payload)),
         };
-        io.add_layer(Box::new(Dialing::new(request, key)));
+        io.add_layer(Box::new(DialLayer::new(request, key)));
     }
 
     /// Handles an INFO from the dialed server.
@@ -64,17 +64,17 @@ impl Leaf {
                         Ok(default) => tls = Some(Arc::new(default)),
                         Err(error) => {
                             let reason = ClosedState::TlsHandshakeError;
-                            return self.link_state.refuse(io, &error, reason);
+                            return self.link_state.refuse(io, &error.to_string(), reason);
                         }
                     }
                 }
-                match tls.filter(|_| self.link_state.secured.is_none() && !is_websocket) {
-                    Some(tls) => {
+                match tls {
+                    Some(tls) if self.link_state.secured.is_none() && !is_websocket => {
                         let name = dialed.endpoint.address.clone();
                         self.info = Some(Box::new(info));
                         self.link_state.start_tls(io, tls, Some(&name));
                     }
-                    None => self.negotiate_compression(io, info),
+                    _ => self.negotiate_compression(io, info),
                 }
             }
             LeafPhase::AwaitsCompressed => self.send_connect(io, info),
@@ -96,7 +96,13 @@ impl Leaf {
         let offered = if deflates { Mode::Off.name() } else { &info.compression };
         let committed = match configured.negotiate(offered) {
             Ok(committed) => committed,
-            Err(text) => return self.link_state.refuse(io, &text, ClosedState::ProtocolViolation),
+            Err(error) => {
+                return self.link_state.refuse(
+                    io,
+                    &error.to_string(),
+                    ClosedState::ProtocolViolation,
+                );
+            }
         };
         self.negotiated_compression = Some(committed);
         if !committed.compresses() {
@@ -233,7 +239,7 @@ impl Leaf {
         if options.hub {
             rules.taken.deny(deny_exports.iter().map(String::as_str));
         }
-        let bound = Bound {
+        let bound = AccountBinding {
             rules,
             responses: None,
             responses_to_hub: responses::announced_grants(welcome),

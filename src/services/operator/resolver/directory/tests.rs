@@ -14,7 +14,7 @@ const NOW: i64 = 1_700_000_000;
 pub(super) static OPERATOR: LazyLock<KeyPair> = LazyLock::new(KeyPair::new_operator);
 
 /// A directory that trusts the operator.
-pub(super) fn open(o: &DirectoryResolver, cache: bool) -> Result<Directory, String> {
+pub(super) fn open(o: &DirectoryResolver, cache: bool) -> Result<Directory, ResolverError> {
     Directory::open(o, cache, [OPERATOR.public_key()].into(), NOW)
 }
 
@@ -194,12 +194,12 @@ fn externally_changed_files_are_detected_on_reread() {
     let file = dir.path().join(format!("{key}.jwt"));
     fs::write(&file, token(&a, NOW, 0)).unwrap();
     fs::write(dir.path().join("other.jwt"), "x").unwrap();
-    assert_eq!(directory.reread(NOW), Ok(vec![key.clone()]));
-    assert_eq!(directory.reread(NOW), Ok(vec![]));
+    assert_eq!(directory.reread(NOW).unwrap(), vec![key.clone()]);
+    assert_eq!(directory.reread(NOW).unwrap(), Vec::<String>::new());
     fs::write(&file, token(&a, NOW + 5, 0)).unwrap();
-    assert_eq!(directory.reread(NOW), Ok(vec![key]));
+    assert_eq!(directory.reread(NOW).unwrap(), vec![key]);
     fs::remove_file(&file).unwrap();
-    assert_eq!(directory.reread(NOW), Ok(vec![]));
+    assert_eq!(directory.reread(NOW).unwrap(), Vec::<String>::new());
     assert!(directory.accounts(NOW).is_empty() && directory.hash() == [0; 32]);
 }
 
