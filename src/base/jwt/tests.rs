@@ -485,11 +485,11 @@ fn templates_are_filled_with_user_specific_values() {
     }
     assert_eq!(run(&["{{tag(none)}}"], &["z"]), Ok((vec![], texts(&["z", ">"]))));
     assert_eq!(
-        run(&[], &["{{tag(none)}}"]).unwrap_err(),
+        run(&[], &["{{tag(none)}}"]).unwrap_err().to_string(),
         "generated invalid subject \"{{tag(none)}}\": \"none\" is not defined"
     );
     assert_eq!(
-        run(&["{{what()}}"], &[]).unwrap_err(),
+        run(&["{{what()}}"], &[]).unwrap_err().to_string(),
         "template operation in \"{{what()}}\": \"what()\" is not defined"
     );
     user.tags = (0..65).map(|n| format!("n:{n}")).collect();
@@ -499,7 +499,7 @@ fn templates_are_filled_with_user_specific_values() {
         ..UserPermissions::default()
     };
     assert_eq!(
-        template::expand(&template, &user, account).unwrap_err(),
+        template::expand(&template, &user, account).unwrap_err().to_string(),
         "template expansion exceeds limit: 4096"
     );
 }

@@ -535,8 +535,8 @@ mod tests {
         let leaf = parsed(named("leaf", false).signed_by(&key(), &one).unwrap().der());
         let (top, other) = (parsed(one.der()), parsed(two.der()));
         let own = std::slice::from_ref(&leaf);
-        assert_eq!(issuer_of(&[leaf.clone(), top.clone()], None).as_ref(), Ok(&top));
-        assert_eq!(issuer_of(own, Some(one.pem().as_bytes())).as_ref(), Ok(&top));
+        assert_eq!(issuer_of(&[leaf.clone(), top.clone()], None).ok().as_ref(), Some(&top));
+        assert_eq!(issuer_of(own, Some(one.pem().as_bytes())).ok().as_ref(), Some(&top));
         assert_eq!(
             issuer_of(own, Some(two.pem().as_bytes())).unwrap_err().to_string(),
             "no issuers found"

@@ -128,15 +128,25 @@ mod tests {
     fn swapped_certificate_and_key_files_are_reported() {
         let certificate = block_types(pem("CERTIFICATE").as_bytes());
         let key = block_types(pem("PRIVATE KEY").as_bytes());
-        assert_eq!((check_chain(&certificate), check_key(&key)), (Ok(()), Ok(())));
-        assert!(check_chain(&key).unwrap_err().ends_with("PEM inputs may have been switched"));
-        assert!(check_key(&certificate).unwrap_err().contains("a certificate rather than a key"));
+        assert!(check_chain(&certificate).is_ok() && check_key(&key).is_ok());
+        assert!(
+            check_chain(&key)
+                .unwrap_err()
+                .to_string()
+                .ends_with("PEM inputs may have been switched")
+        );
+        assert!(
+            check_key(&certificate)
+                .unwrap_err()
+                .to_string()
+                .contains("a certificate rather than a key")
+        );
         assert_eq!(
-            check_chain(&[]).unwrap_err(),
+            check_chain(&[]).unwrap_err().to_string(),
             "tls: failed to find any PEM data in certificate input"
         );
         let other = ["A".to_owned(), "B".to_owned()];
-        assert!(check_chain(&other).unwrap_err().ends_with("following types: [A B]"));
-        assert!(check_key(&other).unwrap_err().ends_with("following types: [A B]"));
+        assert!(check_chain(&other).unwrap_err().to_string().ends_with("following types: [A B]"));
+        assert!(check_key(&other).unwrap_err().to_string().ends_with("following types: [A B]"));
     }
 }
