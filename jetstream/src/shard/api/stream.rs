@@ -137,7 +137,7 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
             true => store.remove(sequence),
             false => store.erase(sequence, &mut *random),
         };
-        let cost = if body.no_erase { entry.cost_of_removal() } else { entry.cost_of_erasure() };
+        let cost = if body.no_erase { cost_of_removal(entry) } else { entry.cost_of_erasure() };
         request.on_store(entry, cost, remove, cx, move |entry, request, removed, cx| {
             let deleted =
                 entry.write_stream(cx, |it, cx| it.stream.end_delete(sequence, removed, cx.now));
@@ -171,6 +171,18 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
                 get_response(entry, request, found, no_headers)
             })
         })
+    }
+}
+
+/// Returns the cost of removing one message. It grows with the stream only if the removal must
+/// first record the messages that limits have displaced.
+fn cost_of_removal(entry: &mut StreamEntry) -> Cost {
+    if entry.stream.store().free().is_none_or(|store| store.removal_waits()) {
+        entry.cost_of_change()
+    } else if entry.stream.config().storage == jetstream_api::config::StorageType::File {
+        Cost::Waits
+    } else {
+        Cost::Trivial
     }
 }
 

@@ -246,18 +246,6 @@ impl StreamEntry {
         self.cost_of_scan(if self.changes_slowly() { Cost::Waits } else { Cost::Trivial })
     }
 
-    /// Returns the cost of removing one message. It grows with the stream only if the removal must
-    /// first record the messages that limits have displaced.
-    pub(crate) fn cost_of_removal(&mut self) -> Cost {
-        if self.stream.store().free().is_none_or(|store| store.removal_waits()) {
-            self.cost_of_change()
-        } else if self.stream.config().storage == StorageType::File {
-            Cost::Waits
-        } else {
-            Cost::Trivial
-        }
-    }
-
     /// Returns the cost of an erasure. In a file stream, an erasure waits for a checkpoint, whose
     /// cost grows with the whole server. If erasures were short jobs, one account could occupy all
     /// threads with them.
