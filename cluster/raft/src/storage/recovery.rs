@@ -8,7 +8,7 @@ use jetstream_api::config::StorageType;
 use jetstream_api::metadata::Metadata;
 use jetstream_disk::{BrokenLink, SharedDisk, may_be_account, subdirectories};
 use jetstream_store::error::StoreResult;
-use jetstream_store::file::disk_error;
+use jetstream_store::file::{disk_error, forget_stored_epochs};
 use jetstream_store::keys::{Keys, Secrets};
 use jetstream_util::time::Timestamp;
 
@@ -84,12 +84,26 @@ impl StoredLogs {
     }
 
     /// Replays the server's journal. A damaged journal may have had entries and votes of any group,
-    /// so all logs then count as damaged.
+    /// so all logs then count as damaged. It may also have had the latest epochs of any stream, so
+    /// all streams then forget their epochs.
     ///
     /// # Errors
     /// The directory cannot be read or written. The journal is then kept for another attempt.
     pub fn replay(&self, journal: &Journal) -> io::Result<Replayed> {
-        journal.recover(|| self.mark_damaged().map_err(io::Error::other))
+        journal.recover(|| {
+            self.mark_damaged().and_then(|()| self.forget_epochs()).map_err(io::Error::other)
+        })
+    }
+
+    fn forget_epochs(&self) -> StoreResult<()> {
+        for logs in self.dirs()? {
+            let streams = logs?.with_file_name("streams");
+            // A stream behind a broken link fails when it is opened, and must not stop the server.
+            for stream in self.names_in(&streams)?.into_iter().flatten() {
+                forget_stored_epochs(&*self.disk, &streams.join(stream))?;
+            }
+        }
+        Ok(())
     }
 
     /// Records durably in every log that it may lack entries and votes.

@@ -4,9 +4,12 @@
 //! that sync.
 
 use super::FileStore;
+use super::files::disk_error;
 use crate::epochs::EpochRecord;
 use crate::error::StoreResult;
-use jetstream_disk::{DiskJob, SideFile};
+use jetstream_disk::{Disk, DiskJob, Durability, SideFile};
+use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
 /// With less free space than this, a sync must not depend on writing the file, because the sync
@@ -28,17 +31,37 @@ pub(super) struct EpochFile {
     lacked_room: bool,
 }
 
+fn decode(file: &[u8]) -> io::Result<EpochRecord> {
+    Ok(serde_json::from_slice(SideFile::Epochs.decode(file)?)?)
+}
+
+fn encode(record: &EpochRecord) -> Vec<u8> {
+    SideFile::Epochs.encode(serde_json::json!(record).to_string().as_bytes())
+}
+
+/// Durably removes the epochs from the record of the closed store in `dir`. A record that may lack
+/// its latest change would assign the latest messages to the wrong epoch.
+///
+/// # Errors
+/// The file cannot be read or written.
+pub fn forget_stored_epochs(disk: &dyn Disk, dir: &Path) -> StoreResult<()> {
+    let path = SideFile::Epochs.path(dir);
+    let file = disk.read_if_exists(&path).map_err(|error| disk_error("read", &path, &error))?;
+    // The store reports and ignores a corrupt file when it opens.
+    let Some(Ok(record)) = file.as_deref().map(decode) else { return Ok(()) };
+    disk.write_atomic(&path, &encode(&record.without_epochs()), Durability::Synced)
+        .map_err(|error| disk_error("write", &path, &error))
+}
+
 impl FileStore {
     /// Reads the file. The epochs in a corrupt or outdated file are not trusted.
     pub(super) fn recover_epochs(&mut self) -> StoreResult<()> {
         let Some(file) = self.read_file(&SideFile::Epochs.path(&self.paths.dir))? else {
             return Ok(());
         };
-        let read =
-            SideFile::Epochs.decode(&file).and_then(|json| Ok(serde_json::from_slice(json)?));
         let is_outdated = self.epochs.is_outdated || self.index.was_foreign;
-        match read {
-            Ok(record) if is_outdated && EpochRecord::has_epochs(&record) => {
+        match decode(&file) {
+            Ok(record) if is_outdated && record.has_epochs() => {
                 self.change_epochs(Arc::new(record.without_epochs()));
             }
             Ok(record) => self.epochs.record = Some(Arc::new(record)),
@@ -75,7 +98,7 @@ impl FileStore {
         }
 
         let (disk, dir) = (self.disk.clone(), self.paths.dir.clone());
-        let file = SideFile::Epochs.encode(serde_json::json!(**record).to_string().as_bytes());
+        let file = encode(record);
         let path = SideFile::Epochs.path(&dir);
         let needed = NEEDED_ROOM + file.len() as u64;
         epochs.lacked_room = disk.free_bytes(&dir).is_some_and(|free| free < needed);

@@ -122,6 +122,7 @@ use jetstream_util::meter::Meter;
 use jetstream_util::parallel::{ParallelFor, in_turn};
 use jetstream_util::time::{DateTime, Timestamp};
 
+pub use self::epochs::forget_stored_epochs;
 pub use self::files::disk_error;
 pub use self::meta::block_size_for;
 pub use self::raft_log::SuspendedLog;

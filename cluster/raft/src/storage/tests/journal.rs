@@ -1,7 +1,7 @@
 //! Many groups that share the syncs of one journal.
 
 use super::*;
-use jetstream_disk::{Fault, JOURNAL_DIR, JournaledDisk, written_len};
+use jetstream_disk::{Fault, JOURNAL_DIR, JournaledDisk, SideFile, write_new, written_len};
 
 const NAMES: [&str; 5] = ["S-R3F-one", "S-R3F-two", "C-R3F-three", "S-R3F-four", "_meta_"];
 
@@ -422,6 +422,26 @@ fn the_journal_repairs_a_flipped_bit_in_the_entries_that_it_has() {
         let found = recover(&disk, &None).expect("opened");
         let expected = (Position::new(1, 3), Condition::Sound);
         assert_eq!((found.log.last(), found.condition), expected, "offset {offset}");
+    }
+}
+
+/// Regression test: a stream kept its older epochs, and its source then copied messages again.
+#[test]
+fn streams_forget_their_epochs_only_after_a_corrupt_journal() {
+    for is_corrupt in [false, true] {
+        let (disk, segment, len) = only_copy(&None, true);
+        let stream = Path::new("/js/A/streams/S");
+        let path = SideFile::Epochs.path(stream);
+        disk.create_dir_all(stream).expect("created");
+        write_new(&disk, &path, &SideFile::Epochs.encode(br#"{"own":"a:1"}"#)).expect("written");
+        if is_corrupt {
+            disk.flip_bit(&segment, len as usize - 20, 0);
+        }
+
+        start(&disk, &None).expect("started");
+        disk.power_loss();
+        let expected = if is_corrupt { r#"{"own":""}"# } else { r#"{"own":"a:1"}"# };
+        assert_eq!(disk.read(&path).expect("there"), SideFile::Epochs.encode(expected.as_bytes()));
     }
 }
 
