@@ -30,6 +30,8 @@ const MAX_DISORDER_NANOS: i64 = 1_000_000_000;
 const LINK_CHECK_NANOS: u64 = 1_000_000_000;
 /// A small block that fills up in less time is followed by a larger block.
 const BUSY_FILL_NANOS: u64 = 1_000_000_000;
+/// A stream that fills no block for this long no longer needs larger blocks.
+const QUIET_NANOS: u64 = 30 * BUSY_FILL_NANOS;
 /// The size up to which the smallest blocks grow.
 const MAX_ADAPTED_BLOCK_SIZE: u64 = 32 * MIN_BLOCK_SIZE;
 
@@ -333,6 +335,13 @@ impl FileStore {
         let has_dropped = self.blocks.front().is_some_and(|first| first.index > 1);
         let size = if is_busy && has_dropped { self.block_size * 2 } else { self.block_size / 2 };
         self.block_size = size.clamp(MIN_BLOCK_SIZE, MAX_ADAPTED_BLOCK_SIZE);
+    }
+
+    /// Whether the last block has grown for traffic that has ended, or in an earlier process.
+    pub(super) fn has_oversized_block(&self) -> bool {
+        let Some((last, filled_at)) = self.blocks.back().zip(self.filled_at) else { return false };
+        let is_quiet = self.now.abs_diff(filled_at) >= QUIET_NANOS;
+        last.raw_len > MIN_BLOCK_SIZE && (is_quiet || self.block_size == MIN_BLOCK_SIZE)
     }
 
     /// Starts a new last block if the clock was set back. A search by time assumes that a block's

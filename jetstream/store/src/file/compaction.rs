@@ -6,8 +6,9 @@
 
 use super::FileStore;
 use super::block::{Block, Loaded, Mark};
+use super::meta::MIN_BLOCK_SIZE;
 use super::purge::each_record;
-use super::reclaimer::{Scope, Tombstones};
+use super::reclaimer::{Scope, Tombstones, URGENT_BYTES};
 use super::record::{DEPENDENT_TIME, NewRecord, RecordKind};
 use crate::error::{StoreError, StoreResult};
 use jetstream_util::work_counter;
@@ -107,7 +108,8 @@ impl FileStore {
     }
 
     fn is_last_worth_closing(&self) -> bool {
-        self.blocks.back().is_some_and(|last| self.reclaimer.is_worth_closing(last))
+        let tolerated = if self.has_oversized_block() { MIN_BLOCK_SIZE } else { URGENT_BYTES };
+        self.blocks.back().is_some_and(|last| self.reclaimer.is_worth_closing(last, tolerated))
     }
 
     /// The position of the first block from number `lowest` on that is worth a rewrite.

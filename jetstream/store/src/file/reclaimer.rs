@@ -169,9 +169,10 @@ impl Reclaimer {
         garbage + ledger.pinned_bytes > block.bytes + ledger.held_bytes / 2
     }
 
-    /// Whether the last block is worth closing early, so that it can be rewritten.
-    pub(super) fn is_worth_closing(&self, last: &Block) -> bool {
-        overhead(last) >= URGENT_BYTES && self.is_worth_rewriting(last, Scope::Urgent)
+    /// Whether the last block is worth closing early, so that it can be rewritten. The block may
+    /// keep less than `tolerated` bytes of garbage.
+    pub(super) fn is_worth_closing(&self, last: &Block, tolerated: u64) -> bool {
+        overhead(last) >= tolerated.max(last.bytes) && self.is_worth_rewriting(last, Scope::All)
     }
 
     /// Requests a pass if `block` urgently needs a rewrite. `block` must not be the last block.

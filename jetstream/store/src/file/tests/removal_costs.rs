@@ -249,3 +249,19 @@ fn one_checkpoint_serves_the_erasures_of_all_earlier_messages() {
     store_secrets(&mut rig, 4..=4);
     erase(&mut rig, 4);
 }
+
+#[test]
+fn a_small_stream_frees_its_large_last_block_when_it_has_become_quiet() {
+    let mut rig = Rig::with(|config| config.max_bytes = 10_000);
+    let payload = "x".repeat(4_000);
+    while rig.store().blocks.back().is_none_or(|last| last.raw_len < 500_000) {
+        rig.put("foo", &payload);
+    }
+    let kept = rig.all();
+
+    (0..4).for_each(|_| rig.tick_after(120.0));
+    let stored: u64 = rig.store().blocks.iter().map(|block| block.raw_len).sum();
+    assert!(stored < 32_000, "{stored} bytes");
+    rig.reopen();
+    assert_eq!(rig.all(), kept);
+}
