@@ -434,6 +434,7 @@ impl Consumer {
         }
 
         self.drop_gone(turn);
+        self.look_for_gone_interior(turn);
         if !self.progress.pending.is_empty() {
             // Check sooner than usual, in case the clients that held messages are gone.
             let jitter = Duration::from_millis(500 + self.random.below(1_000));
@@ -712,18 +713,6 @@ impl Consumer {
 
     fn current_state(&self) -> ConsumerState {
         ConsumerState { run: self.store.run(), ..self.progress.to_state() }
-    }
-
-    /// Replaces the stored state with the current one. `cause` names the cause in the warning on
-    /// failure.
-    fn record_state(&mut self, cause: &str) {
-        self.propose_dropped();
-        if let Err(error) = self.store.update(self.current_state()) {
-            self.warn(format!(
-                "Consumer '{}' error on write store state from {cause}: {error}",
-                self.label()
-            ));
-        }
     }
 
     /// Records the last delivery and the floor, after pending messages were dropped.

@@ -23,6 +23,8 @@ pub(super) enum Pass {
     FindActivity { from: StreamSequence, latest: Timestamp },
     /// Giving up messages that were removed from the stream while the consumer was not running.
     DropGone,
+    /// Like [`Pass::DropGone`], for messages that were removed from the middle of the stream.
+    DropGoneInterior { from: StreamSequence },
     /// Forgetting messages that have had their last delivery and were removed from the middle of
     /// the stream.
     DropGoneExhausted { from: StreamSequence },
@@ -49,6 +51,7 @@ impl Consumer {
             Pass::Redeliver { from, through } => self.redeliver_step(from, through, turn.now),
             Pass::FindActivity { from, latest } => self.check_inactivity_from(turn, from, latest),
             Pass::DropGone => self.drop_gone(turn),
+            Pass::DropGoneInterior { from } => self.drop_gone_interior(turn, from),
             Pass::DropGoneExhausted { from } => self.drop_gone_exhausted(turn, from),
             Pass::EndDeadLetters(unsettled) => self.end_dead_letters(turn, unsettled),
         }

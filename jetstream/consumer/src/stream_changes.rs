@@ -128,11 +128,36 @@ impl Consumer {
     /// Starts a [`Pass::DropGoneExhausted`] after removals whose sequences the consumer does not
     /// know. A redelivery notices any other message that is gone.
     pub(super) fn look_for_gone_exhausted(&mut self, turn: &mut Turn<'_>) {
-        let state = turn.store.fast_state();
-        let span = state.last_seq.get().saturating_sub(state.first_seq.previous().get());
-        if state.messages < span && !self.progress.redelivered.is_empty() {
+        if has_gaps(turn) && !self.progress.redelivered.is_empty() {
             self.passes.retain(|pass| !matches!(pass, Pass::DropGoneExhausted { .. }));
             self.passes.push(Pass::DropGoneExhausted { from: StreamSequence::ZERO });
+        }
+    }
+
+    /// Starts a [`Pass::DropGoneInterior`]. A crash can come between the removal of a message and
+    /// the write of the consumer's state, and the message would then count towards
+    /// `max_ack_pending` until its redelivery.
+    pub(super) fn look_for_gone_interior(&mut self, turn: &mut Turn<'_>) {
+        if has_gaps(turn) && !self.progress.pending.is_empty() {
+            self.passes.push(Pass::DropGoneInterior { from: turn.store.fast_state().first_seq });
+        }
+    }
+
+    /// A part of [`Pass::DropGoneInterior`].
+    pub(super) fn drop_gone_interior(&mut self, turn: &mut Turn<'_>, from: StreamSequence) {
+        let rest = self.progress.pending.range(from..).map(|(stream, _)| *stream);
+        let mut part: Vec<StreamSequence> = rest.take(MAX_CHECKED_PER_TURN + 1).collect();
+        if part.len() > MAX_CHECKED_PER_TURN
+            && let Some(from) = part.pop()
+        {
+            self.passes.push(Pass::DropGoneInterior { from });
+        }
+
+        work_counter::count(part.len());
+        for stream in part {
+            if is_gone(&mut turn.store, stream) {
+                self.forget_removed(turn, stream);
+            }
         }
     }
 
@@ -276,6 +301,7 @@ impl Consumer {
         if !look && !is_replica {
             // No message that matches the consumer's filters remains below `first`.
             progress.redelivered.take_below(&first);
+            self.store.remove_redelivered_below(first);
         }
 
         let rest = (Included(from), if look { Unbounded } else { Excluded(first) });
@@ -343,7 +369,7 @@ impl Consumer {
             progress.floor = progress.delivered();
         }
         self.ready = true;
-        self.record_state("purge");
+        self.record_floor();
     }
 
     /// Removes purged messages from the skip list, so that they are not delivered. Returns `false`
@@ -362,6 +388,12 @@ impl Consumer {
         self.end_empty_skip_list();
         next.is_none()
     }
+}
+
+/// Whether messages are missing between the stream's first and last message.
+fn has_gaps(turn: &Turn<'_>) -> bool {
+    let state = turn.store.fast_state();
+    state.messages < state.last_seq.get().saturating_sub(state.first_seq.previous().get())
 }
 
 /// Whether a message has been removed permanently. A store knows this without reading the message.

@@ -47,9 +47,6 @@ pub enum StoreError {
     /// A quick read would take too long (see [`crate::read_budget`]).
     #[error("the read would take long")]
     WouldBlock,
-    /// A consumer state is older than the stored state.
-    #[error("old update ignored")]
-    OldUpdate,
     /// A binary stream state is truncated or inconsistent.
     #[error("stream state snapshot is corrupt")]
     CorruptStreamState,

@@ -5,7 +5,7 @@
 //! meaning does not depend on the configuration, and it also applies to any version between the two.
 //!
 //! ```text
-//! uvarint known through | uvarint first pending | uvarint redelivered cut
+//! uvarint known through | uvarint pending cut | uvarint redelivered cut
 //! uvarint changed messages | for each: uvarint distance from the previous one
 //! a state as in `codec`, with only the entries of those messages and of messages after "known through"
 //! ```
@@ -27,9 +27,12 @@ pub(super) struct Changes {
     /// The position of the earlier version. A record has all entries of later messages, so a
     /// message that is delivered and acknowledged between two records costs nothing.
     known_through: StreamSequence,
+    /// The earlier version's pending messages below this sequence are gone.
+    pending_cut: StreamSequence,
     /// The earlier version's redelivery counts below this sequence are gone.
     redelivered_cut: StreamSequence,
-    /// The changed messages up to `known_through`, in any order and with repetitions.
+    /// The changed messages up to `known_through`, in any order and with repetitions. The cuts
+    /// cover messages that are acknowledged in order, so those are not listed.
     messages: Vec<StreamSequence>,
 }
 
@@ -38,6 +41,7 @@ impl Changes {
     pub(super) fn since(state: &ConsumerState) -> Changes {
         Changes {
             known_through: state.delivered.stream,
+            pending_cut: StreamSequence::ZERO,
             redelivered_cut: StreamSequence::ZERO,
             messages: Vec::new(),
         }
@@ -47,11 +51,13 @@ impl Changes {
     /// may only have removed the lowest entries. Returns `false` if there are too many changes for
     /// a record.
     pub(super) fn note(&mut self, state: &ConsumerState, message: Option<StreamSequence>) -> bool {
-        let first = state.redelivered.first_key_value().map(|(first, _)| *first);
-        let cut = first.unwrap_or(self.known_through.next());
-        self.redelivered_cut = self.redelivered_cut.max(cut);
+        let end = self.known_through.next();
+        let first_pending = state.pending.first_key_value().map_or(end, |(first, _)| *first);
+        let first_counted = state.redelivered.first_key_value().map_or(end, |(first, _)| *first);
+        self.pending_cut = self.pending_cut.max(first_pending);
+        self.redelivered_cut = self.redelivered_cut.max(first_counted);
         if let Some(message) = message
-            && message <= self.known_through
+            && (first_pending.min(first_counted)..end).contains(&message)
         {
             self.messages.push(message);
         }
@@ -61,6 +67,7 @@ impl Changes {
     /// Adds the changes that preceded these changes.
     pub(super) fn prepend(&mut self, earlier: Changes) {
         self.known_through = self.known_through.min(earlier.known_through);
+        self.pending_cut = self.pending_cut.max(earlier.pending_cut);
         self.redelivered_cut = self.redelivered_cut.max(earlier.redelivered_cut);
         self.messages.extend(earlier.messages);
     }
@@ -92,10 +99,9 @@ impl Changes {
         self.messages.sort_unstable();
         self.messages.dedup();
         work_counter::count(self.messages.len());
-        let first_pending = state.pending.first_key_value().map(|(first, _)| *first);
         let mut out = Vec::new();
         put_uvarint(&mut out, self.known_through.get());
-        put_uvarint(&mut out, first_pending.unwrap_or(self.known_through.next()).get());
+        put_uvarint(&mut out, self.pending_cut.get());
         put_uvarint(&mut out, self.redelivered_cut.get());
         put_uvarint(&mut out, self.messages.len() as u64);
 
@@ -118,7 +124,6 @@ impl Changes {
 /// Decoded [`Changes`].
 pub(super) struct DecodedChanges {
     changes: Changes,
-    first_pending: StreamSequence,
     part: ConsumerState,
     /// See [`codec::encoded_at`].
     pub(super) encoded_at: Option<Timestamp>,
@@ -128,7 +133,7 @@ impl DecodedChanges {
     /// Reads the result of [`Changes::encode`].
     pub(super) fn decode(mut input: &[u8]) -> Option<DecodedChanges> {
         let known_through = take_uvarint(&mut input)?.into();
-        let first_pending = take_uvarint(&mut input)?.into();
+        let pending_cut = take_uvarint(&mut input)?.into();
         let redelivered_cut = take_uvarint(&mut input)?.into();
         let mut messages = Vec::new();
         let mut previous = 0_u64;
@@ -137,8 +142,7 @@ impl DecodedChanges {
             messages.push(previous.into());
         }
         Some(DecodedChanges {
-            changes: Changes { known_through, redelivered_cut, messages },
-            first_pending,
+            changes: Changes { known_through, pending_cut, redelivered_cut, messages },
             part: codec::decode(input).ok()?,
             encoded_at: codec::encoded_at(input),
         })
@@ -146,8 +150,8 @@ impl DecodedChanges {
 
     /// Changes the earlier version, or a version in between, into the later version.
     pub(super) fn apply_to(self, state: &mut ConsumerState) {
-        let Changes { known_through, redelivered_cut, mut messages } = self.changes;
-        state.pending.take_below(&self.first_pending);
+        let Changes { known_through, pending_cut, redelivered_cut, mut messages } = self.changes;
+        state.pending.take_below(&pending_cut);
         state.redelivered.take_below(&redelivered_cut);
         messages.extend(state.pending.range(known_through.next()..).map(|(stream, _)| *stream));
         messages.extend(state.redelivered.range(known_through.next()..).map(|(stream, _)| *stream));

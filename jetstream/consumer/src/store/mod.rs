@@ -293,8 +293,11 @@ impl ConsumerStore {
     /// Moves the last delivery and the floor forward, and forgets the pending messages up to that
     /// floor.
     pub fn advance(&mut self, delivered: SequencePair, floor: SequencePair) {
+        let summary =
+            |it: &ConsumerState| (it.delivered, it.ack_floor, it.stream_end, it.entries());
+        let before = summary(&self.state);
         self.state.advance(delivered, floor);
-        self.changed(true, None);
+        self.changed(summary(&self.state) != before, None);
     }
 
     /// Moves the times of the pending messages by `nanos`.
@@ -322,23 +325,6 @@ impl ConsumerStore {
     pub fn remove_redelivered_below(&mut self, sequence: StreamSequence) {
         let changed = self.state.remove_redelivered_below(sequence);
         self.changed(changed, None);
-    }
-
-    /// Adopts a state that is not older than the current state, except for its
-    /// [`ConsumerState::stream_end`].
-    ///
-    /// # Errors
-    /// The errors of an invalid state, and [`StoreError::OldUpdate`].
-    pub fn update(&mut self, state: ConsumerState) -> StoreResult<()> {
-        self.check_open()?;
-        state.check()?;
-        if state.is_older_than(&self.state) {
-            return Err(StoreError::OldUpdate);
-        }
-        self.state.record_move(state.delivered.stream);
-        self.state = ConsumerState { stream_end: self.state.stream_end, ..state };
-        self.replaced();
-        Ok(())
     }
 
     /// Adopts a state, even an older state, and makes a write due immediately.

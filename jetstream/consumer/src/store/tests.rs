@@ -156,7 +156,7 @@ fn redelivery_count_is_removed_even_when_the_acknowledgement_fails() {
 }
 
 #[test]
-fn inconsistent_or_older_states_are_refused() {
+fn inconsistent_states_are_refused_and_older_states_are_adopted() {
     let mut store = memory(AckPolicy::Explicit);
     let at = |stream: u64| {
         let delivery = PendingDelivery { sequence: 1.into(), timestamp: NOW };
@@ -175,15 +175,11 @@ fn inconsistent_or_older_states_are_refused() {
             StoreError::BadPendingEntry(50),
         ),
     ] {
-        assert_eq!(store.update(bad.clone()), Err(error.clone()));
         assert_eq!(store.force_update(bad, NOW), Err(error));
     }
     let good = ConsumerState { ack_floor: pair(50, 72), pending: at(75), ..base };
-    assert_eq!(store.update(good.clone()), Ok(()));
-    let older = ConsumerState { delivered: pair(99, 122), ..good.clone() };
-    assert_eq!(store.update(older.clone()), Err(StoreError::OldUpdate));
-    let older_floor = ConsumerState { ack_floor: pair(49, 71), ..good };
-    assert_eq!(store.update(older_floor), Err(StoreError::OldUpdate));
+    assert_eq!(store.force_update(good.clone(), NOW), Ok(()));
+    let older = ConsumerState { delivered: pair(99, 122), ..good };
     assert_eq!(store.force_update(older.clone(), NOW), Ok(()));
     assert_eq!(state(&store), &older);
 }

@@ -328,6 +328,19 @@ fn bulk_removal_recounts_messages_and_drops_their_pending_deliveries() {
 }
 
 #[test]
+fn a_restarted_consumer_gives_up_a_pending_message_whose_deletion_it_has_missed() {
+    let mut fixture = Fixture::new(pull(|_| {}));
+    fixture.publish_many(3);
+    fixture.pull("r", "3");
+    assert_eq!(fixture.store.remove(2.into()), Ok(true));
+    while fixture.store.poll_effect().is_some() {}
+
+    let mut fixture = fixture.restarted();
+    fixture.advance_millis(1);
+    assert_eq!(fixture.info().num_ack_pending, 2);
+}
+
+#[test]
 fn info_has_the_form_of_the_api() {
     let mut fixture = Fixture::new(push(|config| config.max_ack_pending = 10));
     let info = fixture.info();
@@ -376,7 +389,7 @@ fn consumer_behind_the_streams_first_message_continues_at_that_message() {
     fixture.store.compact(1_000_000.into()).expect("compacted");
     while fixture.store.poll_effect().is_some() {}
     let mut new = new_consumer(fixture.consumer.config().clone());
-    new.store.update(state).expect("a valid state");
+    new.store.force_update(state, START).expect("a valid state");
     new.recovering = true;
     let mut turn = Turn {
         store: StoreRef::Free(&mut *fixture.store),

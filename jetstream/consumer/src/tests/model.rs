@@ -336,7 +336,7 @@ impl Model {
         let state = self.fixture.consumer.store().state().expect("open").clone();
         let mut new = new_consumer(config);
         if state.has_delivered() {
-            new.store.update(state).expect("a valid state");
+            new.store.force_update(state, self.fixture.now).expect("a valid state");
         } else {
             new.store.set_starting(StreamSequence::ZERO, self.fixture.now).expect("memory");
         }

@@ -8,6 +8,8 @@ use jetstream_util::work_counter;
 pub(crate) const MESSAGES: usize = 20_000;
 /// The step limit of a turn. A turn that visited half of the messages would exceed it.
 pub(crate) const MAX_STEPS: u64 = 9_000;
+/// What the simulated disk counts for the creation of a file.
+const STEPS_OF_A_NEW_FILE: u64 = 5_000;
 
 fn config(rest: &str) -> String {
     format!(r#"{{"stream_name":"s","config":{{"durable_name":"c","max_ack_pending":-1,{rest}}}}}"#)
@@ -205,7 +207,10 @@ fn a_stored_consumer_starts_in_short_turns() {
         assert!(taken <= MAX_STEPS, "{taken} steps to start");
     }
     engine.end_recovery("$G");
-    bench.in_short_turns("$JS.API.CONSUMER.INFO.s.c", "");
+    // One turn also creates the consumer's change log.
+    bench.world.listeners.push("_INBOX.costs".to_owned());
+    let longest = bench.longest_turn("$JS.API.CONSUMER.INFO.s.c", "", "");
+    assert!(longest <= MAX_STEPS + STEPS_OF_A_NEW_FILE, "{longest} steps in one turn");
     assert_eq!((bench.count("num_ack_pending"), bench.count("num_pending")), (0, MESSAGES / 2));
 }
 

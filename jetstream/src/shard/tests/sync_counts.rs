@@ -292,6 +292,41 @@ fn a_small_removal_takes_one_sync_and_none_with_a_sync_interval() {
     }
 }
 
+/// Regression test: after each rollup, every consumer wrote its whole state, and the next
+/// confirmation waited for that sync.
+#[test]
+fn a_rollup_adds_nothing_to_the_cost_of_a_confirmed_ack() {
+    for metadata in ["", WITH_INTERVAL] {
+        let [plain, rolled_up] = ["", ROLLUP].map(|header| {
+            let (mut bench, disk) = with_queue();
+            bench
+                .create("S", &format!(r#","subjects":["s.*"],"allow_rollup_hdrs":true{metadata}"#));
+            bench.consumer("S", "c", "");
+            (0..900).for_each(|_| bench.publish_in("$G", "s.pending", "", "", "x"));
+            bench.request_in("$G", "$JS.API.CONSUMER.MSG.NEXT.S.c", "", "900");
+            bench.after(5);
+
+            let run = |bench: &mut Bench| {
+                bench.request_in("$G", "s.key", header, "value");
+                bench.request_in("$G", "$JS.API.CONSUMER.MSG.NEXT.S.c", "", "1");
+                let mut replies = bench.world.sent.iter().map(|(_, reply, ..)| reply.clone());
+                let ack = replies.rfind(|to| to.starts_with("$JS.ACK.S.")).expect("a delivery");
+                bench.request(&ack, "+ACK");
+                pass_millis(bench, 5);
+            };
+            run(&mut bench);
+            let before = disk.bytes_written();
+            let syncs = syncs_of(&mut bench, &disk, |bench| (0..20).for_each(|_| run(bench)));
+            (syncs, disk.bytes_written() - before)
+        });
+        assert_eq!(rolled_up.0, plain.0, "syncs with {metadata}");
+        assert!(
+            rolled_up.1 <= plain.1 + 20 * 300,
+            "bytes with {metadata}: {plain:?}, {rolled_up:?}"
+        );
+    }
+}
+
 #[test]
 #[ignore = "long"]
 fn rollups_in_a_large_stream_take_no_job_and_share_one_sync() {
