@@ -42,7 +42,10 @@ pub(super) enum Error {
          restore the file, because a new key could not decrypt the store"
     )]
     MissingKeysFile { file: PathBuf, dir: PathBuf },
-    #[error("the TPM keys file {file:?} is corrupt ({reason}); restore the file from a backup")]
+    #[error(
+        "the TPM keys file {file:?} is corrupt ({reason}); restore the file from a backup, or \
+         delete it if this server has never stored anything"
+    )]
     CorruptKeysFile { file: PathBuf, reason: String },
     #[error("could not {action} {path:?}: {error}")]
     Io { action: &'static str, path: PathBuf, error: io::Error },
