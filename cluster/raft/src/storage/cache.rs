@@ -21,6 +21,7 @@ pub(super) fn record(location: &LogLocation) {
     if let Some(name) = current(location)
         && let Ok(file) = location.disk.open(&location.dir.join(FILE), OpenMode::Create)
     {
+        // Without the record, the next startup assumes that the cache was lost, which is safe.
         let _ = file.write_at(name.as_bytes(), 0);
     }
 }

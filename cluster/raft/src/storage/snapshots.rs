@@ -64,6 +64,7 @@ impl SnapshotFiles {
                     break;
                 }
                 Some(_) => {
+                    // After an error, the next startup skips the file again.
                     let _ = location.disk.remove_file(&files.path(position));
                 }
                 None => found.damaged = found.damaged.or(Some(position)),

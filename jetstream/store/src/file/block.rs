@@ -25,6 +25,7 @@ use super::record::{
 use super::scan::{ScanItem, scan_verified};
 use super::sketch::{self, Sketch, Wanted};
 use super::subject_index::{Slots, SubjectHash, SubjectIndex};
+use crate::error::{StoreError, StoreResult};
 use crate::seqset::SequenceSet;
 use jetstream_disk::DiskFile;
 use jetstream_util::work_counter;
@@ -291,6 +292,17 @@ impl Block {
     /// Whether all bytes of the block are loaded.
     pub(super) fn is_loaded(&self) -> bool {
         self.loaded.as_ref().is_some_and(|loaded| loaded.start == 0)
+    }
+
+    /// All bytes of the block in one piece.
+    ///
+    /// # Errors
+    /// The block is not loaded.
+    pub(super) fn content(&mut self) -> StoreResult<Bytes> {
+        match &mut self.loaded {
+            Some(loaded) if loaded.start == 0 => Ok(loaded.contiguous()),
+            _ => Err(StoreError::NoMessageBlock),
+        }
     }
 
     /// Returns the number of buffered bytes that have not been written yet.

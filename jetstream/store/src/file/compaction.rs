@@ -5,7 +5,7 @@
 //! files that pinned the block's tombstones.
 
 use super::FileStore;
-use super::block::{Block, Loaded, Mark};
+use super::block::{Block, Mark};
 use super::meta::MIN_BLOCK_SIZE;
 use super::purge::each_record;
 use super::reclaimer::{Scope, Tombstones, URGENT_BYTES};
@@ -174,8 +174,7 @@ impl FileStore {
             self.repeat_tombstones(position)?;
             self.load_block(position)?;
         }
-        let loaded = self.blocks[position].loaded.as_mut();
-        let content = loaded.map(Loaded::contiguous).ok_or(StoreError::NoMessageBlock)?;
+        let content = self.blocks[position].content()?;
 
         let block = &self.blocks[position];
         let last = self.totals.last;

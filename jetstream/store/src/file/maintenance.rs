@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use super::FileStore;
-use super::block::{Block, Loaded};
+use super::block::Block;
 use super::compression;
 use super::encryption::AssetKey;
 use super::files::{disk_error, replace_block};
@@ -268,6 +268,7 @@ impl FileStore {
         }
 
         if left <= TRASH_BATCH {
+            // After an error, only an empty directory remains.
             let _ = remove_dir_if_exists(self.disk.as_ref(), &trash);
             self.maintenance.trash = false;
         }
@@ -300,7 +301,7 @@ impl FileStore {
         let was_loaded = self.blocks[position].is_loaded();
         self.load_block(position)?;
         let block = &mut self.blocks[position];
-        let content = block.loaded.as_mut().map(Loaded::contiguous).unwrap_or_default();
+        let content = block.content()?;
         let Ok(packed) = compression::compress_block(&content) else { return Ok(()) };
         if packed.len() as u64 >= block.raw_len {
             return Ok(());

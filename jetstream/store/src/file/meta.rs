@@ -175,6 +175,7 @@ impl FileStore {
                 .is_some_and(|index| self.position_of_block(index).is_some());
             let is_old = [".idx", ".fss"].iter().any(|suffix| entry.name.ends_with(suffix))
                 && !entry.name.ends_with(super::files::SUMMARY_SUFFIX);
+            // Nothing reads these files, so a failed removal costs only space.
             if is_unfinished_rewrite || is_old {
                 let _ =
                     remove_file_if_exists(self.disk.as_ref(), &self.paths.msgs.join(&entry.name));

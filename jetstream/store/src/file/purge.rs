@@ -920,7 +920,7 @@ impl FileStore {
             let was_loaded = block.is_loaded();
             self.load_block(at)?;
             let block = &mut self.blocks[at];
-            let content = block.loaded.as_mut().map(Loaded::contiguous).unwrap_or_default();
+            let content = block.content()?;
             each_record(&content, &block.hash, |raw, _| {
                 if raw.kind == RecordKind::Tombstone && raw.seq != seq {
                     kept.push((raw.seq, raw.timestamp));
@@ -938,7 +938,7 @@ impl FileStore {
         // The later blocks are gone already, so the truncation cannot be repeated.
         self.load_block(position).map_err(|error| self.fail(error))?;
         let block = &mut self.blocks[position];
-        let content = block.loaded.as_mut().map(Loaded::contiguous).unwrap_or_default();
+        let content = block.content()?;
         // Tombstones of sequences that will be reused must be removed too.
         let mut kept = Vec::with_capacity(content.len());
         each_record(&content, &block.hash, |raw, bytes| {

@@ -535,6 +535,7 @@ impl FileStore {
         }
 
         if self.has_file(&staging_path(&path))? {
+            // The block is intact, so a failed removal costs only space.
             let _ = remove_file_if_exists(self.disk.as_ref(), &staging_path(&path));
         }
         self.blocks.push_back(block);

@@ -726,6 +726,7 @@ impl FileStore {
             }
             Ok(Err(error)) => {
                 self.warn(format!("Recovering {what} state from index errored: {error}"));
+                // If the corrupt file stays, the next startup ignores it again.
                 let _ = remove_file_if_exists(self.disk.as_ref(), path);
             }
             Err(_) => {}

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::block::{Loaded, MAX_SPAN, Mark};
+use super::block::{MAX_SPAN, Mark};
 use super::purge::each_record;
 use super::record::{NewRecord, RecordKind};
 use super::remove::LAST_BLOCK_IS_BOUND;
@@ -210,7 +210,7 @@ impl FileStore {
         for position in self.position_at_or_after(*first) + 1..self.blocks.len() {
             self.load_block(position)?;
             let block = self.blocks.get_mut(position).ok_or(StoreError::NoMessageBlock)?;
-            let content = block.loaded.as_mut().map(Loaded::contiguous).unwrap_or_default();
+            let content = block.content()?;
             let mut kept = Vec::with_capacity(content.len());
             each_record(&content, &block.hash, |raw, bytes| {
                 if raw.kind != RecordKind::Tombstone || !restored.contains(&raw.seq) {
@@ -237,7 +237,7 @@ impl FileStore {
             return Err(StoreError::BlockSizeExceeded);
         }
 
-        let content = block.loaded.as_mut().map(Loaded::contiguous).unwrap_or_default();
+        let content = block.content()?;
         let mut merged = Vec::with_capacity(content.len());
         let mut fits = true;
         let mut left = restored.iter().peekable();

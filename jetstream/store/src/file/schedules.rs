@@ -8,7 +8,6 @@
 //! unlinked or compacted, and when a message is erased.
 
 use super::FileStore;
-use super::block::Loaded;
 use super::message_table::Outline;
 use super::purge::each_record;
 use super::record::RecordKind;
@@ -117,7 +116,7 @@ impl FileStore {
             return Ok(());
         }
 
-        let content = block.loaded.as_mut().map(Loaded::contiguous).unwrap_or_default();
+        let content = block.content()?;
         let mut next = from;
         each_record(&content, &block.hash, |raw, bytes| {
             if raw.kind == RecordKind::Message

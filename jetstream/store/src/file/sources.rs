@@ -10,7 +10,6 @@
 //! Such changes are a configuration that names a new source, a purge, a truncation, the unlinking
 //! of a block, and the last entry of a catch-up.
 
-use super::block::Loaded;
 use super::purge::each_record;
 use super::record::RecordKind;
 use super::{FileStore, disk_error};
@@ -143,7 +142,7 @@ impl FileStore {
                 continue;
             }
 
-            let content = block.loaded.as_mut().map(Loaded::contiguous).unwrap_or_default();
+            let content = block.content()?;
             let sources = &mut self.sources;
             each_record(&content, &block.hash, |raw, bytes| {
                 if raw.kind == RecordKind::Message

@@ -150,6 +150,7 @@ impl Store for FileStore {
     }
 
     fn prefetch(&mut self, access: &Access<'_>) {
+        // The access itself repeats the read, and reports any error.
         let _ = self.check_open().and_then(|()| self.load_for(access));
     }
 
@@ -184,6 +185,7 @@ impl Store for FileStore {
     }
 
     fn next_sequence_from(&mut self, start: StreamSequence) -> Option<StreamSequence> {
+        // A search without a filter reads no block, and so cannot fail.
         let (seq, _) = self.find_next(&SubjectFilter::All, start.get()).ok()??;
         Some(seq.into())
     }
