@@ -231,7 +231,9 @@ impl Raft {
         if term < self.hard_state.term || term == Term(0) {
             self.wake_as_leader(now);
             // This response also serves as the reply to a damaged member's inquiry.
-            if let Some(to) = reply.filter(|_| !caught_up) {
+            if let Some(to) = reply
+                && !caught_up
+            {
                 let response = decline(self.seen(), self.id);
                 let follows = term == Term(0) && matches!(self.role, Role::Follower(_));
                 let reply = follows.then_some(AS_FOLLOWER);
@@ -417,7 +419,9 @@ impl Raft {
     ) {
         let position = record.entry.position();
         let unsaved = !self.guards(Safeguard::EntriesAreSaved);
-        if let Some(reply) = reply.clone().filter(|_| unsaved) {
+        if let Some(reply) = reply.clone()
+            && unsaved
+        {
             self.confirm(reply, Durable::reported(position), now, effects);
         }
         self.log.append(record.clone(), reply.filter(|_| !unsaved), effects);
@@ -471,7 +475,10 @@ impl Raft {
         let previous = record.entry.previous.index;
         let last = self.log.durable_last();
         let heartbeat = record.entry.entries.is_empty();
-        if let Some(reply) = reply.clone().filter(|_| heartbeat && !caught_up) {
+        if let Some(reply) = reply.clone()
+            && heartbeat
+            && !caught_up
+        {
             self.confirm(reply, last, now, effects);
         }
 

@@ -340,7 +340,10 @@ impl Raft {
         }
 
         let mut entries = vec![Entry { kind: EntryKind::PeerState, data: members.encode().into() }];
-        if let Some(notice) = self.loss_notice.filter(|_| may_lack_entries && self.has_extensions) {
+        if let Some(notice) = self.loss_notice
+            && may_lack_entries
+            && self.has_extensions
+        {
             entries.push(Entry { kind: EntryKind::Normal, data: notice.into() });
         }
         self.append(entries, now, effects);
@@ -426,7 +429,9 @@ impl Raft {
     ) {
         let operation = Entry { kind: EntryKind::Normal, data };
         let taken = self.propose(self.hard_state.term, [operation], now, effects);
-        if let Some(reply) = reply.filter(|_| taken.is_ok()) {
+        if let Some(reply) = reply
+            && taken.is_ok()
+        {
             effects.messages.push(Outgoing::Taken(reply));
         }
     }
@@ -448,7 +453,7 @@ impl Raft {
 
         // `AS_FOLLOWER` only marks the reply to an inquiry. Any other inbox asks for a catch-up.
         let as_follower = reply == Some(AS_FOLLOWER);
-        let reply = reply.filter(|_| !as_follower);
+        let reply = if as_follower { None } else { reply };
         if !success && reply.is_none() {
             self.record_peer_report(peer, position, as_follower, now, effects);
             if position.term > self.hard_state.term {

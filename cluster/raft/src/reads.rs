@@ -152,7 +152,9 @@ impl Raft {
         reads.started += 1;
         reads.retry_due = now + self.parameters.vote_repeat;
         let round = (reads.started, Index(0));
-        if let Some((_, leader)) = self.leader_inbox().filter(|_| self.knows_its_term()) {
+        if let Some((_, leader)) = self.leader_inbox()
+            && self.knows_its_term()
+        {
             self.send_extension(Some(leader.clone()), ExtensionKind::ReadRequest, round, effects);
         } else if matches!(self.role, Role::Leader(_)) {
             self.send_extension(None, ExtensionKind::Probe, round, effects);
@@ -236,7 +238,10 @@ impl Raft {
         effects: &mut Effects,
     ) {
         let is_valid = term == self.hard_state.term && self.members.contains(from);
-        let Some(index) = self.read_index().filter(|_| is_valid) else { return };
+        if !is_valid {
+            return;
+        }
+        let Some(index) = self.read_index() else { return };
         if self.is_quorum(|peer| peer == from) {
             return self.send_extension(
                 Some(reply),

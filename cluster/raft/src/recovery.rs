@@ -290,7 +290,10 @@ impl Raft {
     pub(super) fn is_best_log(&self, last: Position, not_better: &[PeerId]) -> bool {
         let guarded = self.guards(Safeguard::DamagedVotersInquire)
             && self.guards(Safeguard::DamagedVotesAreEmpty);
-        let Some(recovery) = self.recovery.as_ref().filter(|_| guarded) else { return true };
+        if !guarded {
+            return true;
+        }
+        let Some(recovery) = self.recovery.as_ref() else { return true };
         let mut others = recovery.last_seen.iter().filter(|(peer, _)| !not_better.contains(peer));
         others.all(|(_, last_seen)| !last_seen.may_have_more_than(last))
             && recovery.received_from(self.members.current(), self.id)

@@ -55,7 +55,7 @@ impl<'a> InspectedStream<'a> {
     ) -> Result<Option<InspectedStream<'a>>, Failure> {
         let files = inspector.files(place)?;
         let assigned = inspector.assignments.stream(&place.account, &place.name);
-        let assigned = assigned.filter(|_| place.set_aside.is_none());
+        let assigned = if place.set_aside.is_none() { assigned } else { None };
         let Some(stored) = stored_meta(inspector, place, &files, assigned, findings)? else {
             return Ok(None);
         };

@@ -147,14 +147,19 @@ impl<'a> Layout<'a> {
             for peer in assignment.target_peers() {
                 let Some(server) = servers.get_mut(peer) else { continue };
                 server.replicas += 1;
-                if let Some(bytes) = size.filter(|_| assignment.is_joining(*peer)) {
+                if let Some(bytes) = size
+                    && assignment.is_joining(*peer)
+                {
                     server.incoming = server.incoming.with(stream, bytes);
                 }
             }
 
             let peers = assignment.group.peers.clone();
             let is_whole = !assignment.is_changing() && peers.len() == assignment.replicas();
-            if let Some(bytes) = size.filter(|_| is_whole && stream.offline_reason().is_none()) {
+            if let Some(bytes) = size
+                && is_whole
+                && stream.offline_reason().is_none()
+            {
                 movable.push(Movable { stream, peers, bytes });
             }
         }

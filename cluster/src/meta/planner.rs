@@ -268,7 +268,7 @@ impl Planner<'_> {
         let mut desired = before.unwrap_or_default();
         desired.id = self.random.id();
         desired.created = None;
-        desired.paced_move = desired.paced_move.filter(|_| desired.peers == peers);
+        desired.paced_move = if desired.peers == peers { desired.paced_move } else { None };
         desired.scale_down = false;
         desired.preferred = if let [only] = group.peers[..] { Some(only) } else { None };
         // A removed peer cannot vote until it is assigned again, which takes a leader. So the group

@@ -292,7 +292,9 @@ impl Meta {
 
     /// Applies an operation of the entry that [`Meta::begin_entry`] has begun.
     pub(super) fn apply(&mut self, op: Op, is_own: bool) -> Vec<Change> {
-        if let Some(planned) = self.proposed.as_mut().filter(|_| !is_own) {
+        if let Some(planned) = self.proposed.as_mut()
+            && !is_own
+        {
             planned.apply(op.clone());
             self.is_proposed_stale |= !self.in_flight.is_empty();
         }

@@ -50,7 +50,10 @@ impl<S: Service> Core<S> {
     pub(super) fn flush(&mut self, token: Token) {
         let now = self.now;
         let Some(entry) = Entry::find(&mut self.conns, token) else { return };
-        let Some(socket) = entry.socket.as_ref().filter(|_| !entry.tls_away) else { return };
+        if entry.tls_away {
+            return;
+        }
+        let Some(socket) = entry.socket.as_ref() else { return };
 
         let pool = &mut self.stager.pool;
         let buffers = &mut self.tls_buffers;

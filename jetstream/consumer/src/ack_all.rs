@@ -29,7 +29,7 @@ impl Acknowledged {
     /// The highest of the acknowledged sequences, if that was past `max_deliver`.
     pub(super) fn last_if_exhausted(&self) -> Option<StreamSequence> {
         let last = self.redelivered.last_key_value().map(|(last, _)| *last);
-        last.filter(|_| last > self.last_pending())
+        if last > self.last_pending() { last } else { None }
     }
 
     /// Whether all messages were taken.

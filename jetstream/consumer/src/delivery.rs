@@ -218,7 +218,7 @@ impl Consumer {
 
         // A message whose subject is at `max_ack_pending_per_subject` is held instead.
         let is_first = candidate.origin != Origin::Redelivery;
-        let order = self.subject_order.as_ref().filter(|_| is_first);
+        let order = if is_first { self.subject_order.as_ref() } else { None };
         let key = order.map(|order| order.key(candidate.message.subject()));
         if let Some((order, key)) = order.zip(key)
             && candidate.origin != Origin::Held

@@ -32,7 +32,7 @@ impl InactivityTimer {
     }
 
     pub(super) fn set_deadline(&mut self, deadline: Option<Timestamp>) {
-        self.deadline = deadline.filter(|_| self.threshold_nanos > 0);
+        self.deadline = if self.threshold_nanos > 0 { deadline } else { None };
     }
 
     pub(super) fn restart(&mut self, now: Timestamp) {

@@ -133,7 +133,9 @@ impl Consumer {
             ack_floor = state.ack_floor;
         }
         // A new leader's own store is empty until its first delivery.
-        if let Some(state) = self.committed_state().filter(|_| !self.store.has_state()) {
+        if let Some(state) = self.committed_state()
+            && !self.store.has_state()
+        {
             ack_floor.stream = ack_floor.stream.max(state.ack_floor.stream);
         }
         // A follower delivers nothing: it shows the state that its group has committed.

@@ -341,7 +341,9 @@ impl TarReader {
             }
             File::ConsumerState => {
                 complete = self.consumer.take();
-                if let Some(consumer) = complete.as_mut().filter(|_| !content.is_empty()) {
+                if let Some(consumer) = complete.as_mut()
+                    && !content.is_empty()
+                {
                     let state = codec::decode(&content);
                     consumer.state = state.map_err(|error| refusal(&consumer.name, error))?;
                     consumer.state.drop_stray_pending();

@@ -317,7 +317,9 @@ impl Stream {
 
         let (state, record) = (self.store.fast_state(), self.epochs.record());
         let mut epochs = record.own.clone();
-        if let Some(id) = self.epochs.due.filter(|_| self.is_writer()) {
+        if let Some(id) = self.epochs.due
+            && self.is_writer()
+        {
             epochs.begin(id, self.expected_last().saturating_add(1));
         }
         let first = if state.messages == 0 { state.last_seq.next() } else { state.first_seq };

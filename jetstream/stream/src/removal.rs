@@ -194,7 +194,7 @@ impl Stream {
         let messages = messages?;
         // If another job already has the store, its count may include a purge that the consumer has
         // not seen yet.
-        let listed = listed.filter(|_| !self.store.is_leased());
+        let listed = if self.store.is_leased() { None } else { listed };
         // Corrupt messages that the purge has found are a further bulk removal.
         let is_listed = in_bulk.len() == 1 && listed.as_ref().is_some_and(|it| !it.is_empty());
 

@@ -75,7 +75,8 @@ impl Stream {
     /// Takes the result of a part as the outcome of a traced message, unless more parts follow.
     pub(super) fn record_traced(&mut self, published: Option<&Published>) {
         if let Some(Tracing::Publishing(subject)) = self.tracing.as_deref()
-            && let Some(published) = published.filter(|_| !self.is_publishing())
+            && let Some(published) = published
+            && !self.is_publishing()
         {
             let traced = outcome(subject.clone(), published.clone());
             self.tracing = Some(Box::new(Tracing::Done(traced)));

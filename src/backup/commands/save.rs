@@ -108,7 +108,10 @@ fn save_and_prune(
 ) -> Result<Status> {
     let chains_since = (!wanted.full).then(|| now().saturating_sub(wanted.full_every));
     let status = once(cx, repository, client, stream, chains_since)?;
-    let Some(keep) = wanted.keep.filter(|_| status == Status::Success) else { return Ok(status) };
+    if status != Status::Success {
+        return Ok(status);
+    }
+    let Some(keep) = wanted.keep else { return Ok(status) };
     match prune(repository, stream, keep, now(), &cx.output) {
         Ok(0) => Ok(status),
         Ok(chains) => {

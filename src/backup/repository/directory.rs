@@ -96,7 +96,10 @@ fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
 }
 
 fn create_durably(dir: &Path) -> io::Result<()> {
-    let Some(parent) = dir.parent().filter(|_| !dir.is_dir()) else { return Ok(()) };
+    if dir.is_dir() {
+        return Ok(());
+    }
+    let Some(parent) = dir.parent() else { return Ok(()) };
     create_durably(parent)?;
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     File::open(parent)?.sync_all()

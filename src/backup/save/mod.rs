@@ -153,7 +153,7 @@ impl Saver<'_> {
             }
         };
 
-        let base = base.filter(|_| survey.continues_base);
+        let base = if survey.continues_base { base } else { None };
         let Snapshot { config, time, file, .. } = snapshot;
         let Survey { head, live, repaired_consumers, .. } = survey;
         let position = head.state.position;

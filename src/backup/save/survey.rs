@@ -64,7 +64,9 @@ impl Survey {
             output.advance(message.payload.len());
             if sequence > saved_through {
                 new_messages += 1;
-            } else if let Some(saved) = saved.as_mut().filter(|_| continues_base) {
+            } else if let Some(saved) = saved.as_mut()
+                && continues_base
+            {
                 last_recognised = sequence;
                 continues_base = match saved.contains(&message) {
                     Err(damage @ Error::Damaged { .. }) => {
@@ -81,7 +83,9 @@ impl Survey {
         }
 
         // The base's last message proves that the stream has the same history as the base.
-        if let Some(base) = base.filter(|_| continues_base && live.count() < head.state.messages)
+        if let Some(base) = base
+            && continues_base
+            && live.count() < head.state.messages
             && last_recognised == base.point.live.last()
             && let Some(all) = announced_messages(&head.state, &base.point, new_messages)
         {

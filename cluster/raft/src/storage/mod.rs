@@ -364,7 +364,7 @@ impl GroupLog {
         self.warnings.extend(files.take_warnings());
         match written {
             Ok(()) => {
-                let before = self.settle_at.filter(|_| !settles);
+                let before = if settles { None } else { self.settle_at };
                 self.settle_at = settle_at(&files, before, self.sync_interval, now);
                 if let Some(state) = files.state() {
                     self.state = state;

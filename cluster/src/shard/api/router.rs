@@ -571,7 +571,9 @@ impl Router {
             let is_known = |assignments: &Assignments| assignments.has(&asset);
             let is_unknown =
                 cx.meta.leads() && !is_known(cx.meta.planned()) && !is_known(cx.meta.assignments());
-            if let Some(call) = call.filter(|_| is_unknown) {
+            if let Some(call) = call
+                && is_unknown
+            {
                 return request.refuse_unavailable(&asset, &call, cx);
             }
             if may_wait
@@ -584,7 +586,10 @@ impl Router {
             return cx.forward(cx.shard.holder_of(account, &asset.stream), request);
         }
 
-        let Some(call) = call.filter(|_| !is_copy(request.message)) else { return };
+        if is_copy(request.message) {
+            return;
+        }
+        let Some(call) = call else { return };
         if may_wait && !cx.meta.leads() && cx.meta.leader() == Some(cx.own) {
             // The other servers already expect this server to reply.
             return self.wait(request, Awaited::MetaLead, cx);
@@ -628,7 +633,9 @@ impl Router {
         cx: &mut ClusterContext<'_>,
     ) {
         let leads = cx.meta.leads();
-        if let Some(raft) = cx.groups.raft(cx.meta.id()).filter(|_| may_wait) {
+        if let Some(raft) = cx.groups.raft(cx.meta.id())
+            && may_wait
+        {
             let (committed, applied) = raft.progress();
             let awaited = if leads { committed } else { raft.last().index };
             if applied < awaited && cx.meta.leader().is_some() {

@@ -460,7 +460,8 @@ impl Hosting {
                     self.accounts.insert(account.to_owned());
                     // Compare only changes from the log: between two snapshots, the stream may have
                     // moved with its messages.
-                    if let Some(old) = old.filter(|_| attempt.origin == Origin::Log)
+                    if let Some(old) = old
+                        && attempt.origin == Origin::Log
                         && !old.group.shares_peer_with(&new.group)
                     {
                         let removed = cx.nodes.names(&old.group.peers);
@@ -503,7 +504,9 @@ impl Hosting {
                     return Poll::Ready(Err(error.clone()));
                 }
                 let is_update = cx.engine.stream(id).is_some_and(|it| *it.config() != config);
-                if let Some(replica) = assets.stream_replica_mut(id).filter(|_| is_update) {
+                if let Some(replica) = assets.stream_replica_mut(id)
+                    && is_update
+                {
                     replica.record_update();
                 }
                 let is_replica = group.is_replicated();

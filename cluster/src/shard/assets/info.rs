@@ -115,7 +115,7 @@ impl<'a> ClusterView<'a> {
         };
 
         let leader = self.groups.raft(id).and_then(|raft| raft.leader());
-        let leader = leader.filter(|_| !self.groups.is_isolated_leader(id, self.time));
+        let leader = if self.groups.is_isolated_leader(id, self.time) { None } else { leader };
         let mut replicas = self.replica_infos(id, &group.peers);
         replicas.retain(|replica| leader.is_none() || replica.name != self.settings.server_name);
         ClusterInfo {

@@ -269,7 +269,9 @@ impl Assets {
             if waits {
                 self.replies.due.insert(id);
                 // A new consumer's confirmations are requested before its start is committed.
-                if let Some(replies) = self.replies.waiting.get_mut(&id).filter(|_| lacks_start) {
+                if let Some(replies) = self.replies.waiting.get_mut(&id)
+                    && lacks_start
+                {
                     let (asset, local) = (&group.asset, group.local);
                     replies.retain(|reply| {
                         reply.is_confirmed

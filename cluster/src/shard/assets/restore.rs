@@ -294,7 +294,9 @@ fn end_restore(
         };
 
         // Only this server has the consumer's state.
-        if let Some(first) = group.peers.first().copied().filter(|_| !group.has(cx.own)) {
+        if let Some(first) = group.peers.first().copied()
+            && !group.has(cx.own)
+        {
             group.peers.retain(|peer| *peer != first);
             group.peers.push(cx.own);
         }

@@ -160,7 +160,10 @@ impl Watcher {
         let is_due = is_ready && self.request_due <= cx.time;
         let position =
             cx.engine.consumer(self.id).and_then(|it| Some((it.position()?, it.stream_end())));
-        let Some((delivered, stream_end)) = position.filter(|_| is_due) else { return true };
+        if !is_due {
+            return true;
+        }
+        let Some((delivered, stream_end)) = position else { return true };
 
         let assigned = ConsumerAssignment::clone(assigned);
         let request = Move {

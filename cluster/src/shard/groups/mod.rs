@@ -692,7 +692,9 @@ impl Groups {
         group.count_memory();
         if record.is_none() {
             self.ready.remove(&id);
-            if let Some((from, through)) = group.unapplied.missing().filter(|_| !group.reads) {
+            if let Some((from, through)) = group.unapplied.missing()
+                && !group.reads
+            {
                 group.log.read(LogRead { peer: SELF, from, through, max_bytes: READ_BYTES });
                 group.reads = true;
                 self.record_work(id);

@@ -95,7 +95,10 @@ impl DirectoryCheck {
     /// During startup, asks the other servers about this server's directory. Afterwards, announces
     /// the directory when an announcement is due.
     pub(super) fn tick(&mut self, cx: &mut ClusterContext<'_>) {
-        let Some(own) = self.known.own.filter(|_| !cx.shards.is_disabled()) else { return };
+        if cx.shards.is_disabled() {
+            return;
+        }
+        let Some(own) = self.known.own else { return };
         if self.asks_until.is_none() && cx.meta.leader().is_some() {
             self.asks_until = Some(cx.time + ASK_FOR);
         }

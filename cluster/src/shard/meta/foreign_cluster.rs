@@ -48,7 +48,9 @@ const ID_HEADER: &str = "Nats-Cluster-Id";
 /// Marks a relayed API request for this meta group only, if another meta group may also receive the
 /// request.
 pub(crate) fn address_request(request: &mut Incoming, cx: &ClusterContext<'_>) {
-    if let Some(id) = cx.groups.cluster_id().filter(|_| cx.meta.has_met_foreign_group()) {
+    if let Some(id) = cx.groups.cluster_id()
+        && cx.meta.has_met_foreign_group()
+    {
         let mut header = request.header.to_vec();
         headers::append(&mut header, ID_HEADER, &id.to_string());
         request.header = header.into();

@@ -234,7 +234,7 @@ impl Reconciler {
             });
 
         let next = next_group('S', &old.group, old.replicas(), request, settled, cx);
-        let next = next.filter(|_| !is_early);
+        let next = if is_early { None } else { next };
         let update = next.map(|group| Op::UpdateStream(old.with_group(group)));
         cx.propose_ops(update.into_iter().chain(consumers).collect());
     }
@@ -409,7 +409,9 @@ fn next_group(
         _ => {}
     }
 
-    if let Some(desired) = group.desired.as_ref().filter(|_| cx.nodes.has_old_peer(&group)) {
+    if let Some(desired) = group.desired.as_ref()
+        && cx.nodes.has_old_peer(&group)
+    {
         // A leader of version 2.14 assumes that the last peers in the list stay.
         let stays = desired.peers.clone();
         group.peers.sort_by_key(|peer| stays.contains(peer));

@@ -42,7 +42,10 @@ pub(super) fn tick(cx: &mut ClusterContext<'_>) {
 fn evacuate(stream: &StreamAssignment, peer: PeerId, cx: &mut ClusterContext<'_>) {
     let sound = destinations(&stream.group, peer, cx);
     let planned = cx.meta.planned().stream(stream.account(), stream.name());
-    let Some(planned) = planned.filter(|_| !sound.is_empty()) else { return };
+    if sound.is_empty() {
+        return;
+    }
+    let Some(planned) = planned else { return };
 
     let hosted = || planned.consumers.values().filter(|it| it.group.has(peer));
     let moving = hosted().filter(|it| it.group.desired.is_some()).count();

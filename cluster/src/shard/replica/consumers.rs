@@ -536,7 +536,9 @@ impl ConsumerReplica {
 
     /// Tells the followers which pull requests are waiting, if this replica delivers.
     pub(super) fn send_requests(&mut self, cx: &mut ClusterContext<'_>) {
-        if let Some(entry) = cx.engine.consumer(self.consumer).filter(|_| self.delivers) {
+        if let Some(entry) = cx.engine.consumer(self.consumer)
+            && self.delivers
+        {
             self.used_at = Some(cx.time);
             let open = entry.open_requests();
             let bytes = pull_requests::send(self.id, &self.group, &open, cx);

@@ -224,7 +224,9 @@ pub(super) fn propose_all(
     entries: Vec<Bytes>,
     cx: &mut ClusterContext<'_>,
 ) {
-    if let Some(term) = leads.filter(|_| !entries.is_empty()) {
+    if let Some(term) = leads
+        && !entries.is_empty()
+    {
         // A refusal means that the leadership has ended. The corresponding event follows, and drops
         // the proposals in flight.
         let _refused = cx.groups.propose(id, term, entries, cx.time, cx.out);

@@ -251,7 +251,10 @@ impl Accounts {
 
     /// Counts an API response, unless its account has no JetStream.
     pub(crate) fn count_response(&self, name: &str, is_error: bool) {
-        let Some(account) = self.get(name).filter(|_| self.is_enabled(name)) else { return };
+        if !self.is_enabled(name) {
+            return;
+        }
+        let Some(account) = self.get(name) else { return };
         let (total, errors) = self.api_counts.get();
         self.api_counts.set((total + 1, errors + u64::from(is_error)));
         account.counters.api_total.fetch_add(1, Ordering::Relaxed);

@@ -335,7 +335,10 @@ fn end_reset(
         let cluster = it.cluster.clone();
         it.consumer.with_count(counted, |it| it.reply_to_reset(turn, header, payload, cluster))
     });
-    let Some((json, is_done)) = response.filter(|_| !reply.is_empty()) else { return };
+    if reply.is_empty() {
+        return;
+    }
+    let Some((json, is_done)) = response else { return };
 
     let is_wanted = headers::value(header, headers::STREAM_IDENTITY).is_some();
     let identity =

@@ -92,7 +92,9 @@ impl ConsumerBuilder {
         mut state: Option<ConsumerState>,
     ) -> StoreResult<Consumer> {
         let committed = state.take_if(|_| self.asleep);
-        if let Some(state) = state.filter(|_| !store.has_state()) {
+        if let Some(state) = state
+            && !store.has_state()
+        {
             store.force_update(state, self.now)?;
         }
         let mut consumer = self.build_with(messages, store, &AlwaysInterested)?;

@@ -199,7 +199,9 @@ impl Shard {
         let store = store.unwrap_or(Err(StoreError::Closed));
         let new = NewStream { account: &name.account, config, created, is_replica: false };
         let added = self.add_new_stream(new, store, now, out);
-        if let Some(replaced) = replaced.filter(|_| added.is_err()) {
+        if let Some(replaced) = replaced
+            && added.is_err()
+        {
             self.offline.insert(&name.account, replaced, &self.catalog);
         }
 

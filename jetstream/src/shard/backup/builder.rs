@@ -170,7 +170,9 @@ impl StreamBuilder {
         let created = state.created.filter(|it| !it.is_zero());
         if let Some(epochs) = state.epochs {
             builder.epochs = epochs;
-        } else if let Some(created) = created.filter(|_| plan.config.mirror.is_none()) {
+        } else if let Some(created) = created
+            && plan.config.mirror.is_none()
+        {
             builder.epochs.own = Epochs::of(EpochId::first(created.to_timestamp()));
         }
 
@@ -493,7 +495,9 @@ impl StreamBuilder {
             // The stream may have been purged before its first message.
             self.filled.store().purge()?;
         }
-        if let Some(time) = removals.last_time.filter(|_| self.last >= self.next) {
+        if let Some(time) = removals.last_time
+            && self.last >= self.next
+        {
             // A skipped sequence has no timestamp, but the sequence of a removed message has one.
             self.skip_to(self.last, now)?;
             self.store_next(NewMessage { subject: b"_", ..NewMessage::default() }, time, now)?;

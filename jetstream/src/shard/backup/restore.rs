@@ -585,7 +585,9 @@ impl Shard {
 
         let end = move |shard: &mut Shard, recovered: ApiResult<()>, now, out: &mut dyn Host| {
             let is_updated = recovered.is_ok() && is_updated;
-            if let Some(entry) = shard.streams.get_mut(id).filter(|_| is_updated) {
+            if let Some(entry) = shard.streams.get_mut(id)
+                && is_updated
+            {
                 // The store has the configuration already; this publishes the advisory.
                 entry.stream.adopt_config(config, now);
             }

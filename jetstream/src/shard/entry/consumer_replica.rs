@@ -224,7 +224,9 @@ impl ConsumerEntry {
     /// The pull requests that wait, or whose messages wait for a commit.
     pub fn open_requests(&self) -> Vec<OpenPull> {
         let mut replies = self.consumer.waiting_requests();
-        if let Some(unsent) = self.unsent.as_ref().filter(|_| !self.consumer.config().is_push()) {
+        if let Some(unsent) = self.unsent.as_ref()
+            && !self.consumer.config().is_push()
+        {
             replies.extend(unsent.effects.iter().filter_map(|(_, effect)| match effect {
                 ConsumerEffect::Deliver(delivery) => Some(OpenPull::to(delivery.to.clone())),
                 ConsumerEffect::Send { subject, header, .. } if !header.is_empty() => {
@@ -374,7 +376,9 @@ impl StreamEntry {
         let same = (former.name(), former.created());
         let builder = ConsumerBuilder::new(&self.account, &self.stream, same, cx)?
             .with_role(state.is_some(), !leads);
-        if let Some(state) = state.clone().filter(|_| leads) {
+        if let Some(state) = state.clone()
+            && leads
+        {
             store.force_update(state, cx.now)?;
         }
         let clock_skew = self.stream.replica_status().clock_skew;
@@ -521,7 +525,9 @@ impl StreamEntry {
             moved |= matches!(op, ConsumerOp::Skip(_) | ConsumerOp::Reset(..));
             // A follower that runs the Go server may forward the end of a pull request.
             let is_own = !matches!(op, ConsumerOp::PullAdded(_) | ConsumerOp::PullRemoved(_));
-            if let Some(unsent) = entry.unsent.as_mut().filter(|_| is_own) {
+            if let Some(unsent) = entry.unsent.as_mut()
+                && is_own
+            {
                 unsent.committed += 1;
             }
         }

@@ -64,7 +64,7 @@ impl StreamEntry {
         request::prepare_sourcing(&mut config, stream, &name);
         let limits = cx.accounts.consumer_limits(&self.account, stream.num_replicas);
         let known = self.consumers.id_of(config.given_name());
-        let known = known.filter(|_| !config.given_name().is_empty());
+        let known = if config.given_name().is_empty() { None } else { known };
         let current = known.and_then(|id| self.consumers.get(id));
         let current = current.map(|current| current.consumer.config());
         complete_consumer(&mut config, current, stream, &limits, requested.pedantic)?;
@@ -237,7 +237,10 @@ impl StreamEntry {
             };
             let own = own?;
             let mut state = earlier.or(initial);
-            if let Some(seen) = seen.filter(|_| !is_replica && state.is_none() && !own.has_state())
+            if let Some(seen) = seen
+                && !is_replica
+                && state.is_none()
+                && !own.has_state()
             {
                 state = messages.with(|store| {
                     let created = created.to_timestamp();

@@ -165,10 +165,14 @@ pub(super) fn recover(entry: &mut StreamEntry, cx: &mut ShardContext<'_>) {
     entry.sync.kept.through =
         if knows_consumers && !was_restored_elsewhere { through } else { last };
 
-    if let Some(record) = stored.as_ref().filter(|_| cx.settings.clustered.is_none()) {
+    if let Some(record) = stored.as_ref()
+        && cx.settings.clustered.is_none()
+    {
         await_durables(entry, &record.durables, cx);
     }
-    if let Some(record) = stored.as_ref().filter(|_| entry.is_starting()) {
+    if let Some(record) = stored.as_ref()
+        && entry.is_starting()
+    {
         let sources = record.sources.iter().take(MAX_DURABLES).cloned();
         entry.sync.kept.absent_sources = sources.collect();
         entry.sync.kept.started_at = cx.now;

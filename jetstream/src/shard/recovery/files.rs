@@ -318,9 +318,10 @@ impl Files {
     /// Whether a stream may still need `prev_encryption_key`. Only opening it changes its key.
     pub(crate) fn needs_previous_key(&self, account: &str, name: &str) -> bool {
         let encryption = self.settings.encryption(account);
-        let Some(encryption) = encryption.filter(|_| self.settings.has_previous_key()) else {
+        if !self.settings.has_previous_key() {
             return false;
-        };
+        }
+        let Some(encryption) = encryption else { return false };
         match self.disk.read_if_exists(&self.stream_dir(account, name).join(META_KEY)) {
             Ok(file) => file.is_some_and(|file| encryption.needs_previous_key(name, &file)),
             Err(_) => true,

@@ -316,9 +316,10 @@ impl FileStore {
         }
         // The record of the last sequence may be torn while it is overwritten, so a tombstone must
         // preserve the sequence first.
-        let Some(position) = self.position_of_last_file().filter(|_| to_preserve.is_none()) else {
+        if to_preserve.is_some() {
             return Ok(false);
-        };
+        }
+        let Some(position) = self.position_of_last_file() else { return Ok(false) };
         self.erase_in_block(position, &BTreeSet::from([last.seq]), &mut None, filler)
     }
 

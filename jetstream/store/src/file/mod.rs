@@ -740,7 +740,9 @@ impl FileStore {
             assert!(indexed <= messages);
             self.reclaimer.check_invariants(|index| self.position_of_block(index).is_some());
         }
-        if let Some(last) = self.blocks.back().filter(|_| self.failed.is_none()) {
+        if let Some(last) = self.blocks.back()
+            && self.failed.is_none()
+        {
             assert!(!self.maintenance.summaries.has(last.index), "the last block has a summary");
         }
         if !self.closed {

@@ -346,7 +346,10 @@ impl FileStore {
         findings: &Findings,
     ) -> &'a [IndexedBlock] {
         let is_outdated = findings.last.seq > prior.last_seq;
-        let Some(first) = numbers.first().filter(|_| is_outdated) else { return &prior.blocks };
+        if !is_outdated {
+            return &prior.blocks;
+        }
+        let Some(first) = numbers.first() else { return &prior.blocks };
 
         // The totals still count the messages that have tombstones.
         let config = &self.config;

@@ -355,7 +355,9 @@ impl FileStore {
         let index = block.index;
         self.load_block(position)?;
         self.unreadable.take_if(|unreadable| *unreadable == index);
-        if let Some(block) = self.blocks.get_mut(position).filter(|_| !was_loaded) {
+        if let Some(block) = self.blocks.get_mut(position)
+            && !was_loaded
+        {
             block.unload();
         }
         Ok(Some(Scrubbed { next, bytes }))

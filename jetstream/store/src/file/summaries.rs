@@ -477,7 +477,10 @@ impl FileStore {
         let mut buffer = Vec::new();
         for _ in 0..BLOCKS_PER_TICK {
             let due = self.next_summary().filter(|(due, _)| *due <= self.now);
-            let Some((_, position)) = due.filter(|_| self.failed.is_none()) else { return };
+            if self.failed.is_some() {
+                return;
+            }
+            let Some((_, position)) = due else { return };
 
             let index = self.blocks[position].index;
             let summaries = &mut self.maintenance.summaries;
@@ -568,9 +571,10 @@ impl FileStore {
         }
 
         let last_checksum = pieces.last().and_then(|piece| trailing_checksum(piece));
-        let Some(last_checksum) = last_checksum.filter(|_| scan.is_ordinary()) else {
+        if !scan.is_ordinary() {
             return Ok(None);
-        };
+        }
+        let Some(last_checksum) = last_checksum else { return Ok(None) };
 
         scan.block.key.clone_from(&block.key);
         scan.block.raw_len = pieces.iter().map(|piece| piece.len() as u64).sum();

@@ -255,7 +255,10 @@ impl MemoryStore {
 
     /// Expires messages by their own TTL, in sequence order.
     fn expire_by_ttl(&mut self, now: Timestamp, budget: &mut usize) {
-        let Some(wheel) = self.wheel.as_ref().filter(|_| !self.config.sealed) else { return };
+        if self.config.sealed {
+            return;
+        }
+        let Some(wheel) = self.wheel.as_ref() else { return };
         let cutoff = rule_cutoff(self.has_markers(), self.proposes_expiry, now);
         let expired = self.age.decide_ttls(wheel, self.last, cutoff, now, &mut self.effects);
         for (sequence, expiry) in expired {

@@ -158,9 +158,10 @@ impl Stream {
             return false;
         }
         let review = self.replica.as_mut().and_then(|replica| replica.review.take());
-        let Some((mut next, last)) = review.filter(|_| self.removes_acknowledged()) else {
+        if !self.removes_acknowledged() {
             return false;
-        };
+        }
+        let Some((mut next, last)) = review else { return false };
 
         let leads = self.leads();
         let is_interest = self.config.retention == RetentionPolicy::Interest;

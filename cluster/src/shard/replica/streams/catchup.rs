@@ -337,7 +337,9 @@ impl StreamReplica {
                 request.group = self.group.clone();
                 source = Some(peer);
             }
-        } else if let Some(peer) = catch_up.next_source(cx.time).filter(|_| !is_served) {
+        } else if let Some(peer) = catch_up.next_source(cx.time)
+            && !is_served
+        {
             subject = repair::subject(peer);
             request.group = self.group.clone();
             source = Some(peer);
@@ -350,7 +352,7 @@ impl StreamReplica {
         let is_seen =
             catch_up.repair.is_some() || cx.out.has_literal_interest(system, subject.as_bytes());
         catch_up.due = if is_seen { cx.time + STALLED_AFTER } else { cx.time };
-        catch_up.source = source.filter(|_| is_seen);
+        catch_up.source = if is_seen { source } else { None };
         catch_up.has_go_transfer = false;
         if catch_up.go_source(cx).is_some() {
             catch_up.go_timeout = (catch_up.go_timeout * 2).clamp(STALLED_AFTER, GO_STALLED_AFTER);

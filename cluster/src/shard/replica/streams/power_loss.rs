@@ -240,7 +240,10 @@ impl StreamReplica {
 
         let raft = cx.groups.raft(self.id);
         let has_applied_all = raft.is_some_and(|raft| raft.progress().1 == raft.last().index);
-        let Some(Lead { term, .. }) = self.lead.filter(|_| has_applied_all) else { return };
+        if !has_applied_all {
+            return;
+        }
+        let Some(Lead { term, .. }) = self.lead else { return };
         // If the store predates its log, propose the store's state first, as would happen without a
         // loss.
         if stream.is_ahead_of_log() || *skipped_in == Some(term) {

@@ -113,7 +113,10 @@ fn apply_limits(
     if config.max_ack_pending == 0 && config.ack_policy != AckPolicy::None {
         config.max_ack_pending = of_operator.unwrap_or(i64::MAX).min(MAX_ACK_PENDING);
     }
-    if let Some(limit) = of_operator.filter(|_| config.max_ack_pending < 0 && config.takes_acks()) {
+    if let Some(limit) = of_operator
+        && config.max_ack_pending < 0
+        && config.takes_acks()
+    {
         let text = "max_ack_pending can not be unlimited if the account or server limits it";
         adjust(&mut config.max_ack_pending, limit, pedantic, text)?;
     }
