@@ -10,7 +10,6 @@ use jetstream_api::stream::publish_headers::{PublishHeaders, Rollup, expected_se
 use jetstream_api::types::MessageTtl;
 use jetstream_store::schedules::{InvalidSchedule, is_schedule, next_firing};
 use jetstream_util::time::Timestamp;
-use parser::compat::quote::quote;
 use sublist::subject::{Tokenized, is_valid_publish_subject};
 
 /// The longest record a file can hold.
@@ -257,7 +256,5 @@ pub(super) fn check_rollup(
     if !trusted && (!config.allow_rollup_hdrs || config.deny_purge) {
         return Err(ErrorKind::StreamRollupFailed.with("rollup not permitted"));
     }
-    Rollup::parse(value).map(Some).map_err(|text| {
-        ErrorKind::StreamRollupFailed.with(format_args!("rollup value invalid: {}", quote(&text)))
-    })
+    Rollup::parse(value).map(Some).map_err(|error| ErrorKind::StreamRollupFailed.with(error))
 }

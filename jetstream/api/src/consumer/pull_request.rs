@@ -2,7 +2,7 @@
 
 use jetstream_util::time::Timestamp;
 use parser::compat::json_read;
-use parser::compat::json_read::{INT, Kind, Value};
+use parser::compat::json_read::{INT, JsonError, Kind, Value};
 use std::time::Duration;
 
 /// The maximum size of a request's JSON object, because a waiting request keeps its strings. All
@@ -74,13 +74,30 @@ impl Default for PullRequest {
     }
 }
 
+/// The reason why the body of a pull request is invalid. The client gets the error's text.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum PullRequestError {
+    /// The JSON object has more than 4,096 bytes.
+    #[error("request is too long, maximum allowed is {MAX_OBJECT_BYTES} bytes")]
+    TooLong,
+    /// The object is not valid JSON, or a field has the wrong type.
+    #[error(transparent)]
+    Json(#[from] JsonError),
+    /// The request would expire before its second heartbeat.
+    #[error("heartbeat value too large")]
+    HeartbeatTooLarge,
+    /// The interval between heartbeats is below 10 ms.
+    #[error("heartbeat needs to be >= 10ms")]
+    HeartbeatTooSmall,
+}
+
 impl PullRequest {
     /// Reads the body of a request: nothing, a number, or an object. Anything else asks for one
     /// message.
     ///
     /// # Errors
-    /// The error text for the client, if the JSON object is invalid.
-    pub fn parse(body: &[u8]) -> Result<PullRequest, String> {
+    /// The body is an invalid JSON object.
+    pub fn parse(body: &[u8]) -> Result<PullRequest, PullRequestError> {
         let body = body.trim_ascii();
         if body.first() == Some(&b'{') {
             return Self::parse_object(body);
@@ -89,11 +106,9 @@ impl PullRequest {
         Ok(PullRequest { batch: number.unwrap_or(1), ..PullRequest::default() })
     }
 
-    fn parse_object(body: &[u8]) -> Result<PullRequest, String> {
+    fn parse_object(body: &[u8]) -> Result<PullRequest, PullRequestError> {
         if body.len() > MAX_OBJECT_BYTES {
-            return Err(format!(
-                "request is too long, maximum allowed is {MAX_OBJECT_BYTES} bytes"
-            ));
+            return Err(PullRequestError::TooLong);
         }
 
         let mut request = PullRequest { batch: 0, ..PullRequest::default() };
@@ -112,14 +127,13 @@ impl PullRequest {
             (8, Value::Text(id)) => priority.id = id,
             (9, Value::Integer(number)) => priority.priority = number,
             _ => {}
-        })
-        .map_err(|error| error.to_string())?;
+        })?;
 
         if heartbeat > 0 && heartbeat.saturating_mul(2) > expires {
-            return Err("heartbeat value too large".to_owned());
+            return Err(PullRequestError::HeartbeatTooLarge);
         }
         if (1..MIN_HEARTBEAT).contains(&heartbeat) {
-            return Err("heartbeat needs to be >= 10ms".to_owned());
+            return Err(PullRequestError::HeartbeatTooSmall);
         }
 
         request.heartbeat = Duration::from_nanos(u64::try_from(heartbeat).unwrap_or(0));
@@ -236,7 +250,8 @@ mod tests {
             (r#"{"idle_heartbeat":100,"expires":150}"#, "heartbeat value too large".to_owned()),
             (r#"{"idle_heartbeat":100}"#, "heartbeat value too large".to_owned()),
         ] {
-            assert_eq!(PullRequest::parse(body.as_bytes()), Err(error), "{body}");
+            let refusal = PullRequest::parse(body.as_bytes()).expect_err(body);
+            assert_eq!(refusal.to_string(), error, "{body}");
         }
     }
 }

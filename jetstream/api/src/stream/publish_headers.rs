@@ -1,6 +1,7 @@
 //! The header fields that mean something when a message is published.
 
 use crate::headers;
+use parser::compat::quote::quote;
 /// Reads all relevant fields in one pass. If a field occurs more than once, the first occurrence
 /// applies. `None` means that the field is absent, and a value may be empty.
 macro_rules! fields {
@@ -105,14 +106,21 @@ pub enum Rollup {
     All,
 }
 
+/// The value of a rollup field that is neither `sub` nor `all`, in lower case.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("rollup value invalid: {}", quote(.0))]
+pub struct InvalidRollup(String);
+
 impl Rollup {
-    /// Parses the value of a rollup field. For an unknown value, the error is the value in lower
-    /// case.
-    pub fn parse(value: &[u8]) -> Result<Rollup, String> {
+    /// Parses the value of a rollup field, in any case.
+    ///
+    /// # Errors
+    /// The value is unknown.
+    pub fn parse(value: &[u8]) -> Result<Rollup, InvalidRollup> {
         match value.to_ascii_lowercase().as_slice() {
             b"sub" => Ok(Rollup::Subject),
             b"all" => Ok(Rollup::All),
-            other => Err(String::from_utf8_lossy(other).to_lowercase()),
+            other => Err(InvalidRollup(String::from_utf8_lossy(other).to_lowercase())),
         }
     }
 }
