@@ -1,6 +1,16 @@
 //! The rules of server-to-server connections: routes within a cluster, gateways between clusters,
 //! and leafnodes.
 //!
+//! ```
+//! use cluster_links::heartbeat::{Beat, Heartbeat};
+//! use std::time::Duration;
+//! // The driver passes the time, so two unanswered pings take no time in a test.
+//! let mut heartbeat = Heartbeat::new(Duration::from_secs(30), 2, 0.0, Duration::ZERO);
+//! assert_eq!(heartbeat.due(heartbeat.next()), Beat::Ping);
+//! assert_eq!(heartbeat.due(heartbeat.next()), Beat::Ping);
+//! assert_eq!(heartbeat.due(heartbeat.next()), Beat::Stale);
+//! ```
+//!
 //! Everything here is an engine: it takes received input and the time, and returns effects. It has
 //! no sockets, threads or clocks, so whole clusters can run in one thread from one seed.
 //! `parser::link` parses and encodes the commands. Start with [`routes`].

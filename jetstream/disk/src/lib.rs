@@ -1,5 +1,17 @@
 //! All access to files goes through [`Disk`]: the stores never use `std::fs`. Start with that trait.
 //!
+//! ```
+//! use jetstream_disk::{Disk, Durability, RealDisk};
+//! let dir = std::env::temp_dir().join(format!("jetstream-disk-example-{}", std::process::id()));
+//! RealDisk.create_dir_all(&dir)?;
+//!
+//! // After a crash, the file has either its old content or its new content.
+//! let path = dir.join("meta.inf");
+//! RealDisk.write_atomic(&path, b"{}", Durability::Synced)?;
+//! assert_eq!(RealDisk.read(&path)?, b"{}");
+//! # std::fs::remove_dir_all(dir)
+//! ```
+//!
 //! [`RealDisk`] is the operating system's file system; `SimDisk` is a deterministic model of one
 //! that loses unsynced writes, tears them, flips bits, truncates, fills up, and fails or crashes at
 //! a chosen call. Crash tests run the stores on the model.

@@ -1,6 +1,25 @@
 //! The message stores. Start with the trait [`Store`], and then read [`memory`], the simpler of its
 //! two implementations. [`mod@file`] keeps the format of the Go server.
 //!
+//! ```
+//! use jetstream_api::config::{StorageType, StreamConfig};
+//! use jetstream_store::{NewMessage, Store, memory::MemoryStore};
+//! use jetstream_util::time::Timestamp;
+//! let (name, storage) = ("ORDERS".into(), StorageType::Memory);
+//! let config = StreamConfig { name, storage, max_msgs: 1, ..StreamConfig::default() };
+//! let mut store = MemoryStore::new(config)?;
+//!
+//! let now = Timestamp::from_seconds(1_700_000_000);
+//! let order = |payload| NewMessage { subject: b"orders.new", payload, ..NewMessage::default() };
+//! let tea = store.store_message(order(b"1 tea"), now)?;
+//! let coffee = store.store_message(order(b"1 coffee"), now)?;
+//!
+//! // The limit has displaced the first message.
+//! assert!(store.load(tea.sequence)?.is_none());
+//! assert_eq!(store.load(coffee.sequence)?.unwrap().payload(), b"1 coffee");
+//! # Ok::<(), jetstream_store::error::StoreError>(())
+//! ```
+//!
 //! A store is an engine: it has no clock, no thread and no callback. Its driver
 //! 1. calls an operation, passing the time where the operation depends on it;
 //! 2. drains [`Store::poll_effect`] after *every* call that can change the store, so that the queue

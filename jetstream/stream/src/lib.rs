@@ -1,5 +1,31 @@
 //! The stream engine: checks, stores and acknowledges published messages.
 //!
+//! ```
+//! use jetstream_api::config::{StorageType, StreamConfig};
+//! use jetstream_api::stream::config::{ConfigContext, validate};
+//! use jetstream_store::memory::MemoryStore;
+//! use jetstream_stream::{Inbound, Stream, StreamContext, StreamEffect};
+//! use jetstream_util::time::Timestamp;
+//! let (name, storage) = ("ORDERS".into(), StorageType::Memory);
+//! let requested = StreamConfig { name, storage, ..StreamConfig::default() };
+//! let config = validate(&requested, &ConfigContext::default()).unwrap();
+//! let store = Box::new(MemoryStore::new(config.clone()).unwrap());
+//! let now = Timestamp::from_seconds(1_700_000_000);
+//! let mut stream = Stream::new(config, now, store, StreamContext::default());
+//! stream.start(now);
+//!
+//! let order = Inbound { subject: "ORDERS".into(), reply: "inbox".into(), ..Inbound::default() };
+//! stream.start_publish(order, now);
+//!
+//! // The acknowledgement waits until the driver reports that the message is durable.
+//! stream.committed(stream.last_sequence());
+//! let reply = std::iter::from_fn(|| stream.poll_effect()).find_map(|effect| match effect {
+//!     StreamEffect::Send(message) if message.subject == "inbox" => Some(message.payload),
+//!     _ => None,
+//! });
+//! assert_eq!(reply.unwrap(), r#"{"stream":"ORDERS","seq":1}"#);
+//! ```
+//!
 //! A [`Stream`] owns its store and all state that decides what is stored. It does no I/O of its
 //! own. Its driver
 //! 1. creates it over a store with [`Stream::new`], then calls [`Stream::start`], and

@@ -1,5 +1,16 @@
 //! Time, randomness, encodings and accounting that all engines share.
 //!
+//! ```
+//! use jetstream_util::random::Random;
+//! use jetstream_util::time::Timestamp;
+//! use std::time::Duration;
+//! assert_eq!(Random::new(7).id(), Random::new(7).id());
+//!
+//! let start = Timestamp::from_seconds(1_700_000_000);
+//! let deadline = start.saturating_add(Duration::from_secs(30));
+//! assert_eq!(deadline.saturating_since(start), Duration::from_secs(30));
+//! ```
+//!
 //! Start with [`time`] and [`random`]: engines take both as inputs, so that a test can repeat a run
 //! from its seed.
 
