@@ -302,7 +302,7 @@ impl FileStore {
                 continue;
             }
             match self.expiry.age.decide(seq) {
-                Aged::Remove => _ = self.remove_one(seq, Removal::Age)?,
+                Aged::Remove => self.remove_aged(seq)?,
                 Aged::SkipThrough(last) => {
                     is_at_cursor = false;
                     start = last + 1;
@@ -312,6 +312,21 @@ impl FileStore {
             *left -= 1;
         }
         Ok((None, waiting))
+    }
+
+    /// Removes a message that has reached `max_age`.
+    ///
+    /// Recovery enforces the limits first, and the limits remove the oldest messages. So a message
+    /// that expires behind an older message needs a tombstone, or the limits would remove the older
+    /// message in its place. On a full disk, expiry must still free space without that tombstone.
+    fn remove_aged(&mut self, seq: u64) -> StoreResult<()> {
+        if seq > self.totals.first.seq && self.failed.is_none() && self.overdue_limits.is_none() {
+            match self.remove_one(seq, Removal::Request) {
+                Err(StoreError::NoSpace(_) | StoreError::Exhausted(_)) => {}
+                removed => return removed.map(drop),
+            }
+        }
+        self.remove_one(seq, Removal::Age).map(drop)
     }
 
     /// The timestamp and TTL of a live message, from the summary if its block has one.
@@ -337,7 +352,7 @@ impl FileStore {
             start = seq + 1;
             match self.time_and_ttl(seq, position) {
                 Ok((_, MessageTtl::Never)) => {}
-                Ok(_) => _ = self.remove_one(seq, Removal::Age)?,
+                Ok(_) => self.remove_aged(seq)?,
                 Err(error) if error.is_io() => return Err(error),
                 // Reading a damaged message already accounts for it as lost.
                 Err(_) => {}

@@ -34,7 +34,7 @@ pub(super) enum Removal {
     /// A limit displaced the message. Recovery derives the removal from the newer messages, so a
     /// tombstone is needed only before one of the newer messages is removed too.
     Limit,
-    /// The message has reached `max_age`. Recovery derives the removal from the time, so a
+    /// The oldest message has reached `max_age`. Recovery derives the removal from the time, so a
     /// tombstone is needed only before `max_age` changes.
     Age,
     /// Recovery found a tombstone for the message.

@@ -367,3 +367,35 @@ fn a_message_that_arrives_old_expires_by_its_own_timestamp() {
     rig.tick_after(2.0);
     assert_eq!(rig.sequences(), [1]);
 }
+
+/// Regression test: recovery counted expired messages against the limits, and so removed an older
+/// message that never expires.
+#[test]
+fn a_crash_changes_nothing_when_limits_meet_messages_that_never_expire() {
+    for seed in 0..60 {
+        let mut random = TestRandom(seed);
+        let mut rig = Rig::small([300, 4_000][random.below(2) as usize], |config| {
+            config.max_age = 10 * SECOND;
+            config.allow_msg_ttl = true;
+            match seed % 3 {
+                0 => config.max_msgs = 5,
+                1 => config.max_bytes = 400,
+                _ => config.max_msgs_per_subject = 3,
+            }
+        });
+        for step in 0..40 {
+            let subject = ["foo", "bar"][random.below(2) as usize];
+            match random.below(10) {
+                0 => _ = rig.put_with(subject, "NATS/1.0\r\nNats-TTL: never\r\n\r\n", "x"),
+                1 | 2 => rig.tick_after(11.0),
+                3 => _ = rig.sequences().last().map(|last| rig.remove(*last)),
+                4 => {
+                    let stored = rig.all();
+                    rig.lose_index();
+                    assert_eq!(rig.all(), stored, "seed {seed}, step {step}");
+                }
+                _ => _ = rig.put(subject, "x"),
+            }
+        }
+    }
+}
