@@ -34,6 +34,10 @@ impl PurgedStore {
         if store.has_unfinished_purge() && store.fast_state().messages == 0 {
             // The store remembers any error.
             let _ = store.sync();
+        } else if request.keep > 0 {
+            // A Go server skips such a purge when it replays the log, so the files must have the
+            // tombstones after a crash. The next flush reports any error.
+            store.try_flush();
         }
         purged
     }

@@ -261,3 +261,21 @@ fn batches_with_one_id_are_each_whole_or_absent_after_power_loss_at_any_call() {
         },
     );
 }
+
+/// Regression test: a Go server that took over a killed replica served the purged messages.
+#[test]
+fn a_purge_that_keeps_messages_reaches_the_files_at_once() {
+    let disk = SimDisk::new(1);
+    let mut stream = open(&disk, in_files()).expect("a new stream");
+    for payload in ["1", "2", "3"] {
+        publish(&mut stream, &[], payload);
+    }
+    stream.store().with(|store| store.sync()).expect("a sync");
+
+    let filter = jetstream_store::filter::SubjectFilter::All;
+    let request = PurgeRequest { filter, below: sequence(0), keep: 1 };
+    stream.store().with(|store| PurgedStore::of(store, &request));
+    drop(stream);
+    let state = open(&disk, in_files()).expect("the stream").state();
+    assert_eq!((state.messages, state.first_seq), (1, sequence(3)));
+}
