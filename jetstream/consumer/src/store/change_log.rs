@@ -43,6 +43,11 @@ const MAX_BAD_RECORDS: usize = 16;
 const MIN_REMOVED_BYTES: u64 = 64 << 10;
 /// A file of this length makes `o.dat` due, unless `o.dat` is even longer.
 const MAX_FILE_BYTES: u64 = 1 << 20;
+/// With less free space than this, the log takes no further block of the disk. A log keeps its
+/// blocks, whereas a write of `o.dat` only borrows space, which all consumers can then share.
+const NEEDED_ROOM: u64 = 4 << 20;
+/// The usual unit in which a file system allocates space.
+const DISK_BLOCK_BYTES: u64 = 4 << 10;
 
 /// The state of a consumer's log.
 #[derive(Debug, Default)]
@@ -189,14 +194,23 @@ impl ChangeLog {
     }
 
     /// Writes a record, without a sync. `body` has the changes that have resulted in `state`.
+    ///
+    /// # Errors
+    /// The disk is nearly full, or the write has failed.
     pub(super) fn append(
         &mut self,
         (disk, dir): (&SharedDisk, &Path),
         (from, body): (u64, &[u8]),
         state: &ConsumerState,
     ) -> io::Result<()> {
+        let record = Record { from, version: self.version + 1, body }.encode();
+        let len = self.file.as_ref().map_or(0, |file| file.len);
+        let takes_block = len + record.len() as u64 > len.next_multiple_of(DISK_BLOCK_BYTES);
+        if takes_block && disk.free_bytes(dir).is_some_and(|free| free < NEEDED_ROOM) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+
         self.version += 1;
-        let record = Record { from, version: self.version, body }.encode();
         let file = self.file.get_or_insert_default();
         file.append(disk, &dir.join(FILES[self.current]), &record)
             .inspect_err(|_| self.is_spoiled = true)?;

@@ -493,7 +493,7 @@ impl ConsumerFiles {
         match self.directory.commit {
             _ if self.log.is_long(bytes) => Duration::ZERO,
             Commit::Durable => delay,
-            // The log is never synced, so `o.dat` keeps the promise of the interval.
+            // The log is never synced, so `o.dat` must be written within the interval.
             Commit::Lazy(interval) => delay.min(interval.max(super::WRITE_INTERVAL)),
         }
     }

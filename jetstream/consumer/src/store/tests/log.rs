@@ -105,6 +105,11 @@ fn a_restart_finds_a_state_that_the_consumer_had_and_that_has_all_confirmed_chan
                 let fault = if random.below(2) == 0 { Fault::Fail } else { Fault::Crash };
                 files.disk.set_fault(files.disk.calls() + random.below(8), fault);
             }
+            if seed % 4 >= 2 {
+                // The disk is nearly full for half of the time.
+                files.disk.set_reports_room(true);
+                files.disk.set_capacity((step % 20 < 10).then_some(1 << 20));
+            }
             match random.below(8) {
                 0..=2 if store.confirm(now).is_ok() => confirmed = history.len() - 1,
                 3 | 4 => job = store.start_write(None, false, now).or(job),
@@ -293,4 +298,27 @@ fn more_changes_than_fit_in_a_record_go_to_the_state_file() {
     (5..6 + MAX_CHANGES as u64).for_each(|it| deliver(&mut store, it, it, 1).expect("valid"));
     store.confirm(NOW).expect("written");
     assert_eq!(files.stored_pending(), MAX_CHANGES + 2);
+}
+
+/// Regression test: the logs of idle consumers used up the last blocks of a full disk, and no
+/// consumer could confirm an acknowledgement any more.
+#[test]
+fn a_nearly_full_disk_gets_no_log_and_still_confirms() {
+    for commit in [Commit::Durable, LAZY] {
+        let files = TestFiles { commit, ..TestFiles::new(None) };
+        let mut store = files.open().expect("new");
+        (1..=4).for_each(|number| deliver(&mut store, number, number, 1).expect("valid"));
+        store.tick(NOW).expect("written");
+
+        files.disk.set_reports_room(true);
+        files.disk.set_capacity(Some(1 << 20));
+        ack(&mut store, 1, 1).expect("pending");
+        store.confirm(NOW).expect("written");
+        assert_eq!((files.has_log(), files.stored_pending()), (false, 3));
+
+        files.disk.set_capacity(None);
+        ack(&mut store, 2, 2).expect("pending");
+        store.confirm(NOW).expect("written");
+        assert_eq!((files.has_log(), files.stored_pending()), (true, 3));
+    }
 }
