@@ -118,8 +118,8 @@ impl Consumer {
         if is_done {
             if !is_listed {
                 self.recount(turn);
+                self.look_for_gone_exhausted(turn);
             }
-            self.look_for_gone_exhausted(turn);
         }
         self.check_invariants();
         is_done
@@ -238,17 +238,28 @@ impl Consumer {
             }
         }
 
+        // With a list, most purges need no search of the deliveries.
+        let is_delivered = |(sequence, _): &(StreamSequence, _)| {
+            self.progress.pending.contains_key(sequence)
+                || self.progress.redelivered.contains_key(sequence)
+        };
+        let may_take_deliveries =
+            !from.is_zero() || listed.is_none_or(|listed| listed.iter().any(is_delivered));
+
         if kind == Purged::Nothing {
             // The purge may have taken messages that were delivered under a former filter.
             if self.is_replica() && !self.propose_removed_redeliveries(turn) {
                 return false;
             }
-            self.look_for_gone_exhausted(turn);
+            if may_take_deliveries {
+                self.look_for_gone_exhausted(turn);
+            }
         } else {
             if from.is_zero() && !self.drop_purged_skips(turn, first) {
                 return false;
             }
-            if let Some(next) = self.drop_purged(turn, from, first, kind == Purged::Some) {
+            let look = kind == Purged::Some && may_take_deliveries;
+            if let Some(next) = self.drop_purged(turn, from, first, look) {
                 self.removal_cursor = next;
                 return false;
             }

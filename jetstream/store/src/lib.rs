@@ -239,6 +239,14 @@ pub struct PurgeRequest {
     pub keep: u64,
 }
 
+impl PurgeRequest {
+    /// Whether a purge of at most `wanted` of a store's `held` messages reports a
+    /// [`StoreEffect::Listed`]. A smaller store is quick to count.
+    fn is_listed(&self, wanted: u64, held: u64) -> bool {
+        !self.filter.is_all() && wanted <= limits::LARGE && held > limits::LARGE
+    }
+}
+
 /// The sequences and subjects of the messages that a purge has removed.
 pub type ListedMessages = Box<[(StreamSequence, Bytes)]>;
 
@@ -272,7 +280,7 @@ pub enum StoreEffect {
         bytes: u64,
     },
     /// The messages in the [`StoreEffect::RemovedMany`] of a purge, or no messages if the purge has
-    /// no such effect. A large file store lists a small purge, so that consumers need not recount.
+    /// no such effect. A large store lists a small purge, so that consumers need not recount.
     Listed(ListedMessages),
     /// The accounted bytes changed although no message was added or removed. The change is negative
     /// when the store stops, and positive when a recovered store is added to the account's usage.

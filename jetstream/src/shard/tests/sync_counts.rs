@@ -421,3 +421,40 @@ fn the_journal_of_an_encrypted_store_is_encrypted() {
     assert!(bench.request("S", "a secret").contains("\"seq\""));
     assert!(journal_has(&disk, "S/msgs/1.blk") && !journal_has(&disk, "a secret"));
 }
+
+/// Regression test: after each rollup, a consumer searched all its pending messages, and recounted
+/// the subjects of a memory stream.
+#[test]
+#[ignore = "long"]
+fn the_work_of_a_rollup_does_not_grow_with_subjects_or_pending_messages() {
+    for (storage, history) in [("file", 1), ("file", 3), ("memory", 1), ("memory", 3)] {
+        let [few, many] = [1_200, 6_000].map(|subjects| {
+            let (mut bench, _) = with_queue();
+            let config = r#","subjects":["s.*"],"allow_rollup_hdrs":true"#;
+            bench.create("S", &format!(r#"{config},"storage":"{storage}""#));
+            bench.consumer("S", "c", r#","filter_subject":"s.*","max_ack_pending":-1"#);
+            (0..subjects).for_each(|n| bench.publish_in("$G", &format!("s.{n}"), "", "", "x"));
+            bench.request_in("$G", "$JS.API.CONSUMER.MSG.NEXT.S.c", "", &subjects.to_string());
+            for n in 0..20 * history {
+                bench.publish_in("$G", &format!("s.key{}", n % 20), "", "", "x");
+            }
+            bench.settle();
+
+            let (steps, ()) = jetstream_util::work_counter::of(|| {
+                (0..20).for_each(|n| _ = bench.request_in("$G", &format!("s.key{n}"), ROLLUP, "x"));
+            });
+            let info = bench.api("CONSUMER.INFO.S.c", "");
+            assert_eq!(info["num_pending"], 20);
+            assert_eq!(info["num_ack_pending"], subjects);
+
+            // A rollup of a pending message still ends that delivery.
+            bench.publish_in("$G", "s.7", "", "", "x");
+            bench.request_in("$G", "s.7", ROLLUP, "x");
+            let info = bench.api("CONSUMER.INFO.S.c", "");
+            assert_eq!(info["num_pending"], 21);
+            assert_eq!(info["num_ack_pending"], subjects - 1);
+            steps
+        });
+        assert!(many <= few + few / 4, "{storage}, {history}: {few} and {many} steps");
+    }
+}

@@ -30,9 +30,6 @@ use jetstream_util::time::Timestamp;
 /// A purge of more than this many messages from the start of a stream drops whole blocks. Dropping
 /// blocks needs no tombstones, for which a full disk would have no space.
 const MAX_PURGED_SINGLY: u64 = 1_000;
-/// The maximum number of messages in a [`StoreEffect::Listed`]. A store with at most this many
-/// messages is quick to count.
-const MAX_LISTED: u64 = 1_000;
 /// A purge of more than this many messages from one block reads the block's table instead of the
 /// messages' records.
 const MAX_READ_SINGLY: usize = 8;
@@ -239,8 +236,7 @@ impl FileStore {
             None if request.keep > 0 => 0,
             None => u64::MAX,
         };
-        let is_listed =
-            !request.filter.is_all() && wanted <= MAX_LISTED && self.totals.messages > MAX_LISTED;
+        let is_listed = request.is_listed(wanted, self.totals.messages);
         if wanted == 0 {
             self.effects.extend(is_listed.then(|| StoreEffect::Listed(Box::default())));
             return Ok(0);

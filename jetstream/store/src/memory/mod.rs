@@ -32,9 +32,9 @@ use crate::seqset::SequenceSet;
 use crate::source_positions::{ExportedPositions, SourcePosition, SourcePositions};
 use crate::timewheel::TimeWheel;
 use crate::{
-    Access, DiscardNewCheck, Lookup, MAX_DELETED_LISTED, NewMessage, Pending, PurgeRequest,
-    RandomSource, Restored, Scrubbed, Search, Snapshot, SnapshotRequest, Store, StoreEffect,
-    Stored,
+    Access, DiscardNewCheck, ListedMessages, Lookup, MAX_DELETED_LISTED, NewMessage, Pending,
+    PurgeRequest, RandomSource, Restored, Scrubbed, Search, Snapshot, SnapshotRequest, Store,
+    StoreEffect, Stored,
 };
 use bytes::Bytes;
 use cursor::MatchCursor;
@@ -1068,24 +1068,38 @@ impl MemoryStore {
     /// Removes matching messages, oldest first, within the request's sequence bound and keep count.
     fn purge_some(&mut self, request: &PurgeRequest) -> u64 {
         let total = self.state_from(1, &request.filter).messages;
-        if total == 0 || (request.keep > 0 && request.keep >= total) {
-            return 0;
-        }
-
+        let wanted = total.saturating_sub(request.keep);
         let below = match request.below.get() {
             0 => u64::MAX,
             below => below,
         };
-        let allowed = usize::try_from(total - request.keep).unwrap_or(usize::MAX);
-        let gone = self.matching_sequences(&request.filter, below, allowed);
-        let Some(first) = gone.first() else { return 0 };
-        if let [only] = gone.as_slice() {
-            return u64::from(self.remove_one(*only));
-        }
-        debug_assert!(self.slots.get(*first).is_some());
-        let (messages, bytes) = self.take_out_all(&gone);
-        self.report_many(messages, bytes);
+        let gone = match usize::try_from(wanted).unwrap_or(usize::MAX) {
+            0 => Vec::new(),
+            allowed => self.matching_sequences(&request.filter, below, allowed),
+        };
+
+        let listed = request.is_listed(wanted, self.slots.len()).then(|| self.list_purged(&gone));
+        let messages = if let [only] = gone.as_slice() {
+            u64::from(self.remove_one(*only))
+        } else {
+            let (messages, bytes) = self.take_out_all(&gone);
+            self.report_many(messages, bytes);
+            messages
+        };
+        self.effects.extend(listed.map(StoreEffect::Listed));
         messages
+    }
+
+    /// Returns the content of the [`StoreEffect::Listed`] for messages that are about to be purged.
+    fn list_purged(&self, sequences: &[u64]) -> ListedMessages {
+        if sequences.len() == 1 {
+            return ListedMessages::default();
+        }
+        let entry = |sequence: &u64| {
+            let subject = Record(&self.slots.get(*sequence)?.record).subject();
+            Some((StreamSequence::new(*sequence), Bytes::copy_from_slice(subject)))
+        };
+        sequences.iter().filter_map(entry).collect()
     }
 }
 
