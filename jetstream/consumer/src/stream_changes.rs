@@ -115,11 +115,9 @@ impl Consumer {
         }
         self.forget_removed_redeliveries(turn);
         let is_done = self.check_floor(turn);
-        if is_done {
-            if !is_listed {
-                self.recount(turn);
-                self.look_for_gone_exhausted(turn);
-            }
+        if is_done && !is_listed {
+            self.recount(turn);
+            self.look_for_gone_exhausted(turn);
         }
         self.check_invariants();
         is_done
