@@ -180,9 +180,9 @@ fn a_refused_message_is_traced_with_the_reason() {
 
 #[test]
 fn a_message_that_does_not_reach_a_subscriber_says_why() {
-    let server = Server::start(ERRORS);
-    let mut sees = tracer(&server, &user("a"));
     for only in [true, false] {
+        let server = Server::start(ERRORS);
+        let mut sees = tracer(&server, &user("a"));
         let mut silent = client(&server, &format!("{},\"echo\":false", user("a")));
         silent.send("SUB foo 1\r\n");
         silent.send(traced("foo", only));
