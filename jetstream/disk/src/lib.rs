@@ -9,7 +9,8 @@
 //! let path = dir.join("meta.inf");
 //! RealDisk.write_atomic(&path, b"{}", Durability::Synced)?;
 //! assert_eq!(RealDisk.read(&path)?, b"{}");
-//! # std::fs::remove_dir_all(dir)
+//! # std::fs::remove_dir_all(dir)?;
+//! # Ok::<(), std::io::Error>(())
 //! ```
 //!
 //! [`RealDisk`] is the operating system's file system; `SimDisk` is a deterministic model of one
