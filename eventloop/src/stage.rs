@@ -307,25 +307,28 @@ mod tests {
         let mut stager = Stager::new(Some(mailbox.clone()));
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let limits = Limits { max_pending_bytes: 1 << 20, write_deadline_ms: 10_000 };
-        let mut peers = Vec::new();
+        // All queues share one socket, because macOS allows only 256 descriptors by default.
+        let ours = StdStream::connect(listener.local_addr().unwrap()).unwrap();
+        ours.set_nonblocking(true).unwrap();
+        let socket = Arc::new(mio::net::TcpStream::from_std(ours));
+        let mut peer = listener.accept().unwrap().0;
+        let mut queues = Vec::new();
         for slot in 0..MAX_CONCURRENT_WRITES as u32 + 44 {
-            let ours = StdStream::connect(listener.local_addr().unwrap()).unwrap();
-            ours.set_nonblocking(true).unwrap();
-            let socket = Arc::new(mio::net::TcpStream::from_std(ours));
-            let token = Token { key: slot, generation: 1 };
+            let (socket, token) = (socket.clone(), Token { key: slot, generation: 1 });
             let egress = Arc::new(Egress::new(socket, token, slot, mailbox.clone(), limits));
             stager.stage(&egress).0.buffer().extend_from_slice(b"hello");
-            peers.push((egress, listener.accept().unwrap().0));
+            queues.push(egress);
         }
         stager.hand_over(0, None, |_, _| {});
         let later = std::mem::take(&mut stager.to_flush_later);
         assert_eq!(later.len(), 44);
         for token in later {
-            let (egress, _) = &peers[token.key as usize];
+            let egress = &queues[token.key as usize];
             assert_eq!(egress.pending_bytes(), 5);
             assert_eq!(egress.flush(0, &mut |_| {}), HandOver::Written);
         }
-        for (_, peer) in &mut peers {
+        for egress in &queues {
+            assert_eq!(egress.pending_bytes(), 0);
             let mut got = [0; 5];
             peer.read_exact(&mut got).unwrap();
             assert_eq!(&got, b"hello");

@@ -257,6 +257,10 @@ mod tests {
             record.record(9);
         }
         let samples: Vec<_> = record.samples().into_iter().collect();
+        if platform::is_portable() {
+            // Without the ids of threads, nothing is recorded.
+            return assert!(samples.is_empty());
+        }
         assert_eq!(samples.len(), 1);
         assert_eq!((samples[0].0.frames.as_slice(), samples[0].1), ([10].as_slice(), 2));
     }

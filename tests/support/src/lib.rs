@@ -136,6 +136,8 @@ impl Server {
     }
 
     fn spawn(mut command: Command, config: Option<&str>, args: &[&str]) -> Server {
+        // Parallel tests need more than the 256 descriptors that macOS allows by default.
+        nats_base::process::limits::raise_open_files().expect("the limit of open files");
         let dir = tempfile::tempdir().expect("temporary directory");
         if let Some(text) = config {
             let path = dir.path().join("server.conf");
