@@ -91,7 +91,15 @@ func startOurBucket(w workload, d *deployment) (operations, error) {
 			return nil, err
 		}
 		bucket, err := js.CreateKeyValue(background, jetstream.KeyValueConfig{Bucket: "VALUES", Replicas: replicaCount})
-		return ourBucket{bucket}, err
+		if err != nil {
+			return nil, err
+		}
+		// A cluster that has just formed can be healthy before all its routes are connected (docs/limitations.md).
+		c := ourBucket{bucket}
+		return c, rig.Eventually(patience, func() error {
+			_, err := c.put("ready")
+			return err
+		})
 	})
 }
 
