@@ -1082,6 +1082,7 @@ impl MemoryStore {
         let messages = if let [only] = gone.as_slice() {
             u64::from(self.remove_one(*only))
         } else {
+            debug_assert!(gone.first().is_none_or(|first| self.slots.get(*first).is_some()));
             let (messages, bytes) = self.take_out_all(&gone);
             self.report_many(messages, bytes);
             messages
