@@ -143,15 +143,9 @@ impl Consumer {
 
     /// A part of [`Pass::DropGoneInterior`].
     pub(super) fn drop_gone_interior(&mut self, turn: &mut Turn<'_>, from: StreamSequence) {
-        let rest = self.progress.pending.range(from..).map(|(stream, _)| *stream);
-        let mut part: Vec<StreamSequence> = rest.take(MAX_CHECKED_PER_TURN + 1).collect();
-        if part.len() > MAX_CHECKED_PER_TURN
-            && let Some(from) = part.pop()
-        {
-            self.passes.push(Pass::DropGoneInterior { from });
-        }
-
-        work_counter::count(part.len());
+        let (part, next) =
+            next_part(self.progress.pending.range(from..).map(|(stream, _)| *stream));
+        self.passes.extend(next.map(|from| Pass::DropGoneInterior { from }));
         for stream in part {
             if is_gone(&mut turn.store, stream) {
                 self.forget_removed(turn, stream);
@@ -161,15 +155,9 @@ impl Consumer {
 
     /// A part of [`Pass::DropGoneExhausted`].
     pub(super) fn drop_gone_exhausted(&mut self, turn: &mut Turn<'_>, from: StreamSequence) {
-        let rest = self.progress.redelivered.range(from..).map(|(stream, _)| *stream);
-        let mut part: Vec<StreamSequence> = rest.take(MAX_CHECKED_PER_TURN + 1).collect();
-        if part.len() > MAX_CHECKED_PER_TURN
-            && let Some(from) = part.pop()
-        {
-            self.passes.push(Pass::DropGoneExhausted { from });
-        }
-
-        work_counter::count(part.len());
+        let (part, next) =
+            next_part(self.progress.redelivered.range(from..).map(|(stream, _)| *stream));
+        self.passes.extend(next.map(|from| Pass::DropGoneExhausted { from }));
         for stream in part {
             let is_delivered_again = self.progress.pending.contains_key(&stream)
                 && self.max_deliver().is_none_or(|max| self.progress.next_count(stream) <= max);
@@ -397,6 +385,16 @@ impl Consumer {
         self.end_empty_skip_list();
         next.is_none()
     }
+}
+
+/// Returns the sequences that one turn checks, and the sequence at which the next turn begins.
+fn next_part(
+    mut rest: impl Iterator<Item = StreamSequence>,
+) -> (Vec<StreamSequence>, Option<StreamSequence>) {
+    let part: Vec<StreamSequence> = rest.by_ref().take(MAX_CHECKED_PER_TURN).collect();
+    work_counter::count(part.len());
+    let next = if part.len() == MAX_CHECKED_PER_TURN { rest.next() } else { None };
+    (part, next)
 }
 
 /// Whether messages are missing between the stream's first and last message.
