@@ -48,10 +48,19 @@ impl ServerProcess {
         self.child.id()
     }
 
-    /// Sends a signal that is named without its prefix, such as `TERM`.
+    /// Sends a signal that is named without its prefix, such as `TERM`. After `STOP`, the process
+    /// has stopped when the call returns.
     pub fn signal(&self, name: &str) -> io::Result<()> {
         let signal: Signal = format!("SIG{name}").parse()?;
-        Ok(kill(Pid::from_raw(self.pid().cast_signed()), signal)?)
+        let pid = Pid::from_raw(self.pid().cast_signed());
+        kill(pid, signal)?;
+        // Linux gives the signal to one thread. The others run until that thread is scheduled.
+        #[cfg(target_os = "linux")]
+        if signal == Signal::SIGSTOP {
+            use nix::sys::wait::{Id, WaitPidFlag as Flag, waitid};
+            waitid(Id::Pid(pid), Flag::WSTOPPED | Flag::WEXITED | Flag::WNOWAIT)?;
+        }
+        Ok(())
     }
 
     /// Returns the exit status, or `None` while the process runs.
