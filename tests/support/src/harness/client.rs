@@ -187,9 +187,17 @@ impl Client {
         payload: &[u8],
         timeout: Duration,
     ) -> Option<Message> {
-        self.requests += 1;
-        let reply = format!("{}{}", self.inbox, self.requests);
+        let reply = self.new_reply_subject();
         self.send(subject, &reply, headers, payload);
+        self.await_reply(&reply, timeout)
+    }
+
+    fn new_reply_subject(&mut self) -> String {
+        self.requests += 1;
+        format!("{}{}", self.inbox, self.requests)
+    }
+
+    fn await_reply(&mut self, reply: &str, timeout: Duration) -> Option<Message> {
         let until = Instant::now() + timeout;
         loop {
             let message = self.read(until)?;
@@ -228,9 +236,24 @@ impl Client {
     /// One attempt of an API call (`STREAM.INFO.S`). `null` is an empty body. Silence, "no
     /// responders" and "temporarily unavailable" are errors; other API errors are responses.
     pub fn try_api(&mut self, call: &str, body: &Value) -> Result<Value, String> {
+        self.attempt_api(call, body, &mut None)
+    }
+
+    /// `unanswered` is the reply subject of an earlier attempt that has had no reply. This attempt
+    /// uses the same subject, so a late reply to the earlier attempt counts.
+    fn attempt_api(
+        &mut self,
+        call: &str,
+        body: &Value,
+        unanswered: &mut Option<String>,
+    ) -> Result<Value, String> {
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        let reply = self.try_request(&self.api_subject(call), &[], body.as_bytes(), API_ATTEMPT);
-        let reply = reply.ok_or("no reply")?;
+        let reply_subject = unanswered.take().unwrap_or_else(|| self.new_reply_subject());
+        self.send(&self.api_subject(call), &reply_subject, &[], body.as_bytes());
+        let Some(reply) = self.await_reply(&reply_subject, API_ATTEMPT) else {
+            *unanswered = Some(reply_subject);
+            return Err("no reply".to_owned());
+        };
         let response = reply.json();
         if response.is_null() || error_code(&response) == UNAVAILABLE {
             return Err(format!("{}{}", reply.header, reply.text()));
@@ -241,7 +264,8 @@ impl Client {
     /// Repeats an API call until it has a response, which may be an error.
     #[track_caller]
     pub fn api(&mut self, call: &str, body: Value) -> Value {
-        eventually(call, || self.try_api(call, &body))
+        let mut unanswered = None;
+        eventually(call, || self.attempt_api(call, &body, &mut unanswered))
     }
 
     /// Like `api`, for a call that must succeed.
@@ -355,8 +379,7 @@ impl Client {
     ) -> Result<Message, String> {
         let subject = self.api_subject(&format!("CONSUMER.MSG.NEXT.{stream}.{consumer}"));
         let body = json!({ "batch": 1, "expires": 1_000_000_000 }).to_string();
-        self.requests += 1;
-        let reply = format!("{}{}", self.inbox, self.requests);
+        let reply = self.new_reply_subject();
         self.send(&subject, &reply, &[], body.as_bytes());
         let until = Instant::now() + timeout;
         loop {
