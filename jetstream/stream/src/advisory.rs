@@ -1,7 +1,7 @@
 //! The advisories of streams.
 
 use super::Stream;
-use super::batch::Abandoned;
+use super::batch::{AbandonReason, StagingContext};
 use super::message::StreamEffect;
 use jetstream_api::gojson;
 use jetstream_util::time::Timestamp;
@@ -66,9 +66,11 @@ impl Stream {
         let subject = format!("$JS.EVENT.ADVISORY.STREAM.{kind}.{}", self.config.name);
         self.outbox.push(StreamEffect::Advisory { subject, json });
     }
+}
 
+impl StagingContext<'_> {
     /// Publishes the advisory for an abandoned batch.
-    pub(super) fn advise_batch_abandoned(&mut self, id: &[u8], reason: Abandoned, now: Timestamp) {
+    pub(super) fn advise_abandoned(&mut self, id: &[u8], reason: AbandonReason, now: Timestamp) {
         let batch = String::from_utf8_lossy(id);
         let mut advisory = BatchAbandoned {
             r#type: "io.nats.jetstream.advisory.v1.stream_batch_abandoned",
@@ -76,12 +78,12 @@ impl Stream {
             timestamp: now,
             account: None,
             stream: &self.config.name,
-            domain: self.context.domain.as_deref(),
+            domain: self.settings.domain.as_deref(),
             batch: &batch,
             reason: reason.as_str(),
         };
         let json = gojson::to_vec(&advisory).unwrap_or_default();
-        advisory.account = Some(&self.context.account);
+        advisory.account = Some(&self.settings.account);
         let system_json = gojson::to_vec(&advisory).unwrap_or_default();
         let name = &self.config.name;
         let subject = format!("$JS.EVENT.ADVISORY.STREAM.BATCH_ABANDONED.{name}");

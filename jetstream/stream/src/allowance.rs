@@ -7,10 +7,8 @@
 //! Invariant: an allowance is counted from the limit, for all streams together. The excess is
 //! therefore bounded, although any tenant can give a stream the name of an MQTT stream.
 
-use super::Stream;
 use super::check::Proposal;
 use super::context::Allowance;
-use jetstream_api::config::StorageType;
 use jetstream_api::stream::publish_headers::{PublishHeaders, given};
 
 /// The allowance for existing sessions. The server's allowance is larger than the account's,
@@ -23,18 +21,8 @@ const PUBRELS: Allowance = Allowance { account_bytes: 4 << 20, server_bytes: 56 
 /// for existing sessions and PUBRELs.
 const ADDITIONS: Allowance = Allowance { account_bytes: 2 << 20, server_bytes: 48 << 20 };
 
-impl Stream {
-    /// Whether a message may be stored although it exceeds a storage limit.
-    #[cold]
-    pub(super) fn is_within_allowance(&self, proposal: &Proposal, bytes_in_flight: u64) -> bool {
-        let Some(allowance) = allowance_for(&self.config.name, proposal) else { return false };
-        let bytes = self.stored_size(proposal).saturating_add(bytes_in_flight);
-        self.config.storage == StorageType::File
-            && self.context.resources.allows_excess(allowance, self.config.num_replicas, bytes)
-    }
-}
-
-fn allowance_for(stream: &str, proposal: &Proposal) -> Option<Allowance> {
+/// Returns the allowance for a message to the stream with this name, if the message has one.
+pub(super) fn allowance_for(stream: &str, proposal: &Proposal) -> Option<Allowance> {
     match stream {
         "$MQTT_sess" => {
             // Every record of a session except the first has an expected sequence.

@@ -1,18 +1,17 @@
 //! Storing a checked message, then rollup, republish and acknowledgement.
 
-use super::ack::Tail;
 use super::batch::FastReply;
 use super::check::{PostStoreActions, Proposal};
+use super::deferred_purges::replaced_by;
+use super::incidents::FullQueue;
 use super::message::{Outbound, Published, StreamEffect};
 use super::outbox::OnFailure;
-use super::{Stream, counter, rules};
+use super::{Stream, rules};
 use bytes::Bytes;
 use jetstream_api::error::{ApiError, ErrorKind};
 use jetstream_api::guarantees::{Commit, ReadConsistency};
-use jetstream_api::headers;
-use jetstream_api::intervention::Intervention;
-use jetstream_api::stream::publish_headers::{PublishHeaders, Rollup, given, number};
-use jetstream_api::types::{MessageTtl, StreamSequence};
+use jetstream_api::stream::publish_headers::{PublishHeaders, given, number};
+use jetstream_api::types::StreamSequence;
 use jetstream_store::error::StoreError;
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::{DiscardNewCheck, NewMessage, PurgeRequest, StoreEffect};
@@ -43,11 +42,16 @@ pub(super) enum BatchMember<'a> {
     Fast(&'a FastReply),
 }
 
-/// The subjects whose earlier messages a rollup on `subject` replaces.
-fn replaced_by(rollup: Rollup, subject: &[u8]) -> SubjectFilter {
-    match rollup {
-        Rollup::Subject => SubjectFilter::new(subject),
-        Rollup::All => SubjectFilter::All,
+impl<'a> BatchMember<'a> {
+    /// Returns the atomic batch that a message's header names, if any.
+    pub(super) fn of(fields: &PublishHeaders<'a>) -> BatchMember<'a> {
+        match given(fields.batch_id) {
+            None => BatchMember::No,
+            Some(id) => BatchMember::Atomic {
+                id,
+                sequence: fields.batch_sequence.and_then(number).unwrap_or(0),
+            },
+        }
     }
 }
 
@@ -76,11 +80,8 @@ impl Stream {
         // Resource limits were already checked for batches.
         let is_single = matches!(member, BatchMember::No);
         let is_in_atomic = matches!(member, BatchMember::Atomic { .. });
-        if is_single
-            && self.context.resources.server_exhausted(storage)
-            && !self.is_within_allowance(proposal, 0)
-        {
-            self.warn(format!("JetStream {storage} resource limits exceeded for server"));
+        if is_single && !self.storage_limits().server_admits(proposal, 0) {
+            self.outbox.warn(format!("JetStream {storage} resource limits exceeded for server"));
             return self.refuse(&proposal.reply, ErrorKind::InsufficientResources.into());
         }
 
@@ -99,12 +100,9 @@ impl Stream {
             Err(_) => None,
         };
 
-        let size = self.stored_size(proposal);
-        if is_single
-            && let Err(error) = self.check_quota(size, 0, 0)
-            && !self.is_within_allowance(proposal, 0)
-        {
-            self.warn(format!(
+        let size = proposal.stored_size(self.config.storage);
+        if is_single && let Err(error) = self.storage_limits().check_account(proposal, 0, 0) {
+            self.outbox.warn(format!(
                 "JetStream {} resource limits exceeded for account: {}",
                 storage.as_str(),
                 parser::compat::quote::quote(&self.context.account)
@@ -112,7 +110,7 @@ impl Stream {
             return self.refuse(&proposal.reply, error);
         }
 
-        let (ttl, header) = match self.time_to_live(&fields, &proposal.header) {
+        let (ttl, header) = match rules::time_to_live(&self.config, &fields, &proposal.header) {
             Ok(both) => both,
             Err(error) => return self.refuse(&proposal.reply, error),
         };
@@ -122,7 +120,7 @@ impl Stream {
             payload: &proposal.payload,
             ttl,
         };
-        let jobs_before = self.jobs_of_full_queue(size);
+        let full_queue = FullQueue::of(&self.config, &self.store, self.leads(), size);
         let stored = match place {
             StorePosition::Next => self.store.with(|store| store.store_message(message, now)),
             StorePosition::At { sequence, timestamp } => self.store.with(|store| {
@@ -139,16 +137,18 @@ impl Stream {
                     // A failure after the store accepted the message is handled below.
                     && self.store.fast_state().last_seq == self.last_sequence =>
             {
-                return self.refuse_for_lack_of_room(&proposal.reply, size, error);
+                // The error is transient, usually a full disk, so smaller messages may still fit.
+                self.record_refusal(error.clone(), size);
+                return self.refuse(&proposal.reply, ErrorKind::StreamStoreFailed.with(error));
             }
             Err(error) => return self.store_refused(&proposal.reply, member, error),
         };
 
         let sequence = stored.sequence;
         self.last_sequence = sequence;
-        self.record_message_id(actions.message_id, sequence, stored.timestamp);
-        if let Some(before) = jobs_before {
-            self.count_discarded_jobs(before);
+        self.ids.record(actions.message_id, sequence, stored.timestamp);
+        if let Some(queue) = full_queue {
+            self.record_discarded(queue.discarded(&self.store));
         }
         self.drain_store();
         self.outbox.stored(sequence, proposal.subject.clone());
@@ -157,8 +157,8 @@ impl Stream {
             return self.store_failed(error);
         }
 
-        if let Some((destination, last)) = republish {
-            let message = self.republished(destination, last, proposal, &header, &stored);
+        if let Some(copy) = republish {
+            let message = copy.into_message(&self.config.name, proposal, &header, &stored);
             self.outbox.hold(self.last_sequence, message, OnFailure::Drop);
         }
         self.acknowledge(proposal, sequence, member, now);
@@ -183,28 +183,6 @@ impl Stream {
         true
     }
 
-    /// The message's TTL and the header that states it. The TTL is raised to that of delete
-    /// markers, so that a marker cannot expire before a message it must outlive.
-    pub(super) fn time_to_live(
-        &self,
-        fields: &PublishHeaders<'_>,
-        header: &Bytes,
-    ) -> Result<(MessageTtl, Bytes), ApiError> {
-        let ttl = rules::ttl(fields)?;
-        let least = self.config.subject_delete_marker_ttl / 1_000_000_000;
-        match (ttl, u64::try_from(least)) {
-            (MessageTtl::Seconds(seconds), Ok(least))
-                if seconds > 0 && seconds < least && self.config.max_msgs_per_subject != 1 =>
-            {
-                let mut header = header.to_vec();
-                headers::remove(&mut header, headers::TTL);
-                headers::append(&mut header, headers::TTL, &least.to_string());
-                Ok((MessageTtl::Seconds(least), header.into()))
-            }
-            _ => Ok((ttl, header.clone())),
-        }
-    }
-
     /// Assigns a sequence to a message that no consumer wants, without storing it.
     fn skip(
         &mut self,
@@ -222,7 +200,7 @@ impl Stream {
         self.last_sequence = sequence;
         self.record_source_position(&proposal.header, now);
         self.record_skipped_firing(&proposal.header, now);
-        self.record_message_id(actions.message_id, sequence, now);
+        self.ids.record(actions.message_id, sequence, now);
         self.drain_store();
 
         if let Err(error) = self.roll_up(&proposal.subject, actions, 0) {
@@ -230,22 +208,6 @@ impl Stream {
         }
         self.acknowledge(proposal, sequence, member, now);
         Published::NoInterest(sequence)
-    }
-
-    /// Records the id of the last message, for deduplication and `Nats-Expected-Last-Msg-Id`.
-    pub(super) fn record_message_id(
-        &mut self,
-        message_id: &[u8],
-        sequence: StreamSequence,
-        stored: Timestamp,
-    ) {
-        if self.last_message_id != message_id {
-            self.last_message_id.clear();
-            self.last_message_id.extend_from_slice(message_id);
-        }
-        if !message_id.is_empty() {
-            self.dedupe.insert(message_id, sequence, stored);
-        }
     }
 
     /// Removes the messages that a rollup replaces. Does nothing unless the stream allows rollups,
@@ -256,14 +218,21 @@ impl Stream {
         actions: &PostStoreActions<'_>,
         keep: u64,
     ) -> Result<(), StoreError> {
-        if self.allows_rollup() { self.remove_replaced(subject, actions, keep) } else { Ok(()) }
+        if rules::allows_rollup(&self.config) {
+            self.remove_replaced(subject, actions, keep)
+        } else {
+            Ok(())
+        }
     }
 
     /// Removes the schedules that the last messages have ended, in case an error or a crash has
     /// prevented their removal. A whole round of firings may be stored before the first deferred
     /// purge runs.
     pub(super) fn end_fired_schedules(&mut self) -> Result<(), StoreError> {
-        if !self.config.allow_msg_schedules || !self.allows_rollup() || self.is_replicated() {
+        if !self.config.allow_msg_schedules
+            || !rules::allows_rollup(&self.config)
+            || self.is_replicated()
+        {
             return Ok(());
         }
 
@@ -278,44 +247,14 @@ impl Stream {
     /// Completes the rollups of the last write, in case a crash has happened before their purges.
     pub fn finish_rollups(&mut self) {
         // A mirror may have stored a rollup while its configuration did not allow rollups.
-        if self.allows_rollup()
+        if rules::allows_rollup(&self.config)
             && self.config.mirror.is_none()
-            && let Err(error) = self.defer_last_rollups()
+            && let Err(error) = self.rollups.recover(&mut self.store, self.last_sequence)
         {
-            let label = format!("'{} > {}'", self.context.account, self.config.name);
-            self.warn(format!("Stream {label} cannot check for an interrupted rollup: {error}"));
+            let label = self.context.label(&self.config);
+            self.outbox
+                .warn(format!("Stream {label} cannot check for an interrupted rollup: {error}"));
         }
-    }
-
-    fn defer_last_rollups(&mut self) -> Result<(), StoreError> {
-        for below in (1..=self.last_sequence.get()).rev().map(StreamSequence::new) {
-            let loaded = self.store.with(|store| store.load_unless_lost(below))?;
-            let Some(message) = loaded else { break };
-            let fields = PublishHeaders::parse(message.header());
-            if fields.stream_source.is_some() {
-                break;
-            }
-
-            if let Some(rollup) = PostStoreActions::of(&fields).rollup {
-                let filter = replaced_by(rollup, message.subject());
-                let first = self.store.fast_state().first_seq;
-                let oldest = self.store.with(|store| store.load_next(&filter, first))?;
-                if oldest.found().is_some_and(|oldest| oldest.sequence() < below) {
-                    self.rollups.push_back(PurgeRequest { filter, below, keep: 0 });
-                }
-            }
-
-            // A whole atomic batch is stored before its first deferred purge.
-            let member = given(fields.batch_id).and(fields.batch_sequence).and_then(number);
-            if member.is_none_or(|member| member <= 1) {
-                break;
-            }
-        }
-        Ok(())
-    }
-
-    pub(super) fn allows_rollup(&self) -> bool {
-        self.config.allow_rollup_hdrs && !self.config.deny_purge
     }
 
     /// Like [`Stream::roll_up`], but also if the configuration does not allow rollups.
@@ -337,6 +276,7 @@ impl Stream {
         Ok(())
     }
 
+    /// Acknowledges a stored message, or records the message in its fast batch.
     pub(super) fn acknowledge(
         &mut self,
         proposal: &Proposal,
@@ -345,33 +285,11 @@ impl Stream {
         now: Timestamp,
     ) {
         if let BatchMember::Fast(fast) = member {
-            return self.register_fast(fast, &proposal.reply, now);
+            let deadline = now.saturating_add(self.context.batches.timeout);
+            let (batches, mut responder) = self.fast_and_responder();
+            return batches.record_stored(fast, &proposal.reply, deadline, &mut responder);
         }
-        if !self.should_reply(&proposal.reply) {
-            return;
-        }
-
-        let value;
-        let tail = match member {
-            BatchMember::Atomic { id, sequence } => Tail::Batch { id, count: sequence },
-            _ if self.config.allow_msg_counter => {
-                value = counter::value_of(&proposal.payload);
-                Tail::Counter(&value)
-            }
-            _ => Tail::Plain,
-        };
-        let ack = self.ack.ack(sequence, tail);
-        self.send_held(Outbound::answer(proposal.reply.clone(), ack));
-    }
-
-    /// Whether the publisher of a message with this reply subject gets a response.
-    pub(super) fn should_reply(&self, reply: &[u8]) -> bool {
-        !self.config.no_ack && !reply.is_empty()
-    }
-
-    /// Sends a message in order, once everything stored so far is durable.
-    pub(super) fn send_held(&mut self, message: Outbound) {
-        self.outbox.hold(self.last_sequence, message, OnFailure::SendError);
+        self.responder().acknowledge(proposal, sequence, member);
     }
 
     /// Whether the reply to a strong read must wait, because it may show a message that a power
@@ -391,36 +309,7 @@ impl Stream {
 
     /// Sends the publisher an error response.
     pub(crate) fn refuse(&mut self, reply: &Bytes, error: ApiError) -> Published {
-        self.incidents.refused(&error, self.last_sequence);
-        if self.should_reply(reply) {
-            let response = Outbound::answer(reply.clone(), self.ack.error(&error));
-            let is_read = [ErrorKind::StreamWrongLastSequence, ErrorKind::StreamWrongLastMsgId]
-                .iter()
-                .any(|kind| error.is(*kind));
-            if is_read && self.is_replicated() && self.guarantees.reads == ReadConsistency::Strong {
-                self.outbox.push(StreamEffect::SendAfterRead(response));
-            } else if error.is(ErrorKind::StreamStoreFailed)
-                && error == ErrorKind::StreamStoreFailed.with(StoreError::MaxMessagesPerSubject)
-            {
-                // Like an acknowledgement, this reply tells a publisher that its earlier attempt is
-                // stored.
-                self.send_held(response);
-            } else {
-                self.outbox.hold(self.last_sequence, response, OnFailure::Send);
-            }
-        }
-        Published::Refused(error)
-    }
-
-    /// Refuses a message after a transient store error, usually a full disk.
-    fn refuse_for_lack_of_room(
-        &mut self,
-        reply: &Bytes,
-        size: u64,
-        error: StoreError,
-    ) -> Published {
-        self.record_refusal(error.clone(), size);
-        self.refuse(reply, ErrorKind::StreamStoreFailed.with(error))
+        self.responder().refuse(reply, error)
     }
 
     fn record_refusal(&mut self, error: StoreError, size: u64) {
@@ -491,19 +380,11 @@ impl Stream {
     }
 
     fn report_failure(&mut self, error: &StoreError) {
-        self.warn(format!(
+        self.outbox.warn(format!(
             "JetStream failed to store a msg on stream '{} > {}': {error}",
             self.context.account, self.config.name
         ));
         self.outbox.push(StreamEffect::StoreFailed(error.clone()));
-    }
-
-    pub(super) fn intervene(&mut self, reason: Intervention, subject: Bytes) {
-        self.outbox.push(StreamEffect::Intervened { reason, subject });
-    }
-
-    pub(super) fn warn(&mut self, text: String) {
-        self.outbox.push(StreamEffect::Warn(text));
     }
 
     /// Converts the store's effects into stream effects. Messages that the store wants to publish
@@ -529,7 +410,11 @@ impl Stream {
             // The list is useless without the purge that it belongs to, so consumers recount.
             StoreEffect::Listed(_) => {}
             StoreEffect::Usage { bytes } => self.outbox.add_usage(bytes),
-            StoreEffect::ProposeExpiry(expired) => self.propose_expiry(expired),
+            StoreEffect::ProposeExpiry(expired) => {
+                if let Some(leader) = self.replication.leader_mut() {
+                    leader.propose_expiry(expired);
+                }
+            }
             StoreEffect::ProposeRemoval { sequence } => self.timers.push_expired(sequence),
             StoreEffect::Publish { subject, header, payload, cause } => {
                 self.timers.push_message(subject, header, payload, cause);
@@ -546,7 +431,7 @@ impl Stream {
             }
             StoreEffect::Warn { text } => {
                 let (account, name) = (&self.context.account, &self.config.name);
-                self.warn(format!("JetStream stream '{account} > {name}': {text}"));
+                self.outbox.warn(format!("JetStream stream '{account} > {name}': {text}"));
             }
         }
     }
@@ -555,17 +440,6 @@ impl Stream {
         self.incidents.made_room();
         self.removed_bytes = self.removed_bytes.saturating_add(bytes);
         self.outbox.add_usage(-signed(bytes));
-    }
-
-    /// The atomic batch that a stored header names.
-    pub(super) fn atomic_member<'a>(fields: &PublishHeaders<'a>) -> BatchMember<'a> {
-        match given(fields.batch_id) {
-            None => BatchMember::No,
-            Some(id) => BatchMember::Atomic {
-                id,
-                sequence: fields.batch_sequence.and_then(number).unwrap_or(0),
-            },
-        }
     }
 }
 

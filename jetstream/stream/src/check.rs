@@ -1,11 +1,22 @@
 //! The checks a message passes before it is stored, in the Go server's order.
 
+mod staged;
+mod trace_text;
+
 use super::Stream;
+use super::context::StreamContext;
 use super::counter::Counter;
 use super::decimal::Decimal;
+use super::lookup::WildcardLookup;
 use super::message::{Inbound, Origin};
-use super::rules::{self, Scheduling};
+use super::message_ids::MessageIds;
+use super::outbox::Outbox;
+use super::replicated::Leader;
+use super::retention::Interest;
+use super::rules::{self, ScheduleKind};
+use super::transform::InputTransform;
 use bytes::Bytes;
+use jetstream_api::config::{StorageType, StreamConfig};
 use jetstream_api::error::{ApiError, ErrorKind};
 use jetstream_api::headers;
 use jetstream_api::intervention::Intervention;
@@ -15,10 +26,14 @@ use jetstream_api::types::StreamSequence;
 use jetstream_store::Store;
 use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::filter::SubjectFilter;
+use jetstream_store::lease::StoreSlot;
+use jetstream_store::limits::{Admission, Held};
+use jetstream_util::random::Random;
 use jetstream_util::time::Timestamp;
 use parser::line::has_no_separator;
+pub(super) use staged::{BatchSummary, committed_header};
 use sublist::subject::MAX_SUBJECT_BYTES;
-use sublist::transform::TransformError;
+pub(super) use trace_text::error_text;
 
 /// A message that has passed the checks, with the transformed subject and the header and payload to
 /// store. A replicated stream proposes the message; other streams apply it immediately.
@@ -34,6 +49,32 @@ pub struct Proposal {
     pub payload: Bytes,
     /// Whether it comes from a source, a mirror's origin or the stream itself.
     pub trusted: bool,
+}
+
+impl Proposal {
+    /// The bytes that a store of this type accounts for the message.
+    pub(super) fn stored_size(&self, storage: StorageType) -> u64 {
+        rules::stored_size(storage, self.subject.len(), self.header.len(), self.payload.len())
+    }
+
+    /// Adds `increment` to `counter`, and replaces the header and payload with those of the new
+    /// value. Fails if together they are longer than `max_len`.
+    fn add_to_counter(
+        &mut self,
+        counter: &mut Counter,
+        increment: Decimal,
+        max_len: u64,
+    ) -> Result<(), ApiError> {
+        let source = headers::value(&self.header, headers::STREAM_SOURCE);
+        let (header, payload) =
+            counter.add(increment, source, &self.subject, &self.header, &self.payload)?;
+        if (header.len() as u64).saturating_add(payload.len() as u64) > max_len {
+            return Err(ErrorKind::StreamMessageExceedsMaximum.into());
+        }
+        self.header = header.into();
+        self.payload = payload.into();
+        Ok(())
+    }
 }
 
 /// The reason why a message is not stored.
@@ -57,40 +98,66 @@ impl From<ErrorKind> for Refusal {
     }
 }
 
+/// The parts of a stream that the checks of a message use, for the duration of one call. A check
+/// reads the store and the message ids, but never stores a message.
+pub(super) struct Checker<'a> {
+    config: &'a StreamConfig,
+    context: &'a StreamContext,
+    transform: &'a InputTransform,
+    interest: &'a Interest,
+    lookup: &'a WildcardLookup,
+    store: &'a mut StoreSlot,
+    /// Mutable because the ids are read from the store on first use.
+    ids: &'a mut MessageIds,
+    random: &'a mut Random,
+    outbox: &'a mut Outbox,
+    /// The leader of a replicated stream, whose proposals may have newer values of counters.
+    leader: Option<&'a mut Leader>,
+    is_replicated: bool,
+    last_sequence: StreamSequence,
+    /// The last sequence once all proposals in flight are applied.
+    expected_last: u64,
+}
+
 impl Stream {
-    /// Applies the stream's subject transform to a message that cannot be refused any more. If the
-    /// result is too long, the message keeps its subject.
-    pub(super) fn transformed(&mut self, subject: Bytes) -> Bytes {
-        if self.transform.is_none() {
-            return subject;
-        }
-        self.try_transform(subject.clone()).unwrap_or(subject)
-    }
-
-    /// Applies the stream's subject transform to a publish. Fails if the result is too long.
-    pub(super) fn try_transform(&mut self, subject: Bytes) -> Result<Bytes, ApiError> {
-        let Some(transform) = &self.transform else { return Ok(subject) };
-        let random = &mut self.random;
-        match transform.match_subject(&subject, || random.bits()) {
-            Ok(transformed) => Ok(transformed.into()),
-            Err(error @ TransformError::ResultTooLong) => Err(ErrorKind::BadRequest.because(error)),
-            // A subject that does not match the transform is unchanged.
-            Err(_) => Ok(subject),
-        }
-    }
-
-    /// Checks a message outside any batch against all rules that depend only on the stream. Changes
-    /// nothing.
+    /// Checks a message outside any batch against all rules that depend only on the stream. The
+    /// message is not stored.
     ///
     /// # Errors
-    /// The first rule it breaks, or the sequence of the message it duplicates.
+    /// The first rule that the message breaks, or the sequence of the message that it duplicates.
     pub fn check(&mut self, message: Inbound, now: Timestamp) -> Result<Proposal, Refusal> {
+        self.checker().check(message, now)
+    }
+
+    #[inline]
+    pub(super) fn checker(&mut self) -> Checker<'_> {
+        Checker {
+            is_replicated: self.is_replicated(),
+            last_sequence: self.last_sequence,
+            expected_last: self.expected_last(),
+            config: &self.config,
+            context: &self.context,
+            transform: &self.transform,
+            interest: &self.interest,
+            lookup: &self.lookup,
+            store: &mut self.store,
+            ids: &mut self.ids,
+            random: &mut self.random,
+            outbox: &mut self.outbox,
+            leader: self.replication.leader_mut(),
+        }
+    }
+}
+
+impl Checker<'_> {
+    /// See [`Stream::check`].
+    fn check(&mut self, message: Inbound, now: Timestamp) -> Result<Proposal, Refusal> {
         let trusted = message.from.is_trusted();
         let mut proposal = Proposal {
             subject: match message.from {
-                Origin::Client => self.try_transform(message.subject)?,
+                Origin::Client => self.transform.try_apply(message.subject, self.random)?,
                 Origin::Source | Origin::Mirror | Origin::Schedule => {
-                    self.transformed(message.subject)
+                    self.transform.apply(message.subject, self.random)
                 }
                 Origin::Marker => message.subject,
             },
@@ -126,7 +193,7 @@ impl Stream {
 
     /// Removes the header that an import has added, and checks that the message keeps within the
     /// imported subjects.
-    pub(super) fn take_request_info(&mut self, proposal: &mut Proposal) -> Result<(), ApiError> {
+    fn take_request_info(&mut self, proposal: &mut Proposal) -> Result<(), ApiError> {
         if proposal.header.is_empty() {
             return Ok(());
         }
@@ -136,9 +203,9 @@ impl Stream {
         }
 
         if !proposal.trusted
-            && let Err(error) = check_reach(&fields, &self.config)
+            && let Err(error) = check_reach(&fields, self.config)
         {
-            self.intervene(Intervention::UncoveredHeader, proposal.subject.clone());
+            self.outbox.intervene(Intervention::UncoveredHeader, proposal.subject.clone());
             return Err(error);
         }
         proposal.header = without_request_info(std::mem::take(&mut proposal.header));
@@ -146,34 +213,24 @@ impl Stream {
     }
 
     fn check_size(&self, proposal: &Proposal) -> Result<(), ApiError> {
-        if rules::exceeds_max_msg_size(&self.config, proposal.header.len(), proposal.payload.len())
-        {
+        if rules::exceeds_max_msg_size(self.config, proposal.header.len(), proposal.payload.len()) {
             return Err(ErrorKind::StreamMessageExceedsMaximum.into());
         }
         Ok(())
     }
 
     /// Checks that a message can be stored, and delivered again through any server.
-    pub(super) fn check_record(&self, proposal: &Proposal) -> Result<(), ApiError> {
+    fn check_record(&self, proposal: &Proposal) -> Result<(), ApiError> {
         if proposal.subject.len() > MAX_SUBJECT_BYTES {
             return Err(ErrorKind::StreamStoreFailed.with("subject is too long"));
         }
         if !has_no_separator(&proposal.subject) {
             return Err(ErrorKind::StreamStoreFailed.with("subject contains white space"));
         }
-        if rules::is_too_large(&self.config, self.stored_size(proposal)) {
+        if rules::is_too_large(self.config, proposal.stored_size(self.config.storage)) {
             return Err(ErrorKind::StreamStoreFailed.with(StoreError::MessageTooLarge));
         }
         Ok(())
-    }
-
-    pub(super) fn stored_size(&self, proposal: &Proposal) -> u64 {
-        rules::stored_size(
-            self.config.storage,
-            proposal.subject.len(),
-            proposal.header.len(),
-            proposal.payload.len(),
-        )
     }
 
     fn check_header(
@@ -186,8 +243,8 @@ impl Stream {
         let fields = PublishHeaders::parse(&header);
         let trusted = proposal.trusted;
 
-        *increment = rules::check_increment(&fields, &proposal.payload, &self.config, trusted)?;
-        rules::check_expected_stream(&fields, &self.config)?;
+        *increment = rules::check_increment(&fields, &proposal.payload, self.config, trusted)?;
+        rules::check_expected_stream(&fields, self.config)?;
         if !trusted
             && !self.config.allow_msg_ttl
             && rules::ttl(&fields).is_ok_and(|ttl| ttl != jetstream_api::types::MessageTtl::Unset)
@@ -198,8 +255,10 @@ impl Stream {
         // When a stored message is retried, the first attempt has already changed the sequence that
         // the retry expects. As in the Go server, only a replicated stream detects the duplicate
         // before it checks that sequence.
-        let mut id = given(fields.message_id).filter(|_| self.config.mirror.is_none());
-        if let Some(id) = id.take_if(|_| self.is_replicated()) {
+        let mut id = if self.config.mirror.is_none() { given(fields.message_id) } else { None };
+        if self.is_replicated
+            && let Some(id) = id.take()
+        {
             self.check_message_id(id, &proposal.subject, now)?;
         }
 
@@ -208,21 +267,21 @@ impl Stream {
             self.check_last_of_subject(expected, subject)?;
         }
         if let Some(expected) = expected_sequence(fields.expected_last_sequence)
-            && expected != self.expected_last()
+            && expected != self.expected_last
         {
-            return Err(ErrorKind::StreamWrongLastSequence.with(self.expected_last()).into());
+            return Err(ErrorKind::StreamWrongLastSequence.with(self.expected_last).into());
         }
 
         if !trusted {
-            let store = &mut self.store;
-            let config = &self.config;
+            let store = &mut *self.store;
+            let config = self.config;
             let is_other = |subject: &[u8]| store.with(|it| is_no_schedule(it, subject));
             let scheduling =
                 rules::check_schedule(&fields, &header, &proposal.subject, config, now, is_other)?;
-            if scheduling != Scheduling::None {
+            if scheduling != ScheduleKind::None {
                 self.check_schedule_is_kept(&proposal.subject)?;
             }
-            if scheduling == (Scheduling::Schedule { add_rollup: true }) {
+            if scheduling == (ScheduleKind::Schedule { add_rollup: true }) {
                 proposal.header = rules::with_rollup(&header).into();
             }
         }
@@ -232,23 +291,23 @@ impl Stream {
             self.check_message_id(id, &proposal.subject, now)?;
         }
         self.check_last_message_id(&fields, now)?;
-        rules::check_rollup(&fields, &self.config, trusted)?;
+        rules::check_rollup(&fields, self.config, trusted)?;
         Ok(())
     }
 
     /// Checks that a message id is new, and that the account has room to remember it.
-    pub(super) fn check_message_id(
+    fn check_message_id(
         &mut self,
         id: &[u8],
         subject: &Bytes,
         now: Timestamp,
     ) -> Result<(), Refusal> {
-        self.recover_ids(now).map_err(|error| unreadable(error, self.store.lost()))?;
-        if let Some(sequence) = self.dedupe.find(id, now) {
+        self.recover_ids(now)?;
+        if let Some(sequence) = self.ids.recent().find(id, now) {
             return Err(Refusal::Duplicate(sequence));
         }
-        if !self.dedupe.has_room(&self.context.memory) {
-            self.intervene(Intervention::WorkingMemory, subject.clone());
+        if !self.ids.recent().has_room(&self.context.memory) {
+            self.outbox.intervene(Intervention::WorkingMemory, subject.clone());
             let reason = "too many message ids in duplicate windows";
             return Err(ErrorKind::AccountResourcesExceeded.because(reason).into());
         }
@@ -257,12 +316,8 @@ impl Stream {
 
     /// Checks that the last message on `subject`, which may have wildcards, has this sequence; 0
     /// means no message.
-    pub(super) fn check_last_of_subject(
-        &mut self,
-        expected: u64,
-        subject: &[u8],
-    ) -> Result<(), ApiError> {
-        let actual = match self.known_last(subject) {
+    fn check_last_of_subject(&mut self, expected: u64, subject: &[u8]) -> Result<(), ApiError> {
+        let actual = match self.lookup.result_for(subject) {
             Some(known) => known,
             None => self.store.with(|store| last_sequence_of(store, &SubjectFilter::new(subject))),
         };
@@ -281,17 +336,19 @@ impl Stream {
         now: Timestamp,
     ) -> Result<(), ApiError> {
         let Some(expected) = given(fields.expected_last_message_id) else { return Ok(()) };
-        self.recover_ids(now).map_err(|error| unreadable(error, self.store.lost()))?;
-        if expected != &self.last_message_id[..] {
-            let last = String::from_utf8_lossy(&self.last_message_id);
+        self.recover_ids(now)?;
+        if expected != self.ids.last() {
+            let last = String::from_utf8_lossy(self.ids.last());
             return Err(ErrorKind::StreamWrongLastMsgId.with(last));
         }
         Ok(())
     }
 
     /// The last state of the counter of a subject.
-    pub(super) fn load_counter(&mut self, subject: &[u8]) -> Result<Counter, ApiError> {
-        if let Some((header, payload)) = self.counter_in_flight(subject) {
+    fn load_counter(&mut self, subject: &[u8]) -> Result<Counter, ApiError> {
+        if let Some((header, payload)) =
+            self.leader.as_mut().and_then(|it| it.counter_in_flight(subject))
+        {
             return Counter::of_message(&header, &payload);
         }
         let last = self.store.with(|store| store.load_last(&SubjectFilter::new(subject)));
@@ -299,6 +356,59 @@ impl Stream {
             Some(last) => Counter::of_message(last.header(), last.payload()),
             None => Ok(Counter::default()),
         }
+    }
+
+    /// Refuses a schedule that an interest stream would drop, and that would therefore never fire.
+    fn check_schedule_is_kept(&self, subject: &[u8]) -> Result<(), ApiError> {
+        if self.interest.excludes(subject, self.config, self.is_replicated) {
+            let text = "an interest stream keeps a schedule only if a consumer takes its subject";
+            return Err(ErrorKind::StreamGeneral.with(text));
+        }
+        Ok(())
+    }
+
+    /// Checks the limits of a stream that discards new messages. An unreplicated store runs this
+    /// check itself, but replicas skip it, so their leader must run it.
+    pub(super) fn check_discard_new(
+        &mut self,
+        proposal: &Proposal,
+        header: &[u8],
+    ) -> Result<(), ApiError> {
+        let checked = self.check_admission(proposal, header);
+        checked.map_err(|error| unreadable(error, self.store.lost()))
+    }
+
+    fn check_admission(&mut self, proposal: &Proposal, header: &[u8]) -> StoreResult<()> {
+        let storage = self.config.storage;
+        let subject: &[u8] = &proposal.subject;
+        let stored_size = |header: &[u8], payload: &[u8]| {
+            rules::stored_size(storage, subject.len(), header.len(), payload.len())
+        };
+
+        let of_subject = if self.config.max_msgs_per_subject > 0 {
+            let totals = self.store.with(|store| store.subjects_totals(subject))?;
+            totals.iter().find(|(other, _)| **other == *subject).map_or(0, |(_, count)| *count)
+        } else {
+            0
+        };
+        let state = self.store.fast_state();
+        let held = Held { messages: state.messages, bytes: state.bytes, of_subject };
+
+        let size = stored_size(header, &proposal.payload);
+        Admission::check(self.config, held, header, size)?.confirm(|| {
+            let filter = SubjectFilter::Literal(subject.into());
+            let oldest =
+                self.store.with(|store| store.load_next(&filter, state.first_seq))?.found();
+            Ok(oldest.map_or(0, |oldest| stored_size(oldest.header(), oldest.payload())))
+        })?;
+        Ok(())
+    }
+
+    /// Reads the message ids from the store, unless they are already known.
+    fn recover_ids(&mut self, now: Timestamp) -> Result<(), ApiError> {
+        let recovered =
+            self.ids.recover(self.store, self.config, self.context, self.last_sequence, now);
+        recovered.map_err(|error| unreadable(error, self.store.lost()))
     }
 
     /// Turns an increment into the counter's new value.
@@ -311,32 +421,7 @@ impl Stream {
             return Err(ErrorKind::MessageIncrMissing.into());
         };
         let mut counter = self.load_counter(&proposal.subject)?;
-        self.advance(&mut counter, proposal, increment, self.context.max_payload)
-    }
-
-    /// Adds to a counter, and replaces header and payload by those of its new value, which may
-    /// have `max_len` bytes.
-    pub(super) fn advance(
-        &self,
-        counter: &mut Counter,
-        proposal: &mut Proposal,
-        increment: Decimal,
-        max_len: u64,
-    ) -> Result<(), ApiError> {
-        let source = headers::value(&proposal.header, headers::STREAM_SOURCE);
-        let (header, payload) = counter.add(
-            increment,
-            source,
-            &proposal.subject,
-            &proposal.header,
-            &proposal.payload,
-        )?;
-        if (header.len() as u64).saturating_add(payload.len() as u64) > max_len {
-            return Err(ErrorKind::StreamMessageExceedsMaximum.into());
-        }
-        proposal.header = header.into();
-        proposal.payload = payload.into();
-        Ok(())
+        proposal.add_to_counter(&mut counter, increment, self.context.max_payload)
     }
 }
 
@@ -393,7 +478,7 @@ impl<'a> PostStoreActions<'a> {
         PostStoreActions {
             message_id: fields.message_id.unwrap_or_default(),
             rollup: given(fields.rollup).and_then(|value| Rollup::parse(value).ok()),
-            ended_schedule: given(fields.scheduler).filter(|_| ends),
+            ended_schedule: if ends { given(fields.scheduler) } else { None },
         }
     }
 }

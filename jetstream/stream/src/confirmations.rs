@@ -8,6 +8,7 @@
 //! mirror or source has begun to read the queue. Otherwise the confirmation is dropped, and the
 //! client may retry.
 
+use super::outbox::Outbox;
 use super::{Outbound, QueueReaders, Stream, StreamEffect};
 use bytes::Bytes;
 use jetstream_api::config::RetentionPolicy;
@@ -51,6 +52,58 @@ impl HeldConfirmations {
         step.shift(&mut self.sweep_at);
     }
 
+    fn is_empty(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    /// Holds a confirmation, or drops it if the account's working memory is exhausted. The
+    /// acknowledgement itself is applied in any case, and its client may ask again.
+    fn hold(
+        &mut self,
+        job: StreamSequence,
+        reply: Bytes,
+        memory: &WorkingMemory,
+        outbox: &mut Outbox,
+        now: Timestamp,
+    ) {
+        if memory.admits(Use::Replies, &self.charge) {
+            self.insert(job, reply, 0, now);
+        } else {
+            outbox.intervene(Intervention::WorkingMemory, reply);
+        }
+    }
+
+    /// Sends the confirmations for a job whose removal has been applied.
+    pub(super) fn confirm(&mut self, job: StreamSequence, outbox: &mut Outbox) {
+        while let Some(reply) = self.pop(job) {
+            outbox.push(confirmation(reply));
+        }
+    }
+
+    /// Sends the confirmations of the jobs for which `is_due` holds, and drops the confirmations
+    /// that have waited too long.
+    pub(super) fn sweep(
+        &mut self,
+        mut is_due: impl FnMut(StreamSequence) -> bool,
+        memory: &WorkingMemory,
+        outbox: &mut Outbox,
+        now: Timestamp,
+    ) {
+        for ((job, reply), sweeps) in std::mem::replace(self, Self::new(memory)).waiting {
+            if is_due(job) {
+                outbox.push(confirmation(reply));
+            } else {
+                self.insert(job, reply, sweeps + 1, now);
+            }
+        }
+    }
+
+    /// Panics if confirmations wait without a timer, or bytes are counted without a confirmation.
+    pub(super) fn check_invariants(&self) {
+        assert!(self.is_empty() || self.sweep_at.is_some(), "confirmations are never swept");
+        assert_eq!(self.is_empty(), self.bytes == 0, "bytes of confirmations");
+    }
+
     fn insert(&mut self, job: StreamSequence, reply: Bytes, sweeps: u8, now: Timestamp) {
         let bytes = reply.len() + OVERHEAD;
         if sweeps >= MAX_SWEEPS {
@@ -74,6 +127,10 @@ impl HeldConfirmations {
     }
 }
 
+fn confirmation(reply: Bytes) -> StreamEffect {
+    StreamEffect::Send(Outbound::answer(reply, Bytes::new()))
+}
+
 impl Stream {
     /// Whether the confirmation of an acknowledgement means that its job is removed. This is not
     /// the case if jobs are kept for a mirror or source, which must not delay the workers.
@@ -85,7 +142,7 @@ impl Stream {
 
     /// Whether clients wait for the removal of their jobs.
     pub fn holds_confirmations(&self) -> bool {
-        !self.confirmations.waiting.is_empty()
+        !self.confirmations.is_empty()
     }
 
     /// Holds the confirmation of a committed acknowledgement, or returns its subject if it need not
@@ -96,49 +153,13 @@ impl Stream {
         reply: Bytes,
         now: Timestamp,
     ) -> Option<Bytes> {
-        if !self.confirms_removals() || self.has_removed(job) {
+        if !self.confirms_removals()
+            || self.replication.has_removed(job, &mut self.store, self.last_sequence)
+        {
             return Some(reply);
         }
-        // The acknowledgement itself is applied in any case, and its client may ask again.
-        if self.context.memory.admits(Use::Replies, &self.confirmations.charge) {
-            self.confirmations.insert(job, reply, 0, now);
-        } else {
-            self.intervene(Intervention::WorkingMemory, reply);
-        }
+        self.confirmations.hold(job, reply, &self.context.memory, &mut self.outbox, now);
         None
-    }
-
-    /// Sends the confirmations for a job whose removal is applied.
-    pub(super) fn confirm_removal(&mut self, job: StreamSequence) {
-        while let Some(reply) = self.confirmations.pop(job) {
-            self.send_confirmation(reply);
-        }
-    }
-
-    /// Sends the confirmations that need not wait any longer, and drops the old ones.
-    pub(super) fn sweep_confirmations(&mut self, now: Timestamp) {
-        let is_copied = self.replica_status().readers == QueueReaders::Copies;
-        let empty = HeldConfirmations::new(&self.context.memory);
-        for ((job, reply), sweeps) in std::mem::replace(&mut self.confirmations, empty).waiting {
-            if is_copied || self.has_removed(job) {
-                self.send_confirmation(reply);
-            } else {
-                self.confirmations.insert(job, reply, sweeps + 1, now);
-            }
-        }
-    }
-
-    fn send_confirmation(&mut self, reply: Bytes) {
-        self.outbox.push(StreamEffect::Send(Outbound::answer(reply, Bytes::new())));
-    }
-
-    /// Whether a message is known to be removed, rather than lost or still to come.
-    fn has_removed(&mut self, job: StreamSequence) -> bool {
-        !self.store.is_leased()
-            && self.replica_status().is_consistent
-            && self.lost().is_none()
-            && job <= self.position().min(self.last_sequence)
-            && self.store.with(|store| store.next_sequence_from(job)) != Some(job)
     }
 }
 

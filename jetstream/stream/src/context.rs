@@ -201,6 +201,26 @@ pub struct StreamContext {
     pub seed: u64,
 }
 
+impl StreamContext {
+    /// Returns the name by which log lines refer to the stream with this configuration.
+    pub(crate) fn label<'a>(&'a self, config: &'a StreamConfig) -> Label<'a> {
+        Label { account: &self.account, stream: &config.name }
+    }
+}
+
+/// The account and the name of a stream, displayed as `'account > stream'`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Label<'a> {
+    account: &'a str,
+    stream: &'a str,
+}
+
+impl fmt::Display for Label<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "'{} > {}'", self.account, self.stream)
+    }
+}
+
 impl Default for StreamContext {
     /// An account without limits on a server with default settings; batches wait in memory.
     fn default() -> Self {

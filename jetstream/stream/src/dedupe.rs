@@ -1,12 +1,12 @@
 //! Message deduplication: the ids of recently stored messages.
 
-use super::Stream;
 use super::id_log::{Entry, IdLog};
 use jetstream_api::headers;
 use jetstream_api::types::StreamSequence;
 use jetstream_api::working_memory::{Use, WorkingMemory};
 use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::filter::SubjectFilter;
+use jetstream_store::lease::StoreSlot;
 use jetstream_store::{Lookup, Store};
 use jetstream_util::clock::ClockStep;
 use jetstream_util::meter::Charge;
@@ -25,7 +25,7 @@ const MAX_EXPIRED_PER_TURN: usize = 4_000;
 const MAX_PLAIN_ID_BYTES: usize = 128;
 /// The memory charged for each id: about the size of a UUID with its record and its index entry.
 const BYTES_PER_ID: u64 = 128;
-/// The ids that one call of [`Stream::removed_ids`] looks at. The result must fit into a header.
+/// The ids that one call of [`Dedupe::removed_ids`] looks at. The result must fit into a header.
 const IDS_PER_PAGE: usize = 64;
 
 /// The ids of all messages that were stored within the duplicate window.
@@ -36,17 +36,6 @@ pub(super) struct Dedupe {
     deadline: Option<Timestamp>,
     /// `None` until the ids belong to a stream.
     charge: Option<Charge>,
-}
-
-/// Whether a stream knows the ids of the messages in its store.
-pub(super) enum IdRecovery {
-    /// The ids are still to be read.
-    Due,
-    /// Reading the ids failed in this second (Unix time). It is retried in a different second.
-    Failed { error: Box<StoreError>, second: i64 },
-    /// The ids have been read, and updated for every message since, whether or not the stream is
-    /// replicated.
-    Done,
 }
 
 /// Returns the key under which an id is kept: the id or its digest. A digest begins with a line
@@ -219,6 +208,7 @@ impl Dedupe {
     }
 
     /// How many ids are held.
+    #[cfg(test)]
     pub(super) fn len(&self) -> usize {
         self.ids.len()
     }
@@ -229,33 +219,31 @@ impl Dedupe {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RemovedId(u64, i64, String);
 
-impl Stream {
-    /// The positions of all remembered ids, for [`Stream::removed_ids`].
-    pub fn id_positions(&self) -> Range<u64> {
-        self.dedupe.ids.positions()
+impl Dedupe {
+    /// The positions of all remembered ids, for [`Dedupe::removed_ids`].
+    pub(super) fn positions(&self) -> Range<u64> {
+        self.ids.positions()
     }
 
     /// Takes a bounded number of `positions`, and returns the ids at those positions that a copy of
     /// the store up to `last` would lack.
-    pub fn removed_ids(
-        &mut self,
+    pub(super) fn removed_ids(
+        &self,
+        store: &mut StoreSlot,
         positions: &mut Range<u64>,
         last: StreamSequence,
     ) -> Vec<RemovedId> {
-        positions.start = positions.start.max(self.id_positions().start);
+        positions.start = positions.start.max(self.positions().start);
         let mut removed = Vec::new();
         // Ids are mostly in order, so one search covers a run of removed messages.
         let mut gap = StreamSequence::ZERO..StreamSequence::ZERO;
         for position in positions.by_ref().take(IDS_PER_PAGE) {
-            let Some((key, Entry { sequence, stored })) = self.dedupe.ids.at(position) else {
+            let Some((key, Entry { sequence, stored })) = self.ids.at(position) else {
                 continue;
             };
             if !gap.contains(&sequence) {
                 gap = sequence
-                    ..self
-                        .store
-                        .with(|store| store.next_sequence_from(sequence))
-                        .unwrap_or(last.next());
+                    ..store.with(|store| store.next_sequence_from(sequence)).unwrap_or(last.next());
             }
             if sequence <= last && gap.contains(&sequence) {
                 let key = key.iter().copied().map(char::from).collect();
@@ -265,15 +253,15 @@ impl Stream {
         removed
     }
 
-    /// Remembers another replica's [`Stream::removed_ids`], unless later messages have used them.
-    pub fn import_ids(&mut self, ids: Vec<RemovedId>) {
+    /// Remembers another replica's [`Dedupe::removed_ids`], unless later messages have used them.
+    pub(super) fn import_ids(&mut self, ids: Vec<RemovedId>) {
         for RemovedId(sequence, stored, key) in ids {
             let sequence = StreamSequence::new(sequence);
             let key: Result<Vec<u8>, _> = key.chars().map(u8::try_from).collect();
             if let Ok(key) = key
-                && self.dedupe.ids.latest(&key).is_none_or(|known| known.sequence < sequence)
+                && self.ids.latest(&key).is_none_or(|known| known.sequence < sequence)
             {
-                self.dedupe.insert(&key, sequence, Timestamp::from_nanos(stored));
+                self.insert(&key, sequence, Timestamp::from_nanos(stored));
             }
         }
     }

@@ -46,7 +46,7 @@ enum GetPhase {
     /// The reply is a run of matching messages.
     Batch(Batch),
     /// The last messages of several subjects.
-    Multi(Multi),
+    Multi(MultiLastReply),
     /// A status ends the reply.
     Status(Vec<u8>),
     Done,
@@ -54,10 +54,10 @@ enum GetPhase {
 
 /// The data that was read from the store for the next step of a [`DirectGet`].
 #[derive(Debug)]
-pub struct Reading(Found);
+pub struct Reading(ReadResult);
 
 #[derive(Debug)]
-enum Found {
+enum ReadResult {
     /// There is nothing to send; the reply continues with this phase.
     NextPhase(GetPhase),
     Message(StoredMessage),
@@ -88,7 +88,7 @@ struct Batch {
 }
 
 #[derive(Debug)]
-struct Multi {
+struct MultiLastReply {
     sequences: VecDeque<StreamSequence>,
     /// The number of messages still to send, if the request has a limit.
     left: Option<u64>,
@@ -151,30 +151,33 @@ impl DirectGet {
     /// Looks up what the next step needs. It changes nothing, so it can be repeated on another
     /// thread.
     pub fn read(&self, store: &mut dyn Store) -> Reading {
-        Reading(self.try_read(store).unwrap_or_else(|error| Found::End(failure(&error))))
+        Reading(self.try_read(store).unwrap_or_else(|error| ReadResult::End(failure(&error))))
     }
 
-    fn try_read(&self, store: &mut dyn Store) -> StoreResult<Found> {
+    fn try_read(&self, store: &mut dyn Store) -> StoreResult<ReadResult> {
         let or_not_found = |message: Option<StoredMessage>| {
-            message.map_or_else(|| Found::End(status(NOT_FOUND)), Found::Message)
+            message.map_or_else(|| ReadResult::End(status(NOT_FOUND)), ReadResult::Message)
         };
         Ok(match &self.phase {
             GetPhase::Start(request) if request.multi_last_for.is_empty() => {
-                Found::NextPhase(start_sequential(request, store)?)
+                ReadResult::NextPhase(start_sequential(request, store)?)
             }
-            GetPhase::Start(request) => Found::NextPhase(
+            GetPhase::Start(request) => ReadResult::NextPhase(
                 start_multi(request, store).map_or_else(GetPhase::Status, GetPhase::Multi),
             ),
             GetPhase::Single(target) => or_not_found(target.load(store)?),
             GetPhase::Batch(batch) => batch.read(store)?,
             GetPhase::Multi(multi) => {
-                match multi.sequences.front().filter(|_| multi.left != Some(0)) {
-                    Some(sequence) => or_not_found(store.load(*sequence)?),
-                    None => Found::End(end_of_batch(multi.pending, multi.last, Some(multi.up_to))),
+                if multi.left != Some(0)
+                    && let Some(sequence) = multi.sequences.front()
+                {
+                    or_not_found(store.load(*sequence)?)
+                } else {
+                    ReadResult::End(end_of_batch(multi.pending, multi.last, Some(multi.up_to)))
                 }
             }
-            GetPhase::Status(header) => Found::End(header.clone()),
-            GetPhase::Done => Found::NextPhase(GetPhase::Done),
+            GetPhase::Status(header) => ReadResult::End(header.clone()),
+            GetPhase::Done => ReadResult::NextPhase(GetPhase::Done),
         })
     }
 }
@@ -193,7 +196,7 @@ impl Stream {
             GetRequest::parse(body).and_then(|request| request.check().map(|()| request))
         };
         Some(match request {
-            Ok(request) => self.start_direct(request, reply),
+            Ok(request) => DirectGet::start(request, reply, self.context.max_pending),
             Err(text) => DirectGet::ended_by(reply, text),
         })
     }
@@ -233,10 +236,18 @@ impl Stream {
         })
     }
 
+    /// Advances a get with the result of [`DirectGet::read`]. Returns the next message of the
+    /// reply, if this step produces one.
+    pub fn advance_direct(&self, get: &mut DirectGet, reading: Reading) -> Option<Outbound> {
+        get.advance(&self.config.name, reading)
+    }
+}
+
+impl DirectGet {
     /// Starts the reply to a validated request.
-    fn start_direct(&self, request: GetRequest, reply: Bytes) -> DirectGet {
+    fn start(request: GetRequest, reply: Bytes, max_pending: u64) -> DirectGet {
         let bytes_left = match u64::try_from(request.max_bytes) {
-            Ok(0) => self.context.max_pending,
+            Ok(0) => max_pending,
             Ok(bytes) => bytes,
             Err(_) => 0,
         };
@@ -250,81 +261,81 @@ impl Stream {
         DirectGet { reply, no_headers, bytes_left, phase }
     }
 
-    /// Advances a get with the result of [`DirectGet::read`]. Returns the next message of the
-    /// reply, if this step produces one.
-    pub fn advance_direct(&self, get: &mut DirectGet, reading: Reading) -> Option<Outbound> {
-        match (reading.0, std::mem::replace(&mut get.phase, GetPhase::Done)) {
-            (Found::NextPhase(phase), _) => {
-                get.phase = phase;
+    /// See [`Stream::advance_direct`]. `stream` is the name of the stream.
+    fn advance(&mut self, stream: &str, reading: Reading) -> Option<Outbound> {
+        match (reading.0, std::mem::replace(&mut self.phase, GetPhase::Done)) {
+            (ReadResult::NextPhase(phase), _) => {
+                self.phase = phase;
                 None
             }
-            (Found::End(header), _) => Some(Outbound::status(get.reply.clone(), header)),
-            (Found::Message(message), GetPhase::Batch(batch)) => {
-                Some(self.next_of_batch(get, batch, &message))
+            (ReadResult::End(header), _) => Some(Outbound::status(self.reply.clone(), header)),
+            (ReadResult::Message(message), GetPhase::Batch(batch)) => {
+                Some(self.next_of_batch(stream, batch, &message))
             }
-            (Found::Message(message), GetPhase::Multi(multi)) => {
-                Some(self.next_of_multi(get, multi, &message))
+            (ReadResult::Message(message), GetPhase::Multi(multi)) => {
+                Some(self.next_of_multi(stream, multi, &message))
             }
-            (Found::Message(message), _) => Some(self.respond(get, &message, None)),
+            (ReadResult::Message(message), _) => Some(self.respond(stream, &message, None)),
         }
     }
 
     fn next_of_batch(
-        &self,
-        get: &mut DirectGet,
+        &mut self,
+        stream: &str,
         mut batch: Batch,
         message: &StoredMessage,
     ) -> Outbound {
-        if !get.no_headers {
+        if !self.no_headers {
             batch.pending = batch.pending.saturating_sub(1);
         }
-        let response = self.respond(get, message, Some((batch.pending, batch.last)));
+        let response = self.respond(stream, message, Some((batch.pending, batch.last)));
         batch.is_first = false;
         batch.last = message.sequence();
         batch.next = message.sequence().next();
         batch.left -= 1;
-        if !get.spend(message) {
+        if !self.spend(message) {
             batch.left = 0;
         }
-        get.phase = GetPhase::Batch(batch);
+        self.phase = GetPhase::Batch(batch);
         response
     }
 
     fn next_of_multi(
-        &self,
-        get: &mut DirectGet,
-        mut multi: Multi,
+        &mut self,
+        stream: &str,
+        mut multi: MultiLastReply,
         message: &StoredMessage,
     ) -> Outbound {
         multi.sequences.pop_front();
         multi.pending = multi.pending.saturating_sub(1);
-        let no_headers = std::mem::replace(&mut get.no_headers, false);
-        let response = self.respond(get, message, Some((multi.pending, multi.last)));
-        get.no_headers = no_headers;
+        let no_headers = std::mem::replace(&mut self.no_headers, false);
+        let response = self.respond(stream, message, Some((multi.pending, multi.last)));
+        self.no_headers = no_headers;
         multi.last = message.sequence();
         multi.left = multi.left.map(|left| left - 1);
-        if !get.spend(message) {
+        if !self.spend(message) {
             multi.left = Some(0);
         }
-        get.phase = GetPhase::Multi(multi);
+        self.phase = GetPhase::Multi(multi);
         response
     }
 
-    /// Builds the response for a message. `follows` is the pending count and the previous sequence.
+    /// Builds the response for a message. If the reply has several messages, `follows` holds the
+    /// number of pending messages and the sequence of the previous message.
     fn respond(
         &self,
-        get: &DirectGet,
+        stream: &str,
         message: &StoredMessage,
         follows: Option<(u64, StreamSequence)>,
     ) -> Outbound {
-        let subject = get.reply.clone();
+        let subject = self.reply.clone();
         let payload = message.payload_bytes();
-        if get.no_headers {
+        if self.no_headers {
             return Outbound::answer(subject, payload);
         }
 
         let mut header = open_block(message.header(), 160 + message.subject().len());
-        put(&mut header, headers::STREAM, &self.config.name);
+        put(&mut header, headers::STREAM, stream);
         put_bytes(&mut header, headers::SUBJECT, message.subject());
         put(&mut header, headers::SEQUENCE, message.sequence());
         put(&mut header, headers::TIME_STAMP, message.timestamp());
@@ -335,9 +346,7 @@ impl Stream {
         header.extend_from_slice(b"\r\n");
         Outbound { header: header.into(), ..Outbound::answer(subject, payload) }
     }
-}
 
-impl DirectGet {
     /// Counts a message as sent. Returns `false` if the byte limit of the reply is reached.
     fn spend(&mut self, message: &StoredMessage) -> bool {
         let len = message.subject().len() + message.header().len() + message.payload().len();
@@ -363,11 +372,11 @@ fn failure(error: &StoreError) -> Vec<u8> {
 }
 
 impl Batch {
-    fn read(&self, store: &mut dyn Store) -> StoreResult<Found> {
+    fn read(&self, store: &mut dyn Store) -> StoreResult<ReadResult> {
         if self.left > 0 {
             match store.load_next(&self.filter, self.next)?.found() {
-                Some(message) => return Ok(Found::Message(message)),
-                None if self.is_first => return Ok(Found::End(status(NOT_FOUND))),
+                Some(message) => return Ok(ReadResult::Message(message)),
+                None if self.is_first => return Ok(ReadResult::End(status(NOT_FOUND))),
                 None => {}
             }
         }
@@ -376,7 +385,7 @@ impl Batch {
         if store.fast_state().last_seq > self.valid_through {
             pending = store.num_pending(self.next, &self.filter, false)?.total;
         }
-        Ok(Found::End(end_of_batch(pending, self.last, None)))
+        Ok(ReadResult::End(end_of_batch(pending, self.last, None)))
     }
 }
 
@@ -448,7 +457,7 @@ fn start_sequential(request: &GetRequest, store: &mut dyn Store) -> StoreResult<
     }))
 }
 
-fn start_multi(request: &GetRequest, store: &mut dyn Store) -> Result<Multi, Vec<u8>> {
+fn start_multi(request: &GetRequest, store: &mut dyn Store) -> Result<MultiLastReply, Vec<u8>> {
     let mut up_to = StreamSequence::new(request.up_to_seq);
     if let Some(time) = request.up_to_time {
         let ceiling =
@@ -476,7 +485,7 @@ fn start_multi(request: &GetRequest, store: &mut dyn Store) -> Result<Multi, Vec
 
     let sequences: VecDeque<StreamSequence> =
         sequences.into_iter().filter(|sequence| sequence.get() >= request.seq).collect();
-    Ok(Multi {
+    Ok(MultiLastReply {
         left: u64::try_from(request.batch).ok().filter(|batch| *batch > 0),
         pending: sequences.len() as u64,
         sequences,

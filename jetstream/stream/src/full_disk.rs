@@ -5,27 +5,12 @@
 //! stream then resumes. The Go server accepts no messages until it is restarted.
 
 use super::{ReplicatedMessage, Stream, rules};
-use jetstream_api::config::StorageType;
-use jetstream_api::error::{ApiError, ErrorKind};
 use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::{Lookup, Store};
 use jetstream_util::time::Timestamp;
 
 impl Stream {
-    /// Refuses a message that would use the disk reserve of a clustered server.
-    pub(super) fn check_disk_space(&self) -> Result<(), ApiError> {
-        let is_full = if self.is_replicated() {
-            self.replica_status().lacks_space
-        } else {
-            self.context.resources.is_disk_full()
-        };
-        if is_full && self.config.storage == StorageType::File {
-            return Err(ErrorKind::StreamStoreFailed.with("no space left on device"));
-        }
-        Ok(())
-    }
-
     /// Fails a replica that could not store a committed message. After a transient error,
     /// [`Stream::trouble`] lasts until that message fits.
     pub(super) fn replica_write_failed(&mut self, message: &ReplicatedMessage, error: &StoreError) {
@@ -87,7 +72,7 @@ impl Stream {
         if self.write_error().is_some() {
             self.failure.set_error(None);
             self.outbox.resume();
-            self.rollups.extend(std::mem::take(&mut self.failed_rollups));
+            self.rollups.resume();
             if let Err(error) = self.record_last_message().and_then(|()| self.resume_batch(now)) {
                 self.store_failed(error);
                 return;
@@ -106,7 +91,7 @@ impl Stream {
             self.incidents.resumed(&error, self.last_sequence);
         }
         let (account, name) = (&self.context.account, &self.config.name);
-        self.warn(format!("JetStream stores messages on stream '{account} > {name}' again"));
+        self.outbox.warn(format!("JetStream stores messages on stream '{account} > {name}' again"));
         if self.is_replicated() {
             // New links would resume after the stored messages, and duplicate the messages that are
             // proposed but not yet stored.

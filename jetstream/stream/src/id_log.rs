@@ -80,7 +80,7 @@ impl Pages {
 
 /// The position of a record. With the hash, a table grows without reading the ids.
 #[derive(Clone, Copy, Debug)]
-struct Indexed {
+struct IndexEntry {
     hash: u64,
     position: u64,
 }
@@ -90,7 +90,7 @@ struct Indexed {
 pub(super) struct IdLog {
     records: Pages,
     /// Zero, one or [`TABLES`] tables.
-    tables: Vec<HashTable<Indexed>>,
+    tables: Vec<HashTable<IndexEntry>>,
     hasher: ahash::RandomState,
 }
 
@@ -107,6 +107,7 @@ impl IdLog {
     }
 
     /// The number of different ids.
+    #[cfg(test)]
     pub(super) fn len(&self) -> usize {
         self.tables.iter().map(HashTable::len).sum()
     }
@@ -144,10 +145,10 @@ impl IdLog {
         let at = self.table_of(hash);
         let records = &mut self.records;
         let Some(table) = self.tables.get_mut(at) else { return };
-        let is_it = |indexed: &Indexed| {
+        let is_it = |indexed: &IndexEntry| {
             indexed.hash == hash && records.get(indexed.position).is_some_and(|r| *r.id == *id)
         };
-        let rehash = |indexed: &Indexed| {
+        let rehash = |indexed: &IndexEntry| {
             work_counter::count(1);
             indexed.hash
         };
@@ -158,7 +159,7 @@ impl IdLog {
         {
             return;
         }
-        slot.insert(Indexed { hash, position: records.end });
+        slot.insert(IndexEntry { hash, position: records.end });
         records.push(Record { id: id.into(), entry });
     }
 

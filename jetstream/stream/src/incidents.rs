@@ -1,9 +1,8 @@
-//! The problems of a stream: those that its current state shows, and refusals and losses that leave
-//! no state behind.
+//! The refusals and losses that a stream remembers for its problem reports, because its current
+//! state does not show them.
 //!
 //! Invariant: a stream remembers at most one incident of each kind, and every incident expires.
 
-use super::Stream;
 use jetstream_api::config::{RetentionPolicy, StreamConfig};
 use jetstream_api::error::{ApiError, ErrorKind};
 use jetstream_api::failure::{Counters, Failure, exemptions};
@@ -11,6 +10,7 @@ use jetstream_api::problem::{Finding, Kind};
 use jetstream_api::types::StreamSequence;
 use jetstream_store::Store;
 use jetstream_store::error::{StoreError, StoreResult};
+use jetstream_store::lease::StoreSlot;
 use jetstream_store::limits::Limits;
 use jetstream_util::base62::short_hash;
 use jetstream_util::time::Timestamp;
@@ -22,8 +22,6 @@ use std::time::Duration;
 const DISK_ERROR_KEPT: Duration = Duration::from_secs(2 * 60);
 /// How long damage is reported: over a weekend, and until the replicas have been compared again.
 const DAMAGE_KEPT: Duration = Duration::from_secs(3 * 24 * 3600);
-/// Timestamps that are more than this ahead of the leader's clock are reported as a problem.
-const MAX_AHEAD: Duration = Duration::from_secs(10);
 /// A new value for this key in a stream's metadata ends the reports of its losses.
 const LOSS_ACCEPTED: &str = "loss_accepted";
 /// The refusals at a storage limit, which end when space is freed.
@@ -55,11 +53,18 @@ struct Incident {
 
 /// A loss, in the form that is saved across restarts.
 #[derive(Serialize, Deserialize)]
-struct SavedLoss {
+pub(super) struct SavedLoss {
     cause: String,
     time: Timestamp,
     /// The [`loss_acceptance`] at the time of the loss. That value accepted an earlier loss.
     accepted: Option<String>,
+}
+
+impl SavedLoss {
+    /// Describes a loss that has just happened in a stream with this configuration.
+    pub(super) fn new(cause: &str, config: &StreamConfig, now: Timestamp) -> SavedLoss {
+        SavedLoss { cause: cause.to_owned(), time: now, accepted: loss_acceptance(config) }
+    }
 }
 
 /// The value of `loss_accepted` in a stream's metadata. It is hashed, because a saved loss is not
@@ -84,6 +89,44 @@ impl Incidents {
             self.limit_reached_at = last;
         }
         self.failures.add_error(limit.unwrap_or(Failure::PublishRefused), error);
+    }
+
+    /// Records a loss of messages or a difference between replicas, which is reported for some days.
+    pub(super) fn damaged(&mut self, kind: Kind, cause: String) {
+        self.insert(Finding::new(kind, cause), DAMAGE_KEPT, None);
+    }
+
+    /// Records that `messages` of the messages from `first` to `last` cannot be read. Zero means
+    /// that the number is unknown.
+    pub(super) fn unreadable(&mut self, messages: u64, first: u64, last: u64) {
+        let cause = match messages {
+            0 => {
+                "A part of its files is damaged or missing, and may have held messages.".to_owned()
+            }
+            _ => format!("Damage has destroyed {messages} of the messages from {first} to {last}."),
+        };
+        self.damaged(Kind::MessagesLost, cause);
+    }
+
+    /// Reports a loss from before a restart, unless the loss is too old or has been accepted since.
+    pub(super) fn recall(
+        &mut self,
+        kind: Kind,
+        loss: SavedLoss,
+        config: &StreamConfig,
+        now: Timestamp,
+    ) {
+        let accepted = loss_acceptance(config);
+        let is_accepted = accepted.is_some() && accepted != loss.accepted;
+        let left = DAMAGE_KEPT.saturating_sub(now.saturating_since(loss.time));
+        if !is_accepted && !left.is_zero() {
+            self.insert(Finding::new(kind, loss.cause), left, None);
+        }
+    }
+
+    /// Counts jobs that a work queue has removed before they were acknowledged.
+    pub(super) fn jobs_discarded(&mut self, count: u64) {
+        self.failures.add(Failure::JobDiscarded, count);
     }
 
     /// Counts messages that `origin` has removed before they were copied.
@@ -120,7 +163,7 @@ impl Incidents {
         }
     }
 
-    fn has_refusal(&self) -> bool {
+    pub(super) fn has_refusal(&self) -> bool {
         self.latest.iter().any(|incident| incident.refused_after.is_some())
             || LIMITS.iter().any(|limit| self.failures.has(*limit))
     }
@@ -144,7 +187,7 @@ impl Incidents {
     }
 
     /// Returns the incidents that are still active, given the stream's `last` sequence.
-    fn report(&mut self, last: StreamSequence, now: Timestamp) -> Vec<Finding> {
+    pub(super) fn report(&mut self, last: StreamSequence, now: Timestamp) -> Vec<Finding> {
         self.latest.retain_mut(|incident| {
             let Some(reported) = incident.reported else {
                 incident.reported = Some(now);
@@ -191,11 +234,11 @@ fn limit_of(error: &ApiError) -> Option<Failure> {
     }
 }
 
-fn no_room() -> Finding {
+pub(super) fn no_room() -> Finding {
     Finding::new(Kind::DiskFull, "It refuses messages for lack of space.")
 }
 
-fn failed_write(error: &StoreError) -> Finding {
+pub(super) fn failed_write(error: &StoreError) -> Finding {
     let finding = match error {
         StoreError::NoSpace(_) => no_room(),
         _ => Finding::new(Kind::StoreFailed, "It cannot write."),
@@ -203,109 +246,32 @@ fn failed_write(error: &StoreError) -> Finding {
     finding.with_detail(error)
 }
 
-impl Stream {
-    /// Records a loss or a difference, which [`Stream::findings`] then reports for some days.
-    pub fn record_damage(&mut self, kind: Kind, cause: String) {
-        self.incidents.insert(Finding::new(kind, cause), DAMAGE_KEPT, None);
-    }
+/// A work queue that must remove older jobs to store a new job.
+pub(super) struct FullQueue {
+    /// The number of jobs before the new job is stored.
+    jobs: u64,
+}
 
-    /// Encodes a loss that has just happened, for [`Stream::recall_loss`].
-    pub fn encode_loss(&self, cause: &str, now: Timestamp) -> Vec<u8> {
-        let loss = SavedLoss {
-            cause: cause.to_owned(),
-            time: now,
-            accepted: loss_acceptance(&self.config),
-        };
-        serde_json::json!(loss).to_string().into_bytes()
-    }
-
-    /// Reports a loss from before a restart until its reporting period ends, unless the loss has
-    /// been accepted since.
-    ///
-    /// # Errors
-    /// `saved` is damaged.
-    pub fn recall_loss(&mut self, kind: Kind, saved: &[u8], now: Timestamp) -> std::io::Result<()> {
-        let loss: SavedLoss = serde_json::from_slice(saved)?;
-        let accepted = loss_acceptance(&self.config);
-        let is_accepted = accepted.is_some() && accepted != loss.accepted;
-        let left = DAMAGE_KEPT.saturating_sub(now.saturating_since(loss.time));
-        if !is_accepted && !left.is_zero() {
-            self.incidents.insert(Finding::new(kind, loss.cause), left, None);
-        }
-        Ok(())
-    }
-
-    /// Returns the number of messages, if this server leads a work queue that must remove older
-    /// jobs to store `size` more bytes.
-    pub(super) fn jobs_of_full_queue(&self, size: u64) -> Option<u64> {
-        if self.config.retention != RetentionPolicy::WorkQueue || !self.leads() {
+impl FullQueue {
+    /// Returns `Some` if this server `leads` a work queue that has no room for `size` more bytes.
+    pub(super) fn of(
+        config: &StreamConfig,
+        store: &StoreSlot,
+        leads: bool,
+        size: u64,
+    ) -> Option<FullQueue> {
+        if config.retention != RetentionPolicy::WorkQueue || !leads {
             return None;
         }
-        let (limits, state) = (Limits::of(&self.config), self.store.fast_state());
+        let (limits, state) = (Limits::of(config), store.fast_state());
         let is_full = (limits.messages > 0 && state.messages >= limits.messages)
             || (limits.bytes > 0 && state.bytes.saturating_add(size) > limits.bytes);
-        is_full.then_some(state.messages)
+        is_full.then_some(FullQueue { jobs: state.messages })
     }
 
-    /// Counts the jobs that a new job has displaced from a queue that had `before` jobs.
-    pub(super) fn count_discarded_jobs(&mut self, before: u64) {
-        let discarded = before.saturating_add(1).saturating_sub(self.store.fast_state().messages);
-        self.record_discarded(discarded);
-    }
-
-    /// Records that a limit or a time to live has removed messages. In a work queue, those are lost
-    /// jobs.
-    pub fn record_discarded(&mut self, messages: u64) {
-        if messages > 0 && self.config.retention == RetentionPolicy::WorkQueue && self.leads() {
-            self.incidents.failures.add(Failure::JobDiscarded, messages);
-        }
-    }
-
-    /// Records unreadable messages as lost, unless other replicas may have them.
-    pub(super) fn record_unreadable(&mut self, messages: u64, first: u64, last: u64) {
-        // A replica's store is opened before the stream joins its group.
-        if self.is_replicated() || self.config.num_replicas > 1 {
-            return;
-        }
-        let cause = match messages {
-            0 => {
-                "A part of its files is damaged or missing, and may have held messages.".to_owned()
-            }
-            _ => format!("Damage has destroyed {messages} of the messages from {first} to {last}."),
-        };
-        self.record_damage(Kind::MessagesLost, cause);
-    }
-
-    /// Returns what is wrong with the stream on this server. It does not use the store.
-    pub fn findings(&mut self, now: Timestamp) -> Vec<Finding> {
-        let mut findings = Vec::from_iter(self.disk_finding());
-        let cannot_write = !findings.is_empty();
-        findings.extend(self.incidents.report(self.last_sequence, now));
-        findings.extend(self.clock_finding(now));
-        // A stream that refuses messages drops the links to its origins itself, so the origins are
-        // not at fault.
-        if !cannot_write && !self.incidents.has_refusal() {
-            findings.extend(self.sourcing.findings());
-        }
-
-        let names = [self.account(), self.config.name.as_str(), ""];
-        findings.into_iter().map(|finding| finding.of(names)).collect()
-    }
-
-    fn clock_finding(&self, now: Timestamp) -> Option<Finding> {
-        let floor = self.timestamp_floor().filter(|it| it.saturating_since(now) > MAX_AHEAD)?;
-        let cause = format!("New messages get the time {floor}, which delays their expiry.");
-        Some(Finding::new(Kind::TimestampsAhead, cause))
-    }
-
-    fn disk_finding(&self) -> Option<Finding> {
-        // Followers with a full disk report too. Otherwise a change of leader would end the problem
-        // and begin a new one.
-        let reports = self.leads() || self.context.resources.is_disk_full();
-        match self.trouble() {
-            Some(error) => Some(failed_write(error)),
-            None => (reports && self.check_disk_space().is_err()).then(no_room),
-        }
+    /// Returns the number of jobs that the new job has displaced. Call this once it is stored.
+    pub(super) fn discarded(self, store: &StoreSlot) -> u64 {
+        self.jobs.saturating_add(1).saturating_sub(store.fast_state().messages)
     }
 }
 

@@ -58,18 +58,24 @@ pub mod context;
 mod counter;
 mod decimal;
 mod dedupe;
+mod deferred_purges;
 mod direct_get;
 mod epochs;
+mod findings;
 mod following;
 mod full_disk;
 mod id_log;
 mod incidents;
+mod lookup;
 mod message;
+mod message_ids;
 mod outbox;
+mod prefetch;
 mod quota;
 mod removal;
 mod replicated;
 mod republish;
+mod responder;
 mod retention;
 mod rules;
 pub mod sourcing;
@@ -78,63 +84,61 @@ mod steps;
 mod tests;
 mod timed;
 mod tracing;
+mod transform;
 mod update;
 mod write_failure;
 
 pub use advisory::Action;
 pub use apply::StorePosition;
-pub use check::last_sequence_of;
-pub use check::{Proposal, Refusal};
+pub use check::{Proposal, Refusal, last_sequence_of};
 pub use context::StreamContext;
-pub use dedupe::RemovedId;
+pub use dedupe::{RecentIds, RemovedId};
 pub use direct_get::{DirectGet, Reading, find_message};
 pub use following::{Following, read_following};
-pub use incidents::count_expired;
-pub use incidents::loss_acceptance;
-use jetstream_api::stream::config::transform_of;
-pub use message::{Inbound, Origin, Outbound, Published, StreamEffect, SubscriptionId};
-pub use removal::PurgedStore;
-pub use replicated::{
-    BatchPosition, Change, Demand, NotApplied, QueueLimits, QueueReaders, Repairs, ReplicaStatus,
-    ReplicatedMessage, Standby, StoreRules, StoreTail, Verdict,
-};
-pub use rules::stored_size;
+pub use incidents::{count_expired, loss_acceptance};
 
 use ack::AckWriter;
 use apply::BatchMember;
 use batch::{AtomicBatches, FastBatches, FastReply};
 use bytes::Bytes;
 use confirmations::HeldConfirmations;
-pub use dedupe::RecentIds;
-use dedupe::{Dedupe, IdRecovery};
+use deferred_purges::DeferredPurges;
 use epochs::EpochState;
 use incidents::Incidents;
 use jetstream_api::config::StreamConfig;
-use jetstream_api::error::ErrorKind;
 use jetstream_api::guarantees::Guarantees;
 use jetstream_api::headers;
 use jetstream_api::stream::publish_headers::{PublishHeaders, given};
 use jetstream_api::types::{StreamSequence, StreamState};
 use jetstream_api::working_memory::WorkingMemory;
 use jetstream_disk::DiskJob;
+use jetstream_store::Store;
 use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::lease::{StoreLease, StoreRef, StoreSlot};
-use jetstream_store::{PurgeRequest, Store};
 use jetstream_util::clock::ClockStep;
 use jetstream_util::flow::Flow;
 use jetstream_util::random::Random;
 use jetstream_util::time::Timestamp;
+use lookup::WildcardLookup;
+pub use message::{Inbound, Origin, Outbound, Published, StreamEffect, SubscriptionId};
+use message_ids::MessageIds;
 use outbox::Outbox;
-use replicated::{Queued, Replica};
+use prefetch::Prefetch;
+pub use removal::PurgedStore;
+pub use replicated::{
+    BatchPosition, Change, Demand, NotApplied, QueueLimits, QueueReaders, Repairs, ReplicaStatus,
+    ReplicatedMessage, Standby, StoreRules, StoreTail, Verdict,
+};
+use replicated::{QueuedMessage, Replication};
 use republish::Republish;
 use retention::Interest;
+pub use rules::stored_size;
 use sourcing::Sourcing;
-use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
-use steps::Lookup;
-use sublist::transform::SubjectTransform;
 use timed::TimerQueue;
-use tracing::Tracing;
+use tracing::Trace;
+use transform::InputTransform;
 use write_failure::WriteFailure;
 
 /// A stream on one server. The module doc gives the order of calls.
@@ -150,40 +154,29 @@ pub struct Stream {
     ack: AckWriter,
     /// The last sequence assigned. Invariant: equals the store's between calls.
     last_sequence: StreamSequence,
-    /// The id of the message with the last sequence; empty if it has none.
-    last_message_id: Vec<u8>,
-    dedupe: Dedupe,
-    /// See [`Stream::set_recent_ids`].
-    recent_ids: Option<Box<RecentIds>>,
-    id_recovery: IdRecovery,
+    ids: MessageIds,
     interest: Interest,
     /// The proposals or syncs of new messages, if this is a work queue.
     flow: Flow,
     /// Not part of `replica`, because they outlast a scale-down.
     confirmations: HeldConfirmations,
-    transform: Option<SubjectTransform>,
+    transform: InputTransform,
     republish: Option<Republish>,
     atomic: AtomicBatches,
     fast: FastBatches,
     sourcing: Sourcing,
     epochs: EpochState,
-    /// Deferred purges of a large stream, mostly rollups, for the driver to run.
-    rollups: VecDeque<PurgeRequest>,
-    /// The deferred purges of an unreplicated stream that run again when it resumes.
-    failed_rollups: Vec<PurgeRequest>,
+    rollups: DeferredPurges,
     /// Bytes of messages removed since the stream was opened.
     removed_bytes: u64,
     timers: TimerQueue,
     /// Independent of `lookup`: a message of a batch may need a block after its lookup.
-    loading: steps::Loading,
-    /// Set from [`Stream::start_traced`] until its outcome is taken.
-    tracing: Option<Box<Tracing>>,
-    /// The lookup of a wildcard subject's last sequence, for the message being checked.
-    lookup: Option<Lookup>,
+    prefetch: Prefetch,
+    lookup: WildcardLookup,
+    trace: Trace,
     failure: WriteFailure,
     incidents: Incidents,
-    /// Set if the stream has replicas on other servers.
-    replica: Option<Box<Replica>>,
+    replication: Replication,
     /// Set if this server is about to be elected, and already subscribes to the stream's subjects.
     standby: Option<Standby>,
 }
@@ -217,29 +210,25 @@ impl Stream {
             random: Random::new(context.seed),
             ack: AckWriter::new(&config.name, context.domain.as_deref()),
             last_sequence: state.last_seq,
-            last_message_id: Vec::new(),
-            dedupe: Dedupe::new(config.duplicate_window).charged_to(&context.memory),
-            recent_ids: None,
-            id_recovery: IdRecovery::Due,
+            ids: MessageIds::new(&config, &context),
             interest: Interest::default(),
             flow: Flow::default(),
             confirmations: HeldConfirmations::new(&context.memory),
-            transform: transform_of(&config),
+            transform: InputTransform::of(&config),
             republish: Republish::of(&config),
             atomic: AtomicBatches::default(),
             fast: FastBatches::default(),
             sourcing: Sourcing::default(),
             epochs: EpochState::new(store.peek(|store| store.epochs()), context.is_clustered),
-            rollups: VecDeque::new(),
-            failed_rollups: Vec::new(),
+            rollups: DeferredPurges::default(),
             removed_bytes: 0,
             timers: TimerQueue::default(),
-            loading: steps::Loading::No,
-            tracing: None,
-            lookup: None,
+            prefetch: Prefetch::default(),
+            lookup: WildcardLookup::default(),
+            trace: Trace::default(),
             failure: WriteFailure::default(),
             incidents: Incidents::default(),
-            replica: None,
+            replication: Replication::default(),
             standby: None,
             config,
             context,
@@ -265,7 +254,7 @@ impl Stream {
         if last <= stored || self.write_error().is_some() {
             return;
         }
-        self.warn(format!(
+        self.outbox.warn(format!(
             "JetStream stream '{} > {}' may have lost unsynced messages after sequence {stored}, \
              and goes on after {last}",
             self.context.account, self.config.name
@@ -301,54 +290,38 @@ impl Stream {
 
     /// Reads the ids of recent messages, and reports a failure.
     fn start_id_recovery(&mut self, now: Timestamp) {
-        if let Err(error) = self.recover_ids(now) {
-            let label = format!("'{} > {}'", self.context.account, self.config.name);
-            self.warn(format!("Stream {label} cannot check message ids for now: {error}"));
+        if let Err(error) =
+            self.ids.recover(&mut self.store, &self.config, &self.context, self.last_sequence, now)
+        {
+            let label = self.context.label(&self.config);
+            self.outbox.warn(format!("Stream {label} cannot check message ids for now: {error}"));
         }
-    }
-
-    /// Rebuilds the deduplication state from the messages in the duplicate window, unless that is
-    /// done. No id may be checked before this has succeeded.
-    fn recover_ids(&mut self, now: Timestamp) -> StoreResult<()> {
-        match &self.id_recovery {
-            IdRecovery::Done => return Ok(()),
-            IdRecovery::Failed { error, second } if *second == now.seconds() => {
-                return Err(StoreError::clone(error));
-            }
-            IdRecovery::Due | IdRecovery::Failed { .. } => {}
-        }
-
-        let read = self.read_ids(now);
-        self.id_recovery = match read.clone() {
-            Ok(()) => IdRecovery::Done,
-            Err(error) => IdRecovery::Failed { error: Box::new(error), second: now.seconds() },
-        };
-        read
-    }
-
-    fn read_ids(&mut self, now: Timestamp) -> StoreResult<()> {
-        self.read_last_id()?;
-        let window = self.config.duplicate_window;
-        let last = self.last_sequence;
-        let read = match self.recent_ids.take().and_then(|ids| ids.into_dedupe(window, last)) {
-            Some(read) => read,
-            None => self.store.with(|store| Dedupe::read(store, window, last, now))?,
-        };
-        self.dedupe = read.charged_to(&self.context.memory);
-        Ok(())
-    }
-
-    fn read_last_id(&mut self) -> StoreResult<()> {
-        let last = self.store.with(|store| store.load_unless_lost(self.last_sequence))?;
-        let id = last.as_ref().and_then(|last| headers::value(last.header(), headers::MESSAGE_ID));
-        self.last_message_id = id.unwrap_or_default().to_vec();
-        Ok(())
     }
 
     /// Gives [`Stream::start`] the ids that were read before, so that it need not read the
     /// messages.
     pub fn set_recent_ids(&mut self, ids: Option<Box<RecentIds>>) {
-        self.recent_ids = ids;
+        self.ids.preload(ids);
+    }
+
+    /// The positions of all remembered ids, for [`Stream::removed_ids`].
+    pub fn id_positions(&self) -> Range<u64> {
+        self.ids.recent().positions()
+    }
+
+    /// Takes a bounded number of `positions`, and returns the ids at those positions that a copy of
+    /// the store up to `last` would lack.
+    pub fn removed_ids(
+        &mut self,
+        positions: &mut Range<u64>,
+        last: StreamSequence,
+    ) -> Vec<RemovedId> {
+        self.ids.recent().removed_ids(&mut self.store, positions, last)
+    }
+
+    /// Remembers another replica's [`Stream::removed_ids`], unless later messages have used them.
+    pub fn import_ids(&mut self, ids: Vec<RemovedId>) {
+        self.ids.recent_mut().import_ids(ids);
     }
 
     /// Handles a message published on one of the stream's subjects, without waiting for the disk or
@@ -361,9 +334,10 @@ impl Stream {
             headers::remove(&mut header, "Nats-Trace-Dest");
             message.header = header.into();
         }
-        let published = match self.replica {
-            Some(_) => self.admit(Queued { message, link: None, cause: None }, now),
-            None => self.take_in(message, now),
+        let published = if self.is_replicated() {
+            self.admit(QueuedMessage { message, link: None, cause: None }, now)
+        } else {
+            self.take_in(message, now)
         };
         self.settle(now);
         published
@@ -379,8 +353,9 @@ impl Stream {
                 let id = message.header.slice_ref(id);
                 return self.publish_atomic(message, id, now);
             }
-            if let Some(lookup) = self.needed_lookup(&fields) {
-                return self.suspend(message, lookup);
+            if self.lookup.start(&fields, &self.store) {
+                self.lookup.suspend(message);
+                return Published::Staged;
             }
         }
         match fast {
@@ -402,35 +377,14 @@ impl Stream {
             Ok(proposal) => {
                 self.store_or_propose(proposal, subject, StorePosition::Next, BatchMember::No, now)
             }
-            Err(refusal) => self.reply_with_refusal(&reply, refusal),
-        }
-    }
-
-    fn reply_with_refusal(&mut self, reply: &Bytes, refusal: Refusal) -> Published {
-        match refusal {
-            Refusal::Error(error) => self.refuse(reply, error),
-            Refusal::Duplicate(sequence) => {
-                if self.should_reply(reply) {
-                    let ack = self.ack.ack(sequence, ack::Tail::Duplicate);
-                    self.send_held(Outbound::answer(reply.clone(), ack));
-                }
-                Published::Duplicate(sequence)
-            }
+            Err(refusal) => self.responder().reply_with_refusal(&reply, refusal),
         }
     }
 
     /// Sends status 429 for a message dropped because the stream's queue was full, even with
     /// `no_ack`.
     pub fn dropped(&mut self, reply: &Bytes) {
-        self.incidents.refused(&ErrorKind::StreamTooManyRequests.into(), self.last_sequence);
-        if reply.is_empty() {
-            return;
-        }
-        let message = Outbound {
-            header: Bytes::from_static(b"NATS/1.0 429 Too Many Requests\r\n\r\n"),
-            ..Outbound::answer(reply.clone(), self.ack.too_many_requests())
-        };
-        self.outbox.push(StreamEffect::Send(message));
+        self.responder().report_dropped(reply);
     }
 
     /// Records that all messages up to `durable` survive a power loss, and releases the output held
@@ -464,7 +418,7 @@ impl Stream {
     /// Returns the time at which [`tick_own`](Stream::tick_own) is next due, if any.
     pub fn own_deadline(&self) -> Option<Timestamp> {
         [
-            self.dedupe.next_deadline(),
+            self.ids.recent().next_deadline(),
             self.atomic.next_deadline(),
             self.fast.next_deadline(),
             self.sourcing.next_deadline(),
@@ -505,16 +459,21 @@ impl Stream {
         if due(self.failure.deadline()) {
             self.resume(now);
         }
-        if due(self.dedupe.next_deadline()) {
-            self.dedupe.expire(now);
+        if due(self.ids.recent().next_deadline()) {
+            self.ids.recent_mut().expire(now);
         }
         if due(self.flow.deadline()) {
             self.flow.pause();
         }
         if due(self.confirmations.deadline()) {
-            self.sweep_confirmations(now);
+            // Once a mirror or source reads the queue, confirmations no longer wait for removals.
+            let is_copied = self.replica_status().readers == QueueReaders::Copies;
+            let Stream { replication, store, last_sequence, .. } = self;
+            let is_due = |job| is_copied || replication.has_removed(job, store, *last_sequence);
+            self.confirmations.sweep(is_due, &self.context.memory, &mut self.outbox, now);
         }
-        self.expire_atomic(now);
+        let (atomic, mut cx) = self.atomic_and_context();
+        atomic.expire(&mut cx, now);
         self.fast.expire(now);
         if due(self.sourcing.next_deadline()) {
             self.tick_sourcing(now);
@@ -525,7 +484,7 @@ impl Stream {
     /// Shifts all deadlines after a step of the wall clock.
     pub fn clock_stepped(&mut self, step: ClockStep) {
         self.store.notify(move |store| store.clock_stepped(step));
-        self.dedupe.clock_stepped(step);
+        self.ids.recent_mut().clock_stepped(step);
         self.atomic.clock_stepped(step);
         self.fast.clock_stepped(step);
         self.sourcing.clock_stepped(step);
@@ -683,16 +642,6 @@ impl Stream {
         self.atomic.take_removals()
     }
 
-    /// How many message ids are remembered.
-    pub fn message_ids(&self) -> usize {
-        self.dedupe.len()
-    }
-
-    /// How many atomic and fast batches are open.
-    pub fn open_batches(&self) -> (usize, usize) {
-        (self.atomic.len(), self.fast.len())
-    }
-
     /// Stops the stream and closes the store. Open batches are dropped. Returns a job for any
     /// remaining disk work.
     ///
@@ -701,15 +650,15 @@ impl Stream {
     pub fn start_stop(&mut self, now: Timestamp) -> StoreResult<Option<Arc<DiskJob>>> {
         // A partly stored batch must be stored completely.
         while self.atomic.is_storing() {
-            self.loading = steps::Loading::Done;
+            self.prefetch.allow_one_load();
             self.commit_step(now);
         }
 
-        self.lookup = None;
-        self.loading = steps::Loading::No;
+        self.lookup.clear();
+        self.prefetch.clear();
         self.atomic.clear();
         self.fast.clear();
-        self.stop_sourcing();
+        self.sourcing.stop(&mut self.outbox);
         let stopped = self.store.with(|store| store.start_stop(now));
         self.drain_store();
         stopped
@@ -723,15 +672,15 @@ impl Stream {
     pub fn start_delete(&mut self, now: Timestamp) -> StoreResult<Option<Arc<DiskJob>>> {
         if self.leads() {
             self.advise(Action::Delete, now);
-            self.delete_sourcing_consumers(now);
+            self.sourcing.delete_consumers(&self.config, &self.context, &mut self.outbox, now);
         }
 
-        self.lookup = None;
-        self.loading = steps::Loading::No;
+        self.lookup.clear();
+        self.prefetch.clear();
         self.timers.clear();
         self.atomic.clear();
         self.fast.clear();
-        self.stop_sourcing();
+        self.sourcing.stop(&mut self.outbox);
         let deleted = self.store.with(|store| store.start_delete());
         self.drain_store();
         deleted
@@ -748,7 +697,10 @@ impl Stream {
         );
         self.sourcing.check_invariants(self.leads(), self.trouble().is_some());
         self.timers.check_invariants();
-        self.check_leader_invariants();
+        self.replication.check_invariants();
+        self.confirmations.check_invariants();
+        self.atomic.check_invariants();
+        self.fast.check_invariants();
         // The store's check visits every message, and this one runs after every entry of a shard.
         if state.messages <= 16
             && self.write_error().is_none()

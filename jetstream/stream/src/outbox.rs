@@ -5,6 +5,7 @@
 
 use super::message::{Outbound, StreamEffect};
 use bytes::Bytes;
+use jetstream_api::intervention::Intervention;
 use jetstream_api::types::StreamSequence;
 use std::collections::VecDeque;
 
@@ -21,7 +22,7 @@ pub(super) enum OnFailure {
 
 /// A message that waits for a sync.
 #[derive(Debug)]
-struct Held {
+struct HeldMessage {
     /// The sequence that must be durable first.
     after: StreamSequence,
     message: Outbound,
@@ -34,7 +35,7 @@ struct Held {
 pub(super) struct Outbox {
     ready: VecDeque<StreamEffect>,
     /// In the order of the sequences they wait for.
-    held: VecDeque<Held>,
+    held: VecDeque<HeldMessage>,
     durable: StreamSequence,
     /// The change in stored bytes that has not been reported yet.
     usage: i64,
@@ -52,10 +53,20 @@ impl Outbox {
         self.ready.push_back(effect);
     }
 
+    /// Adds a warning for the server's log.
+    pub(super) fn warn(&mut self, text: String) {
+        self.push(StreamEffect::Warn(text));
+    }
+
+    /// Reports that a message on `subject` was dropped or rewritten.
+    pub(super) fn intervene(&mut self, reason: Intervention, subject: Bytes) {
+        self.push(StreamEffect::Intervened { reason, subject });
+    }
+
     /// Sends a message once everything up to `after` is durable, and after all held before it.
     pub(super) fn hold(&mut self, after: StreamSequence, message: Outbound, on_failure: OnFailure) {
         debug_assert!(self.held.back().is_none_or(|earlier| earlier.after <= after));
-        let held = Held { after, message, on_failure };
+        let held = HeldMessage { after, message, on_failure };
         match self.failed.clone() {
             Some(error) if after > self.durable => self.give_up(held, &error),
             _ => self.held.push_back(held),
@@ -71,7 +82,7 @@ impl Outbox {
         self.failed = Some(error);
     }
 
-    fn give_up(&mut self, held: Held, error: &Bytes) {
+    fn give_up(&mut self, held: HeldMessage, error: &Bytes) {
         let message = match held.on_failure {
             OnFailure::Drop => return,
             OnFailure::SendError => Outbound::answer(held.message.subject, error.clone()),

@@ -141,7 +141,7 @@ impl Stream {
         purged: PurgedStore,
         now: Timestamp,
     ) -> Result<u64, ApiError> {
-        self.record_purged_ahead(&purged);
+        self.epochs.record_purged_ahead(purged.last_before, &self.config, &mut self.store);
         let purged = self.store_purged(request, purged);
         if purged.is_ok() && self.failure.deadline().is_some() {
             self.resume(now);
@@ -165,7 +165,7 @@ impl Stream {
         if self.config.storage == StorageType::Memory && self.store.fast_state().messages < LARGE {
             self.purge_store(request)?;
         } else {
-            self.rollups.push_back(request);
+            self.rollups.push(request);
         }
         self.settle(now);
         Ok(())
@@ -245,31 +245,31 @@ impl Stream {
         // Messages stored in the meantime must stay, so bound the purge by sequence.
         let last = self.last_sequence;
         let below = if request.keep == 0 { last.next() } else { last };
-        self.rollups.push_back(PurgeRequest { below, keep: 0, ..request });
+        self.rollups.push(PurgeRequest { below, keep: 0, ..request });
         Ok(())
     }
 
     /// Whether a deferred purge is waiting and can run. A replica postpones the purge while it has
     /// a write error.
     pub fn has_rollup(&self) -> bool {
-        !self.rollups.is_empty() && (self.write_error().is_none() || self.replica.is_none())
+        self.rollups.has_waiting() && (self.write_error().is_none() || !self.is_replicated())
     }
 
     /// Takes the next deferred purge. The caller runs it and calls
     /// [`rolled_up`](Stream::rolled_up).
     pub fn take_rollup(&mut self) -> Option<PurgeRequest> {
-        if self.has_rollup() { self.rollups.pop_front() } else { None }
+        if self.has_rollup() { self.rollups.pop() } else { None }
     }
 
     /// Completes a deferred purge.
     pub fn rolled_up(&mut self, request: PurgeRequest, purged: PurgedStore, now: Timestamp) {
         if let Err(error) = self.store_purged(request.clone(), purged) {
-            if self.replica.is_some() {
+            if self.is_replicated() {
                 // If it were skipped, this replica would keep messages that the others have purged.
-                self.rollups.push_front(request);
+                self.rollups.retry_first(request);
                 self.failure.retry_later(now);
             } else if error.is_passing() {
-                self.failed_rollups.push(request);
+                self.rollups.retry_on_resume(request);
                 self.failure.retry_later(now);
             }
             self.store_failed(error);

@@ -2,7 +2,9 @@
 
 use super::Stream;
 use super::check::Proposal;
+use super::context::Label;
 use super::message::Outbound;
+use super::outbox::Outbox;
 use bytes::Bytes;
 use jetstream_api::admission::Cause;
 use jetstream_api::config::{RePublish, StreamConfig};
@@ -13,6 +15,7 @@ use jetstream_api::types::StreamSequence;
 use jetstream_store::Stored;
 use jetstream_store::error::StoreResult;
 use jetstream_store::filter::SubjectFilter;
+use jetstream_util::random::Random;
 use parser::compat::quote::quote;
 use std::io::Write;
 use sublist::transform::{SubjectTransform, TransformError};
@@ -31,35 +34,18 @@ impl Republish {
         let transform = SubjectTransform::new(source.as_bytes(), destination.as_bytes());
         Some(Republish { transform: transform.ok()??, headers_only: *headers_only })
     }
-}
 
-impl Stream {
-    /// The republish subject for a message, and the previous last sequence of its original subject.
-    ///
-    /// # Errors
-    /// The previous sequence cannot be read; the error is logged. If the message is stored anyway,
-    /// it is not republished, and subscribers see the gap in the next message's header.
-    pub(super) fn republish_destination(
-        &mut self,
+    /// Returns the subject on which a message with this `subject` is republished, if any.
+    fn destination(
+        &self,
         subject: &[u8],
-    ) -> StoreResult<Option<(Bytes, StreamSequence)>> {
-        let Some(destination) = self.republish_subject(subject) else { return Ok(None) };
-        let last =
-            self.store.with(|store| super::last_sequence_of(store, &SubjectFilter::new(subject)));
-        if let Err(error) = &last {
-            let (account, name) = (&self.context.account, &self.config.name);
-            self.warn(format!("Stream '{account} > {name}' cannot republish: {error}"));
-        }
-        Ok(Some((destination, last?)))
-    }
-
-    fn republish_subject(&mut self, subject: &[u8]) -> Option<Bytes> {
-        let republish = self.republish.as_ref()?;
-        let random = &mut self.random;
-        let destination = match republish.transform.match_subject(subject, || random.bits()) {
+        random: &mut Random,
+        label: Label<'_>,
+        outbox: &mut Outbox,
+    ) -> Option<Bytes> {
+        let destination = match self.transform.match_subject(subject, || random.bits()) {
             Err(error @ TransformError::ResultTooLong) => {
-                let (account, name) = (&self.context.account, &self.config.name);
-                self.warn(format!("Stream '{account} > {name}' suppressing republish: {error}"));
+                outbox.warn(format!("Stream {label} suppressing republish: {error}"));
                 return None;
             }
             other => other.ok()?,
@@ -68,34 +54,41 @@ impl Stream {
         match Destination::new(Purpose::Republish, &destination) {
             Ok(_) => return Some(destination),
             Err(DestinationError::Reserved) => {
-                self.intervene(Intervention::ReservedSubject, destination);
+                outbox.intervene(Intervention::ReservedSubject, destination);
             }
-            Err(DestinationError::Wildcard | DestinationError::Invalid) => self.warn(format!(
-                "Stream '{} > {}' suppressing republish with invalid subject {}",
-                self.context.account,
-                self.config.name,
+            Err(DestinationError::Wildcard | DestinationError::Invalid) => outbox.warn(format!(
+                "Stream {label} suppressing republish with invalid subject {}",
                 quote(&String::from_utf8_lossy(&destination))
             )),
         }
         None
     }
+}
 
-    /// The message to publish.
-    pub(super) fn republished(
-        &self,
-        destination: Bytes,
-        last: StreamSequence,
+/// The part of a republished message that must be determined before the original is stored.
+pub(super) struct PendingCopy {
+    destination: Bytes,
+    /// The previous last sequence of the original subject.
+    last: StreamSequence,
+    headers_only: bool,
+}
+
+impl PendingCopy {
+    /// Builds the message to publish, once `stream` has stored the original.
+    pub(super) fn into_message(
+        self,
+        stream: &str,
         proposal: &Proposal,
         stored_header: &Bytes,
         stored: &Stored,
     ) -> Outbound {
         let mut header = open_block(&headers::without_conditions(stored_header), 128);
-        put(&mut header, headers::STREAM, &self.config.name);
+        put(&mut header, headers::STREAM, stream);
         put_bytes(&mut header, headers::SUBJECT, &proposal.subject);
         put(&mut header, headers::SEQUENCE, stored.sequence);
         put(&mut header, headers::TIME_STAMP, stored.timestamp);
-        put(&mut header, headers::LAST_SEQUENCE, last);
-        let payload = if self.republish.as_ref().is_some_and(|republish| republish.headers_only) {
+        put(&mut header, headers::LAST_SEQUENCE, self.last);
+        let payload = if self.headers_only {
             put(&mut header, headers::MESSAGE_SIZE, proposal.payload.len());
             Bytes::new()
         } else {
@@ -103,7 +96,33 @@ impl Stream {
         };
         header.extend_from_slice(b"\r\n");
         let (reply, header) = (Bytes::new(), header.into());
-        Outbound { cause: Cause::Copy, subject: destination, reply, header, payload }
+        Outbound { cause: Cause::Copy, subject: self.destination, reply, header, payload }
+    }
+}
+
+impl Stream {
+    /// Prepares to republish a message on `subject`, if the stream republishes that subject.
+    ///
+    /// # Errors
+    /// The previous sequence cannot be read; the error is logged. If the message is stored anyway,
+    /// it is not republished, and subscribers see the gap in the next message's header.
+    pub(super) fn republish_destination(
+        &mut self,
+        subject: &[u8],
+    ) -> StoreResult<Option<PendingCopy>> {
+        let Some(republish) = &self.republish else { return Ok(None) };
+        let label = self.context.label(&self.config);
+        let Some(destination) =
+            republish.destination(subject, &mut self.random, label, &mut self.outbox)
+        else {
+            return Ok(None);
+        };
+        let last =
+            self.store.with(|store| super::last_sequence_of(store, &SubjectFilter::new(subject)));
+        if let Err(error) = &last {
+            self.outbox.warn(format!("Stream {label} cannot republish: {error}"));
+        }
+        Ok(Some(PendingCopy { destination, last: last?, headers_only: republish.headers_only }))
     }
 }
 

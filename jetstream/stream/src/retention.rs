@@ -6,52 +6,16 @@
 //! While a work queue has a steady [`Flow`] of messages, its removals share the log entry or the
 //! sync of the next message. The stream's timer ends the wait if no message comes.
 
+mod interest;
+
 use super::{QueueReaders, Stream};
+pub(super) use interest::Interest;
 use jetstream_api::config::RetentionPolicy;
-use jetstream_api::error::{ApiError, ErrorKind};
 use jetstream_api::guarantees::ReadConsistency;
 use jetstream_api::types::StreamSequence;
 use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_util::flow::Flow;
 use jetstream_util::time::Timestamp;
-use sublist::gsl::SimpleSublist;
-
-/// The filters of all consumers of the stream.
-#[derive(Debug, Default)]
-pub(super) struct Interest {
-    filters: SimpleSublist,
-    /// Filters are still being added. Every subject has interest meanwhile, so that no needed
-    /// message is dropped.
-    is_partial: bool,
-    /// A consumer exists but is not running, so it is unknown which messages it needs.
-    has_offline_consumer: bool,
-    /// A restart has lost the direct consumer that retained messages for a mirror or source.
-    awaits_source: bool,
-}
-
-impl Interest {
-    fn has_interest(&self, subject: &[u8]) -> bool {
-        self.is_partial || self.has_offline_consumer || self.filters.has_interest(subject)
-    }
-
-    fn record(&mut self, filter: &[u8], wanted: bool) {
-        // Errors are harmless: an invalid filter matches nothing, and an absent filter need not be
-        // removed.
-        let _ = match wanted {
-            true => self.filters.insert(filter, ()),
-            false => self.filters.remove(filter, &()),
-        };
-    }
-
-    fn set<'a>(&mut self, filters: impl IntoIterator<Item = &'a [u8]>) {
-        self.filters = SimpleSublist::new();
-        for filter in filters {
-            let filter = if filter.is_empty() { b">" } else { filter };
-            // Consumers have valid filters, and an invalid filter would match nothing.
-            let _ = self.filters.insert(filter, ());
-        }
-    }
-}
 
 impl Stream {
     /// Whether messages are removed when consumers have acknowledged them.
@@ -81,18 +45,7 @@ impl Stream {
 
     /// Whether this is an interest stream, and none of its consumers takes the subject.
     pub(super) fn lacks_interest(&self, subject: &[u8]) -> bool {
-        self.config.retention == RetentionPolicy::Interest
-            && !self.interest.has_interest(subject)
-            && !self.keeps_all()
-    }
-
-    /// Refuses a schedule that an interest stream would drop, and that would therefore never fire.
-    pub(super) fn check_schedule_is_kept(&self, subject: &[u8]) -> Result<(), ApiError> {
-        if self.lacks_interest(subject) {
-            let text = "an interest stream keeps a schedule only if a consumer takes its subject";
-            return Err(ErrorKind::StreamGeneral.with(text));
-        }
-        Ok(())
+        self.interest.excludes(subject, &self.config, self.is_replicated())
     }
 
     /// Sets the filters of all the stream's consumers; an empty filter matches everything. An
@@ -109,32 +62,28 @@ impl Stream {
     /// Forgets all filters. Unless `is_complete` says that no filters follow, the stream keeps
     /// every message until [`Stream::complete_interest`].
     pub fn restart_interest(&mut self, is_complete: bool) {
-        self.interest.filters = SimpleSublist::new();
-        self.interest.is_partial = !is_complete;
+        self.interest.restart(is_complete);
     }
 
     /// Records whether any consumer is offline. An interest stream keeps every message meanwhile.
     pub fn set_has_offline_consumer(&mut self, has_offline_consumer: bool) {
-        self.interest.has_offline_consumer = has_offline_consumer;
+        self.interest.set_has_offline_consumer(has_offline_consumer);
     }
 
     /// Records whether a mirror or source of this stream has had no consumer since startup.
     pub fn set_awaits_source(&mut self, awaits_source: bool) {
-        self.interest.awaits_source = awaits_source;
+        self.interest.set_awaits_source(awaits_source);
     }
 
     /// Whether this is an interest stream that must keep every message for a consumer that is
     /// offline or awaited.
     pub fn keeps_all(&self) -> bool {
-        // After a scale-up, the other replicas would not know of the source.
-        let awaits_source = self.interest.awaits_source && !self.is_replicated();
-        self.config.retention == RetentionPolicy::Interest
-            && (self.interest.has_offline_consumer || awaits_source)
+        self.interest.keeps_all(&self.config, self.is_replicated())
     }
 
     /// Records that all filters were added since [`Stream::restart_interest`].
     pub fn complete_interest(&mut self) {
-        self.interest.is_partial = false;
+        self.interest.complete();
     }
 
     /// Records whether any consumer has this filter, and the total number of consumers. Call for
@@ -190,13 +139,15 @@ impl Stream {
         if !self.removes_acknowledged() || sequence.is_zero() || self.keeps_all() {
             return Ok(false);
         }
-        if self.replica.is_some() {
+        if self.is_replicated() {
             // A worker may wait for this removal, so it must not depend on the meta group.
             let status = self.replica_status();
             if status.knows_consumers
                 || (status.readers == QueueReaders::Workers && self.is_finished(sequence))
             {
-                self.propose_acknowledged(sequence);
+                if let Some(leader) = self.replication.leader_mut() {
+                    leader.propose_acknowledged(sequence, self.flow.is_steady());
+                }
             } else {
                 self.request_review(sequence, sequence);
             }

@@ -2,6 +2,7 @@
 
 use super::counter;
 use super::decimal::Decimal;
+use bytes::Bytes;
 use jetstream_api::config::{StorageType, StreamConfig};
 use jetstream_api::destination::{Destination, Purpose};
 use jetstream_api::error::{ApiError, ErrorKind};
@@ -121,7 +122,7 @@ pub(super) fn expected_last_of_subject<'a>(
 
 /// Whether a message defines a schedule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Scheduling {
+pub(super) enum ScheduleKind {
     /// The message is not a schedule.
     None,
     /// The message is a schedule. If it has no rollup header, one is added before it is stored.
@@ -137,9 +138,9 @@ pub(super) fn check_schedule(
     config: &StreamConfig,
     now: Timestamp,
     is_other: impl FnOnce(&[u8]) -> Result<bool, ApiError>,
-) -> Result<Scheduling, ApiError> {
+) -> Result<ScheduleKind, ApiError> {
     let scheduling = if fields.schedule.is_none() && fields.schedule_time_zone.is_none() {
-        Scheduling::None
+        ScheduleKind::None
     } else {
         check_pattern(fields, header, subject, config, now)?
     };
@@ -153,7 +154,7 @@ fn check_pattern(
     subject: &[u8],
     config: &StreamConfig,
     now: Timestamp,
-) -> Result<Scheduling, ApiError> {
+) -> Result<ScheduleKind, ApiError> {
     if !config.allow_msg_schedules && is_schedule(header) {
         return Err(ErrorKind::MessageSchedulesDisabled.into());
     }
@@ -161,7 +162,7 @@ fn check_pattern(
         return Err(ErrorKind::MessageSchedulesPatternInvalid.into());
     }
     match next_firing(header, now, now) {
-        Ok(None) => return Ok(Scheduling::None),
+        Ok(None) => return Ok(ScheduleKind::None),
         Ok(Some(_)) => {}
         Err(InvalidSchedule::TimeZone) => {
             return Err(ErrorKind::MessageSchedulesTimeZoneInvalid.into());
@@ -208,8 +209,8 @@ fn check_pattern(
     }
 
     match given(fields.rollup).map(Rollup::parse) {
-        None => Ok(Scheduling::Schedule { add_rollup: true }),
-        Some(Ok(Rollup::Subject)) => Ok(Scheduling::Schedule { add_rollup: false }),
+        None => Ok(ScheduleKind::Schedule { add_rollup: true }),
+        Some(Ok(Rollup::Subject)) => Ok(ScheduleKind::Schedule { add_rollup: false }),
         Some(_) => Err(ErrorKind::MessageSchedulesRollupInvalid.into()),
     }
 }
@@ -253,8 +254,35 @@ pub(super) fn check_rollup(
     trusted: bool,
 ) -> Result<Option<Rollup>, ApiError> {
     let Some(value) = given(fields.rollup) else { return Ok(None) };
-    if !trusted && (!config.allow_rollup_hdrs || config.deny_purge) {
+    if !trusted && !allows_rollup(config) {
         return Err(ErrorKind::StreamRollupFailed.with("rollup not permitted"));
     }
     Rollup::parse(value).map(Some).map_err(|error| ErrorKind::StreamRollupFailed.with(error))
+}
+
+/// Whether the headers of a message may remove other messages.
+pub(super) fn allows_rollup(config: &StreamConfig) -> bool {
+    config.allow_rollup_hdrs && !config.deny_purge
+}
+
+/// Returns the message's TTL, and the header to store. A TTL that is shorter than the TTL of delete
+/// markers is raised to the marker TTL, and the header is rewritten to match.
+pub(super) fn time_to_live(
+    config: &StreamConfig,
+    fields: &PublishHeaders<'_>,
+    header: &Bytes,
+) -> Result<(MessageTtl, Bytes), ApiError> {
+    let ttl = ttl(fields)?;
+    let least = config.subject_delete_marker_ttl / 1_000_000_000;
+    match (ttl, u64::try_from(least)) {
+        (MessageTtl::Seconds(seconds), Ok(least))
+            if seconds > 0 && seconds < least && config.max_msgs_per_subject != 1 =>
+        {
+            let mut header = header.to_vec();
+            headers::remove(&mut header, headers::TTL);
+            headers::append(&mut header, headers::TTL, &least.to_string());
+            Ok((MessageTtl::Seconds(least), header.into()))
+        }
+        _ => Ok((ttl, header.clone())),
+    }
 }

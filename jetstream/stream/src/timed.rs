@@ -10,8 +10,6 @@
 
 mod timer_queue;
 
-pub(super) use timer_queue::TimerQueue;
-
 use super::check::PostStoreActions;
 use super::{Inbound, Published, Stream};
 use bytes::Bytes;
@@ -24,6 +22,7 @@ use jetstream_store::filter::SubjectFilter;
 use jetstream_store::lease::StoreSlot;
 use jetstream_store::schedules::{MIN_INTERVAL, ScheduleEvent};
 use jetstream_util::time::Timestamp;
+pub(super) use timer_queue::TimerQueue;
 
 impl Stream {
     /// Stores or proposes a timer's message, unless its cause is gone or has a successor.
@@ -36,12 +35,8 @@ impl Stream {
         // A replica on a Go server transforms a marker's subject again. That replica would keep the
         // expired message, and remove the messages of another subject.
         let has_go_member = self.replica_status().has_go_member;
-        let misplaces_marker = || match &self.transform {
-            Some(transform) if has_go_member => transform
-                .match_subject(&cause.subject, || self.random.bits())
-                .is_ok_and(|subject| subject != cause.subject),
-            _ => false,
-        };
+        let misplaces_marker =
+            || has_go_member && self.transform.changes(&cause.subject, &mut self.random);
 
         let last = self.last_sequence;
         let published =
@@ -49,7 +44,7 @@ impl Stream {
                 Ok(true) => self.publish_single(message, now),
                 Ok(false) => Published::Handled,
                 Err(error) => {
-                    self.warn(format!(
+                    self.outbox.warn(format!(
                     "JetStream stream '{} > {}' postpones a marker or a scheduled message: {error}",
                     self.context.account, self.config.name
                 ));

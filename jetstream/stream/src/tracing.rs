@@ -1,34 +1,20 @@
 //! Publishing a traced message. It is stored or only checked, and the outcome is reported with the
 //! trace's error texts, which differ from the API's.
 
+mod trace;
+
 use super::Stream;
 use super::batch::FastReply;
-use super::check::{Proposal, Refusal};
+use super::check::Refusal;
 use super::message::{Inbound, Published};
-use super::rules;
 use super::{BatchMember, StorePosition, batch_id};
-use bytes::Bytes;
-use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::error::ErrorKind;
 use jetstream_api::headers;
 use jetstream_api::message::Traced;
-use jetstream_api::stream::publish_headers::{PublishHeaders, given};
+use jetstream_api::stream::publish_headers::PublishHeaders;
 use jetstream_util::time::Timestamp;
-use parser::compat::quote::quote;
-
-/// The trace's error text for an oversized message.
-const TOO_LARGE: &str = "maximum payload exceeded";
-
-/// The progress of a traced message.
-#[derive(Debug)]
-pub(super) enum Tracing {
-    /// The message waits for a lookup, and is checked in the next part.
-    Suspended {
-        only: bool,
-    },
-    /// The message is published like any other message, on this subject.
-    Publishing(Bytes),
-    Done(Traced),
-}
+pub(super) use trace::Trace;
+use trace::outcome;
 
 impl Stream {
     /// Like [`start_publish`](Stream::start_publish); [`take_traced`](Stream::take_traced) then has
@@ -41,18 +27,18 @@ impl Stream {
         let in_batch = FastReply::of(&message.reply, &message.header).is_some()
             || batch_id(&message.header).is_some();
         if (in_batch || self.is_replicated()) && !only {
-            let subject = self.transformed(message.subject.clone());
-            self.tracing = Some(Box::new(Tracing::Publishing(subject)));
+            let subject = self.transform.apply(message.subject.clone(), &mut self.random);
+            self.trace.start_publishing(subject);
             let published = self.start_publish(message, now);
             return self.record_traced(Some(&published));
         }
 
-        let lookup = self.needed_lookup(&PublishHeaders::parse(&message.header));
-        if let Some(lookup) = lookup {
-            self.tracing = Some(Box::new(Tracing::Suspended { only }));
-            self.suspend(message, lookup);
+        if self.lookup.start(&PublishHeaders::parse(&message.header), &self.store) {
+            self.trace.suspend(only);
+            self.lookup.suspend(message);
         } else {
-            self.end_traced(message, only, now);
+            let traced = self.trace_single(message, only, now);
+            self.trace.finish(traced);
         }
         self.settle(now);
     }
@@ -60,51 +46,41 @@ impl Stream {
     /// The outcome of [`start_traced`](Stream::start_traced), once it is known. It is empty if the
     /// stream has dropped the message.
     pub fn take_traced(&mut self) -> Option<Traced> {
-        let is_over = !self.is_publishing();
-        match *self.tracing.take_if(|tracing| is_over || matches!(**tracing, Tracing::Done(_)))? {
-            Tracing::Done(traced) => Some(traced),
-            _ => Some(Traced::default()),
-        }
+        self.trace.take(!self.is_publishing())
     }
 
     /// Whether a message waits for a later part.
     fn is_publishing(&self) -> bool {
-        self.has_suspended() || self.atomic.is_committing() || self.awaited().is_some()
+        self.lookup.has_suspended() || self.atomic.is_committing() || self.awaited().is_some()
     }
 
     /// Takes the result of a part as the outcome of a traced message, unless more parts follow.
     pub(super) fn record_traced(&mut self, published: Option<&Published>) {
-        if let Some(Tracing::Publishing(subject)) = self.tracing.as_deref()
+        if self.trace.is_publishing()
             && let Some(published) = published
             && !self.is_publishing()
         {
-            let traced = outcome(subject.clone(), published.clone());
-            self.tracing = Some(Box::new(Tracing::Done(traced)));
+            self.trace.end_publishing(published);
         }
     }
 
-    /// Checks a traced message that is not part of a batch, and stores it unless `only`.
-    pub(super) fn end_traced(&mut self, message: Inbound, only: bool, now: Timestamp) {
-        let traced = self.trace_single(message, only, now);
-        self.tracing = Some(Box::new(Tracing::Done(traced)));
-    }
-
-    fn trace_single(&mut self, message: Inbound, only: bool, now: Timestamp) -> Traced {
+    /// Checks a traced message that is not part of a batch, and stores it unless `only` is set.
+    pub(super) fn trace_single(&mut self, message: Inbound, only: bool, now: Timestamp) -> Traced {
         let header = message.header.clone();
         let reply = message.reply.clone();
         let subject = message.subject.clone();
         match self.check(message, now) {
             Ok(proposal) => {
                 let subject = proposal.subject.clone();
-                let published = if let Err(error) = self.check_disk_space() {
+                let published = if let Err(error) = self.storage_limits().check_disk_space() {
                     self.refuse(&reply, error)
                 } else if only {
-                    match self.try_out(&proposal) {
-                        Ok(no_interest) => {
-                            return Traced { subject, no_interest, ..Traced::default() };
-                        }
-                        Err(error) => self.refuse(&reply, error),
+                    // Run the checks that normally happen while the message is stored.
+                    if self.storage_limits().server_admits(&proposal, 0) {
+                        let no_interest = self.lacks_interest(&proposal.subject);
+                        return Traced { subject, no_interest, ..Traced::default() };
                     }
+                    self.refuse(&reply, ErrorKind::InsufficientResources.into())
                 } else {
                     self.apply_as(&proposal, StorePosition::Next, BatchMember::No, now)
                 };
@@ -113,85 +89,11 @@ impl Stream {
             Err(refusal) => {
                 let error = match &refusal {
                     Refusal::Duplicate(_) => "msgid is duplicate".to_owned(),
-                    Refusal::Error(error) => self.broken_rule(error, &header, subject),
+                    Refusal::Error(error) => self.checker().broken_rule(error, &header, subject),
                 };
-                self.reply_with_refusal(&reply, refusal);
+                self.responder().reply_with_refusal(&reply, refusal);
                 Traced { error, ..Traced::default() }
             }
         }
-    }
-
-    /// Runs the checks that normally happen while storing. Returns whether no consumer wants the
-    /// message.
-    fn try_out(&self, proposal: &Proposal) -> Result<bool, ApiError> {
-        if self.context.resources.server_exhausted(self.config.storage)
-            && !self.is_within_allowance(proposal, 0)
-        {
-            return Err(ErrorKind::InsufficientResources.into());
-        }
-        Ok(self.lacks_interest(&proposal.subject))
-    }
-
-    /// The trace's text for a failed check. Mismatches show both the expected and the actual value.
-    fn broken_rule(&mut self, error: &ApiError, header: &[u8], subject: Bytes) -> String {
-        let fields = PublishHeaders::parse(header);
-        let found = || error.description.rsplit(' ').next().unwrap_or_default();
-        match error.kind() {
-            Some(ErrorKind::StreamWrongLastSequence) => {
-                let subject = self.transformed(subject);
-                let of_subject = rules::expected_last_of_subject(&fields, &subject).ok().flatten();
-                if let Some((expected, filter)) = of_subject
-                    && self.check_last_of_subject(expected, filter).is_err()
-                {
-                    let found = found();
-                    return format!("last sequence by subject mismatch: {expected} vs {found}");
-                }
-                let expected = given(fields.expected_last_sequence).unwrap_or_default();
-                let expected = String::from_utf8_lossy(expected);
-                format!("last sequence mismatch: {expected} vs {}", found())
-            }
-            Some(ErrorKind::StreamWrongLastMsgId) => {
-                let expected = given(fields.expected_last_message_id).unwrap_or_default();
-                let expected = quote(&String::from_utf8_lossy(expected));
-                let last = quote(&String::from_utf8_lossy(&self.last_message_id));
-                format!("last msgid mismatch: {expected} vs {last}")
-            }
-            Some(ErrorKind::MessageTtlDisabled) => "message TTL disabled".to_owned(),
-            _ => text(error),
-        }
-    }
-}
-
-/// The trace's text for an error, without the error code where the Go server omits it.
-fn text(error: &ApiError) -> String {
-    match error.kind() {
-        Some(
-            ErrorKind::StreamNotMatch
-            | ErrorKind::StreamRollupFailed
-            | ErrorKind::StreamStoreFailed,
-        ) => error.description.to_string(),
-        Some(ErrorKind::StreamMessageExceedsMaximum | ErrorKind::StreamHeaderExceedsMaximum) => {
-            TOO_LARGE.to_owned()
-        }
-        _ => error.to_string(),
-    }
-}
-
-fn outcome(subject: Bytes, published: Published) -> Traced {
-    let told = |error: String| Traced { subject: subject.clone(), error, ..Traced::default() };
-    match published {
-        Published::NoInterest(_) => Traced { subject, no_interest: true, ..Traced::default() },
-        Published::Stored(_) | Published::Staged | Published::Handled => told(String::new()),
-        Published::Duplicate(_) => {
-            Traced { subject: Bytes::new(), ..told("msgid is duplicate".to_owned()) }
-        }
-        // This check fails before the stream has determined the message's subject, so the trace
-        // shows none.
-        Published::Refused(error) if error.is(ErrorKind::InsufficientResources) => {
-            Traced { error: text(&error), ..Traced::default() }
-        }
-        Published::Refused(error) => told(text(&error)),
-        Published::OutOfSequence => told("last sequence mismatch".to_owned()),
-        Published::Failed(error) => told(error.to_string()),
     }
 }

@@ -3,8 +3,8 @@
 use super::Stream;
 use super::advisory::Action;
 use super::republish::Republish;
+use super::transform::InputTransform;
 use jetstream_api::config::StreamConfig;
-use jetstream_api::stream::config::transform_of;
 use jetstream_store::limits::Limits;
 use jetstream_util::time::Timestamp;
 
@@ -18,15 +18,14 @@ impl Stream {
         self.choose_expiry();
         let old = std::mem::replace(&mut self.config, config);
         self.incidents.updated(&old, &self.config);
-        if let Some(replica) = &mut self.replica {
-            replica.has_new_limits |=
-                Limits::of(&old) != Limits::of(&self.config) || old.max_age != self.config.max_age;
+        if Limits::of(&old) != Limits::of(&self.config) || old.max_age != self.config.max_age {
+            self.replication.record_limits_change();
         }
 
-        self.transform = transform_of(&self.config);
+        self.transform = InputTransform::of(&self.config);
         self.republish = Republish::of(&self.config);
         if self.config.duplicate_window != old.duplicate_window {
-            self.dedupe.set_window(self.config.duplicate_window, now);
+            self.ids.recent_mut().set_window(self.config.duplicate_window, now);
         }
         if !self.config.allow_atomic {
             self.atomic.clear();
@@ -37,7 +36,7 @@ impl Stream {
 
         if self.leads() {
             if old.mirror.is_some() {
-                self.renew_epoch(now);
+                self.epochs.renew(&self.config, &self.random, self.last_sequence, now);
             }
             self.update_sourcing(&old, now);
             self.advise(Action::Modify, now);

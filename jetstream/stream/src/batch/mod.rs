@@ -2,13 +2,18 @@
 //! message by message with flow control instead of acknowledgements.
 
 mod atomic;
+mod commit;
+mod context;
 mod fast;
+mod publish;
+mod recovery;
 mod reply;
-mod staged;
 #[cfg(test)]
 mod tests;
 
-pub(super) use atomic::{Abandoned, AtomicBatches, PART_BYTES, part_cost};
+pub(super) use atomic::{AbandonReason, AtomicBatches};
+pub(super) use commit::{PART_BYTES, part_cost};
+pub(super) use context::StagingContext;
 pub(super) use fast::FastBatches;
 pub(super) use reply::FastReply;
 

@@ -7,17 +7,18 @@
 //! therefore applies nothing while a rollup is deferred ([`Stream::has_rollup`]), and a batch waits
 //! for a deferred rollup before it stores its next message.
 
+use super::log_batch::{BatchProgress, LogBatch};
+use super::replica::Replica;
 use super::{BatchPosition, NotApplied, ReplicatedMessage, Verdict};
 use crate::apply::BatchMember;
 use crate::batch::{FastReply, PART_BYTES, part_cost};
 use crate::check::{PostStoreActions, Proposal};
-use crate::dedupe::IdRecovery;
+use crate::incidents::FullQueue;
 use crate::outbox::OnFailure;
-use crate::sourcing::is_control;
 use crate::{PurgedStore, Stream, rules};
 use bytes::Bytes;
 use jetstream_api::config::StorageType;
-use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::error::ErrorKind;
 use jetstream_api::stream::publish_headers::{PublishHeaders, given};
 use jetstream_api::types::MAX_SEQUENCE;
 use jetstream_api::types::{MessageTtl, StreamSequence};
@@ -29,42 +30,6 @@ use jetstream_store::source_positions::ExportedPositions;
 use jetstream_store::{DiscardNewCheck, NewMessage, PurgeRequest, Restored, Store};
 use jetstream_util::time::Timestamp;
 use jetstream_util::work_counter;
-
-/// The entries of an atomic batch so far.
-#[derive(Debug)]
-pub(super) struct OpenBatch {
-    id: Bytes,
-    messages: Vec<ReplicatedMessage>,
-    /// Set while the batch is complete, and is stored in parts.
-    storing: Option<Storing>,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct Storing {
-    /// The index of the next message.
-    next: usize,
-    /// Whether the publisher is answered and the messages are republished.
-    should_reply: bool,
-}
-
-/// A slow truncation that an entry waits for.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Truncation {
-    #[default]
-    No,
-    /// The messages after this sequence must be removed. The driver has not taken the request yet.
-    Wanted(StreamSequence),
-    /// The driver has lent the store to a job that truncates it.
-    Taken,
-    /// The job is done. The entry truncates any remainder itself, and so gets the error if the job
-    /// has failed.
-    Tried,
-}
-
-/// A Go leader sends the flow control of its mirror or sources through the log.
-fn is_flow_control(committed: &ReplicatedMessage) -> bool {
-    !committed.reply.is_empty() && is_control(&committed.header, &committed.payload)
-}
 
 /// The data that a peer has sent to replace messages that a replica has lost or never received.
 #[derive(Debug, Default)]
@@ -115,25 +80,14 @@ impl Repairs {
 impl Stream {
     /// The last sequence according to the applied entries.
     pub fn position(&self) -> StreamSequence {
-        self.replica.as_ref().map_or(self.last_sequence, |replica| replica.position)
-    }
-
-    /// Returns the stream sequence of a message in the log, or 0 if the message is already applied.
-    fn sequence_of(&self, committed: &ReplicatedMessage) -> StreamSequence {
-        let failed = self.replica.as_ref().map_or(0, |replica| replica.failed);
-        let sequence =
-            StreamSequence::new(committed.after.saturating_add(1).saturating_sub(failed));
-        if sequence > self.position() { sequence } else { StreamSequence::ZERO }
+        self.replication.position(self.last_sequence)
     }
 
     /// Moves the position, and counts refused messages.
     fn advance_to(&mut self, position: StreamSequence, refused: u64) {
         self.update_max_growth();
-        let Some(replica) = &mut self.replica else { return };
-        replica.position = position;
-        replica.failed = replica.failed.saturating_add(refused);
-        if let Some(leader) = &mut replica.leader {
-            leader.applied_before(position.get().saturating_add(replica.failed));
+        if let Some(replica) = self.replication.replica_mut() {
+            replica.advance_to(position, refused);
         }
     }
 
@@ -164,24 +118,25 @@ impl Stream {
         should_reply: bool,
         now: Timestamp,
     ) -> Result<(), NotApplied> {
-        let open = self.replica.as_ref().and_then(|replica| replica.batch.as_ref());
-        if batch_position.sequence == 1 || open.is_some_and(|batch| batch.id != batch_position.id) {
+        let open = self.replication.replica().and_then(Replica::batch);
+        if batch_position.sequence == 1
+            || open.is_some_and(|batch| *batch.id() != batch_position.id)
+        {
             self.abandon_batch();
         }
 
-        let is_applied = self.is_applied(committed);
-        let Some(replica) = &mut self.replica else { return Ok(()) };
-        if replica.batch.is_none() && batch_position.sequence > 1 && is_applied {
+        let is_applied =
+            self.replication.sequence_to_apply(committed, self.last_sequence).is_none();
+        let Some(replica) = self.replication.replica_mut() else { return Ok(()) };
+        if replica.batch().is_none() && batch_position.sequence > 1 && is_applied {
             // The batch has already been stored in parts, or the snapshot has the whole batch and
             // the log has only its end.
             return Ok(());
         }
 
-        let new =
-            || OpenBatch { id: batch_position.id.clone(), messages: Vec::new(), storing: None };
-        let batch = replica.batch.get_or_insert_with(new);
-        batch.messages.push(committed.clone());
-        if batch.messages.len() as u64 != batch_position.sequence {
+        let batch =
+            replica.batch_mut().get_or_insert_with(|| LogBatch::new(batch_position.id.clone()));
+        if !batch.push(batch_position, committed.clone()) {
             self.abandon_batch();
             return Ok(());
         }
@@ -189,7 +144,7 @@ impl Stream {
             return Ok(());
         }
 
-        batch.storing = Some(Storing { next: 0, should_reply });
+        batch.set_progress(BatchProgress { next: 0, should_reply });
         self.store_batch_step(true, now)
     }
 
@@ -197,56 +152,48 @@ impl Stream {
     /// loaded before its first new message, so that it gets the error that has stopped a later
     /// part.
     fn store_batch_step(&mut self, mut is_first: bool, now: Timestamp) -> Result<(), NotApplied> {
-        let batch = self.replica.as_mut().and_then(|replica| replica.batch.take());
+        let batch = self.replication.replica_mut().and_then(|replica| replica.batch_mut().take());
         let Some(mut batch) = batch else { return Ok(()) };
-        let Some(mut storing) = batch.storing.take() else { return Ok(()) };
+        let Some(mut progress) = batch.take_progress() else { return Ok(()) };
 
         let mut left = PART_BYTES;
         let stopped = loop {
-            let Some(message) = batch.messages.get(storing.next) else { return Ok(()) };
+            let Some(message) = batch.messages().get(progress.next) else { return Ok(()) };
             let ReplicatedMessage { subject, header, payload, .. } = message;
             work_counter::count(1);
-            if !self.is_applied(message) {
+            if self.replication.sequence_to_apply(message, self.last_sequence).is_some() {
                 let has_stored = left < PART_BYTES;
                 if left == 0
                     || (has_stored && self.has_rollup())
-                    || (!is_first && self.must_load(self.access_of(subject, header, payload)))
+                    || (!is_first && self.must_load_for(subject, header, payload))
                 {
                     break NotApplied::Busy;
                 }
-                if let Err(why) = self.apply_message(message, true, storing.should_reply, now) {
+                if let Err(why) = self.apply_message(message, true, progress.should_reply, now) {
                     break why;
                 }
                 left = left.saturating_sub(part_cost(header, payload));
                 is_first = false;
             }
-            storing.next += 1;
+            progress.next += 1;
         };
 
         if stopped == NotApplied::Busy {
-            batch.storing = Some(storing);
+            batch.set_progress(progress);
         } else {
             // The caller applies the last entry again.
-            batch.messages.pop();
+            batch.pop();
         }
-        if let Some(replica) = &mut self.replica {
-            replica.batch = Some(batch);
+        if let Some(replica) = self.replication.replica_mut() {
+            *replica.batch_mut() = Some(batch);
         }
         Err(stopped)
     }
 
     /// Whether a batch from the log is partly stored.
     pub fn is_storing_committed(&self) -> bool {
-        let batch = self.replica.as_ref().and_then(|replica| replica.batch.as_ref());
-        batch.is_some_and(|batch| batch.storing.is_some())
-    }
-
-    /// Whether an entry waits for [`Stream::next_committed_step`].
-    pub(crate) fn is_applying(&self) -> bool {
-        self.replica.as_ref().is_some_and(|replica| {
-            matches!(replica.truncation, Truncation::Wanted(_) | Truncation::Taken)
-                || self.is_storing_committed()
-        })
+        let batch = self.replication.replica().and_then(Replica::batch);
+        batch.is_some_and(LogBatch::is_storing)
     }
 
     /// Continues the work that an entry waits for. Any error is reported when the entry is applied
@@ -263,37 +210,26 @@ impl Stream {
     /// Takes the sequence after which the driver should truncate the lent store. If the driver does
     /// not, the entry truncates the store itself, which is slow.
     pub fn take_wanted_truncation(&mut self) -> Option<StreamSequence> {
-        let truncation = &mut self.replica.as_mut()?.truncation;
-        let Truncation::Wanted(last) = *truncation else { return None };
-        *truncation = Truncation::Taken;
-        Some(last)
+        self.replication.replica_mut()?.truncation_mut().take_request()
     }
 
     /// Updates the stream's state if the driver has truncated the store.
     pub(crate) fn end_truncation(&mut self) {
-        if let Some(replica) = &mut self.replica
-            && replica.truncation == Truncation::Taken
+        if let Some(replica) = self.replication.replica_mut()
+            && replica.truncation_mut().end()
+            && self.store.fast_state().last_seq < self.last_sequence
         {
-            replica.truncation = Truncation::Tried;
-            if self.store.fast_state().last_seq < self.last_sequence {
-                self.forget_truncated();
-            }
+            self.forget_truncated();
         }
-    }
-
-    /// Whether applying a message would change nothing, not even the position.
-    fn is_applied(&self, committed: &ReplicatedMessage) -> bool {
-        let sequence = self.sequence_of(committed);
-        // Our leaders never store or acknowledge such a message, but a Go leader may.
-        let is_unstorable = sequence.get() > MAX_SEQUENCE && committed.verdict != Verdict::Open;
-        sequence.is_zero() || is_unstorable || is_flow_control(committed)
     }
 
     /// Refuses the messages of an open batch. The log continues with another entry because the
     /// batch's leader was replaced.
     pub fn abandon_batch(&mut self) {
-        if let Some(batch) = self.replica.as_mut().and_then(|replica| replica.batch.take()) {
-            self.advance_to(self.position(), batch.messages.len() as u64);
+        if let Some(batch) =
+            self.replication.replica_mut().and_then(|replica| replica.batch_mut().take())
+        {
+            self.advance_to(self.position(), batch.messages().len() as u64);
         }
     }
 
@@ -304,10 +240,10 @@ impl Stream {
         should_reply: bool,
         now: Timestamp,
     ) -> Result<(), NotApplied> {
-        if self.is_applied(committed) {
+        let Some(sequence) = self.replication.sequence_to_apply(committed, self.last_sequence)
+        else {
             return Ok(());
-        }
-        let sequence = self.sequence_of(committed);
+        };
         if let Some(error) = self.write_error().cloned() {
             return Err(NotApplied::Failed(error));
         }
@@ -319,20 +255,15 @@ impl Stream {
         if is_from_go_leader {
             self.forget_epochs();
         }
-        if let Some(replica) = &mut self.replica
-            && replica.follows_go_leader != is_from_go_leader
+        if let Some(replica) = self.replication.replica_mut()
+            && replica.set_follows_go_leader(is_from_go_leader)
         {
-            replica.follows_go_leader = is_from_go_leader;
             self.choose_expiry();
         }
 
         let fields = PublishHeaders::parse(&committed.header);
         if sequence <= self.last_sequence && self.has_stored(committed, &fields, sequence)? {
-            self.record_message_id(
-                fields.message_id.unwrap_or_default(),
-                sequence,
-                committed.timestamp,
-            );
+            self.ids.record(fields.message_id.unwrap_or_default(), sequence, committed.timestamp);
             self.advance_to(sequence, 0);
             return Ok(());
         }
@@ -341,7 +272,7 @@ impl Stream {
         if let Some(limits) = self.limits_needed_for(committed) {
             return Err(NotApplied::Limits(limits));
         }
-        let member = if in_batch { Stream::atomic_member(&fields) } else { BatchMember::No };
+        let member = if in_batch { BatchMember::of(&fields) } else { BatchMember::No };
         match self.store_committed(committed, &fields, member, should_reply, now) {
             Ok(true) => self.advance_to(sequence, 0),
             Ok(false) => self.advance_to(sequence.previous(), 1),
@@ -353,6 +284,7 @@ impl Stream {
         Ok(())
     }
 
+    /// Stops the stream after a store error, and returns the error for the entry.
     fn not_applied(&mut self, error: StoreError) -> NotApplied {
         self.store_failed(error.clone());
         NotApplied::Failed(error)
@@ -382,13 +314,13 @@ impl Stream {
 
     /// Truncates the store after `last`. Replaying the log restores those messages.
     fn cut_to(&mut self, last: StreamSequence, now: Timestamp) -> Result<(), NotApplied> {
-        let Some(replica) = &mut self.replica else { return Ok(()) };
-        let was_tried = std::mem::take(&mut replica.truncation) == Truncation::Tried;
+        let Some(replica) = self.replication.replica_mut() else { return Ok(()) };
+        let was_tried = replica.truncation_mut().reset();
         if self.last_sequence > last {
             let is_slow = self.config.storage == StorageType::File
                 || self.store.fast_state().messages >= LARGE;
             if is_slow && !was_tried {
-                replica.truncation = Truncation::Wanted(last);
+                replica.truncation_mut().request(last);
                 return Err(NotApplied::Busy);
             }
             self.store
@@ -410,11 +342,8 @@ impl Stream {
         self.drain_store();
         let last = self.store.fast_state().last_seq;
         self.last_sequence = last;
-        self.rollups.clear();
-        self.dedupe.forget_above(last);
-        if self.read_last_id().is_err() {
-            self.id_recovery = IdRecovery::Due;
-        }
+        self.rollups.clear_waiting();
+        self.ids.forget_above(last, &mut self.store);
     }
 
     /// Stores a message at the next sequence. Returns `false` if all replicas refuse the message.
@@ -438,7 +367,10 @@ impl Stream {
                 (committed.subject.clone(), rules.allows_rollup)
             }
             Some(rules) => (rules.subject.clone(), rules.allows_rollup),
-            None => (self.transformed(committed.subject.clone()), self.allows_rollup()),
+            None => (
+                self.transform.apply(committed.subject.clone(), &mut self.random),
+                rules::allows_rollup(&self.config),
+            ),
         };
         let proposal = Proposal {
             subject,
@@ -450,9 +382,16 @@ impl Stream {
 
         if committed.verdict == Verdict::Open && given(fields.expected_last_message_id).is_some() {
             // A read error is not a refusal: the other replicas may store the message.
-            self.recover_ids(now)?;
-            if let Err(error) = self.check_last_message_id(fields, now) {
-                return Ok(self.refuse_committed(&proposal, error));
+            self.ids.recover(
+                &mut self.store,
+                &self.config,
+                &self.context,
+                self.last_sequence,
+                now,
+            )?;
+            if let Err(error) = self.checker().check_last_message_id(fields, now) {
+                self.refuse(&proposal.reply, error);
+                return Ok(false);
             }
         }
 
@@ -462,7 +401,7 @@ impl Stream {
                 self.store.with(|store| store.skip_no_interest(sequence, committed.timestamp))?;
             self.record_source_position(&proposal.header, committed.timestamp);
             self.record_skipped_firing(&proposal.header, now);
-            self.record_message_id(actions.message_id, sequence, committed.timestamp);
+            self.ids.record(actions.message_id, sequence, committed.timestamp);
             self.drain_store();
             if allows_rollup {
                 self.remove_replaced(&proposal.subject, &actions, 0)?;
@@ -472,7 +411,7 @@ impl Stream {
             // The leader has already refused any message with a malformed TTL.
             let timed = match committed.rules {
                 Some(_) => rules::ttl(fields).map(|ttl| (ttl, proposal.header.clone())),
-                None => self.time_to_live(fields, &proposal.header),
+                None => rules::time_to_live(&self.config, fields, &proposal.header),
             };
             let (ttl, header) =
                 timed.unwrap_or_else(|_| (MessageTtl::Unset, proposal.header.clone()));
@@ -482,7 +421,12 @@ impl Stream {
             // The leader has already checked the limits.
             let time = committed.timestamp;
             let check = DiscardNewCheck::Skip;
-            let jobs_before = self.jobs_of_full_queue(self.stored_size(&proposal));
+            let full_queue = FullQueue::of(
+                &self.config,
+                &self.store,
+                self.leads(),
+                proposal.stored_size(self.config.storage),
+            );
             let stored = match self
                 .store
                 .with(|store| store.store_raw_message(message, sequence, time, check, now))
@@ -496,7 +440,8 @@ impl Stream {
                 ) => {
                     self.drain_store();
                     let error = ErrorKind::StreamStoreFailed.with(error);
-                    return Ok(self.refuse_committed(&proposal, error));
+                    self.refuse(&proposal.reply, error);
+                    return Ok(false);
                 }
                 Err(error) => return Err(error),
             };
@@ -510,9 +455,9 @@ impl Stream {
             if fields.stream_source.is_some() && self.config.sources.is_empty() {
                 self.record_source_position(&header, stored.timestamp);
             }
-            self.record_message_id(actions.message_id, sequence, stored.timestamp);
-            if let Some(before) = jobs_before {
-                self.count_discarded_jobs(before);
+            self.ids.record(actions.message_id, sequence, stored.timestamp);
+            if let Some(queue) = full_queue {
+                self.record_discarded(queue.discarded(&self.store));
             }
             self.drain_store();
             self.outbox.stored(sequence, proposal.subject.clone());
@@ -523,8 +468,8 @@ impl Stream {
             if allows_rollup {
                 self.remove_replaced(&proposal.subject, &actions, 1)?;
             }
-            if let Some(Ok(Some((destination, last)))) = republish {
-                let message = self.republished(destination, last, &proposal, &header, &stored);
+            if let Some(Ok(Some(copy))) = republish {
+                let message = copy.into_message(&self.config.name, &proposal, &header, &stored);
                 self.outbox.hold(sequence, message, OnFailure::Drop);
             }
         }
@@ -538,21 +483,18 @@ impl Stream {
 
     /// Records a stored message in its fast batch. Returns whether it belongs to one.
     fn register_committed_fast(&mut self, committed: &ReplicatedMessage, now: Timestamp) -> bool {
-        if let Some(leader) = self.leader_mut() {
+        if let Some(leader) = self.replication.leader_mut() {
             let Some(fast) = leader.take_fast() else { return false };
-            self.register_fast(&fast, &committed.reply, now);
+            let deadline = now.saturating_add(self.context.batches.timeout);
+            let (batches, mut responder) = self.fast_and_responder();
+            batches.record_stored(&fast, &committed.reply, deadline, &mut responder);
             return true;
         }
         let Some(Some(fast)) = FastReply::of(&committed.reply, &committed.header) else {
             return false;
         };
-        self.follow_leaders_fast(&fast, &committed.reply, now);
+        self.fast.follow_leader(&fast, &committed.reply, self.last_sequence, &self.context, now);
         true
-    }
-
-    fn refuse_committed(&mut self, proposal: &Proposal, error: ApiError) -> bool {
-        self.refuse(&proposal.reply, error);
-        false
     }
 
     /// Applies a committed gap: `count` sequences from `first` on have no messages.
@@ -583,14 +525,14 @@ impl Stream {
 
     /// Records that the store has carried out a committed removal.
     pub fn end_removal(&mut self, sequence: StreamSequence) {
-        if let Some(leader) = self.leader_mut() {
+        if let Some(leader) = self.replication.leader_mut() {
             leader.removal_applied(sequence);
         }
-        if let Some(replica) = &mut self.replica {
-            replica.finished_jobs.forget(sequence);
+        if let Some(replica) = self.replication.replica_mut() {
+            replica.review_mut().forget_finished(sequence);
         }
         if sequence <= self.position() {
-            self.confirm_removal(sequence);
+            self.confirmations.confirm(sequence, &mut self.outbox);
         }
     }
 
@@ -614,13 +556,13 @@ impl Stream {
         purged: PurgedStore,
         now: Timestamp,
     ) -> StoreResult<u64> {
-        self.record_purged_ahead(&purged);
+        self.epochs.record_purged_ahead(purged.last_before, &self.config, &mut self.store);
         let purged = self.store_purged(request, purged);
         let purged = purged.inspect_err(|error| {
             self.store_failed(error.clone());
         })?;
         self.advance_to(self.last_sequence, 0);
-        if let Some(leader) = self.leader_mut() {
+        if let Some(leader) = self.replication.leader_mut() {
             leader.purge_applied();
         }
         self.settle(now);
@@ -651,7 +593,7 @@ impl Stream {
     /// # Errors
     /// Any store error.
     pub fn committed_state(&mut self, with_sources: bool) -> StoreResult<Vec<u8>> {
-        let failed = self.replica.as_ref().map_or(0, |replica| replica.failed);
+        let failed = self.replication.failed();
         let encoded = self.store.with(|store| store.encoded_state(failed))?;
         if !with_sources || self.config.sources.is_empty() {
             return Ok(encoded);
@@ -665,38 +607,13 @@ impl Stream {
     /// messages that the snapshot does not have. Messages after the store's last message must come
     /// from the leader ([`Stream::fill`]).
     pub fn follow_snapshot(&mut self, state: &ReplicatedState, now: Timestamp) {
-        if let Some(replica) = &mut self.replica {
-            replica.batch = None;
-            replica.truncation = Truncation::No;
-            // A snapshot inside the log of a Go leader may be older than the entries before
-            // it.
-            if state.last >= replica.position {
-                replica.position = state.last;
-                replica.failed = state.failed;
-            }
-        }
-
         self.drain_store();
         self.last_sequence = self.store.fast_state().last_seq;
-        if let Some(replica) = &mut self.replica {
-            // A store that is ahead of the snapshot has newer source positions.
-            let is_newer = !state.sources.is_empty() && self.last_sequence <= state.last;
-            replica.sources = is_newer.then(|| (state.last, state.sources.clone()));
+        if let Some(replica) = self.replication.replica_mut() {
+            replica.follow_snapshot(state, self.last_sequence);
         }
-        self.adopt_sources();
+        self.replication.adopt_sources(&mut self.store, self.last_sequence);
         self.settle(now);
-    }
-
-    /// Adopts the source positions of a snapshot once the store has reached the snapshot's end. If
-    /// they were adopted earlier, each message of the catch-up would move its source's position
-    /// back.
-    fn adopt_sources(&mut self) {
-        let Some(replica) = &mut self.replica else { return };
-        let reached = replica.sources.take_if(|(last, _)| *last <= self.last_sequence);
-        for (name, position) in reached.into_iter().flat_map(|(_, sources)| sources) {
-            self.store
-                .with(|store| store.set_source_position(&String::from_utf8_lossy(&name), position));
-        }
     }
 
     /// Stores a message from a catch-up, in which `after` is its sequence.
@@ -729,10 +646,10 @@ impl Stream {
         }
 
         self.last_sequence = sequence;
-        self.record_message_id(given(fields.message_id).unwrap_or_default(), sequence, *timestamp);
+        self.ids.record(given(fields.message_id).unwrap_or_default(), sequence, *timestamp);
         self.drain_store();
         self.outbox.stored(sequence, subject.clone());
-        self.adopt_sources();
+        self.replication.adopt_sources(&mut self.store, self.last_sequence);
         Ok(())
     }
 
@@ -758,7 +675,7 @@ impl Stream {
     pub fn repaired(&mut self, repairs: &Repairs, result: &StoreResult<u64>) {
         for ReplicatedMessage { after, timestamp, header, .. } in &repairs.messages {
             if let Some(id) = given(PublishHeaders::parse(header).message_id) {
-                self.dedupe.insert(id, StreamSequence::new(*after), *timestamp);
+                self.ids.recent_mut().insert(id, StreamSequence::new(*after), *timestamp);
             }
         }
         // An acknowledgement may have come while the message was lost.
@@ -789,7 +706,7 @@ impl Stream {
         }
         self.last_sequence = StreamSequence::new(end - 1);
         self.drain_store();
-        self.adopt_sources();
+        self.replication.adopt_sources(&mut self.store, self.last_sequence);
         Ok(())
     }
 }

@@ -14,14 +14,22 @@
 //! - A leader answers nothing that depends on a proposal before that proposal is applied.
 
 mod apply;
+mod dependencies;
+mod leader;
+mod log_batch;
 mod propose;
+mod queue;
+mod replica;
 mod retention_scan;
+mod review;
 mod tail;
+mod truncation;
+mod window;
 
 use super::Stream;
 pub use apply::Repairs;
-use apply::{OpenBatch, Truncation};
 use bytes::Bytes;
+use jetstream_api::error::ErrorKind;
 use jetstream_api::guarantees::ReadConsistency;
 use jetstream_api::types::StreamSequence;
 use jetstream_api::working_memory::Use;
@@ -29,16 +37,13 @@ use jetstream_store::age::{AgeRule, Expired};
 use jetstream_store::epochs::EpochRecord;
 use jetstream_store::error::StoreError;
 use jetstream_store::limits::Limits;
-use jetstream_store::source_positions::SourcePosition;
 use jetstream_util::time::Timestamp;
-use propose::Leader;
-use retention_scan::FinishedJobs;
-use std::collections::BTreeMap;
-use std::time::Duration;
-
-pub use propose::QueueLimits;
-pub(super) use propose::Queued;
+pub(super) use leader::Leader;
+pub use queue::QueueLimits;
+pub(super) use queue::QueuedMessage;
+pub(super) use replica::Replication;
 pub use retention_scan::Demand;
+use std::time::Duration;
 pub use tail::StoreTail;
 
 /// A message as the log of a replicated stream carries it.
@@ -199,55 +204,22 @@ pub struct ReplicaStatus {
     pub clock_skew: Duration,
 }
 
-/// The additional state of a replicated stream.
-#[derive(Debug, Default)]
-pub(super) struct Replica {
-    /// Committed messages that all replicas refused.
-    failed: u64,
-    /// The last sequence according to the snapshot and the entries applied since.
-    position: StreamSequence,
-    /// The entries of an atomic batch whose last entry has not come yet.
-    batch: Option<OpenBatch>,
-    truncation: Truncation,
-    leader: Option<Box<Leader>>,
-    /// The end of a snapshot that the store has not reached yet, and the positions of the sources
-    /// there.
-    sources: Option<(StreamSequence, BTreeMap<Vec<u8>, SourcePosition>)>,
-    replica_status: ReplicaStatus,
-    limits: QueueLimits,
-    /// The first and the last sequence of messages that consumers may not need any more.
-    review: Option<(StreamSequence, StreamSequence)>,
-    finished_jobs: FinishedJobs,
-    /// A replicated consumer has acknowledged a message since this replica started.
-    has_seen_ack: bool,
-    /// See [`Stream::give_up_restored`].
-    has_given_up_restored: bool,
-    /// The last message came from a Go server, which proposes no removals for lack of
-    /// interest.
-    follows_go_leader: bool,
-    /// This server unsubscribed before it stepped down, so no successor has received the publishes
-    /// that are still queued on this server.
-    has_handed_over: bool,
-    /// A limit in the configuration has changed, and this server has not yet proposed the change.
-    pub(super) has_new_limits: bool,
-}
-
 impl Stream {
     /// Makes the stream a replica whose log is applied from its first entry on.
     pub fn replicate(&mut self, limits: QueueLimits, now: Timestamp) {
         let position = StreamSequence::new(self.config.first_seq).previous();
-        self.replica = Some(Box::new(Replica { position, limits, ..Replica::default() }));
+        self.replication = Replication::follower(position, limits);
         self.store.with(|store| store.set_replicated(true));
         self.epochs.follow_log();
         self.choose_expiry();
-        self.stop_sourcing();
+        self.sourcing.stop(&mut self.outbox);
         self.atomic.clear();
         self.start_id_recovery(now);
     }
 
     /// Makes the replica an unreplicated stream.
     pub fn stand_alone(&mut self) {
-        self.replica = None;
+        self.replication = Replication::default();
         self.store.with(|store| store.set_replicated(false));
         self.take_over_timers();
     }
@@ -265,7 +237,8 @@ impl Stream {
     /// used its own clock, one could return a key that another has reported as gone. A Go leader
     /// proposes no such removals.
     pub(super) fn choose_expiry(&mut self) {
-        let follows_log = self.replica.as_ref().is_some_and(|replica| !replica.follows_go_leader);
+        let follows_log =
+            self.replication.replica().is_some_and(|replica| !replica.follows_go_leader());
         let is_strong = self.guarantees.reads == ReadConsistency::Strong;
         self.store.notify(move |store| store.set_proposes_expiry(follows_log && is_strong));
 
@@ -277,40 +250,40 @@ impl Stream {
 
     /// Whether the stream is a replica.
     pub fn is_replicated(&self) -> bool {
-        self.replica.is_some()
+        self.replication.is_replicated()
     }
 
     /// Whether this server serves the stream's publishers.
     pub fn leads(&self) -> bool {
-        self.replica.as_ref().is_none_or(|replica| replica.leader.is_some())
+        !self.is_replicated() || self.replication.leader().is_some()
     }
 
     /// Starts or stops serving publishers. A new leader has applied all entries of earlier leaders.
     pub fn set_leads(&mut self, leads: bool, now: Timestamp) {
-        let Some(replica) = &mut self.replica else { return };
-        let former = replica.leader.take();
+        let Some(replica) = self.replication.replica_mut() else { return };
+        let former = replica.step_down();
         if leads {
-            replica.position = self.last_sequence;
-            replica.follows_go_leader = false;
-            replica.has_handed_over = false;
             let latest = self.store.fast_state().last_time;
             let limits = Limits::of(self.store.config());
             let charge = self.context.proposed.of_tier(&self.config).charge(0);
             let memory = self.context.memory.charge(Use::Proposals);
-            replica.leader = Some(Box::new(Leader::new(latest, limits, charge, memory)));
+            replica.lead(Leader::new(latest, limits, charge, memory), self.last_sequence);
 
             self.take_over_timers();
             self.start_epoch(now);
             self.start_sourcing(now);
-            self.resume_fast();
+            let (fast, mut responder) = self.fast_and_responder();
+            fast.resume(&mut responder);
         } else {
             self.epochs.follow_log();
-            self.stop_sourcing();
+            self.sourcing.stop(&mut self.outbox);
             self.atomic.clear();
             self.fast.forget_pending();
-            self.lookup = None;
-            if let Some(leader) = former {
-                self.refuse_queued(*leader);
+            self.lookup.clear();
+            // The queued messages were never proposed, so their publishers can safely retry.
+            let queued = former.into_iter().flat_map(|leader| leader.into_queue().into_messages());
+            for queued in queued.filter(|queued| queued.link.is_none()) {
+                self.refuse(&queued.message.reply, ErrorKind::ClusterNotAvail.into());
             }
         }
         self.settle(now);
@@ -318,8 +291,8 @@ impl Stream {
 
     /// Records that this leader has given up its subjects, and is about to step down.
     pub fn record_hand_over(&mut self) {
-        if let Some(replica) = &mut self.replica {
-            replica.has_handed_over = true;
+        if let Some(replica) = self.replication.replica_mut() {
+            replica.hand_over();
         }
     }
 
@@ -336,18 +309,7 @@ impl Stream {
     /// Returns the status of the replica as last set. An unreplicated stream is always consistent
     /// and current.
     pub fn replica_status(&self) -> ReplicaStatus {
-        let alone = ReplicaStatus {
-            is_consistent: true,
-            is_current: true,
-            avoids_gets: false,
-            knows_consumers: true,
-            readers: QueueReaders::Unknown,
-            lacks_space: false,
-            has_go_member: false,
-            age_rule: AgeRule::Remove,
-            clock_skew: Duration::ZERO,
-        };
-        self.replica.as_ref().map_or(alone, |replica| replica.replica_status)
+        self.replication.status()
     }
 
     /// Whether a message with the timestamp `stored` may be older than a consumer with the creation
@@ -358,8 +320,8 @@ impl Stream {
 
     /// Records what the cluster knows about the replica.
     pub fn set_replica_status(&mut self, replica_status: ReplicaStatus) {
-        let Some(replica) = &mut self.replica else { return };
-        let before = std::mem::replace(&mut replica.replica_status, replica_status);
+        let Some(replica) = self.replication.replica_mut() else { return };
+        let before = replica.replace_status(replica_status);
         if before.age_rule != replica_status.age_rule {
             self.choose_expiry();
         }
@@ -367,16 +329,13 @@ impl Stream {
 
     /// Whether the store holds messages that the applied entries do not account for.
     pub fn is_ahead_of_log(&self) -> bool {
-        self.replica.as_ref().is_some_and(|replica| replica.position < self.last_sequence)
+        self.position() < self.last_sequence
     }
 
     /// Whether the store is exactly the result of the applied entries, so that a snapshot can
     /// replace them.
     pub fn matches_log(&self) -> bool {
-        let matches =
-            |replica: &Replica| replica.position == self.last_sequence && replica.batch.is_none();
-        self.replica.as_deref().is_some_and(matches)
-            && self.write_error().is_none()
+        self.replication.replica().is_some_and(|replica| replica.ends_at(self.last_sequence))&& self.write_error().is_none()
             // After a failed read, the store may not have enforced its limits yet.
             && !matches!(self.trouble(), Some(StoreError::ReadFailed(_)))
             && !self.has_rollup()

@@ -6,13 +6,15 @@
 //! recorded as one range, which a *review* scans in parts. The review needs no payloads, so it
 //! reads the summaries of blocks.
 
+use super::Leader;
+use super::replica::Replica;
+use super::review::OPEN_END;
 use crate::Stream;
 use jetstream_api::config::RetentionPolicy;
 use jetstream_api::types::StreamSequence;
 use jetstream_store::Store;
 use jetstream_store::read_budget::{ALLOWANCE, quickly};
 use jetstream_util::time::Timestamp;
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 /// Messages that one part of a review looks at.
@@ -20,11 +22,6 @@ const MAX_SCANNED_PER_TURN: usize = 250;
 /// How long a follower of a Go server keeps a message that no consumer takes: the leader may
 /// know of a consumer that this server has not heard of yet.
 const GRACE: Duration = Duration::from_secs(5);
-/// The maximum number of [`FinishedJobs`]. Beyond that, the oldest jobs are forgotten.
-const MAX_FINISHED_JOBS: usize = 16_384;
-/// The placeholder for the end of a review's range, until [`Stream::bound_review`] sets the real
-/// end.
-const OPEN_END: StreamSequence = StreamSequence::MAX;
 
 /// The consumers' interest in one message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -45,38 +42,21 @@ impl Demand {
     pub const MAX_COST_PER_TURN: usize = 16_384;
 }
 
-/// The acknowledged messages of a work queue whose removal this replica has not applied yet.
-/// Outside their consumer's run of deliveries, only this set distinguishes them from skipped jobs.
-#[derive(Debug, Default)]
-pub(super) struct FinishedJobs(BTreeSet<StreamSequence>);
-
-impl FinishedJobs {
-    /// Adds jobs, and forgets those below the stream's `first` sequence.
-    fn record(&mut self, jobs: &[StreamSequence], first: StreamSequence) {
-        self.0.extend(jobs);
-        while self.0.len() > MAX_FINISHED_JOBS || self.0.first().is_some_and(|job| *job < first) {
-            self.0.pop_first();
-        }
-    }
-
-    pub(super) fn forget(&mut self, job: StreamSequence) {
-        self.0.remove(&job);
-    }
-}
-
 impl Stream {
     /// Records committed acknowledgements for the reviews, also on a follower.
     pub fn record_finished(&mut self, jobs: &[StreamSequence]) {
-        let Some(replica) = &mut self.replica else { return };
-        replica.has_seen_ack |= !jobs.is_empty();
+        let Some(replica) = self.replication.replica_mut() else { return };
+        if !jobs.is_empty() {
+            replica.review_mut().record_ack();
+        }
         if self.config.retention == RetentionPolicy::WorkQueue {
-            replica.finished_jobs.record(jobs, self.store.fast_state().first_seq);
+            replica.review_mut().record_finished(jobs, self.store.fast_state().first_seq);
         }
     }
 
     /// Whether this replica has applied an acknowledgement of a job, and not yet its removal.
     pub fn is_finished(&self, job: StreamSequence) -> bool {
-        self.replica.as_ref().is_some_and(|replica| replica.finished_jobs.0.contains(&job))
+        self.replication.replica().is_some_and(|replica| replica.review().is_finished(job))
     }
 
     /// Whether this is an interest stream with messages of a backup, whose consumers may be
@@ -85,25 +65,32 @@ impl Stream {
         let state = self.store.fast_state();
         self.config.retention == RetentionPolicy::Interest
             && state.messages > 0
-            && self.is_from_backup(state.first_seq, state.first_time)
-            && self.replica.as_ref().is_none_or(|replica| !replica.has_given_up_restored)
+            && self.epochs.is_from_backup(
+                state.first_seq,
+                state.first_time,
+                &self.config,
+                self.created,
+            )
+            && self
+                .replication
+                .replica()
+                .is_none_or(|replica| !replica.review().has_given_up_restored())
     }
 
     /// Lets reviews remove restored messages that no consumer takes, after a requested change of
     /// interest. A change of leader alone removes none.
     pub fn give_up_restored(&mut self) {
-        if let Some(replica) = &mut self.replica {
-            replica.has_given_up_restored = true;
+        if let Some(replica) = self.replication.replica_mut() {
+            replica.review_mut().give_up_restored();
         }
     }
 
     /// Adds the sequences from `first` to `last` to the next review.
     pub fn request_review(&mut self, first: StreamSequence, last: StreamSequence) {
         if self.removes_acknowledged()
-            && let Some(replica) = &mut self.replica
+            && let Some(replica) = self.replication.replica_mut()
         {
-            let (from, to) = replica.review.unwrap_or((first, last));
-            replica.review = Some((from.min(first), to.max(last)));
+            replica.review_mut().request(first, last);
         }
     }
 
@@ -122,29 +109,20 @@ impl Stream {
     pub fn bound_review(&mut self, furthest: impl FnOnce() -> StreamSequence) {
         if self.config.retention == RetentionPolicy::WorkQueue
             && self.has_review()
-            && let Some(replica) = &mut self.replica
-            && let Some((_, last)) = &mut replica.review
-            && *last == OPEN_END
+            && let Some(replica) = self.replication.replica_mut()
         {
-            // The consumer of a finished job may have been reset or deleted since.
-            let finished = replica.finished_jobs.0.last().copied().unwrap_or_default();
-            *last = furthest().max(finished);
+            replica.review_mut().bound(furthest);
         }
     }
 
     /// Whether [`Stream::retention_scan_step`] has something to look at now.
     pub fn has_review(&self) -> bool {
-        self.replica.as_ref().is_some_and(|replica| {
-            replica.review.is_some_and(|(first, _)| first <= self.last_sequence)
-                && replica.replica_status.knows_consumers
-                && replica.replica_status.is_consistent
-                && (replica.leader.is_some() || replica.follows_go_leader)
-        })
+        self.replication.replica().is_some_and(|replica| replica.has_review(self.last_sequence))
     }
 
     /// Returns the sequence at which [`Stream::retention_scan_step`] continues.
     pub fn review_position(&self) -> Option<StreamSequence> {
-        self.replica.as_ref()?.review.map(|(first, _)| first).filter(|_| self.has_review())
+        if self.has_review() { self.replication.replica()?.review().start() } else { None }
     }
 
     /// Reviews a bounded number of messages. Returns whether the next part can follow at once.
@@ -154,10 +132,11 @@ impl Stream {
         mut demand: impl FnMut(StreamSequence, &[u8]) -> Demand,
         now: Timestamp,
     ) -> bool {
-        if !self.has_review() || self.has_many_removals() {
+        if !self.has_review() || self.replication.leader().is_some_and(Leader::has_many_removals) {
             return false;
         }
-        let review = self.replica.as_mut().and_then(|replica| replica.review.take());
+        let review =
+            self.replication.replica_mut().and_then(|replica| replica.review_mut().take_range());
         if !self.removes_acknowledged() {
             return false;
         }
@@ -167,13 +146,19 @@ impl Stream {
         let is_interest = self.config.retention == RetentionPolicy::Interest;
         let keeps_restored = self.keeps_restored();
         if leads && is_interest && !has_consumers && !keeps_restored && last <= self.last_sequence {
-            if self.store.fast_state().messages > 0 {
-                self.propose_purge();
+            if self.store.fast_state().messages > 0
+                && let Some(leader) = self.replication.leader_mut()
+            {
+                leader.propose_purge(self.last_sequence);
             }
             return false;
         }
 
-        let has_seen_ack = self.replica.as_ref().is_some_and(|replica| replica.has_seen_ack);
+        let has_seen_ack = self
+            .replication
+            .replica()
+            .map(Replica::review)
+            .is_some_and(|review| review.has_seen_ack());
         let mut goes_on = true;
         let mut allowance = ALLOWANCE;
         let mut spent = 0;
@@ -206,7 +191,8 @@ impl Stream {
                 demand(next, &message.subject[..]);
             spent += cost;
             // Jobs and restored messages stay while no consumer takes them yet.
-            let is_restored = keeps_restored && self.is_from_backup(next, message.timestamp);
+            let is_restored = keeps_restored
+                && self.epochs.is_from_backup(next, message.timestamp, &self.config, self.created);
             let is_unwanted = is_interest && !is_taken && !is_restored;
             let is_consumed = if is_interest {
                 // Until the first acknowledgement, a consumer that is past a restored message has
@@ -216,7 +202,9 @@ impl Stream {
                 is_finished || self.is_finished(next)
             };
             if leads && !is_needed && (is_unwanted || is_consumed) {
-                self.propose_removal(next);
+                if let Some(leader) = self.replication.leader_mut() {
+                    leader.propose_removal(next);
+                }
             } else if !leads && is_unwanted {
                 if now.saturating_since(message.timestamp) < GRACE {
                     goes_on = false;

@@ -5,7 +5,7 @@
 //! They are therefore read before the replay, and the leader proposes them again.
 
 use super::{Change, NotApplied, ReplicatedMessage, StoreRules, Verdict};
-use crate::Stream;
+use crate::{Stream, rules};
 use bytes::{Buf, BufMut, Bytes};
 use jetstream_api::headers;
 use jetstream_api::types::StreamSequence;
@@ -130,7 +130,7 @@ impl StoreTail {
 impl Stream {
     /// Whether storing a message can remove older ones.
     pub fn replaces_messages(&self) -> bool {
-        self.allows_rollup() || self.limits_in_force() != Limits::default()
+        rules::allows_rollup(&self.config) || self.limits_in_force() != Limits::default()
     }
 
     /// Removes the messages whose entries the log has lost.
@@ -151,10 +151,10 @@ impl Stream {
     /// Returns the changes that store the messages of `tail` that the log lacks, and then skip
     /// `skipped` sequences. A mirror skips none, because it uses the sequences of its origin.
     pub fn changes_after_loss(&self, tail: &StoreTail, skipped: u64) -> Vec<Change> {
-        let failed = self.replica.as_ref().map_or(0, |replica| replica.failed);
+        let failed = self.replication.failed();
         let rules = StoreRules {
             limits: self.limits_in_force(),
-            allows_rollup: self.allows_rollup(),
+            allows_rollup: rules::allows_rollup(&self.config),
             subject: Bytes::new(),
         };
 

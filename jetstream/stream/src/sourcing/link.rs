@@ -39,12 +39,6 @@ mod receiving;
 mod setup;
 mod status;
 
-pub(super) use backoff::MAX_BACKOFF;
-pub(super) use config::LinkConfig;
-pub(super) use pending_request::REPEAT_INTERVAL;
-pub(super) use receiving::{NextMessage, StoreOutcome};
-pub(super) use setup::{ConsumerOffer, EpochUpdate};
-
 use super::context::LinkContext;
 use super::gaps::Gaps;
 use super::info::StreamSourceInfo;
@@ -55,8 +49,10 @@ use super::request::Kind;
 use super::source::SourceState;
 use crate::message::{Inbound, StreamEffect, SubscriptionId};
 use crate::outbox::Outbox;
+pub(super) use backoff::MAX_BACKOFF;
 use backoff::{Backoff, JITTER};
 use bytes::Bytes;
+pub(super) use config::LinkConfig;
 use consumer::{ConsumerRecord, OriginConsumer};
 use jetstream_api::config::StreamSource;
 use jetstream_api::error::ApiError;
@@ -66,6 +62,9 @@ use jetstream_util::clock::ClockStep;
 use jetstream_util::time::Timestamp;
 use liveness::Liveness;
 use pending_request::PendingRequest;
+pub(super) use pending_request::REPEAT_INTERVAL;
+pub(super) use receiving::{NextMessage, StoreOutcome};
+pub(super) use setup::{ConsumerOffer, EpochUpdate};
 use status::Status;
 use std::time::Duration;
 

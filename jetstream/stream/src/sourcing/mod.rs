@@ -30,17 +30,17 @@ mod succession;
 #[cfg(test)]
 mod tests;
 
-pub(super) use delivery::is_control;
-pub use info::StreamSourceInfo;
-pub use origin_gets::Withdrawal;
-
 use super::Stream;
 use super::apply::BatchMember;
 use super::check::Refusal;
+use super::context::StreamContext;
 use super::message::{Inbound, SubscriptionId};
-use super::replicated::Queued;
+use super::outbox::Outbox;
+use super::replicated::QueuedMessage;
 use context::LinkContext;
 use delivery::Delivery;
+pub(super) use delivery::is_control;
+pub use info::StreamSourceInfo;
 use jetstream_api::config::StreamConfig;
 use jetstream_api::error::ErrorKind;
 use jetstream_api::problem::Finding;
@@ -54,6 +54,7 @@ use link::{ConsumerOffer, EpochUpdate, Link, NextMessage, StoreOutcome, Task};
 use links::Links;
 use mirror::StartOverRequest;
 use origin_gets::OriginGets;
+pub use origin_gets::Withdrawal;
 use subscriptions::Subscriptions;
 
 /// The maximum number of links serviced in one turn, since each may request a consumer.
@@ -80,6 +81,26 @@ impl Sourcing {
         self.links.clock_stepped(step);
         self.origin_gets.clock_stepped(step);
         self.start_over.clock_stepped(step);
+    }
+
+    /// Ends all links.
+    pub(super) fn stop(&mut self, outbox: &mut Outbox) {
+        self.links.stop(outbox);
+    }
+
+    /// Asks the origins to delete the consumers of a stream that is being deleted.
+    pub(super) fn delete_consumers(
+        &mut self,
+        config: &StreamConfig,
+        context: &StreamContext,
+        outbox: &mut Outbox,
+        now: Timestamp,
+    ) {
+        // If a mirror starts over, its consumer stays, so that an origin with interest retention
+        // keeps its messages for the new mirror.
+        if !self.start_over.is_pending(now) {
+            self.links.delete_consumers(config, context, outbox);
+        }
     }
 
     /// Schedules the requests that links have skipped during a write error.
@@ -122,7 +143,7 @@ impl Stream {
     pub fn received(&mut self, id: SubscriptionId, message: Inbound, now: Timestamp) {
         self.sourcing.links.revive_silent(id, &mut self.outbox, now);
         if self.is_replicated() {
-            self.admit(Queued { message, link: Some(id), cause: None }, now);
+            self.admit(QueuedMessage { message, link: Some(id), cause: None }, now);
         } else {
             self.take_from_origin(id, message, now);
         }
@@ -175,11 +196,6 @@ impl Stream {
         self.with_links(now, Links::start);
     }
 
-    /// Ends all links.
-    pub(super) fn stop_sourcing(&mut self) {
-        self.sourcing.links.stop(&mut self.outbox);
-    }
-
     /// Adapts the links to a changed configuration.
     pub(super) fn update_sourcing(&mut self, old: &StreamConfig, now: Timestamp) {
         self.with_links(now, |links, cx| links.update(old, cx));
@@ -188,14 +204,6 @@ impl Stream {
     /// Runs the timers of mirrors and sources that are due.
     pub(super) fn tick_sourcing(&mut self, now: Timestamp) {
         self.with_links(now, Links::tick);
-    }
-
-    /// Asks the origins to delete the consumers of a stream that is being deleted.
-    pub(super) fn delete_sourcing_consumers(&mut self, now: Timestamp) {
-        // An interest stream must keep its messages for the mirror's successor.
-        if !self.sourcing.start_over.is_pending(now) {
-            self.sourcing.links.delete_consumers(&self.config, &self.context, &mut self.outbox);
-        }
     }
 
     /// Makes the postponed subscriptions that links still want, unless epochs wait for a sync.
@@ -220,9 +228,11 @@ impl Stream {
             Some((number, Task::Follow { epochs, offer })) => {
                 match epochs.map(|update| *update) {
                     None => {}
-                    Some(EpochUpdate::Mirror(epochs)) => self.set_mirrored_epochs(epochs),
+                    Some(EpochUpdate::Mirror(epochs)) => {
+                        self.epochs.set_mirrored(epochs, &self.config, &mut self.store);
+                    }
                     Some(EpochUpdate::Source { index_name, epochs }) => {
-                        self.set_source_epochs(&index_name, epochs);
+                        self.epochs.set_source(&index_name, epochs, &self.config, &mut self.store);
                     }
                 }
                 if let Some(offer) = offer {

@@ -1180,11 +1180,14 @@ fn the_epochs_of_removed_sources_are_bounded_in_bytes() {
     let mut bench = Bench::new(sourcing(vec![origin("O")]));
     let epochs =
         jetstream_store::epochs::SourceEpochs { predecessors_end: Some(1), ..Default::default() };
-    bench.stream.set_source_epochs("O > >", epochs.clone());
+    let set_epochs = |stream: &mut Stream, name: &str| {
+        stream.epochs.set_source(name, epochs.clone(), &stream.config, &mut stream.store);
+    };
+    set_epochs(&mut bench.stream, "O > >");
 
     for number in 0..20 {
         let name = format!("O {number} {}", "x".repeat(400_000));
-        bench.stream.set_source_epochs(&name, epochs.clone());
+        set_epochs(&mut bench.stream, &name);
         let sources = &bench.stream.export_epochs().sources;
         assert!(sources.len() <= 6, "{} entries", sources.len());
         assert!(sources.contains_key("O > >"));

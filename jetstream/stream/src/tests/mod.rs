@@ -10,15 +10,14 @@ mod rollup;
 mod schedules;
 mod tracing;
 mod update;
-
 use super::*;
 use jetstream_api::config::StorageType;
 use jetstream_api::error::ApiError;
 use jetstream_api::stream::config::{ConfigContext, check_update, validate};
-use jetstream_store::RandomSource;
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::memory::MemoryStore;
 use jetstream_store::message::StoredMessage;
+use jetstream_store::{PurgeRequest, RandomSource};
 use std::time::Duration;
 
 /// The moment at which tests start.
@@ -71,7 +70,7 @@ impl Stream {
         now: Timestamp,
     ) -> Published {
         let fields = PublishHeaders::parse(&proposal.header);
-        let published = self.apply_as(proposal, place, Self::atomic_member(&fields), now);
+        let published = self.apply_as(proposal, place, BatchMember::of(&fields), now);
         self.settle(now);
         published
     }
@@ -103,6 +102,16 @@ impl Stream {
         self.check_purge(&request)?;
         let purged = self.store.with(|store| PurgedStore::of(store, &request));
         self.end_purge(request, purged, now)
+    }
+
+    /// How many message ids are remembered.
+    pub(crate) fn message_ids(&self) -> usize {
+        self.ids.recent().len()
+    }
+
+    /// How many atomic and fast batches are open.
+    pub(crate) fn open_batches(&self) -> (usize, usize) {
+        (self.atomic.len(), self.fast.len())
     }
 
     /// Gives the store a configuration, then the stream.

@@ -1,9 +1,8 @@
 //! Checks for batch messages, which must account for earlier messages that are not stored yet.
 
-use crate::Stream;
-use crate::check::{Proposal, Refusal, is_no_schedule, unreadable};
-use crate::counter::Counter;
-use crate::rules::{self, Scheduling};
+use super::{Checker, Proposal, Refusal, is_no_schedule, unreadable};
+use crate::counter::{self, Counter};
+use crate::rules::{self, ScheduleKind};
 use bytes::Bytes;
 use hashbrown::{HashMap, HashSet};
 use jetstream_api::config::{DiscardPolicy, StreamConfig};
@@ -13,11 +12,12 @@ use jetstream_api::stream::publish_headers::{PublishHeaders, Rollup, expected_se
 use jetstream_api::types::MessageTtl;
 use jetstream_store::error::StoreError;
 use jetstream_store::limits::limit;
+use jetstream_store::schedules::next_firing;
 use jetstream_util::time::Timestamp;
 
 /// The combined effect of the batch's messages that have been checked so far.
 #[derive(Debug, Default)]
-pub(super) struct Staged {
+pub(crate) struct BatchSummary {
     message_ids: HashSet<Bytes, ahash::RandomState>,
     counters: HashMap<Bytes, Counter, ahash::RandomState>,
     subjects: HashMap<Bytes, Subject, ahash::RandomState>,
@@ -35,31 +35,31 @@ struct Subject {
     is_schedule: bool,
 }
 
-impl Staged {
+impl BatchSummary {
     /// Creates an empty state. The message with the batch sequence `gets_commit` will get the
     /// commit header.
-    pub(super) fn new(gets_commit: Option<u64>) -> Staged {
-        Staged { gets_commit, ..Staged::default() }
+    pub(crate) fn new(gets_commit: Option<u64>) -> BatchSummary {
+        BatchSummary { gets_commit, ..BatchSummary::default() }
     }
 
     /// Whether the last sequence of the publisher's expected subject was already looked up.
-    pub(super) fn knows_last(&self, fields: &PublishHeaders<'_>) -> bool {
+    pub(crate) fn knows_last(&self, fields: &PublishHeaders<'_>) -> bool {
         given(fields.expected_subject).is_some_and(|subject| self.expected.contains_key(subject))
     }
 
     /// Bytes of all messages together.
-    pub(super) fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 }
 
-impl Stream {
+impl Checker<'_> {
     /// Checks a message that follows the messages in `staged`, and adds it to `staged`. Its subject
     /// must already be transformed. The caller must not change the result, because the limits were
     /// checked for its size.
-    pub(super) fn check_staged(
+    pub(crate) fn check_staged(
         &mut self,
-        staged: &mut Staged,
+        staged: &mut BatchSummary,
         mut proposal: Proposal,
         now: Timestamp,
     ) -> Result<Proposal, Refusal> {
@@ -71,9 +71,9 @@ impl Stream {
             return Err(ErrorKind::StreamHeaderExceedsMaximum.into());
         }
         let increment =
-            rules::check_increment(&fields, &proposal.payload, &self.config, proposal.trusted)?;
-        rules::check_expected_stream(&fields, &self.config)?;
-        check_ttl(&fields, &self.config)?;
+            rules::check_increment(&fields, &proposal.payload, self.config, proposal.trusted)?;
+        rules::check_expected_stream(&fields, self.config)?;
+        check_ttl(&fields, self.config)?;
         self.check_staged_id(staged, &fields, &proposal.subject, now)?;
         rules::check_stream_source(&fields, proposal.trusted)?;
 
@@ -89,24 +89,24 @@ impl Stream {
                 Ok(max) => max.min(self.context.max_payload),
                 Err(_) => self.context.max_payload,
             };
-            self.advance(&mut counter, &mut proposal, increment, max_len)?;
+            proposal.add_to_counter(&mut counter, increment, max_len)?;
             staged.counters.insert(proposal.subject.clone(), counter);
         }
 
         self.check_staged_expectations(staged, &fields, &proposal.subject)?;
         let mut is_schedule = false;
         if !proposal.trusted && !header.is_empty() {
-            let store = &mut self.store;
+            let store = &mut *self.store;
             let subjects = &staged.subjects;
             let is_other = |scheduler: &[u8]| match subjects.get(scheduler) {
                 Some(subject) => Ok(!subject.is_schedule),
                 None => store.with(|it| is_no_schedule(it, scheduler)),
             };
             let subject = &proposal.subject;
-            let config = &self.config;
+            let config = self.config;
             match rules::check_schedule(&fields, &header, subject, config, now, is_other)? {
-                Scheduling::None => {}
-                Scheduling::Schedule { add_rollup } => {
+                ScheduleKind::None => {}
+                ScheduleKind::Schedule { add_rollup } => {
                     self.check_schedule_is_kept(&proposal.subject)?;
                     is_schedule = true;
                     if add_rollup {
@@ -129,7 +129,7 @@ impl Stream {
 
     fn check_staged_id(
         &mut self,
-        staged: &mut Staged,
+        staged: &mut BatchSummary,
         fields: &PublishHeaders<'_>,
         subject: &Bytes,
         now: Timestamp,
@@ -145,12 +145,12 @@ impl Stream {
 
     fn check_staged_expectations(
         &mut self,
-        staged: &mut Staged,
+        staged: &mut BatchSummary,
         fields: &PublishHeaders<'_>,
         subject: &[u8],
     ) -> Result<(), ApiError> {
         if let Some(expected) = expected_sequence(fields.expected_last_sequence) {
-            let actual = self.expected_last().saturating_add(staged.messages);
+            let actual = self.expected_last.saturating_add(staged.messages);
             if expected != actual {
                 return Err(ErrorKind::StreamWrongLastSequence.with(actual));
             }
@@ -178,11 +178,11 @@ impl Stream {
 
     fn check_staged_rollup(
         &self,
-        staged: &Staged,
+        staged: &BatchSummary,
         fields: &PublishHeaders<'_>,
         proposal: &Proposal,
     ) -> Result<(), ApiError> {
-        match rules::check_rollup(fields, &self.config, proposal.trusted)? {
+        match rules::check_rollup(fields, self.config, proposal.trusted)? {
             Some(Rollup::Subject) if staged.subjects.contains_key(&proposal.subject) => {
                 Err(ErrorKind::StreamRollupFailed.with("batch rollup sub invalid"))
             }
@@ -193,10 +193,34 @@ impl Stream {
         }
     }
 
-    /// Adds the message, unless the stream would refuse it for being full.
+    /// Repeats the changes that the checks make to a message, for a batch that is recovered from its
+    /// staging store: computes the value of a counter, and adds the rollup header of a schedule.
+    pub(crate) fn redo_changes(
+        &mut self,
+        proposal: &mut Proposal,
+        now: Timestamp,
+    ) -> Result<(), StoreError> {
+        let header = proposal.header.clone();
+        let fields = PublishHeaders::parse(&header);
+        if self.config.allow_msg_counter
+            && let Ok(Some(increment)) = counter::increment(fields.increment)
+        {
+            // The counter has already been validated, so only reading it can fail.
+            let counter = self.load_counter(&proposal.subject);
+            let mut counter = counter.map_err(|error| StoreError::Io(error.to_string()))?;
+            // The size of the message has already been checked.
+            let _ = proposal.add_to_counter(&mut counter, increment, u64::MAX);
+        }
+        if given(fields.rollup).is_none() && matches!(next_firing(&header, now, now), Ok(Some(_))) {
+            proposal.header = rules::with_rollup(&header).into();
+        }
+        Ok(())
+    }
+
+    /// Adds a message to `staged`. Fails if the stream discards new messages and would be full.
     fn stage(
         &mut self,
-        staged: &mut Staged,
+        staged: &mut BatchSummary,
         fields: &PublishHeaders<'_>,
         proposal: &Proposal,
         is_schedule: bool,
@@ -204,7 +228,7 @@ impl Stream {
     ) -> Result<(), ApiError> {
         // Storing may raise the TTL, which changes the header's length.
         let Proposal { subject, header, payload, .. } = proposal;
-        let (_, header) = self.time_to_live(fields, header)?;
+        let (_, header) = rules::time_to_live(self.config, fields, header)?;
         let size =
             rules::stored_size(self.config.storage, subject.len(), header.len(), payload.len());
 
@@ -253,7 +277,7 @@ fn check_ttl(fields: &PublishHeaders<'_>, config: &StreamConfig) -> Result<(), A
 }
 
 /// Adds the commit header to the batch's last stored message.
-pub(super) fn committed_header(header: &[u8]) -> Bytes {
+pub(crate) fn committed_header(header: &[u8]) -> Bytes {
     let mut header = header.to_vec();
     headers::append(&mut header, headers::BATCH_COMMIT, "1");
     header.into()

@@ -1,0 +1,163 @@
+//! How a stream handles the incoming messages of atomic and fast batches.
+
+use super::FastReply;
+use super::atomic::End;
+use crate::apply::{BatchMember, StorePosition};
+use crate::check::{BatchSummary, Proposal, Refusal};
+use crate::message::{Inbound, Outbound, Published};
+use crate::{Stream, rules};
+use bytes::Bytes;
+use jetstream_api::error::{ApiError, ErrorKind};
+use jetstream_api::stream::publish_headers::PublishHeaders;
+use jetstream_api::{headers, level};
+use jetstream_util::time::Timestamp;
+
+impl Stream {
+    /// Handles a message of an atomic batch.
+    pub(crate) fn publish_atomic(
+        &mut self,
+        message: Inbound,
+        id: Bytes,
+        now: Timestamp,
+    ) -> Published {
+        let (atomic, mut cx) = self.atomic_and_context();
+        atomic.expire(&mut cx, now);
+        if let Err(error) = self.check_batch_message(&message) {
+            return self.refuse(&message.reply, error);
+        }
+
+        let (atomic, mut cx) = self.atomic_and_context();
+        match atomic.stage(&message, &id, &mut cx, now) {
+            Ok(End::None) => {
+                let mut responder = self.responder();
+                if responder.should_reply(&message.reply) {
+                    responder.send_held(Outbound::answer(message.reply, ""));
+                }
+                Published::Staged
+            }
+            Ok(end) => {
+                self.atomic.start_commit(message, id, end);
+                if self.atomic.awaited().is_some() {
+                    return Published::Staged;
+                }
+                self.commit_step(now).unwrap_or(Published::Staged)
+            }
+            Err(error) => self.refuse(&message.reply, error),
+        }
+    }
+
+    /// Handles a message of a fast batch; `fast` is `None` if its reply subject is malformed.
+    pub(crate) fn publish_fast(
+        &mut self,
+        mut message: Inbound,
+        fast: Option<FastReply>,
+        now: Timestamp,
+    ) -> Published {
+        self.fast.expire(now);
+        let subject = message.subject.clone();
+        message.subject = match self.transform.try_apply(message.subject, &mut self.random) {
+            Ok(subject) => subject,
+            Err(error) => return self.refuse(&message.reply, error),
+        };
+
+        if let Err(error) = self.check_batch_message(&message) {
+            return self.refuse(&message.reply, error);
+        }
+        let fast = match self.fast.admit(fast, &self.config, &self.context, now) {
+            Ok(fast) => fast,
+            Err(error) => return self.refuse(&message.reply, error),
+        };
+        if let Err(error) = strip_api_level(&mut message) {
+            self.fast.remove(&fast.id);
+            return self.refuse(&message.reply, error);
+        }
+
+        let deadline = now.saturating_add(self.context.batches.timeout);
+        let (batches, mut responder) = self.fast_and_responder();
+        if !batches.receive(&message.reply, &fast, deadline, &mut responder) {
+            return Published::Handled;
+        }
+        self.store_fast(message, subject, &fast, now)
+    }
+
+    /// Stores or proposes a message; `original` is its subject before the stream's transform.
+    fn store_fast(
+        &mut self,
+        message: Inbound,
+        original: Bytes,
+        fast: &FastReply,
+        now: Timestamp,
+    ) -> Published {
+        let Inbound { subject, reply, header, payload, .. } = message;
+        let proposal = Proposal { subject, reply, header, payload, trusted: false };
+        let fields_header = proposal.header.clone();
+        let reply = proposal.reply.clone();
+        let mut checker = self.checker();
+        let checked = checker
+            .check_last_message_id(&PublishHeaders::parse(&fields_header), now)
+            .map_err(Refusal::Error)
+            .and_then(|()| checker.check_staged(&mut BatchSummary::default(), proposal, now));
+        let proposal = match checked {
+            Ok(proposal) => proposal,
+            Err(refusal) => {
+                let (batches, mut responder) = self.fast_and_responder();
+                return batches.refuse(&reply, fast, refusal, &mut responder);
+            }
+        };
+
+        self.fast.add_pending(&fast.id);
+        let published = self.store_or_propose(
+            proposal,
+            original,
+            StorePosition::Next,
+            BatchMember::Fast(fast),
+            now,
+        );
+
+        if published.sequence().is_none() && published != Published::Staged {
+            self.fast.cancel_pending(&fast.id);
+        }
+        published
+    }
+
+    /// The checks common to all messages of atomic and fast batches.
+    fn check_batch_message(&mut self, message: &Inbound) -> Result<(), ApiError> {
+        let storage = self.config.storage;
+        if self.config.sealed {
+            return Err(ErrorKind::StreamSealed.into());
+        }
+        if self.storage_limits().is_server_exhausted() {
+            self.outbox.warn(format!("JetStream {storage} resource limits exceeded for server"));
+            return Err(ErrorKind::InsufficientResources.into());
+        }
+        self.storage_limits().check_disk_space()?;
+
+        let (header, payload) = (message.header.len(), message.payload.len());
+        let size = rules::stored_size(storage, message.subject.len(), header, payload);
+        if let Err(error) = self.storage_limits().check_quota(size, 0, 0) {
+            self.outbox.warn(format!(
+                "JetStream account limits exceeded for '{}': {error}",
+                self.context.account
+            ));
+            return Err(error);
+        }
+        if rules::exceeds_max_msg_size(&self.config, header, payload) {
+            return Err(ErrorKind::StreamMessageExceedsMaximum.into());
+        }
+        Ok(())
+    }
+}
+
+/// Checks the required API level and removes that header.
+fn strip_api_level(message: &mut Inbound) -> Result<(), ApiError> {
+    if !headers::has_value(&message.header, headers::REQUIRED_API_LEVEL) {
+        return Ok(());
+    }
+    if level::exceeds_level(&message.header) {
+        return Err(ErrorKind::RequiredApiLevel.into());
+    }
+    let mut header = message.header.to_vec();
+    headers::remove(&mut header, headers::REQUIRED_API_LEVEL);
+    message.header = header.into();
+    Ok(())
+}
