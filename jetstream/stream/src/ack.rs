@@ -1,4 +1,4 @@
-//! The replies to publishers, byte for byte.
+//! Encodes the replies to publishers. The bytes are the same as those of the Go server.
 
 use bytes::Bytes;
 use jetstream_api::error::{ApiError, ErrorKind};
@@ -14,11 +14,11 @@ pub(super) enum Tail<'a> {
     Plain,
     /// The message is a duplicate.
     Duplicate,
-    /// The end of a batch.
+    /// The acknowledgement ends a batch.
     Batch { id: &'a [u8], count: u64 },
-    /// The end of a batch whose only message is a duplicate.
+    /// The acknowledgement ends a batch whose only message is a duplicate.
     DuplicateBatch { id: &'a [u8], count: u64 },
-    /// A counter, with its new value.
+    /// The message has changed a counter to this value.
     Counter(&'a str),
 }
 
@@ -86,7 +86,7 @@ impl AckWriter {
         gojson::to_vec(&ack).unwrap_or_default().into()
     }
 
-    /// The reply to a message that was dropped because too many came in at once.
+    /// The reply to a message that was dropped because too many messages arrived at once.
     pub(super) fn too_many_requests(&self) -> Bytes {
         self.error(&ErrorKind::StreamTooManyRequests.into())
     }
@@ -101,12 +101,12 @@ fn put_batch(out: &mut Vec<u8>, id: &[u8], count: u64) {
 }
 
 /// A flow control ack: the fast batch is stored up to `sequence`, and the next ack follows after
-/// `messages` more.
+/// `messages` further messages.
 pub(super) fn flow_ack(sequence: u64, messages: u16) -> Bytes {
     format!("{{\"type\":\"ack\",\"seq\":{sequence},\"msgs\":{messages}}}").into()
 }
 
-/// Tells a fast publisher that messages from `expected` up to `received` got lost.
+/// Tells a fast publisher that messages from `expected` up to `received` were lost.
 pub(super) fn flow_gap(expected: u64, received: u64) -> Bytes {
     format!("{{\"type\":\"gap\",\"last_seq\":{expected},\"seq\":{received}}}").into()
 }

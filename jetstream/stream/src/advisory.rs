@@ -7,14 +7,14 @@ use jetstream_api::gojson;
 use jetstream_util::time::Timestamp;
 use serde::Serialize;
 
-/// What was done with a stream.
+/// The change to a stream that an advisory reports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Action {
-    /// It was created.
+    /// The stream was created.
     Create,
-    /// Its configuration was changed.
+    /// The stream's configuration was changed.
     Modify,
-    /// It was deleted.
+    /// The stream was deleted.
     Delete,
 }
 

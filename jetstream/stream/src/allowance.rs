@@ -1,11 +1,13 @@
 //! The writes that may exceed the storage limits of account and server.
 //!
-//! An MQTT client frees space only by writing: its session at CONNECT, packet ids and PUBRELs while
-//! it receives, and a marker to clear a retained message. Without an allowance, a backlog that has
-//! reached a limit would lock out the subscriber who could drain it.
+//! An MQTT client must write in order to free space. The client writes its session at CONNECT,
+//! packet ids and PUBRELs while it receives messages, and an empty message to clear a retained
+//! message. Without an allowance, a backlog that has reached a limit would lock out the subscriber
+//! who could drain that backlog.
 //!
-//! Invariant: an allowance is counted from the limit, for all streams together. The excess is
-//! therefore bounded, although any tenant can give a stream the name of an MQTT stream.
+//! Invariant: an allowance is a number of bytes above the limit, and all streams share those bytes.
+//! The excess is therefore bounded, although any tenant can give a stream the name of an MQTT
+//! stream.
 
 use super::check::Proposal;
 use super::context::Allowance;

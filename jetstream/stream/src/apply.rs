@@ -1,4 +1,5 @@
-//! Storing a checked message, then rollup, republish and acknowledgement.
+//! Stores a checked message, and then carries out its rollup, its republish and its
+//! acknowledgement.
 
 use super::batch::FastReply;
 use super::check::{PostStoreActions, Proposal};
@@ -38,7 +39,7 @@ pub(super) enum BatchMember<'a> {
     No,
     /// The message has this sequence in the atomic batch `id`.
     Atomic { id: &'a [u8], sequence: u64 },
-    /// In a fast batch.
+    /// The message is part of a fast batch.
     Fast(&'a FastReply),
 }
 
@@ -183,7 +184,7 @@ impl Stream {
         true
     }
 
-    /// Assigns a sequence to a message that no consumer wants, without storing it.
+    /// Assigns a sequence to a message that no consumer wants, without storing the message.
     fn skip(
         &mut self,
         proposal: &Proposal,
@@ -225,9 +226,10 @@ impl Stream {
         }
     }
 
-    /// Removes the schedules that the last messages have ended, in case an error or a crash has
-    /// prevented their removal. A whole round of firings may be stored before the first deferred
-    /// purge runs.
+    /// Removes the schedules that the last messages have ended, by a final firing or a
+    /// cancellation, in case an error or a crash has prevented their removal. Several schedules may
+    /// be affected, because all firings that are due together may be stored before the first
+    /// deferred purge runs.
     pub(super) fn end_fired_schedules(&mut self) -> Result<(), StoreError> {
         if !self.config.allow_msg_schedules
             || !rules::allows_rollup(&self.config)
@@ -244,7 +246,8 @@ impl Stream {
         Ok(())
     }
 
-    /// Completes the rollups of the last write, in case a crash has happened before their purges.
+    /// Completes the rollups of the last write, in case the server has crashed before it purged the
+    /// replaced messages.
     pub fn finish_rollups(&mut self) {
         // A mirror may have stored a rollup while its configuration did not allow rollups.
         if rules::allows_rollup(&self.config)
@@ -292,8 +295,8 @@ impl Stream {
         self.responder().acknowledge(proposal, sequence, member);
     }
 
-    /// Whether the reply to a strong read must wait, because it may show a message that a power
-    /// loss could still remove. Reads from a failed store do not wait.
+    /// Whether the reply to a strong read must wait, because the reply may show a message that a
+    /// power loss could still remove. Reads from a failed store do not wait.
     pub fn reads_await_sync(&self) -> bool {
         self.guarantees.commit == Commit::Durable
             && self.guarantees.reads == ReadConsistency::Strong
@@ -319,7 +322,8 @@ impl Stream {
         self.failure.refused(error, size);
     }
 
-    /// Handles a store error: a limit refuses the message, a failure stops the stream.
+    /// Handles a store error. If the error is an exceeded limit, the message is refused. If the
+    /// store has failed, the stream stops.
     fn store_refused(
         &mut self,
         reply: &Bytes,
@@ -344,8 +348,8 @@ impl Stream {
         }
     }
 
-    /// Reports a store failure to the publisher, unless the message is in an atomic batch, which
-    /// gets one response.
+    /// Reports a store failure to the publisher, unless the message is part of an atomic batch. A
+    /// batch gets a single response for all its messages.
     fn not_stored(
         &mut self,
         reply: &Bytes,
@@ -407,7 +411,8 @@ impl Stream {
                 self.record_removed(bytes);
                 self.outbox.push(StreamEffect::RemovedMany { is_listed: false });
             }
-            // The list is useless without the purge that it belongs to, so consumers recount.
+            // A list of removed messages is useless without the purge that produced it, so the list
+            // is dropped and consumers recount their pending messages.
             StoreEffect::Listed(_) => {}
             StoreEffect::Usage { bytes } => self.outbox.add_usage(bytes),
             StoreEffect::ProposeExpiry(expired) => {
@@ -424,7 +429,8 @@ impl Stream {
             }
             StoreEffect::ReadFailed(error) => self.incidents.read_failed(&error),
             StoreEffect::LimitsOverdue(error) => {
-                // Recording a refusal starts the retries, which must not clear a permanent failure.
+                // Recording a refusal starts periodic retries. A retry could clear a permanent
+                // failure, so no refusal is recorded after such a failure.
                 if self.write_error().is_none_or(StoreError::is_passing) {
                     self.record_refusal(error, 0);
                 }

@@ -1,4 +1,5 @@
-//! The checks a message passes before it is stored, in the Go server's order.
+//! The checks that a message must pass before it is stored. They run in the same order as in the Go
+//! server, so that a message that breaks several rules gets the same error.
 
 mod staged;
 mod trace_text;
@@ -47,7 +48,7 @@ pub struct Proposal {
     pub header: Bytes,
     /// The payload to store.
     pub payload: Bytes,
-    /// Whether it comes from a source, a mirror's origin or the stream itself.
+    /// Whether the message comes from a source, a mirror's origin or the stream itself.
     pub trusted: bool,
 }
 
@@ -252,9 +253,9 @@ impl Checker<'_> {
             return Err(ErrorKind::MessageTtlDisabled.into());
         }
 
-        // When a stored message is retried, the first attempt has already changed the sequence that
-        // the retry expects. As in the Go server, only a replicated stream detects the duplicate
-        // before it checks that sequence.
+        // If a publisher retries a message that is already stored, the retry is both a duplicate
+        // and has an outdated expected sequence. As in the Go server, a replicated stream reports
+        // the duplicate, and an unreplicated stream reports the wrong sequence.
         let mut id = if self.config.mirror.is_none() { given(fields.message_id) } else { None };
         if self.is_replicated
             && let Some(id) = id.take()
@@ -314,8 +315,8 @@ impl Checker<'_> {
         Ok(())
     }
 
-    /// Checks that the last message on `subject`, which may have wildcards, has this sequence; 0
-    /// means no message.
+    /// Checks that the last message on `subject` has the sequence `expected`. The subject may have
+    /// wildcards, and 0 means that the subject must have no message.
     fn check_last_of_subject(&mut self, expected: u64, subject: &[u8]) -> Result<(), ApiError> {
         let actual = match self.lookup.result_for(subject) {
             Some(known) => known,
@@ -344,7 +345,7 @@ impl Checker<'_> {
         Ok(())
     }
 
-    /// The last state of the counter of a subject.
+    /// Returns the current state of the counter on `subject`, including any proposal in flight.
     fn load_counter(&mut self, subject: &[u8]) -> Result<Counter, ApiError> {
         if let Some((header, payload)) =
             self.leader.as_mut().and_then(|it| it.counter_in_flight(subject))
@@ -431,7 +432,7 @@ pub(super) fn unreadable(
     lost: Option<(StreamSequence, StreamSequence)>,
 ) -> ApiError {
     if lost.is_some() {
-        // Another replica takes over.
+        // Another replica takes over as leader.
         return ErrorKind::ClusterNotAvail.into();
     }
     ErrorKind::StreamStoreFailed.with(error)

@@ -1,8 +1,10 @@
-//! Confirmations of acknowledgements that wait until a replicated work queue has removed their jobs.
+//! Confirmations of acknowledgements that wait until a replicated work queue has removed their
+//! jobs.
 //!
-//! Until a job is removed, only the consumer's log records that the job is done, and the consumer
-//! may be deleted. The stream holds the confirmations, so they outlast the consumer and its
-//! leadership.
+//! A confirmation is the reply to a consumer's acknowledgement. Until a job is removed, only the
+//! consumer's log records that the job is done, and that record is lost if the consumer is deleted.
+//! The stream holds the confirmations, so that they survive the deletion of the consumer and a
+//! change of its leader.
 //!
 //! Invariant: a held confirmation is sent only when its job is gone from the local replica, or a
 //! mirror or source has begun to read the queue. Otherwise the confirmation is dropped, and the
@@ -23,8 +25,8 @@ use std::time::Duration;
 
 /// How often the stream looks for jobs that a purge, a limit or a snapshot has removed.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(250);
-/// A confirmation is dropped after this many sweeps, which take longer than an election or a
-/// client's timeout.
+/// A confirmation is dropped after this many sweeps. That is 30 seconds, which is longer than an
+/// election or a client's timeout.
 const MAX_SWEEPS: u8 = 120;
 /// The bytes that a held confirmation takes besides its reply subject.
 const OVERHEAD: usize = 128;
@@ -145,8 +147,8 @@ impl Stream {
         !self.confirmations.is_empty()
     }
 
-    /// Holds the confirmation of a committed acknowledgement, or returns its subject if it need not
-    /// wait. The stream's deadline may have changed.
+    /// Holds the confirmation of a committed acknowledgement, or returns the reply subject if the
+    /// confirmation need not wait. This call may change [`Stream::next_deadline`].
     pub fn hold_confirmation(
         &mut self,
         job: StreamSequence,

@@ -13,7 +13,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-/// The resource limits of the account and the server. Answers may be slightly stale.
+/// The resource limits of the account and the server. The results of the methods may be slightly
+/// stale.
 pub trait Resources: Send + Sync {
     /// Whether the server holds more in this kind of storage than it is configured for.
     fn server_exhausted(&self, storage: StorageType) -> bool;
@@ -38,19 +39,20 @@ pub trait Resources: Send + Sync {
         false
     }
 
-    /// Whether account and server stay within `allowance` above their limits for files, with `bytes`
-    /// more in a stream with `replicas` replicas.
+    /// Whether the account and the server exceed their limits for file storage by no more than
+    /// `allowance`, if a stream with `replicas` replicas grows by `bytes`.
     fn allows_excess(&self, _allowance: Allowance, _replicas: i64, _bytes: u64) -> bool {
         false
     }
 }
 
-/// How far a write that leads to free space may exceed the storage limits.
+/// How far a write may exceed the storage limits, if a client needs that write in order to free
+/// space.
 #[derive(Clone, Copy, Debug)]
 pub struct Allowance {
-    /// Above the account's limit, for each replica.
+    /// The bytes above the account's limit, for each replica.
     pub account_bytes: i64,
-    /// Above the server's limit.
+    /// The bytes above the server's limit.
     pub server_bytes: i64,
 }
 
@@ -152,7 +154,7 @@ pub struct BatchCount {
 pub(super) struct BatchPermit(Arc<AtomicUsize>);
 
 impl BatchPermit {
-    /// Counts one more batch, unless `limit` of them are open.
+    /// Counts one more batch, unless `limit` batches are open.
     pub(super) fn take(count: &Arc<AtomicUsize>, limit: usize) -> Option<BatchPermit> {
         let one_more = |open: usize| (open < limit).then_some(open + 1);
         count.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok()?;
@@ -172,9 +174,11 @@ pub struct StreamContext {
     pub account: String,
     /// The JetStream domain, if one is configured.
     pub domain: Option<String>,
-    /// The largest payload a client may publish, header included; bounds counters.
+    /// The largest payload a client may publish, header included. This also limits the size of a
+    /// counter's message.
     pub max_payload: u64,
-    /// The server's `max_pending` in bytes; bounds a reply to a direct get.
+    /// The server's `max_pending` in bytes. This is the default size limit for the reply to a
+    /// direct get.
     pub max_pending: u64,
     /// Bounds on batches.
     pub batches: BatchLimits,
@@ -182,13 +186,13 @@ pub struct StreamContext {
     pub batch_count: Arc<BatchCount>,
     /// The resource limits of the account and the server.
     pub resources: Arc<dyn Resources>,
-    /// Shared by all streams of the account.
+    /// The bytes in flight of all streams of the account.
     pub proposed: Arc<ProposedBytes>,
-    /// The meter of the account.
+    /// The working memory of the account.
     pub memory: Arc<WorkingMemory>,
     /// The storage for uncommitted atomic batches.
     pub staging: Box<dyn StagingArea>,
-    /// The server's defaults.
+    /// The server's default guarantees.
     pub guarantees: Guarantees,
     /// The feature flag `js_api_reply_v2`: the reply subjects of mirrors and sources name the
     /// origin and the consumer, so that permissions can tell them apart.
@@ -197,7 +201,7 @@ pub struct StreamContext {
     pub is_encrypted: bool,
     /// The server is part of a cluster, so the store may be a copy from another server.
     pub is_clustered: bool,
-    /// Seeds jitter and names.
+    /// The seed for random delays and names.
     pub seed: u64,
 }
 

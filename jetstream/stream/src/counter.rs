@@ -31,7 +31,7 @@ fn parse_or_zero(text: &str) -> Decimal {
     Decimal::parse(text.as_bytes()).unwrap_or_default()
 }
 
-/// The increment a header names; `Ok(None)` without one.
+/// Parses the value of the increment header. Returns `Ok(None)` if there is no increment.
 ///
 /// # Errors
 /// `10171` if the value is not a number.
@@ -47,7 +47,7 @@ pub(super) fn increment(value: Option<&[u8]>) -> Result<Option<Decimal>, ApiErro
     }
 }
 
-/// The value in a counter's payload; empty when it has none.
+/// Returns the value in a counter's payload, or an empty string if the payload has no value.
 pub(super) fn value_of(payload: &[u8]) -> String {
     read_value(payload).unwrap_or_default()
 }

@@ -17,15 +17,16 @@ use std::borrow::Cow;
 use std::ops::Range;
 use std::time::Duration;
 
-/// Expired ids are cleared away no more often than this.
+/// The minimum interval between two removals of expired ids.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
-/// The maximum number of ids that one call clears away.
+/// The maximum number of ids that one call removes.
 const MAX_EXPIRED_PER_TURN: usize = 4_000;
 /// Longer ids are remembered by their digest.
 const MAX_PLAIN_ID_BYTES: usize = 128;
 /// The memory charged for each id: about the size of a UUID with its record and its index entry.
 const BYTES_PER_ID: u64 = 128;
-/// The ids that one call of [`Dedupe::removed_ids`] looks at. The result must fit into a header.
+/// The number of ids that one call of [`Dedupe::removed_ids`] examines. The result must fit into a
+/// header.
 const IDS_PER_PAGE: usize = 64;
 
 /// The ids of all messages that were stored within the duplicate window.
@@ -61,7 +62,8 @@ pub struct RecentIds {
 }
 
 impl RecentIds {
-    /// Reads the ids, unless the store is so small that its stream can do that itself.
+    /// Reads the ids. Returns `None` if the store is so small that its stream can read the ids
+    /// quickly.
     pub fn of(store: &mut dyn Store, now: Timestamp) -> Option<Box<RecentIds>> {
         let state = store.fast_state();
         let window = store.config().duplicate_window;
@@ -69,7 +71,7 @@ impl RecentIds {
         if state.messages < jetstream_store::limits::LARGE {
             return None;
         }
-        // After an error, the stream tries again and reports it.
+        // After an error, the stream repeats the read and reports the error.
         let dedupe = Dedupe::read(store, window, last, now).ok()?;
         Some(Box::new(RecentIds { dedupe, last }))
     }
@@ -120,7 +122,8 @@ impl Dedupe {
             next = message.sequence().next();
         }
 
-        // Startup reads the ids of all streams before a round of the memory budget can begin.
+        // At startup, the ids of all streams are read before the memory budget can evict anything,
+        // so release the loaded blocks now.
         store.release_memory();
         dedupe.expire(now);
         Ok(dedupe)
@@ -149,13 +152,13 @@ impl Dedupe {
         }
     }
 
-    /// The sequence under which a message of this id is stored.
+    /// Returns the sequence of the message with this id, if that message is within the window.
     pub(super) fn find(&self, id: &[u8], now: Timestamp) -> Option<StreamSequence> {
         let entry = self.ids.latest(&key_of(id))?;
         (!self.is_expired(entry.stored, now)).then_some(entry.sequence)
     }
 
-    /// Remembers that a message of this id was stored.
+    /// Remembers that a message with this id was stored.
     pub(super) fn insert(&mut self, id: &[u8], sequence: StreamSequence, stored: Timestamp) {
         if self.window.is_zero() {
             return;
@@ -225,8 +228,9 @@ impl Dedupe {
         self.ids.positions()
     }
 
-    /// Takes a bounded number of `positions`, and returns the ids at those positions that a copy of
-    /// the store up to `last` would lack.
+    /// Takes a bounded number of `positions`, and returns the ids at those positions whose messages
+    /// have been removed. A replica that copies the store up to `last` cannot read those ids from
+    /// the messages.
     pub(super) fn removed_ids(
         &self,
         store: &mut StoreSlot,
@@ -253,7 +257,8 @@ impl Dedupe {
         removed
     }
 
-    /// Remembers another replica's [`Dedupe::removed_ids`], unless later messages have used them.
+    /// Remembers the ids from another replica's [`Dedupe::removed_ids`], except ids that later
+    /// messages have used.
     pub(super) fn import_ids(&mut self, ids: Vec<RemovedId>) {
         for RemovedId(sequence, stored, key) in ids {
             let sequence = StreamSequence::new(sequence);

@@ -1,4 +1,5 @@
-//! Direct gets: messages read from the stream itself, without the API.
+//! Direct gets: read requests that a stream or one of its replicas answers itself, without the
+//! JetStream API handlers.
 //!
 //! A request becomes a [`DirectGet`], which produces the reply one message at a time, so that a
 //! driver can spread a large reply over time. Each step reads the current state of the stream.
@@ -61,7 +62,7 @@ enum ReadResult {
     /// There is nothing to send; the reply continues with this phase.
     NextPhase(GetPhase),
     Message(StoredMessage),
-    /// The header of the last message.
+    /// The header of the status message that ends the reply.
     End(Vec<u8>),
 }
 
@@ -70,7 +71,7 @@ enum Target {
     Sequence(StreamSequence),
     Last(SubjectFilter),
     Next(SubjectFilter, StreamSequence),
-    /// The message of that sequence, if the filter matches it.
+    /// The message with this sequence, if the filter matches its subject.
     Matching(SubjectFilter, StreamSequence),
 }
 
@@ -111,20 +112,22 @@ impl DirectGet {
         matches!(self.phase, GetPhase::Done)
     }
 
-    /// Refuses a new request with status 429, unless one lookup answers it.
+    /// Refuses a new request with status 429, unless a single lookup in the store can answer the
+    /// request.
     pub fn refuse_if_long(&mut self) {
         if matches!(self.phase, GetPhase::Start(_)) {
             self.refuse();
         }
     }
 
-    /// Replies only that there are too many requests.
+    /// Replaces the reply with status 429.
     pub fn refuse(&mut self) {
         self.phase = GetPhase::Status(status(BUSY));
     }
 
-    /// The reply subject, if the next step may wait until its receiver has room. A status is small,
-    /// and listed messages must be sent before the stream changes.
+    /// Returns the reply subject if the next step may wait until the receiver has buffer space. A
+    /// status does not wait, because it is small. The messages of a `multi_last` request do not
+    /// wait, because they must be sent before the stream changes.
     pub fn receiver_to_await(&self) -> Option<&[u8]> {
         match self.phase {
             GetPhase::Start(_) | GetPhase::Single(_) | GetPhase::Batch(_) => Some(&self.reply),
@@ -148,8 +151,8 @@ impl DirectGet {
         matches!(self.phase, GetPhase::Multi(_))
     }
 
-    /// Looks up what the next step needs. It changes nothing, so it can be repeated on another
-    /// thread.
+    /// Reads the data that the next step needs. The read changes nothing, so it can be repeated on
+    /// another thread.
     pub fn read(&self, store: &mut dyn Store) -> Reading {
         Reading(self.try_read(store).unwrap_or_else(|error| ReadResult::End(failure(&error))))
     }
@@ -183,7 +186,8 @@ impl DirectGet {
 }
 
 impl Stream {
-    /// Handles a request to `$JS.API.DIRECT.GET.<stream>`. `None` if it has no reply subject.
+    /// Handles a request to `$JS.API.DIRECT.GET.<stream>`. Returns `None` if the request has no
+    /// reply subject.
     pub fn direct_get(&self, reply: Bytes, header: &[u8], body: &[u8]) -> Option<DirectGet> {
         if reply.is_empty() {
             return None;
@@ -366,7 +370,7 @@ fn end_of_batch(pending: u64, last: StreamSequence, up_to: Option<StreamSequence
     header
 }
 
-/// Returns the status for a failed lookup. A client must not mistake it for "not found".
+/// Returns the status for a failed lookup. A client must not mistake the failure for "not found".
 fn failure(error: &StoreError) -> Vec<u8> {
     status(&format!("500 {error}").replace(['\r', '\n'], " "))
 }
@@ -403,7 +407,7 @@ impl Target {
     }
 }
 
-/// The message that a request to `$JS.API.STREAM.MSG.GET.<stream>` asks for. It must have
+/// The message that a request to `$JS.API.STREAM.MSG.GET.<stream>` asks for. The request must have
 /// passed [`GetRequest::check_single`].
 ///
 /// # Errors
@@ -471,7 +475,7 @@ fn start_multi(request: &GetRequest, store: &mut dyn Store) -> Result<MultiLastR
         up_to = store.fast_state().last_seq;
     }
 
-    // As a filter, an empty subject would match all.
+    // As a filter, an empty subject would match every subject.
     let subjects = request.multi_last_for.iter().filter(|subject| !subject.is_empty());
     let filters: Vec<SubjectFilter> = subjects.map(SubjectFilter::new).collect();
     let sequences = match store.multi_last_sequences(&filters, up_to, MAX_SUBJECTS) {

@@ -1,14 +1,15 @@
-//! When a stream begins an [epoch](jetstream_store::epochs), and how its record reaches the disk and
-//! the other replicas.
+//! When a stream begins an [epoch](jetstream_store::epochs), and how its record reaches the disk
+//! and the other replicas.
 //!
 //! A new epoch becomes *due* whenever an unreplicated stream starts, a leader is elected, or a
-//! mirror is promoted. Mirrors and sources learn of the new epoch immediately, but it is recorded
-//! only with its first message, so an idle stream writes nothing. A mirror begins no epochs: it
-//! records the epochs of its origin.
+//! mirror is promoted. Mirrors and sources learn of the new epoch immediately, but the epoch is
+//! recorded only with its first message, so an idle stream writes nothing. A mirror begins no
+//! epochs: it records the epochs of its origin.
 //!
 //! Invariants:
 //! * A message is delivered only when its epoch is as durable as the message. A leader proposes its
-//!   changes right before the next message, so a replica that misses them also misses a message.
+//!   epoch changes directly before the next message, so a replica that misses the changes also
+//!   misses a message.
 //! * A replica that gets messages without their epochs, as from a Go server, forgets all epochs.
 
 mod state;
@@ -37,8 +38,8 @@ pub(super) struct OriginHistory {
     pub(super) is_mirror: bool,
     /// See [`EpochRecord::restored_through`].
     pub(super) restored_through: Option<u64>,
-    /// After this sequence, the reader should receive a message for every sequence, so a gap is a
-    /// loss. Absent if gaps are normal.
+    /// After this sequence, the mirror or source should receive a message for every sequence, so a
+    /// gap means that messages were lost. The field is absent if gaps are normal.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) gapless_after: Option<u64>,
 }
@@ -57,8 +58,8 @@ impl Stream {
         self.epochs.renew(&self.config, &self.random, self.last_sequence, now);
     }
 
-    /// Lets a stream that a single server has just created stay in its first epoch, which needs no
-    /// file. In a cluster, an empty store may also be that of an old stream.
+    /// Keeps a new stream on a single server in its first epoch, which needs no file. Do not call
+    /// this in a cluster, where an empty store may also belong to an old stream.
     pub fn keep_first_epoch(&mut self) {
         if self.store.peek(|store| store.epochs()).is_none() {
             self.epochs.cancel_due();
@@ -91,13 +92,14 @@ impl Stream {
         self.epochs.apply(changes, &self.config, &mut self.store);
     }
 
-    /// The record that goes with this replica's messages, for [`Stream::import_epochs`].
+    /// Returns the epoch record that matches this replica's messages, for
+    /// [`Stream::import_epochs`].
     pub fn export_epochs(&self) -> &EpochRecord {
         self.epochs.recorded()
     }
 
-    /// Takes over the record of the peer that has sent a catch-up; a Go server sends none. Returns
-    /// whether the store needs a sync for the record.
+    /// Adopts the epoch record of the peer that has sent a catch-up. A Go server sends no record.
+    /// Returns whether the store needs a sync for the record.
     pub fn import_epochs(&mut self, record: Option<EpochRecord>) -> bool {
         match record {
             Some(record) => self.epochs.save(record, &self.config, &mut self.store),
@@ -112,16 +114,17 @@ impl Stream {
         self.epochs.forget(&self.config, &mut self.store);
     }
 
-    /// Prepares for a snapshot. If that has no messages, the replica may reach its end without the
-    /// catch-up that would bring the epochs.
+    /// Prepares for a snapshot. If the snapshot has no messages, the replica may reach the
+    /// snapshot's end without a catch-up. Only a catch-up brings the epochs, so the replica then
+    /// forgets its epochs.
     pub fn expect_snapshot(&mut self, state: &ReplicatedState) {
         if self.last_sequence < state.last && state.last < state.first {
             self.forget_epochs();
         }
     }
 
-    /// Whether this server is known to be the one that stores the next message. A leader that is
-    /// cut off may have been replaced.
+    /// Whether this server is known to be the server that stores the next message. A leader that is
+    /// partitioned from its followers may have been replaced.
     fn is_writer(&self) -> bool {
         self.config.mirror.is_none() && self.leads() && self.replica_status().is_current
     }
@@ -142,7 +145,8 @@ impl Stream {
         header
     }
 
-    /// [`Stream::identity_header`], and the stream's history for the reader of a consumer.
+    /// Returns [`Stream::identity_header`] together with the stream's history, for the mirror or
+    /// source that reads the consumer `reader`.
     pub fn history_header(&self, reader: Option<&ConsumerConfig>) -> Vec<u8> {
         let mut header = self.identity_header();
         // A Go server could take the consumer over, and would not tell its reader of later epochs.

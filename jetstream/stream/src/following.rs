@@ -11,7 +11,8 @@ use jetstream_store::filter::SubjectFilter;
 use jetstream_store::message::StoredMessage;
 use jetstream_store::read_budget::briefly;
 
-/// The most messages that follow in one reply, which a shard has to encode.
+/// The most messages that follow in one reply. The limit bounds the time that a shard spends to
+/// encode the reply.
 const MAX_MESSAGES: usize = 4096;
 /// The most bytes of subjects, headers and payloads in a reply with more than one message.
 const MAX_BYTES: usize = 512 << 10;
@@ -29,7 +30,7 @@ pub struct Following {
 /// Reads up to `count` matching messages after `first`, and none after `up_to_seq`.
 ///
 /// A read that fails or takes too long ends the batch. The client's next request starts at that
-/// message, and gets the error or a long job.
+/// message, and either gets the error or is run as a job.
 pub fn read_following(
     request: &GetRequest,
     store: &mut dyn Store,

@@ -1,7 +1,7 @@
 //! Recovery from transient store errors: a full disk, a lack of file descriptors, a failed read.
 //!
-//! A message that the store rejects is refused; others may still fit. Messages that the store
-//! accepted but could not write stay in memory and are written once the error clears, and the
+//! A message that the store rejects is refused, but other messages may still fit. Messages that the
+//! store accepted but could not write stay in memory and are written once the error clears, and the
 //! stream then resumes. The Go server accepts no messages until it is restarted.
 
 use super::{ReplicatedMessage, Stream, rules};
@@ -12,7 +12,7 @@ use jetstream_util::time::Timestamp;
 
 impl Stream {
     /// Fails a replica that could not store a committed message. After a transient error,
-    /// [`Stream::trouble`] lasts until that message fits.
+    /// [`Stream::trouble`] returns the error until the store has room for that message.
     pub(super) fn replica_write_failed(&mut self, message: &ReplicatedMessage, error: &StoreError) {
         self.store_failed(error.clone());
         if error.is_passing() {
@@ -51,7 +51,8 @@ impl Stream {
         })
     }
 
-    /// Completes a retry. The interval counts from its end, which leaves time for the other timers.
+    /// Completes a retry. The interval until the next retry starts now, so that slow retries leave
+    /// time for the other timers.
     pub fn retried(&mut self, has_recovered: bool, now: Timestamp) {
         if has_recovered { self.resume(now) } else { self.failure.retry_later(now) }
     }
@@ -101,8 +102,8 @@ impl Stream {
         }
     }
 
-    /// Accounts for messages that the store kept although storing returned an error from a later
-    /// step.
+    /// Advances the last sequence past messages that the store has accepted although the write
+    /// returned an error, and reports those messages as stored.
     fn record_last_message(&mut self) -> StoreResult<()> {
         self.drain_store();
         let last = self.store.fast_state().last_seq;

@@ -4,8 +4,8 @@
 //! would block its shard for hundreds of milliseconds whenever it grows. The ids are therefore kept
 //! in small pages, and a large index is split into many tables.
 //!
-//! Invariant: the index has at most one position for an id, that of its latest record, and no
-//! position below `first`.
+//! Invariant: the index has at most one position for an id, which is the position of the id's
+//! latest record, and no position below `first`.
 
 use hashbrown::HashTable;
 use hashbrown::hash_table::Entry as Slot;
@@ -78,7 +78,8 @@ impl Pages {
     }
 }
 
-/// The position of a record. With the hash, a table grows without reading the ids.
+/// The position of a record. The hash is stored too, so that a table can grow without reading the
+/// ids.
 #[derive(Clone, Copy, Debug)]
 struct IndexEntry {
     hash: u64,
@@ -96,8 +97,8 @@ pub(super) struct IdLog {
 
 impl IdLog {
     /// Selects a table by hash bits that the tables themselves do not use. The last table gets
-    /// twice the share of the first: with equal shares all would double within a few thousand ids,
-    /// dozens of them in one turn.
+    /// twice as many ids as the first table. With equal shares, all tables would double in size at
+    /// almost the same time, and dozens of tables would be rehashed in one turn.
     fn table_of(&self, hash: u64) -> usize {
         const ONE: u64 = 1 << 16;
         let even = (hash >> 40) % ONE;
@@ -137,8 +138,8 @@ impl IdLog {
         Some(self.records.get(found.position)?.entry)
     }
 
-    /// Adds an entry, unless it is the latest one of its id already, as when a replica replays its
-    /// log.
+    /// Adds an entry, unless the id already has this entry as its latest entry. That happens when a
+    /// replica replays its log.
     pub(super) fn push(&mut self, id: &[u8], entry: Entry) {
         self.make_room();
         let hash = self.hasher.hash_one(id);
@@ -163,7 +164,7 @@ impl IdLog {
         records.push(Record { id: id.into(), entry });
     }
 
-    /// Creates the first table, or splits it when it is full.
+    /// Creates the first table, or splits that table when it is full.
     fn make_room(&mut self) {
         match self.tables.as_mut_slice() {
             [] => self.tables = vec![HashTable::new()],
@@ -182,7 +183,7 @@ impl IdLog {
         }
     }
 
-    /// The oldest entry. Its id may have a later one, or be forgotten.
+    /// Returns the oldest entry. The entry's id may have a later entry, or may be forgotten.
     pub(super) fn oldest(&self) -> Option<Entry> {
         Some(self.records.get(self.records.first)?.entry)
     }
@@ -200,7 +201,7 @@ impl IdLog {
         self.records.pop_oldest();
     }
 
-    /// Forgets the id of a record, unless it has a later one.
+    /// Removes the id of a record from the index, unless the id has a later record.
     fn unindex(&mut self, position: u64) {
         let Some(record) = self.records.get(position) else { return };
         let hash = self.hasher.hash_one(&*record.id);

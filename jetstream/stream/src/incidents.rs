@@ -20,7 +20,8 @@ use std::time::Duration;
 
 /// How long a failed read or write is reported. The affected clients retry much sooner.
 const DISK_ERROR_KEPT: Duration = Duration::from_secs(2 * 60);
-/// How long damage is reported: over a weekend, and until the replicas have been compared again.
+/// How long corruption or a loss is reported. The period covers a weekend, and the time until the
+/// replicas are compared again.
 const DAMAGE_KEPT: Duration = Duration::from_secs(3 * 24 * 3600);
 /// A new value for this key in a stream's metadata ends the reports of its losses.
 const LOSS_ACCEPTED: &str = "loss_accepted";
@@ -32,7 +33,7 @@ pub(super) const MAX_REPORTED_ORIGINS: usize = 10;
 /// The recent refusals and losses of one stream on this server.
 #[derive(Default)]
 pub(super) struct Incidents {
-    /// Damage, and errors of the disk.
+    /// The latest incident of each kind: corruption, losses and disk errors.
     latest: Vec<Incident>,
     failures: Counters,
     /// The stream's last sequence at the last refusal at a limit.
@@ -47,7 +48,7 @@ struct Incident {
     kept: Duration,
     /// For a failed write, the stream's last sequence at that time.
     refused_after: Option<StreamSequence>,
-    /// When it was first reported. Each incident is reported at least once.
+    /// When the incident was first reported. Each incident is reported at least once.
     reported: Option<Timestamp>,
 }
 
@@ -56,7 +57,8 @@ struct Incident {
 pub(super) struct SavedLoss {
     cause: String,
     time: Timestamp,
-    /// The [`loss_acceptance`] at the time of the loss. That value accepted an earlier loss.
+    /// The [`loss_acceptance`] at the time of the loss. That value accepted an earlier loss, so
+    /// only a different value accepts this loss.
     accepted: Option<String>,
 }
 
@@ -67,8 +69,8 @@ impl SavedLoss {
     }
 }
 
-/// The value of `loss_accepted` in a stream's metadata. It is hashed, because a saved loss is not
-/// encrypted.
+/// The value of `loss_accepted` in a stream's metadata. The value is hashed, because a saved loss
+/// is not encrypted.
 pub fn loss_acceptance(config: &StreamConfig) -> Option<String> {
     config.metadata.get(LOSS_ACCEPTED).map(short_hash)
 }
@@ -79,7 +81,7 @@ impl Incidents {
         self.latest.push(Incident { finding, kept, refused_after, reported: None });
     }
 
-    /// Counts a refused message, unless its error is exempt.
+    /// Counts a refused message, unless its error is exempt from problem reports.
     pub(super) fn refused(&mut self, error: &ApiError, last: StreamSequence) {
         if exemptions::of_error(error).is_some() {
             return;
@@ -91,7 +93,8 @@ impl Incidents {
         self.failures.add_error(limit.unwrap_or(Failure::PublishRefused), error);
     }
 
-    /// Records a loss of messages or a difference between replicas, which is reported for some days.
+    /// Records a loss of messages or a difference between replicas, which is reported for some
+    /// days.
     pub(super) fn damaged(&mut self, kind: Kind, cause: String) {
         self.insert(Finding::new(kind, cause), DAMAGE_KEPT, None);
     }

@@ -26,9 +26,9 @@
 //! assert_eq!(reply.unwrap(), r#"{"stream":"ORDERS","seq":1}"#);
 //! ```
 //!
-//! A [`Stream`] owns its store and all state that decides what is stored. It does no I/O of its
-//! own. Its driver
-//! 1. creates it over a store with [`Stream::new`], then calls [`Stream::start`], and
+//! A [`Stream`] owns its store and all state that decides what is stored. The stream does no I/O of
+//! its own. The driver of a stream
+//! 1. creates the stream over a store with [`Stream::new`], then calls [`Stream::start`] and
 //!    [`Stream::finish_batch`];
 //! 2. passes published messages to [`Stream::start_publish`], deliveries for its mirror and sources
 //!    to [`Stream::received`], and API requests to the corresponding methods;
@@ -36,14 +36,31 @@
 //! 4. syncs the store periodically and passes the result to [`Stream::committed`], which releases
 //!    the acknowledgements and other output held for those messages. A driver that does not wait
 //!    for the disk passes [`Stream::last_sequence`] instead;
-//! 5. drains [`Stream::poll_effect`] after each of these, and calls [`Stream::next_step`] while
-//!    [`Stream::has_more`].
+//! 5. drains [`Stream::poll_effect`] after each of these calls, and calls [`Stream::next_step`]
+//!    while [`Stream::has_more`].
 //!
 //! Checking a message ([`Stream::check`]) is separate from storing it, so that a replicated stream
 //! can commit a checked message through RAFT before applying it.
 //!
 //! A stream does not own its consumers: it reports stored and removed messages, and the driver
 //! reports interest ([`Stream::set_interest`]) and acknowledgements ([`Stream::acknowledged`]).
+//!
+//! # Terms
+//! * The *driver* is the code that owns a stream and performs its I/O. In the server, the driver is
+//!   a shard.
+//! * A *turn* is one call from the driver. Work that is too long for one turn is divided into
+//!   *steps*.
+//! * A *job* is slow disk work that the driver runs on another thread. In a work queue, a job is
+//!   also a message that waits for a worker.
+//! * A *marker* is the message that a stream stores when the last message of a subject expires.
+//! * A *firing* is a message that a schedule produces.
+//! * An *origin* is the stream from which a mirror or source copies messages.
+//!
+//! # Structure
+//! [`Stream`] determines the order in which things happen. Each concern keeps its state in a
+//! separate type, for example `AtomicBatches`, `MessageIds`, `EpochState` and `Leader`. Code that
+//! needs several of these types borrows them through a short-lived view, for example `Checker`,
+//! `Responder` and `StorageLimits`.
 
 #![warn(unreachable_pub)]
 
@@ -96,6 +113,13 @@ pub use dedupe::{RecentIds, RemovedId};
 pub use direct_get::{DirectGet, Reading, find_message};
 pub use following::{Following, read_following};
 pub use incidents::{count_expired, loss_acceptance};
+pub use message::{Inbound, Origin, Outbound, Published, StreamEffect, SubscriptionId};
+pub use removal::PurgedStore;
+pub use replicated::{
+    BatchPosition, Change, Demand, NotApplied, QueueLimits, QueueReaders, Repairs, ReplicaStatus,
+    ReplicatedMessage, Standby, StoreRules, StoreTail, Verdict,
+};
+pub use rules::stored_size;
 
 use ack::AckWriter;
 use apply::BatchMember;
@@ -120,19 +144,12 @@ use jetstream_util::flow::Flow;
 use jetstream_util::random::Random;
 use jetstream_util::time::Timestamp;
 use lookup::WildcardLookup;
-pub use message::{Inbound, Origin, Outbound, Published, StreamEffect, SubscriptionId};
 use message_ids::MessageIds;
 use outbox::Outbox;
 use prefetch::Prefetch;
-pub use removal::PurgedStore;
-pub use replicated::{
-    BatchPosition, Change, Demand, NotApplied, QueueLimits, QueueReaders, Repairs, ReplicaStatus,
-    ReplicatedMessage, Standby, StoreRules, StoreTail, Verdict,
-};
 use replicated::{QueuedMessage, Replication};
 use republish::Republish;
 use retention::Interest;
-pub use rules::stored_size;
 use sourcing::Sourcing;
 use std::ops::Range;
 use std::sync::Arc;
@@ -152,13 +169,14 @@ pub struct Stream {
     outbox: Outbox,
     random: Random,
     ack: AckWriter,
-    /// The last sequence assigned. Invariant: equals the store's between calls.
+    /// The last sequence assigned. Invariant: between calls, this equals the store's last sequence.
     last_sequence: StreamSequence,
     ids: MessageIds,
     interest: Interest,
-    /// The proposals or syncs of new messages, if this is a work queue.
+    /// Tracks whether a work queue proposes or syncs new messages at a steady rate.
     flow: Flow,
-    /// Not part of `replica`, because they outlast a scale-down.
+    /// Not part of `replication`, because held confirmations must survive a scale-down to one
+    /// replica.
     confirmations: HeldConfirmations,
     transform: InputTransform,
     republish: Option<Republish>,
@@ -193,7 +211,7 @@ impl std::fmt::Debug for Stream {
 
 impl Stream {
     /// Creates a stream over a new or recovered store. The configuration must come from
-    /// [`config::validate`].
+    /// [`validate`](jetstream_api::stream::config::validate).
     pub fn new(
         config: StreamConfig,
         created: Timestamp,
@@ -288,7 +306,7 @@ impl Stream {
         }
     }
 
-    /// Reads the ids of recent messages, and reports a failure.
+    /// Reads the ids of recent messages, and logs a warning if the read fails.
     fn start_id_recovery(&mut self, now: Timestamp) {
         if let Err(error) =
             self.ids.recover(&mut self.store, &self.config, &self.context, self.last_sequence, now)
@@ -298,8 +316,8 @@ impl Stream {
         }
     }
 
-    /// Gives [`Stream::start`] the ids that were read before, so that it need not read the
-    /// messages.
+    /// Supplies message ids that have already been read, so that [`Stream::start`] need not read
+    /// the messages.
     pub fn set_recent_ids(&mut self, ids: Option<Box<RecentIds>>) {
         self.ids.preload(ids);
     }
@@ -309,8 +327,9 @@ impl Stream {
         self.ids.recent().positions()
     }
 
-    /// Takes a bounded number of `positions`, and returns the ids at those positions that a copy of
-    /// the store up to `last` would lack.
+    /// Takes a bounded number of `positions`, and returns the ids at those positions whose messages
+    /// have been removed. A replica that copies the store up to `last` cannot read those ids from
+    /// the messages.
     pub fn removed_ids(
         &mut self,
         positions: &mut Range<u64>,
@@ -319,14 +338,15 @@ impl Stream {
         self.ids.recent().removed_ids(&mut self.store, positions, last)
     }
 
-    /// Remembers another replica's [`Stream::removed_ids`], unless later messages have used them.
+    /// Remembers the ids from another replica's [`Stream::removed_ids`], except ids that later
+    /// messages have used.
     pub fn import_ids(&mut self, ids: Vec<RemovedId>) {
         self.ids.recent_mut().import_ids(ids);
     }
 
     /// Handles a message published on one of the stream's subjects, without waiting for the disk or
-    /// other slow work. If [`awaited`](Stream::awaited) then returns a job, the driver must run it
-    /// and call [`next_step`](Stream::next_step) before any other method.
+    /// other slow work. If [`awaited`](Stream::awaited) then returns a job, the driver must run the
+    /// job and call [`next_step`](Stream::next_step) before any other method.
     pub fn start_publish(&mut self, mut message: Inbound, now: Timestamp) -> Published {
         if let Some(mut header) = headers::without_status(&message.header) {
             // A message with a status line is not traced, so its trace destination has not been
@@ -400,7 +420,7 @@ impl Stream {
         self.outbox.held()
     }
 
-    /// Whether answers wait for [`committed`](Stream::committed).
+    /// Whether any reply waits for [`committed`](Stream::committed).
     pub fn has_pending_replies(&self) -> bool {
         self.outbox.is_holding()
     }
@@ -453,7 +473,7 @@ impl Stream {
         }
     }
 
-    /// Runs the timers that are due, except the store's.
+    /// Runs the timers that are due, except the timers of the store.
     pub fn tick_own(&mut self, now: Timestamp) {
         let due = |deadline: Option<Timestamp>| deadline.is_some_and(|deadline| deadline <= now);
         if due(self.failure.deadline()) {
@@ -498,7 +518,7 @@ impl Stream {
         &self.config
     }
 
-    /// When the stream syncs, and whether reads may be stale.
+    /// The guarantees of the stream: when the stream syncs, and whether reads may be stale.
     pub fn guarantees(&self) -> Guarantees {
         self.guarantees
     }
@@ -508,8 +528,8 @@ impl Stream {
         self.created
     }
 
-    /// A hash of the creation time, which distinguishes this stream from earlier ones of the same
-    /// name.
+    /// A hash of the creation time, which distinguishes this stream from earlier streams of the
+    /// same name.
     pub fn identity(&self) -> String {
         jetstream_api::stream::source_names::identity(self.created)
     }
@@ -534,7 +554,8 @@ impl Stream {
         self.store.fast_state()
     }
 
-    /// The store, for consumers to read and the driver to sync. Changes go through the stream.
+    /// The store, for consumers to read and the driver to sync. All changes to the messages must go
+    /// through the stream.
     pub fn store(&mut self) -> StoreRef<'_> {
         self.store.get()
     }
@@ -550,7 +571,7 @@ impl Stream {
         self.store.take_back(lease);
         self.end_truncation();
         self.drain_store();
-        // A purge beyond the last sequence advances it.
+        // A purge up to a sequence beyond the end of the stream advances the last sequence.
         self.last_sequence = self.last_sequence.max(self.store.fast_state().last_seq);
         self.settle(now);
     }
@@ -588,8 +609,8 @@ impl Stream {
         }
     }
 
-    /// The asynchronous form of [`Stream::sync`]. If it returns a job, run that on any thread, then
-    /// call [`Stream::end_sync`]. Otherwise the sync is already complete.
+    /// The asynchronous form of [`Stream::sync`]. If this method returns a job, run the job on any
+    /// thread, then call [`Stream::end_sync`]. Otherwise the sync is already complete.
     pub fn start_sync(&mut self) -> Option<Arc<DiskJob>> {
         match self.store.with(|store| store.start_sync()) {
             Ok(Some(job)) => return Some(job),
@@ -604,8 +625,8 @@ impl Stream {
         None
     }
 
-    /// Completes a sync whose job has run, and releases the held output. Returns whether more is
-    /// waiting to be synced.
+    /// Completes a sync whose job has run, and releases the held output. Returns whether the store
+    /// has further writes that are not synced.
     pub fn end_sync(&mut self) -> bool {
         match self.store.with(|store| store.end_sync()) {
             Ok(durable) => self.committed(durable),
@@ -622,7 +643,7 @@ impl Stream {
     }
 
     /// Bytes of messages removed since the stream was opened. Running backups may still hold some
-    /// of them.
+    /// of those messages.
     pub fn removed_bytes(&self) -> u64 {
         self.removed_bytes
     }
@@ -686,7 +707,7 @@ impl Stream {
         deleted
     }
 
-    /// Panics when an invariant of the type does not hold.
+    /// Panics if an invariant of the stream or of one of its parts does not hold.
     pub fn check_invariants(&self) {
         let state = self.store.fast_state();
         assert!(
@@ -701,7 +722,8 @@ impl Stream {
         self.confirmations.check_invariants();
         self.atomic.check_invariants();
         self.fast.check_invariants();
-        // The store's check visits every message, and this one runs after every entry of a shard.
+        // The store's check visits every message, which is too slow for a large store, because this
+        // check runs after every entry of a shard.
         if state.messages <= 16
             && self.write_error().is_none()
             && let StoreSlot::Free(store) = &self.store
@@ -711,7 +733,7 @@ impl Stream {
     }
 }
 
-/// The batch a header names.
+/// Returns the id of the atomic batch that a header names, if any.
 fn batch_id(header: &Bytes) -> Option<Bytes> {
     if header.is_empty() {
         return None;

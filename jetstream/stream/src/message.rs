@@ -17,7 +17,7 @@ pub enum Origin {
     Client,
     /// A source of the stream.
     Source,
-    /// The origin the stream mirrors.
+    /// The origin of a mirror.
     Mirror,
     /// A schedule of the stream.
     Schedule,
@@ -45,7 +45,7 @@ pub struct Inbound {
     pub header: Bytes,
     /// The payload.
     pub payload: Bytes,
-    /// Where it comes from.
+    /// Where the message comes from.
     pub from: Origin,
 }
 
@@ -89,9 +89,9 @@ pub enum Published {
     Stored(StreamSequence),
     /// The message was assigned a sequence but not stored, because no consumer wants it.
     NoInterest(StreamSequence),
-    /// A message of the same id is stored already, at this sequence if it is known.
+    /// A message with the same id is already stored at this sequence.
     Duplicate(StreamSequence),
-    /// The outcome is not known yet: it waits for its batch, a lookup or replication.
+    /// The outcome is not known yet: the message waits for its batch, a lookup or replication.
     Staged,
     /// The message was consumed without being stored, such as a batch ping.
     Handled,
@@ -104,7 +104,7 @@ pub enum Published {
 }
 
 impl Published {
-    /// The sequence the message was given, if it was.
+    /// Returns the sequence that was assigned to the message, if any.
     pub fn sequence(&self) -> Option<StreamSequence> {
         match self {
             Published::Stored(sequence) | Published::NoInterest(sequence) => Some(*sequence),
@@ -117,7 +117,7 @@ impl Published {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SubscriptionId(pub(super) u64);
 
-/// Something a stream asks of its driver.
+/// An action that a stream requests from its driver, or an event that the stream reports.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum StreamEffect {
     /// Publish this in the stream's account, in the order of the effects.
@@ -132,7 +132,7 @@ pub enum StreamEffect {
         /// The subject under which the message is stored.
         subject: Bytes,
     },
-    /// A message is gone: consumers forget it.
+    /// A message was removed, and consumers must forget it.
     Removed {
         /// The stream sequence of the removed message.
         sequence: StreamSequence,
@@ -141,12 +141,13 @@ pub enum StreamEffect {
     },
     /// Many messages were removed at once: consumers must recount their pending messages.
     RemovedMany {
-        /// The preceding [`StreamEffect::Purged`] has listed the messages, so the counts are right.
+        /// The preceding [`StreamEffect::Purged`] has listed the messages, so consumers need not
+        /// recount.
         is_listed: bool,
     },
     /// A purge was carried out: consumers advance to the remaining messages.
     Purged {
-        /// What was purged.
+        /// The subjects that were purged.
         filter: SubjectFilter,
         /// The first sequence of the stream.
         stream_first: StreamSequence,

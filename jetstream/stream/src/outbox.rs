@@ -12,11 +12,11 @@ use std::collections::VecDeque;
 /// What to do with a held message if the store fails.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum OnFailure {
-    /// Drop it: it refers to a message that may not be stored.
+    /// Drop the held message, because it refers to a message that may not have been stored.
     Drop,
     /// Replace this acknowledgement with the error.
     SendError,
-    /// Send it anyway: it was held only to keep the order.
+    /// Send the held message anyway, because it was held only to keep the order.
     Send,
 }
 
@@ -29,8 +29,8 @@ struct HeldMessage {
     on_failure: OnFailure,
 }
 
-/// The effects not yet taken. Holds at most the responses to messages published since the last sync
-/// began; the driver bounds that.
+/// The effects that the driver has not taken yet. The outbox holds at most the responses to the
+/// messages that were published since the last sync began, and the driver limits their number.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     ready: VecDeque<StreamEffect>,
@@ -63,7 +63,8 @@ impl Outbox {
         self.push(StreamEffect::Intervened { reason, subject });
     }
 
-    /// Sends a message once everything up to `after` is durable, and after all held before it.
+    /// Sends a message once everything up to `after` is durable, and after all messages that were
+    /// held earlier.
     pub(super) fn hold(&mut self, after: StreamSequence, message: Outbound, on_failure: OnFailure) {
         debug_assert!(self.held.back().is_none_or(|earlier| earlier.after <= after));
         let held = HeldMessage { after, message, on_failure };
@@ -109,7 +110,7 @@ impl Outbox {
         self.usage
     }
 
-    /// Everything up to `sequence` is durable.
+    /// Records that everything up to `sequence` is durable.
     pub(super) fn committed(&mut self, sequence: StreamSequence) {
         self.durable = self.durable.max(sequence);
     }
@@ -124,7 +125,7 @@ impl Outbox {
         self.durable
     }
 
-    /// Whether something waits for a sync.
+    /// Whether the oldest held message waits for a sync.
     pub(super) fn is_holding(&self) -> bool {
         self.held.front().is_some_and(|held| held.after > self.durable)
     }

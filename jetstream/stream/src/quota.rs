@@ -1,8 +1,9 @@
 //! Checks a write against the storage limits of the stream, the account and the server.
 //!
 //! A stream that discards old messages never holds more than its `max_bytes`, so a write is charged
-//! for no more than the room that is left below `max_bytes`. Such streams can thus share out the
-//! whole quota. A write that is larger than `max_bytes` is charged in full.
+//! for no more than the room that is left below `max_bytes`. The `max_bytes` of such streams may
+//! therefore add up to the account's whole limit. A write that is larger than `max_bytes` is
+//! charged in full.
 //!
 //! Invariant: no write is exempt. An account that is above its limit stores nothing.
 
@@ -130,7 +131,8 @@ impl<'a> StorageLimits<'a> {
         let resources = &self.context.resources;
         let checked = resources.account_allows(storage, replicas, bytes.saturating_add(of_others));
         checked.or_else(|error| {
-            // A larger write would displace all old messages, and then itself.
+            // A write that is larger than the stream's limit would displace all old messages and
+            // then be removed itself, so such a write is charged in full.
             let Some(max) = self.displacing_limit().filter(|max| size <= *max) else {
                 return Err(error);
             };
@@ -141,8 +143,8 @@ impl<'a> StorageLimits<'a> {
         })
     }
 
-    /// Returns the maximum number of bytes by which the stream can outgrow its reported usage, or
-    /// `None` if there is no limit.
+    /// Returns the maximum number of bytes by which the stream can grow beyond its reported usage,
+    /// or `None` if there is no limit.
     pub(super) fn max_growth(&self) -> Option<u64> {
         let max = self.displacing_limit()?;
         // Removals that are not reported yet still count as used.

@@ -20,14 +20,14 @@ pub struct PurgedStore {
     pub(super) last_before: StreamSequence,
     /// The first remaining message that matches the filter.
     matching_first: StreamSequence,
-    /// The effects that the store reported. If they stayed in the store, they would reach consumers
-    /// as soon as a job returns the store, before the purge that explains them.
+    /// The effects that the store reported. If the effects stayed in the store, consumers would
+    /// receive them as soon as a job returns the store, and before they are told of the purge.
     effects: Vec<StoreEffect>,
 }
 
 impl PurgedStore {
-    /// Purges a store. If this replaces the directory of a file store, it also waits for that,
-    /// so that the next access does not have to wait.
+    /// Purges a store. If the purge replaces the directory of a file store, this function also
+    /// waits until the replacement is complete, so that the next access does not have to wait.
     pub fn of(store: &mut dyn Store, request: &PurgeRequest) -> PurgedStore {
         save_purged_ahead(store, request);
         let purged = PurgedStore::without_sync(store, request);
@@ -44,8 +44,8 @@ impl PurgedStore {
 
     fn without_sync(store: &mut dyn Store, request: &PurgeRequest) -> PurgedStore {
         let last_before = store.fast_state().last_seq;
-        // A stream cannot continue at a sequence that is too large for a record, so it continues at
-        // its next sequence.
+        // A stream cannot continue at a sequence that is too large for a record. A purge up to such
+        // a sequence therefore removes all messages, and leaves the last sequence unchanged.
         let has_no_end = request.below.is_zero() || request.below.get() > MAX_SEQUENCE;
         let messages = if request.filter.is_all() && has_no_end && request.keep == 0 {
             store.purge()
@@ -134,7 +134,7 @@ impl Stream {
     /// Completes a client's purge with the store's result. Returns the number of messages removed.
     ///
     /// # Errors
-    /// `10051` when it failed.
+    /// `10051` if the purge has failed.
     pub fn end_purge(
         &mut self,
         request: PurgeRequest,
@@ -196,14 +196,15 @@ impl Stream {
             }
         }
         let messages = messages?;
-        // If another job already has the store, its count may include a purge that the consumer has
-        // not seen yet.
+        // Drop the list if another job already has the store. That job may count a consumer's
+        // pending messages, and its count would already reflect this purge.
         let listed = if self.store.is_leased() { None } else { listed };
-        // Corrupt messages that the purge has found are a further bulk removal.
+        // If the purge has found corrupt messages, the store reports them as a second bulk removal,
+        // which the list does not cover.
         let is_listed = in_bulk.len() == 1 && listed.as_ref().is_some_and(|it| !it.is_empty());
 
         let state = self.store.fast_state();
-        // A purge beyond the last sequence advances it.
+        // A purge up to a sequence beyond the end of the stream advances the last sequence.
         self.last_sequence = self.last_sequence.max(state.last_seq);
         self.outbox.push(StreamEffect::Purged {
             filter: request.filter,
@@ -265,7 +266,8 @@ impl Stream {
     pub fn rolled_up(&mut self, request: PurgeRequest, purged: PurgedStore, now: Timestamp) {
         if let Err(error) = self.store_purged(request.clone(), purged) {
             if self.is_replicated() {
-                // If it were skipped, this replica would keep messages that the others have purged.
+                // If the purge were skipped, this replica would keep messages that the other
+                // replicas have purged.
                 self.rollups.retry_first(request);
                 self.failure.retry_later(now);
             } else if error.is_passing() {

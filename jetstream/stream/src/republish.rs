@@ -20,7 +20,7 @@ use parser::compat::quote::quote;
 use std::io::Write;
 use sublist::transform::{SubjectTransform, TransformError};
 
-/// A republish setting, resolved.
+/// The `republish` setting of a stream, with its parsed transform.
 #[derive(Clone, Debug)]
 pub(super) struct Republish {
     transform: SubjectTransform,
@@ -126,7 +126,7 @@ impl Stream {
     }
 }
 
-/// A header block without its last line, so that fields can be added.
+/// Copies a header block without its final empty line, so that fields can be added.
 pub(super) fn open_block(header: &[u8], room: usize) -> Vec<u8> {
     let mut block = Vec::with_capacity(header.len() + parser::headers::EMPTY.len() + room);
     block.extend_from_slice(header);

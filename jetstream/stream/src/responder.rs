@@ -64,7 +64,7 @@ impl Responder<'_> {
         !self.config.no_ack && !reply.is_empty()
     }
 
-    /// Sends a message in order, once everything stored so far is durable.
+    /// Sends a message after all earlier replies, once everything stored so far is durable.
     pub(crate) fn send_held(&mut self, message: Outbound) {
         self.outbox.hold(self.last_sequence, message, OnFailure::SendError);
     }
@@ -119,8 +119,8 @@ impl Responder<'_> {
             } else if error.is(ErrorKind::StreamStoreFailed)
                 && error == ErrorKind::StreamStoreFailed.with(StoreError::MaxMessagesPerSubject)
             {
-                // Like an acknowledgement, this reply tells a publisher that its earlier attempt is
-                // stored.
+                // A publisher may conclude from this error that its earlier attempt is stored, so
+                // the reply is treated like an acknowledgement.
                 self.send_held(response);
             } else {
                 self.outbox.hold(self.last_sequence, response, OnFailure::Send);

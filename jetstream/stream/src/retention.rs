@@ -3,8 +3,9 @@
 //! The stream does not own its consumers: the driver supplies their filters, and says whether one
 //! of them still needs a message.
 //!
-//! While a work queue has a steady [`Flow`] of messages, its removals share the log entry or the
-//! sync of the next message. The stream's timer ends the wait if no message comes.
+//! While a work queue has a steady [`Flow`] of messages, the removal of an acknowledged job is
+//! deferred, so that it shares the log entry or the sync of the next message. If no message
+//! arrives, a timer of the stream ends the deferral.
 
 mod interest;
 
@@ -43,7 +44,7 @@ impl Stream {
         self.flow = Flow::default();
     }
 
-    /// Whether this is an interest stream, and none of its consumers takes the subject.
+    /// Whether this is an interest stream, and the subject matches no consumer's filter.
     pub(super) fn lacks_interest(&self, subject: &[u8]) -> bool {
         self.interest.excludes(subject, &self.config, self.is_replicated())
     }
@@ -93,8 +94,9 @@ impl Stream {
         self.store.notify(move |store| store.set_consumers(consumers));
     }
 
-    /// Handles a consumer's acknowledgement: removes the message unless `is_needed`, given its
-    /// subject, says that another consumer needs it. Returns whether it was removed.
+    /// Handles a consumer's acknowledgement: removes the message unless another consumer needs it.
+    /// `is_needed` receives the message's subject and decides that. Returns whether the message was
+    /// removed.
     ///
     /// # Errors
     /// Any store error.
@@ -140,7 +142,8 @@ impl Stream {
             return Ok(false);
         }
         if self.is_replicated() {
-            // A worker may wait for this removal, so it must not depend on the meta group.
+            // A worker may be waiting for this removal, so the removal must not depend on the
+            // availability of the meta group.
             let status = self.replica_status();
             if status.knows_consumers
                 || (status.readers == QueueReaders::Workers && self.is_finished(sequence))

@@ -125,12 +125,14 @@ pub(super) fn expected_last_of_subject<'a>(
 pub(super) enum ScheduleKind {
     /// The message is not a schedule.
     None,
-    /// The message is a schedule. If it has no rollup header, one is added before it is stored.
+    /// The message is a schedule. If the message has no rollup header, that header is added before
+    /// the message is stored.
     Schedule { add_rollup: bool },
 }
 
-/// Checks the schedule headers of a message to `subject`. `is_other` says whether a subject's last
-/// message is not a schedule, and so must not be purged as one.
+/// Checks the schedule headers of a message to `subject`. `is_other` returns whether a subject's
+/// last message is an ordinary message. A request to cancel a schedule must not purge such a
+/// subject.
 pub(super) fn check_schedule(
     fields: &PublishHeaders<'_>,
     header: &[u8],
@@ -240,7 +242,7 @@ fn check_schedule_end(
     if is_other(scheduler)? { invalid() } else { Ok(()) }
 }
 
-/// The header of a schedule as it is stored.
+/// Adds the rollup header with which a schedule is stored.
 pub(super) fn with_rollup(header: &[u8]) -> Vec<u8> {
     let mut header = header.to_vec();
     headers::append(&mut header, headers::ROLLUP, "sub");
@@ -266,7 +268,8 @@ pub(super) fn allows_rollup(config: &StreamConfig) -> bool {
 }
 
 /// Returns the message's TTL, and the header to store. A TTL that is shorter than the TTL of delete
-/// markers is raised to the marker TTL, and the header is rewritten to match.
+/// markers is raised to the marker TTL, so that the message cannot expire before an earlier marker
+/// on its subject. That is unnecessary if the stream keeps only one message per subject.
 pub(super) fn time_to_live(
     config: &StreamConfig,
     fields: &PublishHeaders<'_>,

@@ -1,11 +1,12 @@
-//! Work too long for one turn of the driver, done in parts by [`Stream::next_step`]: committing a
-//! batch or storing one from the log, and handling many messages that expire at once.
+//! Work that is too long for one turn of the driver, and that [`Stream::next_step`] does in steps:
+//! committing a batch, storing a batch from the log, and handling many messages that expire at
+//! once.
 //!
 //! A publisher may also expect a last sequence for a wildcard subject, which is slow to find in a
-//! large stream. The message then waits ([`Stream::wanted_last`]) while the driver looks it up on
-//! any thread ([`Stream::found_last`]).
+//! large stream. The message then waits ([`Stream::wanted_last`]) while the driver looks up that
+//! sequence on any thread ([`Stream::found_last`]).
 //!
-//! A part ends before it would load a block, so that the driver can load the block instead
+//! A step ends before it would load a block, so that the driver can load the block instead
 //! ([`Stream::take_wanted_access`]).
 //!
 //! Invariant: while [`Stream::has_more`] is true, the driver must not give the stream any other
@@ -23,10 +24,10 @@ use jetstream_store::lease::StoreSlot;
 use jetstream_util::time::Timestamp;
 use std::borrow::Cow;
 
-/// The maximum number of expired messages and timer messages that one part handles.
+/// The maximum number of expired messages and timer messages that one step handles.
 const MAX_SETTLED_PER_TURN: usize = 250;
-/// After this many bytes of such messages, the driver must account for them. Otherwise the
-/// following messages could exceed the limits.
+/// A step stops storing timer messages once this many bytes are not yet reported to the account and
+/// the server. Otherwise the limits would be checked against an outdated usage.
 const MAX_UNREPORTED_BYTES: i64 = 64 << 10;
 
 impl Stream {
@@ -53,8 +54,8 @@ impl Stream {
         self.prefetch.must_wait(access, &mut self.store)
     }
 
-    /// Does the next part of the remaining work. Returns the outcome of a publish if that is now
-    /// known.
+    /// Does the next step of the remaining work. Returns the outcome of a publish, if this step has
+    /// completed the publish.
     pub fn next_step(&mut self, now: Timestamp) -> Option<Published> {
         self.prefetch.start_step();
 
@@ -96,7 +97,7 @@ impl Stream {
     }
 
     /// Returns the access to the stream's files that checking and storing a message needs, or
-    /// `None` if it only appends.
+    /// `None` if storing the message only appends to a file.
     pub fn access_of<'a>(
         &self,
         subject: &'a [u8],
@@ -141,7 +142,7 @@ impl Stream {
     /// further requests, because only timers trigger them.
     pub(super) fn settle(&mut self, now: Timestamp) {
         self.drain_store();
-        // Nothing may come between the messages of a batch.
+        // No other write may come between the messages of an atomic batch.
         let mut left = if self.atomic.is_storing() { 0 } else { MAX_SETTLED_PER_TURN };
         while left > 0
             && let Some(sequence) = self.timers.pop_expired()

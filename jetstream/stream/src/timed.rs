@@ -1,12 +1,14 @@
 //! The messages that a store's timers publish: delete markers and scheduled messages.
 //!
-//! A timer sees only the store, not the writes that are queued or in flight before its message.
+//! A timer reads only the store. The timer does not see queued or proposed writes, although those
+//! writes will be stored before the timer's message.
 //!
 //! Invariant: such a message gets a sequence only while its [`Cause`] is still valid. A leader
 //! checks the cause when no write to the cause's subject is in flight, so the cause is also valid
 //! at that position in the log.
 //!
-//! Invariant: a store asks only once for a scheduled message, so it must be told of every outcome.
+//! Invariant: a store asks only once for a scheduled message, so the store must be told of every
+//! outcome.
 
 mod timer_queue;
 
@@ -25,7 +27,8 @@ use jetstream_util::time::Timestamp;
 pub(super) use timer_queue::TimerQueue;
 
 impl Stream {
-    /// Stores or proposes a timer's message, unless its cause is gone or has a successor.
+    /// Stores or proposes a timer's message, unless the message that caused it has been removed or
+    /// superseded.
     pub(super) fn publish_timed(
         &mut self,
         message: Inbound,

@@ -1,5 +1,5 @@
-//! Publishing a traced message. It is stored or only checked, and the outcome is reported with the
-//! trace's error texts, which differ from the API's.
+//! Publishes a traced message. The message is stored or only checked, and the outcome is reported
+//! with the trace's error texts, which differ from the API's.
 
 mod trace;
 
@@ -43,18 +43,18 @@ impl Stream {
         self.settle(now);
     }
 
-    /// The outcome of [`start_traced`](Stream::start_traced), once it is known. It is empty if the
-    /// stream has dropped the message.
+    /// The outcome of [`start_traced`](Stream::start_traced), once it is known. The outcome is
+    /// empty if the stream has dropped the message.
     pub fn take_traced(&mut self) -> Option<Traced> {
         self.trace.take(!self.is_publishing())
     }
 
-    /// Whether a message waits for a later part.
+    /// Whether a published message waits for a later step.
     fn is_publishing(&self) -> bool {
         self.lookup.has_suspended() || self.atomic.is_committing() || self.awaited().is_some()
     }
 
-    /// Takes the result of a part as the outcome of a traced message, unless more parts follow.
+    /// Takes the result of a step as the outcome of a traced message, unless more steps follow.
     pub(super) fn record_traced(&mut self, published: Option<&Published>) {
         if self.trace.is_publishing()
             && let Some(published) = published

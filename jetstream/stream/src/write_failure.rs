@@ -14,12 +14,12 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct WriteFailure {
     error: Option<StoreError>,
     refusal: Option<(StoreError, u64)>,
-    /// When to retry; at once if unset.
+    /// The time of the next retry. If unset, the retry is due immediately.
     retry_at: Option<Timestamp>,
 }
 
 impl WriteFailure {
-    /// The error of the first failed write. Nothing is stored until it clears.
+    /// The error of the first failed write. Nothing is stored until this error is cleared.
     pub(super) fn error(&self) -> Option<&StoreError> {
         self.error.as_ref()
     }
@@ -29,7 +29,7 @@ impl WriteFailure {
     }
 
     /// The transient error with which the store last refused a message, and that message's size.
-    /// Smaller ones may still fit.
+    /// Smaller messages may still fit.
     pub(super) fn refusal(&self) -> Option<&(StoreError, u64)> {
         self.refusal.as_ref()
     }

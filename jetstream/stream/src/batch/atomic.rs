@@ -1,4 +1,5 @@
-//! Atomic batches: staged message by message, checked and stored together.
+//! Atomic batches. The messages of a batch are collected in a temporary *staging store*, and are
+//! then checked and stored together.
 //!
 //! This module holds the open batches and their staging stores. See [`commit`](super::commit) and
 //! [`recovery`](super::recovery) for how a complete batch reaches the stream.
@@ -60,7 +61,7 @@ struct AtomicBatch {
     search_from: u64,
     deadline: Timestamp,
     store: Box<dyn Store>,
-    /// The bytes of `store`.
+    /// Charges the size of `store` to the account's working memory.
     charge: Charge,
     _permit: BatchPermit,
 }
@@ -80,7 +81,7 @@ pub(super) struct StoredBatch {
     pub store: Box<dyn Store>,
 }
 
-/// What a message says about the end of its batch.
+/// Whether a message ends its batch, according to its commit header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum End {
     /// More messages follow.
@@ -210,7 +211,7 @@ impl AtomicBatches {
         })
     }
 
-    /// Drops a batch and publishes the advisory.
+    /// Drops a batch, and publishes the advisory that the batch was abandoned.
     pub(super) fn abandon(
         &mut self,
         id: &[u8],
@@ -320,8 +321,8 @@ impl AtomicBatches {
     }
 
     /// Deletes the staging store of an earlier batch with the id in `header`. This needs a sync,
-    /// unless the driver has already done the work that [`Stream::access_of`](crate::Stream::access_of)
-    /// requests.
+    /// unless the driver has already done the work that
+    /// [`Stream::access_of`](crate::Stream::access_of) requests.
     fn free_stage(&mut self, header: &[u8], cx: &mut StagingContext<'_>) -> StoreResult<()> {
         let Some(last) = self.stage_taken_until(header) else { return Ok(()) };
         if let Some(error) = cx.write_error {

@@ -19,14 +19,14 @@ use jetstream_util::time::Timestamp;
 use jetstream_util::work_counter;
 use std::sync::Arc;
 
-/// The bytes of a batch that are checked or stored in one part, including `OVERHEAD` per message.
-pub(crate) const PART_BYTES: usize = 128 << 10;
+/// The bytes of a batch that are checked or stored in one step, including `OVERHEAD` per message.
+pub(crate) const STEP_BYTES: usize = 128 << 10;
 const OVERHEAD: usize = 1 << 10;
 /// The cost of checking or storing one message, measured in subject comparisons.
 const STEPS_OF_A_MESSAGE: usize = 20;
 
-/// A message's share of `PART_BYTES`.
-pub(crate) fn part_cost(header: &[u8], payload: &[u8]) -> usize {
+/// A message's share of `STEP_BYTES`.
+pub(crate) fn step_cost(header: &[u8], payload: &[u8]) -> usize {
     header.len() + payload.len() + OVERHEAD
 }
 
@@ -89,11 +89,11 @@ impl Phase {
 }
 
 impl Stream {
-    /// Does a bounded part of the current commit. All messages are checked before any is stored.
+    /// Does one bounded step of the current commit. All messages are checked before any is stored.
     /// Returns the outcome once the commit is done.
     pub(crate) fn commit_step(&mut self, now: Timestamp) -> Option<Published> {
         let mut commit = self.atomic.take_commit()?;
-        let mut left = PART_BYTES;
+        let mut left = STEP_BYTES;
         while left > 0 {
             work_counter::count(STEPS_OF_A_MESSAGE);
             match self.advance_commit(&mut commit, &mut left, now) {
@@ -125,7 +125,7 @@ impl Stream {
                     return match self.check_member(id, sequence, staged, now) {
                         Ok(Some(proposal)) => {
                             *left =
-                                left.saturating_sub(part_cost(&proposal.header, &proposal.payload));
+                                left.saturating_sub(step_cost(&proposal.header, &proposal.payload));
                             proposals.push(proposal);
                             CommitStep::Next
                         }
@@ -155,12 +155,13 @@ impl Stream {
             }
             Phase::Storing { proposals, published, span } => match proposals.next() {
                 Some(proposal) if !matches!(published, Published::Failed(_)) => {
-                    *left = left.saturating_sub(part_cost(&proposal.header, &proposal.payload));
+                    *left = left.saturating_sub(step_cost(&proposal.header, &proposal.payload));
                     let fields = PublishHeaders::parse(&proposal.header);
                     let member = BatchMember::of(&fields);
                     *published = self.apply_as(&proposal, StorePosition::Next, member, now);
-                    // Only the last message has the reply subject, and it must not acknowledge a
-                    // batch with a hole.
+                    // A message in the middle of the batch was refused. Stop here: otherwise the
+                    // last message, which has the reply subject, would acknowledge an incomplete
+                    // batch.
                     if let Published::Refused(error) = published
                         && !proposals.as_slice().is_empty()
                     {

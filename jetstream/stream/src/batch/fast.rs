@@ -15,7 +15,8 @@ use jetstream_api::types::StreamSequence;
 use jetstream_util::clock::ClockStep;
 use jetstream_util::time::Timestamp;
 
-/// The largest interval of acknowledgements, shared by the open batches.
+/// The largest number of messages between two acknowledgements. The open batches of a stream divide
+/// this number among themselves.
 const MAX_INTERVAL: u16 = 500;
 
 #[derive(Debug)]
@@ -441,7 +442,7 @@ impl FastBatches {
 }
 
 impl FastBatch {
-    /// With nothing pending, every message seen counts as persisted.
+    /// Counts every received message as persisted, if no message is pending.
     fn catch_up(&mut self) {
         if self.pending == 0 {
             self.persisted = self.last;
@@ -467,7 +468,7 @@ impl FastBatch {
         Some(self.ack())
     }
 
-    /// The last acknowledgement.
+    /// Encodes the most recent acknowledgement.
     fn ack(&self) -> Bytes {
         flow_ack(self.acknowledged, self.interval)
     }

@@ -1,5 +1,5 @@
-//! Batches: atomic ones, stored as a whole or not at all, and fast ones, stored
-//! message by message with flow control instead of acknowledgements.
+//! Batches of messages. An atomic batch is stored completely or not at all. A fast batch is stored
+//! message by message, with flow control instead of an acknowledgement for each message.
 
 mod atomic;
 mod commit;
@@ -12,7 +12,7 @@ mod reply;
 mod tests;
 
 pub(super) use atomic::{AbandonReason, AtomicBatches};
-pub(super) use commit::{PART_BYTES, part_cost};
+pub(super) use commit::{STEP_BYTES, step_cost};
 pub(super) use context::StagingContext;
 pub(super) use fast::FastBatches;
 pub(super) use reply::FastReply;

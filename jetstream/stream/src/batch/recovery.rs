@@ -2,9 +2,10 @@
 //!
 //! After a crash, the newest message in the stream identifies the batch to complete. Later members
 //! of the batch may be absent because no consumer wanted them, or because they have expired. A
-//! finished batch can look the same, and its id may have been reused. The timestamp field of each
-//! staged message therefore holds the stream's next sequence, which shows whether a stored message
-//! came from this staging store. The Go server ignores that field.
+//! finished batch can therefore look like an interrupted batch, and a later batch may have reused
+//! its id. To tell these cases apart, the timestamp field of each staged message holds the stream's
+//! next sequence at the time of staging. That sequence shows whether a stored message came from
+//! this staging store. The Go server ignores that field.
 
 use super::atomic::{COMMIT, END_OF_BATCH};
 use crate::Stream;
@@ -21,7 +22,8 @@ use jetstream_util::base62::short_hash_of_bytes;
 use jetstream_util::time::Timestamp;
 
 impl Stream {
-    /// Stores the rest of a batch that the disk had no room for.
+    /// Stores the rest of a batch whose commit was interrupted by a failed write, usually on a full
+    /// disk.
     pub(crate) fn resume_batch(&mut self, now: Timestamp) -> StoreResult<()> {
         let last = self.last_sequence;
         if self.is_replicated() {
@@ -90,7 +92,8 @@ impl Stream {
         self.recover_batch(&mut *stage, member.saturating_add(absent), now).map(drop)
     }
 
-    /// Stores and syncs the messages of `stage` after the first `stored`, and returns their number.
+    /// Skips the first `stored` messages of the staging store `stage`, stores and syncs the
+    /// remaining messages, and returns their number.
     pub(super) fn recover_batch(
         &mut self,
         stage: &mut dyn Store,

@@ -25,7 +25,7 @@ pub(crate) enum Operation {
     Ping,
 }
 
-/// The place of a message in a fast batch.
+/// The batch parameters of a message in a fast batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct FastReply {
     /// The id of the batch.
@@ -41,9 +41,9 @@ pub(crate) struct FastReply {
 }
 
 impl FastReply {
-    /// Parses the reply subject. Returns `None` if it does not belong to a fast batch, and
-    /// `Some(None)` if it does but is malformed. Uses the publisher's original reply subject if an
-    /// import has replaced it.
+    /// Parses the reply subject. Returns `None` if the subject does not belong to a fast batch, and
+    /// `Some(None)` if it belongs to a fast batch but is malformed. Uses the publisher's original
+    /// reply subject if an import has replaced it.
     pub(crate) fn of(reply: &Bytes, header: &[u8]) -> Option<Option<FastReply>> {
         if reply.ends_with(SUFFIX) && reply.len() > SUFFIX.len() {
             return Some(Self::parse(reply));

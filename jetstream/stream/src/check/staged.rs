@@ -25,7 +25,8 @@ pub(crate) struct BatchSummary {
     expected: HashMap<Bytes, u64, ahash::RandomState>,
     messages: u64,
     bytes: u64,
-    /// The batch sequence of the message that gets the commit header, if it comes without one.
+    /// If the batch ends with `eob`, the batch sequence of the last stored message. The commit
+    /// header is added to that message.
     gets_commit: Option<u64>,
 }
 
@@ -55,8 +56,8 @@ impl BatchSummary {
 
 impl Checker<'_> {
     /// Checks a message that follows the messages in `staged`, and adds it to `staged`. Its subject
-    /// must already be transformed. The caller must not change the result, because the limits were
-    /// checked for its size.
+    /// must already be transformed. The caller must not change the returned proposal, because the
+    /// limits were checked for the size of that proposal.
     pub(crate) fn check_staged(
         &mut self,
         staged: &mut BatchSummary,
@@ -193,8 +194,9 @@ impl Checker<'_> {
         }
     }
 
-    /// Repeats the changes that the checks make to a message, for a batch that is recovered from its
-    /// staging store: computes the value of a counter, and adds the rollup header of a schedule.
+    /// Repeats the changes that the checks make to a message, for a batch that is recovered from
+    /// its staging store: computes the value of a counter, and adds the rollup header of a
+    /// schedule.
     pub(crate) fn redo_changes(
         &mut self,
         proposal: &mut Proposal,
@@ -267,7 +269,8 @@ impl Checker<'_> {
     }
 }
 
-/// Unlike for single messages, a malformed TTL counts as a TTL here.
+/// Checks the TTL of a batch message. If the stream does not allow TTLs, a malformed TTL gets the
+/// same error as a valid TTL. A single message gets the error for a malformed TTL instead.
 fn check_ttl(fields: &PublishHeaders<'_>, config: &StreamConfig) -> Result<(), ApiError> {
     let ttl = rules::ttl(fields);
     if !config.allow_msg_ttl && ttl != Ok(MessageTtl::Unset) {

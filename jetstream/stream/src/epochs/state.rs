@@ -9,7 +9,7 @@ use jetstream_util::time::Timestamp;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// When the record has this many more entries than the stream has sources, the entries that no
+/// Once the record's entries outnumber the stream's sources by more than this, the entries that no
 /// source needs are removed. The value is twice the number of former sources that a stream
 /// remembers.
 const MAX_SPARE_SOURCES: usize = 512;

@@ -1,17 +1,18 @@
 //! Applying committed entries, snapshots and catch-up messages to a replica.
 //!
-//! Every call can be repeated: what was applied before is skipped. After a run of calls the driver
-//! calls [`Stream::end_applying`].
+//! Every call can be repeated, because entries that have already been applied are skipped. After a
+//! series of calls, the driver calls [`Stream::end_applying`].
 //!
-//! All replicas must make the same changes in the same order, wherever their turns end. The driver
-//! therefore applies nothing while a rollup is deferred ([`Stream::has_rollup`]), and a batch waits
-//! for a deferred rollup before it stores its next message.
+//! All replicas must make the same changes in the same order, regardless of how the work is divided
+//! into turns. The driver therefore applies nothing while a rollup is deferred
+//! ([`Stream::has_rollup`]), and a batch waits for a deferred rollup before it stores its next
+//! message.
 
 use super::log_batch::{BatchProgress, LogBatch};
 use super::replica::Replica;
 use super::{BatchPosition, NotApplied, ReplicatedMessage, Verdict};
 use crate::apply::BatchMember;
-use crate::batch::{FastReply, PART_BYTES, part_cost};
+use crate::batch::{FastReply, STEP_BYTES, step_cost};
 use crate::check::{PostStoreActions, Proposal};
 use crate::incidents::FullQueue;
 use crate::outbox::OnFailure;
@@ -36,7 +37,7 @@ use jetstream_util::work_counter;
 pub struct Repairs {
     /// The messages that the peer has; `after` is their sequence.
     pub messages: Vec<ReplicatedMessage>,
-    /// The runs (first sequence, length) that count as deleted.
+    /// The ranges of messages that count as deleted, each as its first sequence and its length.
     pub gone: Vec<(u64, u64)>,
     /// The peer's positions in the sources, for [`Store::import_source_positions`].
     pub positions: Option<Option<ExportedPositions>>,
@@ -106,8 +107,8 @@ impl Stream {
         self.apply_message(committed, false, should_reply, now)
     }
 
-    /// Applies a committed message of an atomic batch: all of the batch is stored with its last
-    /// message, a large one in parts.
+    /// Applies a committed message of an atomic batch. Nothing is stored until the last message of
+    /// the batch is applied. A large batch is then stored in several steps.
     ///
     /// # Errors
     /// See [`NotApplied`].
@@ -129,7 +130,7 @@ impl Stream {
             self.replication.sequence_to_apply(committed, self.last_sequence).is_none();
         let Some(replica) = self.replication.replica_mut() else { return Ok(()) };
         if replica.batch().is_none() && batch_position.sequence > 1 && is_applied {
-            // The batch has already been stored in parts, or the snapshot has the whole batch and
+            // The batch has already been stored in steps, or the snapshot has the whole batch and
             // the log has only its end.
             return Ok(());
         }
@@ -148,21 +149,22 @@ impl Stream {
         self.store_batch_step(true, now)
     }
 
-    /// Stores a bounded part of a complete batch. The first part does not wait for a block to be
-    /// loaded before its first new message, so that it gets the error that has stopped a later
-    /// part.
+    /// Stores a bounded number of the messages of a complete batch. In the first step (`is_first`),
+    /// the first new message does not wait for a block to be loaded. Later steps cannot report an
+    /// error, so after an error the entry is applied again, and its first step must encounter that
+    /// error.
     fn store_batch_step(&mut self, mut is_first: bool, now: Timestamp) -> Result<(), NotApplied> {
         let batch = self.replication.replica_mut().and_then(|replica| replica.batch_mut().take());
         let Some(mut batch) = batch else { return Ok(()) };
         let Some(mut progress) = batch.take_progress() else { return Ok(()) };
 
-        let mut left = PART_BYTES;
+        let mut left = STEP_BYTES;
         let stopped = loop {
             let Some(message) = batch.messages().get(progress.next) else { return Ok(()) };
             let ReplicatedMessage { subject, header, payload, .. } = message;
             work_counter::count(1);
             if self.replication.sequence_to_apply(message, self.last_sequence).is_some() {
-                let has_stored = left < PART_BYTES;
+                let has_stored = left < STEP_BYTES;
                 if left == 0
                     || (has_stored && self.has_rollup())
                     || (!is_first && self.must_load_for(subject, header, payload))
@@ -172,7 +174,7 @@ impl Stream {
                 if let Err(why) = self.apply_message(message, true, progress.should_reply, now) {
                     break why;
                 }
-                left = left.saturating_sub(part_cost(header, payload));
+                left = left.saturating_sub(step_cost(header, payload));
                 is_first = false;
             }
             progress.next += 1;
@@ -208,7 +210,7 @@ impl Stream {
     }
 
     /// Takes the sequence after which the driver should truncate the lent store. If the driver does
-    /// not, the entry truncates the store itself, which is slow.
+    /// not take the request, the entry truncates the store itself, which is slow.
     pub fn take_wanted_truncation(&mut self) -> Option<StreamSequence> {
         self.replication.replica_mut()?.truncation_mut().take_request()
     }
@@ -223,8 +225,8 @@ impl Stream {
         }
     }
 
-    /// Refuses the messages of an open batch. The log continues with another entry because the
-    /// batch's leader was replaced.
+    /// Counts the messages of an incomplete batch as refused. A batch stays incomplete if its
+    /// leader was replaced, and the log continues with other entries.
     pub fn abandon_batch(&mut self) {
         if let Some(batch) =
             self.replication.replica_mut().and_then(|replica| replica.batch_mut().take())
@@ -290,8 +292,9 @@ impl Stream {
         NotApplied::Failed(error)
     }
 
-    /// Whether replaying a message would change nothing. A message that removes others is always
-    /// applied again: the removal may not have reached the disk.
+    /// Whether the store already has this message, so that replaying it would change nothing. A
+    /// message that removes other messages is always applied again, because the removal may not
+    /// have reached the disk.
     fn has_stored(
         &mut self,
         committed: &ReplicatedMessage,
@@ -481,7 +484,8 @@ impl Stream {
         Ok(true)
     }
 
-    /// Records a stored message in its fast batch. Returns whether it belongs to one.
+    /// Records a stored message in its fast batch. Returns whether the message belongs to a fast
+    /// batch.
     fn register_committed_fast(&mut self, committed: &ReplicatedMessage, now: Timestamp) -> bool {
         if let Some(leader) = self.replication.leader_mut() {
             let Some(fast) = leader.take_fast() else { return false };
@@ -536,7 +540,8 @@ impl Stream {
         }
     }
 
-    /// Prepares for a committed purge, which must see the store as it was at that place in the log.
+    /// Prepares for a committed purge, which must see the store as it was at the purge's position
+    /// in the log.
     ///
     /// # Errors
     /// See [`NotApplied`].
@@ -678,7 +683,7 @@ impl Stream {
                 self.ids.recent_mut().insert(id, StreamSequence::new(*after), *timestamp);
             }
         }
-        // An acknowledgement may have come while the message was lost.
+        // A consumer may have acknowledged a message while that message was unreadable.
         if let Some((first, last)) = repairs.messages.first().zip(repairs.messages.last()) {
             self.request_review(first.after.into(), last.after.into());
         }
@@ -687,7 +692,7 @@ impl Stream {
         }
     }
 
-    /// Uses up sequences that have no messages on the leader.
+    /// Skips sequences that have no messages on the leader.
     ///
     /// # Errors
     /// Any store error; [`StoreError::SequenceMismatch`] if earlier messages are missing.

@@ -2,16 +2,17 @@
 //!
 //! The leader checks a message and proposes it ([`propose`]). Every replica stores what the RAFT
 //! group has committed, in the same order and at the same sequences ([`apply`]). The leader takes
-//! every decision that depends on local state, and writes it into the entry: a follower never
-//! decides otherwise.
+//! every decision that depends on local state, and writes the decision into the log entry, so that
+//! all followers make the same change.
 //!
 //! Invariants:
 //! - The store holds only committed messages. After a restart it may be ahead of the log entries
 //!   applied so far (the `position`); replay then compares entries with the store instead of
 //!   storing them again.
-//! - What an entry does to the store does not depend on the replica's configuration, which the meta
-//!   group changes at a different point of the log on each server: see [`StoreRules`].
-//! - A leader answers nothing that depends on a proposal before that proposal is applied.
+//! - The effect of an entry on the store does not depend on the replica's configuration, because
+//!   the meta group changes that configuration at a different point of the log on each server. See
+//!   [`StoreRules`].
+//! - A leader sends no reply that depends on a proposal until that proposal is applied.
 
 mod apply;
 mod dependencies;
@@ -49,24 +50,24 @@ pub use tail::StoreTail;
 /// A message as the log of a replicated stream carries it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ReplicatedMessage {
-    /// In the log: the number of messages proposed before it, refused ones included. In a catch-up:
-    /// its sequence.
+    /// In the log, this is the sequence of the previous message plus the number of committed
+    /// messages that were refused. In a catch-up, this is the message's own sequence.
     pub after: u64,
-    /// The time that every replica stores it with.
+    /// The timestamp with which every replica stores the message.
     pub timestamp: Timestamp,
     /// The subject before the stream's transform.
     pub subject: Bytes,
-    /// Where its acknowledgement goes.
+    /// The subject for the acknowledgement.
     pub reply: Bytes,
     /// The header block to store.
     pub header: Bytes,
     /// The payload to store.
     pub payload: Bytes,
-    /// Whether it comes from the origin of a mirror.
+    /// Whether the message comes from the origin of a mirror.
     pub from_mirror: bool,
     /// What the leader has decided.
     pub verdict: Verdict,
-    /// `None` from a Go server: the replica's own configuration decides.
+    /// `None` if the leader is a Go server. The replica's own configuration then applies.
     pub rules: Option<StoreRules>,
 }
 
@@ -75,14 +76,15 @@ pub struct ReplicatedMessage {
 pub struct StoreRules {
     /// The limits in force.
     pub limits: Limits,
-    /// Whether its headers may remove other messages.
+    /// Whether the message's headers may remove other messages.
     pub allows_rollup: bool,
-    /// The subject after the stream's transform; empty if that is the same.
+    /// The subject after the stream's transform; empty if the transform has not changed the
+    /// subject.
     pub subject: Bytes,
 }
 
 impl ReplicatedMessage {
-    /// Whether it stands for a sequence without a message.
+    /// Whether the entry represents a skipped sequence, which has no message.
     fn is_skip(&self) -> bool {
         self.subject.is_empty() && self.header.is_empty() && self.payload.is_empty()
     }
@@ -98,7 +100,8 @@ pub enum Verdict {
     Open,
     /// The message has passed all checks.
     Store,
-    /// No consumer of this interest stream takes the message: it only uses up a sequence.
+    /// No consumer of this interest stream wants the message, so the message gets a sequence but is
+    /// not stored.
     NoInterest,
 }
 
@@ -124,13 +127,13 @@ pub enum Change {
     Removal(StreamSequence),
     /// Remove messages that have passed `max_age` or their time to live.
     Expiry(Expired),
-    /// Remove all messages up to this one: an interest stream has no consumers.
+    /// Remove all messages up to this sequence, because an interest stream has no consumers.
     Purge(StreamSequence),
     /// Enforce these limits, and remove the messages below this sequence, which have expired.
     Limits(Limits, StreamSequence),
     /// Record the stream's epochs, and those of the sources that have changed.
     Epochs(Box<EpochRecord>),
-    /// Use up sequences that the origin of a mirror has no messages for.
+    /// Skip sequences for which the origin of a mirror has no messages.
     Gap {
         /// The first sequence of the gap.
         first: u64,
@@ -160,7 +163,8 @@ pub enum QueueReaders {
     /// work queue.
     #[default]
     Unknown,
-    /// Only workers, which share no subject: one acknowledgement finishes a job.
+    /// The queue is read only by workers. Their filters do not overlap, so one acknowledgement
+    /// finishes a job.
     Workers,
     /// The queue is also read by a mirror or source, which gets the same jobs as the workers.
     Copies,
@@ -169,7 +173,7 @@ pub enum QueueReaders {
 /// The reason why a server subscribes to a stream's subjects before it becomes leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Standby {
-    /// Another server transfers its leadership.
+    /// Another server is transferring its leadership to this server.
     Transfer,
     /// The stream's only server is creating or dropping a RAFT log. No other store can be newer, so
     /// this server keeps answering direct gets.
@@ -225,8 +229,8 @@ impl Stream {
     }
 
     /// Makes the store repeat its requests for the removals, markers and scheduled messages that
-    /// are due. The store asks only once, and its requests are dropped on a follower and when a
-    /// leadership or a log ends.
+    /// are due. The store makes each request only once. Requests are lost while the replica is a
+    /// follower, when a leadership ends, and when the stream stops being replicated.
     fn take_over_timers(&mut self) {
         self.choose_expiry();
         self.timers.clear_messages();
@@ -234,8 +238,8 @@ impl Stream {
     }
 
     /// Selects how messages expire. With strong reads, they expire through the log. If each replica
-    /// used its own clock, one could return a key that another has reported as gone. A Go leader
-    /// proposes no such removals.
+    /// used its own clock, one replica could return a key that another replica has reported as
+    /// expired. A Go leader proposes no such removals.
     pub(super) fn choose_expiry(&mut self) {
         let follows_log =
             self.replication.replica().is_some_and(|replica| !replica.follows_go_leader());
@@ -289,7 +293,8 @@ impl Stream {
         self.settle(now);
     }
 
-    /// Records that this leader has given up its subjects, and is about to step down.
+    /// Records that this leader has unsubscribed from the stream's subjects, and is about to step
+    /// down.
     pub fn record_hand_over(&mut self) {
         if let Some(replica) = self.replication.replica_mut() {
             replica.hand_over();
@@ -333,7 +338,7 @@ impl Stream {
     }
 
     /// Whether the store is exactly the result of the applied entries, so that a snapshot can
-    /// replace them.
+    /// replace those entries.
     pub fn matches_log(&self) -> bool {
         self.replication.replica().is_some_and(|replica| replica.ends_at(self.last_sequence))&& self.write_error().is_none()
             // After a failed read, the store may not have enforced its limits yet.

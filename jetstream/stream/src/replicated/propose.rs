@@ -1,9 +1,9 @@
 //! The leader's side of a replicated stream: checks that take uncommitted proposals into account.
 //!
 //! A check reads the store. A message whose check depends on a proposal in flight waits in a queue
-//! until that proposal is applied, and so do the messages behind it. Most messages depend on none.
-//! The Go server refuses such messages (10158, 10164); here the publisher gets the reply that it
-//! would get with nothing in flight.
+//! until that proposal is applied, and so do all later messages. Most messages depend on no
+//! proposal. The Go server refuses a dependent message (10158, 10164). In this server, the
+//! publisher gets the same reply as if no proposal had been in flight.
 
 use super::dependencies::Dependencies;
 use super::queue::{PublishQueue, QueuedMessage};
@@ -45,8 +45,8 @@ impl Stream {
         self.replication.leader().map_or(0, |leader| leader.queue().bytes())
     }
 
-    /// The changes to propose, in order. The driver must propose all of them in one call, or end
-    /// the leadership.
+    /// Takes the changes to propose, in order. The driver must propose all these changes in one
+    /// call, or end the leadership.
     pub fn take_proposals(&mut self) -> Vec<Change> {
         self.replication.leader_mut().map(Leader::take_proposals).unwrap_or_default()
     }
@@ -76,8 +76,8 @@ impl Stream {
     /// not replayed its log yet, or has transferred its leadership, refuses the message.
     pub(crate) fn admit(&mut self, queued: QueuedMessage, now: Timestamp) -> Published {
         let Some(leader) = self.replication.leader() else {
-            // The message has waited in the shard's backlog, or while the stream was synced for its
-            // first log.
+            // The message has waited in the shard's backlog, or has waited while the stream was
+            // synced before the creation of its first RAFT log.
             let has_handed_over = self.replication.has_handed_over();
             if queued.link.is_none() && (has_handed_over || !self.replica_status().is_consistent) {
                 return self.refuse(&queued.message.reply, ErrorKind::ClusterNotAvail.into());
@@ -85,7 +85,8 @@ impl Stream {
             return Published::OutOfSequence;
         };
 
-        // The store asks only once for a marker or a scheduled message.
+        // A marker or a scheduled message must not be dropped, because the store requests it only
+        // once.
         let may_refuse = queued.cause.is_none();
         if may_refuse && !leader.fits_into(&self.context.memory) {
             self.outbox.intervene(Intervention::WorkingMemory, queued.message.subject.clone());
@@ -326,13 +327,14 @@ impl Stream {
         (in_flight, committed)
     }
 
-    /// Runs the checks that an unreplicated stream runs while it stores a message. A leader must run
-    /// them before it proposes the message.
+    /// Runs the checks that an unreplicated stream runs while it stores a message. A leader must
+    /// run them before it proposes the message.
     fn check_proposal(&mut self, proposal: &Proposal, subject: &[u8]) -> Result<(), ApiError> {
         check_lengths(proposal, subject)?;
         check_sequences_left(self.expected_last(), 1)?;
         if self.lost().is_some() {
-            // The checks may have missed a message. Another replica takes over.
+            // The store has lost messages, so the checks may be wrong. Another replica takes over
+            // as leader.
             return Err(ErrorKind::ClusterNotAvail.into());
         }
 

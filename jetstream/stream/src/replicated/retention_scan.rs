@@ -1,10 +1,10 @@
 //! Finding the messages of a replicated interest or work-queue stream that no consumer needs.
 //!
-//! The leader usually proposes a removal as soon as it applies an acknowledgement. It cannot do so
-//! if the message is not applied here yet or a consumer is not running here yet, and an earlier
-//! leader may have crashed or stepped down before it proposed the removal. Such sequences are
-//! recorded as one range, which a *review* scans in parts. The review needs no payloads, so it
-//! reads the summaries of blocks.
+//! The leader usually proposes a removal as soon as it applies an acknowledgement. The leader
+//! cannot propose the removal if this server has not applied the message yet, or does not run all
+//! consumers yet. An earlier leader may also have crashed or stepped down before it proposed the
+//! removal. Such sequences are recorded as one range, which a *review* scans in steps. A review
+//! needs no payloads, so it reads only the summaries of blocks.
 
 use super::Leader;
 use super::replica::Replica;
@@ -17,10 +17,10 @@ use jetstream_store::read_budget::{ALLOWANCE, quickly};
 use jetstream_util::time::Timestamp;
 use std::time::Duration;
 
-/// Messages that one part of a review looks at.
+/// The maximum number of messages that one step of a review examines.
 const MAX_SCANNED_PER_TURN: usize = 250;
-/// How long a follower of a Go server keeps a message that no consumer takes: the leader may
-/// know of a consumer that this server has not heard of yet.
+/// How long a follower of a Go server keeps a message that matches no consumer's filter. The leader
+/// may know of a consumer that this server has not heard of yet.
 const GRACE: Duration = Duration::from_secs(5);
 
 /// The consumers' interest in one message.
@@ -31,7 +31,7 @@ pub struct Demand {
     /// A consumer whose filter matches has not acknowledged the message.
     pub is_needed: bool,
     /// The state of a consumer proves that it has acknowledged the job, rather than skipped it.
-    /// Only known for a job that is not needed.
+    /// This is determined only if `is_needed` is false.
     pub is_finished: bool,
     /// The cost of computing this result, measured in ordinary subject matches.
     pub cost: usize,
@@ -43,7 +43,7 @@ impl Demand {
 }
 
 impl Stream {
-    /// Records committed acknowledgements for the reviews, also on a follower.
+    /// Records committed acknowledgements for later reviews. Followers record them too.
     pub fn record_finished(&mut self, jobs: &[StreamSequence]) {
         let Some(replica) = self.replication.replica_mut() else { return };
         if !jobs.is_empty() {
@@ -77,8 +77,9 @@ impl Stream {
                 .is_none_or(|replica| !replica.review().has_given_up_restored())
     }
 
-    /// Lets reviews remove restored messages that no consumer takes, after a requested change of
-    /// interest. A change of leader alone removes none.
+    /// Lets reviews remove restored messages that match no consumer's filter. Call this after the
+    /// interest of a consumer has changed. A change of leader alone does not remove restored
+    /// messages.
     pub fn give_up_restored(&mut self) {
         if let Some(replica) = self.replication.replica_mut() {
             replica.review_mut().give_up_restored();
@@ -115,7 +116,7 @@ impl Stream {
         }
     }
 
-    /// Whether [`Stream::retention_scan_step`] has something to look at now.
+    /// Whether [`Stream::retention_scan_step`] has messages to examine now.
     pub fn has_review(&self) -> bool {
         self.replication.replica().is_some_and(|replica| replica.has_review(self.last_sequence))
     }
@@ -125,7 +126,7 @@ impl Stream {
         if self.has_review() { self.replication.replica()?.review().start() } else { None }
     }
 
-    /// Reviews a bounded number of messages. Returns whether the next part can follow at once.
+    /// Reviews a bounded number of messages. Returns whether the next step can follow immediately.
     pub fn retention_scan_step(
         &mut self,
         has_consumers: bool,
@@ -168,7 +169,7 @@ impl Stream {
             }
             let start = next.max(StreamSequence::new(1));
             let load = |store: &mut dyn Store| store.next_metadata(start);
-            // The driver prefetches only the first message of a part.
+            // The driver prefetches only the first message of a step.
             let found = match round {
                 0 => Some(self.store.with(load)),
                 _ => self.store.with(|store| quickly(store, &mut allowance, load)),
@@ -190,7 +191,8 @@ impl Stream {
             let Demand { is_taken, is_needed, is_finished, cost } =
                 demand(next, &message.subject[..]);
             spent += cost;
-            // Jobs and restored messages stay while no consumer takes them yet.
+            // Jobs and restored messages are kept even if they match no consumer's filter, because
+            // their consumer may be created later.
             let is_restored = keeps_restored
                 && self.epochs.is_from_backup(next, message.timestamp, &self.config, self.created);
             let is_unwanted = is_interest && !is_taken && !is_restored;

@@ -1,8 +1,9 @@
 //! The last messages of a replica's store, after a power loss that may have removed their entries
 //! from all logs.
 //!
-//! Replay truncates those messages, but cannot restore the older messages that they have replaced.
-//! They are therefore read before the replay, and the leader proposes them again.
+//! Replay truncates these last messages, but cannot restore the older messages that they have
+//! replaced. The last messages are therefore read before the replay, and the leader proposes those
+//! messages again.
 
 use super::{Change, NotApplied, ReplicatedMessage, StoreRules, Verdict};
 use crate::{Stream, rules};
@@ -18,7 +19,7 @@ use std::collections::BTreeSet;
 
 /// The last messages of a store, the newest first. `after` is their sequence.
 ///
-/// Invariant: it does not end within an atomic batch.
+/// Invariant: the tail does not end within an atomic batch.
 #[derive(Debug, Default)]
 pub struct StoreTail(Vec<ReplicatedMessage>);
 
@@ -26,7 +27,7 @@ impl StoreTail {
     /// Reads the messages after `position`, or the last `max_bytes` of them.
     ///
     /// # Errors
-    /// A block cannot be read. Messages that have not reached the disk are no error.
+    /// A block cannot be read. A message that has not reached the disk is skipped without an error.
     pub fn read(store: &mut dyn Store, position: u64, max_bytes: usize) -> StoreResult<StoreTail> {
         let is_mirror = store.config().mirror.is_some();
         let mut messages = Vec::<ReplicatedMessage>::new();
@@ -36,7 +37,8 @@ impl StoreTail {
                 Ok(Some(stored)) => stored,
                 Ok(None) => continue,
                 Err(StoreError::CorruptMessage { .. }) => {
-                    // A mirror or source must fetch everything from the hole on again.
+                    // A mirror or source must fetch the lost message and all later messages from
+                    // its origin again.
                     let is_sourced =
                         |header: &[u8]| headers::has_value(header, headers::STREAM_SOURCE);
                     messages.retain(|later| !is_mirror && !is_sourced(&later.header));
@@ -97,8 +99,8 @@ impl StoreTail {
     }
 
     /// Durably appends the messages that are missing from `copy`, whose current contents are
-    /// `saved`. They may belong between the saved messages, so each payload begins with the
-    /// message's sequence and time.
+    /// `saved`. The missing messages may belong between the saved messages, so each payload begins
+    /// with the message's sequence and time.
     pub fn save_missing(
         &self,
         saved: &StoreTail,
@@ -149,7 +151,8 @@ impl Stream {
     }
 
     /// Returns the changes that store the messages of `tail` that the log lacks, and then skip
-    /// `skipped` sequences. A mirror skips none, because it uses the sequences of its origin.
+    /// `skipped` sequences. A mirror skips no sequences, because it uses the sequences of its
+    /// origin.
     pub fn changes_after_loss(&self, tail: &StoreTail, skipped: u64) -> Vec<Change> {
         let failed = self.replication.failed();
         let rules = StoreRules {

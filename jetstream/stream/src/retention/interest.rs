@@ -12,7 +12,8 @@ pub(crate) struct Interest {
     is_partial: bool,
     /// A consumer exists but is not running, so it is unknown which messages it needs.
     has_offline_consumer: bool,
-    /// A restart has lost the direct consumer that retained messages for a mirror or source.
+    /// A mirror or source had a direct consumer before the restart, and has not created a new
+    /// consumer yet. The stream retains its messages meanwhile.
     awaits_source: bool,
 }
 

@@ -7,8 +7,8 @@
 //! over](jetstream_api::stream::start_over) if its metadata allows that. If an epoch is unknown,
 //! the Go server's rule applies: the position is valid as long as the origin has the same identity.
 //!
-//! Invariant: a copy stores a message only after it has recorded the epoch of the message. An origin
-//! marks the deliveries that follow a change of its epochs, and the copy then asks again.
+//! Invariant: a copy stores a message only after it has recorded the epoch of the message. An
+//! origin marks the deliveries that follow a change of its epochs, and the copy then asks again.
 
 use crate::epochs::OriginHistory;
 use jetstream_store::epochs::{EpochId, Epochs};
@@ -39,8 +39,9 @@ pub(super) fn last_shared(
     Some(proven.max(origin.epochs.forgotten_through().min(origin.last).min(last)))
 }
 
-/// Like [`last_shared`], for an origin with a new identity, which shares only what its epochs prove.
-/// A mirror that was created again has the same epochs, but its filters may have changed.
+/// Like [`last_shared`], for an origin with a new identity. A message counts as shared only if the
+/// origin's epochs prove that. A mirror that was created again has the same epochs, but its filters
+/// may have changed.
 pub(super) fn last_shared_with_successor(
     epochs: &Epochs,
     last: u64,

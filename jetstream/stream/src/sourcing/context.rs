@@ -53,12 +53,12 @@ impl LinkContext<'_> {
         self.outbox.push(StreamEffect::Send(message));
     }
 
-    /// Sends a message in order, once everything stored so far is durable.
+    /// Sends a message after all earlier replies, once everything stored so far is durable.
     pub(super) fn send_held(&mut self, message: Outbound) {
         self.outbox.hold(self.last_sequence, message, OnFailure::SendError);
     }
 
-    /// Begins, renews or ends a withdrawal from the origin's direct gets, as far as that is due.
+    /// Begins, renews or ends a withdrawal from the origin's direct gets, if such a change is due.
     pub(super) fn review_withdrawal(&mut self, condition: MirrorCondition) {
         let has_withdrawn = self.origin_gets.review(condition, self.config, self.outbox, self.now);
         if has_withdrawn && self.is_replicated {

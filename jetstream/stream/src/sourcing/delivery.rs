@@ -69,8 +69,8 @@ pub(crate) fn is_control(header: &[u8], payload: &[u8]) -> bool {
     payload.is_empty() && header.starts_with(b"NATS/1.0 100 ")
 }
 
-/// Whether the origin has marked a message because the link has not been told of the origin's newest
-/// epoch; see `Consumer::follow_epoch`.
+/// Whether the origin has marked a message because the link has not been told of the origin's
+/// newest epoch; see `Consumer::follow_epoch`.
 pub(super) fn is_of_new_epoch(message: &Inbound) -> bool {
     if is_control(&message.header, &message.payload) {
         return headers::has_value(&message.header, headers::NEW_EPOCH);
@@ -100,7 +100,7 @@ pub(super) fn source_header(
 pub(super) enum SourceName {
     /// The source with this index name.
     Source(String),
-    /// Any source with an origin of this name: written before sources had filters.
+    /// Any source whose origin has this name. Servers wrote this form before sources had filters.
     Origin(String),
 }
 

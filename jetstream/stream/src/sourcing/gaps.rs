@@ -25,7 +25,7 @@ pub(super) struct Gaps {
     gapless_after: Option<u64>,
 }
 
-/// How far a copy has got when its origin replies.
+/// The position of a mirror or source at the time when its origin replies.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum CopyPosition {
     /// The copy has reached this sequence of the origin.

@@ -407,7 +407,7 @@ impl Link {
         matches!(&self.role, Role::Mirror(mirror) if mirror.has_caught_up())
     }
 
-    /// Returns whether a mirror's messages are fit for the direct gets of its origin.
+    /// Returns whether a mirror is accurate enough to answer the direct gets of its origin.
     pub(super) fn mirror_condition(&self, is_replicated: bool) -> MirrorCondition {
         let lags = self.status.has_refusal() || (is_replicated && self.is_backfilling());
         match self.role {
@@ -560,8 +560,8 @@ impl Link {
         self.retry_from_position(cx);
     }
 
-    /// Schedules the next attempt, and subscribes to the deliver subject of a provided consumer that
-    /// did not answer, to notice its return before that attempt.
+    /// Schedules the next attempt, and subscribes to the deliver subject of a provided consumer
+    /// that did not answer, to notice its return before that attempt.
     fn wait_with_probe(&mut self, cx: &mut LinkContext<'_>) {
         let until = self.end_attempt(cx);
         let mut probe = None;

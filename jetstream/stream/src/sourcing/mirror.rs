@@ -55,7 +55,8 @@ impl MirrorState {
         if state.messages == 0 && state.first_seq.is_zero() {
             return Start::configured(source);
         }
-        // An interest stream must keep what a mirror cannot store.
+        // Start at the conflict, so that an origin with interest retention keeps the messages that
+        // the mirror cannot store.
         Start::Sequence(self.conflict.unwrap_or(state.last_seq.next().get()))
     }
 

@@ -60,8 +60,8 @@ use subscriptions::Subscriptions;
 /// The maximum number of links serviced in one turn, since each may request a consumer.
 const MAX_PER_TURN: usize = 16;
 
-/// The state of a stream's mirror or sources. Only a stream that leads has links; the other parts
-/// outlast a leadership.
+/// The state of a stream's mirror or sources. Only a stream that leads has links. The other fields
+/// survive a change of leader.
 #[derive(Debug, Default)]
 pub(super) struct Sourcing {
     links: Links,
@@ -150,8 +150,8 @@ impl Stream {
         self.settle(now);
     }
 
-    /// Returns the store access by which an unreplicated mirror skips to the delivery with this
-    /// reply subject.
+    /// Returns the store access that an unreplicated mirror needs in order to skip the sequences
+    /// before the delivery with this reply subject.
     pub fn skip_before(&self, reply: &[u8]) -> Option<Access<'static>> {
         if self.config.mirror.is_none() || self.is_replicated() {
             return None;
@@ -206,7 +206,8 @@ impl Stream {
         self.with_links(now, Links::tick);
     }
 
-    /// Makes the postponed subscriptions that links still want, unless epochs wait for a sync.
+    /// Creates the postponed subscriptions that links still need, once the recorded epochs are
+    /// durable.
     #[inline]
     pub(super) fn subscribe_when_saved(&mut self) {
         if self.sourcing.subscriptions.has_postponed() && !self.has_unsaved_epochs() {
@@ -215,7 +216,8 @@ impl Stream {
         }
     }
 
-    /// Passes a message to the link that has the subscription `id`, and carries out the link's task.
+    /// Passes a message to the link that has the subscription `id`, and carries out the link's
+    /// task.
     pub(super) fn take_from_origin(
         &mut self,
         id: SubscriptionId,
@@ -300,7 +302,7 @@ impl Stream {
         self.skip_to(start, now)
     }
 
-    /// Uses up all sequences up to `last` without messages.
+    /// Skips all sequences up to `last`, without storing messages for them.
     pub(crate) fn skip_to(&mut self, last: StreamSequence, now: Timestamp) -> StoreResult<()> {
         let count = last.get().saturating_sub(self.last_sequence.get());
         if count == 0 {

@@ -47,7 +47,8 @@ pub struct Withdrawal {
 }
 
 impl Withdrawal {
-    /// Its subject in the system account. Go servers do not subscribe to it.
+    /// The subject of withdrawals in the system account. Go servers do not subscribe to this
+    /// subject.
     pub const SUBJECT: &str = "$JSC.WITHDRAW";
 
     pub(super) fn into_advisory(self) -> StreamEffect {
@@ -56,7 +57,8 @@ impl Withdrawal {
     }
 }
 
-/// Whether a mirror's messages are fit for the direct gets of its origin, as its leader knows.
+/// Whether a mirror is accurate enough to answer the direct gets of its origin, according to its
+/// leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum MirrorCondition {
     /// Nothing is known to be wrong.
@@ -112,7 +114,7 @@ impl OriginGets {
         }
     }
 
-    /// Begins, renews or ends a withdrawal, as far as that is due. Returns whether the withdrawal
+    /// Begins, renews or ends a withdrawal, if such a change is due. Returns whether the withdrawal
     /// was begun or renewed, in which case a leader must tell its followers.
     pub(super) fn review(
         &mut self,

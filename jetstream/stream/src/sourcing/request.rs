@@ -20,7 +20,8 @@ use sublist::subject::{MAX_SUBJECT_BYTES, is_valid_publish_subject};
 
 /// The heartbeat interval of the origin's consumer, in nanoseconds.
 pub(super) const HEARTBEAT: i64 = 1_000_000_000;
-/// For how long a consumer outlives its stream's interest, in nanoseconds.
+/// How long the origin keeps a consumer after the mirror or source has unsubscribed, in
+/// nanoseconds.
 pub(super) const INACTIVE_THRESHOLD: i64 = 10_000_000_000;
 const ACK_WAIT: i64 = 22 * 3_600_000_000_000;
 const API_PREFIX: &str = "$JS.API";

@@ -42,7 +42,7 @@ pub(super) struct RetiredConsumers(Vec<RetiredConsumer>);
 
 #[derive(Debug)]
 struct RetiredConsumer {
-    /// Only the name and the prefixes.
+    /// Only the origin's name and external prefixes are set.
     origin: StreamSource,
     name: String,
     /// When to ask for the deletion; `None` while a successor is missing.
@@ -83,7 +83,8 @@ impl RetiredConsumers {
         });
     }
 
-    /// Begins to delete the consumers on all origins except those on which a successor is `awaited`.
+    /// Begins to delete the consumers on all origins except those on which a successor is
+    /// `awaited`.
     pub(super) fn release(&mut self, awaited: &BTreeSet<OriginKey<'_>>, cx: &mut LinkContext<'_>) {
         for retired in &mut self.0 {
             if retired.due.is_none() && !awaited.contains(&origin_of(&retired.origin)) {

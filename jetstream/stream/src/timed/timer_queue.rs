@@ -39,7 +39,8 @@ impl TimerQueue {
         self.messages.clear();
     }
 
-    /// Drops the markers and scheduled messages. The caller must make the store repeat its requests.
+    /// Drops the markers and scheduled messages. The caller must make the store repeat its
+    /// requests.
     pub(crate) fn clear_messages(&mut self) {
         self.messages.clear();
     }
@@ -78,9 +79,9 @@ impl TimerQueue {
         self.messages.push_front((message, cause));
     }
 
-    /// Returns whether the message for `cause` may get the sequence after `last`. If a marker is not
-    /// published, its cause expires without a marker. `misplaces_marker` says whether a replica would
-    /// store a marker under the wrong subject.
+    /// Returns whether the message for `cause` may get the sequence after `last`. If a marker must
+    /// not be published, the expired message is removed without a marker. `misplaces_marker` says
+    /// whether a replica would store a marker under the wrong subject.
     pub(super) fn check_cause(
         &mut self,
         cause: &Cause,
@@ -138,8 +139,8 @@ fn origin_of(cause: &Cause) -> Origin {
     if cause.is_schedule { Origin::Schedule } else { Origin::Marker }
 }
 
-/// Whether the subject of `cause` has got a message since the timer ran. `last` is the stream's last
-/// sequence.
+/// Whether the subject of `cause` has received a message since the timer ran. `last` is the
+/// stream's last sequence.
 fn has_successor(cause: &Cause, store: &mut StoreSlot, last: StreamSequence) -> StoreResult<bool> {
     let filter = SubjectFilter::new(&cause.subject);
     let mut seen = cause.seen;

@@ -69,7 +69,8 @@ impl LinkConfig {
 
     /// Returns the subject under which a message of the origin is stored.
     pub(super) fn transformed(&self, subject: Bytes, random: &mut Random) -> Bytes {
-        // Only the transform from `>` to `>` takes an invalid subject, and it changes nothing.
+        // Only the transform from `>` to `>` matches an invalid subject, and that transform changes
+        // nothing.
         if self.transforms.is_empty() || !is_valid_literal_subject(&subject) {
             return subject;
         }

@@ -79,7 +79,8 @@ impl PendingRequest {
         PendingRequest { action, level, responses, reply, until, interval, replaced }
     }
 
-    /// Returns the message for the origin. `identity` is the origin's identity, or empty if unknown.
+    /// Returns the message for the origin. `identity` is the origin's identity, or empty if
+    /// unknown.
     pub(super) fn message(&self, kind: Kind, source: &StreamSource, identity: &str) -> Outbound {
         let (subject, payload) = match &self.action {
             Action::Create(config) => (

@@ -3,8 +3,8 @@
 //! A message is copied in three steps, between which the stream acts:
 //! 1. [`Link::delivered`] decides whether a delivery is the origin's next message. A mirror then
 //!    skips the sequences before the message.
-//! 2. [`Link::advance`] moves the link's position past the message, and returns the copy. The stream
-//!    then checks and stores the copy.
+//! 2. [`Link::advance`] moves the link's position past the message, and returns the copy. The
+//!    stream then checks and stores the copy.
 //! 3. [`Link::finish_copy`] takes the position back if the copy was not stored.
 
 use super::consumer::{FlowControl, MAX_FLOW_REPLY_BYTES};
@@ -95,8 +95,8 @@ impl StoreOutcome {
 }
 
 impl Link {
-    /// Handles a message of the origin's consumer. Returns the message's metadata if the stream must
-    /// copy the message.
+    /// Handles a message of the origin's consumer. Returns the message's metadata if the stream
+    /// must copy the message.
     pub(super) fn delivered(
         &mut self,
         message: &Inbound,
@@ -173,8 +173,8 @@ impl Link {
         Some((copy, previous))
     }
 
-    /// Handles the outcome of storing the copy from [`Link::advance`]. A refusal shows in the link's
-    /// info.
+    /// Handles the outcome of storing the copy from [`Link::advance`]. A refusal shows in the
+    /// link's info.
     pub(in crate::sourcing) fn finish_copy(
         &mut self,
         next: &NextMessage,

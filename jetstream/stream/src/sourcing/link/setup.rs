@@ -204,7 +204,8 @@ impl Link {
             Role::Source(state) => state.start(&self.config, cx),
         };
         start.apply_to(&mut config);
-        // The ack floor of a durable counts the messages that this stream has lost.
+        // A durable consumer's ack floor includes the messages that this stream has lost, so the
+        // consumer must start earlier.
         if self.began_empty && cx.is_emptied {
             set_earlier_start(&mut config);
         }
