@@ -6,7 +6,7 @@ use criterion::{BatchSize, Criterion, Throughput, criterion_main};
 use jetstream_api::config::{StorageType, StreamConfig};
 use jetstream_api::stream::config::{ConfigContext, validate};
 use jetstream_store::memory::MemoryStore;
-use jetstream_stream::{Inbound, Stream, StreamContext};
+use jetstream_stream::{InboundMessage, Stream, StreamContext};
 use jetstream_util::time::Timestamp;
 use std::hint::black_box;
 
@@ -27,7 +27,7 @@ fn stream(config: StreamConfig) -> Stream {
     Stream::new(config, NOW, store, StreamContext::default())
 }
 
-fn publish_all(mut stream: Stream, messages: &[Inbound]) -> Stream {
+fn publish_all(mut stream: Stream, messages: &[InboundMessage]) -> Stream {
     for group in messages.chunks(GROUP) {
         for message in group {
             black_box(stream.start_publish(message.clone(), NOW));
@@ -40,15 +40,15 @@ fn publish_all(mut stream: Stream, messages: &[Inbound]) -> Stream {
     stream
 }
 
-fn messages(header: impl Fn(usize) -> String) -> Vec<Inbound> {
+fn messages(header: impl Fn(usize) -> String) -> Vec<InboundMessage> {
     let payload = Bytes::from(vec![b'x'; 128]);
     (0..MESSAGES)
-        .map(|number| Inbound {
+        .map(|number| InboundMessage {
             subject: Bytes::from(format!("orders.region.{}", number % 100)),
             reply: Bytes::from_static(b"_INBOX.abcdefghijklmnopqrstuv.12345678"),
             header: Bytes::from(header(number)),
             payload: payload.clone(),
-            ..Inbound::default()
+            ..InboundMessage::default()
         })
         .collect()
 }

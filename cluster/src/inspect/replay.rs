@@ -8,7 +8,7 @@ use cluster_raft::types::{Entry, EntryKind};
 use jetstream::shard::remove_absent;
 use jetstream_api::types::StreamSequence;
 use jetstream_store::deletes::ReplicatedState;
-use jetstream_stream::{NotApplied, PurgedStore, QueueLimits, Stream};
+use jetstream_stream::{ApplyError, PurgedStore, QueueLimits, Stream};
 use jetstream_util::time::Timestamp;
 
 /// The maximum number of attempts to apply an entry. An entry can wait only for a gap, a
@@ -125,20 +125,20 @@ impl Replay<'_> {
         for _ in 0..MAX_ATTEMPTS {
             match self.attempt(op) {
                 Ok(()) => return self.settle(),
-                Err(NotApplied::Failed(error)) => return Err(error.into()),
-                Err(NotApplied::Missing(last)) => self.skip_missing(last)?,
-                Err(NotApplied::Limits(limits)) => {
+                Err(ApplyError::Failed(error)) => return Err(error.into()),
+                Err(ApplyError::Missing(last)) => self.skip_missing(last)?,
+                Err(ApplyError::Limits(limits)) => {
                     let config = limits.applied_to(self.stream.store().config());
                     self.stream.store().with(|store| store.update_config(config, self.now))?;
                 }
-                Err(NotApplied::Busy) => {}
+                Err(ApplyError::Busy) => {}
             }
             self.settle()?;
         }
         Err(format!("it gets no further than sequence {}", self.stream.position()).into())
     }
 
-    fn attempt(&mut self, op: &StreamOp) -> Result<(), NotApplied> {
+    fn attempt(&mut self, op: &StreamOp) -> Result<(), ApplyError> {
         let stream = &mut *self.stream;
         let now = self.now;
         match op {
@@ -159,7 +159,7 @@ impl Replay<'_> {
                 stream
                     .store()
                     .with(|store| store.expire_through(expired))
-                    .map_err(NotApplied::Failed)
+                    .map_err(ApplyError::Failed)
             }
             StreamOp::Delete(delete) => {
                 let sequence = StreamSequence::new(delete.sequence);
@@ -170,14 +170,14 @@ impl Replay<'_> {
                     stream
                         .store()
                         .with(|store| store.remove(sequence))
-                        .map_err(NotApplied::Failed)?;
+                        .map_err(ApplyError::Failed)?;
                 }
                 Ok(())
             }
             StreamOp::Marker(Marker::Limits { limits, first }) => {
                 stream.begin_purge(now)?;
                 if stream.limits_in_force() != *limits {
-                    return Err(NotApplied::Limits(*limits));
+                    return Err(ApplyError::Limits(*limits));
                 }
                 Purge::of_expired(*first, stream).map_or(Ok(()), |purge| self.purge(&purge))
             }
@@ -190,11 +190,11 @@ impl Replay<'_> {
         }
     }
 
-    fn purge(&mut self, purge: &Purge) -> Result<(), NotApplied> {
+    fn purge(&mut self, purge: &Purge) -> Result<(), ApplyError> {
         self.stream.begin_purge(self.now)?;
         let request = purge.for_store();
         let purged = self.stream.store().with(|store| PurgedStore::of(store, &request));
-        self.stream.purge_applied(request, purged, self.now).map(drop).map_err(NotApplied::Failed)
+        self.stream.purge_applied(request, purged, self.now).map(drop).map_err(ApplyError::Failed)
     }
 
     /// Does the work that the stream has deferred. The resulting effects concern only clients and

@@ -5,12 +5,12 @@ use jetstream_api::error::ApiError;
 use jetstream_consumer::Unserved;
 use jetstream_store::Scrubbed;
 use jetstream_store::error::{StoreError, StoreResult};
-use jetstream_stream::{NotApplied, Outbound};
+use jetstream_stream::{ApplyError, OutboundMessage};
 use std::collections::{BTreeSet, VecDeque};
 
 /// The result of a committed deletion or purge. The inner result is the number of removed messages,
 /// or the error for the client. The outer error is the reason why the entry must be applied again.
-pub type Removed = Result<Result<u64, ApiError>, NotApplied>;
+pub type Removed = Result<Result<u64, ApiError>, ApplyError>;
 
 /// The result of a job that the cluster has asked for, or a request to the cluster.
 pub enum ShardEvent {
@@ -42,7 +42,7 @@ pub enum ShardEvent {
     /// name.
     Failed(StreamKey, Option<String>, ApiError),
     /// See [`StreamEffect::SendAfterRead`](jetstream_stream::StreamEffect::SendAfterRead).
-    Refused(StreamId, Outbound),
+    Refused(StreamId, OutboundMessage),
     /// A job has applied a committed deletion or purge.
     Removed(StreamId, Removed),
     /// A job has made a replica follow a snapshot.

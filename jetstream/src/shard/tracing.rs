@@ -4,7 +4,7 @@
 
 use jetstream_api::message::Incoming;
 use jetstream_api::message::Traced;
-use jetstream_stream::{Inbound, Stream};
+use jetstream_stream::{InboundMessage, Stream};
 use jetstream_util::time::Timestamp;
 
 /// The header that asks for traces, and its value where a message is not traced any further.
@@ -61,7 +61,7 @@ impl Tracer {
     /// Hands a traced message to its stream.
     pub(super) fn publish(
         &mut self,
-        message: Inbound,
+        message: InboundMessage,
         trace: Box<Trace>,
         stream: &mut Stream,
         now: Timestamp,

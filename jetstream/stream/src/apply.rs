@@ -5,7 +5,7 @@ use super::batch::FastReply;
 use super::check::{PostStoreActions, Proposal};
 use super::deferred_purges::replaced_by;
 use super::incidents::FullQueue;
-use super::message::{Outbound, Published, StreamEffect};
+use super::message::{OutboundMessage, PublishOutcome, StreamEffect};
 use super::outbox::OnFailure;
 use super::{Stream, rules};
 use bytes::Bytes;
@@ -65,14 +65,14 @@ impl Stream {
         place: StorePosition,
         member: BatchMember<'_>,
         now: Timestamp,
-    ) -> Published {
+    ) -> PublishOutcome {
         if let Some(error) = self.write_error().cloned() {
             return self.not_stored(&proposal.reply, member, error);
         }
         if let StorePosition::At { sequence, .. } = place
             && !self.take_position(sequence)
         {
-            return Published::OutOfSequence;
+            return PublishOutcome::OutOfSequence;
         }
 
         let fields = PublishHeaders::parse(&proposal.header);
@@ -163,7 +163,7 @@ impl Stream {
             self.outbox.hold(self.last_sequence, message, OnFailure::Drop);
         }
         self.acknowledge(proposal, sequence, member, now);
-        Published::Stored(sequence)
+        PublishOutcome::Stored(sequence)
     }
 
     /// Makes `sequence` the stream's next sequence if that is allowed: an empty copy starts at the
@@ -191,7 +191,7 @@ impl Stream {
         actions: &PostStoreActions<'_>,
         member: BatchMember<'_>,
         now: Timestamp,
-    ) -> Published {
+    ) -> PublishOutcome {
         let sequence =
             match self.store.with(|store| store.skip_no_interest(StreamSequence::default(), now)) {
                 Ok(sequence) => sequence,
@@ -208,7 +208,7 @@ impl Stream {
             return self.store_failed(error);
         }
         self.acknowledge(proposal, sequence, member, now);
-        Published::NoInterest(sequence)
+        PublishOutcome::NoInterest(sequence)
     }
 
     /// Removes the messages that a rollup replaces. Does nothing unless the stream allows rollups,
@@ -306,12 +306,12 @@ impl Stream {
     }
 
     /// Sends the reply to a read once everything stored so far is durable.
-    pub fn send_after_sync(&mut self, reply: Outbound) {
+    pub fn send_after_sync(&mut self, reply: OutboundMessage) {
         self.outbox.hold(self.last_sequence, reply, OnFailure::Drop);
     }
 
     /// Sends the publisher an error response.
-    pub(crate) fn refuse(&mut self, reply: &Bytes, error: ApiError) -> Published {
+    pub(crate) fn refuse(&mut self, reply: &Bytes, error: ApiError) -> PublishOutcome {
         self.responder().refuse(reply, error)
     }
 
@@ -329,7 +329,7 @@ impl Stream {
         reply: &Bytes,
         member: BatchMember<'_>,
         error: StoreError,
-    ) -> Published {
+    ) -> PublishOutcome {
         match error {
             StoreError::MaxMessages
             | StoreError::MaxBytes
@@ -340,7 +340,7 @@ impl Stream {
                 self.drain_store();
                 self.refuse(reply, ErrorKind::StreamStoreFailed.with(error))
             }
-            StoreError::SequenceMismatch => Published::OutOfSequence,
+            StoreError::SequenceMismatch => PublishOutcome::OutOfSequence,
             _ => {
                 self.store_failed(error.clone());
                 self.not_stored(reply, member, error)
@@ -355,22 +355,22 @@ impl Stream {
         reply: &Bytes,
         member: BatchMember<'_>,
         error: StoreError,
-    ) -> Published {
+    ) -> PublishOutcome {
         if !matches!(member, BatchMember::Atomic { .. }) {
             self.refuse(reply, ErrorKind::StreamStoreFailed.with(&error));
         }
-        Published::Failed(error)
+        PublishOutcome::Failed(error)
     }
 
     /// Stops accepting messages, because the store's state is unknown after a failed write.
-    pub fn store_failed(&mut self, error: StoreError) -> Published {
+    pub fn store_failed(&mut self, error: StoreError) -> PublishOutcome {
         if self.write_error().is_none() {
             self.report_failure(&error);
             self.failure.set_error(Some(error.clone()));
             let response = self.ack.error(&ErrorKind::StreamStoreFailed.with(&error));
             self.outbox.fail(response);
         }
-        Published::Failed(error)
+        PublishOutcome::Failed(error)
     }
 
     /// Like [`Stream::store_failed`], for a step of the startup. Such a step is never retried, so a

@@ -9,7 +9,7 @@ use super::context::StreamContext;
 use super::counter::Counter;
 use super::decimal::Decimal;
 use super::lookup::WildcardLookup;
-use super::message::{Inbound, Origin};
+use super::message::{InboundMessage, Origin};
 use super::message_ids::MessageIds;
 use super::outbox::Outbox;
 use super::replicated::Leader;
@@ -126,7 +126,7 @@ impl Stream {
     ///
     /// # Errors
     /// The first rule that the message breaks, or the sequence of the message that it duplicates.
-    pub fn check(&mut self, message: Inbound, now: Timestamp) -> Result<Proposal, Refusal> {
+    pub fn check(&mut self, message: InboundMessage, now: Timestamp) -> Result<Proposal, Refusal> {
         self.checker().check(message, now)
     }
 
@@ -152,7 +152,7 @@ impl Stream {
 
 impl Checker<'_> {
     /// See [`Stream::check`].
-    fn check(&mut self, message: Inbound, now: Timestamp) -> Result<Proposal, Refusal> {
+    fn check(&mut self, message: InboundMessage, now: Timestamp) -> Result<Proposal, Refusal> {
         let trusted = message.from.is_trusted();
         let mut proposal = Proposal {
             subject: match message.from {

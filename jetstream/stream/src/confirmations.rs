@@ -11,7 +11,7 @@
 //! client may retry.
 
 use super::outbox::Outbox;
-use super::{Outbound, QueueReaders, Stream, StreamEffect};
+use super::{OutboundMessage, QueueReaders, Stream, StreamEffect};
 use bytes::Bytes;
 use jetstream_api::config::RetentionPolicy;
 use jetstream_api::intervention::Intervention;
@@ -130,7 +130,7 @@ impl HeldConfirmations {
 }
 
 fn confirmation(reply: Bytes) -> StreamEffect {
-    StreamEffect::Send(Outbound::answer(reply, Bytes::new()))
+    StreamEffect::Send(OutboundMessage::answer(reply, Bytes::new()))
 }
 
 impl Stream {

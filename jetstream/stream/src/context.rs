@@ -73,9 +73,9 @@ impl ProposedBytes {
 
 /// No resource limits.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Unlimited;
+pub struct NoLimits;
 
-impl Resources for Unlimited {
+impl Resources for NoLimits {
     fn server_exhausted(&self, _storage: StorageType) -> bool {
         false
     }
@@ -235,7 +235,7 @@ impl Default for StreamContext {
             max_pending: 64 << 20,
             batches: BatchLimits::default(),
             batch_count: Arc::default(),
-            resources: Arc::new(Unlimited),
+            resources: Arc::new(NoLimits),
             proposed: Arc::default(),
             memory: Arc::default(),
             staging: Box::new(MemoryStaging),

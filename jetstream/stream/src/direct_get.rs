@@ -5,7 +5,7 @@
 //! driver can spread a large reply over time. Each step reads the current state of the stream.
 
 use super::Stream;
-use super::message::Outbound;
+use super::message::OutboundMessage;
 use super::republish::{open_block, put, put_bytes};
 use bytes::Bytes;
 use jetstream_api::headers;
@@ -55,7 +55,7 @@ enum GetPhase {
 
 /// The data that was read from the store for the next step of a [`DirectGet`].
 #[derive(Debug)]
-pub struct Reading(ReadResult);
+pub struct DirectRead(ReadResult);
 
 #[derive(Debug)]
 enum ReadResult {
@@ -153,8 +153,8 @@ impl DirectGet {
 
     /// Reads the data that the next step needs. The read changes nothing, so it can be repeated on
     /// another thread.
-    pub fn read(&self, store: &mut dyn Store) -> Reading {
-        Reading(self.try_read(store).unwrap_or_else(|error| ReadResult::End(failure(&error))))
+    pub fn read(&self, store: &mut dyn Store) -> DirectRead {
+        DirectRead(self.try_read(store).unwrap_or_else(|error| ReadResult::End(failure(&error))))
     }
 
     fn try_read(&self, store: &mut dyn Store) -> StoreResult<ReadResult> {
@@ -242,7 +242,11 @@ impl Stream {
 
     /// Advances a get with the result of [`DirectGet::read`]. Returns the next message of the
     /// reply, if this step produces one.
-    pub fn advance_direct(&self, get: &mut DirectGet, reading: Reading) -> Option<Outbound> {
+    pub fn advance_direct(
+        &self,
+        get: &mut DirectGet,
+        reading: DirectRead,
+    ) -> Option<OutboundMessage> {
         get.advance(&self.config.name, reading)
     }
 }
@@ -266,13 +270,15 @@ impl DirectGet {
     }
 
     /// See [`Stream::advance_direct`]. `stream` is the name of the stream.
-    fn advance(&mut self, stream: &str, reading: Reading) -> Option<Outbound> {
+    fn advance(&mut self, stream: &str, reading: DirectRead) -> Option<OutboundMessage> {
         match (reading.0, std::mem::replace(&mut self.phase, GetPhase::Done)) {
             (ReadResult::NextPhase(phase), _) => {
                 self.phase = phase;
                 None
             }
-            (ReadResult::End(header), _) => Some(Outbound::status(self.reply.clone(), header)),
+            (ReadResult::End(header), _) => {
+                Some(OutboundMessage::status(self.reply.clone(), header))
+            }
             (ReadResult::Message(message), GetPhase::Batch(batch)) => {
                 Some(self.next_of_batch(stream, batch, &message))
             }
@@ -288,7 +294,7 @@ impl DirectGet {
         stream: &str,
         mut batch: Batch,
         message: &StoredMessage,
-    ) -> Outbound {
+    ) -> OutboundMessage {
         if !self.no_headers {
             batch.pending = batch.pending.saturating_sub(1);
         }
@@ -309,7 +315,7 @@ impl DirectGet {
         stream: &str,
         mut multi: MultiLastReply,
         message: &StoredMessage,
-    ) -> Outbound {
+    ) -> OutboundMessage {
         multi.sequences.pop_front();
         multi.pending = multi.pending.saturating_sub(1);
         let no_headers = std::mem::replace(&mut self.no_headers, false);
@@ -331,11 +337,11 @@ impl DirectGet {
         stream: &str,
         message: &StoredMessage,
         follows: Option<(u64, StreamSequence)>,
-    ) -> Outbound {
+    ) -> OutboundMessage {
         let subject = self.reply.clone();
         let payload = message.payload_bytes();
         if self.no_headers {
-            return Outbound::answer(subject, payload);
+            return OutboundMessage::answer(subject, payload);
         }
 
         let mut header = open_block(message.header(), 160 + message.subject().len());
@@ -348,7 +354,7 @@ impl DirectGet {
             put(&mut header, headers::LAST_SEQUENCE, last);
         }
         header.extend_from_slice(b"\r\n");
-        Outbound { header: header.into(), ..Outbound::answer(subject, payload) }
+        OutboundMessage { header: header.into(), ..OutboundMessage::answer(subject, payload) }
     }
 
     /// Counts a message as sent. Returns `false` if the byte limit of the reply is reached.

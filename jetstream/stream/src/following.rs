@@ -20,7 +20,7 @@ const MAX_BYTES: usize = 512 << 10;
 const MAX_EXAMINED: usize = 16_384;
 
 /// The result of [`read_following`].
-pub struct Following {
+pub struct FollowingMessages {
     /// The matching messages, in the order of their sequences.
     pub messages: Vec<StoredMessage>,
     /// No matching message up to this sequence is left out.
@@ -36,7 +36,7 @@ pub fn read_following(
     store: &mut dyn Store,
     first: &StoredMessage,
     count: usize,
-) -> Following {
+) -> FollowingMessages {
     let size = |it: &StoredMessage| it.subject().len() + it.header().len() + it.payload().len();
     let filter = SubjectFilter::new(&request.next_for);
     // A search with the filter could walk all subjects of the stream for each message.
@@ -46,7 +46,7 @@ pub fn read_following(
         last = last.min(request.up_to_seq.into());
     }
 
-    let mut batch = Following { messages: Vec::new(), through: first.sequence() };
+    let mut batch = FollowingMessages { messages: Vec::new(), through: first.sequence() };
     let mut bytes = size(first);
     briefly(store, |store| {
         for _ in 0..MAX_EXAMINED {

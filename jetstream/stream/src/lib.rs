@@ -4,7 +4,7 @@
 //! use jetstream_api::config::{StorageType, StreamConfig};
 //! use jetstream_api::stream::config::{ConfigContext, validate};
 //! use jetstream_store::memory::MemoryStore;
-//! use jetstream_stream::{Inbound, Stream, StreamContext, StreamEffect};
+//! use jetstream_stream::{InboundMessage, Stream, StreamContext, StreamEffect};
 //! use jetstream_util::time::Timestamp;
 //! let (name, storage) = ("ORDERS".into(), StorageType::Memory);
 //! let requested = StreamConfig { name, storage, ..StreamConfig::default() };
@@ -14,7 +14,8 @@
 //! let mut stream = Stream::new(config, now, store, StreamContext::default());
 //! stream.start(now);
 //!
-//! let order = Inbound { subject: "ORDERS".into(), reply: "inbox".into(), ..Inbound::default() };
+//! let (subject, reply) = ("ORDERS".into(), "inbox".into());
+//! let order = InboundMessage { subject, reply, ..InboundMessage::default() };
 //! stream.start_publish(order, now);
 //!
 //! // The acknowledgement waits until the driver reports that the message is durable.
@@ -110,13 +111,15 @@ pub use apply::StorePosition;
 pub use check::{Proposal, Refusal, last_sequence_of};
 pub use context::StreamContext;
 pub use dedupe::{RecentIds, RemovedId};
-pub use direct_get::{DirectGet, Reading, find_message};
-pub use following::{Following, read_following};
+pub use direct_get::{DirectGet, DirectRead, find_message};
+pub use following::{FollowingMessages, read_following};
 pub use incidents::{count_expired, loss_acceptance};
-pub use message::{Inbound, Origin, Outbound, Published, StreamEffect, SubscriptionId};
+pub use message::{
+    InboundMessage, Origin, OutboundMessage, PublishOutcome, StreamEffect, SubscriptionId,
+};
 pub use removal::PurgedStore;
 pub use replicated::{
-    BatchPosition, Change, Demand, NotApplied, QueueLimits, QueueReaders, Repairs, ReplicaStatus,
+    ApplyError, BatchPosition, Change, Demand, QueueLimits, QueueReaders, Repairs, ReplicaStatus,
     ReplicatedMessage, Standby, StoreRules, StoreTail, Verdict,
 };
 pub use rules::stored_size;
@@ -347,7 +350,7 @@ impl Stream {
     /// Handles a message published on one of the stream's subjects, without waiting for the disk or
     /// other slow work. If [`awaited`](Stream::awaited) then returns a job, the driver must run the
     /// job and call [`next_step`](Stream::next_step) before any other method.
-    pub fn start_publish(&mut self, mut message: Inbound, now: Timestamp) -> Published {
+    pub fn start_publish(&mut self, mut message: InboundMessage, now: Timestamp) -> PublishOutcome {
         if let Some(mut header) = headers::without_status(&message.header) {
             // A message with a status line is not traced, so its trace destination has not been
             // checked.
@@ -363,7 +366,7 @@ impl Stream {
         published
     }
 
-    fn take_in(&mut self, message: Inbound, now: Timestamp) -> Published {
+    fn take_in(&mut self, message: InboundMessage, now: Timestamp) -> PublishOutcome {
         let fast = FastReply::of(&message.reply, &message.header);
         if !message.header.is_empty() {
             let fields = PublishHeaders::parse(&message.header);
@@ -375,7 +378,7 @@ impl Stream {
             }
             if self.lookup.start(&fields, &self.store) {
                 self.lookup.suspend(message);
-                return Published::Staged;
+                return PublishOutcome::Staged;
             }
         }
         match fast {
@@ -390,7 +393,7 @@ impl Stream {
     }
 
     /// Handles a message that is not part of a batch.
-    fn publish_single(&mut self, message: Inbound, now: Timestamp) -> Published {
+    fn publish_single(&mut self, message: InboundMessage, now: Timestamp) -> PublishOutcome {
         let subject = message.subject.clone();
         let reply = message.reply.clone();
         match self.check(message, now) {

@@ -3,7 +3,7 @@
 //! A publisher may expect a last sequence for a wildcard subject, which is slow to find in a large
 //! stream. The message then waits while the driver runs the search on another thread.
 
-use super::message::Inbound;
+use super::message::InboundMessage;
 use bytes::Bytes;
 use jetstream_api::stream::publish_headers::{PublishHeaders, given};
 use jetstream_api::types::StreamSequence;
@@ -23,7 +23,7 @@ struct Search {
     /// The sequence of the last message, or 0 if there is none; `None` until the search has run.
     sequence: Option<StoreResult<StreamSequence>>,
     /// The message that waits for the search. A message of an atomic batch stays in its batch.
-    suspended: Option<Inbound>,
+    suspended: Option<InboundMessage>,
 }
 
 impl WildcardLookup {
@@ -44,7 +44,7 @@ impl WildcardLookup {
     }
 
     /// Keeps the message for which a search has just started, until the next step.
-    pub(super) fn suspend(&mut self, message: Inbound) {
+    pub(super) fn suspend(&mut self, message: InboundMessage) {
         if let Some(search) = &mut self.0 {
             search.suspended = Some(message);
         }
@@ -54,7 +54,7 @@ impl WildcardLookup {
         self.0.as_ref().is_some_and(|search| search.suspended.is_some())
     }
 
-    pub(super) fn take_suspended(&mut self) -> Option<Inbound> {
+    pub(super) fn take_suspended(&mut self) -> Option<InboundMessage> {
         self.0.as_mut()?.suspended.take()
     }
 

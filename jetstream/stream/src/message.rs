@@ -36,7 +36,7 @@ impl Origin {
 
 /// A message for a stream. All parts may be slices of a shared buffer.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Inbound {
+pub struct InboundMessage {
     /// The subject, without wildcards.
     pub subject: Bytes,
     /// The reply subject for the acknowledgement; empty if there is none.
@@ -51,7 +51,7 @@ pub struct Inbound {
 
 /// A message a stream publishes in its account.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Outbound {
+pub struct OutboundMessage {
     /// The reason why the message is sent.
     pub cause: Cause,
     /// The subject.
@@ -64,27 +64,27 @@ pub struct Outbound {
     pub payload: Bytes,
 }
 
-impl Outbound {
+impl OutboundMessage {
     /// A response that has only a payload.
     pub(super) fn answer(subject: Bytes, payload: impl Into<Bytes>) -> Self {
         let (reply, header) = Default::default();
-        Outbound { cause: Cause::Answer, subject, reply, header, payload: payload.into() }
+        OutboundMessage { cause: Cause::Answer, subject, reply, header, payload: payload.into() }
     }
 
     /// A response that has only a header.
     pub(super) fn status(subject: Bytes, header: impl Into<Bytes>) -> Self {
-        Outbound { header: header.into(), ..Outbound::answer(subject, "") }
+        OutboundMessage { header: header.into(), ..OutboundMessage::answer(subject, "") }
     }
 
     /// An empty request or flow control reply, from a mirror or source to its origin.
     pub(super) fn request(subject: Bytes) -> Self {
-        Outbound { cause: Cause::Request, ..Outbound::answer(subject, "") }
+        OutboundMessage { cause: Cause::Request, ..OutboundMessage::answer(subject, "") }
     }
 }
 
 /// The outcome of a publish.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Published {
+pub enum PublishOutcome {
     /// The message is stored at this sequence.
     Stored(StreamSequence),
     /// The message was assigned a sequence but not stored, because no consumer wants it.
@@ -103,11 +103,13 @@ pub enum Published {
     Failed(StoreError),
 }
 
-impl Published {
+impl PublishOutcome {
     /// Returns the sequence that was assigned to the message, if any.
     pub fn sequence(&self) -> Option<StreamSequence> {
         match self {
-            Published::Stored(sequence) | Published::NoInterest(sequence) => Some(*sequence),
+            PublishOutcome::Stored(sequence) | PublishOutcome::NoInterest(sequence) => {
+                Some(*sequence)
+            }
             _ => None,
         }
     }
@@ -121,10 +123,10 @@ pub struct SubscriptionId(pub(super) u64);
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum StreamEffect {
     /// Publish this in the stream's account, in the order of the effects.
-    Send(Outbound),
+    Send(OutboundMessage),
     /// A leader with strong reads has refused a publish that expected a different stream state. The
     /// refusal counts as a read, so send this reply once a quorum has confirmed the leader.
-    SendAfterRead(Outbound),
+    SendAfterRead(OutboundMessage),
     /// A message was stored: consumers may deliver it.
     Stored {
         /// The stream sequence of the message.

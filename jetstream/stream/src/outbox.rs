@@ -3,7 +3,7 @@
 //! Acknowledgements, republished messages and flow control leave in order, and only after all
 //! messages stored before them are durable. Other effects do not wait.
 
-use super::message::{Outbound, StreamEffect};
+use super::message::{OutboundMessage, StreamEffect};
 use bytes::Bytes;
 use jetstream_api::intervention::Intervention;
 use jetstream_api::types::StreamSequence;
@@ -25,7 +25,7 @@ pub(super) enum OnFailure {
 struct HeldMessage {
     /// The sequence that must be durable first.
     after: StreamSequence,
-    message: Outbound,
+    message: OutboundMessage,
     on_failure: OnFailure,
 }
 
@@ -65,7 +65,12 @@ impl Outbox {
 
     /// Sends a message once everything up to `after` is durable, and after all messages that were
     /// held earlier.
-    pub(super) fn hold(&mut self, after: StreamSequence, message: Outbound, on_failure: OnFailure) {
+    pub(super) fn hold(
+        &mut self,
+        after: StreamSequence,
+        message: OutboundMessage,
+        on_failure: OnFailure,
+    ) {
         debug_assert!(self.held.back().is_none_or(|earlier| earlier.after <= after));
         let held = HeldMessage { after, message, on_failure };
         match self.failed.clone() {
@@ -86,7 +91,7 @@ impl Outbox {
     fn give_up(&mut self, held: HeldMessage, error: &Bytes) {
         let message = match held.on_failure {
             OnFailure::Drop => return,
-            OnFailure::SendError => Outbound::answer(held.message.subject, error.clone()),
+            OnFailure::SendError => OutboundMessage::answer(held.message.subject, error.clone()),
             OnFailure::Send => held.message,
         };
         self.ready.push_back(StreamEffect::Send(message));
@@ -146,8 +151,8 @@ impl Outbox {
 mod tests {
     use super::*;
 
-    fn message(subject: &'static str) -> Outbound {
-        Outbound::answer(Bytes::from_static(subject.as_bytes()), "")
+    fn message(subject: &'static str) -> OutboundMessage {
+        OutboundMessage::answer(Bytes::from_static(subject.as_bytes()), "")
     }
 
     fn sent(outbox: &mut Outbox) -> Vec<Bytes> {

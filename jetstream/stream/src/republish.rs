@@ -3,7 +3,7 @@
 use super::Stream;
 use super::check::Proposal;
 use super::context::Label;
-use super::message::Outbound;
+use super::message::OutboundMessage;
 use super::outbox::Outbox;
 use bytes::Bytes;
 use jetstream_api::admission::Cause;
@@ -81,7 +81,7 @@ impl PendingCopy {
         proposal: &Proposal,
         stored_header: &Bytes,
         stored: &Stored,
-    ) -> Outbound {
+    ) -> OutboundMessage {
         let mut header = open_block(&headers::without_conditions(stored_header), 128);
         put(&mut header, headers::STREAM, stream);
         put_bytes(&mut header, headers::SUBJECT, &proposal.subject);
@@ -96,7 +96,7 @@ impl PendingCopy {
         };
         header.extend_from_slice(b"\r\n");
         let (reply, header) = (Bytes::new(), header.into());
-        Outbound { cause: Cause::Copy, subject: self.destination, reply, header, payload }
+        OutboundMessage { cause: Cause::Copy, subject: self.destination, reply, header, payload }
     }
 }
 

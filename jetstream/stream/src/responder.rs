@@ -7,7 +7,7 @@ use super::batch::FastBatches;
 use super::check::{Proposal, Refusal};
 use super::counter;
 use super::incidents::Incidents;
-use super::message::{Outbound, Published, StreamEffect};
+use super::message::{OutboundMessage, PublishOutcome, StreamEffect};
 use super::outbox::{OnFailure, Outbox};
 use bytes::Bytes;
 use jetstream_api::config::StreamConfig;
@@ -65,7 +65,7 @@ impl Responder<'_> {
     }
 
     /// Sends a message after all earlier replies, once everything stored so far is durable.
-    pub(crate) fn send_held(&mut self, message: Outbound) {
+    pub(crate) fn send_held(&mut self, message: OutboundMessage) {
         self.outbox.hold(self.last_sequence, message, OnFailure::SendError);
     }
 
@@ -73,7 +73,7 @@ impl Responder<'_> {
     /// message is sent even with `no_ack`.
     pub(crate) fn send_flow(&mut self, reply: &Bytes, payload: Bytes) {
         if !reply.is_empty() {
-            self.send_held(Outbound::answer(reply.clone(), payload));
+            self.send_held(OutboundMessage::answer(reply.clone(), payload));
         }
     }
 
@@ -98,7 +98,7 @@ impl Responder<'_> {
             _ => Tail::Plain,
         };
         let ack = self.ack.ack(sequence, tail);
-        self.send_held(Outbound::answer(proposal.reply.clone(), ack));
+        self.send_held(OutboundMessage::answer(proposal.reply.clone(), ack));
     }
 
     /// Counts a refused message for the stream's problem reports, without sending a reply.
@@ -107,10 +107,10 @@ impl Responder<'_> {
     }
 
     /// Sends the publisher an error response.
-    pub(crate) fn refuse(&mut self, reply: &Bytes, error: ApiError) -> Published {
+    pub(crate) fn refuse(&mut self, reply: &Bytes, error: ApiError) -> PublishOutcome {
         self.count_refusal(&error);
         if self.should_reply(reply) {
-            let response = Outbound::answer(reply.clone(), self.ack.error(&error));
+            let response = OutboundMessage::answer(reply.clone(), self.ack.error(&error));
             let is_read = [ErrorKind::StreamWrongLastSequence, ErrorKind::StreamWrongLastMsgId]
                 .iter()
                 .any(|kind| error.is(*kind));
@@ -126,19 +126,19 @@ impl Responder<'_> {
                 self.outbox.hold(self.last_sequence, response, OnFailure::Send);
             }
         }
-        Published::Refused(error)
+        PublishOutcome::Refused(error)
     }
 
     /// Replies to the publisher of a message that has failed its checks.
-    pub(crate) fn reply_with_refusal(&mut self, reply: &Bytes, refusal: Refusal) -> Published {
+    pub(crate) fn reply_with_refusal(&mut self, reply: &Bytes, refusal: Refusal) -> PublishOutcome {
         match refusal {
             Refusal::Error(error) => self.refuse(reply, error),
             Refusal::Duplicate(sequence) => {
                 if self.should_reply(reply) {
                     let ack = self.ack.ack(sequence, Tail::Duplicate);
-                    self.send_held(Outbound::answer(reply.clone(), ack));
+                    self.send_held(OutboundMessage::answer(reply.clone(), ack));
                 }
-                Published::Duplicate(sequence)
+                PublishOutcome::Duplicate(sequence)
             }
         }
     }
@@ -149,9 +149,9 @@ impl Responder<'_> {
         if reply.is_empty() {
             return;
         }
-        let message = Outbound {
+        let message = OutboundMessage {
             header: Bytes::from_static(b"NATS/1.0 429 Too Many Requests\r\n\r\n"),
-            ..Outbound::answer(reply.clone(), self.ack.too_many_requests())
+            ..OutboundMessage::answer(reply.clone(), self.ack.too_many_requests())
         };
         self.outbox.push(StreamEffect::Send(message));
     }

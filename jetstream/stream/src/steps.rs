@@ -13,7 +13,7 @@
 //! work.
 
 use super::replicated::QueuedMessage;
-use super::{Published, Stream, rules};
+use super::{PublishOutcome, Stream, rules};
 use jetstream_api::config::StorageType;
 use jetstream_api::headers;
 use jetstream_api::types::StreamSequence;
@@ -56,7 +56,7 @@ impl Stream {
 
     /// Does the next step of the remaining work. Returns the outcome of a publish, if this step has
     /// completed the publish.
-    pub fn next_step(&mut self, now: Timestamp) -> Option<Published> {
+    pub fn next_step(&mut self, now: Timestamp) -> Option<PublishOutcome> {
         self.prefetch.start_step();
 
         let published = match self.lookup.take_suspended() {

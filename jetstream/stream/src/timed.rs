@@ -13,7 +13,7 @@
 mod timer_queue;
 
 use super::check::PostStoreActions;
-use super::{Inbound, Published, Stream};
+use super::{InboundMessage, PublishOutcome, Stream};
 use bytes::Bytes;
 use jetstream_api::headers;
 use jetstream_api::stream::publish_headers::{PublishHeaders, given};
@@ -31,10 +31,10 @@ impl Stream {
     /// superseded.
     pub(super) fn publish_timed(
         &mut self,
-        message: Inbound,
+        message: InboundMessage,
         cause: &Cause,
         now: Timestamp,
-    ) -> Published {
+    ) -> PublishOutcome {
         // A replica on a Go server transforms a marker's subject again. That replica would keep the
         // expired message, and remove the messages of another subject.
         let has_go_member = self.replica_status().has_go_member;
@@ -45,13 +45,13 @@ impl Stream {
         let published =
             match self.timers.check_cause(cause, &mut self.store, last, misplaces_marker) {
                 Ok(true) => self.publish_single(message, now),
-                Ok(false) => Published::Handled,
+                Ok(false) => PublishOutcome::Handled,
                 Err(error) => {
                     self.outbox.warn(format!(
                     "JetStream stream '{} > {}' postpones a marker or a scheduled message: {error}",
                     self.context.account, self.config.name
                 ));
-                    Published::Handled
+                    PublishOutcome::Handled
                 }
             };
         self.timers.record_outcome(cause, &published, &mut self.store, now);

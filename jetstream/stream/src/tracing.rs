@@ -6,7 +6,7 @@ mod trace;
 use super::Stream;
 use super::batch::FastReply;
 use super::check::Refusal;
-use super::message::{Inbound, Published};
+use super::message::{InboundMessage, PublishOutcome};
 use super::{BatchMember, StorePosition, batch_id};
 use jetstream_api::error::ErrorKind;
 use jetstream_api::headers;
@@ -20,7 +20,7 @@ impl Stream {
     /// Like [`start_publish`](Stream::start_publish); [`take_traced`](Stream::take_traced) then has
     /// the outcome for the trace. With `only`, nothing is stored and only errors are sent to the
     /// publisher.
-    pub fn start_traced(&mut self, mut message: Inbound, only: bool, now: Timestamp) {
+    pub fn start_traced(&mut self, mut message: InboundMessage, only: bool, now: Timestamp) {
         if let Some(header) = headers::without_status(&message.header) {
             message.header = header.into();
         }
@@ -55,7 +55,7 @@ impl Stream {
     }
 
     /// Takes the result of a step as the outcome of a traced message, unless more steps follow.
-    pub(super) fn record_traced(&mut self, published: Option<&Published>) {
+    pub(super) fn record_traced(&mut self, published: Option<&PublishOutcome>) {
         if self.trace.is_publishing()
             && let Some(published) = published
             && !self.is_publishing()
@@ -65,7 +65,12 @@ impl Stream {
     }
 
     /// Checks a traced message that is not part of a batch, and stores it unless `only` is set.
-    pub(super) fn trace_single(&mut self, message: Inbound, only: bool, now: Timestamp) -> Traced {
+    pub(super) fn trace_single(
+        &mut self,
+        message: InboundMessage,
+        only: bool,
+        now: Timestamp,
+    ) -> Traced {
         let header = message.header.clone();
         let reply = message.reply.clone();
         let subject = message.subject.clone();

@@ -18,7 +18,7 @@ use jetstream_api::intervention::Intervention;
 use jetstream_api::message::{Incoming, Outgoing};
 use jetstream_api::subjects::Call;
 use jetstream_api::working_memory::{Use, WorkingMemory};
-use jetstream_stream::Outbound;
+use jetstream_stream::OutboundMessage;
 use jetstream_util::meter::Charge;
 use jetstream_util::time::Time;
 use jetstream_util::time::Timestamp;
@@ -42,7 +42,7 @@ pub(crate) enum Read {
     MessageGet(PendingRequest),
     /// The rejection of a publish that expected a different stream state, with the term in which
     /// this server led when it rejected the publish.
-    Refusal(Outbound, Option<Term>),
+    Refusal(OutboundMessage, Option<Term>),
     /// The start of a new consumer, with the consumer's group if it is replicated. The consumer
     /// asks again after the wait; see [`Reads::may_start`].
     Start(Option<GroupId>),
@@ -241,7 +241,7 @@ impl Replicas {
     pub(crate) fn send_refusal(
         &self,
         stream: StreamId,
-        reply: Outbound,
+        reply: OutboundMessage,
         cx: &mut ClusterContext<'_>,
     ) {
         let term = self.group_id(stream).and_then(|id| led_term(cx.groups.raft(id)?));
@@ -307,7 +307,7 @@ fn serve(stream: StreamId, read: Read, error: Option<&[u8]>, cx: &mut ClusterCon
         }
         (
             Read::DirectGet(_, Incoming { reply: to, .. })
-            | Read::Refusal(Outbound { subject: to, .. }, _),
+            | Read::Refusal(OutboundMessage { subject: to, .. }, _),
             Some(header),
         ) => {
             if !to.is_empty() {

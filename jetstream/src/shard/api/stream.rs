@@ -26,7 +26,7 @@ use jetstream_store::Store;
 use jetstream_store::error::StoreResult;
 use jetstream_store::message::StoredMessage;
 use jetstream_store::read_budget::{ALLOWANCE, briefly, quickly};
-use jetstream_stream::{Following, PurgedStore, find_message, read_following};
+use jetstream_stream::{FollowingMessages, PurgedStore, find_message, read_following};
 
 /// The subjects of a stream that is larger than this are listed by a job. All the stream's bytes
 /// may be in subjects, and JSON escaping may expand each byte to six.
@@ -241,7 +241,7 @@ fn read_batch(
 ) -> ApiResult<MessageBatch> {
     let first = first.map_err(|error| ErrorKind::StreamGeneral.with(error))?;
     let first = first.ok_or(ErrorKind::NoMessageFound)?;
-    let Following { messages, through } = read_following(get, store, &first, count);
+    let FollowingMessages { messages, through } = read_following(get, store, &first, count);
     Ok(MessageBatch {
         message: message_json(&first, get.no_headers),
         following: messages.iter().map(|it| message_json(it, get.no_headers)).collect(),

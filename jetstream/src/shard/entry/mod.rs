@@ -42,7 +42,7 @@ use jetstream_consumer::store::files::ConsumerDirectory;
 use jetstream_consumer::{ConsumerInfo, Unserved};
 use jetstream_store::limits::LARGE;
 use jetstream_stream::sourcing::StreamSourceInfo;
-use jetstream_stream::{DirectGet, Inbound, Origin, Stream, SubscriptionId};
+use jetstream_stream::{DirectGet, InboundMessage, Origin, Stream, SubscriptionId};
 use jetstream_util::clock::ClockStep;
 use notifications::Notifications;
 use readers::Readers;
@@ -531,9 +531,9 @@ impl StreamEntries {
 }
 
 /// A message for the engine of a stream.
-fn inbound(message: Incoming, from: Origin) -> Inbound {
+fn inbound(message: Incoming, from: Origin) -> InboundMessage {
     let Incoming { subject, reply, header, payload } = message;
-    Inbound { subject, reply, header, payload, from }
+    InboundMessage { subject, reply, header, payload, from }
 }
 
 #[cfg(test)]

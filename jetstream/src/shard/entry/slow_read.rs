@@ -22,7 +22,7 @@ use jetstream_api::message::{Incoming, Outgoing};
 use jetstream_store::file::DEFAULT_CACHE_EXPIRE;
 use jetstream_store::read_budget::{ALLOWANCE, briefly, quickly};
 use jetstream_store::{Access, Store};
-use jetstream_stream::{DirectGet, Reading};
+use jetstream_stream::{DirectGet, DirectRead};
 use std::time::Duration;
 
 /// Bytes of a reply to a direct get that are sent in one turn.
@@ -52,7 +52,7 @@ impl StreamEntry {
     fn send_reading(
         &mut self,
         get: &mut DirectGet,
-        reading: Reading,
+        reading: DirectRead,
         cx: &mut ShardContext<'_>,
     ) -> usize {
         let Some(response) = self.stream.advance_direct(get, reading) else { return 0 };

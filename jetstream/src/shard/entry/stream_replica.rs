@@ -25,7 +25,7 @@ use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::limits::Limits;
 use jetstream_store::{Access, PurgeRequest, Store};
 use jetstream_stream::{
-    NotApplied, PurgedStore, Repairs, ReplicaStatus, Standby, Stream, count_expired,
+    ApplyError, PurgedStore, Repairs, ReplicaStatus, Standby, Stream, count_expired,
 };
 use jetstream_util::time::Timestamp;
 use std::task::Poll;
@@ -310,7 +310,7 @@ impl StreamEntry {
         cx: &mut ShardContext<'_>,
     ) -> Poll<Removed> {
         if !erase && self.awaits_prefetch(Access::Remove(sequence), cx) {
-            return Poll::Ready(Err(NotApplied::Busy));
+            return Poll::Ready(Err(ApplyError::Busy));
         }
 
         let in_files = self.stream.config().storage == StorageType::File;
@@ -320,7 +320,7 @@ impl StreamEntry {
             // Earlier entries must be finished before the store is leased.
             self.end_applying(cx);
             if !self.can_apply() {
-                return Poll::Ready(Err(NotApplied::Busy));
+                return Poll::Ready(Err(ApplyError::Busy));
             }
         }
 
@@ -354,7 +354,7 @@ impl StreamEntry {
         // Earlier entries must be finished before the store is leased.
         self.end_applying(cx);
         if !self.can_apply() {
-            return Poll::Ready(Err(NotApplied::Busy));
+            return Poll::Ready(Err(ApplyError::Busy));
         }
 
         self.stream.abandon_batch();
@@ -446,7 +446,7 @@ impl StreamEntry {
         self.stream.begin_purge(cx.now)?;
         let purge = move |store: &mut dyn Store| (PurgedStore::of(store, &request), request);
         let finish = |stream: &mut Stream, (purged, request), now| {
-            stream.purge_applied(request, purged, now).map(Ok).map_err(NotApplied::Failed)
+            stream.purge_applied(request, purged, now).map(Ok).map_err(ApplyError::Failed)
         };
         self.change_store(
             (self.changes_slowly(), self.cost_by_size()),

@@ -340,17 +340,17 @@ impl TestServer {
     pub(crate) fn store_sourced(&mut self, stream: &str, subject: &str, value: &str) {
         let id = self.engine.hosted("$G", stream).expect("a stream");
         let entry = self.engine.streams.get_mut(id).expect("a stream");
-        let message = jetstream_stream::Inbound {
+        let message = jetstream_stream::InboundMessage {
             subject: Bytes::copy_from_slice(subject.as_bytes()),
             header: header(&[("Nats-Stream-Source", value)]).into(),
             from: jetstream_stream::Origin::Source,
-            ..jetstream_stream::Inbound::default()
+            ..jetstream_stream::InboundMessage::default()
         };
         let mut stored = entry.stream.start_publish(message, self.now);
         while entry.stream.awaited().is_some() || entry.stream.has_more() {
             stored = entry.stream.next_step(self.now).unwrap_or(stored);
         }
-        assert!(matches!(stored, jetstream_stream::Published::Stored(_)), "{stored:?}");
+        assert!(matches!(stored, jetstream_stream::PublishOutcome::Stored(_)), "{stored:?}");
         self.engine
             .with_stream(id, self.now, &mut self.router, StreamEntry::mark_dirty)
             .expect("it runs");

@@ -8,7 +8,7 @@ use super::MAX_ID_LEN;
 use super::commit::Commit;
 use super::context::StagingContext;
 use crate::context::{BatchPermit, MemoryStaging, StagingArea};
-use crate::message::Inbound;
+use crate::message::InboundMessage;
 use bytes::Bytes;
 use hashbrown::HashMap;
 use jetstream_api::config::StorageType;
@@ -226,7 +226,7 @@ impl AtomicBatches {
     /// Adds a message to its batch. The first message starts the batch.
     pub(super) fn stage(
         &mut self,
-        message: &Inbound,
+        message: &InboundMessage,
         id: &Bytes,
         cx: &mut StagingContext<'_>,
         now: Timestamp,
@@ -390,7 +390,7 @@ impl AtomicBatches {
     }
 
     /// Starts the commit of a batch that `message` has ended.
-    pub(super) fn start_commit(&mut self, message: Inbound, id: Bytes, end: End) {
+    pub(super) fn start_commit(&mut self, message: InboundMessage, id: Bytes, end: End) {
         // The staging store must be durable, so that a commit can resume after a crash.
         let sync = self.staging_store(&id).map_or(Ok(None), |store| store.start_sync());
         // A failed sync is detected by `AtomicBatches::sync`, before the batch is checked.

@@ -8,7 +8,7 @@ use super::atomic::{AbandonReason, End, Span};
 use crate::Stream;
 use crate::apply::{BatchMember, StorePosition};
 use crate::check::{BatchSummary, Proposal, Refusal};
-use crate::message::{Inbound, Published};
+use crate::message::{InboundMessage, PublishOutcome};
 use bytes::Bytes;
 use jetstream_api::error::{ApiError, ErrorKind};
 use jetstream_api::headers;
@@ -33,7 +33,7 @@ pub(crate) fn step_cost(header: &[u8], payload: &[u8]) -> usize {
 /// A complete batch that is being committed to the stream.
 pub(super) struct Commit {
     /// The message that ended the batch.
-    message: Inbound,
+    message: InboundMessage,
     id: Bytes,
     end: End,
     phase: Phase,
@@ -45,7 +45,7 @@ enum Phase {
     /// The messages are checked in order, up to the batch sequence `last`.
     Checking { staged: Box<BatchSummary>, proposals: Vec<Proposal>, last: u64 },
     /// The checked messages are being stored, or proposed if the stream is replicated.
-    Storing { proposals: std::vec::IntoIter<Proposal>, published: Published, span: Span },
+    Storing { proposals: std::vec::IntoIter<Proposal>, published: PublishOutcome, span: Span },
 }
 
 /// The outcome of one commit step.
@@ -53,12 +53,17 @@ enum CommitStep {
     Next,
     /// The last message of a wildcard subject must be looked up first, or a block loaded.
     Wait,
-    Done(Published),
+    Done(PublishOutcome),
 }
 
 impl Commit {
     /// Starts a commit. `sync` is the job that syncs the staging store, if one is needed.
-    pub(super) fn new(message: Inbound, id: Bytes, end: End, sync: Option<Arc<DiskJob>>) -> Commit {
+    pub(super) fn new(
+        message: InboundMessage,
+        id: Bytes,
+        end: End,
+        sync: Option<Arc<DiskJob>>,
+    ) -> Commit {
         Commit { message, id, end, phase: Phase::Syncing(sync) }
     }
 
@@ -84,14 +89,14 @@ impl Phase {
         }
         let last = StreamSequence::new(before.get().saturating_add(proposals.len() as u64));
         let (proposals, span) = (proposals.into_iter(), Span { before, last });
-        Phase::Storing { proposals, published: Published::Handled, span }
+        Phase::Storing { proposals, published: PublishOutcome::Handled, span }
     }
 }
 
 impl Stream {
     /// Does one bounded step of the current commit. All messages are checked before any is stored.
     /// Returns the outcome once the commit is done.
-    pub(crate) fn commit_step(&mut self, now: Timestamp) -> Option<Published> {
+    pub(crate) fn commit_step(&mut self, now: Timestamp) -> Option<PublishOutcome> {
         let mut commit = self.atomic.take_commit()?;
         let mut left = STEP_BYTES;
         while left > 0 {
@@ -142,7 +147,7 @@ impl Stream {
             }
             Phase::Storing { proposals, .. } if self.is_replicated() => {
                 return match self.propose_staged(id, std::mem::take(proposals), now) {
-                    Ok(()) => CommitStep::Done(Published::Staged),
+                    Ok(()) => CommitStep::Done(PublishOutcome::Staged),
                     Err(error) => self.refuse_batch(id, reply, error),
                 };
             }
@@ -154,7 +159,7 @@ impl Stream {
                 return CommitStep::Wait;
             }
             Phase::Storing { proposals, published, span } => match proposals.next() {
-                Some(proposal) if !matches!(published, Published::Failed(_)) => {
+                Some(proposal) if !matches!(published, PublishOutcome::Failed(_)) => {
                     *left = left.saturating_sub(step_cost(&proposal.header, &proposal.payload));
                     let fields = PublishHeaders::parse(&proposal.header);
                     let member = BatchMember::of(&fields);
@@ -162,7 +167,7 @@ impl Stream {
                     // A message in the middle of the batch was refused. Stop here: otherwise the
                     // last message, which has the reply subject, would acknowledge an incomplete
                     // batch.
-                    if let Published::Refused(error) = published
+                    if let PublishOutcome::Refused(error) = published
                         && !proposals.as_slice().is_empty()
                     {
                         return self.refuse_batch(id, reply, error.clone());
@@ -170,7 +175,7 @@ impl Stream {
                     return CommitStep::Next;
                 }
                 _ => {
-                    let published = std::mem::replace(published, Published::Handled);
+                    let published = std::mem::replace(published, PublishOutcome::Handled);
                     self.end_storing(id, *span, &published, reply);
                     return CommitStep::Done(published);
                 }
@@ -210,11 +215,11 @@ impl Stream {
         id: &Bytes,
         end: End,
         now: Timestamp,
-    ) -> Result<Phase, Published> {
+    ) -> Result<Phase, PublishOutcome> {
         if let Some(error) = self.write_error().cloned() {
             self.atomic.remove(id);
             self.refuse(reply, ErrorKind::StreamStoreFailed.with(&error));
-            return Err(Published::Failed(error));
+            return Err(PublishOutcome::Failed(error));
         }
 
         let Some(last) = self.atomic.sync(id) else {
@@ -269,9 +274,15 @@ impl Stream {
     }
 
     /// Ends a commit whose last stored message had the outcome `published`.
-    fn end_storing(&mut self, id: &Bytes, mut span: Span, published: &Published, reply: &Bytes) {
+    fn end_storing(
+        &mut self,
+        id: &Bytes,
+        mut span: Span,
+        published: &PublishOutcome,
+        reply: &Bytes,
+    ) {
         let mut is_interrupted = false;
-        if let Published::Failed(error) = published {
+        if let PublishOutcome::Failed(error) = published {
             self.refuse(reply, ErrorKind::StreamStoreFailed.with(error));
             is_interrupted = self.store.fast_state().last_seq > span.before;
         }

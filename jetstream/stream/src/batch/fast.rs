@@ -5,7 +5,7 @@ use super::reply::{FastReply, Operation};
 use crate::ack::{Tail, flow_ack, flow_error, flow_gap};
 use crate::check::Refusal;
 use crate::context::{BatchPermit, StreamContext};
-use crate::message::Published;
+use crate::message::PublishOutcome;
 use crate::responder::Responder;
 use bytes::Bytes;
 use hashbrown::HashMap;
@@ -343,7 +343,7 @@ impl FastBatches {
         fast: &FastReply,
         refusal: Refusal,
         responder: &mut Responder<'_>,
-    ) -> Published {
+    ) -> PublishOutcome {
         let open = self.open.len();
         let (error, duplicate) = match refusal {
             Refusal::Error(error) => (error, None),
@@ -353,8 +353,8 @@ impl FastBatches {
         };
         responder.count_refusal(&error);
         let published = match duplicate {
-            Some(sequence) => Published::Duplicate(sequence),
-            None => Published::Refused(error.clone()),
+            Some(sequence) => PublishOutcome::Duplicate(sequence),
+            None => PublishOutcome::Refused(error.clone()),
         };
 
         let commits = fast.operation == Operation::Commit;

@@ -4,7 +4,7 @@ use super::FastReply;
 use super::atomic::End;
 use crate::apply::{BatchMember, StorePosition};
 use crate::check::{BatchSummary, Proposal, Refusal};
-use crate::message::{Inbound, Outbound, Published};
+use crate::message::{InboundMessage, OutboundMessage, PublishOutcome};
 use crate::{Stream, rules};
 use bytes::Bytes;
 use jetstream_api::error::{ApiError, ErrorKind};
@@ -16,10 +16,10 @@ impl Stream {
     /// Handles a message of an atomic batch.
     pub(crate) fn publish_atomic(
         &mut self,
-        message: Inbound,
+        message: InboundMessage,
         id: Bytes,
         now: Timestamp,
-    ) -> Published {
+    ) -> PublishOutcome {
         let (atomic, mut cx) = self.atomic_and_context();
         atomic.expire(&mut cx, now);
         if let Err(error) = self.check_batch_message(&message) {
@@ -31,16 +31,16 @@ impl Stream {
             Ok(End::None) => {
                 let mut responder = self.responder();
                 if responder.should_reply(&message.reply) {
-                    responder.send_held(Outbound::answer(message.reply, ""));
+                    responder.send_held(OutboundMessage::answer(message.reply, ""));
                 }
-                Published::Staged
+                PublishOutcome::Staged
             }
             Ok(end) => {
                 self.atomic.start_commit(message, id, end);
                 if self.atomic.awaited().is_some() {
-                    return Published::Staged;
+                    return PublishOutcome::Staged;
                 }
-                self.commit_step(now).unwrap_or(Published::Staged)
+                self.commit_step(now).unwrap_or(PublishOutcome::Staged)
             }
             Err(error) => self.refuse(&message.reply, error),
         }
@@ -49,10 +49,10 @@ impl Stream {
     /// Handles a message of a fast batch; `fast` is `None` if its reply subject is malformed.
     pub(crate) fn publish_fast(
         &mut self,
-        mut message: Inbound,
+        mut message: InboundMessage,
         fast: Option<FastReply>,
         now: Timestamp,
-    ) -> Published {
+    ) -> PublishOutcome {
         self.fast.expire(now);
         let subject = message.subject.clone();
         message.subject = match self.transform.try_apply(message.subject, &mut self.random) {
@@ -75,7 +75,7 @@ impl Stream {
         let deadline = now.saturating_add(self.context.batches.timeout);
         let (batches, mut responder) = self.fast_and_responder();
         if !batches.receive(&message.reply, &fast, deadline, &mut responder) {
-            return Published::Handled;
+            return PublishOutcome::Handled;
         }
         self.store_fast(message, subject, &fast, now)
     }
@@ -83,12 +83,12 @@ impl Stream {
     /// Stores or proposes a message; `original` is its subject before the stream's transform.
     fn store_fast(
         &mut self,
-        message: Inbound,
+        message: InboundMessage,
         original: Bytes,
         fast: &FastReply,
         now: Timestamp,
-    ) -> Published {
-        let Inbound { subject, reply, header, payload, .. } = message;
+    ) -> PublishOutcome {
+        let InboundMessage { subject, reply, header, payload, .. } = message;
         let proposal = Proposal { subject, reply, header, payload, trusted: false };
         let fields_header = proposal.header.clone();
         let reply = proposal.reply.clone();
@@ -114,14 +114,14 @@ impl Stream {
             now,
         );
 
-        if published.sequence().is_none() && published != Published::Staged {
+        if published.sequence().is_none() && published != PublishOutcome::Staged {
             self.fast.cancel_pending(&fast.id);
         }
         published
     }
 
     /// The checks common to all messages of atomic and fast batches.
-    fn check_batch_message(&mut self, message: &Inbound) -> Result<(), ApiError> {
+    fn check_batch_message(&mut self, message: &InboundMessage) -> Result<(), ApiError> {
         let storage = self.config.storage;
         if self.config.sealed {
             return Err(ErrorKind::StreamSealed.into());
@@ -149,7 +149,7 @@ impl Stream {
 }
 
 /// Checks the required API level and removes that header.
-fn strip_api_level(message: &mut Inbound) -> Result<(), ApiError> {
+fn strip_api_level(message: &mut InboundMessage) -> Result<(), ApiError> {
     if !headers::has_value(&message.header, headers::REQUIRED_API_LEVEL) {
         return Ok(());
     }

@@ -11,7 +11,7 @@ use super::atomic::{COMMIT, END_OF_BATCH};
 use crate::Stream;
 use crate::apply::{BatchMember, StorePosition};
 use crate::check::{Proposal, committed_header, without_request_info};
-use crate::message::Published;
+use crate::message::PublishOutcome;
 use bytes::Bytes;
 use jetstream_api::headers;
 use jetstream_api::stream::publish_headers::{PublishHeaders, given, number};
@@ -127,8 +127,8 @@ impl Stream {
             let fields = PublishHeaders::parse(&proposal.header);
             let member = BatchMember::of(&fields);
             match self.apply_as(&proposal, StorePosition::Next, member, now) {
-                Published::Failed(error) => return Err(error),
-                Published::Refused(error) => return Err(StoreError::Other(error.to_string())),
+                PublishOutcome::Failed(error) => return Err(error),
+                PublishOutcome::Refused(error) => return Err(StoreError::Other(error.to_string())),
                 _ => {}
             }
             recovered += 1;

@@ -1,6 +1,6 @@
 use crate::context::{BatchCount, BatchLimits, MemoryStaging, Resources, StagingArea};
 use crate::tests::{Bench, START, config, seconds, sequence};
-use crate::{Published, StreamContext, StreamEffect};
+use crate::{PublishOutcome, StreamContext, StreamEffect};
 use bytes::Bytes;
 use jetstream_api::config::{DiscardPolicy, StreamConfig};
 use jetstream_api::error::{ApiError, ErrorKind};
@@ -139,10 +139,10 @@ fn gap_or_unknown_end_drops_the_batch() {
 fn abandoned_batch_is_announced_in_both_accounts() {
     let mut bench = Bench::new(atomic());
     bench.publish_all("foo.a", &[(ID, "b"), (SEQUENCE, "1")], "", "");
-    let message = |fields: &[(&str, &str)]| crate::Inbound {
+    let message = |fields: &[(&str, &str)]| crate::InboundMessage {
         subject: Bytes::from_static(b"foo.a"),
         header: crate::tests::header(fields),
-        ..crate::Inbound::default()
+        ..crate::InboundMessage::default()
     };
     bench.stream.publish(message(&[(ID, "b"), (SEQUENCE, "5")]), START);
     let effects = bench.effects();
@@ -165,7 +165,7 @@ fn abandoned_batch_is_announced_in_both_accounts() {
     let fields = &[(ID, "b"), (SEQUENCE, "1"), level, (COMMIT, "1")];
     assert_eq!(
         bench.stream.publish(message(fields), START),
-        Published::Stored(sequence(1)),
+        PublishOutcome::Stored(sequence(1)),
         "what is supported is taken off"
     );
     assert!(!bench.header_of(1).contains("Level"));
@@ -858,7 +858,7 @@ proptest! {
             let before = bench.stream.last_sequence();
             let reply = format!("r.b.3.{gap}.{number}.{operation}.$FI");
             let (published, sent) = bench.publish_all("foo.a", &[], "", &reply);
-            let stored = u64::from(matches!(published, Published::Stored(_)));
+            let stored = u64::from(matches!(published, PublishOutcome::Stored(_)));
             prop_assert_eq!(bench.stream.last_sequence().get(), before.get() + stored);
             for message in sent {
                 let json: serde_json::Value =

@@ -10,7 +10,7 @@
 
 use super::log_batch::{BatchProgress, LogBatch};
 use super::replica::Replica;
-use super::{BatchPosition, NotApplied, ReplicatedMessage, Verdict};
+use super::{ApplyError, BatchPosition, ReplicatedMessage, Verdict};
 use crate::apply::BatchMember;
 use crate::batch::{FastReply, STEP_BYTES, step_cost};
 use crate::check::{PostStoreActions, Proposal};
@@ -96,13 +96,13 @@ impl Stream {
     /// republished.
     ///
     /// # Errors
-    /// See [`NotApplied`].
+    /// See [`ApplyError`].
     pub fn apply_committed(
         &mut self,
         committed: &ReplicatedMessage,
         should_reply: bool,
         now: Timestamp,
-    ) -> Result<(), NotApplied> {
+    ) -> Result<(), ApplyError> {
         self.abandon_batch();
         self.apply_message(committed, false, should_reply, now)
     }
@@ -111,14 +111,14 @@ impl Stream {
     /// the batch is applied. A large batch is then stored in several steps.
     ///
     /// # Errors
-    /// See [`NotApplied`].
+    /// See [`ApplyError`].
     pub fn apply_batched(
         &mut self,
         batch_position: &BatchPosition,
         committed: &ReplicatedMessage,
         should_reply: bool,
         now: Timestamp,
-    ) -> Result<(), NotApplied> {
+    ) -> Result<(), ApplyError> {
         let open = self.replication.replica().and_then(Replica::batch);
         if batch_position.sequence == 1
             || open.is_some_and(|batch| *batch.id() != batch_position.id)
@@ -153,7 +153,7 @@ impl Stream {
     /// the first new message does not wait for a block to be loaded. Later steps cannot report an
     /// error, so after an error the entry is applied again, and its first step must encounter that
     /// error.
-    fn store_batch_step(&mut self, mut is_first: bool, now: Timestamp) -> Result<(), NotApplied> {
+    fn store_batch_step(&mut self, mut is_first: bool, now: Timestamp) -> Result<(), ApplyError> {
         let batch = self.replication.replica_mut().and_then(|replica| replica.batch_mut().take());
         let Some(mut batch) = batch else { return Ok(()) };
         let Some(mut progress) = batch.take_progress() else { return Ok(()) };
@@ -169,7 +169,7 @@ impl Stream {
                     || (has_stored && self.has_rollup())
                     || (!is_first && self.must_load_for(subject, header, payload))
                 {
-                    break NotApplied::Busy;
+                    break ApplyError::Busy;
                 }
                 if let Err(why) = self.apply_message(message, true, progress.should_reply, now) {
                     break why;
@@ -180,7 +180,7 @@ impl Stream {
             progress.next += 1;
         };
 
-        if stopped == NotApplied::Busy {
+        if stopped == ApplyError::Busy {
             batch.set_progress(progress);
         } else {
             // The caller applies the last entry again.
@@ -241,16 +241,16 @@ impl Stream {
         in_batch: bool,
         should_reply: bool,
         now: Timestamp,
-    ) -> Result<(), NotApplied> {
+    ) -> Result<(), ApplyError> {
         let Some(sequence) = self.replication.sequence_to_apply(committed, self.last_sequence)
         else {
             return Ok(());
         };
         if let Some(error) = self.write_error().cloned() {
-            return Err(NotApplied::Failed(error));
+            return Err(ApplyError::Failed(error));
         }
         if sequence > self.last_sequence.next() {
-            return Err(NotApplied::Missing(sequence.previous()));
+            return Err(ApplyError::Missing(sequence.previous()));
         }
 
         let is_from_go_leader = committed.verdict == Verdict::Open;
@@ -272,7 +272,7 @@ impl Stream {
 
         self.cut_to(sequence.previous(), now)?;
         if let Some(limits) = self.limits_needed_for(committed) {
-            return Err(NotApplied::Limits(limits));
+            return Err(ApplyError::Limits(limits));
         }
         let member = if in_batch { BatchMember::of(&fields) } else { BatchMember::No };
         match self.store_committed(committed, &fields, member, should_reply, now) {
@@ -280,16 +280,16 @@ impl Stream {
             Ok(false) => self.advance_to(sequence.previous(), 1),
             Err(error) => {
                 self.replica_write_failed(committed, &error);
-                return Err(NotApplied::Failed(error));
+                return Err(ApplyError::Failed(error));
             }
         }
         Ok(())
     }
 
     /// Stops the stream after a store error, and returns the error for the entry.
-    fn not_applied(&mut self, error: StoreError) -> NotApplied {
+    fn not_applied(&mut self, error: StoreError) -> ApplyError {
         self.store_failed(error.clone());
-        NotApplied::Failed(error)
+        ApplyError::Failed(error)
     }
 
     /// Whether the store already has this message, so that replaying it would change nothing. A
@@ -300,7 +300,7 @@ impl Stream {
         committed: &ReplicatedMessage,
         fields: &PublishHeaders<'_>,
         sequence: StreamSequence,
-    ) -> Result<bool, NotApplied> {
+    ) -> Result<bool, ApplyError> {
         let special = [fields.rollup, fields.schedule_next, fields.expected_last_message_id];
         if special.iter().any(Option::is_some) {
             return Ok(false);
@@ -316,7 +316,7 @@ impl Stream {
     }
 
     /// Truncates the store after `last`. Replaying the log restores those messages.
-    fn cut_to(&mut self, last: StreamSequence, now: Timestamp) -> Result<(), NotApplied> {
+    fn cut_to(&mut self, last: StreamSequence, now: Timestamp) -> Result<(), ApplyError> {
         let Some(replica) = self.replication.replica_mut() else { return Ok(()) };
         let was_tried = replica.truncation_mut().reset();
         if self.last_sequence > last {
@@ -324,7 +324,7 @@ impl Stream {
                 || self.store.fast_state().messages >= LARGE;
             if is_slow && !was_tried {
                 replica.truncation_mut().request(last);
-                return Err(NotApplied::Busy);
+                return Err(ApplyError::Busy);
             }
             self.store
                 .with(|store| store.truncate(last, now))
@@ -504,8 +504,8 @@ impl Stream {
     /// Applies a committed gap: `count` sequences from `first` on have no messages.
     ///
     /// # Errors
-    /// See [`NotApplied`].
-    pub fn apply_gap(&mut self, first: u64, count: u64, now: Timestamp) -> Result<(), NotApplied> {
+    /// See [`ApplyError`].
+    pub fn apply_gap(&mut self, first: u64, count: u64, now: Timestamp) -> Result<(), ApplyError> {
         self.abandon_batch();
         let last = StreamSequence::new(first.saturating_add(count)).previous();
         if count == 0 || last <= self.position() || last.get() > MAX_SEQUENCE {
@@ -513,7 +513,7 @@ impl Stream {
         }
         let before = StreamSequence::new(first).previous();
         if before > self.last_sequence {
-            return Err(NotApplied::Missing(before));
+            return Err(ApplyError::Missing(before));
         }
         self.fill_gap(first, count, now).map_err(|error| self.not_applied(error))?;
         self.advance_to(last, 0);
@@ -544,8 +544,8 @@ impl Stream {
     /// in the log.
     ///
     /// # Errors
-    /// See [`NotApplied`].
-    pub fn begin_purge(&mut self, now: Timestamp) -> Result<(), NotApplied> {
+    /// See [`ApplyError`].
+    pub fn begin_purge(&mut self, now: Timestamp) -> Result<(), ApplyError> {
         self.abandon_batch();
         self.cut_to(self.position(), now)
     }
@@ -575,7 +575,7 @@ impl Stream {
     }
 
     /// Records an error of the store that kept a committed removal from being applied.
-    pub fn removal_failed(&mut self, error: StoreError) -> NotApplied {
+    pub fn removal_failed(&mut self, error: StoreError) -> ApplyError {
         self.not_applied(error)
     }
 

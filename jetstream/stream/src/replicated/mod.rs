@@ -145,7 +145,7 @@ pub enum Change {
 /// The reason why a committed entry was not applied. The caller applies the entry again once the
 /// cause is resolved.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum NotApplied {
+pub enum ApplyError {
     /// The store lacks the messages before the entry, up to this sequence.
     Missing(StreamSequence),
     /// The store must first be given these limits.

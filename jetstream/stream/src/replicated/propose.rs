@@ -11,7 +11,7 @@ use super::window::ProposalSummary;
 use super::{BatchPosition, Change, Leader, ReplicatedMessage, StoreRules, Verdict};
 use crate::apply::{BatchMember, StorePosition};
 use crate::check::Proposal;
-use crate::message::{Inbound, Published};
+use crate::message::{InboundMessage, PublishOutcome};
 use crate::quota::StorageLimits;
 use crate::{Stream, rules};
 use bytes::Bytes;
@@ -74,7 +74,7 @@ impl Stream {
 
     /// Handles or queues a message on the leader. A follower drops the message. A replica that has
     /// not replayed its log yet, or has transferred its leadership, refuses the message.
-    pub(crate) fn admit(&mut self, queued: QueuedMessage, now: Timestamp) -> Published {
+    pub(crate) fn admit(&mut self, queued: QueuedMessage, now: Timestamp) -> PublishOutcome {
         let Some(leader) = self.replication.leader() else {
             // The message has waited in the shard's backlog, or has waited while the stream was
             // synced before the creation of its first RAFT log.
@@ -82,7 +82,7 @@ impl Stream {
             if queued.link.is_none() && (has_handed_over || !self.replica_status().is_consistent) {
                 return self.refuse(&queued.message.reply, ErrorKind::ClusterNotAvail.into());
             }
-            return Published::OutOfSequence;
+            return PublishOutcome::OutOfSequence;
         };
 
         // A marker or a scheduled message must not be dropped, because the store requests it only
@@ -97,28 +97,30 @@ impl Stream {
         }
 
         let limits = self.replication.queue_limits();
-        let Some(leader) = self.replication.leader_mut() else { return Published::OutOfSequence };
+        let Some(leader) = self.replication.leader_mut() else {
+            return PublishOutcome::OutOfSequence;
+        };
         if may_refuse && !leader.queue().has_room(&queued, limits) {
             return self.drop_queued(&queued);
         }
         leader.change_queue(|queue| queue.push(queued));
-        Published::Staged
+        PublishOutcome::Staged
     }
 
     /// Drops a message for which the leader has no room. A publisher gets status 429. A mirror or
     /// source notices the gap, and asks its origin again.
-    fn drop_queued(&mut self, queued: &QueuedMessage) -> Published {
+    fn drop_queued(&mut self, queued: &QueuedMessage) -> PublishOutcome {
         if queued.link.is_none() {
             self.dropped(&queued.message.reply);
         }
-        Published::Handled
+        PublishOutcome::Handled
     }
 
-    fn take_in_queued(&mut self, queued: QueuedMessage, now: Timestamp) -> Published {
+    fn take_in_queued(&mut self, queued: QueuedMessage, now: Timestamp) -> PublishOutcome {
         match (queued.link, queued.cause) {
             (Some(link), _) => {
                 self.take_from_origin(link, queued.message, now);
-                Published::Handled
+                PublishOutcome::Handled
             }
             (None, Some(cause)) => self.publish_timed(queued.message, &cause, now),
             (None, None) => self.take_in(queued.message, now),
@@ -174,7 +176,7 @@ impl Stream {
     /// Whether the check of a message must wait for a block to be loaded. The blocks of the older
     /// messages that a new message displaces are loaded only when the new message is applied,
     /// unless the check needs the size of those messages.
-    fn check_must_load(&mut self, message: &Inbound) -> bool {
+    fn check_must_load(&mut self, message: &InboundMessage) -> bool {
         let access = self.access_of(&message.subject, &message.header, &message.payload);
         let Some(Access::Publish { bytes, last_of, .. }) = &access else { return false };
         let is_full = self.config.discard == DiscardPolicy::New
@@ -192,7 +194,7 @@ impl Stream {
         place: StorePosition,
         member: BatchMember<'_>,
         now: Timestamp,
-    ) -> Published {
+    ) -> PublishOutcome {
         // The messages of batches are checked when they arrive.
         if matches!(member, BatchMember::No)
             && let Err(error) = self.storage_limits().check_disk_space()
@@ -206,7 +208,7 @@ impl Stream {
         if let StorePosition::At { sequence, .. } = place
             && sequence.previous().get() != self.expected_last()
         {
-            return Published::OutOfSequence;
+            return PublishOutcome::OutOfSequence;
         }
         if let Err(error) = self.check_proposal(&proposal, &subject) {
             return self.refuse(&proposal.reply, error);
@@ -221,10 +223,12 @@ impl Stream {
         if let BatchMember::Fast(fast) = member {
             in_flight.fast = Some(Box::new(fast.clone()));
         }
-        let Some(leader) = self.replication.leader_mut() else { return Published::OutOfSequence };
+        let Some(leader) = self.replication.leader_mut() else {
+            return PublishOutcome::OutOfSequence;
+        };
         leader.propose(in_flight, Change::Message(ReplicatedMessage { from_mirror, ..committed }));
         self.record_flow(now);
-        Published::Staged
+        PublishOutcome::Staged
     }
 
     /// Proposes all checked messages of an atomic batch, each with its subject before the stream's

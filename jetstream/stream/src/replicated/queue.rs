@@ -1,6 +1,6 @@
 //! The messages that wait on a leader until they can be checked and proposed.
 
-use crate::message::{Inbound, SubscriptionId};
+use crate::message::{InboundMessage, SubscriptionId};
 use jetstream_store::Cause;
 use std::collections::VecDeque;
 
@@ -27,7 +27,7 @@ impl Default for QueueLimits {
 /// A message that a leader has received and not yet checked.
 #[derive(Debug)]
 pub(crate) struct QueuedMessage {
-    pub message: Inbound,
+    pub message: InboundMessage,
     /// The subscription, if the message comes from the origin of a mirror or source.
     pub link: Option<SubscriptionId>,
     /// Set for a marker or a scheduled message.
@@ -36,7 +36,7 @@ pub(crate) struct QueuedMessage {
 
 impl QueuedMessage {
     pub(super) fn size(&self) -> u64 {
-        let Inbound { subject, reply, header, payload, .. } = &self.message;
+        let InboundMessage { subject, reply, header, payload, .. } = &self.message;
         (subject.len() + reply.len() + header.len() + payload.len()) as u64 + OVERHEAD
     }
 

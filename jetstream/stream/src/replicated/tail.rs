@@ -5,7 +5,7 @@
 //! replaced. The last messages are therefore read before the replay, and the leader proposes those
 //! messages again.
 
-use super::{Change, NotApplied, ReplicatedMessage, StoreRules, Verdict};
+use super::{ApplyError, Change, ReplicatedMessage, StoreRules, Verdict};
 use crate::{Stream, rules};
 use bytes::{Buf, BufMut, Bytes};
 use jetstream_api::headers;
@@ -138,8 +138,8 @@ impl Stream {
     /// Removes the messages whose entries the log has lost.
     ///
     /// # Errors
-    /// See [`NotApplied`].
-    pub fn cut_tail(&mut self, now: Timestamp) -> Result<(), NotApplied> {
+    /// See [`ApplyError`].
+    pub fn cut_tail(&mut self, now: Timestamp) -> Result<(), ApplyError> {
         // A store that was restored or scaled up is older than its log, and may be the only copy.
         let is_log_empty = self.position() == StreamSequence::new(self.config.first_seq).previous();
         if is_log_empty {

@@ -6,7 +6,7 @@ use super::subscriptions::Subscriptions;
 use crate::StreamContext;
 use crate::epochs::EpochState;
 use crate::incidents::Incidents;
-use crate::message::{Outbound, StreamEffect};
+use crate::message::{OutboundMessage, StreamEffect};
 use crate::outbox::{OnFailure, Outbox};
 use jetstream_api::config::StreamConfig;
 use jetstream_api::types::StreamSequence;
@@ -49,12 +49,12 @@ impl LinkContext<'_> {
         self.outbox.push(StreamEffect::Warn(text));
     }
 
-    pub(super) fn send(&mut self, message: Outbound) {
+    pub(super) fn send(&mut self, message: OutboundMessage) {
         self.outbox.push(StreamEffect::Send(message));
     }
 
     /// Sends a message after all earlier replies, once everything stored so far is durable.
-    pub(super) fn send_held(&mut self, message: Outbound) {
+    pub(super) fn send_held(&mut self, message: OutboundMessage) {
         self.outbox.hold(self.last_sequence, message, OnFailure::SendError);
     }
 

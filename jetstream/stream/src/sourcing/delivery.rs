@@ -1,7 +1,7 @@
 //! Parses deliveries from an origin's consumer: the ack reply subject, and the header that records
 //! a stored message's source.
 
-use crate::message::Inbound;
+use crate::message::InboundMessage;
 use jetstream_api::headers;
 use jetstream_api::stream::publish_headers::number;
 use jetstream_api::types::MAX_SEQUENCE;
@@ -71,7 +71,7 @@ pub(crate) fn is_control(header: &[u8], payload: &[u8]) -> bool {
 
 /// Whether the origin has marked a message because the link has not been told of the origin's
 /// newest epoch; see `Consumer::follow_epoch`.
-pub(super) fn is_of_new_epoch(message: &Inbound) -> bool {
+pub(super) fn is_of_new_epoch(message: &InboundMessage) -> bool {
     if is_control(&message.header, &message.payload) {
         return headers::has_value(&message.header, headers::NEW_EPOCH);
     }

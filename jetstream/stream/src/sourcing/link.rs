@@ -47,7 +47,7 @@ use super::origin_gets::MirrorCondition;
 use super::recovery::recover_positions;
 use super::request::Kind;
 use super::source::SourceState;
-use crate::message::{Inbound, StreamEffect, SubscriptionId};
+use crate::message::{InboundMessage, StreamEffect, SubscriptionId};
 use crate::outbox::Outbox;
 pub(super) use backoff::MAX_BACKOFF;
 use backoff::{Backoff, JITTER};
@@ -287,7 +287,11 @@ impl Link {
     }
 
     /// Handles a message on the link's subscription, and returns what the stream must do for it.
-    pub(super) fn received(&mut self, message: &Inbound, cx: &mut LinkContext<'_>) -> Option<Task> {
+    pub(super) fn received(
+        &mut self,
+        message: &InboundMessage,
+        cx: &mut LinkContext<'_>,
+    ) -> Option<Task> {
         match self.phase {
             Phase::Idle | Phase::Recovering { .. } => None,
             Phase::Waiting { .. } => {

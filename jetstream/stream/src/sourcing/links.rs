@@ -11,7 +11,7 @@ use super::request::{self, Kind};
 use super::subscriptions::Subscriptions;
 use super::succession::{self, OriginKey, RetiredConsumers, origin_of};
 use crate::StreamContext;
-use crate::message::{Inbound, Outbound, StreamEffect, SubscriptionId};
+use crate::message::{InboundMessage, OutboundMessage, StreamEffect, SubscriptionId};
 use crate::outbox::Outbox;
 use jetstream_api::config::{StreamConfig, StreamSource};
 use jetstream_api::stream::source_names;
@@ -135,7 +135,7 @@ impl Links {
     pub(super) fn received(
         &mut self,
         id: SubscriptionId,
-        message: &Inbound,
+        message: &InboundMessage,
         cx: &mut LinkContext<'_>,
     ) -> Option<(usize, Task)> {
         let Some(number) = self.iter().position(|link| link.subscription() == Some(id)) else {
@@ -189,8 +189,8 @@ impl Links {
             // a request.
             let prefix = request::reply_prefix(source, name, settings);
             let reply = format!("{prefix}.unread").into();
-            let deletion = Outbound::request(request::delete_subject(source, name));
-            outbox.push(StreamEffect::Send(Outbound { reply, ..deletion }));
+            let deletion = OutboundMessage::request(request::delete_subject(source, name));
+            outbox.push(StreamEffect::Send(OutboundMessage { reply, ..deletion }));
         }
     }
 

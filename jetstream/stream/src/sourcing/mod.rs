@@ -34,7 +34,7 @@ use super::Stream;
 use super::apply::BatchMember;
 use super::check::Refusal;
 use super::context::StreamContext;
-use super::message::{Inbound, SubscriptionId};
+use super::message::{InboundMessage, SubscriptionId};
 use super::outbox::Outbox;
 use super::replicated::QueuedMessage;
 use context::LinkContext;
@@ -110,7 +110,7 @@ impl Sourcing {
 
     /// Whether the message is a stream message from the origin, not an API response, heartbeat or
     /// flow control.
-    pub(super) fn is_delivery(&self, id: SubscriptionId, message: &Inbound) -> bool {
+    pub(super) fn is_delivery(&self, id: SubscriptionId, message: &InboundMessage) -> bool {
         self.links.iter().any(|link| link.receives_on(id))
             && !is_control(&message.header, &message.payload)
     }
@@ -140,7 +140,7 @@ impl Stream {
 
     /// Handles a message on one of this stream's subscriptions. Messages on dropped subscriptions
     /// are ignored.
-    pub fn received(&mut self, id: SubscriptionId, message: Inbound, now: Timestamp) {
+    pub fn received(&mut self, id: SubscriptionId, message: InboundMessage, now: Timestamp) {
         self.sourcing.links.revive_silent(id, &mut self.outbox, now);
         if self.is_replicated() {
             self.admit(QueuedMessage { message, link: Some(id), cause: None }, now);
@@ -221,7 +221,7 @@ impl Stream {
     pub(super) fn take_from_origin(
         &mut self,
         id: SubscriptionId,
-        message: Inbound,
+        message: InboundMessage,
         now: Timestamp,
     ) {
         match self.with_links(now, |links, cx| links.received(id, &message, cx)) {
@@ -245,7 +245,13 @@ impl Stream {
     }
 
     /// Checks and stores the next message of the link with this number.
-    fn copy_message(&mut self, number: usize, next: NextMessage, message: Inbound, now: Timestamp) {
+    fn copy_message(
+        &mut self,
+        number: usize,
+        next: NextMessage,
+        message: InboundMessage,
+        now: Timestamp,
+    ) {
         if let Some(last) = next.gap_end()
             && self.skip_to(last, now).is_err()
         {

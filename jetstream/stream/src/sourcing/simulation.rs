@@ -5,7 +5,7 @@
 //! be compared.
 
 use crate::tests::{Bench, START, config, header};
-use crate::{Change, Inbound, StreamContext, StreamEffect, SubscriptionId};
+use crate::{Change, InboundMessage, StreamContext, StreamEffect, SubscriptionId};
 use bytes::Bytes;
 use jetstream_api::config::{
     DiscardPolicy, RetentionPolicy, StreamConsumerSource, StreamSource, SubjectTransformConfig,
@@ -159,9 +159,9 @@ impl Simulation {
         self.bench.stream.received(id, message, self.bench.now);
     }
 
-    fn response(&mut self, mut config: Value) -> Inbound {
+    fn response(&mut self, mut config: Value) -> InboundMessage {
         if self.is_one_in(25) {
-            return Inbound { payload: "not JSON".into(), ..Inbound::default() };
+            return InboundMessage { payload: "not JSON".into(), ..InboundMessage::default() };
         }
         if self.is_one_in(5) {
             let kinds = [
@@ -172,7 +172,10 @@ impl Simulation {
                 ErrorKind::StreamNotFound,
             ];
             let body = json!({ "error": ApiError::from(pick(&mut self.random, &kinds)) });
-            return Inbound { payload: body.to_string().into(), ..Inbound::default() };
+            return InboundMessage {
+                payload: body.to_string().into(),
+                ..InboundMessage::default()
+            };
         }
 
         let requested = config["opt_start_seq"].as_u64().unwrap_or(1) - 1;
@@ -198,10 +201,10 @@ impl Simulation {
         let identity = ["first", "first", "second", "third"][self.history];
         let fields = [(headers::STREAM_IDENTITY, identity), (headers::STREAM_EPOCHS, &history)];
         let header = header(&fields[..pick(&mut self.random, &[0, 1, 2, 2, 2])]);
-        Inbound { header, payload: body.to_string().into(), ..Inbound::default() }
+        InboundMessage { header, payload: body.to_string().into(), ..InboundMessage::default() }
     }
 
-    fn delivery(&mut self, id: SubscriptionId) -> Inbound {
+    fn delivery(&mut self, id: SubscriptionId) -> InboundMessage {
         let random = &mut self.random;
         let subscription = self.subscriptions.get_mut(&id).expect("subscribed");
         subscription.consumer_sequence += 1;
@@ -226,10 +229,16 @@ impl Simulation {
         let reply =
             format!("$JS.ACK.A.C.{count}.{stream_sequence}.{consumer_sequence}.{time}.{pending}");
         let (subject, header) = (subject.into(), header(fields));
-        Inbound { subject, reply: reply.into(), header, payload: "x".into(), ..Inbound::default() }
+        InboundMessage {
+            subject,
+            reply: reply.into(),
+            header,
+            payload: "x".into(),
+            ..InboundMessage::default()
+        }
     }
 
-    fn control_message(&mut self, id: SubscriptionId) -> Inbound {
+    fn control_message(&mut self, id: SubscriptionId) -> InboundMessage {
         let delivered = self.subscriptions[&id].consumer_sequence;
         let heartbeat = |delivered: u64, more: &str| {
             format!("NATS/1.0 100 Idle Heartbeat\r\nNats-Last-Consumer: {delivered}\r\n{more}\r\n")
@@ -242,7 +251,7 @@ impl Simulation {
             7..13 => (heartbeat(delivered, "Nats-Consumer-Stalled: $JS.FC.A.C.x\r\n"), ""),
             _ => (heartbeat(delivered, ""), ""),
         };
-        Inbound { header: header.into(), reply: reply.into(), ..Inbound::default() }
+        InboundMessage { header: header.into(), reply: reply.into(), ..InboundMessage::default() }
     }
 
     /// Commits a leader's proposals. The leader steps down if it cannot apply a proposal.

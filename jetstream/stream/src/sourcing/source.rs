@@ -14,7 +14,7 @@ use super::gaps::CopyPosition;
 use super::link::LinkConfig;
 use super::request::Start;
 use crate::epochs::OriginHistory;
-use crate::message::Inbound;
+use crate::message::InboundMessage;
 use crate::rules::MAX_HEADER_LEN;
 use bytes::Bytes;
 use jetstream_api::config::StreamConfig;
@@ -263,7 +263,7 @@ impl SourceState {
     /// Returns the header with which `stream` stores the origin's message with this sequence.
     pub(super) fn header_of_copy(
         &self,
-        message: &Inbound,
+        message: &InboundMessage,
         sequence: u64,
         config: &LinkConfig,
         stream: &StreamConfig,

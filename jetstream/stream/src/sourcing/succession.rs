@@ -16,7 +16,7 @@ use super::MAX_PER_TURN;
 use super::context::LinkContext;
 use super::link::{MAX_BACKOFF, REPEAT_INTERVAL};
 use super::request::{self, CreateResponse};
-use crate::message::{Outbound, StreamEffect, SubscriptionId};
+use crate::message::{OutboundMessage, StreamEffect, SubscriptionId};
 use crate::outbox::Outbox;
 use bytes::Bytes;
 use jetstream_api::config::StreamSource;
@@ -110,8 +110,8 @@ impl RetiredConsumers {
             let prefix = request::reply_prefix(origin, name, cx.settings);
             let reply = Bytes::from(cx.random.inbox(&prefix));
             cx.outbox.push(StreamEffect::Subscribe { id, subject: reply.clone() });
-            let deletion = Outbound::request(request::delete_subject(origin, name));
-            cx.send(Outbound { reply, ..deletion });
+            let deletion = OutboundMessage::request(request::delete_subject(origin, name));
+            cx.send(OutboundMessage { reply, ..deletion });
         }
     }
 

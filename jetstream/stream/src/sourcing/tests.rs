@@ -1,7 +1,7 @@
 use super::*;
-use crate::message::{Outbound, StreamEffect};
+use crate::message::{OutboundMessage, StreamEffect};
 use crate::tests::{Bench, START, config, header, seconds, sequence};
-use crate::{Published, StreamContext};
+use crate::{PublishOutcome, StreamContext};
 use bytes::Bytes;
 use jetstream_api::config::{
     DiscardPolicy, ExternalStream, StreamConsumerSource, StreamSource, SubjectTransformConfig,
@@ -39,7 +39,7 @@ fn transformed(name: &str, from: &str, to: &str) -> StreamSource {
 #[derive(Debug)]
 struct Request {
     responses: SubscriptionId,
-    message: Outbound,
+    message: OutboundMessage,
 }
 
 impl Request {
@@ -85,12 +85,12 @@ fn receive(
     header: &[u8],
     payload: &str,
 ) -> Vec<StreamEffect> {
-    let message = Inbound {
+    let message = InboundMessage {
         subject: Bytes::copy_from_slice(subject.as_bytes()),
         reply: Bytes::copy_from_slice(reply.as_bytes()),
         header: Bytes::copy_from_slice(header),
         payload: Bytes::copy_from_slice(payload.as_bytes()),
-        ..Inbound::default()
+        ..InboundMessage::default()
     };
     bench.stream.received(on, message, bench.now);
     bench.effects()
@@ -469,17 +469,17 @@ fn flow_control_is_answered_with_what_is_stored_once_it_is_durable() {
     let on = connect(&mut bench, &requested, 4);
     let header = b"NATS/1.0 100 FlowControl Request\r\n\r\n";
     let time = START.nanos();
-    let message = |reply: &str, header: &[u8], payload: &'static str| Inbound {
+    let message = |reply: &str, header: &[u8], payload: &'static str| InboundMessage {
         subject: Bytes::from_static(b"foo"),
         reply: Bytes::copy_from_slice(reply.as_bytes()),
         header: Bytes::copy_from_slice(header),
         payload: Bytes::from_static(payload.as_bytes()),
-        ..Inbound::default()
+        ..InboundMessage::default()
     };
     let delivery = message(&format!("$JS.ACK.O.C.1.5.1.{time}.0"), b"", "x");
     bench.stream.received(on, delivery, START);
     bench.stream.received(on, message("$JS.FC.O.C.z", header, ""), START);
-    let sends = |bench: &mut Bench| -> Vec<Outbound> {
+    let sends = |bench: &mut Bench| -> Vec<OutboundMessage> {
         std::iter::from_fn(|| bench.stream.poll_effect())
             .filter_map(|effect| match effect {
                 StreamEffect::Send(message) => Some(message),
@@ -495,7 +495,7 @@ fn flow_control_is_answered_with_what_is_stored_once_it_is_durable() {
     let stalled = b"NATS/1.0 100 Idle Heartbeat\r\nNats-Last-Consumer: 1\r\n\
         Nats-Consumer-Stalled: $JS.FC.O.C.w\r\n\r\n";
     let effects = receive(&mut bench, on, "$JS.X.y", "", stalled, "");
-    let expected = Outbound::request(Bytes::from_static(b"$JS.FC.O.C.w"));
+    let expected = OutboundMessage::request(Bytes::from_static(b"$JS.FC.O.C.w"));
     assert_eq!(effects, [StreamEffect::Send(expected)]);
 }
 
@@ -542,7 +542,7 @@ fn older_origin_is_asked_for_a_plain_consumer() {
         let body = format!(r#"{{"error":{{"code":400,"err_code":{code}}}}}"#);
         bench.stream.received(
             first.responses,
-            Inbound { payload: Bytes::from(body.clone()), ..Inbound::default() },
+            InboundMessage { payload: Bytes::from(body.clone()), ..InboundMessage::default() },
             bench.now,
         );
         // A server of version 2.14 does not report the origin's identity.
@@ -551,7 +551,7 @@ fn older_origin_is_asked_for_a_plain_consumer() {
         assert_eq!(between.config(), first.config());
         bench.stream.received(
             between.responses,
-            Inbound { payload: Bytes::from(body), ..Inbound::default() },
+            InboundMessage { payload: Bytes::from(body), ..InboundMessage::default() },
             bench.now,
         );
         let second = request(&mut bench);
@@ -821,13 +821,13 @@ fn sources_resume_after_a_restart() {
     let mut bench =
         Bench::new(StreamConfig { subjects: vec!["own".to_owned()].into(), ..sourcing(sources) });
     let mut store = |subject: &str, source: &str| {
-        let message = Inbound {
+        let message = InboundMessage {
             subject: Bytes::copy_from_slice(subject.as_bytes()),
             header: header(&[("Nats-Stream-Source", source)]),
             from: super::super::Origin::Source,
-            ..Inbound::default()
+            ..InboundMessage::default()
         };
-        assert!(matches!(bench.stream.publish(message, START), Published::Stored(_)));
+        assert!(matches!(bench.stream.publish(message, START), PublishOutcome::Stored(_)));
     };
     store("a", "A 5 a > a");
     store("x.1", "B 9 b.* x.$1 b.1");
@@ -853,7 +853,7 @@ fn sources_are_added_and_removed_with_the_configuration() {
     let effects = bench.effects();
     let hash = short_hash(&short_hash("S $G"));
     let delete = format!("$JS.API.CONSUMER.DELETE.A.JS_SRC_{hash}");
-    let deletes: Vec<&Outbound> = effects
+    let deletes: Vec<&OutboundMessage> = effects
         .iter()
         .filter_map(|effect| match effect {
             StreamEffect::Send(message) => Some(message),

@@ -30,12 +30,12 @@ fn get_last(bench: &mut Bench, subject: &str, body: &str) -> Vec<(String, String
 }
 
 /// Takes one step of a reply.
-fn step(bench: &mut Bench, response: &mut DirectGet) -> Option<Outbound> {
+fn step(bench: &mut Bench, response: &mut DirectGet) -> Option<OutboundMessage> {
     let reading = bench.stream.store().with(|store| response.read(store));
     bench.stream.advance_direct(response, reading)
 }
 
-fn next(bench: &mut Bench, response: &mut DirectGet) -> Option<Outbound> {
+fn next(bench: &mut Bench, response: &mut DirectGet) -> Option<OutboundMessage> {
     std::iter::from_fn(|| (!response.is_done()).then(|| step(bench, response))).flatten().next()
 }
 

@@ -53,8 +53,8 @@ fn open(disk: &SimDisk, config: StreamConfig) -> StoreResult<Stream> {
     Ok(stream)
 }
 
-fn publish(stream: &mut Stream, fields: &[(&str, &str)], payload: &str) -> Published {
-    let message = Inbound {
+fn publish(stream: &mut Stream, fields: &[(&str, &str)], payload: &str) -> PublishOutcome {
+    let message = InboundMessage {
         subject: Bytes::from_static(b"foo.a"),
         reply: Bytes::from_static(b"reply"),
         header: header(fields),

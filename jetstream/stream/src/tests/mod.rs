@@ -53,7 +53,7 @@ pub(super) fn header(fields: &[(&str, &str)]) -> Bytes {
 impl Stream {
     /// Handles a message published on one of the stream's subjects, waiting for the disk if
     /// necessary.
-    pub(crate) fn publish(&mut self, message: Inbound, now: Timestamp) -> Published {
+    pub(crate) fn publish(&mut self, message: InboundMessage, now: Timestamp) -> PublishOutcome {
         let mut published = self.start_publish(message, now);
         while self.awaited().is_some() || self.has_more() {
             published = self.next_step(now).unwrap_or(published);
@@ -68,7 +68,7 @@ impl Stream {
         proposal: &Proposal,
         place: StorePosition,
         now: Timestamp,
-    ) -> Published {
+    ) -> PublishOutcome {
         let fields = PublishHeaders::parse(&proposal.header);
         let published = self.apply_as(proposal, place, BatchMember::of(&fields), now);
         self.settle(now);
@@ -152,7 +152,7 @@ impl Bench {
         std::iter::from_fn(|| self.stream.poll_effect()).collect()
     }
 
-    pub(super) fn sent(&mut self) -> Vec<Outbound> {
+    pub(super) fn sent(&mut self) -> Vec<OutboundMessage> {
         let effects = self.effects().into_iter();
         effects
             .filter_map(|effect| match effect {
@@ -169,8 +169,8 @@ impl Bench {
         fields: &[(&str, &str)],
         payload: &str,
         reply: &str,
-    ) -> (Published, Vec<Outbound>) {
-        let message = Inbound {
+    ) -> (PublishOutcome, Vec<OutboundMessage>) {
+        let message = InboundMessage {
             subject: Bytes::copy_from_slice(subject.as_bytes()),
             reply: Bytes::copy_from_slice(reply.as_bytes()),
             header: header(fields),
@@ -198,7 +198,7 @@ impl Bench {
         payload: &str,
     ) -> u64 {
         match self.publish_all(subject, fields, payload, "").0 {
-            Published::Stored(sequence) => sequence.get(),
+            PublishOutcome::Stored(sequence) => sequence.get(),
             other => panic!("{other:?}"),
         }
     }
@@ -216,7 +216,7 @@ impl Bench {
     ) -> ApiError {
         let before = self.stream.state();
         let (published, sent) = self.publish_all(subject, fields, payload, "reply");
-        let Published::Refused(error) = published else { panic!("{published:?}") };
+        let PublishOutcome::Refused(error) = published else { panic!("{published:?}") };
         let json = jetstream_api::gojson::to_vec(&error).expect("plain value");
         let json = String::from_utf8(json).expect("text");
         let expected = format!(r#"{{"error":{json},"stream":"S","seq":0}}"#);

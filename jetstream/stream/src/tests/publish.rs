@@ -14,18 +14,21 @@ const OTHER_SUBJECT: &str = "Nats-Expected-Last-Subject-Sequence-Subject";
 #[test]
 fn message_is_stored_acknowledged_and_reported_to_consumers() {
     let mut bench = Bench::new(config(&["foo.*"]));
-    let message = Inbound {
+    let message = InboundMessage {
         subject: Bytes::from_static(b"foo.a"),
         reply: Bytes::from_static(b"_INBOX.1"),
         payload: Bytes::from_static(b"hello"),
-        ..Inbound::default()
+        ..InboundMessage::default()
     };
-    assert_eq!(bench.stream.publish(message, START), Published::Stored(sequence(1)));
+    assert_eq!(bench.stream.publish(message, START), PublishOutcome::Stored(sequence(1)));
     assert_eq!(
         bench.effects(),
         [
             StreamEffect::Stored { sequence: sequence(1), subject: Bytes::from_static(b"foo.a") },
-            StreamEffect::Send(Outbound::answer("_INBOX.1".into(), r#"{"stream":"S","seq":1}"#)),
+            StreamEffect::Send(OutboundMessage::answer(
+                "_INBOX.1".into(),
+                r#"{"stream":"S","seq":1}"#
+            )),
             StreamEffect::Usage { delta: 5 + 5 + 16 },
         ]
     );
@@ -36,11 +39,11 @@ fn message_is_stored_acknowledged_and_reported_to_consumers() {
 fn replies_wait_until_their_messages_are_durable() {
     let mut bench = Bench::new(config(&["foo"]));
     let publish = |bench: &mut Bench, id: &str| {
-        let message = Inbound {
+        let message = InboundMessage {
             subject: Bytes::from_static(b"foo"),
             reply: Bytes::from_static(b"r"),
             header: header(&[(ID, id)]),
-            ..Inbound::default()
+            ..InboundMessage::default()
         };
         bench.stream.publish(message, START)
     };
@@ -52,7 +55,7 @@ fn replies_wait_until_their_messages_are_durable() {
     publish(&mut bench, "a");
     publish(&mut bench, "b");
     // The reply to a duplicate must wait until the original message is durable.
-    assert_eq!(publish(&mut bench, "b"), Published::Duplicate(sequence(2)));
+    assert_eq!(publish(&mut bench, "b"), PublishOutcome::Duplicate(sequence(2)));
     assert_eq!(sends(&mut bench), 0);
     assert!(bench.stream.has_pending_replies());
     bench.stream.committed(sequence(1));
@@ -87,12 +90,12 @@ fn acknowledgement_names_the_domain() {
 #[test]
 fn status_and_request_info_are_not_stored() {
     let mut bench = Bench::new(config(&["foo"]));
-    let message = Inbound {
+    let message = InboundMessage {
         subject: Bytes::from_static(b"foo"),
         header: Bytes::from_static(
             b"NATS/1.0 503 No\r\nA: b\r\nNats-Request-Info: {\"acc\":\"A\"}\r\n\r\n",
         ),
-        ..Inbound::default()
+        ..InboundMessage::default()
     };
     bench.stream.publish(message, START);
     assert_eq!(bench.header_of(1), "NATS/1.0\r\nA: b\r\n\r\n");
@@ -151,7 +154,7 @@ fn ids_are_known_again_after_a_restart() {
     bench.stream.start(now);
     assert_eq!(bench.stream.message_ids(), 1);
     let (published, _) = bench.publish_all("foo", &[(ID, "new")], "", "");
-    assert_eq!(published, Published::Duplicate(sequence(2)));
+    assert_eq!(published, PublishOutcome::Duplicate(sequence(2)));
     let id = "Nats-Expected-Last-Msg-Id";
     assert_eq!(bench.error("foo", &[(id, "x")], "").description, "wrong last msg ID: new");
     bench.put_with("foo", &[(id, "new")], "");
@@ -287,15 +290,15 @@ fn record_that_no_file_can_hold_is_refused() {
     // The store is a memory store, so the rule must be checked before the store is called.
     let store = MemoryStore::new(super::config(&["foo"])).expect("memory storage");
     let mut stream = Stream::new(config, START, Box::new(store), StreamContext::default());
-    let large = |len: usize| Inbound {
+    let large = |len: usize| InboundMessage {
         subject: Bytes::from_static(b"foo"),
         payload: Bytes::from(vec![0; len]),
-        ..Inbound::default()
+        ..InboundMessage::default()
     };
     let max = (32 << 20) - 30 - 3;
     let error = ErrorKind::StreamStoreFailed.with("message too large");
-    assert_eq!(stream.publish(large(max + 1), START), Published::Refused(error));
-    assert_eq!(stream.publish(large(max), START), Published::Stored(sequence(1)));
+    assert_eq!(stream.publish(large(max + 1), START), PublishOutcome::Refused(error));
+    assert_eq!(stream.publish(large(max), START), PublishOutcome::Stored(sequence(1)));
 }
 
 #[test]
@@ -339,7 +342,11 @@ fn publish_gets_the_write_error_if_the_message_that_fills_its_subject_is_lost() 
         ..config(&["a"])
     });
     for _ in 0..2 {
-        let message = Inbound { subject: "a".into(), reply: "reply".into(), ..Inbound::default() };
+        let message = InboundMessage {
+            subject: "a".into(),
+            reply: "reply".into(),
+            ..InboundMessage::default()
+        };
         bench.stream.publish(message, START);
     }
     bench.stream.store_failed(StoreError::Io("disk on fire".to_owned()));
@@ -475,8 +482,9 @@ fn republish_to_an_invalid_subject_is_suppressed() {
         }),
         ..config(&["one"])
     });
-    let message = Inbound { subject: Bytes::from_static(b"one"), ..Inbound::default() };
-    assert_eq!(bench.stream.publish(message, START), Published::Stored(sequence(1)));
+    let message =
+        InboundMessage { subject: Bytes::from_static(b"one"), ..InboundMessage::default() };
+    assert_eq!(bench.stream.publish(message, START), PublishOutcome::Stored(sequence(1)));
     let effects = bench.effects();
     assert!(!effects.iter().any(|effect| matches!(effect, StreamEffect::Send(_))));
     assert!(
@@ -497,8 +505,9 @@ fn republished_message_cannot_act_as_an_api_request_or_acknowledgement() {
             headers_only: false,
         };
         let mut bench = Bench::new(StreamConfig { republish: Some(republish), ..config(&["one"]) });
-        let message = Inbound { subject: Bytes::from_static(b"one"), ..Inbound::default() };
-        assert_eq!(bench.stream.publish(message, START), Published::Stored(sequence(1)));
+        let message =
+            InboundMessage { subject: Bytes::from_static(b"one"), ..InboundMessage::default() };
+        assert_eq!(bench.stream.publish(message, START), PublishOutcome::Stored(sequence(1)));
         assert!(!bench.effects().iter().any(|effect| matches!(effect, StreamEffect::Send(_))));
     }
 }
@@ -566,7 +575,7 @@ fn publishers_are_told_why_a_store_fails() {
     bench.put("foo");
     bench.stream.store_failed(StoreError::Io("disk on fire".to_owned()));
     let (published, sent) = bench.publish_all("foo", &[], "", "reply");
-    assert_eq!(published, Published::Failed(StoreError::Io("disk on fire".to_owned())));
+    assert_eq!(published, PublishOutcome::Failed(StoreError::Io("disk on fire".to_owned())));
     let told = String::from_utf8_lossy(&sent[0].payload);
     assert!(told.contains("10077") && told.contains("disk on fire"), "{told}");
     assert!(bench.stream.write_error().is_some());
@@ -598,8 +607,8 @@ fn applying_at_a_given_position_requires_the_next_sequence() {
     let proposal = Proposal { subject: Bytes::from_static(b"foo"), ..Proposal::default() };
     let at = |number| StorePosition::At { sequence: sequence(number), timestamp: START };
     // A stream without any state may start anywhere.
-    assert_eq!(bench.stream.apply(&proposal, at(5), START), Published::Stored(sequence(5)));
-    assert_eq!(bench.stream.apply(&proposal, at(7), START), Published::OutOfSequence);
-    assert_eq!(bench.stream.apply(&proposal, at(6), START), Published::Stored(sequence(6)));
+    assert_eq!(bench.stream.apply(&proposal, at(5), START), PublishOutcome::Stored(sequence(5)));
+    assert_eq!(bench.stream.apply(&proposal, at(7), START), PublishOutcome::OutOfSequence);
+    assert_eq!(bench.stream.apply(&proposal, at(6), START), PublishOutcome::Stored(sequence(6)));
     assert_eq!(bench.held(), [5, 6]);
 }

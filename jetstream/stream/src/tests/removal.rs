@@ -107,7 +107,7 @@ fn deleted_stream_announces_its_deletion_and_accepts_no_more_messages() {
     assert_eq!(effects.last(), Some(&StreamEffect::Usage { delta: -5 * (5 + 16) }));
     assert!(matches!(
         bench.publish_all("foo.a", &[], "", "").0,
-        Published::Refused(error) if error.description == "store is closed"
+        PublishOutcome::Refused(error) if error.description == "store is closed"
     ));
 }
 

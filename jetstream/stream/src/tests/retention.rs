@@ -33,13 +33,13 @@ fn interest_stream_assigns_sequences_to_messages_without_interest() {
     assert_eq!((state.messages, state.last_seq), (0, sequence(2)));
     assert_eq!(state.last_time, bench.now);
     let (published, _) = bench.publish_all("foo.b", &[("Nats-Msg-Id", "x")], "", "");
-    assert_eq!(published, Published::Duplicate(sequence(1)), "the id is remembered");
+    assert_eq!(published, PublishOutcome::Duplicate(sequence(1)), "the id is remembered");
     bench.interested_in(&["foo.b"]);
-    assert_eq!(bench.publish_all("foo.a", &[], "", "").0, Published::NoInterest(sequence(3)));
+    assert_eq!(bench.publish_all("foo.a", &[], "", "").0, PublishOutcome::NoInterest(sequence(3)));
     bench.put("foo.b");
     assert_eq!(bench.held(), [4]);
     bench.interested_in(&[]);
-    assert_eq!(bench.publish_all("foo.b", &[], "", "").0, Published::NoInterest(sequence(5)));
+    assert_eq!(bench.publish_all("foo.b", &[], "", "").0, PublishOutcome::NoInterest(sequence(5)));
 }
 
 #[test]

@@ -28,10 +28,10 @@ fn rollup_of_all_keeps_only_the_message() {
 #[test]
 fn consumers_are_told_where_to_continue_after_a_rollup() {
     let mut bench = bench();
-    let message = Inbound {
+    let message = InboundMessage {
         subject: Bytes::from_static(b"foo.a"),
         header: header(&[(ROLLUP, "sub")]),
-        ..Inbound::default()
+        ..InboundMessage::default()
     };
     bench.stream.publish(message, START);
     let purged: Vec<StreamEffect> = bench
@@ -66,15 +66,15 @@ fn rollup_needs_permission_and_a_known_kind() {
 
 #[test]
 fn sourced_rollup_passes_but_has_effect_only_where_allowed() {
-    let sourced = || Inbound {
+    let sourced = || InboundMessage {
         subject: Bytes::from_static(b"foo.a"),
         header: header(&[(ROLLUP, "sub")]),
         from: Origin::Source,
-        ..Inbound::default()
+        ..InboundMessage::default()
     };
     let mut denying = Bench::new(config(&["foo.*"]));
     denying.put("foo.a");
-    assert_eq!(denying.stream.publish(sourced(), START), Published::Stored(sequence(2)));
+    assert_eq!(denying.stream.publish(sourced(), START), PublishOutcome::Stored(sequence(2)));
     assert_eq!(denying.held(), [1, 2]);
     let mut allowing = bench();
     allowing.stream.publish(sourced(), START);

@@ -13,7 +13,7 @@ fn trace(
     payload: &str,
     only: bool,
 ) -> Traced {
-    let message = Inbound {
+    let message = InboundMessage {
         subject: Bytes::copy_from_slice(subject.as_bytes()),
         reply: Bytes::from_static(b"reply"),
         header: header(fields),
@@ -140,7 +140,7 @@ fn trace_only_message_does_not_start_a_batch() {
     assert_eq!(trace(&mut bench, "foo", &fields, "x", true).error, "");
     let next = [("Nats-Batch-Id", "b"), ("Nats-Batch-Sequence", "2")];
     let (published, _) = bench.publish_all("foo", &next, "x", "");
-    assert!(matches!(published, Published::Refused(_)), "{published:?}");
+    assert!(matches!(published, PublishOutcome::Refused(_)), "{published:?}");
     assert_eq!(trace(&mut bench, "foo", &fields, "x", false).subject, "foo");
 }
 

@@ -78,11 +78,11 @@ fn republishing_and_transforming_change_with_the_configuration() {
 #[test]
 fn enabling_ttls_applies_to_messages_that_are_already_stored() {
     let mut bench = Bench::new(config(&["foo"]));
-    let sourced = Inbound {
+    let sourced = InboundMessage {
         subject: Bytes::from_static(b"foo"),
         header: header(&[("Nats-TTL", "1s")]),
         from: Origin::Source,
-        ..Inbound::default()
+        ..InboundMessage::default()
     };
     bench.stream.publish(sourced, START);
     bench.wait(seconds(60));

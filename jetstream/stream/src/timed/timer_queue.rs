@@ -4,7 +4,7 @@
 //! * A queued message has no reply subject, and its origin matches its cause.
 //! * The queue holds at most one firing of each schedule, because the store waits for the outcome.
 
-use crate::message::{Inbound, Origin, Published};
+use crate::message::{InboundMessage, Origin, PublishOutcome};
 use bytes::Bytes;
 use jetstream_api::error::{ApiError, ErrorKind};
 use jetstream_api::types::StreamSequence;
@@ -26,7 +26,7 @@ pub(crate) struct TimerQueue {
     /// The messages that have expired, and that the stream must remove.
     expired: VecDeque<StreamSequence>,
     /// The markers and scheduled messages that the stream must publish.
-    messages: VecDeque<(Inbound, Cause)>,
+    messages: VecDeque<(InboundMessage, Cause)>,
 }
 
 impl TimerQueue {
@@ -67,15 +67,15 @@ impl TimerQueue {
         cause: Cause,
     ) {
         let (reply, from) = (Bytes::new(), origin_of(&cause));
-        self.messages.push_back((Inbound { subject, reply, header, payload, from }, cause));
+        self.messages.push_back((InboundMessage { subject, reply, header, payload, from }, cause));
     }
 
-    pub(crate) fn pop_message(&mut self) -> Option<(Inbound, Cause)> {
+    pub(crate) fn pop_message(&mut self) -> Option<(InboundMessage, Cause)> {
         self.messages.pop_front()
     }
 
     /// Undoes [`TimerQueue::pop_message`], because the message must wait for a block.
-    pub(crate) fn put_back_message(&mut self, message: Inbound, cause: Cause) {
+    pub(crate) fn put_back_message(&mut self, message: InboundMessage, cause: Cause) {
         self.messages.push_front((message, cause));
     }
 
@@ -107,16 +107,16 @@ impl TimerQueue {
     pub(super) fn record_outcome(
         &mut self,
         cause: &Cause,
-        published: &Published,
+        published: &PublishOutcome,
         store: &mut StoreSlot,
         now: Timestamp,
     ) {
         if cause.is_schedule {
-            if published.sequence().is_none() && *published != Published::Staged {
+            if published.sequence().is_none() && *published != PublishOutcome::Staged {
                 let event = ScheduleEvent::Refused(cause.sequence);
                 store.notify(move |store| store.record_schedule_event(event, now));
             }
-        } else if matches!(published, Published::Refused(error) if is_limit(error)) {
+        } else if matches!(published, PublishOutcome::Refused(error) if is_limit(error)) {
             // Freeing space must not require space, so the message expires without a marker.
             self.push_expired(cause.sequence);
         }

@@ -1,7 +1,7 @@
 //! The progress of the one traced message that a stream handles at a time.
 
 use crate::check::error_text;
-use crate::message::Published;
+use crate::message::PublishOutcome;
 use bytes::Bytes;
 use jetstream_api::error::ErrorKind;
 use jetstream_api::message::Traced;
@@ -45,7 +45,7 @@ impl Trace {
     }
 
     /// Records the final result of the publish.
-    pub(super) fn end_publishing(&mut self, published: &Published) {
+    pub(super) fn end_publishing(&mut self, published: &PublishOutcome) {
         if let Some(Phase::Publishing(subject)) = self.0.as_deref() {
             self.finish(outcome(subject.clone(), published.clone()));
         }
@@ -66,21 +66,23 @@ impl Trace {
 }
 
 /// Converts the result of a publish on `subject` into the outcome for its trace.
-pub(super) fn outcome(subject: Bytes, published: Published) -> Traced {
+pub(super) fn outcome(subject: Bytes, published: PublishOutcome) -> Traced {
     let told = |error: String| Traced { subject: subject.clone(), error, ..Traced::default() };
     match published {
-        Published::NoInterest(_) => Traced { subject, no_interest: true, ..Traced::default() },
-        Published::Stored(_) | Published::Staged | Published::Handled => told(String::new()),
-        Published::Duplicate(_) => {
+        PublishOutcome::NoInterest(_) => Traced { subject, no_interest: true, ..Traced::default() },
+        PublishOutcome::Stored(_) | PublishOutcome::Staged | PublishOutcome::Handled => {
+            told(String::new())
+        }
+        PublishOutcome::Duplicate(_) => {
             Traced { subject: Bytes::new(), ..told("msgid is duplicate".to_owned()) }
         }
         // This check fails before the stream has determined the message's subject, so the trace
         // shows none.
-        Published::Refused(error) if error.is(ErrorKind::InsufficientResources) => {
+        PublishOutcome::Refused(error) if error.is(ErrorKind::InsufficientResources) => {
             Traced { error: error_text(&error), ..Traced::default() }
         }
-        Published::Refused(error) => told(error_text(&error)),
-        Published::OutOfSequence => told("last sequence mismatch".to_owned()),
-        Published::Failed(error) => told(error.to_string()),
+        PublishOutcome::Refused(error) => told(error_text(&error)),
+        PublishOutcome::OutOfSequence => told("last sequence mismatch".to_owned()),
+        PublishOutcome::Failed(error) => told(error.to_string()),
     }
 }

@@ -27,7 +27,7 @@ use jetstream_api::types::StreamSequence;
 use jetstream_store::deletes::ReplicatedState;
 use jetstream_store::error::StoreError;
 use jetstream_store::limits::Limits;
-use jetstream_stream::{NotApplied, ReplicatedMessage, Stream};
+use jetstream_stream::{ApplyError, ReplicatedMessage, Stream};
 use jetstream_util::time::Time;
 use std::sync::Arc;
 use std::task::Poll;
@@ -461,14 +461,14 @@ impl StreamReplica {
         }
     }
 
-    fn not_applied(&mut self, why: NotApplied, cx: &mut ClusterContext<'_>) -> EntryOutcome {
+    fn not_applied(&mut self, why: ApplyError, cx: &mut ClusterContext<'_>) -> EntryOutcome {
         match why {
-            NotApplied::Missing(last) if self.phase.is_applying() => self.start_catch_up(last, cx),
+            ApplyError::Missing(last) if self.phase.is_applying() => self.start_catch_up(last, cx),
             // A snapshot or a repair began during the entry's job, and takes precedence.
-            NotApplied::Missing(_) => {}
-            NotApplied::Failed(error) => self.store_failed(&error, cx),
-            NotApplied::Limits(limits) => self.enforce_limits(limits, cx),
-            NotApplied::Busy => {}
+            ApplyError::Missing(_) => {}
+            ApplyError::Failed(error) => self.store_failed(&error, cx),
+            ApplyError::Limits(limits) => self.enforce_limits(limits, cx),
+            ApplyError::Busy => {}
         }
         EntryOutcome::Stalled
     }
@@ -497,7 +497,7 @@ impl StreamReplica {
                     return self.not_applied(why, cx);
                 }
                 if replica.limits_in_force() != limits {
-                    return self.not_applied(NotApplied::Limits(limits), cx);
+                    return self.not_applied(ApplyError::Limits(limits), cx);
                 }
                 replica.limits_applied();
                 let expired = Purge::of_expired(first, replica);

@@ -1,6 +1,6 @@
 //! A link's request for a consumer, from the first transmission until the reply.
 
-use crate::message::{Outbound, StreamEffect, SubscriptionId};
+use crate::message::{OutboundMessage, StreamEffect, SubscriptionId};
 use crate::sourcing::context::LinkContext;
 use crate::sourcing::request::{self, Kind};
 use bytes::Bytes;
@@ -81,7 +81,12 @@ impl PendingRequest {
 
     /// Returns the message for the origin. `identity` is the origin's identity, or empty if
     /// unknown.
-    pub(super) fn message(&self, kind: Kind, source: &StreamSource, identity: &str) -> Outbound {
+    pub(super) fn message(
+        &self,
+        kind: Kind,
+        source: &StreamSource,
+        identity: &str,
+    ) -> OutboundMessage {
         let (subject, payload) = match &self.action {
             Action::Create(config) => (
                 request::create_subject(source, config),
@@ -104,7 +109,12 @@ impl PendingRequest {
             Level::Any => {}
         }
         let reply = self.reply.clone();
-        Outbound { reply, header: header.into(), payload, ..Outbound::request(subject) }
+        OutboundMessage {
+            reply,
+            header: header.into(),
+            payload,
+            ..OutboundMessage::request(subject)
+        }
     }
 
     /// Prepares a repetition. The reply subject stays, so that the reply of a slow origin still

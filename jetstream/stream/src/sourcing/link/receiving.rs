@@ -10,7 +10,7 @@
 use super::consumer::{FlowControl, MAX_FLOW_REPLY_BYTES};
 use super::{Link, Phase, Role};
 use crate::apply::StorePosition;
-use crate::message::{Inbound, Origin, Outbound, Published, StreamEffect};
+use crate::message::{InboundMessage, Origin, OutboundMessage, PublishOutcome, StreamEffect};
 use crate::republish;
 use crate::sourcing::context::LinkContext;
 use crate::sourcing::delivery::{self, Delivery, is_control};
@@ -81,14 +81,14 @@ pub(in crate::sourcing) enum StoreOutcome {
 
 impl StoreOutcome {
     /// Returns the outcome for a copy that has passed the stream's checks.
-    pub(in crate::sourcing) fn of(published: Published) -> Self {
+    pub(in crate::sourcing) fn of(published: PublishOutcome) -> Self {
         match published {
-            Published::Refused(error) if error.is(ErrorKind::StreamStoreFailed) => {
+            PublishOutcome::Refused(error) if error.is(ErrorKind::StreamStoreFailed) => {
                 Self::Full(error)
             }
-            Published::Refused(error) => Self::Refused(error),
-            Published::OutOfSequence => Self::OutOfSequence,
-            Published::Failed(_) => Self::Failed,
+            PublishOutcome::Refused(error) => Self::Refused(error),
+            PublishOutcome::OutOfSequence => Self::OutOfSequence,
+            PublishOutcome::Failed(_) => Self::Failed,
             _ => Self::Accepted,
         }
     }
@@ -99,7 +99,7 @@ impl Link {
     /// must copy the message.
     pub(super) fn delivered(
         &mut self,
-        message: &Inbound,
+        message: &InboundMessage,
         cx: &mut LinkContext<'_>,
     ) -> Option<NextMessage> {
         self.liveness.record_contact(cx.now);
@@ -127,9 +127,9 @@ impl Link {
     pub(in crate::sourcing) fn advance(
         &mut self,
         next: &NextMessage,
-        message: Inbound,
+        message: InboundMessage,
         cx: &mut LinkContext<'_>,
-    ) -> Option<(Inbound, PreviousPosition)> {
+    ) -> Option<(InboundMessage, PreviousPosition)> {
         let Phase::Receiving(consumer) = &mut self.phase else { return None };
         let sequence = next.stream_sequence;
         let mut previous = PreviousPosition {
@@ -169,7 +169,8 @@ impl Link {
         };
 
         let subject = self.config.transformed(message.subject, cx.random);
-        let copy = Inbound { subject, reply: Bytes::new(), header, payload: message.payload, from };
+        let copy =
+            InboundMessage { subject, reply: Bytes::new(), header, payload: message.payload, from };
         Some((copy, previous))
     }
 
@@ -342,7 +343,7 @@ impl Link {
         header.extend_from_slice(b"\r\n");
         self.last_consumer.record_ack(self.origin_sequence);
         // The reply must not be sent before the messages that it acknowledges are durable.
-        cx.send_held(Outbound { header: header.into(), ..Outbound::request(reply) });
+        cx.send_held(OutboundMessage { header: header.into(), ..OutboundMessage::request(reply) });
         if self.phase.is_draining() {
             self.retry(cx);
         }
@@ -392,7 +393,7 @@ impl Link {
                      {origin}; check the export, import and permissions of '$JS.FC.>'"
                 ));
             }
-            cx.send_held(Outbound::request(reply));
+            cx.send_held(OutboundMessage::request(reply));
         }
     }
 }

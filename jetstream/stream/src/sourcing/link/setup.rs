@@ -4,7 +4,7 @@ use super::consumer::{ConsumerDescription, ConsumerRecord, OriginConsumer};
 use super::pending_request::{Action, Level, PendingRequest};
 use super::{Link, Phase, Role, Task};
 use crate::epochs::OriginHistory;
-use crate::message::{Inbound, StreamEffect};
+use crate::message::{InboundMessage, StreamEffect};
 use crate::sourcing::context::LinkContext;
 use crate::sourcing::gaps::CopyPosition;
 use crate::sourcing::mirror::MirrorVerdict;
@@ -115,7 +115,11 @@ impl Link {
     }
 
     /// Handles the reply to a request.
-    pub(super) fn replied(&mut self, message: &Inbound, cx: &mut LinkContext<'_>) -> Option<Task> {
+    pub(super) fn replied(
+        &mut self,
+        message: &InboundMessage,
+        cx: &mut LinkContext<'_>,
+    ) -> Option<Task> {
         let Some(mut response) = CreateResponse::decode(&message.payload) else {
             // Another reply may come; the request times out if it does not.
             self.report_bad_response(&message.payload, cx);
