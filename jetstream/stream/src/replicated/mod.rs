@@ -340,7 +340,8 @@ impl Stream {
     /// Whether the store is exactly the result of the applied entries, so that a snapshot can
     /// replace those entries.
     pub fn matches_log(&self) -> bool {
-        self.replication.replica().is_some_and(|replica| replica.ends_at(self.last_sequence))&& self.write_error().is_none()
+        self.replication.replica().is_some_and(|replica| replica.ends_at(self.last_sequence))
+            && self.write_error().is_none()
             // After a failed read, the store may not have enforced its limits yet.
             && !matches!(self.trouble(), Some(StoreError::ReadFailed(_)))
             && !self.has_rollup()
