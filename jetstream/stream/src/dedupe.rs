@@ -1,12 +1,12 @@
 //! Message deduplication: the ids of recently stored messages.
 
-use super::Stream;
 use super::id_log::{Entry, IdLog};
 use jetstream_api::headers;
 use jetstream_api::types::StreamSequence;
 use jetstream_api::working_memory::{Use, WorkingMemory};
 use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::filter::SubjectFilter;
+use jetstream_store::lease::StoreSlot;
 use jetstream_store::{Lookup, Store};
 use jetstream_util::clock::ClockStep;
 use jetstream_util::meter::Charge;
@@ -17,15 +17,16 @@ use std::borrow::Cow;
 use std::ops::Range;
 use std::time::Duration;
 
-/// Expired ids are cleared away no more often than this.
+/// The minimum interval between two removals of expired ids.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
-/// The maximum number of ids that one call clears away.
+/// The maximum number of ids that one call removes.
 const MAX_EXPIRED_PER_TURN: usize = 4_000;
 /// Longer ids are remembered by their digest.
 const MAX_PLAIN_ID_BYTES: usize = 128;
 /// The memory charged for each id: about the size of a UUID with its record and its index entry.
 const BYTES_PER_ID: u64 = 128;
-/// The ids that one call of [`Stream::removed_ids`] looks at. The result must fit into a header.
+/// The number of ids that one call of [`Dedupe::removed_ids`] examines. The result must fit into a
+/// header.
 const IDS_PER_PAGE: usize = 64;
 
 /// The ids of all messages that were stored within the duplicate window.
@@ -36,17 +37,6 @@ pub(super) struct Dedupe {
     deadline: Option<Timestamp>,
     /// `None` until the ids belong to a stream.
     charge: Option<Charge>,
-}
-
-/// Whether a stream knows the ids of the messages in its store.
-pub(super) enum IdRecovery {
-    /// The ids are still to be read.
-    Due,
-    /// Reading the ids failed in this second (Unix time). It is retried in a different second.
-    Failed { error: Box<StoreError>, second: i64 },
-    /// The ids have been read, and updated for every message since, whether or not the stream is
-    /// replicated.
-    Done,
 }
 
 /// Returns the key under which an id is kept: the id or its digest. A digest begins with a line
@@ -72,7 +62,8 @@ pub struct RecentIds {
 }
 
 impl RecentIds {
-    /// Reads the ids, unless the store is so small that its stream can do that itself.
+    /// Reads the ids. Returns `None` if the store is so small that its stream can read the ids
+    /// quickly.
     pub fn of(store: &mut dyn Store, now: Timestamp) -> Option<Box<RecentIds>> {
         let state = store.fast_state();
         let window = store.config().duplicate_window;
@@ -80,7 +71,7 @@ impl RecentIds {
         if state.messages < jetstream_store::limits::LARGE {
             return None;
         }
-        // After an error, the stream tries again and reports it.
+        // After an error, the stream repeats the read and reports the error.
         let dedupe = Dedupe::read(store, window, last, now).ok()?;
         Some(Box::new(RecentIds { dedupe, last }))
     }
@@ -131,7 +122,8 @@ impl Dedupe {
             next = message.sequence().next();
         }
 
-        // Startup reads the ids of all streams before a round of the memory budget can begin.
+        // At startup, the ids of all streams are read before the memory budget can evict anything,
+        // so release the loaded blocks now.
         store.release_memory();
         dedupe.expire(now);
         Ok(dedupe)
@@ -160,13 +152,13 @@ impl Dedupe {
         }
     }
 
-    /// The sequence under which a message of this id is stored.
+    /// Returns the sequence of the message with this id, if that message is within the window.
     pub(super) fn find(&self, id: &[u8], now: Timestamp) -> Option<StreamSequence> {
         let entry = self.ids.latest(&key_of(id))?;
         (!self.is_expired(entry.stored, now)).then_some(entry.sequence)
     }
 
-    /// Remembers that a message of this id was stored.
+    /// Remembers that a message with this id was stored.
     pub(super) fn insert(&mut self, id: &[u8], sequence: StreamSequence, stored: Timestamp) {
         if self.window.is_zero() {
             return;
@@ -219,6 +211,7 @@ impl Dedupe {
     }
 
     /// How many ids are held.
+    #[cfg(test)]
     pub(super) fn len(&self) -> usize {
         self.ids.len()
     }
@@ -229,33 +222,32 @@ impl Dedupe {
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RemovedId(u64, i64, String);
 
-impl Stream {
-    /// The positions of all remembered ids, for [`Stream::removed_ids`].
-    pub fn id_positions(&self) -> Range<u64> {
-        self.dedupe.ids.positions()
+impl Dedupe {
+    /// The positions of all remembered ids, for [`Dedupe::removed_ids`].
+    pub(super) fn positions(&self) -> Range<u64> {
+        self.ids.positions()
     }
 
-    /// Takes a bounded number of `positions`, and returns the ids at those positions that a copy of
-    /// the store up to `last` would lack.
-    pub fn removed_ids(
-        &mut self,
+    /// Takes a bounded number of `positions`, and returns the ids at those positions whose messages
+    /// have been removed. A replica that copies the store up to `last` cannot read those ids from
+    /// the messages.
+    pub(super) fn removed_ids(
+        &self,
+        store: &mut StoreSlot,
         positions: &mut Range<u64>,
         last: StreamSequence,
     ) -> Vec<RemovedId> {
-        positions.start = positions.start.max(self.id_positions().start);
+        positions.start = positions.start.max(self.positions().start);
         let mut removed = Vec::new();
         // Ids are mostly in order, so one search covers a run of removed messages.
         let mut gap = StreamSequence::ZERO..StreamSequence::ZERO;
         for position in positions.by_ref().take(IDS_PER_PAGE) {
-            let Some((key, Entry { sequence, stored })) = self.dedupe.ids.at(position) else {
+            let Some((key, Entry { sequence, stored })) = self.ids.at(position) else {
                 continue;
             };
             if !gap.contains(&sequence) {
                 gap = sequence
-                    ..self
-                        .store
-                        .with(|store| store.next_sequence_from(sequence))
-                        .unwrap_or(last.next());
+                    ..store.with(|store| store.next_sequence_from(sequence)).unwrap_or(last.next());
             }
             if sequence <= last && gap.contains(&sequence) {
                 let key = key.iter().copied().map(char::from).collect();
@@ -265,15 +257,16 @@ impl Stream {
         removed
     }
 
-    /// Remembers another replica's [`Stream::removed_ids`], unless later messages have used them.
-    pub fn import_ids(&mut self, ids: Vec<RemovedId>) {
+    /// Remembers the ids from another replica's [`Dedupe::removed_ids`], except ids that later
+    /// messages have used.
+    pub(super) fn import_ids(&mut self, ids: Vec<RemovedId>) {
         for RemovedId(sequence, stored, key) in ids {
             let sequence = StreamSequence::new(sequence);
             let key: Result<Vec<u8>, _> = key.chars().map(u8::try_from).collect();
             if let Ok(key) = key
-                && self.dedupe.ids.latest(&key).is_none_or(|known| known.sequence < sequence)
+                && self.ids.latest(&key).is_none_or(|known| known.sequence < sequence)
             {
-                self.dedupe.insert(&key, sequence, Timestamp::from_nanos(stored));
+                self.insert(&key, sequence, Timestamp::from_nanos(stored));
             }
         }
     }

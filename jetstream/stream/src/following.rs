@@ -11,7 +11,8 @@ use jetstream_store::filter::SubjectFilter;
 use jetstream_store::message::StoredMessage;
 use jetstream_store::read_budget::briefly;
 
-/// The most messages that follow in one reply, which a shard has to encode.
+/// The most messages that follow in one reply. The limit bounds the time that a shard spends to
+/// encode the reply.
 const MAX_MESSAGES: usize = 4096;
 /// The most bytes of subjects, headers and payloads in a reply with more than one message.
 const MAX_BYTES: usize = 512 << 10;
@@ -19,7 +20,7 @@ const MAX_BYTES: usize = 512 << 10;
 const MAX_EXAMINED: usize = 16_384;
 
 /// The result of [`read_following`].
-pub struct Following {
+pub struct FollowingMessages {
     /// The matching messages, in the order of their sequences.
     pub messages: Vec<StoredMessage>,
     /// No matching message up to this sequence is left out.
@@ -29,13 +30,13 @@ pub struct Following {
 /// Reads up to `count` matching messages after `first`, and none after `up_to_seq`.
 ///
 /// A read that fails or takes too long ends the batch. The client's next request starts at that
-/// message, and gets the error or a long job.
+/// message, and either gets the error or is run as a job.
 pub fn read_following(
     request: &GetRequest,
     store: &mut dyn Store,
     first: &StoredMessage,
     count: usize,
-) -> Following {
+) -> FollowingMessages {
     let size = |it: &StoredMessage| it.subject().len() + it.header().len() + it.payload().len();
     let filter = SubjectFilter::new(&request.next_for);
     // A search with the filter could walk all subjects of the stream for each message.
@@ -45,7 +46,7 @@ pub fn read_following(
         last = last.min(request.up_to_seq.into());
     }
 
-    let mut batch = Following { messages: Vec::new(), through: first.sequence() };
+    let mut batch = FollowingMessages { messages: Vec::new(), through: first.sequence() };
     let mut bytes = size(first);
     briefly(store, |store| {
         for _ in 0..MAX_EXAMINED {

@@ -1,33 +1,18 @@
 //! Recovery from transient store errors: a full disk, a lack of file descriptors, a failed read.
 //!
-//! A message that the store rejects is refused; others may still fit. Messages that the store
-//! accepted but could not write stay in memory and are written once the error clears, and the
+//! A message that the store rejects is refused, but other messages may still fit. Messages that the
+//! store accepted but could not write stay in memory and are written once the error clears, and the
 //! stream then resumes. The Go server accepts no messages until it is restarted.
 
 use super::{ReplicatedMessage, Stream, rules};
-use jetstream_api::config::StorageType;
-use jetstream_api::error::{ApiError, ErrorKind};
 use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::filter::SubjectFilter;
 use jetstream_store::{Lookup, Store};
 use jetstream_util::time::Timestamp;
 
 impl Stream {
-    /// Refuses a message that would use the disk reserve of a clustered server.
-    pub(super) fn check_disk_space(&self) -> Result<(), ApiError> {
-        let is_full = if self.is_replicated() {
-            self.replica_status().lacks_space
-        } else {
-            self.context.resources.is_disk_full()
-        };
-        if is_full && self.config.storage == StorageType::File {
-            return Err(ErrorKind::StreamStoreFailed.with("no space left on device"));
-        }
-        Ok(())
-    }
-
     /// Fails a replica that could not store a committed message. After a transient error,
-    /// [`Stream::trouble`] lasts until that message fits.
+    /// [`Stream::trouble`] returns the error until the store has room for that message.
     pub(super) fn replica_write_failed(&mut self, message: &ReplicatedMessage, error: &StoreError) {
         self.store_failed(error.clone());
         if error.is_passing() {
@@ -66,7 +51,8 @@ impl Stream {
         })
     }
 
-    /// Completes a retry. The interval counts from its end, which leaves time for the other timers.
+    /// Completes a retry. The interval until the next retry starts now, so that slow retries leave
+    /// time for the other timers.
     pub fn retried(&mut self, has_recovered: bool, now: Timestamp) {
         if has_recovered { self.resume(now) } else { self.failure.retry_later(now) }
     }
@@ -87,7 +73,7 @@ impl Stream {
         if self.write_error().is_some() {
             self.failure.set_error(None);
             self.outbox.resume();
-            self.rollups.extend(std::mem::take(&mut self.failed_rollups));
+            self.rollups.resume();
             if let Err(error) = self.record_last_message().and_then(|()| self.resume_batch(now)) {
                 self.store_failed(error);
                 return;
@@ -106,7 +92,7 @@ impl Stream {
             self.incidents.resumed(&error, self.last_sequence);
         }
         let (account, name) = (&self.context.account, &self.config.name);
-        self.warn(format!("JetStream stores messages on stream '{account} > {name}' again"));
+        self.outbox.warn(format!("JetStream stores messages on stream '{account} > {name}' again"));
         if self.is_replicated() {
             // New links would resume after the stored messages, and duplicate the messages that are
             // proposed but not yet stored.
@@ -116,8 +102,8 @@ impl Stream {
         }
     }
 
-    /// Accounts for messages that the store kept although storing returned an error from a later
-    /// step.
+    /// Advances the last sequence past messages that the store has accepted although the write
+    /// returned an error, and reports those messages as stored.
     fn record_last_message(&mut self) -> StoreResult<()> {
         self.drain_store();
         let last = self.store.fast_state().last_seq;

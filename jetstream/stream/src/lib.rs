@@ -4,7 +4,7 @@
 //! use jetstream_api::config::{StorageType, StreamConfig};
 //! use jetstream_api::stream::config::{ConfigContext, validate};
 //! use jetstream_store::memory::MemoryStore;
-//! use jetstream_stream::{Inbound, Stream, StreamContext, StreamEffect};
+//! use jetstream_stream::{InboundMessage, Stream, StreamContext, StreamEffect};
 //! use jetstream_util::time::Timestamp;
 //! let (name, storage) = ("ORDERS".into(), StorageType::Memory);
 //! let requested = StreamConfig { name, storage, ..StreamConfig::default() };
@@ -14,7 +14,8 @@
 //! let mut stream = Stream::new(config, now, store, StreamContext::default());
 //! stream.start(now);
 //!
-//! let order = Inbound { subject: "ORDERS".into(), reply: "inbox".into(), ..Inbound::default() };
+//! let (subject, reply) = ("ORDERS".into(), "inbox".into());
+//! let order = InboundMessage { subject, reply, ..InboundMessage::default() };
 //! stream.start_publish(order, now);
 //!
 //! // The acknowledgement waits until the driver reports that the message is durable.
@@ -26,9 +27,9 @@
 //! assert_eq!(reply.unwrap(), r#"{"stream":"ORDERS","seq":1}"#);
 //! ```
 //!
-//! A [`Stream`] owns its store and all state that decides what is stored. It does no I/O of its
-//! own. Its driver
-//! 1. creates it over a store with [`Stream::new`], then calls [`Stream::start`], and
+//! A [`Stream`] owns its store and all state that decides what is stored. The stream does no I/O of
+//! its own. The driver of a stream
+//! 1. creates the stream over a store with [`Stream::new`], then calls [`Stream::start`] and
 //!    [`Stream::finish_batch`];
 //! 2. passes published messages to [`Stream::start_publish`], deliveries for its mirror and sources
 //!    to [`Stream::received`], and API requests to the corresponding methods;
@@ -36,14 +37,31 @@
 //! 4. syncs the store periodically and passes the result to [`Stream::committed`], which releases
 //!    the acknowledgements and other output held for those messages. A driver that does not wait
 //!    for the disk passes [`Stream::last_sequence`] instead;
-//! 5. drains [`Stream::poll_effect`] after each of these, and calls [`Stream::next_step`] while
-//!    [`Stream::has_more`].
+//! 5. drains [`Stream::poll_effect`] after each of these calls, and calls [`Stream::next_step`]
+//!    while [`Stream::has_more`].
 //!
 //! Checking a message ([`Stream::check`]) is separate from storing it, so that a replicated stream
 //! can commit a checked message through RAFT before applying it.
 //!
 //! A stream does not own its consumers: it reports stored and removed messages, and the driver
 //! reports interest ([`Stream::set_interest`]) and acknowledgements ([`Stream::acknowledged`]).
+//!
+//! # Terms
+//! * The *driver* is the code that owns a stream and performs its I/O. In the server, the driver is
+//!   a shard.
+//! * A *turn* is one call from the driver. Work that is too long for one turn is divided into
+//!   *steps*.
+//! * A *job* is slow disk work that the driver runs on another thread. In a work queue, a job is
+//!   also a message that waits for a worker.
+//! * A *marker* is the message that a stream stores when the last message of a subject expires.
+//! * A *firing* is a message that a schedule produces.
+//! * An *origin* is the stream from which a mirror or source copies messages.
+//!
+//! # Structure
+//! [`Stream`] determines the order in which things happen. Each concern keeps its state in a
+//! separate type, for example `AtomicBatches`, `MessageIds`, `EpochState` and `Leader`. Code that
+//! needs several of these types borrows them through a short-lived view, for example `Checker`,
+//! `Responder` and `StorageLimits`.
 
 #![warn(unreachable_pub)]
 
@@ -58,18 +76,24 @@ pub mod context;
 mod counter;
 mod decimal;
 mod dedupe;
+mod deferred_purges;
 mod direct_get;
 mod epochs;
+mod findings;
 mod following;
 mod full_disk;
 mod id_log;
 mod incidents;
+mod lookup;
 mod message;
+mod message_ids;
 mod outbox;
+mod prefetch;
 mod quota;
 mod removal;
 mod replicated;
 mod republish;
+mod responder;
 mod retention;
 mod rules;
 pub mod sourcing;
@@ -78,24 +102,24 @@ mod steps;
 mod tests;
 mod timed;
 mod tracing;
+mod transform;
 mod update;
 mod write_failure;
 
 pub use advisory::Action;
 pub use apply::StorePosition;
-pub use check::last_sequence_of;
-pub use check::{Proposal, Refusal};
+pub use check::{Proposal, Refusal, last_sequence_of};
 pub use context::StreamContext;
-pub use dedupe::RemovedId;
-pub use direct_get::{DirectGet, Reading, find_message};
-pub use following::{Following, read_following};
-pub use incidents::count_expired;
-pub use incidents::loss_acceptance;
-use jetstream_api::stream::config::transform_of;
-pub use message::{Inbound, Origin, Outbound, Published, StreamEffect, SubscriptionId};
+pub use dedupe::{RecentIds, RemovedId};
+pub use direct_get::{DirectGet, DirectRead, find_message};
+pub use following::{FollowingMessages, read_following};
+pub use incidents::{count_expired, loss_acceptance};
+pub use message::{
+    InboundMessage, Origin, OutboundMessage, PublishOutcome, StreamEffect, SubscriptionId,
+};
 pub use removal::PurgedStore;
 pub use replicated::{
-    BatchPosition, Change, Demand, NotApplied, QueueLimits, QueueReaders, Repairs, ReplicaStatus,
+    ApplyError, BatchPosition, Change, Demand, QueueLimits, QueueReaders, Repairs, ReplicaStatus,
     ReplicatedMessage, Standby, StoreRules, StoreTail, Verdict,
 };
 pub use rules::stored_size;
@@ -105,36 +129,36 @@ use apply::BatchMember;
 use batch::{AtomicBatches, FastBatches, FastReply};
 use bytes::Bytes;
 use confirmations::HeldConfirmations;
-pub use dedupe::RecentIds;
-use dedupe::{Dedupe, IdRecovery};
+use deferred_purges::DeferredPurges;
 use epochs::EpochState;
 use incidents::Incidents;
 use jetstream_api::config::StreamConfig;
-use jetstream_api::error::ErrorKind;
 use jetstream_api::guarantees::Guarantees;
 use jetstream_api::headers;
 use jetstream_api::stream::publish_headers::{PublishHeaders, given};
 use jetstream_api::types::{StreamSequence, StreamState};
 use jetstream_api::working_memory::WorkingMemory;
 use jetstream_disk::DiskJob;
+use jetstream_store::Store;
 use jetstream_store::error::{StoreError, StoreResult};
 use jetstream_store::lease::{StoreLease, StoreRef, StoreSlot};
-use jetstream_store::{PurgeRequest, Store};
 use jetstream_util::clock::ClockStep;
 use jetstream_util::flow::Flow;
 use jetstream_util::random::Random;
 use jetstream_util::time::Timestamp;
+use lookup::WildcardLookup;
+use message_ids::MessageIds;
 use outbox::Outbox;
-use replicated::{Queued, Replica};
+use prefetch::Prefetch;
+use replicated::{QueuedMessage, Replication};
 use republish::Republish;
 use retention::Interest;
 use sourcing::Sourcing;
-use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
-use steps::Lookup;
-use sublist::transform::SubjectTransform;
 use timed::TimerQueue;
-use tracing::Tracing;
+use tracing::Trace;
+use transform::InputTransform;
 use write_failure::WriteFailure;
 
 /// A stream on one server. The module doc gives the order of calls.
@@ -148,42 +172,32 @@ pub struct Stream {
     outbox: Outbox,
     random: Random,
     ack: AckWriter,
-    /// The last sequence assigned. Invariant: equals the store's between calls.
+    /// The last sequence assigned. Invariant: between calls, this equals the store's last sequence.
     last_sequence: StreamSequence,
-    /// The id of the message with the last sequence; empty if it has none.
-    last_message_id: Vec<u8>,
-    dedupe: Dedupe,
-    /// See [`Stream::set_recent_ids`].
-    recent_ids: Option<Box<RecentIds>>,
-    id_recovery: IdRecovery,
+    ids: MessageIds,
     interest: Interest,
-    /// The proposals or syncs of new messages, if this is a work queue.
+    /// Tracks whether a work queue proposes or syncs new messages at a steady rate.
     flow: Flow,
-    /// Not part of `replica`, because they outlast a scale-down.
+    /// Not part of `replication`, because held confirmations must survive a scale-down to one
+    /// replica.
     confirmations: HeldConfirmations,
-    transform: Option<SubjectTransform>,
+    transform: InputTransform,
     republish: Option<Republish>,
     atomic: AtomicBatches,
     fast: FastBatches,
     sourcing: Sourcing,
     epochs: EpochState,
-    /// Deferred purges of a large stream, mostly rollups, for the driver to run.
-    rollups: VecDeque<PurgeRequest>,
-    /// The deferred purges of an unreplicated stream that run again when it resumes.
-    failed_rollups: Vec<PurgeRequest>,
+    rollups: DeferredPurges,
     /// Bytes of messages removed since the stream was opened.
     removed_bytes: u64,
     timers: TimerQueue,
     /// Independent of `lookup`: a message of a batch may need a block after its lookup.
-    loading: steps::Loading,
-    /// Set from [`Stream::start_traced`] until its outcome is taken.
-    tracing: Option<Box<Tracing>>,
-    /// The lookup of a wildcard subject's last sequence, for the message being checked.
-    lookup: Option<Lookup>,
+    prefetch: Prefetch,
+    lookup: WildcardLookup,
+    trace: Trace,
     failure: WriteFailure,
     incidents: Incidents,
-    /// Set if the stream has replicas on other servers.
-    replica: Option<Box<Replica>>,
+    replication: Replication,
     /// Set if this server is about to be elected, and already subscribes to the stream's subjects.
     standby: Option<Standby>,
 }
@@ -200,7 +214,7 @@ impl std::fmt::Debug for Stream {
 
 impl Stream {
     /// Creates a stream over a new or recovered store. The configuration must come from
-    /// [`config::validate`].
+    /// [`validate`](jetstream_api::stream::config::validate).
     pub fn new(
         config: StreamConfig,
         created: Timestamp,
@@ -217,29 +231,25 @@ impl Stream {
             random: Random::new(context.seed),
             ack: AckWriter::new(&config.name, context.domain.as_deref()),
             last_sequence: state.last_seq,
-            last_message_id: Vec::new(),
-            dedupe: Dedupe::new(config.duplicate_window).charged_to(&context.memory),
-            recent_ids: None,
-            id_recovery: IdRecovery::Due,
+            ids: MessageIds::new(&config, &context),
             interest: Interest::default(),
             flow: Flow::default(),
             confirmations: HeldConfirmations::new(&context.memory),
-            transform: transform_of(&config),
+            transform: InputTransform::of(&config),
             republish: Republish::of(&config),
             atomic: AtomicBatches::default(),
             fast: FastBatches::default(),
             sourcing: Sourcing::default(),
             epochs: EpochState::new(store.peek(|store| store.epochs()), context.is_clustered),
-            rollups: VecDeque::new(),
-            failed_rollups: Vec::new(),
+            rollups: DeferredPurges::default(),
             removed_bytes: 0,
             timers: TimerQueue::default(),
-            loading: steps::Loading::No,
-            tracing: None,
-            lookup: None,
+            prefetch: Prefetch::default(),
+            lookup: WildcardLookup::default(),
+            trace: Trace::default(),
             failure: WriteFailure::default(),
             incidents: Incidents::default(),
-            replica: None,
+            replication: Replication::default(),
             standby: None,
             config,
             context,
@@ -265,7 +275,7 @@ impl Stream {
         if last <= stored || self.write_error().is_some() {
             return;
         }
-        self.warn(format!(
+        self.outbox.warn(format!(
             "JetStream stream '{} > {}' may have lost unsynced messages after sequence {stored}, \
              and goes on after {last}",
             self.context.account, self.config.name
@@ -299,77 +309,64 @@ impl Stream {
         }
     }
 
-    /// Reads the ids of recent messages, and reports a failure.
+    /// Reads the ids of recent messages, and logs a warning if the read fails.
     fn start_id_recovery(&mut self, now: Timestamp) {
-        if let Err(error) = self.recover_ids(now) {
-            let label = format!("'{} > {}'", self.context.account, self.config.name);
-            self.warn(format!("Stream {label} cannot check message ids for now: {error}"));
+        if let Err(error) =
+            self.ids.recover(&mut self.store, &self.config, &self.context, self.last_sequence, now)
+        {
+            let label = self.context.label(&self.config);
+            self.outbox.warn(format!("Stream {label} cannot check message ids for now: {error}"));
         }
     }
 
-    /// Rebuilds the deduplication state from the messages in the duplicate window, unless that is
-    /// done. No id may be checked before this has succeeded.
-    fn recover_ids(&mut self, now: Timestamp) -> StoreResult<()> {
-        match &self.id_recovery {
-            IdRecovery::Done => return Ok(()),
-            IdRecovery::Failed { error, second } if *second == now.seconds() => {
-                return Err(StoreError::clone(error));
-            }
-            IdRecovery::Due | IdRecovery::Failed { .. } => {}
-        }
-
-        let read = self.read_ids(now);
-        self.id_recovery = match read.clone() {
-            Ok(()) => IdRecovery::Done,
-            Err(error) => IdRecovery::Failed { error: Box::new(error), second: now.seconds() },
-        };
-        read
-    }
-
-    fn read_ids(&mut self, now: Timestamp) -> StoreResult<()> {
-        self.read_last_id()?;
-        let window = self.config.duplicate_window;
-        let last = self.last_sequence;
-        let read = match self.recent_ids.take().and_then(|ids| ids.into_dedupe(window, last)) {
-            Some(read) => read,
-            None => self.store.with(|store| Dedupe::read(store, window, last, now))?,
-        };
-        self.dedupe = read.charged_to(&self.context.memory);
-        Ok(())
-    }
-
-    fn read_last_id(&mut self) -> StoreResult<()> {
-        let last = self.store.with(|store| store.load_unless_lost(self.last_sequence))?;
-        let id = last.as_ref().and_then(|last| headers::value(last.header(), headers::MESSAGE_ID));
-        self.last_message_id = id.unwrap_or_default().to_vec();
-        Ok(())
-    }
-
-    /// Gives [`Stream::start`] the ids that were read before, so that it need not read the
-    /// messages.
+    /// Supplies message ids that have already been read, so that [`Stream::start`] need not read
+    /// the messages.
     pub fn set_recent_ids(&mut self, ids: Option<Box<RecentIds>>) {
-        self.recent_ids = ids;
+        self.ids.preload(ids);
+    }
+
+    /// The positions of all remembered ids, for [`Stream::removed_ids`].
+    pub fn id_positions(&self) -> Range<u64> {
+        self.ids.recent().positions()
+    }
+
+    /// Takes a bounded number of `positions`, and returns the ids at those positions whose messages
+    /// have been removed. A replica that copies the store up to `last` cannot read those ids from
+    /// the messages.
+    pub fn removed_ids(
+        &mut self,
+        positions: &mut Range<u64>,
+        last: StreamSequence,
+    ) -> Vec<RemovedId> {
+        self.ids.recent().removed_ids(&mut self.store, positions, last)
+    }
+
+    /// Remembers the ids from another replica's [`Stream::removed_ids`], except ids that later
+    /// messages have used.
+    pub fn import_ids(&mut self, ids: Vec<RemovedId>) {
+        self.ids.recent_mut().import_ids(ids);
     }
 
     /// Handles a message published on one of the stream's subjects, without waiting for the disk or
-    /// other slow work. If [`awaited`](Stream::awaited) then returns a job, the driver must run it
-    /// and call [`next_step`](Stream::next_step) before any other method.
-    pub fn start_publish(&mut self, mut message: Inbound, now: Timestamp) -> Published {
+    /// other slow work. If [`awaited`](Stream::awaited) then returns a job, the driver must run the
+    /// job and call [`next_step`](Stream::next_step) before any other method.
+    pub fn start_publish(&mut self, mut message: InboundMessage, now: Timestamp) -> PublishOutcome {
         if let Some(mut header) = headers::without_status(&message.header) {
             // A message with a status line is not traced, so its trace destination has not been
             // checked.
             headers::remove(&mut header, "Nats-Trace-Dest");
             message.header = header.into();
         }
-        let published = match self.replica {
-            Some(_) => self.admit(Queued { message, link: None, cause: None }, now),
-            None => self.take_in(message, now),
+        let published = if self.is_replicated() {
+            self.admit(QueuedMessage { message, link: None, cause: None }, now)
+        } else {
+            self.take_in(message, now)
         };
         self.settle(now);
         published
     }
 
-    fn take_in(&mut self, message: Inbound, now: Timestamp) -> Published {
+    fn take_in(&mut self, message: InboundMessage, now: Timestamp) -> PublishOutcome {
         let fast = FastReply::of(&message.reply, &message.header);
         if !message.header.is_empty() {
             let fields = PublishHeaders::parse(&message.header);
@@ -379,8 +376,9 @@ impl Stream {
                 let id = message.header.slice_ref(id);
                 return self.publish_atomic(message, id, now);
             }
-            if let Some(lookup) = self.needed_lookup(&fields) {
-                return self.suspend(message, lookup);
+            if self.lookup.start(&fields, &self.store) {
+                self.lookup.suspend(message);
+                return PublishOutcome::Staged;
             }
         }
         match fast {
@@ -395,42 +393,21 @@ impl Stream {
     }
 
     /// Handles a message that is not part of a batch.
-    fn publish_single(&mut self, message: Inbound, now: Timestamp) -> Published {
+    fn publish_single(&mut self, message: InboundMessage, now: Timestamp) -> PublishOutcome {
         let subject = message.subject.clone();
         let reply = message.reply.clone();
         match self.check(message, now) {
             Ok(proposal) => {
                 self.store_or_propose(proposal, subject, StorePosition::Next, BatchMember::No, now)
             }
-            Err(refusal) => self.reply_with_refusal(&reply, refusal),
-        }
-    }
-
-    fn reply_with_refusal(&mut self, reply: &Bytes, refusal: Refusal) -> Published {
-        match refusal {
-            Refusal::Error(error) => self.refuse(reply, error),
-            Refusal::Duplicate(sequence) => {
-                if self.should_reply(reply) {
-                    let ack = self.ack.ack(sequence, ack::Tail::Duplicate);
-                    self.send_held(Outbound::answer(reply.clone(), ack));
-                }
-                Published::Duplicate(sequence)
-            }
+            Err(refusal) => self.responder().reply_with_refusal(&reply, refusal),
         }
     }
 
     /// Sends status 429 for a message dropped because the stream's queue was full, even with
     /// `no_ack`.
     pub fn dropped(&mut self, reply: &Bytes) {
-        self.incidents.refused(&ErrorKind::StreamTooManyRequests.into(), self.last_sequence);
-        if reply.is_empty() {
-            return;
-        }
-        let message = Outbound {
-            header: Bytes::from_static(b"NATS/1.0 429 Too Many Requests\r\n\r\n"),
-            ..Outbound::answer(reply.clone(), self.ack.too_many_requests())
-        };
-        self.outbox.push(StreamEffect::Send(message));
+        self.responder().report_dropped(reply);
     }
 
     /// Records that all messages up to `durable` survive a power loss, and releases the output held
@@ -446,7 +423,7 @@ impl Stream {
         self.outbox.held()
     }
 
-    /// Whether answers wait for [`committed`](Stream::committed).
+    /// Whether any reply waits for [`committed`](Stream::committed).
     pub fn has_pending_replies(&self) -> bool {
         self.outbox.is_holding()
     }
@@ -464,7 +441,7 @@ impl Stream {
     /// Returns the time at which [`tick_own`](Stream::tick_own) is next due, if any.
     pub fn own_deadline(&self) -> Option<Timestamp> {
         [
-            self.dedupe.next_deadline(),
+            self.ids.recent().next_deadline(),
             self.atomic.next_deadline(),
             self.fast.next_deadline(),
             self.sourcing.next_deadline(),
@@ -499,22 +476,27 @@ impl Stream {
         }
     }
 
-    /// Runs the timers that are due, except the store's.
+    /// Runs the timers that are due, except the timers of the store.
     pub fn tick_own(&mut self, now: Timestamp) {
         let due = |deadline: Option<Timestamp>| deadline.is_some_and(|deadline| deadline <= now);
         if due(self.failure.deadline()) {
             self.resume(now);
         }
-        if due(self.dedupe.next_deadline()) {
-            self.dedupe.expire(now);
+        if due(self.ids.recent().next_deadline()) {
+            self.ids.recent_mut().expire(now);
         }
         if due(self.flow.deadline()) {
             self.flow.pause();
         }
         if due(self.confirmations.deadline()) {
-            self.sweep_confirmations(now);
+            // Once a mirror or source reads the queue, confirmations no longer wait for removals.
+            let is_copied = self.replica_status().readers == QueueReaders::Copies;
+            let Stream { replication, store, last_sequence, .. } = self;
+            let is_due = |job| is_copied || replication.has_removed(job, store, *last_sequence);
+            self.confirmations.sweep(is_due, &self.context.memory, &mut self.outbox, now);
         }
-        self.expire_atomic(now);
+        let (atomic, mut cx) = self.atomic_and_context();
+        atomic.expire(&mut cx, now);
         self.fast.expire(now);
         if due(self.sourcing.next_deadline()) {
             self.tick_sourcing(now);
@@ -525,7 +507,7 @@ impl Stream {
     /// Shifts all deadlines after a step of the wall clock.
     pub fn clock_stepped(&mut self, step: ClockStep) {
         self.store.notify(move |store| store.clock_stepped(step));
-        self.dedupe.clock_stepped(step);
+        self.ids.recent_mut().clock_stepped(step);
         self.atomic.clock_stepped(step);
         self.fast.clock_stepped(step);
         self.sourcing.clock_stepped(step);
@@ -539,7 +521,7 @@ impl Stream {
         &self.config
     }
 
-    /// When the stream syncs, and whether reads may be stale.
+    /// The guarantees of the stream: when the stream syncs, and whether reads may be stale.
     pub fn guarantees(&self) -> Guarantees {
         self.guarantees
     }
@@ -549,8 +531,8 @@ impl Stream {
         self.created
     }
 
-    /// A hash of the creation time, which distinguishes this stream from earlier ones of the same
-    /// name.
+    /// A hash of the creation time, which distinguishes this stream from earlier streams of the
+    /// same name.
     pub fn identity(&self) -> String {
         jetstream_api::stream::source_names::identity(self.created)
     }
@@ -575,7 +557,8 @@ impl Stream {
         self.store.fast_state()
     }
 
-    /// The store, for consumers to read and the driver to sync. Changes go through the stream.
+    /// The store, for consumers to read and the driver to sync. All changes to the messages must go
+    /// through the stream.
     pub fn store(&mut self) -> StoreRef<'_> {
         self.store.get()
     }
@@ -591,7 +574,7 @@ impl Stream {
         self.store.take_back(lease);
         self.end_truncation();
         self.drain_store();
-        // A purge beyond the last sequence advances it.
+        // A purge up to a sequence beyond the end of the stream advances the last sequence.
         self.last_sequence = self.last_sequence.max(self.store.fast_state().last_seq);
         self.settle(now);
     }
@@ -629,8 +612,8 @@ impl Stream {
         }
     }
 
-    /// The asynchronous form of [`Stream::sync`]. If it returns a job, run that on any thread, then
-    /// call [`Stream::end_sync`]. Otherwise the sync is already complete.
+    /// The asynchronous form of [`Stream::sync`]. If this method returns a job, run the job on any
+    /// thread, then call [`Stream::end_sync`]. Otherwise the sync is already complete.
     pub fn start_sync(&mut self) -> Option<Arc<DiskJob>> {
         match self.store.with(|store| store.start_sync()) {
             Ok(Some(job)) => return Some(job),
@@ -645,8 +628,8 @@ impl Stream {
         None
     }
 
-    /// Completes a sync whose job has run, and releases the held output. Returns whether more is
-    /// waiting to be synced.
+    /// Completes a sync whose job has run, and releases the held output. Returns whether the store
+    /// has further writes that are not synced.
     pub fn end_sync(&mut self) -> bool {
         match self.store.with(|store| store.end_sync()) {
             Ok(durable) => self.committed(durable),
@@ -663,7 +646,7 @@ impl Stream {
     }
 
     /// Bytes of messages removed since the stream was opened. Running backups may still hold some
-    /// of them.
+    /// of those messages.
     pub fn removed_bytes(&self) -> u64 {
         self.removed_bytes
     }
@@ -683,16 +666,6 @@ impl Stream {
         self.atomic.take_removals()
     }
 
-    /// How many message ids are remembered.
-    pub fn message_ids(&self) -> usize {
-        self.dedupe.len()
-    }
-
-    /// How many atomic and fast batches are open.
-    pub fn open_batches(&self) -> (usize, usize) {
-        (self.atomic.len(), self.fast.len())
-    }
-
     /// Stops the stream and closes the store. Open batches are dropped. Returns a job for any
     /// remaining disk work.
     ///
@@ -701,15 +674,15 @@ impl Stream {
     pub fn start_stop(&mut self, now: Timestamp) -> StoreResult<Option<Arc<DiskJob>>> {
         // A partly stored batch must be stored completely.
         while self.atomic.is_storing() {
-            self.loading = steps::Loading::Done;
+            self.prefetch.allow_one_load();
             self.commit_step(now);
         }
 
-        self.lookup = None;
-        self.loading = steps::Loading::No;
+        self.lookup.clear();
+        self.prefetch.clear();
         self.atomic.clear();
         self.fast.clear();
-        self.stop_sourcing();
+        self.sourcing.stop(&mut self.outbox);
         let stopped = self.store.with(|store| store.start_stop(now));
         self.drain_store();
         stopped
@@ -723,21 +696,21 @@ impl Stream {
     pub fn start_delete(&mut self, now: Timestamp) -> StoreResult<Option<Arc<DiskJob>>> {
         if self.leads() {
             self.advise(Action::Delete, now);
-            self.delete_sourcing_consumers(now);
+            self.sourcing.delete_consumers(&self.config, &self.context, &mut self.outbox, now);
         }
 
-        self.lookup = None;
-        self.loading = steps::Loading::No;
+        self.lookup.clear();
+        self.prefetch.clear();
         self.timers.clear();
         self.atomic.clear();
         self.fast.clear();
-        self.stop_sourcing();
+        self.sourcing.stop(&mut self.outbox);
         let deleted = self.store.with(|store| store.start_delete());
         self.drain_store();
         deleted
     }
 
-    /// Panics when an invariant of the type does not hold.
+    /// Panics if an invariant of the stream or of one of its parts does not hold.
     pub fn check_invariants(&self) {
         let state = self.store.fast_state();
         assert!(
@@ -748,8 +721,12 @@ impl Stream {
         );
         self.sourcing.check_invariants(self.leads(), self.trouble().is_some());
         self.timers.check_invariants();
-        self.check_leader_invariants();
-        // The store's check visits every message, and this one runs after every entry of a shard.
+        self.replication.check_invariants();
+        self.confirmations.check_invariants();
+        self.atomic.check_invariants();
+        self.fast.check_invariants();
+        // The store's check visits every message, which is too slow for a large store, because this
+        // check runs after every entry of a shard.
         if state.messages <= 16
             && self.write_error().is_none()
             && let StoreSlot::Free(store) = &self.store
@@ -759,7 +736,7 @@ impl Stream {
     }
 }
 
-/// The batch a header names.
+/// Returns the id of the atomic batch that a header names, if any.
 fn batch_id(header: &Bytes) -> Option<Bytes> {
     if header.is_empty() {
         return None;

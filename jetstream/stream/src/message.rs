@@ -17,7 +17,7 @@ pub enum Origin {
     Client,
     /// A source of the stream.
     Source,
-    /// The origin the stream mirrors.
+    /// The origin of a mirror.
     Mirror,
     /// A schedule of the stream.
     Schedule,
@@ -36,7 +36,7 @@ impl Origin {
 
 /// A message for a stream. All parts may be slices of a shared buffer.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Inbound {
+pub struct InboundMessage {
     /// The subject, without wildcards.
     pub subject: Bytes,
     /// The reply subject for the acknowledgement; empty if there is none.
@@ -45,13 +45,13 @@ pub struct Inbound {
     pub header: Bytes,
     /// The payload.
     pub payload: Bytes,
-    /// Where it comes from.
+    /// Where the message comes from.
     pub from: Origin,
 }
 
 /// A message a stream publishes in its account.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Outbound {
+pub struct OutboundMessage {
     /// The reason why the message is sent.
     pub cause: Cause,
     /// The subject.
@@ -64,34 +64,34 @@ pub struct Outbound {
     pub payload: Bytes,
 }
 
-impl Outbound {
+impl OutboundMessage {
     /// A response that has only a payload.
     pub(super) fn answer(subject: Bytes, payload: impl Into<Bytes>) -> Self {
         let (reply, header) = Default::default();
-        Outbound { cause: Cause::Answer, subject, reply, header, payload: payload.into() }
+        OutboundMessage { cause: Cause::Answer, subject, reply, header, payload: payload.into() }
     }
 
     /// A response that has only a header.
     pub(super) fn status(subject: Bytes, header: impl Into<Bytes>) -> Self {
-        Outbound { header: header.into(), ..Outbound::answer(subject, "") }
+        OutboundMessage { header: header.into(), ..OutboundMessage::answer(subject, "") }
     }
 
     /// An empty request or flow control reply, from a mirror or source to its origin.
     pub(super) fn request(subject: Bytes) -> Self {
-        Outbound { cause: Cause::Request, ..Outbound::answer(subject, "") }
+        OutboundMessage { cause: Cause::Request, ..OutboundMessage::answer(subject, "") }
     }
 }
 
 /// The outcome of a publish.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Published {
+pub enum PublishOutcome {
     /// The message is stored at this sequence.
     Stored(StreamSequence),
     /// The message was assigned a sequence but not stored, because no consumer wants it.
     NoInterest(StreamSequence),
-    /// A message of the same id is stored already, at this sequence if it is known.
+    /// A message with the same id is already stored at this sequence.
     Duplicate(StreamSequence),
-    /// The outcome is not known yet: it waits for its batch, a lookup or replication.
+    /// The outcome is not known yet: the message waits for its batch, a lookup or replication.
     Staged,
     /// The message was consumed without being stored, such as a batch ping.
     Handled,
@@ -103,11 +103,13 @@ pub enum Published {
     Failed(StoreError),
 }
 
-impl Published {
-    /// The sequence the message was given, if it was.
+impl PublishOutcome {
+    /// Returns the sequence that was assigned to the message, if any.
     pub fn sequence(&self) -> Option<StreamSequence> {
         match self {
-            Published::Stored(sequence) | Published::NoInterest(sequence) => Some(*sequence),
+            PublishOutcome::Stored(sequence) | PublishOutcome::NoInterest(sequence) => {
+                Some(*sequence)
+            }
             _ => None,
         }
     }
@@ -117,14 +119,14 @@ impl Published {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SubscriptionId(pub(super) u64);
 
-/// Something a stream asks of its driver.
+/// An action that a stream requests from its driver, or an event that the stream reports.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum StreamEffect {
     /// Publish this in the stream's account, in the order of the effects.
-    Send(Outbound),
+    Send(OutboundMessage),
     /// A leader with strong reads has refused a publish that expected a different stream state. The
     /// refusal counts as a read, so send this reply once a quorum has confirmed the leader.
-    SendAfterRead(Outbound),
+    SendAfterRead(OutboundMessage),
     /// A message was stored: consumers may deliver it.
     Stored {
         /// The stream sequence of the message.
@@ -132,7 +134,7 @@ pub enum StreamEffect {
         /// The subject under which the message is stored.
         subject: Bytes,
     },
-    /// A message is gone: consumers forget it.
+    /// A message was removed, and consumers must forget it.
     Removed {
         /// The stream sequence of the removed message.
         sequence: StreamSequence,
@@ -141,12 +143,13 @@ pub enum StreamEffect {
     },
     /// Many messages were removed at once: consumers must recount their pending messages.
     RemovedMany {
-        /// The preceding [`StreamEffect::Purged`] has listed the messages, so the counts are right.
+        /// The preceding [`StreamEffect::Purged`] has listed the messages, so consumers need not
+        /// recount.
         is_listed: bool,
     },
     /// A purge was carried out: consumers advance to the remaining messages.
     Purged {
-        /// What was purged.
+        /// The subjects that were purged.
         filter: SubjectFilter,
         /// The first sequence of the stream.
         stream_first: StreamSequence,

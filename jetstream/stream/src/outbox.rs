@@ -3,38 +3,39 @@
 //! Acknowledgements, republished messages and flow control leave in order, and only after all
 //! messages stored before them are durable. Other effects do not wait.
 
-use super::message::{Outbound, StreamEffect};
+use super::message::{OutboundMessage, StreamEffect};
 use bytes::Bytes;
+use jetstream_api::intervention::Intervention;
 use jetstream_api::types::StreamSequence;
 use std::collections::VecDeque;
 
 /// What to do with a held message if the store fails.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum OnFailure {
-    /// Drop it: it refers to a message that may not be stored.
+    /// Drop the held message, because it refers to a message that may not have been stored.
     Drop,
     /// Replace this acknowledgement with the error.
     SendError,
-    /// Send it anyway: it was held only to keep the order.
+    /// Send the held message anyway, because it was held only to keep the order.
     Send,
 }
 
 /// A message that waits for a sync.
 #[derive(Debug)]
-struct Held {
+struct HeldMessage {
     /// The sequence that must be durable first.
     after: StreamSequence,
-    message: Outbound,
+    message: OutboundMessage,
     on_failure: OnFailure,
 }
 
-/// The effects not yet taken. Holds at most the responses to messages published since the last sync
-/// began; the driver bounds that.
+/// The effects that the driver has not taken yet. The outbox holds at most the responses to the
+/// messages that were published since the last sync began, and the driver limits their number.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     ready: VecDeque<StreamEffect>,
     /// In the order of the sequences they wait for.
-    held: VecDeque<Held>,
+    held: VecDeque<HeldMessage>,
     durable: StreamSequence,
     /// The change in stored bytes that has not been reported yet.
     usage: i64,
@@ -52,10 +53,26 @@ impl Outbox {
         self.ready.push_back(effect);
     }
 
-    /// Sends a message once everything up to `after` is durable, and after all held before it.
-    pub(super) fn hold(&mut self, after: StreamSequence, message: Outbound, on_failure: OnFailure) {
+    /// Adds a warning for the server's log.
+    pub(super) fn warn(&mut self, text: String) {
+        self.push(StreamEffect::Warn(text));
+    }
+
+    /// Reports that a message on `subject` was dropped or rewritten.
+    pub(super) fn intervene(&mut self, reason: Intervention, subject: Bytes) {
+        self.push(StreamEffect::Intervened { reason, subject });
+    }
+
+    /// Sends a message once everything up to `after` is durable, and after all messages that were
+    /// held earlier.
+    pub(super) fn hold(
+        &mut self,
+        after: StreamSequence,
+        message: OutboundMessage,
+        on_failure: OnFailure,
+    ) {
         debug_assert!(self.held.back().is_none_or(|earlier| earlier.after <= after));
-        let held = Held { after, message, on_failure };
+        let held = HeldMessage { after, message, on_failure };
         match self.failed.clone() {
             Some(error) if after > self.durable => self.give_up(held, &error),
             _ => self.held.push_back(held),
@@ -71,10 +88,10 @@ impl Outbox {
         self.failed = Some(error);
     }
 
-    fn give_up(&mut self, held: Held, error: &Bytes) {
+    fn give_up(&mut self, held: HeldMessage, error: &Bytes) {
         let message = match held.on_failure {
             OnFailure::Drop => return,
-            OnFailure::SendError => Outbound::answer(held.message.subject, error.clone()),
+            OnFailure::SendError => OutboundMessage::answer(held.message.subject, error.clone()),
             OnFailure::Send => held.message,
         };
         self.ready.push_back(StreamEffect::Send(message));
@@ -98,7 +115,7 @@ impl Outbox {
         self.usage
     }
 
-    /// Everything up to `sequence` is durable.
+    /// Records that everything up to `sequence` is durable.
     pub(super) fn committed(&mut self, sequence: StreamSequence) {
         self.durable = self.durable.max(sequence);
     }
@@ -113,7 +130,7 @@ impl Outbox {
         self.durable
     }
 
-    /// Whether something waits for a sync.
+    /// Whether the oldest held message waits for a sync.
     pub(super) fn is_holding(&self) -> bool {
         self.held.front().is_some_and(|held| held.after > self.durable)
     }
@@ -134,8 +151,8 @@ impl Outbox {
 mod tests {
     use super::*;
 
-    fn message(subject: &'static str) -> Outbound {
-        Outbound::answer(Bytes::from_static(subject.as_bytes()), "")
+    fn message(subject: &'static str) -> OutboundMessage {
+        OutboundMessage::answer(Bytes::from_static(subject.as_bytes()), "")
     }
 
     fn sent(outbox: &mut Outbox) -> Vec<Bytes> {

@@ -1,19 +1,19 @@
 //! The messages that a store's timers publish: delete markers and scheduled messages.
 //!
-//! A timer sees only the store, not the writes that are queued or in flight before its message.
+//! A timer reads only the store. The timer does not see queued or proposed writes, although those
+//! writes will be stored before the timer's message.
 //!
 //! Invariant: such a message gets a sequence only while its [`Cause`] is still valid. A leader
 //! checks the cause when no write to the cause's subject is in flight, so the cause is also valid
 //! at that position in the log.
 //!
-//! Invariant: a store asks only once for a scheduled message, so it must be told of every outcome.
+//! Invariant: a store asks only once for a scheduled message, so the store must be told of every
+//! outcome.
 
 mod timer_queue;
 
-pub(super) use timer_queue::TimerQueue;
-
 use super::check::PostStoreActions;
-use super::{Inbound, Published, Stream};
+use super::{InboundMessage, PublishOutcome, Stream};
 use bytes::Bytes;
 use jetstream_api::headers;
 use jetstream_api::stream::publish_headers::{PublishHeaders, given};
@@ -24,36 +24,34 @@ use jetstream_store::filter::SubjectFilter;
 use jetstream_store::lease::StoreSlot;
 use jetstream_store::schedules::{MIN_INTERVAL, ScheduleEvent};
 use jetstream_util::time::Timestamp;
+pub(super) use timer_queue::TimerQueue;
 
 impl Stream {
-    /// Stores or proposes a timer's message, unless its cause is gone or has a successor.
+    /// Stores or proposes a timer's message, unless the message that caused it has been removed or
+    /// superseded.
     pub(super) fn publish_timed(
         &mut self,
-        message: Inbound,
+        message: InboundMessage,
         cause: &Cause,
         now: Timestamp,
-    ) -> Published {
+    ) -> PublishOutcome {
         // A replica on a Go server transforms a marker's subject again. That replica would keep the
         // expired message, and remove the messages of another subject.
         let has_go_member = self.replica_status().has_go_member;
-        let misplaces_marker = || match &self.transform {
-            Some(transform) if has_go_member => transform
-                .match_subject(&cause.subject, || self.random.bits())
-                .is_ok_and(|subject| subject != cause.subject),
-            _ => false,
-        };
+        let misplaces_marker =
+            || has_go_member && self.transform.changes(&cause.subject, &mut self.random);
 
         let last = self.last_sequence;
         let published =
             match self.timers.check_cause(cause, &mut self.store, last, misplaces_marker) {
                 Ok(true) => self.publish_single(message, now),
-                Ok(false) => Published::Handled,
+                Ok(false) => PublishOutcome::Handled,
                 Err(error) => {
-                    self.warn(format!(
+                    self.outbox.warn(format!(
                     "JetStream stream '{} > {}' postpones a marker or a scheduled message: {error}",
                     self.context.account, self.config.name
                 ));
-                    Published::Handled
+                    PublishOutcome::Handled
                 }
             };
         self.timers.record_outcome(cause, &published, &mut self.store, now);

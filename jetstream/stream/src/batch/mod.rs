@@ -1,14 +1,19 @@
-//! Batches: atomic ones, stored as a whole or not at all, and fast ones, stored
-//! message by message with flow control instead of acknowledgements.
+//! Batches of messages. An atomic batch is stored completely or not at all. A fast batch is stored
+//! message by message, with flow control instead of an acknowledgement for each message.
 
 mod atomic;
+mod commit;
+mod context;
 mod fast;
+mod publish;
+mod recovery;
 mod reply;
-mod staged;
 #[cfg(test)]
 mod tests;
 
-pub(super) use atomic::{Abandoned, AtomicBatches, PART_BYTES, part_cost};
+pub(super) use atomic::{AbandonReason, AtomicBatches};
+pub(super) use commit::{STEP_BYTES, step_cost};
+pub(super) use context::StagingContext;
 pub(super) use fast::FastBatches;
 pub(super) use reply::FastReply;
 

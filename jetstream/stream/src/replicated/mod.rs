@@ -2,26 +2,35 @@
 //!
 //! The leader checks a message and proposes it ([`propose`]). Every replica stores what the RAFT
 //! group has committed, in the same order and at the same sequences ([`apply`]). The leader takes
-//! every decision that depends on local state, and writes it into the entry: a follower never
-//! decides otherwise.
+//! every decision that depends on local state, and writes the decision into the log entry, so that
+//! all followers make the same change.
 //!
 //! Invariants:
 //! - The store holds only committed messages. After a restart it may be ahead of the log entries
 //!   applied so far (the `position`); replay then compares entries with the store instead of
 //!   storing them again.
-//! - What an entry does to the store does not depend on the replica's configuration, which the meta
-//!   group changes at a different point of the log on each server: see [`StoreRules`].
-//! - A leader answers nothing that depends on a proposal before that proposal is applied.
+//! - The effect of an entry on the store does not depend on the replica's configuration, because
+//!   the meta group changes that configuration at a different point of the log on each server. See
+//!   [`StoreRules`].
+//! - A leader sends no reply that depends on a proposal until that proposal is applied.
 
 mod apply;
+mod dependencies;
+mod leader;
+mod log_batch;
 mod propose;
+mod queue;
+mod replica;
 mod retention_scan;
+mod review;
 mod tail;
+mod truncation;
+mod window;
 
 use super::Stream;
 pub use apply::Repairs;
-use apply::{OpenBatch, Truncation};
 use bytes::Bytes;
+use jetstream_api::error::ErrorKind;
 use jetstream_api::guarantees::ReadConsistency;
 use jetstream_api::types::StreamSequence;
 use jetstream_api::working_memory::Use;
@@ -29,39 +38,36 @@ use jetstream_store::age::{AgeRule, Expired};
 use jetstream_store::epochs::EpochRecord;
 use jetstream_store::error::StoreError;
 use jetstream_store::limits::Limits;
-use jetstream_store::source_positions::SourcePosition;
 use jetstream_util::time::Timestamp;
-use propose::Leader;
-use retention_scan::FinishedJobs;
-use std::collections::BTreeMap;
-use std::time::Duration;
-
-pub use propose::QueueLimits;
-pub(super) use propose::Queued;
+pub(super) use leader::Leader;
+pub use queue::QueueLimits;
+pub(super) use queue::QueuedMessage;
+pub(super) use replica::Replication;
 pub use retention_scan::Demand;
+use std::time::Duration;
 pub use tail::StoreTail;
 
 /// A message as the log of a replicated stream carries it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ReplicatedMessage {
-    /// In the log: the number of messages proposed before it, refused ones included. In a catch-up:
-    /// its sequence.
+    /// In the log, this is the sequence of the previous message plus the number of committed
+    /// messages that were refused. In a catch-up, this is the message's own sequence.
     pub after: u64,
-    /// The time that every replica stores it with.
+    /// The timestamp with which every replica stores the message.
     pub timestamp: Timestamp,
     /// The subject before the stream's transform.
     pub subject: Bytes,
-    /// Where its acknowledgement goes.
+    /// The subject for the acknowledgement.
     pub reply: Bytes,
     /// The header block to store.
     pub header: Bytes,
     /// The payload to store.
     pub payload: Bytes,
-    /// Whether it comes from the origin of a mirror.
+    /// Whether the message comes from the origin of a mirror.
     pub from_mirror: bool,
     /// What the leader has decided.
     pub verdict: Verdict,
-    /// `None` from a Go server: the replica's own configuration decides.
+    /// `None` if the leader is a Go server. The replica's own configuration then applies.
     pub rules: Option<StoreRules>,
 }
 
@@ -70,14 +76,15 @@ pub struct ReplicatedMessage {
 pub struct StoreRules {
     /// The limits in force.
     pub limits: Limits,
-    /// Whether its headers may remove other messages.
+    /// Whether the message's headers may remove other messages.
     pub allows_rollup: bool,
-    /// The subject after the stream's transform; empty if that is the same.
+    /// The subject after the stream's transform; empty if the transform has not changed the
+    /// subject.
     pub subject: Bytes,
 }
 
 impl ReplicatedMessage {
-    /// Whether it stands for a sequence without a message.
+    /// Whether the entry represents a skipped sequence, which has no message.
     fn is_skip(&self) -> bool {
         self.subject.is_empty() && self.header.is_empty() && self.payload.is_empty()
     }
@@ -93,7 +100,8 @@ pub enum Verdict {
     Open,
     /// The message has passed all checks.
     Store,
-    /// No consumer of this interest stream takes the message: it only uses up a sequence.
+    /// No consumer of this interest stream wants the message, so the message gets a sequence but is
+    /// not stored.
     NoInterest,
 }
 
@@ -119,13 +127,13 @@ pub enum Change {
     Removal(StreamSequence),
     /// Remove messages that have passed `max_age` or their time to live.
     Expiry(Expired),
-    /// Remove all messages up to this one: an interest stream has no consumers.
+    /// Remove all messages up to this sequence, because an interest stream has no consumers.
     Purge(StreamSequence),
     /// Enforce these limits, and remove the messages below this sequence, which have expired.
     Limits(Limits, StreamSequence),
     /// Record the stream's epochs, and those of the sources that have changed.
     Epochs(Box<EpochRecord>),
-    /// Use up sequences that the origin of a mirror has no messages for.
+    /// Skip sequences for which the origin of a mirror has no messages.
     Gap {
         /// The first sequence of the gap.
         first: u64,
@@ -137,7 +145,7 @@ pub enum Change {
 /// The reason why a committed entry was not applied. The caller applies the entry again once the
 /// cause is resolved.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum NotApplied {
+pub enum ApplyError {
     /// The store lacks the messages before the entry, up to this sequence.
     Missing(StreamSequence),
     /// The store must first be given these limits.
@@ -155,7 +163,8 @@ pub enum QueueReaders {
     /// work queue.
     #[default]
     Unknown,
-    /// Only workers, which share no subject: one acknowledgement finishes a job.
+    /// The queue is read only by workers. Their filters do not overlap, so one acknowledgement
+    /// finishes a job.
     Workers,
     /// The queue is also read by a mirror or source, which gets the same jobs as the workers.
     Copies,
@@ -164,7 +173,7 @@ pub enum QueueReaders {
 /// The reason why a server subscribes to a stream's subjects before it becomes leader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Standby {
-    /// Another server transfers its leadership.
+    /// Another server is transferring its leadership to this server.
     Transfer,
     /// The stream's only server is creating or dropping a RAFT log. No other store can be newer, so
     /// this server keeps answering direct gets.
@@ -199,62 +208,29 @@ pub struct ReplicaStatus {
     pub clock_skew: Duration,
 }
 
-/// The additional state of a replicated stream.
-#[derive(Debug, Default)]
-pub(super) struct Replica {
-    /// Committed messages that all replicas refused.
-    failed: u64,
-    /// The last sequence according to the snapshot and the entries applied since.
-    position: StreamSequence,
-    /// The entries of an atomic batch whose last entry has not come yet.
-    batch: Option<OpenBatch>,
-    truncation: Truncation,
-    leader: Option<Box<Leader>>,
-    /// The end of a snapshot that the store has not reached yet, and the positions of the sources
-    /// there.
-    sources: Option<(StreamSequence, BTreeMap<Vec<u8>, SourcePosition>)>,
-    replica_status: ReplicaStatus,
-    limits: QueueLimits,
-    /// The first and the last sequence of messages that consumers may not need any more.
-    review: Option<(StreamSequence, StreamSequence)>,
-    finished_jobs: FinishedJobs,
-    /// A replicated consumer has acknowledged a message since this replica started.
-    has_seen_ack: bool,
-    /// See [`Stream::give_up_restored`].
-    has_given_up_restored: bool,
-    /// The last message came from a Go server, which proposes no removals for lack of
-    /// interest.
-    follows_go_leader: bool,
-    /// This server unsubscribed before it stepped down, so no successor has received the publishes
-    /// that are still queued on this server.
-    has_handed_over: bool,
-    /// A limit in the configuration has changed, and this server has not yet proposed the change.
-    pub(super) has_new_limits: bool,
-}
-
 impl Stream {
     /// Makes the stream a replica whose log is applied from its first entry on.
     pub fn replicate(&mut self, limits: QueueLimits, now: Timestamp) {
         let position = StreamSequence::new(self.config.first_seq).previous();
-        self.replica = Some(Box::new(Replica { position, limits, ..Replica::default() }));
+        self.replication = Replication::follower(position, limits);
         self.store.with(|store| store.set_replicated(true));
         self.epochs.follow_log();
         self.choose_expiry();
-        self.stop_sourcing();
+        self.sourcing.stop(&mut self.outbox);
         self.atomic.clear();
         self.start_id_recovery(now);
     }
 
     /// Makes the replica an unreplicated stream.
     pub fn stand_alone(&mut self) {
-        self.replica = None;
+        self.replication = Replication::default();
         self.store.with(|store| store.set_replicated(false));
         self.take_over_timers();
     }
 
     /// Makes the store repeat its requests for the removals, markers and scheduled messages that
-    /// are due. The store asks only once, and its requests are dropped on a follower and when a
-    /// leadership or a log ends.
+    /// are due. The store makes each request only once. Requests are lost while the replica is a
+    /// follower, when a leadership ends, and when the stream stops being replicated.
     fn take_over_timers(&mut self) {
         self.choose_expiry();
         self.timers.clear_messages();
@@ -262,10 +238,11 @@ impl Stream {
     }
 
     /// Selects how messages expire. With strong reads, they expire through the log. If each replica
-    /// used its own clock, one could return a key that another has reported as gone. A Go leader
-    /// proposes no such removals.
+    /// used its own clock, one replica could return a key that another replica has reported as
+    /// expired. A Go leader proposes no such removals.
     pub(super) fn choose_expiry(&mut self) {
-        let follows_log = self.replica.as_ref().is_some_and(|replica| !replica.follows_go_leader);
+        let follows_log =
+            self.replication.replica().is_some_and(|replica| !replica.follows_go_leader());
         let is_strong = self.guarantees.reads == ReadConsistency::Strong;
         self.store.notify(move |store| store.set_proposes_expiry(follows_log && is_strong));
 
@@ -277,49 +254,50 @@ impl Stream {
 
     /// Whether the stream is a replica.
     pub fn is_replicated(&self) -> bool {
-        self.replica.is_some()
+        self.replication.is_replicated()
     }
 
     /// Whether this server serves the stream's publishers.
     pub fn leads(&self) -> bool {
-        self.replica.as_ref().is_none_or(|replica| replica.leader.is_some())
+        !self.is_replicated() || self.replication.leader().is_some()
     }
 
     /// Starts or stops serving publishers. A new leader has applied all entries of earlier leaders.
     pub fn set_leads(&mut self, leads: bool, now: Timestamp) {
-        let Some(replica) = &mut self.replica else { return };
-        let former = replica.leader.take();
+        let Some(replica) = self.replication.replica_mut() else { return };
+        let former = replica.step_down();
         if leads {
-            replica.position = self.last_sequence;
-            replica.follows_go_leader = false;
-            replica.has_handed_over = false;
             let latest = self.store.fast_state().last_time;
             let limits = Limits::of(self.store.config());
             let charge = self.context.proposed.of_tier(&self.config).charge(0);
             let memory = self.context.memory.charge(Use::Proposals);
-            replica.leader = Some(Box::new(Leader::new(latest, limits, charge, memory)));
+            replica.lead(Leader::new(latest, limits, charge, memory), self.last_sequence);
 
             self.take_over_timers();
             self.start_epoch(now);
             self.start_sourcing(now);
-            self.resume_fast();
+            let (fast, mut responder) = self.fast_and_responder();
+            fast.resume(&mut responder);
         } else {
             self.epochs.follow_log();
-            self.stop_sourcing();
+            self.sourcing.stop(&mut self.outbox);
             self.atomic.clear();
             self.fast.forget_pending();
-            self.lookup = None;
-            if let Some(leader) = former {
-                self.refuse_queued(*leader);
+            self.lookup.clear();
+            // The queued messages were never proposed, so their publishers can safely retry.
+            let queued = former.into_iter().flat_map(|leader| leader.into_queue().into_messages());
+            for queued in queued.filter(|queued| queued.link.is_none()) {
+                self.refuse(&queued.message.reply, ErrorKind::ClusterNotAvail.into());
             }
         }
         self.settle(now);
     }
 
-    /// Records that this leader has given up its subjects, and is about to step down.
+    /// Records that this leader has unsubscribed from the stream's subjects, and is about to step
+    /// down.
     pub fn record_hand_over(&mut self) {
-        if let Some(replica) = &mut self.replica {
-            replica.has_handed_over = true;
+        if let Some(replica) = self.replication.replica_mut() {
+            replica.hand_over();
         }
     }
 
@@ -336,18 +314,7 @@ impl Stream {
     /// Returns the status of the replica as last set. An unreplicated stream is always consistent
     /// and current.
     pub fn replica_status(&self) -> ReplicaStatus {
-        let alone = ReplicaStatus {
-            is_consistent: true,
-            is_current: true,
-            avoids_gets: false,
-            knows_consumers: true,
-            readers: QueueReaders::Unknown,
-            lacks_space: false,
-            has_go_member: false,
-            age_rule: AgeRule::Remove,
-            clock_skew: Duration::ZERO,
-        };
-        self.replica.as_ref().map_or(alone, |replica| replica.replica_status)
+        self.replication.status()
     }
 
     /// Whether a message with the timestamp `stored` may be older than a consumer with the creation
@@ -358,8 +325,8 @@ impl Stream {
 
     /// Records what the cluster knows about the replica.
     pub fn set_replica_status(&mut self, replica_status: ReplicaStatus) {
-        let Some(replica) = &mut self.replica else { return };
-        let before = std::mem::replace(&mut replica.replica_status, replica_status);
+        let Some(replica) = self.replication.replica_mut() else { return };
+        let before = replica.replace_status(replica_status);
         if before.age_rule != replica_status.age_rule {
             self.choose_expiry();
         }
@@ -367,15 +334,13 @@ impl Stream {
 
     /// Whether the store holds messages that the applied entries do not account for.
     pub fn is_ahead_of_log(&self) -> bool {
-        self.replica.as_ref().is_some_and(|replica| replica.position < self.last_sequence)
+        self.position() < self.last_sequence
     }
 
     /// Whether the store is exactly the result of the applied entries, so that a snapshot can
-    /// replace them.
+    /// replace those entries.
     pub fn matches_log(&self) -> bool {
-        let matches =
-            |replica: &Replica| replica.position == self.last_sequence && replica.batch.is_none();
-        self.replica.as_deref().is_some_and(matches)
+        self.replication.replica().is_some_and(|replica| replica.ends_at(self.last_sequence))
             && self.write_error().is_none()
             // After a failed read, the store may not have enforced its limits yet.
             && !matches!(self.trouble(), Some(StoreError::ReadFailed(_)))

@@ -39,12 +39,6 @@ mod receiving;
 mod setup;
 mod status;
 
-pub(super) use backoff::MAX_BACKOFF;
-pub(super) use config::LinkConfig;
-pub(super) use pending_request::REPEAT_INTERVAL;
-pub(super) use receiving::{NextMessage, StoreOutcome};
-pub(super) use setup::{ConsumerOffer, EpochUpdate};
-
 use super::context::LinkContext;
 use super::gaps::Gaps;
 use super::info::StreamSourceInfo;
@@ -53,10 +47,12 @@ use super::origin_gets::MirrorCondition;
 use super::recovery::recover_positions;
 use super::request::Kind;
 use super::source::SourceState;
-use crate::message::{Inbound, StreamEffect, SubscriptionId};
+use crate::message::{InboundMessage, StreamEffect, SubscriptionId};
 use crate::outbox::Outbox;
+pub(super) use backoff::MAX_BACKOFF;
 use backoff::{Backoff, JITTER};
 use bytes::Bytes;
+pub(super) use config::LinkConfig;
 use consumer::{ConsumerRecord, OriginConsumer};
 use jetstream_api::config::StreamSource;
 use jetstream_api::error::ApiError;
@@ -66,6 +62,9 @@ use jetstream_util::clock::ClockStep;
 use jetstream_util::time::Timestamp;
 use liveness::Liveness;
 use pending_request::PendingRequest;
+pub(super) use pending_request::REPEAT_INTERVAL;
+pub(super) use receiving::{NextMessage, StoreOutcome};
+pub(super) use setup::{ConsumerOffer, EpochUpdate};
 use status::Status;
 use std::time::Duration;
 
@@ -288,7 +287,11 @@ impl Link {
     }
 
     /// Handles a message on the link's subscription, and returns what the stream must do for it.
-    pub(super) fn received(&mut self, message: &Inbound, cx: &mut LinkContext<'_>) -> Option<Task> {
+    pub(super) fn received(
+        &mut self,
+        message: &InboundMessage,
+        cx: &mut LinkContext<'_>,
+    ) -> Option<Task> {
         match self.phase {
             Phase::Idle | Phase::Recovering { .. } => None,
             Phase::Waiting { .. } => {
@@ -408,7 +411,7 @@ impl Link {
         matches!(&self.role, Role::Mirror(mirror) if mirror.has_caught_up())
     }
 
-    /// Returns whether a mirror's messages are fit for the direct gets of its origin.
+    /// Returns whether a mirror is accurate enough to answer the direct gets of its origin.
     pub(super) fn mirror_condition(&self, is_replicated: bool) -> MirrorCondition {
         let lags = self.status.has_refusal() || (is_replicated && self.is_backfilling());
         match self.role {
@@ -561,8 +564,8 @@ impl Link {
         self.retry_from_position(cx);
     }
 
-    /// Schedules the next attempt, and subscribes to the deliver subject of a provided consumer that
-    /// did not answer, to notice its return before that attempt.
+    /// Schedules the next attempt, and subscribes to the deliver subject of a provided consumer
+    /// that did not answer, to notice its return before that attempt.
     fn wait_with_probe(&mut self, cx: &mut LinkContext<'_>) {
         let until = self.end_attempt(cx);
         let mut probe = None;

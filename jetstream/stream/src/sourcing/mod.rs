@@ -30,17 +30,17 @@ mod succession;
 #[cfg(test)]
 mod tests;
 
-pub(super) use delivery::is_control;
-pub use info::StreamSourceInfo;
-pub use origin_gets::Withdrawal;
-
 use super::Stream;
 use super::apply::BatchMember;
 use super::check::Refusal;
-use super::message::{Inbound, SubscriptionId};
-use super::replicated::Queued;
+use super::context::StreamContext;
+use super::message::{InboundMessage, SubscriptionId};
+use super::outbox::Outbox;
+use super::replicated::QueuedMessage;
 use context::LinkContext;
 use delivery::Delivery;
+pub(super) use delivery::is_control;
+pub use info::StreamSourceInfo;
 use jetstream_api::config::StreamConfig;
 use jetstream_api::error::ErrorKind;
 use jetstream_api::problem::Finding;
@@ -54,13 +54,14 @@ use link::{ConsumerOffer, EpochUpdate, Link, NextMessage, StoreOutcome, Task};
 use links::Links;
 use mirror::StartOverRequest;
 use origin_gets::OriginGets;
+pub use origin_gets::Withdrawal;
 use subscriptions::Subscriptions;
 
 /// The maximum number of links serviced in one turn, since each may request a consumer.
 const MAX_PER_TURN: usize = 16;
 
-/// The state of a stream's mirror or sources. Only a stream that leads has links; the other parts
-/// outlast a leadership.
+/// The state of a stream's mirror or sources. Only a stream that leads has links. The other fields
+/// survive a change of leader.
 #[derive(Debug, Default)]
 pub(super) struct Sourcing {
     links: Links,
@@ -82,6 +83,26 @@ impl Sourcing {
         self.start_over.clock_stepped(step);
     }
 
+    /// Ends all links.
+    pub(super) fn stop(&mut self, outbox: &mut Outbox) {
+        self.links.stop(outbox);
+    }
+
+    /// Asks the origins to delete the consumers of a stream that is being deleted.
+    pub(super) fn delete_consumers(
+        &mut self,
+        config: &StreamConfig,
+        context: &StreamContext,
+        outbox: &mut Outbox,
+        now: Timestamp,
+    ) {
+        // If a mirror starts over, its consumer stays, so that an origin with interest retention
+        // keeps its messages for the new mirror.
+        if !self.start_over.is_pending(now) {
+            self.links.delete_consumers(config, context, outbox);
+        }
+    }
+
     /// Schedules the requests that links have skipped during a write error.
     pub(super) fn wake_idle(&mut self, now: Timestamp) {
         self.links.wake_idle(now);
@@ -89,7 +110,7 @@ impl Sourcing {
 
     /// Whether the message is a stream message from the origin, not an API response, heartbeat or
     /// flow control.
-    pub(super) fn is_delivery(&self, id: SubscriptionId, message: &Inbound) -> bool {
+    pub(super) fn is_delivery(&self, id: SubscriptionId, message: &InboundMessage) -> bool {
         self.links.iter().any(|link| link.receives_on(id))
             && !is_control(&message.header, &message.payload)
     }
@@ -119,18 +140,18 @@ impl Stream {
 
     /// Handles a message on one of this stream's subscriptions. Messages on dropped subscriptions
     /// are ignored.
-    pub fn received(&mut self, id: SubscriptionId, message: Inbound, now: Timestamp) {
+    pub fn received(&mut self, id: SubscriptionId, message: InboundMessage, now: Timestamp) {
         self.sourcing.links.revive_silent(id, &mut self.outbox, now);
         if self.is_replicated() {
-            self.admit(Queued { message, link: Some(id), cause: None }, now);
+            self.admit(QueuedMessage { message, link: Some(id), cause: None }, now);
         } else {
             self.take_from_origin(id, message, now);
         }
         self.settle(now);
     }
 
-    /// Returns the store access by which an unreplicated mirror skips to the delivery with this
-    /// reply subject.
+    /// Returns the store access that an unreplicated mirror needs in order to skip the sequences
+    /// before the delivery with this reply subject.
     pub fn skip_before(&self, reply: &[u8]) -> Option<Access<'static>> {
         if self.config.mirror.is_none() || self.is_replicated() {
             return None;
@@ -175,11 +196,6 @@ impl Stream {
         self.with_links(now, Links::start);
     }
 
-    /// Ends all links.
-    pub(super) fn stop_sourcing(&mut self) {
-        self.sourcing.links.stop(&mut self.outbox);
-    }
-
     /// Adapts the links to a changed configuration.
     pub(super) fn update_sourcing(&mut self, old: &StreamConfig, now: Timestamp) {
         self.with_links(now, |links, cx| links.update(old, cx));
@@ -190,15 +206,8 @@ impl Stream {
         self.with_links(now, Links::tick);
     }
 
-    /// Asks the origins to delete the consumers of a stream that is being deleted.
-    pub(super) fn delete_sourcing_consumers(&mut self, now: Timestamp) {
-        // An interest stream must keep its messages for the mirror's successor.
-        if !self.sourcing.start_over.is_pending(now) {
-            self.sourcing.links.delete_consumers(&self.config, &self.context, &mut self.outbox);
-        }
-    }
-
-    /// Makes the postponed subscriptions that links still want, unless epochs wait for a sync.
+    /// Creates the postponed subscriptions that links still need, once the recorded epochs are
+    /// durable.
     #[inline]
     pub(super) fn subscribe_when_saved(&mut self) {
         if self.sourcing.subscriptions.has_postponed() && !self.has_unsaved_epochs() {
@@ -207,11 +216,12 @@ impl Stream {
         }
     }
 
-    /// Passes a message to the link that has the subscription `id`, and carries out the link's task.
+    /// Passes a message to the link that has the subscription `id`, and carries out the link's
+    /// task.
     pub(super) fn take_from_origin(
         &mut self,
         id: SubscriptionId,
-        message: Inbound,
+        message: InboundMessage,
         now: Timestamp,
     ) {
         match self.with_links(now, |links, cx| links.received(id, &message, cx)) {
@@ -220,9 +230,11 @@ impl Stream {
             Some((number, Task::Follow { epochs, offer })) => {
                 match epochs.map(|update| *update) {
                     None => {}
-                    Some(EpochUpdate::Mirror(epochs)) => self.set_mirrored_epochs(epochs),
+                    Some(EpochUpdate::Mirror(epochs)) => {
+                        self.epochs.set_mirrored(epochs, &self.config, &mut self.store);
+                    }
                     Some(EpochUpdate::Source { index_name, epochs }) => {
-                        self.set_source_epochs(&index_name, epochs);
+                        self.epochs.set_source(&index_name, epochs, &self.config, &mut self.store);
                     }
                 }
                 if let Some(offer) = offer {
@@ -233,7 +245,13 @@ impl Stream {
     }
 
     /// Checks and stores the next message of the link with this number.
-    fn copy_message(&mut self, number: usize, next: NextMessage, message: Inbound, now: Timestamp) {
+    fn copy_message(
+        &mut self,
+        number: usize,
+        next: NextMessage,
+        message: InboundMessage,
+        now: Timestamp,
+    ) {
         if let Some(last) = next.gap_end()
             && self.skip_to(last, now).is_err()
         {
@@ -290,7 +308,7 @@ impl Stream {
         self.skip_to(start, now)
     }
 
-    /// Uses up all sequences up to `last` without messages.
+    /// Skips all sequences up to `last`, without storing messages for them.
     pub(crate) fn skip_to(&mut self, last: StreamSequence, now: Timestamp) -> StoreResult<()> {
         let count = last.get().saturating_sub(self.last_sequence.get());
         if count == 0 {

@@ -16,7 +16,7 @@ use super::MAX_PER_TURN;
 use super::context::LinkContext;
 use super::link::{MAX_BACKOFF, REPEAT_INTERVAL};
 use super::request::{self, CreateResponse};
-use crate::message::{Outbound, StreamEffect, SubscriptionId};
+use crate::message::{OutboundMessage, StreamEffect, SubscriptionId};
 use crate::outbox::Outbox;
 use bytes::Bytes;
 use jetstream_api::config::StreamSource;
@@ -42,7 +42,7 @@ pub(super) struct RetiredConsumers(Vec<RetiredConsumer>);
 
 #[derive(Debug)]
 struct RetiredConsumer {
-    /// Only the name and the prefixes.
+    /// Only the origin's name and external prefixes are set.
     origin: StreamSource,
     name: String,
     /// When to ask for the deletion; `None` while a successor is missing.
@@ -83,7 +83,8 @@ impl RetiredConsumers {
         });
     }
 
-    /// Begins to delete the consumers on all origins except those on which a successor is `awaited`.
+    /// Begins to delete the consumers on all origins except those on which a successor is
+    /// `awaited`.
     pub(super) fn release(&mut self, awaited: &BTreeSet<OriginKey<'_>>, cx: &mut LinkContext<'_>) {
         for retired in &mut self.0 {
             if retired.due.is_none() && !awaited.contains(&origin_of(&retired.origin)) {
@@ -109,8 +110,8 @@ impl RetiredConsumers {
             let prefix = request::reply_prefix(origin, name, cx.settings);
             let reply = Bytes::from(cx.random.inbox(&prefix));
             cx.outbox.push(StreamEffect::Subscribe { id, subject: reply.clone() });
-            let deletion = Outbound::request(request::delete_subject(origin, name));
-            cx.send(Outbound { reply, ..deletion });
+            let deletion = OutboundMessage::request(request::delete_subject(origin, name));
+            cx.send(OutboundMessage { reply, ..deletion });
         }
     }
 
