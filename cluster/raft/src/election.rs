@@ -11,7 +11,7 @@
 
 use super::durable::{Durable, refuse};
 use super::effects::{Effects, Event, Notice, Outgoing};
-use super::engine::{Raft, Role};
+use super::engine::{Candidacy, Raft, Role};
 use super::error::RaftError;
 use super::follower::Follower;
 use super::parameters::Safeguard;
@@ -103,7 +103,7 @@ impl Raft {
         if self.leader().is_some() {
             return Err(RaftError::LeaderKnown);
         }
-        if self.observer || !self.members.contains(self.id) {
+        if self.is_observer() || !self.members.contains(self.id) {
             return Err(RaftError::NotVoting);
         }
         if self.log.last() == Position::START {
@@ -183,7 +183,7 @@ impl Raft {
     /// its data has been removed. The member needs the votes of all assigned peers, so it wins only
     /// if none of them has an entry. Returns whether the member was still joining.
     pub fn stop_joining(&mut self, now: Time) -> bool {
-        if !self.joining {
+        if self.candidacy != Candidacy::Joining {
             return false;
         }
         self.evicted_in = Some(self.log.last().term);
@@ -207,7 +207,7 @@ impl Raft {
 
     /// Handles the election timeout.
     pub(super) fn campaign_if_allowed(&mut self, now: Time, effects: &mut Effects) {
-        if self.observer || (self.applied < self.commit && !self.campaigns_unapplied) {
+        if self.is_observer() || (self.applied < self.commit && !self.campaigns_unapplied) {
             self.election_due = now + self.parameters.campaign_retry;
             if !self.has_live_leader(now) {
                 // The layer above helps a group only once the group is known to have no leader.
@@ -293,7 +293,7 @@ impl Raft {
 
     /// Whether this member would campaign at once if its leader named it as the successor.
     pub fn accepts_transfer(&self) -> bool {
-        !self.observer && !self.fitness.is_unfit
+        !self.is_observer() && !self.fitness.is_unfit
     }
 
     /// Handles the entry `index`, which names this member as the successor. An observer or an unfit
@@ -303,7 +303,7 @@ impl Raft {
         if declines {
             self.send_extension(None, ExtensionKind::TransferDeclined, (0, index), effects);
         }
-        if !self.observer {
+        if !self.is_observer() {
             let delay =
                 if declines { self.unfit_delay() } else { self.parameters.transfer_timeout };
             self.transfer = true;
@@ -322,7 +322,7 @@ impl Raft {
     pub(super) fn on_declined_transfer(&mut self, message: Extension, now: Time) {
         let is_current =
             message.term == self.hard_state.term && self.members.contains(message.from);
-        if !is_current || self.observer || !matches!(self.role, Role::Follower(_)) {
+        if !is_current || self.is_observer() || !matches!(self.role, Role::Follower(_)) {
             return;
         }
 
@@ -359,7 +359,7 @@ impl Raft {
         if counts && !pre_vote.granted.contains(&voter) {
             pre_vote.granted.push(voter);
         }
-        if pre_vote.granted.len() >= quorum && !self.observer {
+        if pre_vote.granted.len() >= quorum && !self.is_observer() {
             self.start_campaign(now, effects);
         }
     }

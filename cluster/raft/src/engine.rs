@@ -67,16 +67,13 @@ pub struct Raft {
 
     /// When a follower or candidate campaigns.
     pub(super) election_due: Time,
-    /// An observer replicates and votes, but never campaigns.
-    pub(super) observer: bool,
+    pub(super) candidacy: Candidacy,
     /// Whether this member campaigns even if it has not applied all committed entries. Applies
     /// until the member knows a leader.
     pub(super) campaigns_unapplied: bool,
     /// The first term since the last leader in which this member refused a candidate whose log was
     /// less up to date.
     pub(super) refusing_since: Option<Term>,
-    /// The member is an observer only until its log has an entry.
-    pub(super) joining: bool,
     /// See [`Config::has_only_state`].
     pub(super) has_only_state: bool,
     /// The member is new, so its empty log is not a sign of loss and its votes count fully.
@@ -116,6 +113,27 @@ pub(super) enum Role {
     Closed,
 }
 
+/// Whether a member may campaign. A member replicates and votes in every phase.
+///
+/// ```text
+/// Joining --+--> Eligible
+///           |      ^  |
+///           |      |  v
+///           +--> Observer
+/// ```
+///
+/// A member starts as `Joining` or `Eligible`. Every transition goes through
+/// [`Raft::set_observer`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Candidacy {
+    /// The member is an observer only until its log has an entry.
+    Joining,
+    /// The member is an observer until the layer above ends that state.
+    Observer,
+    /// The member campaigns when its election timeout expires.
+    Eligible,
+}
+
 /// A member's role, as RAFTZ shows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
@@ -148,6 +166,8 @@ impl Raft {
             Recovery::new(damage, recovered.hard_state.term, config.assigned.clone(), lost)
         });
         let is_empty = recovered.log.last() == Position::START;
+        let candidacy =
+            if config.joining && is_empty { Candidacy::Joining } else { Candidacy::Eligible };
 
         let mut raft = Raft {
             id: config.id,
@@ -168,10 +188,9 @@ impl Raft {
             role: Role::Follower(Follower::default()),
             reads: None,
             election_due: Time::ZERO,
-            observer: config.joining && is_empty,
+            candidacy,
             campaigns_unapplied: false,
             refusing_since: None,
-            joining: config.joining && is_empty,
             initializing: config.initializing && is_empty,
             has_only_state: config.has_only_state,
             transfer: false,
@@ -314,7 +333,7 @@ impl Raft {
     /// Sets whether the member is an observer, which never campaigns. A candidate that becomes an
     /// observer ends its campaign.
     pub fn set_observer(&mut self, observer: bool, now: Time) {
-        if self.observer && !observer {
+        if self.is_observer() && !observer {
             self.election_due = now + self.random.between(self.parameters.election_timeout);
         }
         if observer && matches!(self.role, Role::Candidate(_)) {
@@ -322,8 +341,7 @@ impl Raft {
             self.role = Role::Follower(Follower::default());
             self.transfer = false;
         }
-        self.observer = observer;
-        self.joining = false;
+        self.candidacy = if observer { Candidacy::Observer } else { Candidacy::Eligible };
     }
 
     /// Creates new inboxes after the group's traffic has moved to another account. Requests in
@@ -425,7 +443,7 @@ impl Raft {
 
     /// Whether the member never campaigns.
     pub fn is_observer(&self) -> bool {
-        self.observer
+        self.candidacy != Candidacy::Eligible
     }
 
     /// Marks a log that was reopened after a failure as damaged if it lacks a vote or entry that
@@ -668,7 +686,7 @@ impl Raft {
     /// Records that the log is no longer empty.
     pub(super) fn mark_log_started(&mut self, now: Time) {
         self.initializing = false;
-        if self.joining {
+        if self.candidacy == Candidacy::Joining {
             self.set_observer(false, now);
         }
     }

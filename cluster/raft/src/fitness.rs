@@ -109,7 +109,7 @@ impl Raft {
         self.fitness.unreached_at = now;
 
         let is_fit = matches!(self.role, Role::Follower(_))
-            && !self.observer
+            && !self.is_observer()
             && !self.fitness.is_unfit
             && !self.damaged()
             && !self.is_catching_up()

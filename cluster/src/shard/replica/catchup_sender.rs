@@ -66,16 +66,9 @@ struct CatchupSender {
     takes_headers: bool,
     /// The positions of the ids that are still to be checked for [`REMOVED_IDS`].
     ids: Range<u64>,
-    /// The replica has addressed its request to this server, whether or not this server leads.
-    is_direct: bool,
-    /// The replica has asked this server for a repair, and is also told which messages are lost on
-    /// this server.
-    is_repair: bool,
-    /// Readers wait for the messages.
-    is_urgent: bool,
+    kind: RequestKind,
+    phase: Phase,
     in_flight: usize,
-    /// The sender's place while the sender waits for its peer's window.
-    place: Option<Place>,
     /// The offset in the peer's window at which the last sent message ends.
     sent_through: Offset,
     last_seen: Time,
@@ -84,8 +77,86 @@ struct CatchupSender {
     matched_bytes: u64,
     /// The time up to which the sender has used up its share of the rate.
     spent_until: Time,
-    /// Whether the sender sends nothing before `spent_until`.
-    is_paused: bool,
+}
+
+/// The kind of request that a sender serves.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RequestKind {
+    /// A catch-up that this server serves only while it leads. The catch-up is urgent if readers
+    /// wait for the messages.
+    ToLeader { is_urgent: bool },
+    /// A catch-up that the replica has addressed to this server, whether or not this server leads.
+    Direct,
+    /// A repair, which is also addressed to this server. The replica is told which messages are
+    /// lost on this server too.
+    Repair,
+}
+
+impl RequestKind {
+    fn of(subject: &str, request: &SyncRequest) -> RequestKind {
+        if !subject.starts_with(repair::PREFIX) {
+            RequestKind::ToLeader { is_urgent: request.urgent }
+        } else if request.is_repair() {
+            RequestKind::Repair
+        } else {
+            RequestKind::Direct
+        }
+    }
+
+    /// Returns whether the replica has addressed the request to this server.
+    fn is_direct(self) -> bool {
+        matches!(self, RequestKind::Direct | RequestKind::Repair)
+    }
+
+    /// Returns whether the request is exempt from the rate limit.
+    fn is_urgent(self) -> bool {
+        match self {
+            RequestKind::ToLeader { is_urgent } => is_urgent,
+            RequestKind::Direct | RequestKind::Repair => true,
+        }
+    }
+}
+
+/// What a sender waits for, apart from acknowledgements and its store.
+///
+/// ```text
+///          the peer's window is full         the rate is used up
+///        <---------------------------       --------------------->
+/// Queued                              Active                       Paused
+///        --------------------------->       <---------------------
+///           the sender's next turn            `spent_until` passes
+/// ```
+///
+/// A sender starts as `Active`, unless it inherits the place of the sender that it replaces.
+enum Phase {
+    /// The sender sends in its next turn.
+    Active,
+    /// The sender waits at this place in the queue for its peer's window.
+    Queued(Place),
+    /// The sender sends nothing before `spent_until`.
+    Paused,
+}
+
+impl Phase {
+    fn is_paused(&self) -> bool {
+        matches!(self, Phase::Paused)
+    }
+
+    fn place(&self) -> Option<&Place> {
+        let Phase::Queued(place) = self else { return None };
+        Some(place)
+    }
+
+    /// Makes a queued sender active, and returns its place. Dropping the place leaves the queue.
+    fn take_place(&mut self) -> Option<Place> {
+        match std::mem::replace(self, Phase::Active) {
+            Phase::Queued(place) => Some(place),
+            unchanged => {
+                *self = unchanged;
+                None
+            }
+        }
+    }
 }
 
 /// Consecutive messages with one acknowledgement. Only the last message has a reply subject, which
@@ -137,8 +208,7 @@ impl CatchupSenders {
         cx: &mut ClusterContext<'_>,
     ) {
         let Ok(request) = serde_json::from_slice::<SyncRequest>(&message.payload) else { return };
-        let is_direct = subject.starts_with(repair::PREFIX);
-        let is_repair = is_direct && request.is_repair();
+        let kind = RequestKind::of(subject, &request);
         let found = streams.iter_mut().find(|(_, replica)| replica.serves(subject, &request.group));
         let Some((&group, replica)) = found else { return };
         if message.reply.is_empty() {
@@ -161,17 +231,17 @@ impl CatchupSenders {
         let applied = cx.groups.raft(group).map_or(0, |raft| raft.progress().1.0);
         let wanted = StreamSequence::new(request.last_seq);
         let mut last = (stored >= Some(wanted) && applied >= request.min_applied).then_some(wanted);
-        if is_direct && !is_repair {
+        if kind == RequestKind::Direct {
             let is_fit = stream.is_some_and(|stream| replica.is_fit_to_copy(stream));
             last = last.or_else(|| replica.fetched_part(&request, cx)).filter(|_| is_fit);
-        } else if is_repair && replica.recovers_from_loss() {
+        } else if kind == RequestKind::Repair && replica.recovers_from_loss() {
             // The corrupt peer may be unfit as a source for this server's own catch-up, so the
             // peer's repair cannot wait for that catch-up.
             last = last.or_else(|| replica.fetched_part(&request, cx));
         }
         // The requesting replica will retry.
         let Some(last) = last else {
-            if is_direct {
+            if kind.is_direct() {
                 replica.decline(&request, &message.reply, cx);
             }
             return;
@@ -182,7 +252,7 @@ impl CatchupSenders {
         let is_earlier = |served: &CatchupSender| served.group == group && served.peer == peer;
         // A request that is repeated in a long queue must not lose its turn.
         let earlier = self.senders.values_mut().find(|served| is_earlier(served));
-        let place = earlier.and_then(|served| served.place.take());
+        let place = earlier.and_then(|served| served.phase.take_place());
         self.stop(is_earlier, cx);
         if self.senders.len() >= MAX_SERVED {
             return;
@@ -201,16 +271,13 @@ impl CatchupSenders {
             takes_ranges: request.delete_ranges,
             takes_headers: request.state_headers,
             ids,
-            is_direct,
-            is_repair,
-            is_urgent: is_direct || request.urgent,
+            kind,
+            phase: place.map_or(Phase::Active, Phase::Queued),
             in_flight: 0,
-            place,
             sent_through: 0,
             last_seen: cx.time,
             matched_bytes: replica.applied_bytes(),
             spent_until: cx.time,
-            is_paused: false,
         };
         self.senders.insert(acks, served);
         cx.shards.shared().catch_ups.set(cx.shard.index, self.senders.len());
@@ -269,14 +336,17 @@ impl CatchupSenders {
 
     /// When the first pause ends.
     pub(super) fn deadline(&self) -> Option<Time> {
-        let pauses = self.senders.values().filter(|it| it.is_paused).map(|it| it.spent_until);
+        let pauses =
+            self.senders.values().filter(|it| it.phase.is_paused()).map(|it| it.spent_until);
         pauses.chain(self.poll_at).min()
     }
 
     pub(super) fn end_pauses(&mut self, now: Time) {
         self.poll_at.take_if(|at| *at <= now);
-        for served in self.senders.values_mut().filter(|it| it.spent_until <= now) {
-            served.is_paused = false;
+        for served in self.senders.values_mut() {
+            if served.phase.is_paused() && served.spent_until <= now {
+                served.phase = Phase::Active;
+            }
         }
     }
 
@@ -294,7 +364,7 @@ impl CatchupSenders {
         self.senders.values().any(|served| {
             let replica = streams.get(&served.group);
             served.is_ready(window)
-                && (served.place.is_none() || self.poll_at.is_none())
+                && (served.phase.place().is_none() || self.poll_at.is_none())
                 && replica.is_some_and(|replica| {
                     served.may_use(replica) && engine.can_apply(replica.stream())
                 })
@@ -314,21 +384,21 @@ impl CatchupSenders {
         let mut failed = Vec::new();
         let ready = self.senders.iter_mut().filter(|(_, it)| it.is_ready(window));
         let mut ready: Vec<_> = ready.zip(&rates).collect();
-        ready.sort_by_key(|((_, served), _)| served.place.as_ref().map_or(u64::MAX, Place::ticket));
+        ready.sort_by_key(|((_, served), _)| served.phase.place().map_or(u64::MAX, Place::ticket));
         for ((acks, served), rate) in ready {
             let replica = streams.get(&served.group).filter(|replica| served.may_use(replica));
             let Some(replica) = replica.filter(|replica| cx.engine.can_apply(replica.stream()))
             else {
-                served.place = None;
+                served.phase = Phase::Active;
                 continue;
             };
 
             let windows = cx.groups.windows().clone();
-            let place = served.place.take();
+            let place = served.phase.take_place();
             let place = place.unwrap_or_else(|| windows.enqueue(served.peer, RESERVED_BYTES));
             let mut room = windows.room(&place, cx.time);
             if room == 0 {
-                served.place = Some(place);
+                served.phase = Phase::Queued(place);
                 if served.in_flight == 0 {
                     served.last_seen = cx.time;
                 }
@@ -336,8 +406,11 @@ impl CatchupSenders {
                 continue;
             }
 
-            let turn =
-                if served.is_urgent { MAX_REPAIR_BYTES_PER_TURN } else { MAX_BYTES_PER_TURN };
+            let turn = if served.kind.is_urgent() {
+                MAX_REPAIR_BYTES_PER_TURN
+            } else {
+                MAX_BYTES_PER_TURN
+            };
             let until = served.in_flight + (turn / rates.len()).min(window / 2);
             let mut sent = 0;
             let mut run = Run::default();
@@ -399,7 +472,9 @@ impl CatchupSenders {
                 }
             }
 
-            served.is_paused = served.spent_until > cx.time;
+            if served.spent_until > cx.time {
+                served.phase = Phase::Paused;
+            }
             if served.next > served.last {
                 cx.out.send(system, ClientId::API, Outgoing::to_peer(&served.inbox, b""));
             }
@@ -415,7 +490,7 @@ impl CatchupSenders {
         cx: &ClusterContext<'_>,
     ) -> Option<usize> {
         let rate = cx.settings.max_catch_up_rate;
-        if rate == 0 || served.is_urgent {
+        if rate == 0 || served.kind.is_urgent() {
             return None;
         }
 
@@ -441,17 +516,17 @@ impl CatchupSenders {
             let is_done = served.next > served.last && served.in_flight == 0;
             is_done
                 || served.last_seen + SILENT_FOR <= now
-                || !(served.is_direct
+                || !(served.kind.is_direct()
                     || streams.get(&served.group).is_some_and(StreamReplica::leads))
         };
         self.stop(is_over, cx);
 
         // A sender that cannot use its turn must not hold up the others.
         let window = window(cx.settings, cx.shards.shared());
-        for served in self.senders.values_mut().filter(|it| it.place.is_some()) {
+        for served in self.senders.values_mut().filter(|it| it.phase.place().is_some()) {
             let is_free = |it: &StreamReplica| cx.engine.can_apply(it.stream());
             if !served.is_ready(window) || !streams.get(&served.group).is_some_and(is_free) {
-                served.place = None;
+                served.phase = Phase::Active;
             }
         }
     }
@@ -469,7 +544,7 @@ fn window(settings: &Settings, shared: &Shared) -> usize {
 impl CatchupSender {
     /// Returns whether the sender has more to send, and its window and its rate allow sending.
     fn is_ready(&self, window: usize) -> bool {
-        self.next <= self.last && self.in_flight <= window / 2 && !self.is_paused
+        self.next <= self.last && self.in_flight <= window / 2 && !self.phase.is_paused()
     }
 
     /// Returns whether a next message exists, is within the rate, and can be read in this turn.
@@ -500,7 +575,7 @@ impl CatchupSender {
 
     /// Whether this server's replica may still be the source.
     fn may_use(&self, replica: &StreamReplica) -> bool {
-        replica.leads() || self.is_direct
+        replica.leads() || self.kind.is_direct()
     }
 
     /// Like [`CatchupSender::next_entry`], but delays the last entry until `header` gets the last
@@ -542,7 +617,8 @@ impl CatchupSender {
         stream: &mut Stream,
         absent: Option<u64>,
     ) -> Result<(Bytes, usize), StoreError> {
-        let absent = absent.filter(|_| self.is_repair).map(StreamSequence::new);
+        let is_repair = self.kind == RequestKind::Repair;
+        let absent = if is_repair { absent.map(StreamSequence::new) } else { None };
         if absent == Some(self.next) {
             let reply = repair::also_lost(self.next);
             self.next = self.next.next();
@@ -551,7 +627,7 @@ impl CatchupSender {
 
         let found =
             match stream.store().with(|store| store.load_next(&SubjectFilter::All, self.next)) {
-                Err(StoreError::CorruptMessage { .. }) if self.is_repair => {
+                Err(StoreError::CorruptMessage { .. }) if is_repair => {
                     let sequence = self.next;
                     self.next = sequence.next();
                     if stream.is_lost(sequence) {

@@ -84,15 +84,12 @@ pub(crate) fn weight(op: &StreamOp, entry: &[u8]) -> usize {
 /// The catch-up of a replica on this server.
 #[derive(Default)]
 pub(crate) struct CatchUp {
-    /// The subject on which the messages arrive; empty between two requests.
-    inbox: String,
+    request: RequestPhase,
     /// The last sequence that the replica needs. In a repair, the value is 0 if replay restores the
     /// messages after the replica's position.
     pub(super) last: StreamSequence,
     /// Set if the replica fetches lost messages rather than the messages after its last message.
     repair: Option<Repair>,
-    /// Whether the repair has no peer to ask, and continues without a reply.
-    is_alone: bool,
     /// A peer that has asked for a repair since the last request. This peer gets the next request
     /// if the group has no leader.
     pub(super) damaged_peer: Option<PeerId>,
@@ -107,25 +104,68 @@ pub(crate) struct CatchUp {
     has_positions: bool,
     /// The open request is [urgent](SyncRequest::urgent).
     is_urgent: bool,
-    /// The peer to which the open request was sent.
-    source: Option<PeerId>,
     /// When to ask again.
     due: Time,
     /// How long a Go server may be silent. The value doubles with each request to one leader, and
     /// is [`GO_STALLED_AFTER`] once messages have arrived.
     go_timeout: Time,
-    /// A Go server has sent messages for the open request.
-    has_go_transfer: bool,
     reported: Time,
 }
 
-impl CatchUp {
-    /// Returns the peer to which the open request was sent, unless that peer is known to run our
-    /// server.
-    fn go_source(&self, cx: &ClusterContext<'_>) -> Option<PeerId> {
-        self.source.filter(|peer| cx.nodes.get(*peer).is_some_and(|node| !node.is_ours()))
+/// Whether a catch-up has a request open. Each new request first closes the previous request.
+///
+/// ```text
+///       a repair has no peer to ask          a request is sent
+///      <----------------------------        ------------------->
+/// Alone                              Closed                      Open
+///      ---------------------------->        <-------------------
+///       the repair takes its step            the inbox is closed
+/// ```
+#[derive(Default)]
+enum RequestPhase {
+    /// No request is open. The next request is sent when it is due.
+    #[default]
+    Closed,
+    /// The repair has no peer to ask, and continues without a reply.
+    Alone,
+    /// A request was sent, and messages may arrive.
+    Open {
+        /// The subject on which the messages arrive.
+        inbox: String,
+        /// The peer to which the request was sent. `None` if there is no such peer, or if a
+        /// catch-up request had no subscriber.
+        source: Option<PeerId>,
+        /// Whether a Go server has sent messages for the request.
+        has_go_transfer: bool,
+    },
+}
+
+impl RequestPhase {
+    /// Closes an open request and returns its inbox. The other phases do not change.
+    fn close(&mut self) -> Option<String> {
+        let RequestPhase::Open { inbox, .. } = self else { return None };
+        let inbox = std::mem::take(inbox);
+        *self = RequestPhase::Closed;
+        Some(inbox)
     }
 
+    fn is_open(&self) -> bool {
+        matches!(self, RequestPhase::Open { .. })
+    }
+
+    /// Returns the peer to which the open request was sent.
+    fn source(&self) -> Option<PeerId> {
+        let RequestPhase::Open { source, .. } = self else { return None };
+        *source
+    }
+}
+
+/// Returns whether `peer` is a known server that does not run this implementation.
+fn is_go_server(peer: PeerId, cx: &ClusterContext<'_>) -> bool {
+    cx.nodes.get(peer).is_some_and(|node| !node.is_ours())
+}
+
+impl CatchUp {
     /// Whether messages were received that do not count as stored yet.
     pub(crate) fn has_messages(&self) -> bool {
         !self.messages.is_empty() || self.has_job
@@ -138,12 +178,12 @@ impl CatchUp {
 
     /// Returns whether the catch-up can continue without hearing from a peer.
     pub(super) fn has_work(&self) -> bool {
-        self.has_messages() || self.is_alone
+        self.has_messages() || matches!(self.request, RequestPhase::Alone)
     }
 
     /// Whether a request is open, so that messages may arrive.
     pub(super) fn has_request(&self) -> bool {
-        !self.inbox.is_empty()
+        self.request.is_open()
     }
 
     pub(super) fn is_repair(&self) -> bool {
@@ -281,7 +321,7 @@ impl StreamReplica {
         let has_stopped = self.failure().is_some();
         let Some(catch_up) = self.phase.catch_up_mut() else { return };
         catch_up.is_urgent = is_urgent;
-        catch_up.is_alone = is_alone;
+        catch_up.request = if is_alone { RequestPhase::Alone } else { RequestPhase::Closed };
         let Some((stream, raft)) = cx.engine.stream(self.stream).zip(cx.groups.raft(self.id))
         else {
             return;
@@ -352,20 +392,20 @@ impl StreamReplica {
         let is_seen =
             catch_up.repair.is_some() || cx.out.has_literal_interest(system, subject.as_bytes());
         catch_up.due = if is_seen { cx.time + STALLED_AFTER } else { cx.time };
-        catch_up.source = if is_seen { source } else { None };
-        catch_up.has_go_transfer = false;
-        if catch_up.go_source(cx).is_some() {
+        let source = if is_seen { source } else { None };
+        if source.is_some_and(|peer| is_go_server(peer, cx)) {
             catch_up.go_timeout = (catch_up.go_timeout * 2).clamp(STALLED_AFTER, GO_STALLED_AFTER);
             catch_up.due = cx.time + catch_up.go_timeout;
         }
 
-        catch_up.inbox.push_str("$JSC.R.");
-        cx.random.append_name(8, &mut catch_up.inbox);
-        cx.work.inboxes.insert(catch_up.inbox.clone(), self.id);
-        cx.out.subscribe(system, self.id.client(), &catch_up.inbox, None, Target::Cluster);
+        let mut inbox = "$JSC.R.".to_owned();
+        cx.random.append_name(8, &mut inbox);
+        cx.work.inboxes.insert(inbox.clone(), self.id);
+        cx.out.subscribe(system, self.id.client(), &inbox, None, Target::Cluster);
         // Serializing a plain struct cannot fail.
         let json = serde_json::to_vec(&request).unwrap_or_default();
-        cx.out.send(system, self.id.client(), Outgoing::request(&subject, &catch_up.inbox, &json));
+        cx.out.send(system, self.id.client(), Outgoing::request(&subject, &inbox, &json));
+        catch_up.request = RequestPhase::Open { inbox, source, has_go_transfer: false };
     }
 
     /// Asks a new leader for the missing messages. A Go server keeps sending after it has lost the
@@ -373,8 +413,12 @@ impl StreamReplica {
     pub(super) fn catch_up_from(&mut self, leader: PeerId, cx: &mut ClusterContext<'_>) {
         let Some(catch_up) = self.phase.catch_up_mut() else { return };
         catch_up.go_timeout = Time::ZERO;
-        let may_continue = catch_up.has_go_transfer
-            && catch_up.go_source(cx).is_some_and(|it| it == leader || cx.nodes.is_online(it));
+        let may_continue = match catch_up.request {
+            RequestPhase::Open { source: Some(peer), has_go_transfer: true, .. } => {
+                is_go_server(peer, cx) && (peer == leader || cx.nodes.is_online(peer))
+            }
+            _ => false,
+        };
         catch_up.due = catch_up.due.min(cx.time + STALLED_AFTER);
         if !may_continue && leader != cx.own {
             self.request_catch_up(cx);
@@ -388,12 +432,15 @@ impl StreamReplica {
             catch_up.due = now + STALLED_AFTER;
             if !message.reply.is_empty() {
                 cx.groups.windows().record_received(now);
-                if catch_up.go_source(cx).is_some() {
-                    catch_up.has_go_transfer = true;
+                if let RequestPhase::Open { source: Some(peer), has_go_transfer, .. } =
+                    &mut catch_up.request
+                    && is_go_server(*peer, cx)
+                {
+                    *has_go_transfer = true;
                     catch_up.go_timeout = GO_STALLED_AFTER;
                     catch_up.due = now + GO_STALLED_AFTER;
                 }
-                if let Some(source) = catch_up.source {
+                if let Some(source) = catch_up.request.source() {
                     cx.with_raft(self.id, |raft, now, _| raft.record_fetched_from(source, now));
                 }
             }
@@ -417,9 +464,9 @@ impl StreamReplica {
         catch_up.bytes = 0;
         catch_up.has_positions = false;
         catch_up.due = cx.time + RETRY_INTERVAL;
-        catch_up.source = None;
-        let inbox = std::mem::take(&mut catch_up.inbox);
-        if cx.work.inboxes.remove(&inbox).is_some() {
+        if let Some(inbox) = catch_up.request.close()
+            && cx.work.inboxes.remove(&inbox).is_some()
+        {
             cx.out.unsubscribe(&cx.settings.system_account, &inbox, Target::Cluster);
         }
     }
@@ -457,7 +504,9 @@ impl StreamReplica {
         // After startup the assignment may be outdated, and may omit a peer that has the messages.
         let others = self.repair_peers(cx).filter(|_| !cx.meta.assignments().is_recovering());
         let Some(catch_up) = self.phase.catch_up_mut() else { return };
-        catch_up.is_alone = false;
+        if let RequestPhase::Alone = catch_up.request {
+            catch_up.request = RequestPhase::Closed;
+        }
         let system = &cx.settings.system_account;
         let mut left = match catch_up.repair {
             Some(_) => MAX_REPAIR_BYTES_PER_TURN,
@@ -573,7 +622,7 @@ impl StreamReplica {
             let wanted = repair::wanted(replica, is_up_to_date);
             is_complete = !catch_up.has_job && wanted.is_none();
             wants_next_part = !catch_up.has_job
-                && (is_over || catch_up.inbox.is_empty())
+                && (is_over || !catch_up.request.is_open())
                 && wanted.is_some_and(|(first, _)| {
                     std::mem::replace(&mut repair.asked_from, first) < first
                 });
@@ -646,7 +695,7 @@ impl StreamReplica {
             && self.leader.is_some_and(|leader| cx.has_extensions(leader));
         // The request may be waiting for its turn, and a new request would discard the messages in
         // flight.
-        let awaits_turn = catch_up.source.is_some_and(|source| {
+        let awaits_turn = catch_up.request.source().is_some_and(|source| {
             cx.nodes.is_online(source)
                 && cx.time < cx.groups.windows().received_at() + STALLED_AFTER
                 && cx.time < catch_up.due + cx.settings.raft.catch_up_turn
