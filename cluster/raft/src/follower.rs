@@ -424,7 +424,7 @@ impl Raft {
         {
             self.confirm(reply, Durable::reported(position), now, effects);
         }
-        self.log.append(record.clone(), reply.filter(|_| !unsaved), effects);
+        self.log.append(record.clone(), if unsaved { None } else { reply }, effects);
 
         if record.entry.entries.iter().any(|entry| entry.kind.is_membership()) {
             let before = self.members.current().clone();

@@ -205,9 +205,11 @@ impl Raft {
     /// not committed.
     pub fn pending_member(&self) -> Option<PeerId> {
         let Role::Leader(leader) = &self.role else { return None };
-        self.members
-            .added_after(self.commit)
-            .filter(|_| self.managed && leader.first <= self.commit)
+        if self.managed && leader.first <= self.commit {
+            self.members.added_after(self.commit)
+        } else {
+            None
+        }
     }
 
     /// Removes a member. In `_meta_`, the removal is refused while the remaining members would have

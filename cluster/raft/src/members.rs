@@ -64,7 +64,7 @@ impl Members {
     /// Returns the member that the log's last change adds, if that change comes after `index`.
     pub(super) fn added_after(&self, index: Index) -> Option<PeerId> {
         let (at, change) = self.changes.last()?;
-        peer_of(change).filter(|_| *at > index && change.kind == EntryKind::AddPeer)
+        if *at > index && change.kind == EntryKind::AddPeer { peer_of(change) } else { None }
     }
 
     /// Whether an entry after `from`, up to and including `to`, changes the membership.

@@ -173,8 +173,11 @@ impl Raft {
     /// first entry.
     fn read_index(&self) -> Option<Index> {
         let Role::Leader(leader) = &self.role else { return None };
-        let first = Some(leader.first).filter(|_| self.guards(Safeguard::ReadsAwaitOwnTerm));
-        Some(self.commit.max(first.unwrap_or_default()))
+        if self.guards(Safeguard::ReadsAwaitOwnTerm) {
+            Some(self.commit.max(leader.first))
+        } else {
+            Some(self.commit)
+        }
     }
 
     /// Whether this leader and the members that `has_replied` are a quorum.

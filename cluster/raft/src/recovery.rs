@@ -199,9 +199,10 @@ impl Raft {
         &'a self,
         recovery: &'a Recovery,
     ) -> impl Iterator<Item = PeerId> + 'a {
-        let lost = recovery.lost_members.iter().copied().filter(|_| recovery.assigned.is_empty());
-        lost.filter(|peer| {
-            !self.members.accounts_for(*peer) && !recovery.last_seen.contains_key(peer)
+        recovery.lost_members.iter().copied().filter(|peer| {
+            recovery.assigned.is_empty()
+                && !self.members.accounts_for(*peer)
+                && !recovery.last_seen.contains_key(peer)
         })
     }
 

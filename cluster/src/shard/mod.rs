@@ -610,8 +610,10 @@ impl ClusterState {
             }
             self.assets.replicas_mut().resume_cut(cx);
 
-            let next = self.next_ready(cx.groups, cx.engine).filter(|_| left > 0);
-            let Some(id) = next else { break };
+            if left == 0 {
+                break;
+            }
+            let Some(id) = self.next_ready(cx.groups, cx.engine) else { break };
             self.next_to_apply = id.next();
             let mut is_whole = true;
             while left > 0

@@ -305,9 +305,11 @@ impl ConsumerSet {
         reason: Option<Unusable>,
         stream: &mut Stream,
     ) {
-        match reason.filter(|_| !self.by_name.contains_key(name)) {
-            Some(reason) => self.offline.insert(name.to_owned(), reason),
-            None => self.offline.remove(name),
+        match reason {
+            Some(reason) if !self.by_name.contains_key(name) => {
+                self.offline.insert(name.to_owned(), reason)
+            }
+            _ => self.offline.remove(name),
         };
         stream.set_has_offline_consumer(!self.offline.is_empty());
     }

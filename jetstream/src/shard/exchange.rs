@@ -231,7 +231,10 @@ impl Exchange {
             return Some(complete.completion);
         }
 
-        let next = self.gatherings.get(self.active).filter(|_| self.active < MAX_ACTIVE)?;
+        if self.active >= MAX_ACTIVE {
+            return None;
+        }
+        let next = self.gatherings.get(self.active)?;
         let (number, query) = (next.number, next.query.clone());
         self.active += 1;
         for to in 0..count {

@@ -335,7 +335,7 @@ impl Shard {
             }
 
             let first = if *name == from.stream { &*from.consumer } else { "" };
-            let entry = self.entry(*id).filter(|_| wanted.consumers);
+            let entry = if wanted.consumers { self.entry(*id) } else { None };
             let mut consumers = entry.into_iter().flat_map(|entry| {
                 entry
                     .consumers

@@ -64,8 +64,8 @@ pub(super) struct Faults(Vec<Fault>);
 impl Faults {
     /// Picks random faults. If the group `is_mixed`, only those that the Go server survives.
     pub(super) fn some(is_mixed: bool, random: &mut Random) -> Faults {
-        let chosen = Fault::ALL.into_iter().filter(|_| random.below(3) == 0);
-        Faults(chosen.filter(|fault| !is_mixed || fault.is_harmless()).collect())
+        let is_chosen = |fault: &Fault| random.below(3) == 0 && (!is_mixed || fault.is_harmless());
+        Faults(Fault::ALL.into_iter().filter(is_chosen).collect())
     }
 
     pub(super) fn none() -> Faults {

@@ -113,7 +113,7 @@ impl RealLog {
     pub(crate) fn begin(&mut self, now: Time, at_once: bool) {
         self.job = self.log.as_mut().expect("it is open").begin(moment(now));
         self.has_run = at_once;
-        if let Some(job) = self.job.as_mut().filter(|_| at_once) {
+        if at_once && let Some(job) = &mut self.job {
             job.run();
         }
     }

@@ -244,9 +244,11 @@ impl World {
 
     /// The current and former members that the meta layer knows of.
     fn assigned(&self) -> Vec<PeerId> {
+        if !self.managed {
+            return Vec::new();
+        }
         let here = |(at, server): &(usize, &Server)| server.was_member || self.wanted.contains(at);
-        let all = self.servers.iter().enumerate().filter(here).map(|(_, server)| server.id);
-        all.filter(|_| self.managed).collect()
+        self.servers.iter().enumerate().filter(here).map(|(_, server)| server.id).collect()
     }
 
     fn members_are_wanted(&self) -> bool {
@@ -734,9 +736,10 @@ impl World {
             let local = self.local(at);
             let applied = self.history.last_applied().unwrap_or(0);
             let server = &mut self.servers[at];
-            let Some(it) = server.running.as_mut().filter(|_| server.paused_until <= now) else {
+            if now < server.paused_until {
                 continue;
-            };
+            }
+            let Some(it) = server.running.as_mut() else { continue };
             if at == chosen || it.raft.state() == State::Leader {
                 let mut effects = Effects::default();
                 if let Some(ticket) = it.raft.read(local, &mut effects) {

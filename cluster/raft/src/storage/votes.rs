@@ -80,9 +80,10 @@ impl VoteFiles {
             has_unsynced: copy.has_unsynced,
         };
 
+        let differs_from_copy = is_copied && term_and_vote != copy.hard_state;
         files.content = Content {
             // If the two differ, both are written again.
-            hard_state: term_and_vote.filter(|_| !is_copied || term_and_vote == copy.hard_state),
+            hard_state: if differs_from_copy { None } else { term_and_vote },
             peers: peers.and_then(|peers| PeerState::decode(&peers).ok()),
             ..settled
         };
@@ -161,7 +162,7 @@ fn settle_peers(plain: Option<&[u8]>, checked: Option<PeerState>) -> Option<Peer
     };
     let is_damaged = copy.len() == plain.len()
         && copy.iter().zip(plain).filter(|(copied, plain)| copied != plain).count() == 1;
-    decoded.filter(|_| !is_damaged).or(checked)
+    if is_damaged { checked } else { decoded.or(checked) }
 }
 
 fn encode(content: &Content, seed: u64) -> Vec<u8> {

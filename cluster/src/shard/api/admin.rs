@@ -238,8 +238,9 @@ fn move_stream(
 
     let source = (!server.is_empty()).then(|| peer_id(&server));
     if let Some(source) = source {
-        let node = cx.nodes.get(source).filter(|_| cx.meta_members().contains(&source));
-        let is_named = node.is_some_and(|node| cluster.is_empty() || cluster == node.cluster)
+        let node = cx.nodes.get(source);
+        let is_named = cx.meta_members().contains(&source)
+            && node.is_some_and(|node| cluster.is_empty() || cluster == node.cluster)
             && (domain.is_empty() || domain == cx.settings.domain);
         if !is_named {
             return Err(ErrorKind::ClusterServerNotMember.into());

@@ -185,8 +185,9 @@ impl DelayedReplies {
         let json = Response { kind: kind.clone(), error: None, body }.to_json();
         let fits =
             self.all.len() < MAX_DELAYED && request.message.payload.len() <= MAX_REQUEST_BYTES;
-        let Some(last) = cx.groups.raft(group).map(Raft::last).filter(|_| fits) else {
-            return request.send_and_record(&json, false, cx);
+        let last = match cx.groups.raft(group) {
+            Some(raft) if fits => raft.last(),
+            _ => return request.send_and_record(&json, false, cx),
         };
         let due = match until {
             Until::Successor => cx.time + MAX_ELECTION,

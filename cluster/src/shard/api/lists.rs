@@ -220,8 +220,8 @@ impl Lists {
         let Some(list) = self.pending.get_mut(&id) else { return };
         let Ok(named) = serde_json::from_slice::<Named>(&message.payload) else { return };
         let name = if list.assets == "streams" { &named.config.name } else { &named.name };
-        if let Some(found @ None) =
-            list.found.get_mut(name).filter(|_| !list.offline.contains_key(name))
+        if let Some(found @ None) = list.found.get_mut(name)
+            && !list.offline.contains_key(name)
         {
             *found = Some(message.payload.clone());
             list.missing -= 1;

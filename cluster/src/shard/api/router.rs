@@ -823,9 +823,9 @@ impl Router {
         cx: &mut ClusterContext<'_>,
     ) {
         let call = Call::Stream { stream: &stream.stream, call: StreamCall::Snapshot };
-        let id = cx.engine.hosted(&stream.account, &stream.stream);
-        let Some(id) = id.filter(|_| assets.leads_asset(&stream, cx.engine)) else {
-            return request.refuse(&call, ErrorKind::ClusterNotAvail.into(), cx);
+        let id = match cx.engine.hosted(&stream.account, &stream.stream) {
+            Some(id) if assets.leads_asset(&stream, cx.engine) => id,
+            _ => return request.refuse(&call, ErrorKind::ClusterNotAvail.into(), cx),
         };
 
         let has_state = |consumer: ConsumerId| {
@@ -973,8 +973,8 @@ impl Router {
                 });
                 // A consumer's reply need not be delayed, because the next request for the consumer
                 // waits for the election anyway.
-                match group.filter(|_| outcome.is_ok() && asset.consumer.is_none()) {
-                    Some(id) => self.delayed.hold(
+                match group {
+                    Some(id) if outcome.is_ok() && asset.consumer.is_none() => self.delayed.hold(
                         id,
                         Until::Successor,
                         request,
@@ -982,7 +982,7 @@ impl Router {
                         Success { success: true },
                         cx,
                     ),
-                    None => request.reply_success(call, outcome, cx),
+                    _ => request.reply_success(call, outcome, cx),
                 }
             }
             Call::Stream { call: StreamCall::Info, .. }

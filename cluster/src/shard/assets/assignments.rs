@@ -967,9 +967,10 @@ fn sync_first(
     assets: &mut Assets,
     cx: &mut ClusterContext<'_>,
 ) -> Poll<()> {
-    let Some(replica) = assets.stream_replica_mut(id).filter(|_| !attempt.has_synced) else {
+    if attempt.has_synced {
         return Poll::Ready(());
-    };
+    }
+    let Some(replica) = assets.stream_replica_mut(id) else { return Poll::Ready(()) };
     let file = ScaleDownMarker::of(&asset(new.account(), new.name(), None), cx.engine);
     let is_replaced = attempt.keeps_log(&new.group) || replica.group() != new.group.name;
     let is_needed = (!new.group.is_replicated() || (is_replaced && file.read() != Ok(None)))

@@ -166,15 +166,17 @@ impl<'a> ClusterView<'a> {
         let status = self.assets.migrations().status(id).cloned();
         let Some(desired) = &group.desired else {
             let is_changing = self.groups.raft(id)?.members().peers.len() != group.peers.len();
+            if !is_changing {
+                return None;
+            }
             return status
-                .filter(|_| is_changing)
                 .map(|status| DesiredInfo { status: Some(status), ..DesiredInfo::default() });
         };
-        let peers = desired.peers.iter().filter(|_| !desired.scale_down);
+        let peers: &[PeerId] = if desired.scale_down { &[] } else { &desired.peers };
         Some(DesiredInfo {
             created: desired.created,
             name: desired.cluster.clone(),
-            replicas: peers.map(|peer| peer_info(*peer, self.nodes)).collect(),
+            replicas: peers.iter().map(|peer| peer_info(*peer, self.nodes)).collect(),
             origin: desired.origin.as_ref().map(|origin| DesiredOrigin {
                 replicas: origin.replicas,
                 placement: origin.placement.clone(),

@@ -332,8 +332,10 @@ impl Leadership {
         let mut surplus: BTreeMap<PeerId, (i64, Vec<GroupId>)> = BTreeMap::new();
         let mut in_use = 0;
         for (id, group) in assets.registry().iter() {
-            let raft = cx.groups.raft(id).filter(|_| assets.replicas().has_clients(id, now));
-            let Some(raft) = raft else { continue };
+            let Some(raft) = cx.groups.raft(id) else { continue };
+            if !assets.replicas().has_clients(id, now) {
+                continue;
+            }
             in_use += 1;
             if let Some(leader) = raft.leader().filter(|leader| *leader != cx.own) {
                 surplus.entry(leader).or_default().0 -= 1;

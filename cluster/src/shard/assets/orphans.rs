@@ -100,8 +100,12 @@ impl Orphans {
 
     /// Takes the next step of the check in progress, if any.
     pub(crate) fn resume_check(&mut self, assets: &mut Assets, cx: &mut ClusterContext<'_>) {
-        let check = self.check.take().filter(|_| !cx.shards.is_disabled());
-        let Some(Check { mut streams, mut is_waiting, mut has_failed }) = check else { return };
+        let Some(Check { mut streams, mut is_waiting, mut has_failed }) = self.check.take() else {
+            return;
+        };
+        if cx.shards.is_disabled() {
+            return;
+        }
         let is_adopting = match self.is_adopting(cx) {
             Ok(is_adopting) => is_adopting,
             Err(error) => {

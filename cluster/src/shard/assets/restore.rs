@@ -251,7 +251,7 @@ fn end_restore(
     let is_assigned = assigned.is_some_and(|found| found.assignment.created == stream.created);
     let Some(id) = cx.engine.hosted(account, name) else {
         // The client already received the error at the end of its archive.
-        let reply = Reply::of_stream(stream, None).filter(|_| is_assigned);
+        let reply = if is_assigned { Reply::of_stream(stream, None) } else { None };
         failures.report(&asset(account, name, None), not_restored(), reply, cx);
         return Vec::new();
     };

@@ -1055,8 +1055,11 @@ impl Groups {
             group.reservation = None;
             let events = group.log.finish(job);
             let fails_again = group.log.failure().is_some() && self.failed.contains(id);
-            for warning in group.log.take_warnings().into_iter().filter(|_| !fails_again) {
-                out.log(Level::Warn, &warning);
+            let warnings = group.log.take_warnings();
+            if !fails_again {
+                for warning in warnings {
+                    out.log(Level::Warn, &warning);
+                }
             }
 
             for event in events {

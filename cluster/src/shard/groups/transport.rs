@@ -100,9 +100,11 @@ impl Transport {
     }
 
     fn reply_subject<'a>(&self, inbox: &'a [u8]) -> Cow<'a, [u8]> {
-        match self.cluster_id.filter(|_| self.takes_cluster_id(inbox)) {
-            Some(id) => Cow::Owned([inbox, format!(".{id}").as_bytes()].concat()),
-            None => Cow::Borrowed(inbox),
+        match self.cluster_id {
+            Some(id) if self.takes_cluster_id(inbox) => {
+                Cow::Owned([inbox, format!(".{id}").as_bytes()].concat())
+            }
+            _ => Cow::Borrowed(inbox),
         }
     }
 

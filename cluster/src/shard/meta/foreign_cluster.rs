@@ -91,8 +91,8 @@ fn claimant(message: &Incoming) -> Option<Claimant> {
     if message.subject.starts_with(b"$NRG.AE.") {
         let record = Record::decode(message.payload.clone()).ok()?;
         let term = record.entry.leader_term();
-        let peer = record.entry.leader.filter(|_| term > Term(0))?;
-        Some(Claimant { peer, leads: true, term, last: record.entry.previous.index })
+        let (peer, last) = (record.entry.leader?, record.entry.previous.index);
+        (term > Term(0)).then_some(Claimant { peer, leads: true, term, last })
     } else if message.subject.starts_with(b"$NRG.V.") {
         let VoteRequest { term, last, candidate } = VoteRequest::decode(&message.payload).ok()?;
         let last = last.index;

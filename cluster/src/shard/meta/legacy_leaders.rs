@@ -297,8 +297,9 @@ mod tests {
             // An old leader never asks for the next step.
             cluster.drop_messages(".RECONCILE", None);
             let others = (0..6).filter(|server| !present.contains(server));
-            let kept = present.iter().copied().filter(|_| !moves);
-            let target: Vec<usize> = kept.chain(others).take(after.max(before)).collect();
+            let kept: &[usize] = if moves { &[] } else { &present };
+            let target: Vec<usize> =
+                kept.iter().copied().chain(others).take(after.max(before)).collect();
             begin_stream_change(&mut cluster, &target, after);
             cluster.seconds(1);
             let successor = (cluster.meta_leader().expect("a meta leader") + 1) % 6;

@@ -107,7 +107,10 @@ fn is_log_long(cx: &ClusterContext<'_>) -> bool {
 /// Returns the last entry that a snapshot would replace now, or `None` if there is nothing to
 /// replace.
 fn snapshot_index(cx: &ClusterContext<'_>) -> Option<Index> {
-    let raft = cx.groups.raft(cx.meta.id()).filter(|_| cx.meta.failure().is_none())?;
+    if cx.meta.failure().is_some() {
+        return None;
+    }
+    let raft = cx.groups.raft(cx.meta.id())?;
     Some(raft.progress().1).filter(|applied| *applied > raft.log_start().index)
 }
 

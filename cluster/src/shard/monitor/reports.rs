@@ -285,9 +285,10 @@ impl ClusterView<'_> {
             snapshot: SnapshotReport {
                 pending_entries,
                 // The store keeps a few replaced entries until removing them is worth a rewrite.
-                pending_size: log
-                    .filter(|_| pending_entries > 0)
-                    .map_or(0, |log| log.state().bytes),
+                pending_size: match log {
+                    Some(log) if pending_entries > 0 => log.state().bytes,
+                    _ => 0,
+                },
                 last_time: log.map(|log| log.last_snapshot()).unwrap_or_default(),
             },
             is_leader: self.meta.leads(),
@@ -336,7 +337,7 @@ impl ClusterView<'_> {
 
         let peer = |peer: &PeerId| {
             let follower = followers.iter().find(|follower| follower.peer == *peer);
-            let as_leader = raft.leader_seen().filter(|_| raft.leader() == Some(*peer));
+            let as_leader = if raft.leader() == Some(*peer) { raft.leader_seen() } else { None };
             let last_seen = follower.map(|follower| follower.last_seen).or(as_leader);
             PeerReport {
                 id: *peer,
@@ -349,7 +350,7 @@ impl ClusterView<'_> {
         };
 
         let running = self.assets.registry().get(id);
-        let leads_meta = self.meta.leader_since().filter(|_| id == self.meta.id());
+        let leads_meta = if id == self.meta.id() { self.meta.leader_since() } else { None };
         Some(GroupReport {
             name: name.to_owned(),
             asset: asset.clone(),

@@ -227,13 +227,16 @@ impl CatchupSenders {
 
         let stream = cx.engine.stream(replica.stream());
         let stored = stream.map(|stream| stream.position().min(stream.last_sequence()));
-        let ids = stream.filter(|_| request.removed_ids).map_or(0..0, Stream::id_positions);
+        let ids = match stream {
+            Some(stream) if request.removed_ids => stream.id_positions(),
+            _ => 0..0,
+        };
         let applied = cx.groups.raft(group).map_or(0, |raft| raft.progress().1.0);
         let wanted = StreamSequence::new(request.last_seq);
         let mut last = (stored >= Some(wanted) && applied >= request.min_applied).then_some(wanted);
         if kind == RequestKind::Direct {
             let is_fit = stream.is_some_and(|stream| replica.is_fit_to_copy(stream));
-            last = last.or_else(|| replica.fetched_part(&request, cx)).filter(|_| is_fit);
+            last = if is_fit { last.or_else(|| replica.fetched_part(&request, cx)) } else { None };
         } else if kind == RequestKind::Repair && replica.recovers_from_loss() {
             // The corrupt peer may be unfit as a source for this server's own catch-up, so the
             // peer's repair cannot wait for that catch-up.

@@ -79,7 +79,8 @@ impl PendingSnapshot {
 
     /// Returns the snapshot to install, if the sync has succeeded.
     pub(super) fn end(&mut self, is_synced: bool) -> Option<(Index, Bytes)> {
-        self.0.take().filter(|_| is_synced)
+        let snapshot = self.0.take();
+        if is_synced { snapshot } else { None }
     }
 }
 

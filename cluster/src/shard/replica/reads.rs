@@ -314,12 +314,14 @@ fn serve(stream: StreamId, read: Read, error: Option<&[u8]>, cx: &mut ClusterCon
                 cx.out.send(account, from, Outgoing { header, ..Outgoing::answer(&to, b"") });
             }
         }
-        (Read::MessageGet(request), _) => request.resume(|request| {
-            match Call::parse(request.subject).filter(|_| error.is_some()) {
-                Some(call) => request.refuse(&call, ErrorKind::ClusterNotAvail.into(), cx),
-                None => request.serve_locally(cx),
-            }
-        }),
+        (Read::MessageGet(request), _) => {
+            request.resume(|request| match Call::parse(request.subject) {
+                Some(call) if error.is_some() => {
+                    request.refuse(&call, ErrorKind::ClusterNotAvail.into(), cx)
+                }
+                _ => request.serve_locally(cx),
+            })
+        }
         (Read::Start(Some(consumer)), _) => cx.work.checks.check_now(consumer),
         (Read::Start(None), _) => cx.changes.resume_deferred(account, &key.name),
     }

@@ -328,8 +328,10 @@ fn first_subjects(info: &[u8]) -> Option<Vec<String>> {
     }
     let config = info.get("config")?;
     if let Some(stream) = info.get("stream_name").and_then(Value::as_str) {
-        let name =
-            info.get("name")?.as_str().filter(|_| config.get("deliver_subject").is_none())?;
+        if config.get("deliver_subject").is_some() {
+            return None;
+        }
+        let name = info.get("name")?.as_str()?;
         return Some(vec![format!("{PREFIX}CONSUMER.MSG.NEXT.{stream}.{name}")]);
     }
     // The leader subscribes to the subjects in order, so checking the last subject is enough.

@@ -230,7 +230,7 @@ impl Router {
             && let Some(address) = jetstream_api::consumer::subjects::address(sent.to.as_bytes())
             && let Some(shard) = self.fallbacks.get(&(sent.server, text(address))).or_else(|| {
                 let any = (sent.server, jetstream_api::consumer::subjects::ANY_ADDRESS.to_owned());
-                self.fallbacks.get(&any).filter(|_| plain.is_empty())
+                if plain.is_empty() { self.fallbacks.get(&any) } else { None }
             })
         {
             plain.push((sent.server, To::Engine(*shard, ClientId::API, Target::Fallback)));

@@ -277,7 +277,9 @@ fn a_source_starts_over_with_an_origin_that_has_lost_all_its_replicas() {
         let peers = cluster.peers("S");
         for (is_wiped, numbers) in [(true, 5..12), (false, 12..14)] {
             peers.iter().for_each(|server| cluster.kill(*server, false));
-            peers.iter().filter(|_| is_wiped).for_each(|server| cluster.wipe(*server));
+            if is_wiped {
+                peers.iter().for_each(|server| cluster.wipe(*server));
+            }
             peers.iter().for_each(|server| cluster.start(*server));
             cluster.seconds(30);
             cluster.fill(numbers);

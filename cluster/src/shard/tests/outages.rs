@@ -276,8 +276,10 @@ fn new_replicas_that_have_lost_their_files_wait_for_the_original_one() {
         (0..3).for_each(|server| cluster.stop(server));
         for server in [1, 2] {
             cluster.disk(server).remove_dir_all(Path::new("/js/A/streams/S")).expect("removed");
-            for log in logs.iter().filter(|_| loses_logs) {
-                cluster.disk(server).remove_dir_all(log).expect("removed");
+            if loses_logs {
+                for log in &logs {
+                    cluster.disk(server).remove_dir_all(log).expect("removed");
+                }
             }
             cluster.start(server);
         }

@@ -168,7 +168,7 @@ impl Shard {
     fn purge_shard(&mut self, mut purge: Purge, now: Timestamp, out: &mut dyn Host) {
         // Streams that do not run yet would be missed.
         let is_settled = check_not_opening(&self.catalog, &purge.account);
-        let state = self.accounts.get(&purge.account).filter(|_| is_settled.is_ok());
+        let state = if is_settled.is_ok() { self.accounts.get(&purge.account) } else { None };
         purge.outcome = purge.outcome.and(is_settled);
         let names = state.into_iter().flat_map(|state| {
             state

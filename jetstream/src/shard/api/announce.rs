@@ -68,9 +68,8 @@ impl<'a> ReplyTo<'a> {
                 // A replicated consumer has already begun to deliver. Clients expect the
                 // `num_pending` from before the first delivery.
                 let unsent = entry.consumers.get_mut(id).and_then(|it| it.unsent.as_mut());
-                if let Some(first) =
-                    unsent.and_then(|unsent| unsent.first_info.take()).filter(|_| is_new)
-                {
+                let first_info = unsent.and_then(|unsent| unsent.first_info.take());
+                if is_new && let Some(first) = first_info {
                     info = ConsumerInfo {
                         cluster: info.cluster,
                         push_bound: info.push_bound,

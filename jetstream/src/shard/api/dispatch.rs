@@ -229,7 +229,8 @@ fn execute_on(api: StreamApi<'_, '_>, command: Command) -> Served {
 /// `None` if the request gets no reply.
 fn call_of(subject: &str, is_system: bool) -> Option<Call<'_>> {
     match Call::parse(subject) {
-        call if !is_system => call.filter(|_| !is_served_by_asset(subject.as_bytes())),
+        Some(_) if !is_system && is_served_by_asset(subject.as_bytes()) => None,
+        call if !is_system => call,
         Some(call @ (Call::AccountInfo | Call::AccountPurge { .. })) => Some(call),
         _ => (!is_for_cluster(subject)).then_some(Call::System),
     }

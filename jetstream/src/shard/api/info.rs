@@ -50,7 +50,7 @@ impl InfoOptions {
         found: Option<&StreamView>,
         cx: &ShardContext<'_>,
     ) -> StreamInfo<StreamSourceInfo> {
-        let domain = cx.settings.domain.clone().filter(|_| self.domain);
+        let domain = if self.domain { cx.settings.domain.clone() } else { None };
         let cluster = self.cluster.then(|| match found {
             Some(view) => view.cluster.clone(),
             None => ClusterInfo {

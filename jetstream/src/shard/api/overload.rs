@@ -141,7 +141,7 @@ impl Requests {
         let changes = (self.dropped_changes > 0).then_some(self.changes.all.at);
         let infos = (self.dropped_infos > 0).then_some(self.infos.all.at);
         // One advisory reports a whole backlog.
-        changes.into_iter().chain(infos).min().filter(|_| self.backlog.is_none())
+        if self.backlog.is_some() { None } else { changes.into_iter().chain(infos).min() }
     }
 
     pub(in crate::shard) fn take_dropped(

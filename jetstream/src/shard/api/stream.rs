@@ -150,8 +150,10 @@ impl<'a, 'cx> StreamApi<'a, 'cx> {
         let StreamApi { entry, request, cx } = self;
         if let Some(count) = headers::value(&request.message.header, headers::GET_FOLLOWING) {
             let count = std::str::from_utf8(count).ok().and_then(|it| it.parse().ok());
-            let count = count.filter(|_| get.can_be_followed()).ok_or(ErrorKind::BadRequest)?;
-            return get_batch(entry, request, get, count, cx);
+            return match count {
+                Some(count) if get.can_be_followed() => get_batch(entry, request, get, count, cx),
+                _ => Err(ErrorKind::BadRequest.into()),
+            };
         }
 
         let no_headers = get.no_headers;

@@ -72,7 +72,7 @@ impl Shard {
             // In a cluster, the waiting requests are dropped, because the stream may continue on
             // another server.
             let is_alone = shard.settings().clustered.is_none();
-            let entry = shard.streams.get_mut(id).filter(|_| is_alone);
+            let entry = if is_alone { shard.streams.get_mut(id) } else { None };
             let name =
                 entry.and_then(|entry| shard.backlog.keep_for_name(entry.key(), &mut entry.queue));
             let deleted = shard.delete_lone_stream(id, now, out);

@@ -180,9 +180,12 @@ impl Subscriptions {
         let serves = stream.standby() == Some(Standby::Scaling)
             || (status.is_current && (stream.leads() || !status.avoids_gets));
         let own = stream.serves_own_name().then(|| (self.stream.name.as_str(), vec![">"]));
-        let names = own.into_iter().chain(origin).filter(|_| serves);
-        let wanted: Vec<_> =
-            names.flat_map(|(name, filters)| direct_subjects(name, &filters, self.id)).collect();
+        let names = own.into_iter().chain(origin);
+        let wanted: Vec<_> = if serves {
+            names.flat_map(|(name, filters)| direct_subjects(name, &filters, self.id)).collect()
+        } else {
+            Vec::new()
+        };
 
         for (subject, target) in self.direct.extract_if(.., |present| !wanted.contains(present)) {
             out.unsubscribe(&self.stream.account, &subject, target);
@@ -351,7 +354,8 @@ impl SubjectChanges {
             return;
         }
         let had: HashSet<&String> = before.iter().collect();
-        let has: HashSet<&String> = after.iter().filter(|_| !before.is_empty()).collect();
+        let has: HashSet<&String> =
+            if before.is_empty() { HashSet::new() } else { after.iter().collect() };
 
         // Drops run first, so one cannot undo an addition that is still pending.
         let pending: HashSet<&String> = self.added.iter().collect();

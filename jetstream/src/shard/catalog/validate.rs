@@ -132,7 +132,8 @@ impl ShardContext<'_> {
     ) -> Result<StreamConfig, ApiError> {
         let planner = self.catalog.planner(account);
         let scope = Scope::Cluster(view);
-        let Some(old) = view.stream(account, name).filter(|_| name == requested.name) else {
+        let old = if name == requested.name { view.stream(account, name) } else { None };
+        let Some(old) = old else {
             planner.validate_update(scope, name, requested, pedantic)?;
             return Err(ErrorKind::StreamNotFound.into());
         };

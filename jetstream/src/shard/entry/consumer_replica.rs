@@ -164,8 +164,10 @@ impl ConsumerEntry {
     /// The consumer's next effect that need not wait for a proposal.
     pub(crate) fn next_effect(&mut self) -> Option<ConsumerEffect> {
         // A deleted consumer's last effects do not wait: its group is gone.
-        let unsent = self.unsent.as_mut().filter(|_| !self.consumer.is_closed());
-        let Some(unsent) = unsent else { return self.consumer.poll_effect() };
+        let unsent = match &mut self.unsent {
+            Some(unsent) if !self.consumer.is_closed() => unsent,
+            _ => return self.consumer.poll_effect(),
+        };
 
         let committed = unsent.committed;
         if unsent.effects.front().is_some_and(|(number, _)| *number <= committed) {
@@ -607,7 +609,8 @@ impl StreamEntry {
         let Some(entry) = self.consumers.get(id) else { return false };
         let Some(state) = entry.consumer.committed_state() else { return false };
         let keeps_order = entry.consumer.config().max_ack_pending_per_subject().is_some();
-        let pending = state.pending.last_key_value().map(|(last, _)| *last).filter(|_| keeps_order);
+        let pending =
+            if keeps_order { state.pending.last_key_value().map(|(last, _)| *last) } else { None };
         pending.max(state.last_initial()) > Some(self.stream.last_sequence())
     }
 

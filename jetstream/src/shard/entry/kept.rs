@@ -318,7 +318,7 @@ pub(super) fn update(store: StoreHandle<'_>, cx: &mut ShardContext<'_>) {
     let change = FileChange::new(entry, record.as_ref(), cx);
     let change = move |_: &mut dyn Store| change.run().unwrap_or_else(Err);
     store.spawn_at(Cost::Waits, Moment::BeforeConsumers, change, cx, move |entry, changed, cx| {
-        entry.sync.kept.stored = record.filter(|_| changed.is_ok()).map(Box::new);
+        entry.sync.kept.stored = if changed.is_ok() { record.map(Box::new) } else { None };
         let had_failed = std::mem::replace(&mut entry.sync.kept.has_failed, changed.is_err());
         let Err(error) = changed else { return };
         cx.commits.sync_later(entry.id, &mut entry.sync, cx.now.saturating_add(RETRY_AFTER));

@@ -378,7 +378,7 @@ fn key_rotation_that_misses_an_account_without_jetstream_is_reported() {
     ] {
         let keys = Keys { current: current.into(), previous: previous.into(), cipher: Cipher::Aes };
         let settings = Settings { keys: Some(keys), ..settings() };
-        let limits = tiers(AccountLimits::UNLIMITED).filter(|_| is_enabled);
+        let limits = if is_enabled { tiers(AccountLimits::UNLIMITED) } else { None };
         let mut bench = Bench::with(disk.clone(), settings, &[("$G", limits)]);
         if is_enabled {
             assert_eq!(code(&bench.create("S", "")), 0);

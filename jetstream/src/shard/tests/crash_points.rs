@@ -67,7 +67,9 @@ fn interrupt(
                 let disk = Arc::new(SimDisk::new(chance));
                 let shared: SharedDisk = wrap(disk.clone());
                 let mut bench = prepare(shared.clone());
-                if let Some(journal) = shared.journal().filter(|_| chance % 3 == 1) {
+                if chance % 3 == 1
+                    && let Some(journal) = shared.journal()
+                {
                     journal.checkpoint().expect("the disk works");
                 }
                 disk.set_fault(disk.calls() + number, Fault::Crash);

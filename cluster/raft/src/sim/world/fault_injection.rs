@@ -235,11 +235,14 @@ impl World {
     /// in common with the old majority.
     fn change_wanted(&mut self, at: usize) {
         let fewest = if self.managed { 1 } else { 2 };
-        let Some(leader) = self.leader().filter(|_| self.random.below(3) == 0) else {
-            if !self.wanted.insert(at) && self.wanted.len() > fewest {
-                self.wanted.remove(&at);
+        let leader = match self.leader() {
+            Some(leader) if self.random.below(3) == 0 => leader,
+            _ => {
+                if !self.wanted.insert(at) && self.wanted.len() > fewest {
+                    self.wanted.remove(&at);
+                }
+                return;
             }
-            return;
         };
 
         let members = &self.members.1.peers;

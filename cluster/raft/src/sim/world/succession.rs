@@ -79,8 +79,9 @@ impl World {
         let voter = (0..SERVERS).find(|other| {
             ![at, former].contains(other) && members.contains(&self.servers[*other].id)
         });
-        if let Some(voter) =
-            voter.filter(|_| scenario == Scenario::ForgottenVote && self.may_damage())
+        if let Some(voter) = voter
+            && scenario == Scenario::ForgottenVote
+            && self.may_damage()
         {
             let harm = [DiskDamage::Votes, DiskDamage::Everything][self.random.below(2) as usize];
             self.harm(voter, harm);

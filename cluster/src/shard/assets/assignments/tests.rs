@@ -32,7 +32,9 @@ fn scale_with_power_loss((from, to): (usize, usize), steps: u64, hits_all: bool)
     let case = format!("{from} to {to} after {steps} steps, all: {hits_all}");
     for (reply, ack) in cluster.take_routed(acks) {
         let ack: Value = serde_json::from_slice(&ack.payload).expect("JSON");
-        if let Some(sequence) = ack["seq"].as_u64().filter(|_| error_code(&ack) == 0) {
+        if let Some(sequence) = ack["seq"].as_u64()
+            && error_code(&ack) == 0
+        {
             assert_eq!(stored.get(&sequence), Some(&reply.replace("acks.", "step ")), "{case}");
         }
     }

@@ -502,7 +502,8 @@ impl StreamReplica {
     /// Stores the messages of one turn, as far as the write budget allows.
     fn store_batch(&mut self, cx: &mut ClusterContext<'_>) {
         // After startup the assignment may be outdated, and may omit a peer that has the messages.
-        let others = self.repair_peers(cx).filter(|_| !cx.meta.assignments().is_recovering());
+        let others =
+            if cx.meta.assignments().is_recovering() { None } else { self.repair_peers(cx) };
         let Some(catch_up) = self.phase.catch_up_mut() else { return };
         if let RequestPhase::Alone = catch_up.request {
             catch_up.request = RequestPhase::Closed;

@@ -573,7 +573,7 @@ impl StreamReplica {
         let is_complete = self.progress.current_at.is_some()
             && cx.with_stream(self.stream, |it, cx| it.sync_through(self.progress.fetched, cx))?
             && cx.groups.raft(self.id)?.progress().1 >= applied;
-        cx.engine.stream(self.stream).filter(|_| is_complete).map(Stream::state)
+        if is_complete { cx.engine.stream(self.stream).map(Stream::state) } else { None }
     }
 
     /// Proposes all changes that the stream has gathered, and then `last`.

@@ -74,7 +74,8 @@ impl Unserved {
     pub(super) fn ask_next(&mut self, preferred: Option<PeerId>, now: Time) -> Option<PeerId> {
         let asks =
             self.asks_from <= now && self.loss.as_ref().is_none_or(|it| it.consent.is_some());
-        self.asked = preferred.or(repair::next_peer(&self.peers, self.asked).filter(|_| asks));
+        let next = if asks { repair::next_peer(&self.peers, self.asked) } else { None };
+        self.asked = preferred.or(next);
         self.unfetched.forget(self.asked);
         self.asked
     }
@@ -215,7 +216,7 @@ impl StreamReplica {
         } else {
             is_implied.then_some(Consent::Implied)
         };
-        loss.consent.filter(|_| is_missing).map(|consent| (first, last, consent))
+        if is_missing { Some((first, last, loss.consent?)) } else { None }
     }
 
     /// Ends the catch-up with a gap, as if a leader had removed these messages.

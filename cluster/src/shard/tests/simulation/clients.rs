@@ -267,7 +267,7 @@ impl Clients {
     ) -> Option<&'static str> {
         let (request, sent) = self.requests[number].clone();
         let json: Value = serde_json::from_slice(&response.payload).unwrap_or_default();
-        let sequence = json["seq"].as_u64().filter(|_| json["error"].is_null());
+        let sequence = if json["error"].is_null() { json["seq"].as_u64() } else { None };
         match request {
             Request::Publish { stream, id } => {
                 record(

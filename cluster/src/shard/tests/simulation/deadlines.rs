@@ -115,7 +115,8 @@ impl Clients {
             let number: usize = to[2..].parse().expect("a number");
             let (request, sent) = self.requests[number];
             let ack: Value = serde_json::from_slice(&reply.payload).unwrap_or_default();
-            match (request, ack["seq"].as_u64().filter(|_| ack["error"].is_null())) {
+            let sequence = if ack["error"].is_null() { ack["seq"].as_u64() } else { None };
+            match (request, sequence) {
                 (Request::Get(key, known), _) if shows_expiry(&reply, known, cluster.now) => {
                     self.keys[key].expired = self.keys[key].expired.max(known.revision);
                     *coverage.entry(EXPIRED).or_default() += 1;

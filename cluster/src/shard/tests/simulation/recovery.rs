@@ -61,7 +61,7 @@ impl FreshStreams {
             cluster.run_for(Duration::from_millis(100));
             for (_, ack) in cluster.take_routed(inbox) {
                 let ack: Value = serde_json::from_slice(&ack.payload).unwrap_or_default();
-                let sequence = ack["seq"].as_u64().filter(|_| ack["error"].is_null());
+                let sequence = if ack["error"].is_null() { ack["seq"].as_u64() } else { None };
                 acknowledged.extend(sequence.map(|sequence| (sequence, payload.clone())));
             }
             if acknowledged.len() >= 4 {
