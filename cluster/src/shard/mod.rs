@@ -30,6 +30,7 @@ mod context;
 mod control;
 mod exchange;
 mod groups;
+mod join_error;
 mod meta;
 mod meta_state;
 mod monitor;
@@ -74,6 +75,7 @@ use jetstream_util::clock::ClockStep;
 use jetstream_util::random::Random;
 use jetstream_util::time::Time;
 use jetstream_util::time::Timestamp;
+pub use join_error::JoinError;
 use meta::foreign_cluster::{ForeignPeers, Verdict};
 use meta::identity::FormerSystemAccounts;
 use meta::legacy_leaders::LegacyLeaders;
@@ -186,7 +188,7 @@ impl ServerShard {
         seed: u64,
         now: Timestamp,
         out: &mut dyn Host,
-    ) -> Result<(), String> {
+    ) -> Result<(), JoinError> {
         let mut services = Services::new(settings, self.engine.shard(), shared, seed, now);
         let state = ClusterState::new(&services.settings, &mut services.random);
         self.cluster = Some(Box::new(Cluster { state, services }));
@@ -564,7 +566,7 @@ impl ClusterState {
         }
     }
 
-    fn start(&mut self, cx: &mut ClusterContext<'_>) -> Result<(), String> {
+    fn start(&mut self, cx: &mut ClusterContext<'_>) -> Result<(), JoinError> {
         let mut subjects = self.control_subjects(cx);
         let [relay, lists] = self.router.subjects();
         if cx.shards.is_meta_shard() {

@@ -7,8 +7,8 @@
 
 use super::orphans::{ADOPTION_RETRY, CONFLICTS_DIR, ORPHANS_DIR, adoption_file, begin_adoption};
 use super::scale_down_marker::ScaleDownMarker;
-use crate::shard::ClusterContext;
 use crate::shard::control::asset;
+use crate::shard::{ClusterContext, JoinError};
 use jetstream::shard::{Level, Unusable};
 use jetstream_api::problem::{Finding, Kind};
 use jetstream_util::time::Time;
@@ -45,7 +45,7 @@ pub(crate) struct OrphanSweeper {
 impl OrphanSweeper {
     /// Records that this server has started without meta state, so that its streams are offered to
     /// the cluster.
-    pub(crate) fn start_as_new_member(&mut self, cx: &ClusterContext<'_>) -> Result<(), String> {
+    pub(crate) fn start_as_new_member(&mut self, cx: &ClusterContext<'_>) -> Result<(), JoinError> {
         self.is_new_member = true;
         begin_adoption(cx)
     }

@@ -22,9 +22,9 @@ use crate::meta::convergence::Asset;
 use crate::meta::group::Group;
 use crate::meta::op::Op;
 use crate::meta::planner::group_name;
-use crate::shard::ClusterContext;
 use crate::shard::control::asset;
 use crate::shard::exchange::META_SHARD;
+use crate::shard::{ClusterContext, JoinError};
 use jetstream::shard::{Level, StreamKey, Unusable};
 use jetstream_api::config::{StorageType, StreamMeta};
 use jetstream_disk::{Durability, FileName};
@@ -299,7 +299,7 @@ fn other_owner(account: &str, name: &str, cx: &ClusterContext<'_>) -> Option<Str
 /// Records that the stored streams are new to the meta group, so that they are not treated as
 /// orphans. After an error, the server must not open the meta group: a server with meta state but
 /// without this record would delete the streams.
-pub(crate) fn begin_adoption(cx: &ClusterContext<'_>) -> Result<(), String> {
+pub(crate) fn begin_adoption(cx: &ClusterContext<'_>) -> Result<(), JoinError> {
     if all_stored_streams(cx).is_ok_and(|streams| streams.is_empty()) {
         return Ok(());
     }
@@ -307,9 +307,7 @@ pub(crate) fn begin_adoption(cx: &ClusterContext<'_>) -> Result<(), String> {
     let written = disk
         .create_dir_all(&cx.logs_dir())
         .and_then(|()| disk.write_atomic(&file, b"", Durability::Synced));
-    written.map_err(|error| {
-        format!("cannot offer the stored streams to the cluster: {}: {error}", file.display())
-    })
+    written.map_err(|source| JoinError::Adoption { file, source })
 }
 
 /// Sets aside a stream that the cluster cannot take over. Returns whether the stream must be

@@ -9,15 +9,16 @@
 use super::directories::Directories;
 use crate::meta::NAME;
 use crate::meta::nodes::peer_id;
-use crate::shard::ClusterContext;
 use crate::shard::assets::orphans::all_stored_streams;
 use crate::shard::groups::cluster_id::ClusterId;
+use crate::shard::{ClusterContext, JoinError};
 use cluster_raft::storage::LOGS_DIR;
 use cluster_raft::types::{Index, PeerId};
 use jetstream::shard::{Level, StreamKey, Unusable};
 use jetstream_disk::Durability;
 use serde::{Deserialize, Serialize};
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 
 const NAMES_FILE: &str = "members.json";
 /// A file next to the logs of a former system account, with the name of the account that replaced
@@ -48,10 +49,10 @@ impl Names {
     }
 
     /// Reads the record. A corrupt record is logged and ignored, and does not prevent startup.
-    pub(super) fn load(cx: &mut ClusterContext<'_>) -> Result<Names, String> {
+    pub(super) fn load(cx: &mut ClusterContext<'_>) -> Result<Names, JoinError> {
         let path = Names::path(cx);
         let content = cx.engine.disk().read_if_exists(&path);
-        let content = content.map_err(|error| unchecked(Unusable::unreadable(&path, &error)))?;
+        let content = content.map_err(|error| unreadable(&path, &error))?;
         let Some(content) = content else { return Ok(Names::default()) };
         Ok(Names::decode(&content).unwrap_or_else(|error| {
             cx.out.log(Level::Warn, &format!("Ignoring {}: {error}", path.display()));
@@ -95,7 +96,7 @@ impl Names {
 
     /// Refuses to start under a different server name if that would lose data. Losing a replica
     /// counts as losing data, because a rolling restart renames the replica's peers next.
-    pub(super) fn check_server_name(&self, cx: &ClusterContext<'_>) -> Result<(), String> {
+    pub(super) fn check_server_name(&self, cx: &ClusterContext<'_>) -> Result<(), JoinError> {
         let (old, new) = (&self.own, &cx.settings.server_name);
         // Without meta state, the streams are offered to the cluster under the new name.
         if old.is_empty()
@@ -114,12 +115,12 @@ impl Names {
         } else {
             return Ok(());
         };
-        Err(format!(
-            "the store directory belongs to the server {old:?}, not to {new:?}: {loss}. Correct \
-             server_name or the volume. To rename a server, first move its streams away under its \
-             old name. To start as {new:?} anyway, delete {}",
-            Names::path(cx).display(),
-        ))
+        Err(JoinError::OtherServerName {
+            old: old.clone(),
+            new: new.clone(),
+            loss,
+            record: Names::path(cx),
+        })
     }
 }
 
@@ -169,23 +170,22 @@ impl FormerSystemAccounts {
 }
 
 /// Refuses to start on logs that lack the changes made under a later system account.
-fn check_not_superseded(cx: &ClusterContext<'_>) -> Result<(), String> {
+fn check_not_superseded(cx: &ClusterContext<'_>) -> Result<(), JoinError> {
     let path = cx.logs_dir().join(SUPERSEDED_FILE);
     let content = cx.engine.disk().read_if_exists(&path);
-    let content = content.map_err(|error| unchecked(Unusable::unreadable(&path, &error)))?;
+    let content = content.map_err(|error| unreadable(&path, &error))?;
     let own = &cx.settings.system_account;
     let Some(successor) = content.filter(|it| it.as_slice() != own.as_bytes()) else {
         return Ok(());
     };
     let successor = String::from_utf8_lossy(&successor);
-    Err(format!(
-        "the store directory was used with the system account {successor:?} after {own:?}: newer \
-         streams would be lost. Correct system_account. To change it, stop all servers, and on each \
-         delete '{}' and move '{}' there. To use the old logs anyway, delete {}",
-        cx.logs_dir().display(),
-        cx.engine.files().account_dir(&successor).join(LOGS_DIR).display(),
-        path.display(),
-    ))
+    Err(JoinError::SupersededLogs {
+        own: own.clone(),
+        logs: cx.logs_dir(),
+        successor_logs: cx.engine.files().account_dir(&successor).join(LOGS_DIR),
+        successor: successor.into_owned(),
+        marker: path,
+    })
 }
 
 /// Refuses to start with a different system account if that account has outdated logs, or if
@@ -194,7 +194,7 @@ fn check_not_superseded(cx: &ClusterContext<'_>) -> Result<(), String> {
 pub(super) fn check_system_account(
     former: &FormerSystemAccounts,
     cx: &ClusterContext<'_>,
-) -> Result<(), String> {
+) -> Result<(), JoinError> {
     check_not_superseded(cx)?;
 
     // When in doubt, the server starts. Its replicas then become conflicts, which are never
@@ -205,14 +205,13 @@ pub(super) fn check_system_account(
         && let Some(stream) = find_stream(|replicas| replicas > 1, cx)?
     {
         let old = former.0.first().unwrap_or(&any);
-        return Err(format!(
-            "the store directory was used with the system account {old:?}, not with {:?}: \
-             replicated streams such as {stream} would be lost. Correct system_account. To change \
-             it, stop all servers, and on each move '{}' to '{}'",
-            cx.settings.system_account,
-            files.account_dir(old).join(LOGS_DIR).display(),
-            cx.logs_dir().display(),
-        ));
+        return Err(JoinError::OtherSystemAccount {
+            old: old.clone(),
+            new: cx.settings.system_account.clone(),
+            stream,
+            old_logs: files.account_dir(old).join(LOGS_DIR),
+            new_logs: cx.logs_dir(),
+        });
     }
     Ok(())
 }
@@ -220,7 +219,7 @@ pub(super) fn check_system_account(
 /// Refuses to create the meta log with a key that opens none of the encrypted streams, because the
 /// correct key could not open that log later. An unreadable key file also prevents startup, unless
 /// the key opens another stream.
-pub(super) fn check_key(cx: &ClusterContext<'_>) -> Result<(), String> {
+pub(super) fn check_key(cx: &ClusterContext<'_>) -> Result<(), JoinError> {
     let files = cx.engine.files();
     if cx.engine.settings().keys.is_none() || files.exists(&cx.logs_dir().join(NAME)) != Ok(false) {
         return Ok(());
@@ -233,16 +232,16 @@ pub(super) fn check_key(cx: &ClusterContext<'_>) -> Result<(), String> {
             Ok(Some(true)) => return Ok(()),
             Ok(Some(false)) => locked = Some(stream),
             Ok(None) => {}
-            Err(error) => all_read = Err(unchecked(error)),
+            Err(error) => all_read = Err(JoinError::UnreadableStore(error)),
         }
     }
     all_read?;
     let Some(StreamKey { account, name }) = locked else { return Ok(()) };
-    Err(format!(
-        "the encryption key opens none of the encrypted streams, such as '{account} > {name}'. \
-         Correct it, or set prev_encryption_key. To start without them, move them out of {}",
-        cx.engine.settings().store_dir.display(),
-    ))
+    Err(JoinError::WrongKey {
+        account,
+        stream: name,
+        store_dir: cx.engine.settings().store_dir.clone(),
+    })
 }
 
 /// Returns the name of a stored stream whose number of replicas satisfies `is_wanted`, or whose
@@ -251,8 +250,8 @@ pub(super) fn check_key(cx: &ClusterContext<'_>) -> Result<(), String> {
 fn find_stream(
     is_wanted: fn(i64) -> bool,
     cx: &ClusterContext<'_>,
-) -> Result<Option<String>, String> {
-    let mut streams = all_stored_streams(cx).map_err(unchecked)?.into_iter();
+) -> Result<Option<String>, JoinError> {
+    let mut streams = all_stored_streams(cx).map_err(JoinError::UnreadableStore)?.into_iter();
     let found = streams.find(|it| match cx.engine.stored_stream(&it.account, &it.name) {
         Ok(stored) => stored.is_some_and(|stored| is_wanted(stored.config.num_replicas)),
         Err(error) => matches!(error, Unusable::Unreadable(_)),
@@ -262,13 +261,13 @@ fn find_stream(
 
 /// Returns whether the directory has a stream's RAFT log, which is the only trace that a replica in
 /// memory leaves on disk.
-fn has_stream_log(cx: &ClusterContext<'_>) -> Result<bool, String> {
-    let logs = cx.engine.files().list(&cx.logs_dir()).map_err(unchecked)?;
+fn has_stream_log(cx: &ClusterContext<'_>) -> Result<bool, JoinError> {
+    let logs = cx.engine.files().list(&cx.logs_dir()).map_err(JoinError::UnreadableStore)?;
     Ok(logs.iter().any(|log| log.name.starts_with("S-R")))
 }
 
-fn unchecked(error: Unusable) -> String {
-    format!("cannot check that the store directory belongs to this server: {error}")
+fn unreadable(path: &Path, error: &io::Error) -> JoinError {
+    JoinError::UnreadableStore(Unusable::unreadable(path, error))
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use super::identity::Names;
 use super::status::StatusReporter;
 use super::unreadable_replicas;
 use crate::meta::nodes::{Link, Node, Nodes, peer_id};
-use crate::shard::ClusterContext;
+use crate::shard::{ClusterContext, JoinError};
 use cluster_raft::types::{Index, PeerId};
 use cluster_raft::{Raft, Replica};
 use jetstream::shard::Level;
@@ -97,7 +97,7 @@ pub(crate) enum ServerEvent {
 
 impl Servers {
     /// Reads the member names that the previous run recorded.
-    pub(super) fn load_names(&mut self, cx: &mut ClusterContext<'_>) -> Result<&Names, String> {
+    pub(super) fn load_names(&mut self, cx: &mut ClusterContext<'_>) -> Result<&Names, JoinError> {
         self.saved_names = Names::load(cx)?;
         self.saved_names.members.iter().for_each(|name| cx.nodes.remember(name));
         self.directories = DirectoryCheck::new(self.saved_names.directories.clone(), cx);

@@ -37,7 +37,7 @@ use super::groups::GroupEvent;
 use super::groups::job::Opening;
 use super::meta_state::Meta;
 use super::requests::request::audit_deletion;
-use super::{ClusterContext, ClusterState, MetaCompaction, ServerShard};
+use super::{ClusterContext, ClusterState, JoinError, MetaCompaction, ServerShard};
 use crate::meta::NAME;
 use crate::meta::op::Op;
 use cluster_raft::Config;
@@ -269,7 +269,7 @@ impl ClusterState {
 
     /// Refuses a store directory that was used under another [`identity`]. Must be called before
     /// anything is written beside the logs.
-    pub(super) fn check_identity(&mut self, cx: &mut ClusterContext<'_>) -> Result<(), String> {
+    pub(super) fn check_identity(&mut self, cx: &mut ClusterContext<'_>) -> Result<(), JoinError> {
         self.former_system_accounts = identity::FormerSystemAccounts::find(cx);
         identity::check_system_account(&self.former_system_accounts, cx)?;
         identity::check_key(cx)?;
@@ -286,7 +286,7 @@ impl ClusterState {
 
     /// Begins the adoption of the stored streams if there is no meta state. Must succeed before
     /// [`ClusterState::start_meta`] creates the meta state.
-    pub(super) fn prepare_adoption(&mut self, cx: &ClusterContext<'_>) -> Result<(), String> {
+    pub(super) fn prepare_adoption(&mut self, cx: &ClusterContext<'_>) -> Result<(), JoinError> {
         // When in doubt, offer the stored streams to the cluster, because as orphans they would be
         // deleted.
         if cx.engine.files().exists(&cx.logs_dir().join(NAME)) != Ok(true) {
@@ -514,7 +514,7 @@ impl ClusterState {
         if let Err(reason) = orphans::begin_adoption(cx) {
             // The next startup finds no meta state, and tries again.
             cx.out.log(Level::Error, &format!("JetStream being DISABLED, {reason}"));
-            return cx.shards.disable(reason);
+            return cx.shards.disable(reason.to_string());
         }
         cx.shards.command_all(|shard, cx| {
             *cx.meta = Meta::new(GroupId::default());

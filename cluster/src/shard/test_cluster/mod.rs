@@ -617,7 +617,7 @@ impl TestCluster {
                 member.join_cluster(settings.clone(), shared.clone(), seeds.next(), now, port)
             });
             if let Err(refusal) = joined {
-                self.record(&refusal);
+                self.record(&refusal.to_string());
                 return self.kill(server, false);
             }
         }
