@@ -15,7 +15,7 @@ const MAX_CUSTOM: usize = 1_024;
 #[inline]
 pub fn inbox_of(subject: &[u8]) -> Option<&[u8]> {
     let dot = subject.iter().rposition(|byte| *byte == b'.')?;
-    subject.get(..dot).filter(|_| dot + 1 < subject.len())
+    if dot + 1 < subject.len() { subject.get(..dot) } else { None }
 }
 
 /// Which inboxes have literal subscriptions.

@@ -28,7 +28,8 @@ fn members(text: &str, is_wanted: impl Fn(&str) -> bool) -> Vec<&str> {
     for line in text.lines() {
         if line.starts_with(|first: char| first != ' ') {
             is_inside = line.ends_with('{') && is_wanted(line);
-        } else if let Some(member) = line.strip_prefix("    ").filter(|_| is_inside)
+        } else if is_inside
+            && let Some(member) = line.strip_prefix("    ")
             && member.starts_with(char::is_alphabetic)
         {
             found.push(member);

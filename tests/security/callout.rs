@@ -577,7 +577,8 @@ mod with_operators {
         for is_signed in [true, false] {
             let mut leaf = Wire::open(leafnode_port(&world.server));
             leaf.reply_to_pings();
-            let nonce = leaf.info["nonce"].as_str().filter(|_| is_signed).unwrap_or("another");
+            let nonce = if is_signed { leaf.info["nonce"].as_str() } else { None };
+            let nonce = nonce.unwrap_or("another");
             let signature =
                 BASE64URL_NOPAD.encode(&world.sentinel.key.sign(nonce.as_bytes()).expect("signs"));
             let jwt = &world.sentinel.jwt;

@@ -614,9 +614,9 @@ fn layers(depth: usize, name: impl Fn(char, usize) -> String) -> String {
     for layer in 0..=depth {
         for side in ['A', 'B'] {
             let own = name(side, layer);
-            let imports: Vec<String> = ['A', 'B']
+            let next_sides: &[char] = if layer < depth { &['A', 'B'] } else { &[] };
+            let imports: Vec<String> = next_sides
                 .iter()
-                .filter(|_| layer < depth)
                 .map(|side| {
                     format!("{{service: {{account: {}, subject: q}}}}", name(*side, layer + 1))
                 })

@@ -145,7 +145,9 @@ fn run_all(programs: Vec<(String, Program)>, peer: Option<&Path>) {
                 println!("{name} has passed in {:.0?}", start.elapsed());
                 continue;
             };
-            if let Some(defect) = defect_name(&violation).filter(|_| is_sweep) {
+            if let Some(defect) = defect_name(&violation)
+                && is_sweep
+            {
                 println!("{name} has the known defect {defect}: {violation}");
                 continue;
             }

@@ -40,7 +40,9 @@ fn run(topology: Topology) {
     let mut cases =
         [messaging::CASES, streams::CASES, consumers::CASES, buckets::CASES, mqtt::CASES].concat();
     // One server is cheap enough for all cases.
-    if let Some(round) = round().filter(|_| topology != Topology::Single) {
+    if let Some(round) = round()
+        && topology != Topology::Single
+    {
         println!("repeat this with MATRIX={}", round % ROUNDS);
         let first = (round + topology as usize) % ROUNDS;
         cases = cases.into_iter().skip(first).step_by(ROUNDS).collect();

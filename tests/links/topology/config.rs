@@ -68,9 +68,9 @@ fn words(mut text: &str) -> Vec<(&str, &str, &str)> {
             depth += i32::from(letter == '{') - i32::from(letter == '}');
             depth == 0
         });
-        let (block, rest) = match end.filter(|_| rest.starts_with('{')) {
-            Some(end) => (&rest[1..end], &rest[end + 1..]),
-            None => ("", rest),
+        let (block, rest) = match end {
+            Some(end) if rest.starts_with('{') => (&rest[1..end], &rest[end + 1..]),
+            _ => ("", rest),
         };
         assert!(!rest.starts_with('{'), "a block does not end: {text}");
         let (word, value) = head.split_once('=').unwrap_or((head, ""));

@@ -300,7 +300,7 @@ impl Topology {
         let is_set = |variable| std::env::var_os(variable).is_some();
         let is_even = known.unwrap_or(self.configs.len()).is_multiple_of(2);
         let is_peer = is_even == is_set("NATS_PEER_FIRST") || is_set("NATS_PEER_ALL");
-        std::env::var_os("NATS_PEER_BIN").filter(|_| is_peer).map(Into::into)
+        if is_peer { std::env::var_os("NATS_PEER_BIN").map(Into::into) } else { None }
     }
 
     fn start(&mut self, name: &str, config: String) {
@@ -440,7 +440,10 @@ impl Topology {
 
 impl Drop for Topology {
     fn drop(&mut self) {
-        for (name, server) in self.servers.iter().filter(|_| std::thread::panicking()) {
+        if !std::thread::panicking() {
+            return;
+        }
+        for (name, server) in self.servers.iter() {
             let lines = server.log_lines();
             for line in &lines[lines.len().saturating_sub(15)..] {
                 println!("{name} | {line}");

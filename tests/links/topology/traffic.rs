@@ -351,7 +351,9 @@ fn compare(got: &[(String, Message)], count: usize, expected: &str) -> Result<()
             shares.push((*has).min(count - shares.iter().sum::<usize>()));
             *has -= shares[shares.len() - 1];
             let is_other = |(to, got): &&(String, Message)| to == name && got.subject != subject;
-            if let Some(other) = got.iter().find(is_other).filter(|_| !subject.is_empty()) {
+            if !subject.is_empty()
+                && let Some(other) = got.iter().find(is_other)
+            {
                 return Err(format!("{other:?}"));
             }
         }

@@ -288,7 +288,10 @@ impl Context<'_> {
     fn initial_steps(&self, consumer: &str) -> Vec<(&Step, &Value)> {
         let absent = self.history.iter().rposition(|it| it["state"][consumer].is_null());
         let is_wanted = self.consumer_config(consumer)["deliver_policy"] == "last_per_subject";
-        let Some(absent) = absent.filter(|_| is_wanted) else { return Vec::new() };
+        if !is_wanted {
+            return Vec::new();
+        }
+        let Some(absent) = absent else { return Vec::new() };
 
         let end = self.history[absent]["state"]["A"]["state"]["last_seq"].as_u64();
         let position = |it: &Value| it["state"][consumer]["delivered"]["stream_seq"].as_u64();

@@ -106,7 +106,7 @@ impl Requests {
     }
 
     fn config(&self, name: &str, is_update: bool, new: Value, changes: &Fields) -> Fields {
-        let current = self.configs.get(name).filter(|_| is_update);
+        let current = if is_update { self.configs.get(name) } else { None };
         let base = current.or(new.as_object()).into_iter().flatten();
         base.chain(changes).map(|(field, value)| (field.clone(), value.clone())).collect()
     }

@@ -496,7 +496,8 @@ impl Generator {
     /// Chooses the stream to replace. The ledger demands little of a mirror whose origin was replaced.
     fn or_its_mirror(&mut self, name: &'static str) -> &'static str {
         let mirror = self.streams.iter().find(|(_, config)| config["mirror"]["name"] == name);
-        mirror.map(|(mirror, _)| *mirror).filter(|_| !self.one_in(4)).unwrap_or(name)
+        let Some(mirror) = mirror.map(|(mirror, _)| *mirror) else { return name };
+        if self.one_in(4) { name } else { mirror }
     }
 
     fn update_stream(&mut self) {

@@ -609,7 +609,10 @@ impl<'a> Judge<'a> {
         let knows_all = stream.lifetime.origins.is_empty()
             && stream.doubts.is_empty()
             && !stream.configs.ever(|rules| rules.has_markers);
-        let Some(first) = stay.sequence.filter(|_| knows_all) else { return true };
+        if !knows_all {
+            return true;
+        }
+        let Some(first) = stay.sequence else { return true };
 
         let (mut later, mut subject) = (Totals::default(), "");
         for (id, entry) in &stream.entries {

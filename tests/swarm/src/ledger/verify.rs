@@ -73,7 +73,10 @@ impl Ledger {
             }
         }
 
-        for problem in survey.problems.iter().filter(|_| survey.is_drained) {
+        if !survey.is_drained {
+            return Ok(certainty);
+        }
+        for problem in survey.problems.iter() {
             let Problem { kind, stream, cause, .. } = problem;
             require!(
                 self.explains(&judge, survey, problem, now),
@@ -274,9 +277,10 @@ impl Ledger {
         present: &Present<'_>,
     ) -> Checked {
         for origin in surveyed.rules.limits.origins.iter().map(|origin| origin.name.as_str()) {
-            let Some(originals) = present.get(origin).filter(|_| !self.has_rewound(origin)) else {
+            let Some(originals) = present.get(origin) else { continue };
+            if self.has_rewound(origin) {
                 continue;
-            };
+            }
             let is_connected = surveyed.connected_origins.contains(origin)
                 || judge.obstacle(name, origin).is_some();
             require!(is_connected, NotCopied, name, "the stream is not connected to {origin}");

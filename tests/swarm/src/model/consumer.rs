@@ -196,7 +196,8 @@ impl Consumer {
         let (spent, due): (Vec<_>, Vec<_>) = timed_out.partition(|(_, it)| self.is_spent(it));
         if due.is_empty() {
             let has_room = ((self.pending.len() - spent.len()) as u64) < self.max_ack_pending;
-            return Vec::from_iter(self.undelivered(stream).next().filter(|_| has_room));
+            let next = if has_room { self.undelivered(stream).next() } else { None };
+            return Vec::from_iter(next);
         }
 
         let precedes = |one: &(&u64, &Pending), other: &(&u64, &Pending)| {
@@ -364,9 +365,8 @@ impl Consumer {
         let end = self.next.max(stream.highest_sequence() + 1);
         let upcoming = self.undelivered(stream).next().unwrap_or(end);
         let first_pending = self.pending.keys().next().copied().unwrap_or(u64::MAX);
-        let mut passed =
-            self.acknowledged.range(..first_pending).filter(|_| !self.has_unclear_floor);
-        let floor = passed.next_back().copied().unwrap_or(0);
+        let last_passed = self.acknowledged.range(..first_pending).next_back();
+        let floor = if self.has_unclear_floor { 0 } else { last_passed.copied().unwrap_or(0) };
 
         let mut info = json!({
             "num_pending": self.undelivered(stream).count(),

@@ -368,7 +368,10 @@ impl Stream {
         // A copy has no window by default, and a mirror never uses one.
         let has_window = self.rules.limits.origins.is_empty()
             || (!self.rules.is_mirror && limit(&self.config["duplicate_window"]) < u64::MAX);
-        let Some(id) = body.header("Nats-Msg-Id").filter(|_| has_window) else { return Ok(None) };
+        if !has_window {
+            return Ok(None);
+        }
+        let Some(id) = body.header("Nats-Msg-Id") else { return Ok(None) };
 
         let end_of =
             |stored: Window| stored.later_by(self.rules.duplicate_window).extended_by(self.slack);
@@ -393,8 +396,8 @@ impl Stream {
         let (limits, size) = (&self.rules.limits, self.stored_bytes(body));
         let of_subject = self.matching(&body.subject);
         let is_subject_full = of_subject.len() as u64 >= limits.messages_per_subject;
-        let replaced =
-            of_subject.first().filter(|_| is_subject_full).map(|it| self.messages[it].bytes);
+        let oldest = if is_subject_full { of_subject.first() } else { None };
+        let replaced = oldest.map(|it| self.messages[it].bytes);
         if is_subject_full
             && self.rules.discards_new_per_subject
             && body.header("Nats-Rollup").is_none()
@@ -468,7 +471,9 @@ impl Stream {
             self.insert(sequence, body.clone(), stored);
             self.enforce_limits();
         }
-        if let Some(scope) = body.header("Nats-Rollup").filter(|_| self.allows_rollups()) {
+        if let Some(scope) = body.header("Nats-Rollup")
+            && self.allows_rollups()
+        {
             let mut earlier = self.matching(if scope == "sub" { &body.subject } else { "" });
             earlier.retain(|it| *it < sequence);
             self.displace(&earlier);
@@ -478,7 +483,8 @@ impl Stream {
 
     fn insert(&mut self, sequence: u64, body: Rc<Body>, stored: Window) {
         let time = body.header("Nats-Schedule").and_then(|it| it.strip_prefix("@at "));
-        let fires = time.filter(|_| self.allows_schedules()).map(|time| {
+        let time = if self.allows_schedules() { time } else { None };
+        let fires = time.map(|time| {
             let earliest = parse_time(time);
             Window { earliest, latest: earliest.max(stored.latest) + TIMER_TICK + self.slack }
         });

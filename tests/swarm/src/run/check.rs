@@ -60,8 +60,11 @@ impl Runner<'_> {
 
         // Streams that have never had a message behave differently, so a first check leaves them so.
         let is_pristine = self.ledger.next_id() == 0 && !self.ledger.is_disturbed();
-        for (name, stream) in survey.streams.iter().filter(|_| !is_pristine) {
-            if elements(&stream.config["subjects"]).any(|subject| *subject == format!("{name}.>")) {
+        for (name, stream) in survey.streams.iter() {
+            if !is_pristine
+                && elements(&stream.config["subjects"])
+                    .any(|subject| *subject == format!("{name}.>"))
+            {
                 self.eventually(|runner| {
                     require!(runner.probe(name)?, NotHealed, name, "the stream takes no publish");
                     Ok(())
@@ -353,7 +356,10 @@ impl Runner<'_> {
 
     /// Checks that each replica of a drained consumer has the state of its leader.
     fn compare_consumers(&mut self, stream: &str, leaders: &BTreeMap<String, Value>) -> Checked {
-        for server in (0..self.servers).filter(|_| !leaders.is_empty()) {
+        if leaders.is_empty() {
+            return Ok(());
+        }
+        for server in 0..self.servers {
             for info in self.deployment.consumer_infos(server, stream) {
                 let name = text(&info["name"]);
                 let Some(leader) = leaders.get(&name) else { continue };

@@ -192,8 +192,9 @@ impl Runner<'_> {
             };
             for (sequence, entry) in &stream.messages {
                 // The message of a schedule has the next id.
-                let fired = id_at(*sequence).filter(|_| entry.fires.is_some()).map(|id| id + 1);
-                self.ledger.exact.in_flight.extend(fired);
+                if entry.fires.is_some() {
+                    self.ledger.exact.in_flight.extend(id_at(*sequence).map(|id| id + 1));
+                }
                 open.extend(id_at(*sequence).map(|id| (name.clone(), id)));
             }
             for (consumer_name, consumer) in &stream.consumers {

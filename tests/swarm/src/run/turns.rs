@@ -303,10 +303,8 @@ impl Runner<'_> {
             self.workers.iter().filter(|(_, it)| it.has_pulls_left()).filter_map(|(asset, _)| {
                 let (stream, consumer) = self.lockstep.model.consumer(asset)?;
                 let is_pull = consumer.config["deliver_subject"].is_null();
-                Some((
-                    consumer.next_wake_up(stream, self.now()).filter(|_| is_pull)?,
-                    asset.clone(),
-                ))
+                let wake_up = consumer.next_wake_up(stream, self.now())?;
+                if is_pull { Some((wake_up, asset.clone())) } else { None }
             });
         let Some((window, asset)) = wake_ups.min() else { return Ok(false) };
         let deadline = window.latest + self.lockstep.slack;

@@ -97,7 +97,9 @@ fn generated_programs_break_no_rule() {
         };
 
         // A single program fails also for a known defect, so that the defect can be studied.
-        if let Some(name) = defect_name(&violation).filter(|_| !is_single) {
+        if let Some(name) = defect_name(&violation)
+            && !is_single
+        {
             println!("seed {seed} has the known defect {name}: {violation}");
             tally.add(format!("runs: {name}"), 1);
             continue;
