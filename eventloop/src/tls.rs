@@ -285,9 +285,56 @@ fn close_notify<S: Side>(side: &mut S, incoming: &mut Vec<u8>, outgoing: &mut Ou
     });
 }
 
+/// The progress of a session's handshake, as the reactor knows it.
+///
+/// ```text
+/// Handshaking ------------------------------+--> Established
+///      |                                    |
+///      +--> HandshakingOnAnotherThread -----+
+/// ```
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// The reactor runs the steps of the handshake.
+    Handshaking,
+    /// The steps of the handshake may block, so another thread runs them; see [`Handshake`].
+    HandshakingOnAnotherThread,
+    /// [`Tls::just_established`] has reported the end of the handshake.
+    Established,
+}
+
+/// Whether a session has failed. A session can fail in any [`Phase`], and never encrypts again
+/// after a failure.
+///
+/// ```text
+/// Working --> Failed --> FailureReported
+/// ```
+enum Health {
+    /// The session has not failed.
+    Working,
+    /// The read path reports this error after the plaintext that preceded the failure.
+    Failed(Error),
+    /// The read path has reported the error.
+    FailureReported,
+}
+
+impl Health {
+    /// Returns the error of a failed session, unless the error has been reported already.
+    fn take_error(&mut self) -> Option<Error> {
+        if matches!(self, Health::Working) {
+            return None;
+        }
+        match std::mem::replace(self, Health::FailureReported) {
+            Health::Failed(error) => Some(error),
+            Health::Working | Health::FailureReported => None,
+        }
+    }
+}
+
 /// A TLS session over a connection's socket.
 pub(crate) struct Tls {
     session: TlsSession,
+    phase: Phase,
+    health: Health,
     /// Received bytes that do not form a complete record yet, or that were read before the session
     /// began.
     incoming: Vec<u8>,
@@ -306,18 +353,10 @@ pub(crate) struct Tls {
     unsettled: usize,
     /// The socket was full the last time.
     blocked: bool,
-    /// The handshake's end was announced.
-    established: bool,
     /// The peer has ended its side.
     ended: bool,
-    /// The session's error, still to be reported.
-    failed: Option<Error>,
-    /// The session has failed: it is not used any more.
-    dead: bool,
     /// Send `close_notify` once everything is written.
     closing: bool,
-    /// Handshake steps may block, and run on another thread.
-    elsewhere: bool,
 }
 
 /// A TLS session in the middle of its handshake, with input from the peer. A thread that may block
@@ -370,6 +409,8 @@ impl Tls {
     pub(crate) fn new(session: TlsSession) -> Tls {
         Tls {
             session,
+            phase: Phase::Handshaking,
+            health: Health::Working,
             replay: false,
             incoming: Vec::new(),
             plaintext: Vec::new(),
@@ -379,12 +420,8 @@ impl Tls {
             head: 0,
             unsettled: 0,
             blocked: false,
-            established: false,
             ended: false,
-            failed: None,
-            dead: false,
             closing: false,
-            elsewhere: false,
         }
     }
 
@@ -395,9 +432,9 @@ impl Tls {
         }
     }
 
-    /// Makes the handshake steps run on another thread.
+    /// Makes the handshake steps run on another thread. Call it before the first read.
     pub(crate) fn step_elsewhere(&mut self) {
-        self.elsewhere = true;
+        self.phase = Phase::HandshakingOnAnotherThread;
     }
 
     /// Sets the bytes that were read before the session began.
@@ -416,9 +453,11 @@ impl Tls {
 
     /// Returns `true` once, when the handshake has just completed.
     pub(crate) fn just_established(&mut self) -> bool {
-        let now = !self.established && !self.session().is_handshaking();
-        self.established |= now;
-        now
+        if self.phase == Phase::Established || self.session().is_handshaking() {
+            return false;
+        }
+        self.phase = Phase::Established;
+        true
     }
 
     /// Reads the socket once, and writes the decrypted plaintext to `into`.
@@ -439,7 +478,7 @@ impl Tls {
             return TlsRead::of(Ok(n), true);
         }
 
-        if let Some(e) = self.failed.take() {
+        if let Some(e) = self.health.take_error() {
             return TlsRead::of(Err(broken(e)), false);
         }
         if self.ended {
@@ -485,7 +524,7 @@ impl Tls {
         }
 
         let filled = before + read;
-        if self.elsewhere && self.session().is_handshaking() {
+        if self.phase == Phase::HandshakingOnAnotherThread && self.session().is_handshaking() {
             self.incoming = incoming.get(..filled).unwrap_or_default().to_vec();
             return TlsRead {
                 plaintext: Err(io::ErrorKind::WouldBlock.into()),
@@ -495,9 +534,10 @@ impl Tls {
         }
 
         let n = self.process(&mut incoming[..filled], into);
-        let more = more || !self.plaintext.is_empty() || self.failed.is_some() || self.ended;
+        let has_error = matches!(self.health, Health::Failed(_));
+        let more = more || !self.plaintext.is_empty() || has_error || self.ended;
         if n == 0 {
-            if let Some(e) = self.failed.take() {
+            if let Some(e) = self.health.take_error() {
                 return TlsRead::of(Err(broken(e)), false);
             }
             if self.ended {
@@ -523,8 +563,7 @@ impl Tls {
         self.incoming = incoming.get(done.used..).unwrap_or_default().to_vec();
         self.ended = done.ended;
         if let Err(e) = done.result {
-            self.dead = true;
-            self.failed = Some(e);
+            self.health = Health::Failed(e);
         }
         n
     }
@@ -583,7 +622,7 @@ impl Tls {
                 buffers.outgoing.memory = memory;
             }
 
-            if self.dead {
+            if !matches!(self.health, Health::Working) {
                 // Nothing can be encrypted any more; the read path reports the error.
                 return Flushed::Done;
             }

@@ -98,6 +98,12 @@ pub struct ReactorContext<'a> {
 }
 
 /// The phase of a connection.
+///
+/// ```text
+/// AwaitsConnect --> LoggingIn --> AwaitsSession --> Open --> Disconnected
+///       |               |               |            |
+///       +---------------+---------------+------------+-----> Closing
+/// ```
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum MqttPhase {
     /// Waiting for CONNECT.
@@ -110,6 +116,8 @@ enum MqttPhase {
     Open,
     /// Closing: the client has been sent the reason, or must not be sent one.
     Closing,
+    /// Closing because the client has sent DISCONNECT.
+    Disconnected,
 }
 
 /// The state of the final reads of a connection whose session is being taken over.
@@ -160,7 +168,7 @@ pub(super) struct Will {
 pub struct Connection {
     pub(super) client: Client,
     pub(super) service: Arc<MqttService>,
-    stage: MqttPhase,
+    phase: MqttPhase,
     pub(super) peer: Option<Box<ClientProfile>>,
     pub(super) session: Option<Arc<Session>>,
     /// Tick of the last packet.
@@ -189,8 +197,6 @@ pub struct Connection {
     draining: Option<DrainState>,
     /// The session had earlier connections, which may have left staged messages.
     is_resumed: bool,
-    /// The client has sent DISCONNECT.
-    has_disconnected: bool,
     pub(super) trace: bool,
 }
 
@@ -209,7 +215,7 @@ impl Connection {
         Connection {
             client,
             service,
-            stage: MqttPhase::AwaitsConnect,
+            phase: MqttPhase::AwaitsConnect,
             peer: None,
             session: None,
             last_input: io.now,
@@ -226,7 +232,6 @@ impl Connection {
             awaited: None,
             draining: None,
             is_resumed: false,
-            has_disconnected: false,
             trace: false,
         }
     }
@@ -267,19 +272,27 @@ impl Connection {
 
     /// Reacts if the client has just logged in or begun to close.
     fn follow(&mut self, io: &mut Io<'_>) {
-        match (self.client.login_state(), self.stage) {
+        match (self.client.login_state(), self.phase) {
             (LoginState::Closing(reason), _) => self.send_close_reason(io, reason_of(reason)),
             (LoginState::LoggedIn, MqttPhase::LoggingIn) => self.request_session(io),
             _ => {}
         }
     }
 
+    /// Enters [`MqttPhase::Closing`], unless the client has already sent DISCONNECT.
+    fn begin_closing(&mut self) {
+        if self.phase != MqttPhase::Disconnected {
+            self.phase = MqttPhase::Closing;
+        }
+    }
+
     /// Sends the client the reason for closing, if its protocol version has a packet for that.
     fn send_close_reason(&mut self, io: &mut Io<'_>, reason: Reason) {
-        let stage = std::mem::replace(&mut self.stage, MqttPhase::Closing);
+        let phase = self.phase;
+        self.begin_closing();
         let version = self.version();
-        match (stage, version) {
-            (MqttPhase::AwaitsConnect | MqttPhase::Closing, _) => {}
+        match (phase, version) {
+            (MqttPhase::AwaitsConnect | MqttPhase::Closing | MqttPhase::Disconnected, _) => {}
             (MqttPhase::LoggingIn, Version::V311) => self.connack(io, false, NOT_AUTHORIZED),
             (_, Version::V311) => {}
             (MqttPhase::LoggingIn | MqttPhase::AwaitsSession, Version::V5) => {
@@ -313,7 +326,7 @@ impl Connection {
     /// The size limit for incoming packets.
     fn max_packet_bytes(&self) -> Option<usize> {
         let payload = usize::try_from(self.client.max_payload()).ok()?;
-        match self.stage {
+        match self.phase {
             MqttPhase::AwaitsConnect => Some(payload),
             _ => Some(payload.saturating_add(ROOM_BYTES)),
         }
@@ -321,7 +334,7 @@ impl Connection {
 
     /// Whether packet handling is suspended.
     pub(super) fn is_waiting(&self) -> bool {
-        !matches!(self.stage, MqttPhase::AwaitsConnect | MqttPhase::Open)
+        !matches!(self.phase, MqttPhase::AwaitsConnect | MqttPhase::Open)
             || self.staged.holds_packets()
             || self.held.is_some()
             || self.subscribing.as_ref().is_some_and(|subscribing| subscribing.holds_packets())
@@ -364,7 +377,7 @@ impl Connection {
             && !io.is_closing()
             && !self.is_waiting()
         {
-            if self.stage == MqttPhase::AwaitsConnect
+            if self.phase == MqttPhase::AwaitsConnect
                 && let Err(error) = expect_connect(rest)
             {
                 self.refuse_packet(io, &error);
@@ -377,10 +390,10 @@ impl Connection {
                         self.wait_for_retained(io);
                         break;
                     }
-                    if self.stage == MqttPhase::Open && self.makes_room_for(context, io, packet) {
+                    if self.phase == MqttPhase::Open && self.makes_room_for(context, io, packet) {
                         break;
                     }
-                    if is_limited && self.stage == MqttPhase::Open && !self.within_rate(io, packet)
+                    if is_limited && self.phase == MqttPhase::Open && !self.within_rate(io, packet)
                     {
                         more = true;
                         break;
@@ -437,7 +450,7 @@ impl Connection {
         io: &mut Io<'_>,
         frame: Frame<'_>,
     ) {
-        if self.stage == MqttPhase::AwaitsConnect {
+        if self.phase == MqttPhase::AwaitsConnect {
             return self.connect(io, frame);
         }
 
@@ -511,7 +524,7 @@ impl Connection {
         let names = self.service.names(&server.options(), self.client.account());
         self.peer = Some(Box::new(ClientProfile::new(&connect, client_id, assigned, will, names)));
         self.has_no_local = connect.is_bridge;
-        self.stage = MqttPhase::LoggingIn;
+        self.phase = MqttPhase::LoggingIn;
 
         let password = String::from_utf8_lossy(connect.password.unwrap_or_default()).into_owned();
         let credentials = ConnectOptions {
@@ -547,7 +560,7 @@ impl Connection {
             return;
         }
 
-        self.stage = MqttPhase::AwaitsSession;
+        self.phase = MqttPhase::AwaitsSession;
         let server = self.shared().server.clone();
         let account = self.client.account().clone();
         let Some(peer) = &mut self.peer else { return };
@@ -621,7 +634,7 @@ impl Connection {
                 let text = format!("unable to connect: {text}");
                 self.fail(io, ClosedState::ProtocolViolation, reason, &text);
             }
-            Outcome::Failed(text) if self.stage == MqttPhase::AwaitsSession => {
+            Outcome::Failed(text) if self.phase == MqttPhase::AwaitsSession => {
                 self.cannot_connect(io, &text);
             }
             Outcome::Failed(text) => {
@@ -654,7 +667,7 @@ impl Connection {
         let reactors = self.service.reactors.clone();
         let queues = self.service.queues(self.client.account());
         self.session = Some(Session::new(shared, reactors, peer, limit, queues));
-        self.stage = MqttPhase::Open;
+        self.phase = MqttPhase::Open;
         self.is_resumed = present;
         if peer.keep_alive_ms > 0 {
             io.arm(TIMER_KEEP_ALIVE, peer.keep_alive_ms);
@@ -706,8 +719,7 @@ impl Connection {
             }
         }
 
-        self.has_disconnected = true;
-        self.stage = MqttPhase::Closing;
+        self.phase = MqttPhase::Disconnected;
         self.client.close(io, ClosedState::ClientClosed);
     }
 
@@ -724,7 +736,7 @@ impl Connection {
 
     fn takeover_timer(&mut self, io: &mut Io<'_>) {
         // A connection that waits for JetStream is not being read, which does not count as silence.
-        let is_unread = self.stage == MqttPhase::Open && self.is_waiting();
+        let is_unread = self.phase == MqttPhase::Open && self.is_waiting();
         if let Some(draining) = &mut self.draining
             && (std::mem::take(&mut draining.has_input) || is_unread)
             && draining.checks < MAX_TAKEOVER_CHECKS
@@ -774,7 +786,7 @@ impl Connection {
     }
 
     fn keep_alive_timer(&mut self, io: &mut Io<'_>) {
-        let limit = match (&self.peer, self.stage) {
+        let limit = match (&self.peer, self.phase) {
             (_, MqttPhase::AwaitsConnect) => CONNECT_MS,
             (Some(peer), MqttPhase::Open) => peer.keep_alive_ms,
             _ => return,
@@ -832,7 +844,7 @@ impl Connection {
     pub(crate) fn hung_up(&mut self, io: &mut Io<'_>, left: &[u8]) {
         // If packets that the client sent before it hung up remain, handle them first.
         if left.is_empty() {
-            self.stage = MqttPhase::Closing;
+            self.begin_closing();
             self.client.close(io, ClosedState::ClientClosed);
         }
     }
@@ -862,7 +874,7 @@ impl Connection {
                 leave.expiry = peer.expiry;
             }
             leave.has_consumers = self.has_consumers;
-            leave.has_disconnected = self.has_disconnected;
+            leave.has_disconnected = self.phase == MqttPhase::Disconnected;
             leave.has_staged = self.staged.is_used || self.is_resumed;
             if session.has_deliveries() && !leave.ends {
                 leave.retained = session.deliveries().retained.progress();
