@@ -64,10 +64,10 @@ pub trait Layer: Send {
     /// the result at the front of `buffer`. The whole buffer may be used.
     ///
     /// # Errors
-    /// Returns a message for the log if the bytes are invalid. Bytes decoded before the error must
+    /// Returns the reason if the bytes are invalid. Bytes decoded before the error must
     /// be returned by an earlier call, with [`Decoded::more`] set; [`Layer::close`] reports the
     /// error to the peer.
-    fn decode(&mut self, buffer: &mut [u8], received: usize) -> Result<Decoded, String>;
+    fn decode(&mut self, buffer: &mut [u8], received: usize) -> Result<Decoded, LayerError>;
 
     /// Encodes the chunks of one flush, possibly none, in place for the layer below. Chunks that
     /// are no longer needed go to `recycle`.
@@ -84,10 +84,16 @@ pub trait Layer: Send {
     fn close(&mut self, close_reason: &CloseReason, chunks: &mut Staged);
 }
 
-/// A layer rejected the peer's input.
+/// The reason why a layer rejected the peer's input.
 #[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub(crate) struct LayerError(pub(crate) String);
+pub enum LayerError {
+    /// The input breaks a rule that the layer checks itself. The text describes the violation.
+    #[error("{0}")]
+    Rejected(&'static str),
+    /// The layer's decoder or decompressor failed.
+    #[error("{0}")]
+    Decoder(#[source] Box<dyn std::error::Error + Send + Sync>),
+}
 
 /// The result of a flush.
 #[derive(Debug)]
@@ -110,7 +116,7 @@ pub(crate) struct Layers {
     /// A bit mask of the layers that hold decoded bytes.
     unread: u32,
     /// The peer's close or protocol error, reported after all decoded bytes have been passed on.
-    end: Option<Result<(), Box<str>>>,
+    end: Option<Result<(), Box<LayerError>>>,
     close_reason: Option<Box<CloseReason>>,
     /// Encoded chunks that the socket did not accept, and how many bytes of the first chunk it did
     /// accept.
@@ -192,9 +198,9 @@ impl Layers {
                         self.end.get_or_insert(Ok(()));
                     }
                 }
-                Err(text) => {
+                Err(error) => {
                     self.unread = 0;
-                    self.end = Some(Err(text.into()));
+                    self.end = Some(Err(Box::new(error)));
                     return (self.take_end(), true);
                 }
             }
@@ -212,9 +218,7 @@ impl Layers {
 
     fn take_end(&mut self) -> io::Result<usize> {
         match self.end.take() {
-            Some(Err(text)) => {
-                Err(io::Error::new(io::ErrorKind::InvalidData, LayerError(text.into())))
-            }
+            Some(Err(error)) => Err(io::Error::new(io::ErrorKind::InvalidData, *error)),
             _ => Ok(0),
         }
     }

@@ -80,7 +80,7 @@ pub use egress::{
     Chunk, DeadlineCheck, Egress, Framer, HOLD_ABOVE_BYTES, HOLD_UNTIL_BYTES, HandOver, Limits,
     Recovery, SHORT_BYTES, Staged, WriteMode,
 };
-pub use layer::{CloseReason, Decoded, Layer};
+pub use layer::{CloseReason, Decoded, Layer, LayerError};
 pub use local::{LOCAL_PEER, LocalListener, local_pair};
 pub use mailbox::{Mailbox, Note, Sender};
 pub use mio::net::{TcpListener, TcpStream};

@@ -3,8 +3,8 @@
 
 use eventloop::{
     Cause, Chunk, CloseReason, Core, DeadlineAction, Decoded, Egress, Handshake, Input, Io, Layer,
-    Limits, ListenerId, Reactor, Service, Slots, Staged, Taken, TcpListener, TcpStream, Token,
-    rustls,
+    LayerError, Limits, ListenerId, Reactor, Service, Slots, Staged, Taken, TcpListener, TcpStream,
+    Token, rustls,
 };
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream as StdStream};
@@ -24,7 +24,7 @@ struct Doubled {
 }
 
 impl Layer for Doubled {
-    fn decode(&mut self, buffer: &mut [u8], received: usize) -> Result<Decoded, String> {
+    fn decode(&mut self, buffer: &mut [u8], received: usize) -> Result<Decoded, LayerError> {
         self.rest.extend(buffer[..received].iter().flat_map(|byte| [*byte; 2]));
         let filled = self.rest.len().min(buffer.len());
         buffer[..filled].copy_from_slice(&self.rest[..filled]);
@@ -56,10 +56,10 @@ impl Layer for Doubled {
 struct Shifted;
 
 impl Layer for Shifted {
-    fn decode(&mut self, buffer: &mut [u8], received: usize) -> Result<Decoded, String> {
+    fn decode(&mut self, buffer: &mut [u8], received: usize) -> Result<Decoded, LayerError> {
         let bytes = &mut buffer[..received];
         if bytes.first() == Some(&255) {
-            return Err("255 is no byte".to_owned());
+            return Err(LayerError::Rejected("255 is no byte"));
         }
         let end = bytes.iter().position(|byte| matches!(*byte, 0 | 255));
         let filled = end.unwrap_or(received);

@@ -14,10 +14,11 @@ fn unpack<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Result<Vec<u8>, Str
     let (mut out, mut buffer) = (Vec::new(), vec![0; 64 * 1024]);
     for piece in pieces {
         buffer[..piece.len()].copy_from_slice(piece);
-        let mut decoded = layer.decode(&mut buffer, piece.len())?;
+        let mut decoded =
+            layer.decode(&mut buffer, piece.len()).map_err(|error| error.to_string())?;
         out.extend_from_slice(&buffer[..decoded.filled]);
         while decoded.more {
-            decoded = layer.decode(&mut buffer, 0)?;
+            decoded = layer.decode(&mut buffer, 0).map_err(|error| error.to_string())?;
             out.extend_from_slice(&buffer[..decoded.filled]);
         }
     }

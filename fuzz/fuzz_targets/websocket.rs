@@ -73,7 +73,8 @@ fn received(
                     }
                     len = 0;
                 }
-                Err(text) => {
+                Err(error) => {
+                    let text = error.to_string();
                     assert!(!text.is_empty());
                     end = Err(text);
                     break 'pieces;

@@ -28,6 +28,10 @@ impl Error {
         Error::Damaged { object: object.to_owned(), reason: reason.to_string() }
     }
 
+    pub(crate) fn refused(reason: impl Display) -> Error {
+        Error::Refused(reason.to_string())
+    }
+
     /// The failure of a local file.
     pub(crate) fn file(path: &std::path::Path, error: impl Display) -> Error {
         Error::Refused(format!("{}: {error}", path.display()))

@@ -1,6 +1,30 @@
 //! `nats-server backup`: incremental backups with restore points, in a directory or an S3 bucket
 //! (docs/restore-points.md; the format is in docs/internals/backups.md).
 //!
+//! This example decodes a restore point, which is stored as compressed JSON:
+//!
+//! ```
+//! use jetstream_store::file::compression::StreamEncoder;
+//! use nats_backup::Point;
+//!
+//! // The stream has the messages 1 and 3, which are both in one segment.
+//! let json = r#"{
+//!     "config": {"name": "ORDERS"},
+//!     "state": {"messages": 2, "first_seq": 1, "last_seq": 3},
+//!     "consumers": {},
+//!     "live": "AQACAA==",
+//!     "parts": [{"id": "0123456789abcdef01234567", "first": 1, "last": 3, "level": 0}],
+//!     "has_fingerprints": false
+//! }"#;
+//! let (mut encoder, mut object) = (StreamEncoder::default(), Vec::new());
+//! encoder.write(json.as_bytes(), &mut object);
+//! encoder.finish(&mut object);
+//!
+//! let point = Point::decode(&object).unwrap();
+//! assert_eq!(point.stream(), "ORDERS");
+//! assert_eq!(Point::decode(&point.encode().unwrap()).unwrap(), point);
+//! ```
+//!
 //! The command is an ordinary blocking client of the snapshot and restore API, so it also works
 //! with the Go server. Start with `save`, which turns a snapshot into segments and a [`Point`], and
 //! `join`, which turns a point into a backup again. `repository` names, encrypts and stores the
@@ -22,7 +46,7 @@ mod verify;
 #[cfg(test)]
 mod tests;
 
-pub use point::Point;
+pub use point::{Point, PointError};
 
 use clap::Parser;
 use jetstream_util::time::Timestamp;
@@ -39,7 +63,7 @@ pub const COMMAND: &str = "backup";
 pub type Connector = Box<dyn Fn() -> std::io::Result<UnixStream>>;
 
 /// Starts a server without ports that has its store in the given directory, for trial restores.
-pub type StartServer = fn(&Path) -> Result<Connector, String>;
+pub type StartServer = fn(&Path) -> Result<Connector, Box<dyn std::error::Error>>;
 
 /// Runs the command. `arguments` begin with [`COMMAND`].
 pub fn run(arguments: impl Iterator<Item = OsString>, start_server: StartServer) -> ExitCode {

@@ -9,7 +9,7 @@ use crate::archive::Archive;
 use jetstream::backup::{EntryWriter, SequenceRanges};
 use jetstream_api::stream::config::is_valid_asset_name;
 use jetstream_api::types::StreamState;
-use jetstream_store::file::compression::{StreamDecoder, StreamEncoder};
+use jetstream_store::file::compression::{CompressionError, StreamDecoder, StreamEncoder};
 use jetstream_util::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -19,6 +19,35 @@ use std::ops::RangeInclusive;
 
 /// The most JSON that a point may have.
 const MAX_JSON_BYTES: usize = 192 << 20;
+
+/// The reason why a [`Point`] cannot be encoded or decoded.
+#[derive(Debug, thiserror::Error)]
+pub enum PointError {
+    /// The compressed data is corrupt.
+    #[error("{0}")]
+    Compression(#[from] CompressionError),
+    /// The JSON is malformed, or a field has the wrong type.
+    #[error("{0}")]
+    Json(#[from] serde_json::Error),
+    /// The JSON of a new point would exceed the size limit.
+    #[error("the stream's state is too large for a restore point")]
+    TooLargeToEncode,
+    /// The JSON of a stored point exceeds the size limit.
+    #[error("it is too large")]
+    TooLargeToDecode,
+    /// The stream's name is invalid.
+    #[error("it has an invalid stream name")]
+    StreamName,
+    /// A message lies outside the stream's first and last sequence.
+    #[error("it has messages outside the stream's sequences")]
+    SequenceOutOfRange,
+    /// A reference to a segment is malformed or out of order.
+    #[error("it has an invalid reference to a segment")]
+    SegmentReference,
+    /// The state and the consumers do not form a valid backup, for the given reason.
+    #[error("{0}")]
+    Archive(String),
+}
 
 /// A reference to a segment of messages, or to a list of further parts. Lists keep a point small in
 /// a chain of many thousand segments.
@@ -36,7 +65,7 @@ pub(crate) fn check_parts(
     parts: &[Part],
     range: RangeInclusive<u64>,
     level: u8,
-) -> Result<(), String> {
+) -> Result<(), PointError> {
     let is_valid = |part: &Part| {
         let is_inside = range.contains(&part.first) && range.contains(&part.last);
         crate::is_unique_id(&part.id) && is_inside && part.first <= part.last && part.level < level
@@ -44,7 +73,7 @@ pub(crate) fn check_parts(
     if parts.iter().all(is_valid) && parts.is_sorted_by(|a, b| a.last < b.first) {
         Ok(())
     } else {
-        Err("it has an invalid reference to a segment".into())
+        Err(PointError::SegmentReference)
     }
 }
 
@@ -73,10 +102,10 @@ impl Point {
     ///
     /// # Errors
     /// The point is too large to be decoded again.
-    pub fn encode(&self) -> Result<Vec<u8>, String> {
-        let json = serde_json::to_vec(self).map_err(|error| error.to_string())?;
+    pub fn encode(&self) -> Result<Vec<u8>, PointError> {
+        let json = serde_json::to_vec(self)?;
         if json.len() > MAX_JSON_BYTES {
-            return Err("the stream's state is too large for a restore point".into());
+            return Err(PointError::TooLargeToEncode);
         }
         let mut encoder = StreamEncoder::default();
         let mut bytes = Vec::new();
@@ -88,37 +117,37 @@ impl Point {
     /// Decodes and checks a point, which may be hostile.
     ///
     /// # Errors
-    /// What is wrong with the point.
-    pub fn decode(bytes: &[u8]) -> Result<Point, String> {
+    /// The point is malformed, inconsistent or too large.
+    pub fn decode(bytes: &[u8]) -> Result<Point, PointError> {
         let mut decoder = StreamDecoder::default();
         let mut json = Vec::new();
         decoder.feed(bytes);
-        while let Some(chunk) = decoder.next_chunk().map_err(|error| error.to_string())? {
+        while let Some(chunk) = decoder.next_chunk()? {
             if json.len() + chunk.len() > MAX_JSON_BYTES {
-                return Err("it is too large".into());
+                return Err(PointError::TooLargeToDecode);
             }
             json.extend_from_slice(&chunk);
         }
-        let point: Point = serde_json::from_slice(&json).map_err(|error| error.to_string())?;
+        let point: Point = serde_json::from_slice(&json)?;
         point.check()?;
         Ok(point)
     }
 
-    fn check(&self) -> Result<(), String> {
+    fn check(&self) -> Result<(), PointError> {
         if !is_valid_asset_name(self.stream()) {
-            return Err("it has an invalid stream name".into());
+            return Err(PointError::StreamName);
         }
         let state = self.restored_state()?;
         let (first, last) = (state.first_seq.get(), state.last_seq.get());
         let first_live = self.live.iter().next().map(|range| *range.start());
         if first_live.is_some_and(|it| it < first) || self.live.last() > last {
-            return Err("it has messages outside the stream's sequences".into());
+            return Err(PointError::SequenceOutOfRange);
         }
         check_parts(&self.parts, 1..=last, u8::MAX)?;
 
         let mut writer = self.begin_backup(Timestamp::ZERO);
         writer.finish();
-        Archive::open(Box::new(&writer.output[..])).map(drop)
+        Archive::open(Box::new(&writer.output[..])).map(drop).map_err(PointError::Archive)
     }
 
     /// The name of the stream.
@@ -132,8 +161,8 @@ impl Point {
     }
 
     /// The state for a restore request.
-    pub(crate) fn restored_state(&self) -> Result<StreamState, String> {
-        serde_json::from_value(self.restored_json()).map_err(|error| error.to_string())
+    pub(crate) fn restored_state(&self) -> Result<StreamState, PointError> {
+        serde_json::from_value(self.restored_json()).map_err(PointError::Json)
     }
 
     /// Writes the head of the point's backup.

@@ -40,7 +40,7 @@ impl TrialServer {
         output: &Output,
     ) -> Result<()> {
         let backup = join::spool(repository, name, point, output)?;
-        let state = point.restored_state().map_err(Error::Refused)?;
+        let state = point.restored_state().map_err(Error::refused)?;
         let refused = |error| Error::Refused(format!("cannot restore {}: {error}", name.object));
         self.client.restore(&trial_config(point), &state, &backup, output).map_err(refused)?;
         let restored = self.client.snapshot(point.stream(), None, output);

@@ -16,15 +16,15 @@ pub fn run(arguments: impl Iterator<Item = OsString>) -> ExitCode {
 }
 
 /// The limits admit any stream. A `max_bytes` may exceed this machine's disk.
-fn start_trial_server(store: &Path) -> Result<Connector, String> {
+fn start_trial_server(store: &Path) -> Result<Connector, Box<dyn std::error::Error>> {
     let text = format!(
         "max_payload: 64MB, max_pending: 256MB\n\
          jetstream {{ store_dir: {store:?}, max_file_store: {}, shards: 1 }}",
         1_u64 << 60
     );
-    let config = Config::from_text(&text).map_err(|error| error.to_string())?;
+    let config = Config::from_text(&text)?;
     let builder = Builder::new(config).without_client_port().log(|_, _| {});
-    let server = builder.start().map_err(|error| error.to_string())?;
-    server.wait_until_ready(Duration::from_secs(60)).map_err(|error| error.to_string())?;
+    let server = builder.start()?;
+    server.wait_until_ready(Duration::from_secs(60))?;
     Ok(Box::new(move || server.connect()))
 }

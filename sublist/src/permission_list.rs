@@ -176,24 +176,38 @@ impl List {
     }
 }
 
+/// The limit that a permission list exceeds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LimitError {
+    /// The subjects of the list have too many tokens in total.
+    #[error("too many tokens")]
+    Tokens,
+    /// A search of the list could take more than [`MAX_STEPS`] steps.
+    #[error("wildcards in too many different places")]
+    Wildcards,
+    /// The queue groups of the list take too much memory.
+    #[error("too many queue groups")]
+    QueueGroups,
+}
+
 /// Checks that the index of a list has a bounded size, and that each search takes bounded time. The
 /// error names the limit that the list exceeds.
-pub fn check(texts: &[String]) -> Result<(), &'static str> {
+pub fn check(texts: &[String]) -> Result<(), LimitError> {
     let entries: Vec<Entry> = texts.iter().map(|text| Entry::new(text)).collect();
     check_entries(&entries)
 }
 
 /// Like [`check`], for a caller that has read the entries itself.
-pub fn check_entries(entries: &[Entry]) -> Result<(), &'static str> {
+pub fn check_entries(entries: &[Entry]) -> Result<(), LimitError> {
     let subjects = entries.iter().map(|entry| &*entry.subject);
     let queues = entries.iter().filter_map(|entry| entry.queue.as_deref());
 
     if subjects.clone().map(num_tokens).sum::<usize>() > MAX_TOKENS {
-        Err("too many tokens")
+        Err(LimitError::Tokens)
     } else if Patterns::of(subjects).steps > MAX_STEPS {
-        Err("wildcards in too many different places")
+        Err(LimitError::Wildcards)
     } else if queues.map(|it| it.len() + QUEUE_OVERHEAD_BYTES).sum::<usize>() > MAX_QUEUE_BYTES {
-        Err("too many queue groups")
+        Err(LimitError::QueueGroups)
     } else {
         Ok(())
     }
@@ -244,8 +258,9 @@ mod tests {
         assert_eq!(check(&texts(500, |n| format!("work.{n} workers-{n}"))), Ok(()));
 
         let mixed = |n: usize| format!("{n:010b}z").replace('0', "a.").replace('1', "*.");
-        assert_eq!(check(&texts(1_024, mixed)), Err("wildcards in too many different places"));
-        assert_eq!(check(&texts(2_000, |n| format!("> q{n}"))), Err("too many queue groups"));
-        assert_eq!(check(&["a.".repeat(MAX_TOKENS)]), Err("too many tokens"));
+        let refusal = |texts: &[String]| check(texts).unwrap_err().to_string();
+        assert_eq!(refusal(&texts(1_024, mixed)), "wildcards in too many different places");
+        assert_eq!(refusal(&texts(2_000, |n| format!("> q{n}"))), "too many queue groups");
+        assert_eq!(refusal(&["a.".repeat(MAX_TOKENS)]), "too many tokens");
     }
 }

@@ -375,7 +375,8 @@ proptest! {
         });
         let session = IdHash::of("id");
         if let Ok(record) = Record::decode(json.to_string().as_bytes(), session) {
-            prop_assert_eq!(Record::decode(&record.encode(), session), Ok(record));
+            let decoded = Record::decode(&record.encode(), session);
+            prop_assert_eq!(decoded.map_err(|error| error.to_string()), Ok(record));
         }
     }
 

@@ -256,7 +256,7 @@ impl<S: Service> Core<S> {
                 let cause = match e.downcast::<rustls::Error>() {
                     Ok(error) => Cause::Tls { error, greeted },
                     Err(e) => match e.downcast::<LayerError>() {
-                        Ok(error) => Cause::Layer(error.0),
+                        Ok(error) => Cause::Layer(error.to_string()),
                         Err(e) => Cause::Read(e),
                     },
                 };

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::egress::{HOLD_ABOVE_BYTES, Recovery, Staged};
-use crate::layer::{CloseReason, Decoded, Layer, TIMED_BYTES};
+use crate::layer::{CloseReason, Decoded, Layer, LayerError, TIMED_BYTES};
 use crate::tls::Handshake;
 use std::net::SocketAddr;
 
@@ -195,7 +195,7 @@ fn a_reader_beyond_its_limit_is_closed_and_its_publisher_is_not() {
 struct Unchanged;
 
 impl Layer for Unchanged {
-    fn decode(&mut self, _: &mut [u8], filled: usize) -> Result<Decoded, String> {
+    fn decode(&mut self, _: &mut [u8], filled: usize) -> Result<Decoded, LayerError> {
         Ok(Decoded { filled, ..Decoded::default() })
     }
 

@@ -92,7 +92,7 @@ pub(super) fn export(cx: &Context<'_>, choice: &Choice, output: &Path) -> Result
         let file = File::create(dir.join("stream.arc.s2")).map_err(failed)?;
         join::write_backup(&repository, name, point, &cx.output, &file, &failed)?;
         file.sync_all().map_err(failed)?;
-        let state = point.restored_state().map_err(Error::Refused)?;
+        let state = point.restored_state().map_err(Error::refused)?;
         let text = format!("{:#}\n", json!({"config": point.config, "state": state}));
         RealDisk.write_atomic(&manifest, text.as_bytes(), Durability::Synced).map_err(failed)?;
 
@@ -137,7 +137,7 @@ fn restore_point(
     // The restore checks this too, but only after the download.
     client.require_absent(point.stream())?;
     let backup = join::spool(repository, name, point, &cx.output)?;
-    let state = point.restored_state().map_err(Error::Refused)?;
+    let state = point.restored_state().map_err(Error::refused)?;
     let info = client.restore(&point.config, &state, &backup, &cx.output)?;
 
     let messages = info["state"]["messages"].as_u64().unwrap_or(0);

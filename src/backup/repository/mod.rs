@@ -92,14 +92,14 @@ impl Repository {
     }
 
     pub(crate) fn read_point(&self, name: &PointName) -> Result<Point> {
-        let damaged = |reason| Error::damaged(&name.object, reason);
-        let point = Point::decode(&self.read(&name.object)?).map_err(damaged)?;
+        let point = Point::decode(&self.read(&name.object)?);
+        let point = point.map_err(|error| Error::damaged(&name.object, error))?;
         let folder = name.object.split('/').next();
         if folder != Some(&names::stream_folder(point.stream()))
             || point.live.count() != name.messages
             || point.defect.is_some() != (name.kind == Kind::Incomplete)
         {
-            return Err(damaged("its content does not match its name".into()));
+            return Err(Error::damaged(&name.object, "its content does not match its name"));
         }
         Ok(point)
     }

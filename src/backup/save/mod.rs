@@ -262,7 +262,7 @@ impl Saver<'_> {
 
         let kind = if point.defect.is_some() { Kind::Incomplete } else { Kind::Complete };
         let name = PointName::new(&chain, time, point.live.count(), kind)?;
-        self.repository.write(&name.object, &point.encode().map_err(Error::Refused)?)?;
+        self.repository.write(&name.object, &point.encode().map_err(Error::refused)?)?;
 
         // Pruning deletes a chain's points before its segments; see `prune::remove_chain`.
         if let Some(base) = base

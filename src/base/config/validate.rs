@@ -456,7 +456,7 @@ fn cluster(options: &mut Options) -> Result<(), String> {
     let is_single_leafnode =
         cluster.name.is_empty() && !cluster.port.is_set() && !options.leafnode.remotes.is_empty();
     let name = if is_single_leafnode { &options.server_name } else { &cluster.name };
-    cluster_links::leafnodes::check_not_reserved(name)?;
+    cluster_links::leafnodes::check_not_reserved(name).map_err(|error| error.to_string())?;
 
     if cluster.pinned_accounts.is_empty() {
         return Ok(());

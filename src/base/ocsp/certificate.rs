@@ -1,6 +1,6 @@
 //! A parsed certificate, for verifying its chain and checking its status.
 
-use super::signature::{self, PublicKey, SignatureKind};
+use super::signature::{self, PublicKey, SignatureError, SignatureKind};
 use crate::tls::extensions::Extensions;
 use crate::tls::{certificates, dn, syntax};
 use data_encoding::BASE64;
@@ -126,7 +126,7 @@ impl Certificate {
     ///
     /// # Errors
     /// Returns the reason why the signature is not valid.
-    pub fn check_signed_by(&self, issuer: &Certificate) -> Result<(), &'static str> {
+    pub fn check_signed_by(&self, issuer: &Certificate) -> Result<(), SignatureError> {
         signature::check(self.signature_kind, &issuer.key, &self.signed, &self.signature)
     }
 

@@ -21,6 +21,8 @@ pub mod response;
 pub(crate) mod signature;
 pub mod staple;
 
+pub use signature::SignatureError;
+
 use crate::config::options::Options;
 use crate::config::options::tls::OcspPeerOptions;
 use crate::logging::Logger;

@@ -4,7 +4,7 @@
 //! A response must be about the certificate that was asked for.
 
 use super::certificate::Certificate;
-use super::signature::{self, SignatureKind};
+use super::signature::{self, SignatureError, SignatureKind};
 use jiff::Timestamp;
 use x509_parser::der_parser::asn1_rs::{Any, Class};
 use x509_parser::prelude::FromDer;
@@ -59,6 +59,44 @@ impl Status {
     }
 }
 
+/// The reason why a response is unusable. The texts match the Go server's.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ResponseError {
+    /// The response is not valid DER, or lacks a required element.
+    #[error("asn1: structure error: malformed OCSP response")]
+    Malformed,
+    /// The responder has returned this error status, given as its DER content.
+    #[error("ocsp: error from server: {}", refusal(.0))]
+    Refused(Vec<u8>),
+    /// The issuer has signed neither the response nor the certificate that the response embeds.
+    #[error("bad OCSP signature: {0}")]
+    Signature(#[source] SignatureError),
+    /// The response was not signed with the key of the certificate that it embeds.
+    #[error("bad signature on embedded certificate: {0}")]
+    EmbeddedSignature(#[source] SignatureError),
+    /// Bytes follow the end of the response.
+    #[error("trailing data in OCSP response")]
+    TrailingData,
+    /// The response is not of the basic type.
+    #[error("bad OCSP response type")]
+    ResponseType,
+    /// The responder is identified neither by name nor by key.
+    #[error("invalid responder id tag")]
+    ResponderId,
+    /// The response does not contain exactly one status.
+    #[error("OCSP response contains bad number of responses")]
+    ResponseCount,
+    /// The status has a critical extension.
+    #[error("unsupported critical extension")]
+    CriticalExtension,
+    /// The issuer is identified by an unsupported hash algorithm.
+    #[error("unsupported issuer hash algorithm")]
+    IssuerHash,
+    /// The status belongs to another certificate.
+    #[error("no response matching the supplied certificate")]
+    OtherCertificate,
+}
+
 /// A response whose signature was verified. The caller must check whether it is currently valid,
 /// and whether a delegate was allowed to sign it ([`Response::has_authorized_signer`]).
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -99,27 +137,29 @@ impl Response {
     /// Reads a response about a certificate.
     ///
     /// # Errors
-    /// Returns the reason why the response is unusable for that certificate, in the Go server's
-    /// words.
+    /// Returns the reason why the response is unusable for that certificate.
     pub fn parse(
         raw: &[u8],
         certificate: &Certificate,
         issuer: &Certificate,
-    ) -> Result<Response, String> {
+    ) -> Result<Response, ResponseError> {
         let basic = basic_response(raw)?;
         let mut basic = Elements(basic);
         let signed = basic.sequence()?;
         let (_, algorithm) =
-            AlgorithmIdentifier::from_der(basic.peek()?.0).map_err(|_| broken())?;
+            AlgorithmIdentifier::from_der(basic.peek()?.0).map_err(|_| ResponseError::Malformed)?;
         basic.next()?;
         let bits = basic.next()?;
         // The first byte counts unused bits, of which a signature has none.
-        let signature = bits.content.split_first().map(|(_, bits)| bits).ok_or_else(broken)?;
+        let signature =
+            bits.content.split_first().map(|(_, bits)| bits).ok_or(ResponseError::Malformed)?;
         let embedded = match basic.optional_context(0)? {
             Some(certificates) => {
                 let mut certificates = Elements(Elements(certificates.content).sequence()?.content);
                 let first = if certificates.is_empty() { None } else { Some(certificates.next()?) };
-                first.map(|first| Certificate::parse(first.raw).ok_or_else(broken)).transpose()?
+                first
+                    .map(|first| Certificate::parse(first.raw).ok_or(ResponseError::Malformed))
+                    .transpose()?
             }
             None => None,
         };
@@ -128,23 +168,22 @@ impl Response {
         let kind = SignatureKind::of(&algorithm);
         let check =
             |signer: &Certificate| signature::check(kind, &signer.key, signed.raw, signature);
-        let forged = |e: &str| format!("bad OCSP signature: {e}");
         match &embedded {
             Some(signer) => {
-                check(signer).map_err(|e| format!("bad signature on embedded certificate: {e}"))?;
-                signer.check_signed_by(issuer).map_err(forged)?;
+                check(signer).map_err(ResponseError::EmbeddedSignature)?;
+                signer.check_signed_by(issuer).map_err(ResponseError::Signature)?;
             }
-            None => check(issuer).map_err(forged)?,
+            None => check(issuer).map_err(ResponseError::Signature)?,
         }
 
         if single.critical {
-            return Err("unsupported critical extension".to_owned());
+            return Err(ResponseError::CriticalExtension);
         }
         if !ISSUER_HASHES.contains(&single.issuer_hash) {
-            return Err("unsupported issuer hash algorithm".to_owned());
+            return Err(ResponseError::IssuerHash);
         }
         if trimmed(single.serial) != trimmed(&certificate.serial) {
-            return Err("no response matching the supplied certificate".to_owned());
+            return Err(ResponseError::OtherCertificate);
         }
 
         Ok(Response {
@@ -166,25 +205,25 @@ fn trimmed(mut integer: &[u8]) -> &[u8] {
 }
 
 /// Unwraps the basic response, unless the responder has returned an error status.
-fn basic_response(raw: &[u8]) -> Result<&[u8], String> {
+fn basic_response(raw: &[u8]) -> Result<&[u8], ResponseError> {
     let mut all = Elements(raw);
     let mut outer = Elements(all.sequence()?.content);
     if !all.is_empty() {
-        return Err("trailing data in OCSP response".to_owned());
+        return Err(ResponseError::TrailingData);
     }
     let status = outer.tagged(ENUMERATED)?.content;
     if status != [0] {
-        return Err(format!("ocsp: error from server: {}", refusal(status)));
+        return Err(ResponseError::Refused(status.to_vec()));
     }
-    let bytes = outer.optional_context(0)?.ok_or_else(broken)?;
+    let bytes = outer.optional_context(0)?.ok_or(ResponseError::Malformed)?;
     let mut bytes = Elements(Elements(bytes.content).sequence()?.content);
     if bytes.next()?.content != BASIC {
-        return Err("bad OCSP response type".to_owned());
+        return Err(ResponseError::ResponseType);
     }
     let mut basic = Elements(bytes.tagged(OCTETS)?.content);
     let inner = basic.sequence()?;
     if !basic.is_empty() {
-        return Err("trailing data in OCSP response".to_owned());
+        return Err(ResponseError::TrailingData);
     }
     Ok(inner.content)
 }
@@ -214,24 +253,24 @@ struct SingleResponse<'a> {
 
 impl<'a> SingleResponse<'a> {
     /// Parses the content of the signed data.
-    fn of(signed: &'a [u8]) -> Result<SingleResponse<'a>, String> {
+    fn of(signed: &'a [u8]) -> Result<SingleResponse<'a>, ResponseError> {
         let mut data = Elements(signed);
         // The version is omitted, because only one version exists.
         data.optional_context(0)?;
         let responder = data.next()?;
         if !matches!(responder.context(), Some(1 | 2)) {
-            return Err("invalid responder id tag".to_owned());
+            return Err(ResponseError::ResponderId);
         }
         // Skip the time when the response was produced.
         data.next()?;
 
         let mut responses = Elements(data.sequence()?.content);
         if responses.is_empty() {
-            return Err("OCSP response contains bad number of responses".to_owned());
+            return Err(ResponseError::ResponseCount);
         }
         let mut single = Elements(responses.sequence()?.content);
         if !responses.is_empty() {
-            return Err("OCSP response contains bad number of responses".to_owned());
+            return Err(ResponseError::ResponseCount);
         }
 
         let mut id = Elements(single.sequence()?.content);
@@ -246,7 +285,7 @@ impl<'a> SingleResponse<'a> {
             Some(0) => Status::Good,
             Some(1) => Status::Revoked,
             Some(2) => Status::Unknown,
-            _ => return Err(broken()),
+            _ => return Err(ResponseError::Malformed),
         };
         let this_update = time(single.next()?.raw)?;
         let next_update = match single.optional_context(0)? {
@@ -261,7 +300,7 @@ impl<'a> SingleResponse<'a> {
     }
 }
 
-fn has_critical(extensions: &[u8]) -> Result<bool, String> {
+fn has_critical(extensions: &[u8]) -> Result<bool, ResponseError> {
     let mut extensions = Elements(extensions);
     let mut critical = false;
     while !extensions.is_empty() {
@@ -273,13 +312,9 @@ fn has_critical(extensions: &[u8]) -> Result<bool, String> {
     Ok(critical)
 }
 
-fn time(der: &[u8]) -> Result<Timestamp, String> {
-    let (_, time) = ASN1Time::from_der(der).map_err(|_| broken())?;
-    Timestamp::from_second(time.timestamp()).map_err(|_| broken())
-}
-
-fn broken() -> String {
-    "asn1: structure error: malformed OCSP response".to_owned()
+fn time(der: &[u8]) -> Result<Timestamp, ResponseError> {
+    let (_, time) = ASN1Time::from_der(der).map_err(|_| ResponseError::Malformed)?;
+    Timestamp::from_second(time.timestamp()).map_err(|_| ResponseError::Malformed)
 }
 
 /// A DER element: its whole encoding, and its content.
@@ -309,31 +344,33 @@ impl<'a> Elements<'a> {
         self.0.is_empty()
     }
 
-    fn peek(&self) -> Result<(&'a [u8], Element<'a>), String> {
-        let (rest, any) = Any::from_der(self.0).map_err(|_| broken())?;
+    fn peek(&self) -> Result<(&'a [u8], Element<'a>), ResponseError> {
+        let (rest, any) = Any::from_der(self.0).map_err(|_| ResponseError::Malformed)?;
         let length = self.0.len().saturating_sub(rest.len());
-        let raw = self.0.get(..length).ok_or_else(broken)?;
+        let raw = self.0.get(..length).ok_or(ResponseError::Malformed)?;
         let class = any.header.class();
         let tag = any.header.tag().0;
         Ok((self.0, Element { raw, content: any.data, class, tag }))
     }
 
-    fn next(&mut self) -> Result<Element<'a>, String> {
+    fn next(&mut self) -> Result<Element<'a>, ResponseError> {
         let (_, element) = self.peek()?;
         self.0 = self.0.get(element.raw.len()..).unwrap_or_default();
         Ok(element)
     }
 
-    fn tagged(&mut self, tag: u32) -> Result<Element<'a>, String> {
-        self.next().and_then(|element| if element.is(tag) { Ok(element) } else { Err(broken()) })
+    fn tagged(&mut self, tag: u32) -> Result<Element<'a>, ResponseError> {
+        self.next().and_then(|element| {
+            if element.is(tag) { Ok(element) } else { Err(ResponseError::Malformed) }
+        })
     }
 
-    fn sequence(&mut self) -> Result<Element<'a>, String> {
+    fn sequence(&mut self) -> Result<Element<'a>, ResponseError> {
         self.tagged(16)
     }
 
     /// Returns the next element if it has this context-specific tag.
-    fn optional_context(&mut self, number: u32) -> Result<Option<Element<'a>>, String> {
+    fn optional_context(&mut self, number: u32) -> Result<Option<Element<'a>>, ResponseError> {
         if self.is_empty() || self.peek()?.1.context() != Some(number) {
             return Ok(None);
         }
@@ -353,7 +390,8 @@ mod tests {
     #[test]
     fn refusals_and_garbage_are_named() {
         let certificate = own_certificate();
-        let error = |raw: &[u8]| Response::parse(raw, &certificate, &certificate).unwrap_err();
+        let error =
+            |raw: &[u8]| Response::parse(raw, &certificate, &certificate).unwrap_err().to_string();
         for (status, want) in [
             (1, "malformed"),
             (2, "internal error"),
@@ -390,9 +428,14 @@ mod tests {
             !response.has_authorized_signer(&issuer, i64::MAX),
             "whoever signed it has expired"
         );
-        assert!(Response::parse(good, &leaf, &leaf).unwrap_err().starts_with("bad OCSP signature"));
+        assert!(
+            Response::parse(good, &leaf, &leaf)
+                .unwrap_err()
+                .to_string()
+                .starts_with("bad OCSP signature")
+        );
         assert_eq!(
-            Response::parse(good, &issuer, &issuer).unwrap_err(),
+            Response::parse(good, &issuer, &issuer).unwrap_err().to_string(),
             "no response matching the supplied certificate"
         );
         for cut in 0..good.len() {

@@ -97,17 +97,33 @@ impl SignatureKind {
     }
 }
 
+/// The reason why a signature is not valid. The texts match the Go server's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SignatureError {
+    /// The algorithm is unsupported, or does not match the key.
+    #[error("x509: cannot verify signature: algorithm unimplemented or not that of the key")]
+    Algorithm,
+    /// An ECDSA signature is wrong.
+    #[error("x509: ECDSA verification failure")]
+    Ecdsa,
+    /// An Ed25519 signature is wrong.
+    #[error("x509: Ed25519 verification failure")]
+    Ed25519,
+    /// An RSA signature is wrong.
+    #[error("crypto/rsa: verification error")]
+    Rsa,
+}
+
 /// Checks a signature.
 ///
 /// # Errors
-/// In the Go server's words: the algorithm is unsupported or does not match the key, or the
-/// signature is wrong.
+/// The algorithm is unsupported or does not match the key, or the signature is wrong.
 pub(crate) fn check(
     kind: SignatureKind,
     key: &PublicKey,
     message: &[u8],
     signature: &[u8],
-) -> Result<(), &'static str> {
+) -> Result<(), SignatureError> {
     let algorithm: &'static dyn VerificationAlgorithm = match (kind, key.kind) {
         (SignatureKind::Rsa(256), KeyKind::Rsa) => &lc::RSA_PKCS1_2048_8192_SHA256,
         (SignatureKind::Rsa(384), KeyKind::Rsa) => &lc::RSA_PKCS1_2048_8192_SHA384,
@@ -125,18 +141,14 @@ pub(crate) fn check(
         (SignatureKind::Ecdsa(384), KeyKind::P521) => &lc::ECDSA_P521_SHA384_ASN1,
         (SignatureKind::Ecdsa(512), KeyKind::P521) => &lc::ECDSA_P521_SHA512_ASN1,
         (SignatureKind::Ed25519, KeyKind::Ed25519) => &lc::ED25519,
-        _ => {
-            return Err(
-                "x509: cannot verify signature: algorithm unimplemented or not that of the key",
-            );
-        }
+        _ => return Err(SignatureError::Algorithm),
     };
 
     UnparsedPublicKey::new(algorithm, &key.bits).verify(message, signature).map_err(
         |_| match kind {
-            SignatureKind::Ecdsa(_) => "x509: ECDSA verification failure",
-            SignatureKind::Ed25519 => "x509: Ed25519 verification failure",
-            _ => "crypto/rsa: verification error",
+            SignatureKind::Ecdsa(_) => SignatureError::Ecdsa,
+            SignatureKind::Ed25519 => SignatureError::Ed25519,
+            _ => SignatureError::Rsa,
         },
     )
 }

@@ -10,6 +10,7 @@
 use super::TrustError;
 use super::names::{Name, NameConstraints};
 use super::{certificates, policies};
+use crate::ocsp::SignatureError;
 use crate::ocsp::certificate::Certificate;
 use eventloop::rustls::DistinguishedName;
 use eventloop::rustls::pki_types::CertificateDer;
@@ -63,6 +64,8 @@ pub enum Rejection {
     UnknownAuthority,
     #[error("certificate signed by unknown authority (possibly because of {0:?})")]
     WrongAuthority(&'static str),
+    #[error("certificate signed by unknown authority (possibly because of {:?})", .0.to_string())]
+    WrongSignature(#[source] SignatureError),
     #[error("too many intermediates for path length constraint")]
     PathLength,
     #[error("certificate specifies an incompatible key usage")]
@@ -241,7 +244,7 @@ fn check_last_issuer(chain: &[&Certificate], is_trusted: bool) -> Result<(), Rej
         return Err(Rejection::WrongAuthority("the issuer may not sign certificates"));
     }
     check_key(issuer)?;
-    issued.check_signed_by(issuer).map_err(Rejection::WrongAuthority)?;
+    issued.check_signed_by(issuer).map_err(Rejection::WrongSignature)?;
 
     // Of all certificates below the issuer, one is the peer's and the others are intermediates.
     let intermediates = u32::try_from(below.len()).unwrap_or(u32::MAX);

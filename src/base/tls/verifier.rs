@@ -61,9 +61,9 @@ pub(super) fn reject<'a>(
     let shown = shown.join("; ");
     refuse_as(&format!("tls: failed to verify certificate: x509: {rejection} ({shown})"));
     Error::InvalidCertificate(match rejection {
-        Rejection::UnknownAuthority | Rejection::WrongAuthority(_) => {
-            CertificateError::UnknownIssuer
-        }
+        Rejection::UnknownAuthority
+        | Rejection::WrongAuthority(_)
+        | Rejection::WrongSignature(_) => CertificateError::UnknownIssuer,
         Rejection::Expired(_) => CertificateError::Expired,
         _ => BAD_CERTIFICATE,
     })

@@ -7,7 +7,7 @@
 
 use super::request::{Failure, HEADER_PREFIX, strip_prefix};
 use data_encoding::BASE64;
-use eventloop::{Chunk, CloseReason, Decoded, Layer, Staged};
+use eventloop::{Chunk, CloseReason, Decoded, Layer, LayerError, Staged};
 use jetstream_api::error::{ApiError, ErrorKind};
 use parking_lot::Mutex;
 use parser::headers;
@@ -452,7 +452,7 @@ fn stored_message(json: &[u8]) -> Result<(Vec<u8>, Vec<u8>), Failure> {
 pub(super) struct Encoder(pub Arc<Mutex<Responder>>);
 
 impl Layer for Encoder {
-    fn decode(&mut self, _: &mut [u8], received: usize) -> Result<Decoded, String> {
+    fn decode(&mut self, _: &mut [u8], received: usize) -> Result<Decoded, LayerError> {
         Ok(Decoded { filled: received, ..Decoded::default() })
     }
 

@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 use cluster_links::compression::Mode;
-use eventloop::{Chunk, CloseReason, Decoded, Framer, Layer, Staged};
+use eventloop::{Chunk, CloseReason, Decoded, Framer, Layer, LayerError, Staged};
 use jetstream_util::s2::{
     COMPRESSED, FrameDecoder, FrameError, PLAIN, STREAM_IDENTIFIER, chunk_header,
 };
@@ -92,14 +92,16 @@ impl Compression {
     }
 
     /// Decompresses the next chunk. Returns `false` if the chunk is incomplete.
-    fn unpack(&mut self) -> Result<bool, String> {
+    fn unpack(&mut self) -> Result<bool, LayerError> {
         let rest = self.input.get(self.at..).unwrap_or_default();
         let mut budget = self.budget.0.load(Ordering::Relaxed);
         match self.decoder.decode(rest, &mut self.output, &mut budget) {
             Ok(Some(consumed)) => self.at += consumed,
             Ok(None) => return Ok(false),
-            Err(FrameError::OverBudget) => return Err("s2: too much input before login".to_owned()),
-            Err(error) => return Err(error.to_string()),
+            Err(FrameError::OverBudget) => {
+                return Err(LayerError::Rejected("s2: too much input before login"));
+            }
+            Err(error) => return Err(LayerError::Decoder(Box::new(error))),
         }
         self.budget.set(budget);
         self.given = 0;
@@ -108,7 +110,7 @@ impl Compression {
 }
 
 impl Layer for Compression {
-    fn decode(&mut self, buffer: &mut [u8], received: usize) -> Result<Decoded, String> {
+    fn decode(&mut self, buffer: &mut [u8], received: usize) -> Result<Decoded, LayerError> {
         self.input.extend_from_slice(buffer.get(..received).unwrap_or_default());
         let mut filled = 0;
         let mut more = true;
@@ -251,7 +253,8 @@ mod tests {
             buffer[..piece.len()].copy_from_slice(piece);
             let mut received = piece.len();
             loop {
-                let step = layer.decode(&mut buffer, received)?;
+                let step =
+                    layer.decode(&mut buffer, received).map_err(|error| error.to_string())?;
                 out.extend_from_slice(&buffer[..step.filled]);
                 received = 0;
                 if !step.more {

@@ -249,12 +249,32 @@ pub(super) fn is_internal(filter: &str) -> bool {
     filter.starts_with(PREFIX)
 }
 
+/// The reason why a stored session record is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum RecordError {
+    /// The JSON is an array.
+    #[error("record is no object")]
+    NotAnObject,
+    /// The JSON is malformed, or a field has the wrong type.
+    #[error("{0}")]
+    Json(#[from] serde_json::Error),
+    /// The filters are larger in total than a session may store.
+    #[error("the session's filters exceed {MAX_FILTER_BYTES} bytes")]
+    FiltersTooLarge,
+    /// The record lists more consumers than a session may have.
+    #[error("the session has too many consumers")]
+    TooManyConsumers,
+    /// A filter or the name of a group contains white space.
+    #[error("a subject contains white space")]
+    WhiteSpace,
+}
+
 impl Record {
     /// Reads the record that is stored under the subject of `session`.
     ///
     /// # Errors
-    /// Returns a message for the log if the record is invalid, or larger than a session may be.
-    pub fn decode(json: &[u8], session: IdHash) -> Result<Record, String> {
+    /// The record is invalid, or larger than a session may be.
+    pub fn decode(json: &[u8], session: IdHash) -> Result<Record, RecordError> {
         let mut record = Record::parse(json)?;
         record.check()?;
 
@@ -278,26 +298,25 @@ impl Record {
     }
 
     /// Returns the session to which a record claims to belong.
-    pub(super) fn session_of(json: &[u8]) -> Result<IdHash, String> {
+    pub(super) fn session_of(json: &[u8]) -> Result<IdHash, RecordError> {
         Record::parse(json).map(|record| IdHash::of(&record.id))
     }
 
-    fn parse(json: &[u8]) -> Result<Record, String> {
+    fn parse(json: &[u8]) -> Result<Record, RecordError> {
         if json.trim_ascii_start().starts_with(b"[") {
-            return Err("record is no object".to_owned());
+            return Err(RecordError::NotAnObject);
         }
-        let record: Option<Record> =
-            serde_json::from_slice(json).map_err(|error| error.to_string())?;
+        let record: Option<Record> = serde_json::from_slice(json)?;
         Ok(record.unwrap_or_default())
     }
 
-    fn check(&self) -> Result<(), String> {
+    fn check(&self) -> Result<(), RecordError> {
         if self.filter_bytes() > MAX_FILTER_BYTES {
-            return Err(format!("the session's filters exceed {MAX_FILTER_BYTES} bytes"));
+            return Err(RecordError::FiltersTooLarge);
         }
         let with_consumers = self.mqtt5.shared.values().filter(|qos| **qos > 0).count();
         if self.cons.len() > MAX_LOADED_CONSUMERS || with_consumers > MAX_CONSUMERS {
-            return Err("the session has too many consumers".to_owned());
+            return Err(RecordError::TooManyConsumers);
         }
 
         // A filter whose only fault is its length may have been stored by a Go server, and still
@@ -306,7 +325,7 @@ impl Record {
             self.mqtt5.shared_subscriptions().flat_map(|(group, filter, _)| [group, filter]);
         let names = self.subs.keys().map(String::as_str).chain(shared);
         if !names.map(str::as_bytes).all(has_no_separator) {
-            return Err("a subject contains white space".to_owned());
+            return Err(RecordError::WhiteSpace);
         }
         Ok(())
     }
@@ -407,7 +426,7 @@ mod tests {
                 pubrel: Some(SETTINGS.releases(hash)),
                 ..Record::default()
             };
-            assert_eq!(Record::decode(stored.to_string().as_bytes(), hash), Ok(expected));
+            assert_eq!(Record::decode(stored.to_string().as_bytes(), hash).unwrap(), expected);
         }
     }
 

@@ -103,36 +103,51 @@ pub(crate) fn subject_of_older(payload: &[u8]) -> Option<String> {
     serde_json::from_slice::<Legacy>(payload).ok()?.subject
 }
 
+/// The reason why a stored retained message is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum RetainedError {
+    /// The flags are not a valid number, or name no valid QoS.
+    #[error("invalid retained message flags")]
+    Flags,
+    /// A message in the older JSON format is malformed.
+    #[error("{0}")]
+    Json(#[from] serde_json::Error),
+    /// A message in the older JSON format is `null`.
+    #[error("invalid retained message")]
+    Null,
+    /// The payload of a message in the older JSON format is not valid Base64.
+    #[error("{0}")]
+    Payload(#[from] data_encoding::DecodeError),
+}
+
 impl RetainedMessage {
     /// Reads a stored message.
     ///
     /// # Errors
-    /// Returns a message for the log if the stored message is invalid.
-    pub fn decode(header: Vec<u8>, payload: Vec<u8>) -> Result<RetainedMessage, String> {
-        let invalid = || "invalid retained message flags".to_owned();
+    /// The stored message is invalid.
+    pub fn decode(header: Vec<u8>, payload: Vec<u8>) -> Result<RetainedMessage, RetainedError> {
         let text = |name| String::from_utf8_lossy(headers::get(&header, name).unwrap_or_default());
         let (origin, source) = (text(ORIGIN).into_owned(), text(SOURCE).into_owned());
         let flags = text(FLAGS).into_owned();
 
         if flags.is_empty() {
-            let legacy: Option<Legacy> =
-                serde_json::from_slice(&payload).map_err(|error| error.to_string())?;
-            let legacy = legacy.ok_or("invalid retained message")?;
+            let legacy: Option<Legacy> = serde_json::from_slice(&payload)?;
+            let legacy = legacy.ok_or(RetainedError::Null)?;
             let payload = BASE64.decode(legacy.msg.unwrap_or_default().as_bytes());
             return Ok(RetainedMessage {
-                qos: qos(legacy.flags.unwrap_or(0)).ok_or_else(invalid)?,
+                qos: qos(legacy.flags.unwrap_or(0)).ok_or(RetainedError::Flags)?,
                 origin: legacy.origin.unwrap_or_default(),
                 source: legacy.source.unwrap_or_default(),
                 header: Vec::new(),
-                payload: payload.map_err(|error| error.to_string())?,
+                payload: payload?,
                 expires_at: None,
                 sequence: 0,
             });
         }
 
         let digits = flags.strip_prefix('-').filter(|rest| !rest.is_empty()).unwrap_or(&flags);
-        let number = u8::from_str_radix(digits, 16).map_err(|_| invalid())?;
-        let qos = qos(number).ok_or_else(invalid)?;
+        let number = u8::from_str_radix(digits, 16).map_err(|_| RetainedError::Flags)?;
+        let qos = qos(number).ok_or(RetainedError::Flags)?;
         Ok(RetainedMessage { qos, origin, source, header, payload, expires_at: None, sequence: 0 })
     }
 }
@@ -188,7 +203,7 @@ mod tests {
             ("", r#"{"flags":15}"#, "invalid retained message flags"),
         ] {
             let got = RetainedMessage::decode(header.into(), body.into());
-            assert_eq!(got.unwrap_err(), error, "{header:?} {body:?}");
+            assert_eq!(got.unwrap_err().to_string(), error, "{header:?} {body:?}");
         }
         assert!(RetainedMessage::decode(Vec::new(), b"{".to_vec()).is_err());
     }

@@ -50,11 +50,13 @@ pub(crate) fn compress<'a>(pieces: impl Iterator<Item = &'a [u8]>, out: &mut Vec
 }
 
 /// The reason why a compressed message cannot be inflated.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum InflateError {
     /// The message exceeds the size limit.
+    #[error("maximum payload exceeded")]
     TooLong,
     /// The message is corrupt; the error was detected at this input offset.
+    #[error("flate: corrupt input before offset {0}")]
     Corrupt(u64),
 }
 

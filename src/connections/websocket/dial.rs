@@ -7,7 +7,7 @@
 use super::frames::{Frames, Framing};
 use super::upgrade::accept_key;
 use data_encoding::BASE64;
-use eventloop::{CloseReason, Decoded, Layer, Staged};
+use eventloop::{CloseReason, Decoded, Layer, LayerError, Staged};
 use nats_base::http::head::{Headers, head_len};
 use std::fmt::Write as _;
 
@@ -73,13 +73,13 @@ impl DialLayer {
     }
 
     /// Validates the response and returns the negotiated framing.
-    fn validate(&self, head: &[u8]) -> Result<Framing, String> {
+    fn validate(&self, head: &[u8]) -> Result<Framing, LayerError> {
         let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
         let mut response = httparse::Response::new(&mut headers);
         let parsed = response.parse(head);
-        let invalid = || "Error soliciting websocket connection: invalid websocket connection";
+        let invalid = "Error soliciting websocket connection: invalid websocket connection";
         if !matches!(parsed, Ok(httparse::Status::Complete(_))) || response.code != Some(101) {
-            return Err(invalid().to_owned());
+            return Err(LayerError::Rejected(invalid));
         }
 
         let all = |name| Headers(response.headers).all(name);
@@ -89,7 +89,7 @@ impl DialLayer {
         };
         let accepted = all("Sec-WebSocket-Accept").any(|value| value == self.accept);
         if !lists("Upgrade", "websocket") || !lists("Connection", "upgrade") || !accepted {
-            return Err(invalid().to_owned());
+            return Err(LayerError::Rejected(invalid));
         }
 
         let extensions = "Sec-WebSocket-Extensions";
@@ -99,9 +99,8 @@ impl DialLayer {
                 && lists(extensions, "server_no_context_takeover")
                 && lists(extensions, "client_no_context_takeover"))
         {
-            return Err(
-                "Error soliciting websocket connection: compression negotiation error".to_owned()
-            );
+            let text = "Error soliciting websocket connection: compression negotiation error";
+            return Err(LayerError::Rejected(text));
         }
 
         let unmasked =
@@ -117,7 +116,7 @@ impl DialLayer {
 }
 
 impl Layer for DialLayer {
-    fn decode(&mut self, buffer: &mut [u8], received: usize) -> Result<Decoded, String> {
+    fn decode(&mut self, buffer: &mut [u8], received: usize) -> Result<Decoded, LayerError> {
         if let Some(frames) = &mut self.frames {
             return frames.decode(buffer, received);
         }
@@ -125,11 +124,13 @@ impl Layer for DialLayer {
         let before = self.head.len();
         self.head.extend_from_slice(buffer.get(..received).unwrap_or_default());
         if self.head.iter().zip(b"HTTP/").any(|(got, wanted)| got != wanted) {
-            return Err("Error soliciting websocket connection: malformed HTTP response".into());
+            let text = "Error soliciting websocket connection: malformed HTTP response";
+            return Err(LayerError::Rejected(text));
         }
         let Some(end) = head_len(&self.head, before) else {
             if self.head.len() > MAX_HEAD_BYTES {
-                return Err("Error soliciting websocket connection: the answer is too long".into());
+                let text = "Error soliciting websocket connection: the answer is too long";
+                return Err(LayerError::Rejected(text));
             }
             return Ok(Decoded::default());
         };
@@ -185,7 +186,8 @@ mod tests {
         for piece in response.chunks(size) {
             let mut buffer = vec![0; 4096];
             buffer[..piece.len()].copy_from_slice(piece);
-            let decoded = layer.decode(&mut buffer, piece.len())?;
+            let decoded =
+                layer.decode(&mut buffer, piece.len()).map_err(|error| error.to_string())?;
             all.extend_from_slice(&buffer[..decoded.filled]);
         }
         Ok(all)

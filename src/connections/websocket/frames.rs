@@ -8,7 +8,7 @@
 //! the rest of the read that followed a compressed message. An idle connection keeps none of these.
 
 use super::deflate::{CompressedMessage, InflateError, compress};
-use eventloop::{Chunk, CloseReason, Decoded, Framer, Layer, SHORT_BYTES, Staged};
+use eventloop::{Chunk, CloseReason, Decoded, Framer, Layer, LayerError, SHORT_BYTES, Staged};
 use parser::websocket::{
     BINARY, CLOSE, COMPRESSED, CONTINUATION, Decoder, Event, FINAL, Header, PONG, Violation,
     close_code, close_payload, write_frame,
@@ -87,7 +87,7 @@ pub struct Frames {
     message: Vec<u8>,
     backlog: Option<Box<Backlog>>,
     /// The peer's protocol error, reported once the bytes before it have been passed on.
-    deferred_error: Option<Box<str>>,
+    deferred_error: Option<Box<Fault>>,
     /// The payload of the close frame, if this layer rather than the state machine determines it.
     own_close_payload: Option<Box<[u8]>>,
     closed: bool,
@@ -187,28 +187,27 @@ impl Frames {
 
     /// Handles a protocol error of the peer. It is deferred if `filled` bytes before it must still
     /// be passed on.
-    fn fail(&mut self, fault: Fault, filled: usize) -> Result<Decoded, String> {
-        let (code, text) = match fault {
-            Fault::Frame(violation) => (close_code::PROTOCOL_ERROR, violation.to_string()),
-            Fault::Message(InflateError::TooLong) => {
-                (close_code::TOO_BIG, "maximum payload exceeded".to_owned())
-            }
-            Fault::Message(InflateError::Corrupt(at)) => {
-                let text = format!("flate: corrupt input before offset {at}");
-                (close_code::INVALID_DATA, text)
-            }
+    fn fail(&mut self, fault: Fault, filled: usize) -> Result<Decoded, LayerError> {
+        let code = match fault {
+            Fault::Frame(_) => close_code::PROTOCOL_ERROR,
+            Fault::Message(InflateError::TooLong) => close_code::TOO_BIG,
+            Fault::Message(InflateError::Corrupt(_)) => close_code::INVALID_DATA,
         };
         self.backlog = None;
-        self.own_close_payload = Some(close_payload(code, &text).into());
+        self.own_close_payload = Some(close_payload(code, &fault.to_string()).into());
         if filled == 0 {
-            return Err(text);
+            return Err(LayerError::Decoder(Box::new(fault)));
         }
-        self.deferred_error = Some(text.into());
+        self.deferred_error = Some(Box::new(fault));
         Ok(Decoded { filled, more: true, responses: !self.urgent.is_empty(), ended: false })
     }
 
     /// Continues decoding the backlog; the first `filled` bytes of `buffer` are already used.
-    fn decode_backlog(&mut self, buffer: &mut [u8], mut filled: usize) -> Result<Decoded, String> {
+    fn decode_backlog(
+        &mut self,
+        buffer: &mut [u8],
+        mut filled: usize,
+    ) -> Result<Decoded, LayerError> {
         let mut ended = false;
         let mut budget = INFLATE_BYTES;
         while let Some(mut backlog) = self.backlog.take() {
@@ -277,15 +276,18 @@ impl Frames {
 }
 
 /// The reason why a connection cannot continue.
+#[derive(Debug, thiserror::Error)]
 enum Fault {
+    #[error(transparent)]
     Frame(Violation),
+    #[error(transparent)]
     Message(InflateError),
 }
 
 impl Layer for Frames {
-    fn decode(&mut self, buffer: &mut [u8], received: usize) -> Result<Decoded, String> {
-        if let Some(text) = self.deferred_error.take() {
-            return Err(text.into());
+    fn decode(&mut self, buffer: &mut [u8], received: usize) -> Result<Decoded, LayerError> {
+        if let Some(fault) = self.deferred_error.take() {
+            return Err(LayerError::Decoder(fault));
         }
         if self.backlog.is_some() {
             return self.decode_backlog(buffer, 0);

@@ -6,6 +6,7 @@ use crate::account::trust::Trust;
 use crate::auth::callout::{CalloutTarget, Policy};
 use crate::auth::permissions::Permissions;
 use crate::auth::{Attempt, Decision, Denial, User, verify_signature};
+use ::sublist::permission_list::LimitError;
 use nats_base::config::options::auth::{
     ConnectionType, ConnectionTypes, Permissions as Configured, ResponsePermission,
     SubjectPermission,
@@ -234,7 +235,7 @@ pub fn connection_types(claims: &UserClaims) -> (ConnectionTypes, Vec<String>) {
 /// The permissions in a user's claims exceed a limit. Holds the description of that limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("User permissions have {0}")]
-pub struct PermissionLimitError(&'static str);
+pub struct PermissionLimitError(LimitError);
 
 /// Creates the user from verified claims. Fails if the user's permissions exceed a limit.
 pub fn user_of(

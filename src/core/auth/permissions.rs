@@ -13,7 +13,7 @@
 //!   wildcards treated as ordinary tokens: `foo.*` denies `foo.>`. If a wider subscription is
 //!   allowed, denied messages are filtered out at delivery; see [`super::delivery_filter`].
 
-use ::sublist::permission_list::{Entry, List, MAX_STEPS, check_entries};
+use ::sublist::permission_list::{Entry, LimitError, List, MAX_STEPS, check_entries};
 use ::sublist::subject::{
     Tokenized, is_subset_match, is_valid_subject, subject_has_wildcard, subjects_overlap,
 };
@@ -119,7 +119,7 @@ pub struct Permissions {
     /// The configuration that these permissions were compiled from.
     configured: Configured,
     /// See [`Permissions::excess`].
-    excess: Option<&'static str>,
+    excess: Option<LimitError>,
 }
 
 /// The subjects used by JetStream and by the features built on it.
@@ -201,7 +201,7 @@ impl Permissions {
 
     /// Returns the description of the limit that a list in the claims exceeds, if any. Users with
     /// such claims are refused.
-    pub fn excess(&self) -> Option<&'static str> {
+    pub fn excess(&self) -> Option<LimitError> {
         self.excess
     }
 
@@ -374,7 +374,7 @@ fn widest_reading(filter: &[u8]) -> Cow<'_, [u8]> {
 
 /// Checks the limits of each list, parsed as [`Permissions::compile`] parses it. The error names
 /// the limit that a list exceeds.
-fn check_limits(claimed: &Configured) -> Result<(), &'static str> {
+fn check_limits(claimed: &Configured) -> Result<(), LimitError> {
     fn entry((subject, queue): (&str, Option<&str>)) -> Entry {
         Entry { subject: subject.as_bytes().into(), queue: queue.map(|it| it.as_bytes().into()) }
     }

@@ -3,8 +3,8 @@
 //! A snapshot collects the connections (a pointer each), sorts them by one number, and builds
 //! entries for the page asked for only. Ties are in the order of connection ids.
 
+use super::parameters::{self, ParameterError, Subscriptions};
 use super::subsz::SubDetail;
-use super::{parameters, parameters::Subscriptions};
 use crate::server::ServerServices;
 use ::sublist::Subscription as _;
 use ::sublist::subject::subjects_collide;
@@ -75,7 +75,7 @@ pub enum Sort {
 }
 
 impl Sort {
-    fn parse(text: &str) -> Result<Sort, String> {
+    fn parse(text: &str) -> Result<Sort, ConnzError> {
         Ok(match text {
             "" | "cid" | "start" => Sort::Cid,
             "subs" => Sort::Subscriptions,
@@ -90,9 +90,26 @@ impl Sort {
             "stop" => Sort::Stop,
             "reason" => Sort::Reason,
             "rtt" => Sort::Rtt,
-            _ => return Err(format!("invalid sorting option: {text}")),
+            _ => return Err(ConnzError::UnknownSort(text.to_owned())),
         })
     }
+}
+
+/// The reason why a `/connz` request is refused. The text is the body of the 400 response.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ConnzError {
+    /// No sort order has this name.
+    #[error("invalid sorting option: {0}")]
+    UnknownSort(String),
+    /// This sort order applies only to closed connections.
+    #[error("sort by {0} only valid on closed connections")]
+    SortNeedsClosed(String),
+    /// The request has a filter subject but no account.
+    #[error("filter by subject only valid with account filtering")]
+    FilterNeedsAccount,
+    /// A parameter is invalid.
+    #[error(transparent)]
+    Parameter(#[from] ParameterError),
 }
 
 /// The options of a `/connz` request.
@@ -445,16 +462,16 @@ fn epoch_nanos(at: SystemTime) -> i128 {
 /// Takes the snapshot.
 ///
 /// # Errors
-/// Returns the body of the 400 response.
-pub fn connz(server: &ServerServices, options: &ConnzOptions) -> Result<Connz, String> {
+/// The options are invalid or contradict each other.
+pub fn connz(server: &ServerServices, options: &ConnzOptions) -> Result<Connz, ConnzError> {
     let sort = Sort::parse(&options.sort)?;
     if options.state != StateFilter::Closed && matches!(sort, Sort::Stop | Sort::Reason) {
-        return Err(format!("sort by {} only valid on closed connections", options.sort));
+        return Err(ConnzError::SortNeedsClosed(options.sort.clone()));
     }
     parameters::check_filter(&options.filter_subject)?;
     let filter = Some(options.filter_subject.as_str()).filter(|f| !f.is_empty() && *f != ">");
     if filter.is_some() && options.account.is_empty() {
-        return Err("filter by subject only valid with account filtering".to_owned());
+        return Err(ConnzError::FilterNeedsAccount);
     }
 
     let offset = usize::try_from(options.offset).unwrap_or(0);

@@ -51,7 +51,7 @@ fn document(
             // `/connz` and `/routez` are counted only if their parameters are valid.
             let options = ConnzOptions::from_query(query)?;
             count(CountedEndpoint::Connz);
-            Ok(indented(&connz(server, &options)?))
+            Ok(indented(&connz(server, &options).map_err(|error| error.to_string())?))
         }
         "/routez" => {
             let subscriptions = parameters::subscriptions(query)?;

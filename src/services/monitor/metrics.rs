@@ -382,7 +382,8 @@ fn each_connection(figures: &mut Scrape, server: &ServerServices) -> Result<(), 
     let options = ConnzOptions { auth: true, limit: MAX_CONNECTIONS, ..ConnzOptions::default() };
     let now = jiff::Timestamp::now().as_millisecond();
     let name = figures.name.as_str();
-    let connections = connz(server, &options)?.connections.unwrap_or_default().into_iter();
+    let document = connz(server, &options).map_err(|error| error.to_string())?;
+    let connections = document.connections.unwrap_or_default().into_iter();
     let connections = connections.map(|c| {
         let cid = c.cid.to_string();
         let port = c.port.to_string();

@@ -4,6 +4,64 @@
 
 use nats_base::http::query::Query;
 use parser::compat::quote::quoted;
+use std::num::{IntErrorKind, ParseIntError};
+
+/// An invalid parameter of a request. The text is the body of the 400 response.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ParameterError {
+    /// The value is not a boolean.
+    #[error(
+        "Error decoding boolean for '{name}': strconv.ParseBool: parsing {}: invalid syntax",
+        quoted(.value)
+    )]
+    Bool {
+        /// The parameter's name.
+        name: String,
+        /// The invalid value.
+        value: String,
+    },
+    /// The value is not a signed 64-bit integer.
+    #[error(
+        "Error decoding int for '{name}': strconv.Atoi: parsing {}: {}",
+        quoted(.value),
+        number_problem(.source)
+    )]
+    Int {
+        /// The parameter's name.
+        name: String,
+        /// The invalid value.
+        value: String,
+        /// The error from parsing the value.
+        source: ParseIntError,
+    },
+    /// The value is not an unsigned 64-bit integer.
+    #[error(
+        "Error decoding uint64 for '{name}': strconv.ParseUint: parsing {}: {}",
+        quoted(.value),
+        number_problem(.source)
+    )]
+    Uint64 {
+        /// The parameter's name.
+        name: String,
+        /// The invalid value.
+        value: String,
+        /// The error from parsing the value.
+        source: ParseIntError,
+    },
+    /// A filter subject is too long.
+    #[error("subject is longer than {MAX_FILTER_BYTES} bytes")]
+    FilterTooLong,
+}
+
+/// The endpoints pass the body of a 400 response around as a string.
+impl From<ParameterError> for String {
+    fn from(error: ParameterError) -> String {
+        error.to_string()
+    }
+}
+
+/// The maximum length of a filter subject.
+const MAX_FILTER_BYTES: usize = 1024;
 
 /// Whether `subs` asks for no subscriptions, a list, or details.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -20,78 +78,73 @@ pub enum Subscriptions {
 /// Parses a boolean parameter.
 ///
 /// # Errors
-/// Returns the body of the 400 response.
-pub fn bool(query: &Query, name: &str) -> Result<bool, String> {
+/// The value is invalid.
+pub fn bool(query: &Query, name: &str) -> Result<bool, ParameterError> {
     match query.get(name) {
         "1" | "t" | "T" | "TRUE" | "true" | "True" => Ok(true),
         "" | "0" | "f" | "F" | "FALSE" | "false" | "False" => Ok(false),
-        value => Err(format!(
-            "Error decoding boolean for '{name}': strconv.ParseBool: parsing {}: invalid syntax",
-            quoted(value)
-        )),
+        value => Err(ParameterError::Bool { name: name.to_owned(), value: value.to_owned() }),
     }
 }
 
 /// Parses a signed integer parameter.
 ///
 /// # Errors
-/// Returns the body of the 400 response.
-pub fn int(query: &Query, name: &str) -> Result<i64, String> {
+/// The value is invalid.
+pub fn int(query: &Query, name: &str) -> Result<i64, ParameterError> {
     match query.get(name) {
         "" => Ok(0),
-        value => value.parse().map_err(|error| number_error("int", "Atoi", name, value, &error)),
+        value => value.parse().map_err(|source| ParameterError::Int {
+            name: name.to_owned(),
+            value: value.to_owned(),
+            source,
+        }),
     }
 }
 
 /// Parses an unsigned integer parameter.
 ///
 /// # Errors
-/// Returns the body of the 400 response.
-pub fn uint64(query: &Query, name: &str) -> Result<u64, String> {
+/// The value is invalid.
+pub fn uint64(query: &Query, name: &str) -> Result<u64, ParameterError> {
     let value = query.get(name);
     if value.is_empty() {
         return Ok(0);
     }
     // Unlike the signed form, this one takes no sign at all.
     let parsed = if value.starts_with('+') { "+".parse() } else { value.parse() };
-    parsed.map_err(|error| number_error("uint64", "ParseUint", name, value, &error))
+    parsed.map_err(|source| ParameterError::Uint64 {
+        name: name.to_owned(),
+        value: value.to_owned(),
+        source,
+    })
 }
 
 /// Parses the `subs` parameter of endpoints that also accept `detail`.
 ///
 /// # Errors
-/// Returns the body of the 400 response.
-pub fn subscriptions(query: &Query) -> Result<Subscriptions, String> {
+/// The value is invalid.
+pub fn subscriptions(query: &Query) -> Result<Subscriptions, ParameterError> {
     if query.get("subs").eq_ignore_ascii_case("detail") {
         return Ok(Subscriptions::Detail);
     }
     Ok(if bool(query, "subs")? { Subscriptions::List } else { Subscriptions::No })
 }
 
-fn number_error(
-    kind: &str,
-    function: &str,
-    name: &str,
-    value: &str,
-    error: &std::num::ParseIntError,
-) -> String {
-    use std::num::IntErrorKind::{NegOverflow, PosOverflow};
-    let reason = match error.kind() {
-        PosOverflow | NegOverflow => "value out of range",
+fn number_problem(error: &ParseIntError) -> &'static str {
+    match error.kind() {
+        IntErrorKind::PosOverflow | IntErrorKind::NegOverflow => "value out of range",
         _ => "invalid syntax",
-    };
-    let value = quoted(value);
-    format!("Error decoding {kind} for '{name}': strconv.{function}: parsing {value}: {reason}")
+    }
 }
 
 /// Checks the length of a filter subject, which will be compared with every subscription.
 ///
 /// # Errors
-/// The text of the reply.
-pub(crate) fn check_filter(subject: &str) -> Result<(), String> {
-    const MAX_BYTES: usize = 1024;
-    if subject.len() > MAX_BYTES {
-        return Err(format!("subject is longer than {MAX_BYTES} bytes"));
+/// The subject is too long.
+pub(crate) fn check_filter(subject: &str) -> Result<(), ParameterError> {
+    if subject.len() > MAX_FILTER_BYTES {
+        return Err(ParameterError::FilterTooLong);
     }
     Ok(())
 }
@@ -130,8 +183,11 @@ mod tests {
                  parsing \"{value}\": invalid syntax"
             ))
         };
-        assert_eq!(bool(&query, "b"), boolean("b", "yes"));
-        assert_eq!(subscriptions(&query), boolean("subs", "some").map(|_: bool| Subscriptions::No));
+        assert_eq!(bool(&query, "b").map_err(String::from), boolean("b", "yes"));
+        assert_eq!(
+            subscriptions(&query).map_err(String::from),
+            boolean("subs", "some").map(|_: bool| Subscriptions::No)
+        );
         let errors = [
             int(&query, "n").map(drop),
             int(&query, "big").map(drop),
@@ -146,7 +202,7 @@ mod tests {
             "Error decoding uint64 for 'plus': strconv.ParseUint: parsing \"+1\": invalid syntax",
         ];
         for (error, expected) in errors.into_iter().zip(expected) {
-            assert_eq!(error, Err(expected.to_owned()));
+            assert_eq!(error.map_err(String::from), Err(expected.to_owned()));
         }
     }
 }

@@ -385,7 +385,7 @@ impl ServiceRequest<'_> {
                 filter_subject: o.text("filter_subject"),
                 page_bytes: (self.requester == Requester::Tenant).then_some(TENANT_PAGE_BYTES),
             };
-            self.bounded(connz(&self.server, &options))
+            self.bounded(connz(&self.server, &options).map_err(|error| error.to_string()))
         })
     }
 

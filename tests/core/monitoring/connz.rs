@@ -8,7 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 fn document(m: &Monitored, options: &ConnzOptions) -> Result<Value, String> {
-    connz(m.server.services(), options).map(|c| serde_json::to_value(c).expect("plain data"))
+    let document = connz(m.server.services(), options).map_err(|error| error.to_string())?;
+    Ok(serde_json::to_value(document).expect("plain data"))
 }
 
 fn names(m: &Monitored, path: &str) -> Vec<String> {

@@ -88,7 +88,8 @@ pub fn validate_info(info: &Info) -> Result<(), Refusal> {
 /// # Errors
 /// The name is reserved, too long, or has white space.
 pub fn check_cluster_name(name: &str) -> Result<(), Refusal> {
-    super::check_not_reserved(name).map_err(|text| refusal(text, Reason::ProtocolViolation))?;
+    super::check_not_reserved(name)
+        .map_err(|error| refusal(error.to_string(), Reason::ProtocolViolation))?;
     if !has_no_separator(name.as_bytes()) {
         return Err(refusal("cluster name cannot contain spaces", Reason::ProtocolViolation));
     }

@@ -20,10 +20,15 @@ pub const LOOP_MARK: &[u8] = b"$LDS.";
 /// The origin of the interest of an isolated leafnode that has no cluster name.
 pub const UNNAMED_ORIGIN: &[u8] = b"_";
 
+/// The error of [`check_not_reserved`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("cluster name is reserved")]
+pub struct ReservedClusterName;
+
 /// Checks that a cluster name cannot be mistaken for [`UNNAMED_ORIGIN`].
 ///
 /// # Errors
-/// The name is reserved. The error is the text for the operator or the peer.
-pub fn check_not_reserved(name: &str) -> Result<(), &'static str> {
-    if name.as_bytes() == UNNAMED_ORIGIN { Err("cluster name is reserved") } else { Ok(()) }
+/// The name is reserved.
+pub fn check_not_reserved(name: &str) -> Result<(), ReservedClusterName> {
+    if name.as_bytes() == UNNAMED_ORIGIN { Err(ReservedClusterName) } else { Ok(()) }
 }

@@ -1,6 +1,6 @@
 use super::*;
 use crate::egress::{Limits, WriteMode};
-use crate::layer::{CloseReason, Decoded, Flushed, Layer, Layers};
+use crate::layer::{CloseReason, Decoded, Flushed, Layer, LayerError, Layers};
 use crate::{Mailbox, Token};
 use std::io::Read;
 use std::net::{TcpListener, TcpStream};
@@ -18,7 +18,7 @@ fn frame(chunks: &mut Staged, _: &mut dyn FnMut(Vec<u8>)) {
 struct Lengths;
 
 impl Layer for Lengths {
-    fn decode(&mut self, _: &mut [u8], filled: usize) -> Result<Decoded, String> {
+    fn decode(&mut self, _: &mut [u8], filled: usize) -> Result<Decoded, LayerError> {
         Ok(Decoded { filled, ..Decoded::default() })
     }
 

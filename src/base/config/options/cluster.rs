@@ -104,8 +104,8 @@ impl Loader<'_> {
         let written = self.free_text(value)?;
         if written.contains(' ') {
             self.error(value, format!("{block} name cannot contain spaces"));
-        } else if let Err(text) = cluster_links::leafnodes::check_not_reserved(&written) {
-            self.error(value, text);
+        } else if let Err(error) = cluster_links::leafnodes::check_not_reserved(&written) {
+            self.error(value, error.to_string());
         } else {
             *name = written;
         }

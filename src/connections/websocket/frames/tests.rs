@@ -54,7 +54,7 @@ fn received(
         loop {
             let decoded = match frames.decode(&mut buffer, len) {
                 Ok(decoded) => decoded,
-                Err(text) => return (all, Err(text)),
+                Err(error) => return (all, Err(error.to_string())),
             };
             all.extend_from_slice(&buffer[..decoded.filled]);
             if decoded.ended {
