@@ -1,6 +1,21 @@
 //! The parts of the server that have threads of their own: JetStream, the system account,
 //! monitoring.
 //!
+//! This example reads the parameters of a monitoring request, as the `/connz` endpoint does:
+//!
+//! ```
+//! use nats_base::http::query::Query;
+//! use nats_services::monitor::parameters::{self, ParameterError, Subscriptions};
+//!
+//! let query = Query::parse("subs=detail&limit=10&auth=maybe");
+//! assert_eq!(parameters::subscriptions(&query), Ok(Subscriptions::Detail));
+//! assert_eq!(parameters::int(&query, "limit"), Ok(10));
+//!
+//! // An absent parameter is zero, and an invalid parameter causes a 400 response.
+//! assert_eq!(parameters::int(&query, "offset"), Ok(0));
+//! assert!(matches!(parameters::bool(&query, "auth"), Err(ParameterError::Bool { .. })));
+//! ```
+//!
 //! Messaging and the JetStream engines meet only in this crate. Start with [`server`], which owns
 //! the running services, and then read [`jetstream`](mod@crate::jetstream), which drives the shards.
 
